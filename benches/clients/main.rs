@@ -1,13 +1,14 @@
-//! The shipped clients and commands against a real engine, beside the clients of NATS against a real server with JetStream.
+//! Compares this project's clients and commands, running against a real engine, with the NATS clients running against a
+//! JetStream server.
 //!
 //! ```text
 //!   ours       the Rust library, `eventstream send` and `tail`
 //!   nats       async-nats
-//!   rates.py   the Python library, and nats-py where it is installed
+//!   rates.py   the Python library, and nats-py if it is installed
 //! ```
 //!
-//! Each measurement has a new server. `cargo xtask bench clients` runs this and makes the table. Run as a test, each case is passed through
-//! once, and every event must arrive.
+//! Each measurement starts a new server. Run it with `cargo xtask bench clients`. As a test, it runs each case once and
+//! checks that every event arrives.
 
 mod nats;
 mod ours;
@@ -21,19 +22,20 @@ use eventstream_support::process::{capture, workspace_root};
 
 const TOPIC: &str = "orders";
 const PAYLOAD: &[u8] = &[b'x'; 64];
-/// Events that a publisher leaves unacknowledged, as `eventstream send` does.
+/// Maximum number of unacknowledged events per publisher. Matches `eventstream send`.
 const OUTSTANDING: usize = 32_768;
-/// Events that a durable subscriber has not marked as done, as with `eventstream tail`; also the window of publishers in Python.
+/// Maximum number of in-flight events per durable subscriber, matching `eventstream tail`. Also the window size of the
+/// Python publishers.
 const IN_FLIGHT: u32 = 4096;
-/// Events that a durable subscriber in Rust marks as done together.
+/// Number of events that a durable Rust subscriber acknowledges per batch.
 const DONE_TOGETHER: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Job {
-    /// With acks, to a server without files.
+    /// Publishes with acks to a server that has no disk storage.
     Publish,
     PublishLogged,
-    /// Events that are in the log already.
+    /// Reads events that are already in the log.
     Read,
     ReadDurable,
     ReadInGroup,
@@ -75,16 +77,16 @@ fn main() -> ExitCode {
 }
 
 fn measure(name: &str, client: Client, job: Job) -> Option<Row> {
-    let (rounds, events) = match Effort::asked() {
+    let (rounds, events) = match Effort::requested() {
         Effort::Test => (1, 5_000),
         Effort::Quick => (2, 1_000_000),
         Effort::Full => (7, 1_000_000),
     };
     if client == Client::Python && !python_has("eventstream") {
-        eventstream_tests::skipped(name, "there is no python3 here that runs the client");
+        eventstream_tests::skipped(name, "no python3 that can import the client was found");
         return None;
     }
-    // Slower contestants get fewer events, so that each takes about a second.
+    // Slower clients get fewer events, so that each run takes about a second.
     let (peer, events) = if client == Client::Python { ("nats-py", events / 10) } else { ("async-nats", events) };
     let rate = |events: usize, took: Duration| events as f64 / took.as_secs_f64() / 1e3;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
@@ -111,7 +113,7 @@ fn python_has(module: &str) -> bool {
     capture(python().args(["-c", &format!("import {module}")])).is_ok()
 }
 
-/// The time that the script measures, without the interpreter's start.
+/// Runs the Python script and returns the time it reports, which excludes interpreter startup.
 fn run_python(library: &str, job: Job, address: &str, events: usize) -> Duration {
     let verb = if job.reads() { "read" } else { "publish" };
     let mut command = python();

@@ -1,4 +1,4 @@
-//! NATS JetStream, with its own clients. It acknowledges a message before it syncs it.
+//! The baseline: NATS JetStream and its official clients. JetStream acknowledges a message before syncing it.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use tokio::runtime::Runtime;
 
 use crate::{Client, DONE_TOGETHER, IN_FLIGHT, Job, OUTSTANDING, PAYLOAD, TOPIC, python_has, run_python, timed};
 
-/// The time that a client takes for a job with a new server; async-nats stands in for commands. `None`: server or client cannot be had.
+/// Times a job against a new server. Command-line cases use async-nats. Returns `None` if the server or client is
+/// unavailable.
 pub fn run(client: Client, job: Job, events: usize) -> Option<Duration> {
     if client == Client::Python && !python_has("nats") {
         return None;
@@ -51,7 +52,7 @@ async fn read(stream: &Stream, job: Job, events: usize) {
     let config = if job == Job::Read {
         pull::Config { ack_policy: AckPolicy::None, ..Default::default() }
     } else {
-        // One ack stands for all messages before it, which is the cheapest way.
+        // Cumulative acks are the cheapest ack policy.
         let (durable_name, max_ack_pending) = (Some("bench".into()), IN_FLIGHT.into());
         pull::Config { durable_name, max_ack_pending, ack_policy: AckPolicy::All, ..Default::default() }
     };

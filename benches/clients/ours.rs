@@ -1,4 +1,4 @@
-//! The engine, with its own clients.
+//! The candidate: the engine and its clients.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -12,10 +12,10 @@ use eventstream_tests::engine_process::Setup;
 
 use crate::{Client, DONE_TOGETHER, IN_FLIGHT, Job, OUTSTANDING, PAYLOAD, TOPIC, run_python, timed};
 
-/// The time that a client takes for a job with a new engine.
+/// Times a job against a new engine.
 pub fn run(client: Client, job: Job, events: usize) -> Duration {
-    let folder = DataDir::new();
-    let storage = if job == Job::Publish { String::new() } else { folder.storage("") };
+    let directory = DataFolder::new();
+    let storage = if job == Job::Publish { String::new() } else { directory.storage("") };
     let engine = Setup::default().config(&storage).start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     if job.reads() {
@@ -24,7 +24,7 @@ pub fn run(client: Client, job: Job, events: usize) -> Duration {
     let took = match client {
         Client::Rust if job.reads() => timed(|| read(&address, job, events)),
         Client::Rust => timed(|| publish(&address, events)),
-        Client::Command => run_command(&address, job, events, &folder.path().with_extension("txt")),
+        Client::Command => run_command(&address, job, events, &directory.path().with_extension("txt")),
         Client::Python => run_python("eventstream", job, &address, events),
     };
     let ended = engine.drain();
@@ -60,7 +60,7 @@ fn read(address: &str, job: Job, events: usize) {
     }
 }
 
-/// `send` from a file, or `tail` into one.
+/// Times `send` reading from a file, or `tail` writing to a file.
 fn run_command(address: &str, job: Job, events: usize, file: &Path) -> Duration {
     let lines = [PAYLOAD, b"\n"].concat().repeat(events);
     let mut command = Command::new(binaries::engine());
@@ -73,6 +73,6 @@ fn run_command(address: &str, job: Job, events: usize, file: &Path) -> Duration 
         command.args(["send", TOPIC, "--lines", "--file"]).arg(file);
     }
     let took = timed(|| assert!(command.args(["--address", address]).status().unwrap().success()));
-    assert!(fs::read(file).unwrap() == lines, "other lines were printed than published");
+    assert!(fs::read(file).unwrap() == lines, "the printed lines differ from the published lines");
     took
 }

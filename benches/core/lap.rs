@@ -1,20 +1,22 @@
-//! One pass over all packets, and what it cost.
+//! A lap is one pass over all packets. This module defines laps and their cost.
 
 use std::ops::AddAssign;
 
-/// Parts of a lap that both contestants have.
+/// Names of the stages that both the candidate and the baseline implement.
 pub const STAGES: [&str; 3] = ["ingest", "dispatch", "work"];
 
-/// Packets of a lap. Half of the slots, so that none is received twice in a lap, whatever the order in which they are given back.
+/// Number of packets per lap. Using half of the slots ensures that no slot is received twice in a lap, regardless of
+/// release order.
 pub const PACKETS: usize = SLOTS / 2;
 pub const SLOTS: usize = 2048;
 
-/// Takes all packets of the traffic through every stage.
-pub trait Contestant {
-    /// Writes the packets, which costs nothing here, and handles them.
+/// An implementation under test, which passes every packet through all stages.
+pub trait Candidate {
+    /// Writes the packets, then processes them. Only the processing is timed.
     ///
     /// # Panics
-    /// When an event does not arrive.
+    ///
+    /// Panics if an event does not arrive.
     fn lap(&mut self) -> Cost;
 }
 
@@ -22,7 +24,7 @@ pub trait Contestant {
 pub struct Cost {
     pub events: u64,
     pub total_ns: u64,
-    /// Zeros where stages run at the same time.
+    /// Time spent in each stage, in nanoseconds. All zero if the stages run concurrently.
     pub stages_ns: [u64; STAGES.len()],
 }
 
@@ -48,8 +50,8 @@ impl AddAssign for Cost {
     }
 }
 
-/// The stages under names that an instruction counter can ask for. Each is called once for hundreds of events. Their constants keep the
-/// compiler from making one function of those that do the same.
+/// Runs a stage under a symbol name that callgrind can report. Each wrapper is called once per several hundred events.
+/// The distinct constants stop the compiler from merging the wrappers.
 #[inline(never)]
 pub fn core_ingest<R>(stage: impl FnOnce() -> R) -> R {
     std::hint::black_box(0);

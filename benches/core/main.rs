@@ -1,13 +1,14 @@
-//! The data path on memory: the engine's own stages between a ring of packets and a handler, beside a plain loop for the same work.
+//! In-memory benchmark of the data path. Compares the engine's stages, from packet ring to handler, with a plain loop
+//! that does the same work.
 //!
 //! ```text
-//!   traffic ─► lap     packets in memory, written anew before each lap
-//!        ├─► pipeline  AF_XDP back end, dispatcher, workers: the engine's code, fed by rings without a kernel
-//!        └─► plain     one loop without back-pressure, ledger, clocks and topic names: the bound
+//!   traffic ─► lap     packets in memory, rewritten before each lap
+//!        ├─► pipeline  the engine's AF_XDP backend, dispatcher and workers, fed by simulated rings
+//!        └─► plain     the lower bound: a loop without backpressure, ledger, clocks or topic names
 //! ```
 //!
-//! No network takes part, so that results can be repeated. `cargo xtask bench core` runs this and makes the table. Run as a test, each
-//! case is passed through once, and every event must arrive.
+//! No network is involved, so the results are reproducible. Run it with `cargo xtask bench core`. As a test, it runs
+//! each case once and checks that every event arrives.
 
 mod instructions;
 mod lap;
@@ -21,19 +22,19 @@ use std::process::ExitCode;
 use eventstream_harness::row::{Better, Row};
 use eventstream_harness::{Effort, measure_cases};
 
-use crate::lap::{Contestant, Cost, STAGES};
+use crate::lap::{Candidate, Cost, STAGES};
 use crate::pipeline::{Pipeline, Threads};
 use crate::plain::Plain;
 use crate::traffic::Traffic;
 
-/// A comparison of two contestants under the same load.
+/// A comparison of a candidate and a baseline under the same load.
 struct Case {
     name: &'static str,
     ours: Setup,
     baseline: (&'static str, Setup),
 }
 
-/// A contestant that is not made yet: topic tables are large.
+/// Parameters of a candidate. Candidates are built on demand because their topic tables are large.
 #[derive(Clone, Copy)]
 enum Setup {
     Pipeline(Traffic, Threads),
@@ -41,7 +42,7 @@ enum Setup {
 }
 
 impl Setup {
-    fn make(self) -> Box<dyn Contestant> {
+    fn make(self) -> Box<dyn Candidate> {
         match self {
             Self::Pipeline(traffic, threads) => Box::new(Pipeline::new(traffic, threads)),
             Self::Plain(traffic) => Box::new(Plain::new(traffic)),
@@ -72,9 +73,9 @@ fn cases() -> Vec<Case> {
     ]
 }
 
-/// Rounds, and laps in each.
+/// Returns the number of rounds and the number of laps per round.
 fn scale() -> (usize, usize) {
-    match Effort::asked() {
+    match Effort::requested() {
         Effort::Test => (1, 2),
         Effort::Quick => (7, 40),
         Effort::Full => (15, 200),
@@ -88,16 +89,17 @@ fn main() -> ExitCode {
     measure_cases("core", &cases(), |case| case.name, |case| measure(case, scale()))
 }
 
-/// Both contestants in turns, beginning with another one each round: what disturbs the machine disturbs both.
+/// Measures the candidate and the baseline alternately, swapping the order each round so that noise affects both
+/// equally.
 fn measure(case: &Case, (rounds, laps): (usize, usize)) -> Vec<Row> {
     let (baseline, theirs) = case.baseline;
-    let mut contestants = [case.ours.make(), theirs.make()];
+    let mut candidates = [case.ours.make(), theirs.make()];
     let mut costs: [Vec<Cost>; 2] = Default::default();
-    // The first one warms up caches and branch predictors.
+    // Round 0 warms up the caches and branch predictors.
     for round in 0..=rounds {
         for index in [round % 2, 1 - round % 2] {
             let mut cost = Cost::default();
-            (0..laps).for_each(|_| cost += contestants[index].lap());
+            (0..laps).for_each(|_| cost += candidates[index].lap());
             if round > 0 {
                 costs[index].push(cost);
             }
@@ -115,9 +117,9 @@ fn measure(case: &Case, (rounds, laps): (usize, usize)) -> Vec<Row> {
     rows
 }
 
-/// Of all stages and of each; nothing where instructions cannot be counted.
+/// Returns rows with the total and per-stage instruction counts, or no rows if counting is unavailable.
 fn instructions_of(case: &Case) -> Vec<Row> {
-    if Effort::asked() == Effort::Test {
+    if Effort::requested() == Effort::Test {
         return Vec::new();
     }
     let counted = ["ours", "baseline"].map(|which| instructions::count(&format!("{}/{which}", case.name)));
@@ -130,22 +132,22 @@ fn instructions_of(case: &Case) -> Vec<Row> {
     std::iter::once(row("all", ours.iter().sum(), theirs.iter().sum())).chain(stages).collect()
 }
 
-/// Laps that an instruction counter watches; prints the number of their events.
-fn run_counted(contestant: &str) -> ExitCode {
+/// Runs a few laps under callgrind and prints the number of events processed.
+fn run_counted(candidate: &str) -> ExitCode {
     let found = cases().into_iter().find_map(|case| {
-        let (name, of) = contestant.split_once('/')?;
+        let (name, of) = candidate.split_once('/')?;
         (case.name == name).then_some(if of == "ours" { case.ours } else { case.baseline.1 })
     });
     let Some(setup) = found else {
-        eprintln!("core: no contestant is called {contestant}");
+        eprintln!("core: unknown candidate {candidate}");
         return ExitCode::from(2);
     };
-    let mut contestant: Box<dyn Contestant> = match setup {
+    let mut candidate: Box<dyn Candidate> = match setup {
         Setup::Pipeline(traffic, threads) => Box::new(Pipeline::counted(traffic, threads)),
         Setup::Plain(traffic) => Box::new(Plain::new(traffic)),
     };
     let mut cost = Cost::default();
-    (0..4).for_each(|_| cost += contestant.lap());
+    (0..4).for_each(|_| cost += candidate.lap());
     println!("{}", cost.events);
     ExitCode::SUCCESS
 }

@@ -1,4 +1,4 @@
-//! The engine's stages, put together as its own start does, and stepped as its runner does.
+//! The engine's stages, assembled as at engine startup and driven the way a runner drives them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,13 +24,13 @@ use eventstream::storage::{ByteRing, DeadLetterAgent, DeadLetterSender, ShedBudg
 use eventstream::worker::{CountingHandler, Worker, WorkerSpec};
 use fastrand::Rng;
 
-use crate::lap::{Contestant, Cost, PACKETS, SLOTS, core_dispatch, core_ingest, core_work};
+use crate::lap::{Candidate, Cost, PACKETS, SLOTS, core_dispatch, core_ingest, core_work};
 use crate::rings::{HEADROOM, Left, MemoryRings, SLOT_BYTES};
 use crate::traffic::{SEED, Traffic};
 
-/// How often agents keep house, as under the engine's runner.
+/// Interval between housekeeping calls. Matches the engine's runner.
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
-/// Ids that the table holds, and for how long: as many as the lap writes anew stay far from its limit.
+/// Capacity of the deduplication table. The laps generate far fewer ids than this per window.
 const IDS: usize = 1 << 20;
 const WINDOW_NS: Nanos = 10_000_000;
 
@@ -39,18 +39,18 @@ const TURN_NS: Nanos = 30_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Threads {
     One,
-    /// Workers run on a second one.
+    /// Workers run on a second thread.
     Two,
 }
 
 pub struct Pipeline {
     traffic: Traffic,
     left: Left,
-    /// The memory that the packets lie in.
+    /// Base address of the memory region that holds the packets.
     region: usize,
     next_number: u64,
     clock: Clock,
-    /// Set where the clock is this program's own.
+    /// Current time of the manual clock, if one is used.
     time: Option<Arc<AtomicU64>>,
     source: Box<dyn Agent>,
     dispatcher: Box<dyn Agent>,
@@ -70,7 +70,8 @@ impl Pipeline {
         Self::with_clock(traffic, threads, Clock::calibrated(), None)
     }
 
-    /// For an instruction counter, under which the processor's clock cannot be calibrated: each turn of the stages takes [`TURN_NS`].
+    /// Creates a pipeline for use under callgrind, where the CPU clock cannot be calibrated. A manual clock advances by
+    /// [`TURN_NS`] per iteration.
     pub fn counted(traffic: Traffic, threads: Threads) -> Self {
         let time = Arc::new(AtomicU64::new(1));
         Self::with_clock(traffic, threads, Clock::manual(time.clone()), Some(time))
@@ -113,8 +114,8 @@ impl Pipeline {
                 reserved: 8192,
                 reserved_critical: 1024,
                 stall_ns: 1_000_000_000,
-                // As in the engine, where it also tells the link that the worker has another thread.
-                waker: matches!(threads, Threads::Two).then(|| Waker::new().expect("an eventfd")),
+                // As in the engine, a waker also indicates that the worker runs on another thread.
+                waker: matches!(threads, Threads::Two).then(|| Waker::new().expect("failed to create an eventfd")),
                 waits: None,
             };
             links.push(Link::new(spec, &frames));
@@ -186,19 +187,19 @@ impl Pipeline {
 
     fn write_lap(&mut self) {
         for slot in 0..SLOTS {
-            // SAFETY: between laps no event is on its way, and these rings write nothing.
+            // SAFETY: No event is in flight between laps, and the simulated rings never write to the slots.
             let packet = unsafe { packet_at(self.region, slot) };
             self.traffic.renew_packet(packet, &mut self.next_number);
         }
         self.left.store(PACKETS, Ordering::Relaxed);
-        // As the control thread does.
+        // Drain the samples, as the control thread would.
         let count = self.samples.available(usize::MAX);
         self.samples.take_each(count, drop);
         self.samples.release();
     }
 }
 
-impl Contestant for Pipeline {
+impl Candidate for Pipeline {
     fn lap(&mut self) -> Cost {
         self.write_lap();
         let events = (PACKETS * self.traffic.events_in_packet()) as u64;
@@ -271,9 +272,9 @@ impl Drop for Workers {
 }
 
 fn pool(index: u8, slots: usize, slot_bytes: usize) -> FramePool {
-    let region = Region::map(slots * slot_bytes).expect("memory for a pool");
+    let region = Region::map(slots * slot_bytes).expect("failed to map memory for a pool");
     let pool = FramePool::new(index, region, &PoolSpec { slot_bytes, reliable: false });
-    // At the end slots are still with the rings and with the dispatcher, for copies.
+    // On exit, the rings and the dispatcher (for copies) still hold slots.
     pool.gauges().defer_leak_check();
     pool
 }
@@ -287,11 +288,14 @@ fn write_packets(traffic: &Traffic, region: usize) {
     }
 }
 
+/// Returns the packet area of a slot.
+///
 /// # Safety
-/// Nobody reads or writes the slot meanwhile, and the region has it.
+///
+/// The slot must be inside the region, and the caller must have exclusive access to it.
 unsafe fn packet_at<'a>(region: usize, slot: usize) -> &'a mut [u8] {
     let start = (region + slot * SLOT_BYTES + HEADROOM) as *mut u8;
-    // SAFETY: within the region, which the caller has for itself.
+    // SAFETY: The caller guarantees that the slot is inside the region and is not aliased.
     unsafe { std::slice::from_raw_parts_mut(start, SLOT_BYTES - HEADROOM) }
 }
 
@@ -306,11 +310,11 @@ fn entries(traffic: &Traffic) -> Vec<TopicEntry> {
     (0..traffic.topics).map(entry).collect()
 }
 
-/// One for each worker, if there is something to claim.
+/// Returns one deduplication claimer per worker, or none if the events have no ids.
 fn claimers(traffic: &Traffic) -> Vec<Claimer> {
     if !traffic.has_ids {
         return Vec::new();
     }
     let config = DedupConfig { capacity: IDS, window_ns: WINDOW_NS, claimers: Class::ALL.len() };
-    DedupTable::new(config).expect("memory for ids").1
+    DedupTable::new(config).expect("failed to allocate the deduplication table").1
 }

@@ -1,7 +1,8 @@
-//! A loop that parses, routes and counts events, and nothing else: what the same work costs where nothing can go wrong.
+//! The baseline: a minimal loop that parses, routes and counts events, with no failure handling.
 //!
-//! It keeps the shape of the data path: descriptors in a queue with a sequence in each cell, a topic table, a ring for each class, and
-//! references on slots. It leaves out back-pressure, the ledger, clocks, the comparison of topic names, and every check but that of lengths.
+//! It has the same structure as the data path: a descriptor queue with a sequence number per cell, a topic table, one
+//! ring per class, and reference-counted slots. It omits backpressure, the ledger, clocks, topic name comparison, and
+//! all validation except length checks.
 
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -11,20 +12,21 @@ use eventstream::memory::{CACHE_LINE_BYTES, Slab, prefetch};
 use fastrand::Rng;
 use foldhash::fast::FixedState;
 
-use crate::lap::{Contestant, Cost, PACKETS, core_dispatch, core_ingest, core_work};
+use crate::lap::{Candidate, Cost, PACKETS, core_dispatch, core_ingest, core_work};
 use crate::traffic::{HEADERS, SEED, Traffic};
 
 const SLOT_BYTES: usize = 2048;
 const QUEUE: usize = 8192;
 const RING: usize = 4096;
-/// Packets ingested before the other stages have their turn.
+/// Number of packets ingested before the other stages run.
 const BURST: usize = 32;
-/// Descriptors looked at before they are routed, so that the topic table's lines are on their way.
+/// Number of descriptors to scan ahead of routing, in order to prefetch their topic table entries.
 const AHEAD: usize = 128;
-/// For a million ids.
+/// Size of the id table, in words. Sized for one million ids.
 const ID_WORDS: usize = 1 << 21;
 
-/// An event: slot and offset, lengths and priority, hash. Atomics, which are plain memory to one thread, for a queue without unsafe code.
+/// A queue cell that holds one event: slot and offset, lengths and priority, and topic hash. Atomics avoid unsafe code
+/// and cost nothing extra on a single thread.
 #[derive(Default)]
 struct Cell {
     sequence: AtomicU64,
@@ -52,14 +54,14 @@ pub struct Plain {
     memory: Vec<u8>,
     next_number: u64,
     hasher: FixedState,
-    /// Hash in the high bits, topic in the low ones; zero is free.
+    /// Topic table. Each entry has the hash in its high bits and the topic in its low bits. Zero marks a free entry.
     topics: Vec<u64>,
     queue: Box<[Cell; QUEUE]>,
     pushed: AtomicU64,
     taken: u64,
     rings: [Ring; 3],
     references: Vec<AtomicU32>,
-    /// The least that deduplication needs: a table about as large as the buckets of the engine's. Empty without ids.
+    /// Minimal deduplication table, about the size of the engine's bucket array. Empty if the events have no ids.
     ids: Slab<AtomicU64>,
     released: u64,
     counts: [u64; 3],
@@ -103,7 +105,7 @@ impl Plain {
         }
     }
 
-    /// Parses a packet into claimed cells, while the next one is fetched.
+    /// Parses a packet into claimed queue cells and prefetches the next packet.
     fn ingest<const HAS_IDS: bool>(&mut self, slot: usize) {
         let next = &self.memory[(slot + 1) % PACKETS * SLOT_BYTES..];
         next[..self.traffic.packet_bytes()].chunks(CACHE_LINE_BYTES).for_each(|line| prefetch(&line[0]));
@@ -111,9 +113,9 @@ impl Plain {
         let count = self.traffic.events_in_packet() as u64;
         let first = self.pushed.load(Ordering::Relaxed);
         let last = first + count - 1;
-        assert_eq!(self.queue[last as usize % QUEUE].sequence.load(Ordering::Acquire), last, "the queue has room");
+        assert_eq!(self.queue[last as usize % QUEUE].sequence.load(Ordering::Acquire), last, "the queue is full");
         let claimed = self.pushed.compare_exchange(first, first + count, Ordering::Relaxed, Ordering::Relaxed);
-        assert!(claimed.is_ok(), "one producer");
+        assert!(claimed.is_ok(), "the claim cannot fail with a single producer");
         let (mut at, mut position, topic_at) = (HEADERS, first, if HAS_IDS { 7 + 16 } else { 7 });
         while let Some(header) = packet.get(at..).and_then(|rest| rest.first_chunk::<7>()) {
             let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
@@ -133,7 +135,7 @@ impl Plain {
         self.references[slot].store((position - first) as u32, Ordering::Release);
     }
 
-    /// Routes what is queued, up to a number of events. Returns how many those were.
+    /// Routes up to [`AHEAD`] queued events and returns the number routed.
     fn dispatch(&mut self) -> usize {
         let mut count = 0;
         while count < AHEAD {
@@ -168,7 +170,8 @@ impl Plain {
         self.topics[at] & TOPIC_BITS
     }
 
-    /// Swaps the hash of each waiting event's id into one word of the table. It keeps no id, no outcome and no time, and forgets at random.
+    /// Swaps each queued event's id hash into one word of the table. Stores no ids, outcomes or timestamps, and a
+    /// collision overwrites the older entry.
     #[inline(never)]
     fn claim(&mut self) {
         let waiting = self.rings.iter().flat_map(|ring| {
@@ -186,7 +189,7 @@ impl Plain {
         }
     }
 
-    /// Reads a byte of each payload, and gives slots back by runs of their events.
+    /// Reads one byte of each payload, and releases slot references once per run of events from the same slot.
     fn work(&mut self) {
         if self.traffic.has_ids {
             self.claim();
@@ -213,10 +216,10 @@ impl Plain {
 
 fn cells<const COUNT: usize>() -> Box<[Cell; COUNT]> {
     let cells: Vec<Cell> = std::iter::repeat_with(Cell::default).take(COUNT).collect();
-    cells.try_into().unwrap_or_else(|_| unreachable!("as many as were made"))
+    cells.try_into().unwrap_or_else(|_| unreachable!("the vector has exactly COUNT cells"))
 }
 
-/// One if these were the slot's last events.
+/// Releases `run` references. Returns 1 if that freed the slot, and 0 otherwise.
 fn release(references: &AtomicU32, run: u32) -> u64 {
     u64::from(run > 0 && references.fetch_sub(run, Ordering::AcqRel) == run)
 }
@@ -225,7 +228,7 @@ fn place(hash: u64, places: usize) -> usize {
     (hash >> 32) as usize & (places - 1)
 }
 
-impl Contestant for Plain {
+impl Candidate for Plain {
     fn lap(&mut self) -> Cost {
         for slot in self.memory.chunks_exact_mut(SLOT_BYTES) {
             self.traffic.renew_packet(slot, &mut self.next_number);

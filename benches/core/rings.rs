@@ -1,4 +1,4 @@
-//! The rings of an AF_XDP socket without a kernel behind them.
+//! In-memory simulation of the rings of an AF_XDP socket.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -11,15 +11,15 @@ use crate::lap::SLOTS;
 use crate::traffic::Traffic;
 
 pub const SLOT_BYTES: usize = 2048;
-/// Where the kernel puts a packet in its slot.
+/// Offset within a slot at which the kernel places the packet, in bytes.
 pub const HEADROOM: usize = 256;
-/// More than a back end takes at once.
+/// Maximum receive batch size. Larger than any batch that the backend requests.
 const TAKEN: usize = 256;
 
-/// Packets that may still be received in this lap.
+/// Number of packets left to receive in the current lap.
 pub type Left = Arc<AtomicUsize>;
 
-/// Every slot given to the fill ring holds a packet, and comes back in turn.
+/// Simulated rings. Every slot submitted to the fill ring already holds a packet and is received in FIFO order.
 pub struct MemoryRings {
     slots: [u32; SLOTS],
     given: usize,
@@ -63,7 +63,7 @@ impl Rings for MemoryRings {
     }
 
     fn receive(&mut self, limit: usize) -> usize {
-        // Relaxed: set by this thread, between laps.
+        // Relaxed is enough because this same thread sets the value between laps.
         let left = self.left.load(Ordering::Relaxed);
         let count = limit.min(TAKEN).min(self.given - self.received).min(left);
         for taken in &mut self.taken[..count] {

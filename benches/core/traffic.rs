@@ -1,15 +1,15 @@
-//! Packets as a network card would have written them.
+//! Generates packets as a NIC would write them to memory.
 
 use eventstream::frame::{FLAG_ID, LENGTH_BYTES};
 use fastrand::Rng;
 
-/// Headers of Ethernet, IPv4 and UDP.
+/// Combined size of the Ethernet, IPv4 and UDP headers, in bytes.
 pub const HEADERS: usize = 42;
 /// Seed for packet contents. The baseline and the candidate share it, so that they get the same packets.
 pub const SEED: u64 = 12_345;
-/// Longest UDP payload of an ordinary packet.
+/// Maximum UDP payload size with a standard MTU.
 const PAYLOAD_BYTES: usize = 1472;
-/// A frame's flags and topic length, behind its length.
+/// Offset of the id in a frame, after the length, flags and topic length fields.
 const ID_AT: usize = LENGTH_BYTES + 3;
 const ID_BYTES: usize = 16;
 const TOPIC_BYTES: usize = "sensor/000000".len();
@@ -17,7 +17,7 @@ const TOPIC_BYTES: usize = "sensor/000000".len();
 #[derive(Clone, Copy, Debug)]
 pub struct Traffic {
     pub topics: usize,
-    /// Of a frame, its length field included.
+    /// Frame size, including the length field.
     pub event_bytes: usize,
     pub has_ids: bool,
 }
@@ -57,7 +57,8 @@ impl Traffic {
         packet[..bytes.len()].copy_from_slice(&bytes);
     }
 
-    /// Gives every event of a packet a new number: as its id, or in its payload. Both touch the same number of lines.
+    /// Writes a new sequence number into each event of a packet, either as its id or in its payload. Both variants
+    /// touch the same number of cache lines.
     pub fn renew_packet(&self, packet: &mut [u8], next: &mut u64) {
         let at = if self.has_ids { ID_AT } else { ID_AT + TOPIC_BYTES };
         for event in packet[HEADERS..self.packet_bytes()].chunks_exact_mut(self.event_bytes) {

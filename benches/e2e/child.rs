@@ -1,4 +1,4 @@
-//! A program that takes part in a measurement, as a child process: started, waited for, asked what CPU time it took, ended.
+//! Manages the benchmark's child processes: startup, readiness, CPU time and termination.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -12,10 +12,11 @@ use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result};
 
 const READY: &str = "READY";
-/// Loading a program takes well under a second; a verifier on a busy machine takes longer.
-const READY_WITHIN: Duration = Duration::from_secs(30);
-const ENDED_WITHIN: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(20);
+/// Startup timeout. Loading an XDP program normally takes well under a second, but the verifier is slower on a busy
+/// machine.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -25,25 +26,25 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts it and waits until it says that it is ready.
+    /// Starts the process and waits for its `READY` line.
     pub fn start(command: Command, stop: &Stop) -> Result<Self> {
         let process = Self::spawn(command)?;
-        process.wait_for(READY, READY_WITHIN, stop)?;
+        process.wait_for(READY, READY_TIMEOUT, stop)?;
         Ok(process)
     }
 
-    /// Starts a server that says nothing of the kind, and waits until it can be connected to.
+    /// Starts a server that prints no `READY` line, and waits until it accepts connections.
     pub fn start_server(command: Command, port: u16, stop: &Stop) -> Result<Self> {
         Self::start_when(command, || TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok(), stop)
     }
 
-    /// The same, with another sign of its being ready.
+    /// Starts the process and waits until `is_ready` returns true.
     pub fn start_when(command: Command, is_ready: impl Fn() -> bool, stop: &Stop) -> Result<Self> {
         let mut process = Self::spawn(command)?;
-        let deadline = Instant::now() + READY_WITHIN;
+        let deadline = Instant::now() + READY_TIMEOUT;
         while !is_ready() {
-            if let Some(status) = wait(&mut process.child, Instant::now() + LOOK, Some(stop))? {
-                return Err(Error::failed(format!("`{}`: {status} before it was ready", process.name)));
+            if let Some(status) = wait(&mut process.child, Instant::now() + POLL_INTERVAL, Some(stop))? {
+                return Err(Error::failed(format!("`{}` exited before it was ready: {status}", process.name)));
             }
             process.check(deadline, stop)?;
         }
@@ -54,28 +55,28 @@ impl Process {
         let name = shown(&command);
         let mut child =
             command.stdout(Stdio::piped()).spawn().map_err(|error| Error::of_io(&format!("`{name}`"), &error))?;
-        let stdout = child.stdout.take().ok_or_else(|| Error::failed(format!("`{name}` has no output")))?;
+        let stdout = child.stdout.take().ok_or_else(|| Error::failed(format!("stdout of `{name}` is not piped")))?;
         let stdin = child.stdin.take();
-        let (say, lines) = mpsc::channel();
-        // Ends with the pipe, which ends with the child.
+        let (line_sender, lines) = mpsc::channel();
+        // The thread exits when the child closes the pipe.
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(std::io::Result::ok) {
-                // The receiver may be gone, but the pipe must be read on, or the child would block.
-                let _ = say.send(line);
+                // Keep draining the pipe even if the receiver was dropped, or the child would block.
+                let _ = line_sender.send(line);
             }
         });
         Ok(Process { name, child, lines, stdin })
     }
 
-    /// Waits until it says a line that begins with `word`.
+    /// Waits until the process prints a line that starts with `word`.
     pub fn wait_for(&self, word: &str, within: Duration, stop: &Stop) -> Result<()> {
         let deadline = Instant::now() + within;
         loop {
-            match self.lines.recv_timeout(LOOK) {
+            match self.lines.recv_timeout(POLL_INTERVAL) {
                 Ok(line) if line.starts_with(word) => return Ok(()),
                 Ok(_) | Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => {
-                    return Err(Error::failed(format!("`{}` ended before it said {word}", self.name)));
+                    return Err(Error::failed(format!("`{}` exited before printing {word}", self.name)));
                 }
             }
             self.check(deadline, stop)?;
@@ -87,63 +88,63 @@ impl Process {
             return Err(Error::failed("interrupted"));
         }
         if Instant::now() > deadline {
-            return Err(Error::failed(format!("`{}` was not ready in time", self.name)));
+            return Err(Error::failed(format!("timed out waiting for `{}` to become ready", self.name)));
         }
         Ok(())
     }
 
-    /// Gives it a line of input, for which it has been waiting.
-    pub fn go_on(&mut self) -> Result<()> {
+    /// Writes a newline to the process's stdin so that it continues.
+    pub fn resume(&mut self) -> Result<()> {
         let Some(stdin) = &mut self.stdin else {
-            return Err(Error::failed(format!("`{}` has no input", self.name)));
+            return Err(Error::failed(format!("stdin of `{}` is not piped", self.name)));
         };
         stdin.write_all(b"\n").map_err(|error| Error::of_io(&format!("`{}`", self.name), &error))
     }
 
-    /// CPU time of its threads so far, in seconds. By the scheduler, whose figures are finer than the 10 ms of
-    /// `/proc/PID/stat`; threads that have ended are not in it.
+    /// Returns the CPU time used by the process's live threads, in seconds. Reads scheduler statistics, because
+    /// `/proc/PID/stat` has a resolution of only 10 ms.
     pub fn cpu_seconds(&self) -> Result<f64> {
         let path = format!("/proc/{}/task", self.child.id());
         let threads = fs::read_dir(&path).map_err(|error| Error::of_io(&path, &error))?;
         let mut sum = 0;
         for thread in threads.flatten() {
-            // One that has ended since it was listed is none any more.
+            // Skip threads that have exited since the directory was listed.
             let Ok(text) = fs::read_to_string(thread.path().join("schedstat")) else { continue };
-            sum += cpu_ns(&text).ok_or_else(|| Error::failed(format!("{path}/*/schedstat: not understood")))?;
+            sum += cpu_ns(&text).ok_or_else(|| Error::failed(format!("cannot parse {path}/*/schedstat")))?;
         }
         Ok(sum as f64 / 1e9)
     }
 
-    /// Ends it, and returns its remaining output.
-    pub fn end(mut self) -> Result<Vec<String>> {
-        let status = terminate(&mut self.child, ENDED_WITHIN)?;
-        self.said(status)
+    /// Terminates the process and returns its remaining output.
+    pub fn terminate(mut self) -> Result<Vec<String>> {
+        let status = terminate(&mut self.child, EXIT_TIMEOUT)?;
+        self.collect_output(status)
     }
 
-    /// The same, of one that ends by itself.
-    pub fn ended(mut self, stop: &Stop) -> Result<Vec<String>> {
-        match wait(&mut self.child, Instant::now() + ENDED_WITHIN, Some(stop))? {
-            Some(status) => self.said(status),
-            None => Err(Error::failed(format!("`{}` did not end", self.name))),
+    /// Waits for the process to exit and returns its remaining output.
+    pub fn wait_for_exit(mut self, stop: &Stop) -> Result<Vec<String>> {
+        match wait(&mut self.child, Instant::now() + EXIT_TIMEOUT, Some(stop))? {
+            Some(status) => self.collect_output(status),
+            None => Err(Error::failed(format!("timed out waiting for `{}` to exit", self.name))),
         }
     }
 
-    fn said(&self, status: std::process::ExitStatus) -> Result<Vec<String>> {
+    fn collect_output(&self, status: std::process::ExitStatus) -> Result<Vec<String>> {
         let lines = self.lines.iter().collect();
-        if status.success() { Ok(lines) } else { Err(Error::failed(format!("`{}` ended with {status}", self.name))) }
+        if status.success() { Ok(lines) } else { Err(Error::failed(format!("`{}` failed with {status}", self.name))) }
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
         if let Ok(None) = self.child.try_wait() {
-            // Asked first: what is attached to an interface should be taken off by who attached it.
-            let _ = terminate(&mut self.child, ENDED_WITHIN);
+            // Terminate gracefully, so that the process can detach its XDP program from the interface.
+            let _ = terminate(&mut self.child, EXIT_TIMEOUT);
         }
     }
 }
 
-/// The first of `schedstat`'s numbers: nanoseconds spent on a CPU.
+/// Parses the first field of `schedstat`, which is the CPU time in nanoseconds.
 fn cpu_ns(schedstat: &str) -> Option<u64> {
     schedstat.split_whitespace().next()?.parse().ok()
 }
@@ -167,28 +168,28 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_is_waited_for_asked_and_ended() {
+    fn process_starts_reports_cpu_time_and_terminates() {
         let text = "echo early; trap 'echo last; exit 0' TERM; echo READY now; while :; do sleep 0.02; done";
         let process = Process::start(script(text), &Stop::default()).unwrap();
         assert!(process.cpu_seconds().unwrap() > 0.0);
-        assert_eq!(process.end().unwrap(), ["last"]);
+        assert_eq!(process.terminate().unwrap(), ["last"]);
     }
 
     #[test]
-    fn a_waiting_program_continues_on_input_and_ends_by_itself() {
+    fn process_resumes_on_input_and_exits() {
         let mut command = script("echo READY; read line; echo first; echo SENT; read line; echo second");
         command.stdin(Stdio::piped());
         let (stop, within) = (Stop::default(), Duration::from_secs(10));
         let mut process = Process::start(command, &stop).unwrap();
-        process.go_on().unwrap();
+        process.resume().unwrap();
         process.wait_for("SENT", within, &stop).unwrap();
-        process.go_on().unwrap();
-        assert_eq!(process.ended(&stop).unwrap(), ["second"]);
-        assert!(Process::start(script("echo READY; exit"), &stop).unwrap().go_on().is_err(), "it has no input");
+        process.resume().unwrap();
+        assert_eq!(process.wait_for_exit(&stop).unwrap(), ["second"]);
+        assert!(Process::start(script("echo READY; exit"), &stop).unwrap().resume().is_err(), "stdin is not piped");
     }
 
     #[test]
-    fn a_server_is_waited_for_until_it_can_be_connected_to() {
+    fn start_server_waits_until_the_port_accepts_connections() {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         Process::start_server(script("exec sleep 30"), port, &Stop::default()).unwrap();
@@ -200,9 +201,9 @@ mod tests {
     #[test]
     fn a_receiver_that_cannot_start_or_fails_is_an_error() {
         let error = Process::start(script("exit 4"), &Stop::default()).unwrap_err();
-        assert!(error.to_string().contains("before it said READY"), "{error}");
+        assert!(error.to_string().contains("before printing READY"), "{error}");
         let text = "trap 'exit 3' TERM; echo READY; while :; do sleep 0.02; done";
-        let error = Process::start(script(text), &Stop::default()).unwrap().end().unwrap_err();
+        let error = Process::start(script(text), &Stop::default()).unwrap().terminate().unwrap_err();
         assert!(error.to_string().contains('3'), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Others' collectors of syslog: how they are started, and what they have taken in.
+//! Starts third-party syslog collectors and counts the messages they receive.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,11 +12,11 @@ use eventstream_support::{Error, Result};
 use super::case::Collector;
 use super::child::Process;
 
-/// What the kernel keeps for a collector. Both take as much as they may have.
+/// Socket receive buffer size to request. Both collectors use the largest size that the kernel allows.
 const BUFFER_BYTES: u32 = 8 << 20;
-/// A collector works on what it has in its queues for at most this long after the load.
-const QUIET_WITHIN: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(50);
+/// Maximum time for a collector to drain its queues after the load stops.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Collector {
     fn program_name(self) -> &'static str {
@@ -26,32 +26,32 @@ impl Collector {
         }
     }
 
-    /// `None` where it is not installed.
+    /// Returns the path of the executable, or `None` if it is not installed.
     pub fn program(self) -> Option<PathBuf> {
         find_program(self.program_name())
     }
 
-    /// Name and version, or that it is absent.
+    /// Returns the collector's name and version, or a note that it is not installed.
     pub fn described(self) -> String {
         let name = self.program_name();
         match self.program() {
-            None => format!("{name} absent"),
+            None => format!("{name} not installed"),
             Some(program) => {
                 let flag = if self == Collector::Rsyslog { "-v" } else { "--version" };
-                let said = capture(Command::new(program).arg(flag)).unwrap_or_default();
-                format!("{name} {}", version(&said))
+                let output = capture(Command::new(program).arg(flag)).unwrap_or_default();
+                format!("{name} {}", version(&output))
             }
         }
     }
 
-    /// One that receives on a port, parses each message and writes it to `/dev/null`, on one CPU.
-    pub fn start(self, cpu: usize, port: u16, folder: &Path, stop: &Stop) -> Result<Process> {
+    /// Starts the collector, pinned to one CPU. It listens on `port`, parses each message and writes it to `/dev/null`.
+    pub fn start(self, cpu: usize, port: u16, directory: &Path, stop: &Stop) -> Result<Process> {
         let missing = |name: &str| Error::failed(format!("{name} is not installed"));
         let program = self.program().ok_or_else(|| missing(self.program_name()))?;
-        let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
+        let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
         let file = path("collector.conf");
-        fs::write(&file, self.config(port, folder)).map_err(|error| Error::of_io(&file, &error))?;
-        let mut command = child_command(find_program("taskset").ok_or_else(|| missing("taskset"))?);
+        fs::write(&file, self.config(port, directory)).map_err(|error| Error::of_io(&file, &error))?;
+        let mut command = bound_to_us(find_program("taskset").ok_or_else(|| missing("taskset"))?);
         command.args(["-c", &cpu.to_string()]).arg(program);
         match self {
             Collector::Rsyslog => command.args(["-n", "-f", &file, "-i", &path("collector.pid")]),
@@ -64,15 +64,16 @@ impl Collector {
         Process::start_when(command, || Socket::of(port).is_ok_and(|socket| socket.is_some()), stop)
     }
 
-    fn config(self, port: u16, folder: &Path) -> String {
+    fn config(self, port: u16, directory: &Path) -> String {
         match self {
             Collector::Rsyslog => format!(
                 "global(workDirectory=\"{}\")\nmodule(load=\"imudp\" batchSize=\"128\")\n\
                  input(type=\"imudp\" port=\"{port}\" rcvbufSize=\"{BUFFER_BYTES}\")\n\
                  action(type=\"omfile\" file=\"/dev/null\")\n",
-                folder.display()
+                directory.display()
             ),
-            // Several sockets, as its manual advises for UDP. With flow control what it cannot take is dropped where it is counted.
+            // The syslog-ng manual recommends several sockets for UDP. With flow control, excess messages are dropped
+            // at the socket, where the kernel counts them.
             Collector::SyslogNg => {
                 let source = |name: &str| {
                     format!(
@@ -92,7 +93,7 @@ impl Collector {
     }
 }
 
-/// What the kernel says of the IPv4 sockets on a port.
+/// Kernel statistics, summed over the IPv4 UDP sockets bound to a port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Socket {
     waiting_bytes: u64,
@@ -100,7 +101,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// `None` while there is none.
+    /// Reads the statistics for `port`. Returns `None` if no socket is bound to it.
     pub fn of(port: u16) -> Result<Option<Self>> {
         const PATH: &str = "/proc/net/udp";
         let text = fs::read_to_string(PATH).map_err(|error| Error::of_io(PATH, &error))?;
@@ -108,24 +109,25 @@ impl Socket {
     }
 }
 
-/// Waits until a collector has worked off what it had; returns the CPU time it took in all, and what was dropped.
+/// Waits until a collector has drained its queues. Returns its total CPU time and the number of dropped datagrams.
 pub fn settled(collector: &Process, port: u16, stop: &Stop) -> Result<(f64, u64)> {
-    let deadline = Instant::now() + QUIET_WITHIN;
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut before = collector.cpu_seconds()?;
     loop {
-        process::sleep(LOOK, stop);
+        process::sleep(POLL_INTERVAL, stop);
         let (now, socket) = (collector.cpu_seconds()?, Socket::of(port)?.unwrap_or_default());
-        if socket.waiting_bytes == 0 && now - before < LOOK.as_secs_f64() / 50.0 {
+        if socket.waiting_bytes == 0 && now - before < POLL_INTERVAL.as_secs_f64() / 50.0 {
             return Ok((now, socket.dropped));
         }
         if stop.requested() || Instant::now() > deadline {
-            return Err(Error::failed("the collector was not done in time"));
+            return Err(Error::failed("timed out waiting for the collector to drain its queues"));
         }
         before = now;
     }
 }
 
-/// Lines such as `3363: 00000000:3B24 00000000:0000 07 TX:RX ... DROPS`, with numbers in hexadecimal but for the last.
+/// Parses lines such as `3363: 00000000:3B24 00000000:0000 07 TX:RX ... DROPS`. The drop count is decimal, and the
+/// other fields used are hexadecimal.
 fn parse(table: &str, port: u16) -> Option<Socket> {
     let mut found = None;
     for line in table.lines().skip(1) {
@@ -142,11 +144,12 @@ fn parse(table: &str, port: u16) -> Option<Socket> {
     found
 }
 
-/// `rsyslogd  8.2302.0 (aka 2023.02) compiled with:`, `syslog-ng 3 (3.38.1)`.
-fn version(said: &str) -> &str {
-    let line = said.lines().next().unwrap_or_default();
+/// Extracts the version from output such as `rsyslogd  8.2302.0 (aka 2023.02) compiled with:` or `syslog-ng 3
+/// (3.38.1)`.
+fn version(output: &str) -> &str {
+    let line = output.lines().next().unwrap_or_default();
     let word = line.split_whitespace().map(|word| word.trim_matches(['(', ')'])).find(|word| word.contains('.'));
-    word.unwrap_or("of unknown version")
+    word.unwrap_or("(unknown version)")
 }
 
 #[cfg(test)]
@@ -169,6 +172,6 @@ mod tests {
     fn versions_are_found_in_the_first_line() {
         assert_eq!(version("rsyslogd  8.2302.0 (aka 2023.02) compiled with:\n\tPLATFORM: x.y"), "8.2302.0");
         assert_eq!(version("syslog-ng 3 (3.38.1)\nConfig version: 3.35"), "3.38.1");
-        assert_eq!(version(""), "of unknown version");
+        assert_eq!(version(""), "(unknown version)");
     }
 }

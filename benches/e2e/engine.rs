@@ -1,4 +1,4 @@
-//! The engine as a receiver: its configuration, how it is started, and what its report says.
+//! Configures and starts the engine as a receiver, and parses its report.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -10,23 +10,23 @@ use eventstream_support::totals::{Totals, is_balanced};
 use eventstream_support::{Error, NO_SHEDDING, Result};
 use serde_json::Value;
 
-use super::case::{Backend, Keeps};
-use super::server::ask;
+use super::case::{Backend, Persistence};
+use super::server::query;
 
-/// What a receiver says.
+/// Statistics reported by a receiver.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Taken {
-    /// Worked on, as are the events.
+pub struct ReceiverStats {
+    /// Number of datagrams processed.
     pub datagrams: u64,
     pub events: u64,
-    /// The time in which it found something to do.
+    /// Time that the receiver spent working, excluding idle polling.
     pub busy_seconds: f64,
     pub latency: Option<Latency>,
-    /// How many records of its log were synced together, on average.
-    pub together: Option<f64>,
+    /// Average number of log records per sync.
+    pub records_per_sync: Option<f64>,
 }
 
-/// In microseconds.
+/// Latency percentiles, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Latency {
     pub p50: f64,
@@ -34,39 +34,40 @@ pub struct Latency {
 }
 
 impl Latency {
-    /// Of a report's object with percentiles in nanoseconds.
+    /// Parses a JSON object of percentiles given in nanoseconds.
     pub fn of_json(value: &Value) -> Option<Self> {
         let micros = |key: &str| Some(value[key].as_f64()? / 1e3);
         Some(Latency { p50: micros("p50")?, p99: micros("p99")? })
     }
 }
 
-/// One engine to be started.
+/// Parameters for starting an engine.
 #[derive(Clone, Debug)]
 pub struct Engine<'a> {
     pub program: &'a Path,
-    /// For configuration, report and control socket.
-    pub folder: &'a Path,
+    /// Directory for the configuration file, the report and the control socket.
+    pub directory: &'a Path,
     pub iface: &'a str,
     pub cpu: usize,
     pub backend: Backend,
     pub port: u16,
-    /// Where it can be asked over HTTP while it runs.
+    /// Port of the HTTP admin server, if enabled.
     pub admin: Option<u16>,
-    /// Never waits.
+    /// Whether the engine busy-spins when idle.
     pub spins: bool,
-    /// How many of the load's topics its configuration has, all of one class: they are to differ in their number alone.
+    /// Number of topics to list in the configuration. They all have the same class, so that only their number varies
+    /// between candidates.
     pub topic_entries: u32,
-    pub keeps: Keeps,
-    /// Whether the port is one of its inputs.
+    pub persistence: Persistence,
+    /// Whether `port` is configured as an input.
     pub is_input: bool,
 }
 
 impl Engine<'_> {
     pub fn command(&self) -> Result<Command> {
-        let file = self.folder.join("engine.yaml");
+        let file = self.directory.join("engine.yaml");
         fs::write(&file, self.config()).map_err(|error| Error::of_io(&file.to_string_lossy(), &error))?;
-        // What an earlier measurement left must not be taken for this one's.
+        // Remove stale files from the previous measurement.
         let _ = fs::remove_file(self.report_file());
         let _ = fs::remove_dir_all(self.data_directory());
         let mut command = child_command(self.program);
@@ -79,13 +80,13 @@ impl Engine<'_> {
     }
 
     fn config(&self) -> String {
-        // What would be shed under load is no event less, only less work.
-        let socket = self.folder.join("control.sock");
+        // Disable load shedding, which would reduce the work done per received event.
+        let socket = self.directory.join("control.sock");
         let mut text =
             format!("log: {{level: error}}\ncontrol: {{socket: {}, {NO_SHEDDING}}}\n", socket.to_string_lossy());
         let (udp, tcp) = match self.backend {
             Backend::Tcp => (0, self.port),
-            // Not known to anybody.
+            // An arbitrary port that receives no traffic.
             _ if self.is_input => (self.port ^ 1, 0),
             _ => (self.port, 0),
         };
@@ -104,11 +105,11 @@ impl Engine<'_> {
             let entry = |number| format!("- {{name: load/{number:06}, class: realtime}}\n");
             text += &("topics:\n".to_owned() + &(0..self.topic_entries).map(entry).collect::<String>());
         }
-        if self.keeps != Keeps::Nothing {
+        if self.persistence != Persistence::Nothing {
             text += "topics: [{name: load/000000, class: transactional}]\n";
         }
-        let fsync = if self.keeps == Keeps::Synced { "always" } else { "every" };
-        if matches!(self.keeps, Keeps::Log | Keeps::Synced) {
+        let fsync = if self.persistence == Persistence::Synced { "always" } else { "every" };
+        if matches!(self.persistence, Persistence::Log | Persistence::Synced) {
             text += &format!("storage: {{directory: {}, fsync: {fsync}}}\n", self.data_directory().display());
         }
         if self.spins {
@@ -117,40 +118,40 @@ impl Engine<'_> {
         text
     }
 
-    /// Removes its files, and waits for the disk, so that the next measurement has it for itself.
+    /// Removes the data directory and syncs the disk, so that pending I/O does not affect the next measurement.
     pub fn clean_up(&self) {
         if fs::remove_dir_all(self.data_directory()).is_ok() {
             rustix::fs::sync();
         }
     }
 
-    /// Anew for each.
+    /// Returns the data directory, which is recreated for each measurement.
     fn data_directory(&self) -> PathBuf {
-        self.folder.join("data")
+        self.directory.join("data")
     }
 
     fn report_file(&self) -> PathBuf {
-        self.folder.join("report.json")
+        self.directory.join("report.json")
     }
 
-    /// How long it has been busy so far. Unlike its CPU time this leaves out what it spent looking in vain.
+    /// Returns the engine's busy time so far. Unlike CPU time, this excludes idle polling.
     pub fn busy_seconds(&self) -> Result<f64> {
-        let port = self.admin.ok_or_else(|| Error::failed("an engine without a port to ask it on"))?;
-        let answer = ask(port, "GET /report HTTP/1.0\r\n\r\n")?;
-        let body = answer.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
+        let port = self.admin.ok_or_else(|| Error::failed("cannot query the engine: its admin port is disabled"))?;
+        let response = query(port, "GET /report HTTP/1.0\r\n\r\n")?;
+        let body = response.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
         busy_seconds(&parsed(body)?)
     }
 
-    /// What its report says, once it has ended.
-    pub fn taken(&self) -> Result<Taken> {
+    /// Reads the report that the engine wrote on exit.
+    pub fn taken(&self) -> Result<ReceiverStats> {
         let path = self.report_file();
         let text = fs::read_to_string(&path).map_err(|error| Error::of_io(&path.to_string_lossy(), &error))?;
         taken(&text, self.backend)
     }
 }
 
-/// One whose books do not balance, or that did not receive as it was to, says nothing.
-fn taken(report: &str, backend: Backend) -> Result<Taken> {
+/// Parses an engine report. Fails if the ledger does not balance, or if AF_XDP was requested but not used.
+fn taken(report: &str, backend: Backend) -> Result<ReceiverStats> {
     let report = parsed(report)?;
     if !is_balanced(&report) {
         return Err(Error::failed(format!("the ledger does not balance: {}", report["ledger"]["imbalances"])));
@@ -158,48 +159,50 @@ fn taken(report: &str, backend: Backend) -> Result<Taken> {
     let queues = report["queues"].as_array().map(Vec::as_slice).unwrap_or_default();
     let by_xdp = queues.iter().filter(|queue| queue["mode"].as_str().is_some_and(|mode| mode.starts_with("xdp-")));
     if backend == Backend::Xdp && by_xdp.count() == 0 {
-        return Err(Error::failed(format!("no queue is on AF_XDP: {}", report["queues"])));
+        return Err(Error::failed(format!("no queue uses AF_XDP: {}", report["queues"])));
     }
     let totals = Totals::of(&report);
-    // A duplicate has been recognised, which is the work asked for. What was shed or lost was not worked on.
-    Ok(Taken {
+    // Detected duplicates count as processed. Shed and lost events do not.
+    Ok(ReceiverStats {
         datagrams: totals.parsed,
         events: totals.processed + totals.duplicate,
         busy_seconds: busy_seconds(&report)?,
         latency: Latency::of_json(&report["latency_ns"]["send_to_handler"]),
-        together: together(&report["counters"]),
+        records_per_sync: records_per_sync(&report["counters"]),
     })
 }
 
-fn together(counters: &Value) -> Option<f64> {
+fn records_per_sync(counters: &Value) -> Option<f64> {
     let syncs = counters["log_syncs"].as_f64().filter(|syncs| *syncs > 0.0)?;
     Some(counters["log_records_appended"].as_f64()? / syncs)
 }
 
 fn parsed(report: &str) -> Result<Value> {
-    serde_json::from_str(report).map_err(|error| Error::failed(format!("the engine's report: {error}")))
+    serde_json::from_str(report).map_err(|error| Error::failed(format!("cannot parse the engine's report: {error}")))
 }
 
-/// Of all its threads on the data path. Before anything has come it is zero.
+/// Returns the total busy time of all data path threads. It is zero until the first event arrives.
 fn busy_seconds(report: &Value) -> Result<f64> {
     let runners = report["runners"].as_array().map(Vec::as_slice).unwrap_or_default();
     let busy_ns: Option<u64> = runners.iter().map(|runner| runner["busy_ns"].as_u64()).sum();
     match busy_ns {
         Some(busy_ns) if !runners.is_empty() => Ok(busy_ns as f64 / 1e9),
-        _ => Err(Error::failed("the engine's report does not say how long it was busy")),
+        _ => Err(Error::failed("the engine's report does not include the busy time")),
     }
 }
 
-/// For both families, as the engine binds it. The XDP program steers it before it is bound, so it is chosen here.
+/// Returns a UDP port that is free for both IPv4 and IPv6. The port must be chosen in advance, because the XDP program
+/// steers it before the engine binds it.
 pub fn free_udp_port() -> Result<u16> {
     let bound = UdpSocket::bind("[::]:0").or_else(|_| UdpSocket::bind("0.0.0.0:0"));
-    let address = bound.and_then(|socket| socket.local_addr()).map_err(|error| Error::of_io("a free port", &error))?;
+    let address =
+        bound.and_then(|socket| socket.local_addr()).map_err(|error| Error::of_io("finding a free port", &error))?;
     Ok(address.port())
 }
 
 pub fn free_tcp_port() -> Result<u16> {
     let bound = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-    Ok(bound.map_err(|error| Error::of_io("a free port", &error))?.port())
+    Ok(bound.map_err(|error| Error::of_io("finding a free port", &error))?.port())
 }
 
 #[cfg(test)]
@@ -207,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_counts_only_with_balanced_books_and_the_right_way_in() {
+    fn report_requires_balanced_ledger_and_requested_backend() {
         let report = r#"{"ledger": {"balanced": true, "imbalances": [], "datagrams": {"parsed": 7},
             "events": {"processed": {"realtime": 5, "batch": 2}, "duplicate": 1, "lost": {"a": 9}}},
             "queues": [{"mode": "xdp-native-copy"}, {"mode": "socket"}],
@@ -215,12 +218,13 @@ mod tests {
             "latency_ns": {"send_to_handler": {"p50": 2500, "p99": 11000}},
             "counters": {"log_records_appended": 5, "log_syncs": 2}}"#;
         let latency = Some(Latency { p50: 2.5, p99: 11.0 });
-        let expected = Taken { datagrams: 7, events: 8, busy_seconds: 2.0, latency, together: Some(2.5) };
+        let expected =
+            ReceiverStats { datagrams: 7, events: 8, busy_seconds: 2.0, latency, records_per_sync: Some(2.5) };
         assert_eq!(taken(report, Backend::Xdp).unwrap(), expected);
         let unstamped = report.replace("send_to_handler", "rx_to_handler");
         assert_eq!(taken(&unstamped, Backend::Xdp).unwrap().latency, None);
         let unlogged = report.replace(r#""log_syncs": 2"#, r#""log_syncs": 0"#);
-        assert_eq!(taken(&unlogged, Backend::Xdp).unwrap().together, None);
+        assert_eq!(taken(&unlogged, Backend::Xdp).unwrap().records_per_sync, None);
         let before = report.replace("1500000000", "0").replace("500000000", "0");
         assert_eq!(taken(&before, Backend::Xdp).unwrap().busy_seconds, 0.0);
         assert!(taken(&report.replace("runners", "threads"), Backend::Xdp).is_err());
@@ -235,11 +239,11 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_listens_where_the_load_goes() {
-        let (program, folder) = (Path::new("/e"), Path::new("/f"));
+    fn config_listens_on_the_load_port() {
+        let (program, directory) = (Path::new("/e"), Path::new("/f"));
         let engine = |backend| Engine {
             program,
-            folder,
+            directory,
             iface: "e0",
             cpu: 1,
             backend,
@@ -247,7 +251,7 @@ mod tests {
             admin: None,
             spins: false,
             topic_entries: 0,
-            keeps: Keeps::Nothing,
+            persistence: Persistence::Nothing,
             is_input: false,
         };
         assert!(engine(Backend::Xdp).config().contains("{udp_port: 5, tcp_port: 0}"));

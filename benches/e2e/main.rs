@@ -1,16 +1,16 @@
-//! `cargo xtask bench e2e`: the engine beside what one would otherwise do, on a veth link of its own, and over TCP on
-//! loopback.
+//! End-to-end benchmark (`cargo xtask bench e2e`). Compares the engine with alternatives over a dedicated veth link and
+//! over loopback TCP.
 //!
 //! ```text
-//!   case ─► round      one measurement, of datagrams over the link
-//!            ├ stream  or of messages over TCP, to the engine or to others' servers (server)
-//!            ├ syslog  or of syslog messages over UDP, to the engine or to others' collectors (collector)
+//!   case ─► round      one measurement, by default of datagrams over the link
+//!            ├ stream  messages over TCP, to the engine or a third-party server (server)
+//!            ├ syslog  syslog over UDP, to the engine or a third-party collector (collector)
 //!            ├ engine  the engine as a receiver
-//!            └ child   a program that takes part
+//!            └ child   child process management
 //! ```
 //!
-//! A round measures every contestant of a case once, in turns, each with a receiver of its own and the same load from
-//! another CPU. What is compared are the figures within a round.
+//! A round measures each candidate of a case once. Each gets a new receiver process and the same load, generated on
+//! another CPU. Results are compared within a round.
 
 mod case;
 mod child;
@@ -36,10 +36,10 @@ use eventstream_support::signals::Stop;
 use eventstream_support::testbed::{Link, Options, Testbed};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result, TCP_PORT, UDP_PORT, process};
 
-use self::case::{Case, Contestant, Load, Receiver};
-use self::round::{Place, Round};
+use self::case::{Candidate, Case, Load, Receiver};
+use self::round::{Environment, Round};
 
-/// The programs a measurement needs.
+/// Paths of the binaries that a measurement needs.
 #[derive(Clone, Debug)]
 pub struct Programs {
     pub eventstream: PathBuf,
@@ -48,17 +48,17 @@ pub struct Programs {
     pub publish: PathBuf,
 }
 
-/// How much is measured.
+/// Number of rounds, and the duration of each measurement.
 #[derive(Clone, Copy, Debug)]
-pub struct Extent {
+pub struct RunLength {
     pub rounds: usize,
     pub seconds: f64,
 }
 
-const FULL: Extent = Extent { rounds: 7, seconds: 1.5 };
-const QUICK: Extent = Extent { rounds: 2, seconds: 0.5 };
+const FULL: RunLength = RunLength { rounds: 7, seconds: 1.5 };
+const QUICK: RunLength = RunLength { rounds: 2, seconds: 0.5 };
 
-/// The generator's CPU does the receiver's softirqs as well; the receiver has its own to itself.
+/// CPU assignment. The generator's CPU also handles the receiver's softirqs, and the receiver has a dedicated CPU.
 #[derive(Clone, Copy, Debug)]
 pub struct Cpus {
     generator: usize,
@@ -66,25 +66,28 @@ pub struct Cpus {
 }
 
 impl Cpus {
-    /// The generator has the one that the engine would leave to who waits for the disk.
-    fn chosen(programs: &Programs, folder: &Path) -> Result<Self> {
-        let file = folder.join("topology.yaml");
-        let config = format!("storage: {{directory: {}}}\n", folder.join("data").display());
+    /// Chooses the CPUs. The generator gets the CPU that the engine reserves for threads that block on disk I/O.
+    fn chosen(programs: &Programs, directory: &Path) -> Result<Self> {
+        let file = directory.join("topology.yaml");
+        let config = format!("storage: {{directory: {}}}\n", directory.join("data").display());
         fs::write(&file, config).map_err(|error| Error::of_io(&file.to_string_lossy(), &error))?;
         let generator = left_cpu(&programs.eventstream, &file)?;
         match allowed_cpus().into_iter().find(|cpu| *cpu != generator) {
             Some(receiver) => Ok(Self { generator, receiver }),
-            None => Err(Error::failed("generator and receiver need a CPU each, and there is only one")),
+            None => Err(Error::failed(
+                "this benchmark needs two CPUs, one for the generator and one for the receiver, but only one is \
+             available",
+            )),
         }
     }
 }
 
-/// A figure of every measurement.
+/// A metric computed from each measurement.
 struct Metric {
     name: &'static str,
     unit: &'static str,
     better: Better,
-    /// `None` where it means nothing.
+    /// Extracts the value, or returns `None` if the metric does not apply.
     of: fn(&Round) -> Option<f64>,
 }
 
@@ -95,7 +98,7 @@ const METRICS: &[Metric] = &[
     Metric { name: "CPU", unit: "ns/event", better: Better::Less, of: |round| Some(round.cpu) },
     Metric { name: "p50", unit: "µs", better: Better::Less, of: |round| Some(round.latency?.p50) },
     Metric { name: "p99", unit: "µs", better: Better::Less, of: |round| Some(round.latency?.p99) },
-    Metric { name: "records a sync", unit: "", better: Better::More, of: |round| round.together },
+    Metric { name: "records per sync", unit: "", better: Better::More, of: |round| round.records_per_sync },
 ];
 
 fn main() -> ExitCode {
@@ -106,7 +109,7 @@ fn run() -> Result<()> {
     let cases = case::select(&only());
     if cases.is_empty() {
         let names: Vec<&str> = case::CASES.iter().map(|case| case.name).collect();
-        return Err(Error::failed(format!("--only: no case has that in its name; there are {}", names.join(", "))));
+        return Err(Error::failed(format!("--only matches no case; the available cases are {}", names.join(", "))));
     }
     let directory = std::env::var_os(PROGRAMS_VARIABLE).map(PathBuf::from);
     let directory = directory.ok_or_else(|| Error::failed("start this benchmark with `cargo xtask bench e2e`"))?;
@@ -115,23 +118,23 @@ fn run() -> Result<()> {
     let programs = Programs { eventstream, blast, walk, publish };
     let run = Run::start("e2e");
     let stop = Stop::on_signals()?;
-    let extent = if is_quick() { QUICK } else { FULL };
-    let (rows, failures, generator) = measure(&programs, &cases, extent, &stop)?;
+    let run_length = if is_quick() { QUICK } else { FULL };
+    let (rows, failures, generator) = measure(&programs, &cases, run_length, &stop)?;
     let mut others = others(&cases);
-    others.extend(generator.map(|kind| format!("load by `{}`", kind.name())));
+    others.extend(generator.map(|kind| format!("load generator `{}`", kind.name())));
     let run = run.beside(others);
     run.report(&rows)?;
     if failures.is_empty() { run.publish(&rows) } else { Err(Error::failed(failures.join("; "))) }
 }
 
-/// Others' programs in these cases, with their versions.
+/// Returns the names and versions of the third-party programs that these cases use.
 fn others(cases: &[&Case]) -> Vec<String> {
-    let described = |contestant: &Contestant| match contestant.receiver {
+    let described = |candidate: &Candidate| match candidate.receiver {
         Receiver::Server(server) => Some(server.described()),
         Receiver::Collector(collector) => Some(collector.described()),
         Receiver::Engine(_) | Receiver::Walk(_) | Receiver::Disk(_) => None,
     };
-    let mut others: Vec<String> = cases.iter().flat_map(|case| case.contestants).filter_map(described).collect();
+    let mut others: Vec<String> = cases.iter().flat_map(|case| case.candidates).filter_map(described).collect();
     others.sort_unstable();
     others.dedup();
     others
@@ -141,20 +144,20 @@ fn others(cases: &[&Case]) -> Vec<String> {
 fn measure(
     programs: &Programs,
     cases: &[&Case],
-    extent: Extent,
+    run_length: RunLength,
     stop: &Stop,
 ) -> Result<(Vec<Row>, Vec<String>, Option<Kind>)> {
     let testbed = Testbed::create(&Options::bench())?;
     prepare(&testbed)?;
-    let folder = Folder::create(&testbed)?;
-    let cpus = Cpus::chosen(programs, &folder.0)?;
+    let directory = TempDirectory::create(&testbed)?;
+    let cpus = Cpus::chosen(programs, &directory.0)?;
     let fastest = fastest(programs, cases, &testbed)?;
-    let place = Place { programs, link: &testbed, cpus, fastest, folder: folder.0.clone(), stop };
+    let environment = Environment { programs, link: &testbed, cpus, fastest, directory: directory.0.clone(), stop };
     let (mut rows, mut failures) = (Vec::new(), Vec::new());
     for (number, case) in cases.iter().enumerate() {
-        let extent = case.extent(extent);
-        println!("{}: {} rounds of {}", case.name, extent.rounds, case.contestants.len());
-        match rounds(&place, case, extent, number) {
+        let run_length = case.run_length(run_length);
+        println!("{}: {} rounds, {} candidates", case.name, run_length.rounds, case.candidates.len());
+        match rounds(&environment, case, run_length, number) {
             Ok(rounds) => rows.extend(compare(case, &rounds)),
             Err(error) => failures.push(format!("{}: {error}", case.name)),
         }
@@ -165,7 +168,7 @@ fn measure(
     Ok((rows, failures, fastest))
 }
 
-/// What takes the place of live frames, if a case has them.
+/// Returns the fastest available generator, if any case uses live frames.
 fn fastest(programs: &Programs, cases: &[&Case], link: &Link) -> Result<Option<Kind>> {
     if !cases.iter().any(|case| matches!(case.load, Load::Datagrams { kind: Kind::TestRun, .. })) {
         return Ok(None);
@@ -176,35 +179,36 @@ fn fastest(programs: &Programs, cases: &[&Case], link: &Link) -> Result<Option<K
     Ok(Some(generator.kind))
 }
 
-/// In-kernel frames are taken by a veth end only that polls: one with an XDP program or, for the kernel's sockets, GRO.
+/// Enables GRO on the link. A veth interface only receives in-kernel frames in NAPI mode, which requires either an XDP
+/// program or GRO.
 fn prepare(link: &Link) -> Result<()> {
     process::capture(tool("ethtool").args(["-K", &link.iface, "gro", "on"])).map(drop)
 }
 
-/// Whether it has to be left out, being another's and not installed.
-fn is_absent(contestant: &Contestant) -> bool {
-    match contestant.receiver {
+/// Returns whether the candidate is a third-party program that is not installed.
+fn is_absent(candidate: &Candidate) -> bool {
+    match candidate.receiver {
         Receiver::Server(server) => server.program().is_none(),
         Receiver::Collector(collector) => collector.program().is_none(),
         Receiver::Engine(_) | Receiver::Walk(_) | Receiver::Disk(_) => false,
     }
 }
 
-/// The figures of each contestant, round by round; none of one that is absent.
-fn rounds(place: &Place, case: &Case, extent: Extent, number: usize) -> Result<Vec<Vec<Round>>> {
-    let count = case.contestants.len();
+/// Returns each candidate's results per round. The list is empty for a candidate that is not installed.
+fn rounds(environment: &Environment, case: &Case, run_length: RunLength, number: usize) -> Result<Vec<Vec<Round>>> {
+    let count = case.candidates.len();
     let mut rounds = vec![Vec::new(); count];
-    for turn in 0..extent.rounds {
-        // Each round starts with another contestant, because the first one after a pause may meet different conditions.
+    for turn in 0..run_length.rounds {
+        // Rotate the order each round, because the first measurement after a pause may run under different conditions.
         for index in (0..count).map(|step| (turn + step) % count) {
-            let contestant = &case.contestants[index];
-            if is_absent(contestant) {
+            let candidate = &case.candidates[index];
+            if is_absent(candidate) {
                 continue;
             }
             let producer = producer(number, turn);
-            let round = place
-                .measure(case, contestant, extent.seconds, producer)
-                .map_err(|error| Error::failed(format!("{}: {error}", contestant.name)))?;
+            let round = environment
+                .measure(case, candidate, run_length.seconds, producer)
+                .map_err(|error| Error::failed(format!("{}: {error}", candidate.name)))?;
             rounds[index].push(round);
         }
     }
@@ -219,18 +223,18 @@ fn compare(case: &Case, rounds: &[Vec<Round>]) -> Vec<Row> {
         if ours.is_empty() {
             continue;
         }
-        for (index, contestant) in case.contestants.iter().enumerate().skip(1) {
+        for (index, candidate) in case.candidates.iter().enumerate().skip(1) {
             let what = (case.name, metric.name, metric.unit);
-            rows.push(Row::of_rounds(what, &ours, contestant.name, &values(index), metric.better));
+            rows.push(Row::of_rounds(what, &ours, candidate.name, &values(index), metric.better));
         }
     }
     rows
 }
 
-/// Named by the testbed, so that what a killed run left is found and replaced by the next of that name.
-struct Folder(PathBuf);
+/// A temporary directory named after the testbed, so that a later run replaces any files left by a killed run.
+struct TempDirectory(PathBuf);
 
-impl Folder {
+impl TempDirectory {
     fn create(link: &Link) -> Result<Self> {
         let path = std::env::temp_dir().join(&link.namespace);
         let _ = fs::remove_dir_all(&path);
@@ -239,7 +243,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDirectory {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }

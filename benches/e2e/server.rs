@@ -1,4 +1,4 @@
-//! Others' servers: how they are started, and what they say they have taken in.
+//! Starts third-party servers and queries their message counts.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::case::Server;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Server {
     fn program_name(self) -> &'static str {
@@ -22,7 +22,7 @@ impl Server {
         }
     }
 
-    /// By the load program's name for it.
+    /// Returns the protocol name to pass to the generator.
     pub fn protocol(self) -> &'static str {
         match self {
             Server::Nats => "nats",
@@ -30,25 +30,26 @@ impl Server {
         }
     }
 
-    /// `None` where it is not installed.
+    /// Returns the path of the executable, or `None` if it is not installed.
     pub fn program(self) -> Option<PathBuf> {
         find_program(self.program_name())
     }
 
-    /// Name and version, or that it is absent.
+    /// Returns the server's name and version, or a note that it is not installed.
     pub fn described(self) -> String {
         let name = self.program_name();
         match self.program() {
-            None => format!("{name} absent"),
+            None => format!("{name} not installed"),
             Some(program) => {
-                let said = capture(Command::new(program).arg("--version")).unwrap_or_default();
-                format!("{name} {}", version(&said))
+                let output = capture(Command::new(program).arg("--version")).unwrap_or_default();
+                format!("{name} {}", version(&output))
             }
         }
     }
 
-    /// The command that starts it without storage, on one CPU if given. `monitor` is its second port, for HTTP.
-    pub fn command(self, cpu: Option<usize>, port: u16, monitor: u16, folder: &Path) -> Result<Command> {
+    /// Returns the command that starts the server without persistence, pinned to `cpu` if given. `monitor` is its HTTP
+    /// monitoring port.
+    pub fn command(self, cpu: Option<usize>, port: u16, monitor: u16, directory: &Path) -> Result<Command> {
         let missing = |name: &str| Error::failed(format!("{name} is not installed"));
         let program = self.program().ok_or_else(|| missing(self.program_name()))?;
         let mut command = match cpu {
@@ -59,7 +60,7 @@ impl Server {
             }
             None => child_command(program),
         };
-        command.current_dir(folder).stderr(Stdio::null());
+        command.current_dir(directory).stderr(Stdio::null());
         let port = port.to_string();
         match self {
             Server::Nats => command.args(["-a", "127.0.0.1", "-p", &port, "-m", &monitor.to_string()]),
@@ -68,56 +69,56 @@ impl Server {
         Ok(command)
     }
 
-    /// Messages it has taken in, by its own count.
+    /// Returns the number of messages that the server reports having received.
     pub fn messages(self, port: u16, monitor: u16) -> Result<u64> {
-        let (said, count) = match self {
+        let (output, count) = match self {
             Server::Nats => {
-                let said = ask(monitor, "GET /varz HTTP/1.0\r\n\r\n")?;
-                let count = in_msgs(&said);
-                (said, count)
+                let output = query(monitor, "GET /varz HTTP/1.0\r\n\r\n")?;
+                let count = in_msgs(&output);
+                (output, count)
             }
             Server::Redis => {
-                let said = ask(port, "INFO commandstats\r\nQUIT\r\n")?;
-                let count = publish_calls(&said);
-                (said, count)
+                let output = query(port, "INFO commandstats\r\nQUIT\r\n")?;
+                let count = publish_calls(&output);
+                (output, count)
             }
         };
         count.ok_or_else(|| {
-            let start: String = said.chars().take(200).collect();
-            Error::failed(format!("{} does not say what it has taken in: {start:?}", self.program_name()))
+            let start: String = output.chars().take(200).collect();
+            Error::failed(format!("{} did not report a message count: {start:?}", self.program_name()))
         })
     }
 }
 
-/// Everything that is answered until the server closes.
-pub fn ask(port: u16, question: &str) -> Result<String> {
+/// Sends a request and reads the response until the server closes the connection.
+pub fn query(port: u16, request: &str) -> Result<String> {
     let exchange = || {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-        stream.set_read_timeout(Some(ANSWER_WITHIN))?;
-        stream.write_all(question.as_bytes())?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer)?;
-        Ok(String::from_utf8_lossy(&answer).into_owned())
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        stream.write_all(request.as_bytes())?;
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response)?;
+        Ok(String::from_utf8_lossy(&response).into_owned())
     };
-    exchange().map_err(|error: std::io::Error| Error::of_io(&format!("asking the server on port {port}"), &error))
+    exchange().map_err(|error: std::io::Error| Error::of_io(&format!("querying the server on port {port}"), &error))
 }
 
-fn in_msgs(answer: &str) -> Option<u64> {
-    let (_, body) = answer.split_once("\r\n\r\n")?;
+fn in_msgs(response: &str) -> Option<u64> {
+    let (_, body) = response.split_once("\r\n\r\n")?;
     serde_json::from_str::<Value>(body).ok()?["in_msgs"].as_u64()
 }
 
-/// A server that has never been told to publish does not have the line.
-fn publish_calls(answer: &str) -> Option<u64> {
-    let (_, rest) = answer.split_once("cmdstat_publish:calls=")?;
+/// Parses the number of `PUBLISH` calls. Redis omits the line until the first call.
+fn publish_calls(response: &str) -> Option<u64> {
+    let (_, rest) = response.split_once("cmdstat_publish:calls=")?;
     rest.split(',').next()?.parse().ok()
 }
 
-/// `nats-server: v2.9.10`, `Redis server v=7.0.15 sha=00000000:0 …`.
-fn version(said: &str) -> &str {
+/// Extracts the version from output such as `nats-server: v2.9.10` or `Redis server v=7.0.15 sha=00000000:0 …`.
+fn version(output: &str) -> &str {
     let of_word = |word: &'_ str| word.starts_with('v') && word.contains(|character: char| character.is_ascii_digit());
-    let word = said.split_whitespace().find(|word| of_word(word));
-    word.map_or("of unknown version", |word| word.trim_start_matches("v=").trim_start_matches('v'))
+    let word = output.split_whitespace().find(|word| of_word(word));
+    word.map_or("(unknown version)", |word| word.trim_start_matches("v=").trim_start_matches('v'))
 }
 
 #[cfg(test)]
@@ -125,13 +126,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_of_all_servers_are_parsed() {
+    fn server_responses_are_parsed() {
         assert_eq!(in_msgs("HTTP/1.0 200 OK\r\nA: b\r\n\r\n{\"in_msgs\": 7, \"out_msgs\": 0}"), Some(7));
         assert_eq!(in_msgs("HTTP/1.0 404 Not Found\r\n\r\n"), None);
         assert_eq!(publish_calls("$9\r\n# Commandstats\r\ncmdstat_publish:calls=12,usec=3\r\n+OK\r\n"), Some(12));
         assert_eq!(publish_calls("+OK\r\n"), None);
         assert_eq!(version("nats-server: v2.9.10\n"), "2.9.10");
         assert_eq!(version("Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64"), "7.0.15");
-        assert_eq!(version(""), "of unknown version");
+        assert_eq!(version(""), "(unknown version)");
     }
 }

@@ -1,15 +1,15 @@
-//! The end-to-end benchmark, in small: every contestant receives on a real link or over TCP, and what they say becomes rows.
-//! How fast anything is, is of no interest here.
+//! Smoke tests for the end-to-end benchmark. They check that every candidate receives traffic and produces result rows,
+//! and ignore performance.
 
 use eventstream_tests::{binaries, skipped, veth};
 
 use super::*;
 
-/// One round of the case; `None` if that cannot be had here.
+/// Runs one round of a case. Returns `None` if the test must be skipped on this machine.
 fn rows(test: &str, name: &str) -> Option<(Vec<Row>, usize)> {
     let _turn = veth::turn();
     if allowed_cpus().len() < 2 {
-        skipped(test, "generator and receiver need a CPU each");
+        skipped(test, "needs two CPUs, one for the generator and one for the receiver");
         return None;
     }
     let programs = Programs {
@@ -19,8 +19,8 @@ fn rows(test: &str, name: &str) -> Option<(Vec<Row>, usize)> {
         publish: binaries::publish().to_path_buf(),
     };
     let cases = &case::select(name)[..1];
-    let extent = Extent { rounds: 1, seconds: 0.2 };
-    let (rows, failures, _) = match measure(&programs, cases, extent, &Stop::default()) {
+    let run_length = RunLength { rounds: 1, seconds: 0.2 };
+    let (rows, failures, _) = match measure(&programs, cases, run_length, &Stop::default()) {
         Ok(measured) => measured,
         Err(Error::NotPermitted(reason)) => {
             skipped(test, &reason);
@@ -34,17 +34,17 @@ fn rows(test: &str, name: &str) -> Option<(Vec<Row>, usize)> {
         let figures = against.iter().flatten().chain([&row.ours.median]).copied().collect::<Vec<_>>();
         assert!(figures.iter().all(|figure| figure.is_finite() && *figure > 0.0), "{row:?}");
     }
-    Some((rows, cases[0].contestants.len() - 1))
+    Some((rows, cases[0].candidates.len() - 1))
 }
 
 #[test]
-fn every_way_in_is_measured_beside_the_engine() {
-    let Some((rows, others)) = rows("every_way_in_is_measured_beside_the_engine", "xdp_23ev") else { return };
+fn every_receiver_is_compared_with_the_engine() {
+    let Some((rows, others)) = rows("every_receiver_is_compared_with_the_engine", "xdp_23ev") else { return };
     let of = |metric: &str| rows.iter().filter(|row| row.metric == metric).collect::<Vec<_>>();
     for metric in ["throughput", "delivered", "busy", "CPU"] {
         assert_eq!(of(metric).len(), others, "{metric}");
     }
-    let theirs = |row: &Row| row.against.expect("it is ours").theirs.median;
+    let theirs = |row: &Row| row.against.expect("built-in baselines are always available").theirs.median;
     assert!(of("delivered").iter().all(|row| row.ours.median <= 100.0 && theirs(row) <= 100.0));
 }
 
@@ -59,23 +59,23 @@ fn servers_that_are_installed_are_measured_over_tcp() {
 }
 
 #[test]
-fn however_many_connections_there_are_the_pace_is_the_same() {
-    let Some((rows, others)) = rows("however_many_connections_there_are_the_pace_is_the_same", "tcp_10k") else {
+fn connection_counts_are_compared_at_a_fixed_rate() {
+    let Some((rows, others)) = rows("connection_counts_are_compared_at_a_fixed_rate", "tcp_10k") else {
         return;
     };
-    assert_eq!(rows.len(), 3 * others, "no throughput, which is the load's choice");
+    assert_eq!(rows.len(), 3 * others, "a fixed-rate load has no throughput row");
 }
 
 #[test]
-fn how_old_events_are_is_measured_at_a_pace() {
-    let Some((rows, others)) = rows("how_old_events_are_is_measured_at_a_pace", "latency_10k") else { return };
+fn latency_is_measured_at_a_fixed_rate() {
+    let Some((rows, others)) = rows("latency_is_measured_at_a_fixed_rate", "latency_10k") else { return };
     for metric in ["delivered", "busy", "CPU", "p50", "p99"] {
         assert_eq!(rows.iter().filter(|row| row.metric == metric).count(), others, "{metric}");
     }
 }
 
 fn round(throughput: Option<f64>, cpu: f64) -> Round {
-    Round { throughput, delivered: 50.0, busy: 100.0, cpu, latency: None, together: None }
+    Round { throughput, delivered: 50.0, busy: 100.0, cpu, latency: None, records_per_sync: None }
 }
 
 #[test]

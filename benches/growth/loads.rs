@@ -1,4 +1,5 @@
-//! One load for each thing that can grow. Events go round all topics, connections, subscriptions or names, and each is delivered once at most.
+//! One load per scaling dimension. Events are spread round-robin over the topics, connections or subscriptions, and
+//! each is delivered at most once.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -11,25 +12,26 @@ use eventstream_tests::data_folder::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, sum};
 use eventstream_tests::subscriber::{Incoming, Subscriber};
 
-/// Events in one write of a connection that takes turns with others.
+/// Number of events that a connection writes before the next connection takes its turn.
 const WRITE_EVENTS: usize = 200;
-/// Events that are published before the subscriber reads them: they fit into its backlog.
+/// Number of events published before the subscriber reads. Small enough to fit in its backlog.
 const WINDOW_EVENTS: usize = 2000;
-/// Consecutive events for one durable name. The engine writes once for each name with events, which is then as often for few names as for many.
+/// Number of consecutive events per durable subscription. The engine does one write per subscription with pending
+/// events, so this keeps the write count independent of the number of subscriptions.
 const RUN_EVENTS: usize = 20;
-/// Requests of a subscriber that may wait for the engine.
+/// Maximum number of pipelined subscribe requests.
 const REQUESTS: usize = 100;
 
 pub struct Cost {
-    /// CPU time of all the engine's threads for an event.
+    /// CPU time per event, summed over all engine threads.
     pub event_ns: f64,
     pub resident_bytes: u64,
-    /// CPU time before the first event.
+    /// CPU time used before the first event.
     pub set_up: Duration,
 }
 
 impl Cost {
-    /// Runs a load of `events` events, and ends the engine.
+    /// Runs a load of `events` events, then shuts down the engine.
     fn of(engine: Engine, events: usize, load: impl FnOnce()) -> Self {
         let set_up = engine.cpu_time();
         load();
@@ -45,7 +47,7 @@ fn topic(number: usize) -> String {
     format!("sensor/{number:06}")
 }
 
-/// Frames of 64 bytes.
+/// Encodes one 64-byte frame per number.
 fn frames(numbers: impl Iterator<Item = usize>, topics: usize) -> Vec<u8> {
     numbers.map(|number| event(Priority::Medium, &topic(number % topics), &[0; 44])).collect::<Vec<_>>().concat()
 }
@@ -75,15 +77,15 @@ pub fn subscriptions(count: usize, events: usize) -> Cost {
 }
 
 pub fn durable_names(count: usize, events: usize) -> Cost {
-    let folder = DataDir::new();
+    let directory = DataFolder::new();
     let setup = Setup::default().config("subscriptions: {per_connection: 10000, names: 10000}\n");
-    deliver(setup.config(&folder.storage("")).start(), count, events, true)
+    deliver(setup.config(&directory.storage("")).start(), count, events, true)
 }
 
-/// An engine that starts with a log of `records`, and appends to it for a durable subscriber.
+/// Measures an engine that starts with `records` records in its log and appends events for a durable subscriber.
 pub fn log_size(records: usize, events: usize) -> Cost {
-    let folder = DataDir::new();
-    let setup = Setup::default().config(&folder.storage(""));
+    let directory = DataFolder::new();
+    let setup = Setup::default().config(&directory.storage(""));
     let first = setup.start();
     let publishers = [connect(first.tcp_port())];
     Cost::of(first, records, || publish_in_turns(&publishers, records));

@@ -1,7 +1,8 @@
-//! A real engine with ten times as much of one thing, under the same load: what an event costs then, and how much memory the engine takes.
+//! Scaling benchmark. Measures how CPU time per event and memory use change when one dimension grows tenfold under the
+//! same load.
 //!
-//! `cargo xtask bench growth` runs this and makes the table. Run as a test, each case is passed through once at a hundredth of its size, and
-//! every event must arrive.
+//! Run it with `cargo xtask bench growth`. As a test, it runs each case once at 1% of its size and checks that every
+//! event arrives.
 
 mod loads;
 
@@ -17,7 +18,7 @@ struct Case {
     name: &'static str,
     size: usize,
     events: usize,
-    /// Takes a size and a number of events.
+    /// Runs the load, given a size and an event count.
     load: fn(usize, usize) -> Cost,
 }
 
@@ -31,12 +32,13 @@ const CASES: [Case; 5] = [
 
 fn main() -> ExitCode {
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).expect("a soft limit can be raised");
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
+        .expect("failed to raise the soft limit on open files");
     measure_cases("growth", &CASES, |case| case.name, measure)
 }
 
 fn measure(case: &Case) -> Vec<Row> {
-    let (rounds, divisor) = match Effort::asked() {
+    let (rounds, divisor) = match Effort::requested() {
         Effort::Test => (1, 100),
         Effort::Quick => (1, 1),
         Effort::Full => (7, 1),
@@ -50,6 +52,6 @@ fn measure(case: &Case) -> Vec<Row> {
     vec![
         row("CPU", "ns/event", |cost| cost.event_ns),
         row("memory", "MB", |cost| cost.resident_bytes as f64 / 1e6),
-        row("CPU to set up", "ms", |cost| cost.set_up.as_secs_f64() * 1e3),
+        row("setup CPU time", "ms", |cost| cost.set_up.as_secs_f64() * 1e3),
     ]
 }

@@ -1,4 +1,4 @@
-//! Queues of other crates, for one producer and for many.
+//! Single-producer and multi-producer queues from other crates, used as baselines.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use disruptor::{
 use crate::descriptor::Descriptor;
 use crate::transfer::{Receiver, Sender};
 
-/// Sends one after the other, for queues that have no batches.
+/// Sends descriptors one at a time, for queues without a batch API.
 #[inline(always)]
 fn send_each(producer: u32, first: u32, count: u32, mut send: impl FnMut(Descriptor) -> bool) -> u32 {
     for index in 0..count {
@@ -52,7 +52,7 @@ pub fn array_queue<const P: usize>(depth: usize) -> ([Arc<ArrayQueue<Descriptor>
     (std::array::from_fn(|_| queue.clone()), queue)
 }
 
-/// The disruptor's producers differ in type only.
+/// Adapter for both the single-producer and multi-producer disruptor.
 pub struct DisruptorSender<D>(D);
 
 impl<D: Producer<Descriptor> + Send> Sender for DisruptorSender<D> {
@@ -67,18 +67,19 @@ impl<D: Producer<Descriptor> + Send> Sender for DisruptorSender<D> {
                 *slot = Descriptor::new(producer, first + index as u32);
             }
         });
-        // A batch fits whole or is refused: what is missing is waited for, as with a claim of ours.
+        // Batches are all-or-nothing, as with our queue. The caller retries until there is space.
         if published.is_ok() { count } else { 0 }
     }
 }
 
-/// The trait both barriers implement is the crate's own.
+/// Implements `Receiver` for a poller. This is a macro because the barriers' common trait is private to the disruptor
+/// crate.
 macro_rules! receive_by_polling {
     ($barrier:ty) => {
         impl Receiver for EventPoller<Descriptor, $barrier> {
             #[inline]
             fn receive(&mut self, _: u32, mut see: impl FnMut(&Descriptor)) -> u32 {
-                // All there is: with a limit it would look for the end of what is published anew each time.
+                // Take all available events. With a limit, each poll would rescan for the last published event.
                 let Ok(mut events) = self.poll() else { return 0 };
                 let mut count = 0;
                 for descriptor in &mut events {
@@ -97,7 +98,7 @@ receive_by_polling!(MultiProducerBarrier);
 pub type Single = DisruptorSender<SingleProducer<Descriptor, SingleConsumerBarrier>>;
 pub type Multi = DisruptorSender<MultiProducer<Descriptor, SingleConsumerBarrier>>;
 
-/// Its own wait strategy is never used: the consumer polls.
+/// Creates a single-producer disruptor. Its wait strategy is unused because the consumer polls.
 pub fn disruptor_single(depth: usize) -> ([Single; 1], EventPoller<Descriptor, SingleProducerBarrier>) {
     let builder = disruptor::build_single_producer(depth, Descriptor::default, BusySpin);
     let (poller, builder) = builder.new_event_poller();

@@ -1,8 +1,8 @@
-//! Contestants measured in turns.
+//! Interleaves the measurements of a case's candidates.
 //!
-//! Criterion measures one benchmark after the other; on a machine that other work disturbs, the later one then meets
-//! another machine than the first. Here a round runs every contestant once, beginning with another one each time, and
-//! criterion is handed the rounds' results whenever it asks for a sample of a contestant.
+//! Criterion runs benchmarks sequentially, so on a noisy machine each one sees different conditions. Instead, each
+//! round here runs every candidate once, in rotating order. When criterion requests a sample, it gets the result of one
+//! of these rounds.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -10,24 +10,25 @@ use std::time::Duration;
 use eventstream_harness::Effort;
 use eventstream_harness::row::{Better, Row};
 
-/// What criterion takes for one iteration: single operations of a few nanoseconds would be rounded.
+/// Number of operations per criterion iteration. A single operation takes a few nanoseconds and would suffer from
+/// rounding.
 pub const OPERATIONS: u64 = 1_000;
 
-/// How long criterion warms up: the first round does that for all contestants.
+/// Criterion's warm-up time. It is minimal because the first round warms up all candidates.
 pub const WARM_UP: Duration = Duration::from_millis(1);
 
-/// How much is done.
+/// The size of a benchmark run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Scale {
     Full,
     Quick,
-    /// Only what comes out matters, not how long it takes.
+    /// Checks correctness only, not timing.
     Test,
 }
 
 impl Scale {
     pub fn of_process() -> Self {
-        match Effort::asked() {
+        match Effort::requested() {
             Effort::Test => Self::Test,
             Effort::Quick => Self::Quick,
             Effort::Full => Self::Full,
@@ -47,23 +48,23 @@ impl Scale {
     }
 }
 
-/// What one round of a contestant took.
+/// The operation count and duration of one round of a candidate.
 pub struct Round {
     pub operations: u64,
     pub time: Duration,
 }
 
-/// A contestant, ready to run. It checks its own results and panics when they are wrong.
+/// Runs one round of a candidate. Panics if the candidate produces wrong results.
 pub type Run = Box<dyn FnMut() -> Round>;
 
-/// A fact about a contestant that is no time, such as its memory.
+/// A measurement other than time, such as memory use.
 pub struct Fact {
     pub metric: &'static str,
     pub unit: &'static str,
     pub value: f64,
 }
 
-/// A contestant as it was made, with the facts found on the way.
+/// A constructed candidate, with the measurements taken during its construction.
 pub struct Made {
     pub run: Run,
     pub facts: Vec<Fact>,
@@ -75,7 +76,7 @@ impl From<Run> for Made {
     }
 }
 
-/// One row of a comparison: which contestant is ours, and which it is held against.
+/// A comparison between one of our candidates and its baselines, given as indices.
 pub struct Comparison {
     pub case: &'static str,
     pub ours: usize,
@@ -84,17 +85,17 @@ pub struct Comparison {
 
 pub struct Case {
     pub name: &'static str,
-    pub contestants: Vec<&'static str>,
+    pub candidates: Vec<&'static str>,
     pub comparisons: Vec<Comparison>,
-    /// Makes the contestants, in the same order. Called when the case is really run: tables are large.
+    /// Builds the candidates, in the order of their names. Called lazily because the tables are large.
     make: Box<dyn Fn() -> Vec<Made>>,
 }
 
 impl Case {
-    /// The first contestant is ours, and is compared with all others.
-    pub fn new(name: &'static str, contestants: &[&'static str], make: impl Fn() -> Vec<Made> + 'static) -> Self {
-        let comparisons = vec![Comparison { case: name, ours: 0, baselines: (1..contestants.len()).collect() }];
-        Self { name, contestants: contestants.to_vec(), comparisons, make: Box::new(make) }
+    /// Creates a case that compares the first candidate with all the others.
+    pub fn new(name: &'static str, candidates: &[&'static str], make: impl Fn() -> Vec<Made> + 'static) -> Self {
+        let comparisons = vec![Comparison { case: name, ours: 0, baselines: (1..candidates.len()).collect() }];
+        Self { name, candidates: candidates.to_vec(), comparisons, make: Box::new(make) }
     }
 
     pub fn with_comparisons(self, comparisons: Vec<Comparison>) -> Self {
@@ -102,7 +103,7 @@ impl Case {
     }
 
     pub fn turns(&self) -> RefCell<Turns<'_>> {
-        let count = self.contestants.len();
+        let count = self.candidates.len();
         RefCell::new(Turns {
             make: &self.make,
             made: Vec::new(),
@@ -118,13 +119,13 @@ impl Case {
             for &index in &comparison.baselines {
                 let theirs = turns.measured(index);
                 if !ours.is_empty() {
-                    rows.push(of_times(comparison.case, ours, self.contestants[index], theirs));
+                    rows.push(of_times(comparison.case, ours, self.candidates[index], theirs));
                 }
             }
         }
         if let Some((ours, others)) = turns.made.split_first() {
             for fact in &ours.facts {
-                for (made, name) in others.iter().zip(&self.contestants[1..]) {
+                for (made, name) in others.iter().zip(&self.candidates[1..]) {
                     let same = made.facts.iter().find(|other| other.metric == fact.metric);
                     rows.extend(same.map(|other| of_facts(self.name, fact, name, other.value)));
                 }
@@ -134,24 +135,24 @@ impl Case {
     }
 }
 
-/// The rounds of a case while it is measured.
+/// State of a case that is being measured.
 pub struct Turns<'a> {
     make: &'a dyn Fn() -> Vec<Made>,
     made: Vec<Made>,
-    /// Nanoseconds an operation in every round, for each contestant.
+    /// Nanoseconds per operation, indexed by candidate and then by round.
     rounds: Vec<Vec<f64>>,
-    /// How many of them criterion has been shown, for each contestant.
+    /// Number of samples already returned to criterion, indexed by candidate.
     shown: Vec<usize>,
 }
 
 impl Turns<'_> {
-    /// The time of a round, scaled to as many iterations as criterion believes it asked for. For the first contestant a
-    /// new round is run; the others are shown their part of those rounds afterwards, again from the start if need be.
+    /// Returns the duration of a round, scaled to `iterations`. Sampling the first candidate runs a new round. The
+    /// other candidates replay their results from those rounds, wrapping around if necessary.
     pub fn sample(&mut self, index: usize, iterations: u64) -> Duration {
         if index == 0 || self.rounds[index].is_empty() {
             self.round();
         } else {
-            // Criterion warms up until a millisecond has passed, and asks for twice as much each time.
+            // Criterion doubles the iteration count until the warm-up time has elapsed, so let it elapse.
             std::thread::sleep(WARM_UP);
         }
         let rounds = &self.rounds[index];
@@ -160,7 +161,7 @@ impl Turns<'_> {
         Duration::from_secs_f64(nanoseconds * OPERATIONS as f64 * iterations as f64 / 1e9)
     }
 
-    /// Every round but the first, in which caches and branch predictors are cold.
+    /// Returns a candidate's results without the first round, in which caches and branch predictors are cold.
     fn measured(&self, index: usize) -> &[f64] {
         self.rounds[index].get(1..).unwrap_or_default()
     }
@@ -168,7 +169,7 @@ impl Turns<'_> {
     fn round(&mut self) {
         if self.made.is_empty() {
             self.made = (self.make)();
-            assert_eq!(self.made.len(), self.rounds.len(), "a name for each contestant");
+            assert_eq!(self.made.len(), self.rounds.len(), "every candidate needs a name");
         }
         let (count, begun) = (self.made.len(), self.rounds[0].len());
         for index in (0..count).map(|turn| (begun + turn) % count) {
@@ -178,13 +179,13 @@ impl Turns<'_> {
     }
 }
 
-/// From nanoseconds an operation, round by round.
+/// Builds a throughput row from per-round times in nanoseconds per operation.
 fn of_times(case: &str, ours: &[f64], baseline: &str, theirs: &[f64]) -> Row {
     let rates = |nanoseconds: &[f64]| nanoseconds.iter().map(|ns| 1e3 / ns).collect::<Vec<_>>();
     Row::of_rounds((case, "throughput", "M/s"), &rates(ours), baseline, &rates(theirs), Better::More)
 }
 
-/// For what is better the less it is, and the same in every round.
+/// Builds a row for a metric that is constant across rounds and for which lower is better.
 fn of_facts(case: &str, fact: &Fact, baseline: &str, theirs: f64) -> Row {
     Row::of_rounds((case, fact.metric, fact.unit), &[fact.value], baseline, &[theirs], Better::Less)
 }

@@ -1,9 +1,10 @@
-//! Claims in a table that remembers 10 million ids, one in ten of them a duplicate of an id drawn from the younger half of
-//! what is remembered.
+//! Benchmarks claims in a deduplication table that holds 10 million ids. One in ten claims duplicates an id from the
+//! newer half of the table.
 //!
-//! With expiry every table is full: for each new id an old one expires. Our table expires ids by the time that each claim passes; won claims
-//! are also finished, which the map does not need. Without expiry the tables start at the same size and grow by the ids of the rounds.
-//! Memory is the allocated heap once all ids are in.
+//! With expiry, every table is full, and one id expires for each new id. Our table expires ids based on the timestamp
+//! passed to each claim. It must also finish each successful claim, which the map does not need to do. Without expiry,
+//! the tables start at the same size and grow with each round. Memory use is the heap size after the table has been
+//! filled.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -17,21 +18,21 @@ use crate::machine;
 use crate::maps::MapClaims;
 use crate::transfer::wait_until;
 
-/// What the contestants of one case take together for each id, and some.
-const BYTES_AN_ID: u64 = 500;
-/// For all ids together: about 170,000 events a second.
+/// Combined memory use per id of all candidates in a case, with a margin.
+const BYTES_PER_ID: u64 = 500;
+/// Deduplication window. With 10 million ids, it corresponds to about 170,000 events per second.
 const WINDOW_NS: u64 = 60_000_000_000;
 const NAMES: &[&str] = &["ours", "scc", "ours, one by one"];
 const NAMES_NO_EXPIRY: &[&str] = &["ours without expiry", "scc", "ours with expiry"];
-/// Places of the map, and of the second one of ours, among the names.
+/// Index of the map in the name lists. `LAST` is the index of our second variant.
 const MAP: usize = 1;
 const LAST: usize = 2;
 
-/// One thread's end of a table.
+/// A per-thread handle to a deduplication table.
 pub trait Claims: Send {
-    /// Claims at most [`BATCH`] ids, and says how many were won.
+    /// Claims up to [`BATCH`] ids and returns the number of successful claims.
     fn claim(&mut self, ids: &[EventId], now_ns: u64) -> u64;
-    /// Called between rounds.
+    /// Checks the table's invariants between rounds.
     fn check(&self) {}
 }
 
@@ -42,12 +43,12 @@ struct Ours {
 }
 
 impl Ours {
-    /// Ends with room for `ids` altogether. An id is kept 1/64 longer than the window, in case clocks differ: that much
-    /// more room is needed, and some.
-    fn ends(plan: Plan, ids: u64, window_ns: u64, single: bool) -> Vec<Self> {
+    /// Creates a table for `ids` ids and returns one handle per thread. The table keeps ids 1/64 longer than the window
+    /// to tolerate clock skew, so it needs that much extra capacity, plus a margin.
+    fn handles(plan: Plan, ids: u64, window_ns: u64, single: bool) -> Vec<Self> {
         let capacity = (ids + ids / 32) as usize + 4 * BATCH;
         let config = DedupConfig { capacity, window_ns, claimers: plan.threads as usize };
-        let (_, claimers) = DedupTable::new(config).expect("a table within its limits");
+        let (_, claimers) = DedupTable::new(config).expect("the table size should be within the limits");
         let end = |claimer| Self { claimer, tokens: Vec::with_capacity(BATCH), single };
         claimers.into_iter().map(end).collect()
     }
@@ -79,42 +80,42 @@ impl Claims for Ours {
 
     fn check(&self) {
         let stats = self.claimer.table().stats();
-        assert_eq!((stats.evicted_early, stats.unremembered), (0, 0), "ids were forgotten within the window");
+        assert_eq!((stats.evicted_early, stats.unremembered), (0, 0), "ids were evicted before the window expired");
     }
 }
 
-/// One contestant: a table's ends, and the ids each will claim.
-struct Contest<C> {
-    ends: Vec<(C, Stream)>,
+/// A candidate's table handles, each with the ids it will claim.
+struct DedupBench<C> {
+    handles: Vec<(C, Stream)>,
     each: usize,
 }
 
-impl<C: Claims> Contest<C> {
-    /// Fills a table made by `make`, and says how many bytes of heap that took.
+impl<C: Claims> DedupBench<C> {
+    /// Builds a table with `make` and fills it. Also returns the heap usage, in bytes.
     fn filled(plan: Plan, each: usize, make: impl FnOnce() -> Vec<C>) -> (Self, u64) {
         let before = machine::heap_bytes();
         let streams = (0..plan.threads).map(|thread| Stream::new(plan, thread));
-        let mut ends: Vec<_> = make().into_iter().zip(streams).collect();
+        let mut handles: Vec<_> = make().into_iter().zip(streams).collect();
         thread::scope(|scope| {
-            for (index, (claims, stream)) in ends.iter_mut().enumerate() {
+            for (index, (claims, stream)) in handles.iter_mut().enumerate() {
                 scope.spawn(move || {
                     machine::pin_producer(index);
                     while stream.next() < plan.remembered_each() {
                         let batch = stream.fresh();
                         let won = claims.claim(&batch.ids, batch.now_ns);
-                        assert_eq!(won, BATCH as u64, "a new id was taken for a duplicate");
+                        assert_eq!(won, BATCH as u64, "a new id was reported as a duplicate");
                     }
                 });
             }
         });
         let bytes = machine::heap_bytes().saturating_sub(before);
-        (Self { ends, each }, bytes)
+        (Self { handles, each }, bytes)
     }
 
     fn round(&mut self) -> Round {
         let each = self.each;
-        let common = self.ends.iter().map(|(_, stream)| stream.next()).min().unwrap_or_default();
-        let work = self.ends.iter_mut().map(|(claims, stream)| {
+        let common = self.handles.iter().map(|(_, stream)| stream.next()).min().unwrap_or_default();
+        let work = self.handles.iter_mut().map(|(claims, stream)| {
             let (batches, fresh) = stream.mixed(each, common);
             (claims, batches, fresh)
         });
@@ -140,10 +141,10 @@ impl<C: Claims> Contest<C> {
             let started = Instant::now();
             ready.fetch_add(1, Ordering::Relaxed);
             let ended = here.as_mut().map(|(claims, batches, fresh)| claim_all(*claims, batches, *fresh));
-            let ends = spawned.into_iter().map(|thread| thread.join().expect("it has not panicked"));
-            ends.chain(ended).max().unwrap_or(started) - started
+            let handles = spawned.into_iter().map(|thread| thread.join().expect("a claiming thread panicked"));
+            handles.chain(ended).max().unwrap_or(started) - started
         });
-        self.ends.iter().for_each(|(claims, _)| claims.check());
+        self.handles.iter().for_each(|(claims, _)| claims.check());
         Round { operations, time }
     }
 }
@@ -152,19 +153,19 @@ impl<C: Claims> Contest<C> {
 fn claim_all<C: Claims>(claims: &mut C, batches: &[Batch], fresh: u64) -> Instant {
     let won: u64 = batches.iter().map(|batch| claims.claim(&batch.ids, batch.now_ns)).sum();
     let ended = Instant::now();
-    assert_eq!(won, fresh, "each new id is won, and no other");
+    assert_eq!(won, fresh, "exactly the new ids should be claimed successfully");
     ended
 }
 
-fn contestant<C: Claims + 'static>(plan: Plan, each: usize, make: impl FnOnce() -> Vec<C>) -> Made {
-    let (mut contest, bytes) = Contest::filled(plan, each, make);
+fn candidate<C: Claims + 'static>(plan: Plan, each: usize, make: impl FnOnce() -> Vec<C>) -> Made {
+    let (mut bench, bytes) = DedupBench::filled(plan, each, make);
     let memory = Fact { metric: "memory", unit: "B/id", value: bytes as f64 / plan.remembered as f64 };
-    Made { run: Box::new(move || contest.round()), facts: vec![memory] }
+    Made { run: Box::new(move || bench.round()), facts: vec![memory] }
 }
 
-/// Enough for the largest case.
+/// Returns the memory required by the largest case, in bytes.
 pub fn bytes_needed(scale: Scale) -> u64 {
-    remembered(scale) * BYTES_AN_ID
+    remembered(scale) * BYTES_PER_ID
 }
 
 fn remembered(scale: Scale) -> u64 {
@@ -175,7 +176,7 @@ pub fn cases(scale: Scale) -> Vec<Case> {
     let one = Plan { threads: 1, remembered: remembered(scale), window_ns: WINDOW_NS };
     let two = Plan { threads: 2, ..one };
     let claims = scale.pick(512, 512, 20) * BATCH;
-    // Criterion takes one sample more than it is asked for, to warm up; in a quick run perhaps some more.
+    // Criterion takes one extra sample to warm up, and possibly a few more in a quick run.
     let growth = ((scale.samples() + 6) * claims) as u64;
     vec![
         expiring(one, claims, ["dedup_1t_10pct_dup", "dedup_1t_10pct_dup_single"]),
@@ -187,8 +188,8 @@ pub fn cases(scale: Scale) -> Vec<Case> {
 
 fn expiring(plan: Plan, each: usize, names: [&'static str; 2]) -> Case {
     let make = move || {
-        let ours = |single| contestant(plan, each, || Ours::ends(plan, plan.remembered, plan.window_ns, single));
-        // Memory is reported once, for claims in batches.
+        let ours = |single| candidate(plan, each, || Ours::handles(plan, plan.remembered, plan.window_ns, single));
+        // Report memory only for the batched variant.
         let single = Made { facts: Vec::new(), ..ours(true) };
         let window = Some(plan.window_ns);
         vec![ours(false), map(plan, each, plan.remembered, window), single]
@@ -202,14 +203,14 @@ fn expiring(plan: Plan, each: usize, names: [&'static str; 2]) -> Case {
 fn growing(plan: Plan, each: usize, growth: u64, names: [&'static str; 2]) -> Case {
     let make = move || {
         let capacity = plan.remembered + growth;
-        let ours = |capacity, window_ns| contestant(plan, each, || Ours::ends(plan, capacity, window_ns, false));
+        let ours = |capacity, window_ns| candidate(plan, each, || Ours::handles(plan, capacity, window_ns, false));
         let made = [
             ours(capacity, 100 * plan.window_ns),
             map(plan, each, capacity, None),
-            // As full as the one without expiry is on average: in fuller buckets more ids meet.
+            // Match the average load factor of the table without expiry, because fuller buckets have more collisions.
             ours(plan.remembered * capacity / (plan.remembered + growth / 2), plan.window_ns),
         ];
-        // Memory with room to grow says nothing.
+        // Omit memory use, which is not meaningful for tables with spare capacity.
         made.into_iter().map(|made| Made { facts: Vec::new(), ..made }).collect()
     };
     Case::new(names[0], NAMES_NO_EXPIRY, make).with_comparisons(vec![
@@ -219,5 +220,5 @@ fn growing(plan: Plan, each: usize, growth: u64, names: [&'static str; 2]) -> Ca
 }
 
 fn map(plan: Plan, each: usize, remembered: u64, window_ns: Option<u64>) -> Made {
-    contestant(plan, each, || MapClaims::new(plan.threads as usize, remembered as usize, window_ns))
+    candidate(plan, each, || MapClaims::new(plan.threads as usize, remembered as usize, window_ns))
 }

@@ -1,7 +1,7 @@
-//! What goes through the queues: the layout of the engine's descriptor of an event, without its duties.
+//! The item sent through the queues: a plain struct with the same layout as the engine's event descriptor.
 //!
-//! A real [`Event`] stands for a reference on a frame, is made by a pool alone and must be released. Both would be
-//! measured along with the queues, and no baseline could be given one to drop.
+//! A real [`Event`] holds a reference to a frame, so it must be created by a pool and released explicitly. That would
+//! add to the measured cost, and the baseline queues could not be allowed to drop one.
 
 use std::mem::{align_of, size_of};
 
@@ -20,7 +20,7 @@ pub struct Descriptor {
     pool: u8,
 }
 
-// In debug builds, which are not measured, an event also has a reference for the leak checker.
+// In debug builds, which are not measured, an event has an extra field for the leak checker.
 const _: () = assert!(size_of::<Descriptor>() == size_of::<Event>() || cfg!(debug_assertions));
 const _: () = assert!(align_of::<Descriptor>() == align_of::<Event>());
 
@@ -45,7 +45,7 @@ fn mixed(sequence: u32) -> u32 {
     sequence.wrapping_mul(0x9e37_79b1)
 }
 
-/// Sees to it that each of `P` producers' descriptors come once, whole and in order.
+/// Verifies that the descriptors from each of `P` producers arrive exactly once, intact and in order.
 pub struct Order<const P: usize> {
     expected: [u32; P],
     wrong: u32,
@@ -66,7 +66,7 @@ impl<const P: usize> Order<P> {
     }
 
     pub fn check(&self, each: u32) {
-        assert_eq!(self.wrong, 0, "descriptors were lost, repeated, torn or overtaken");
+        assert_eq!(self.wrong, 0, "descriptors were lost, duplicated, torn or reordered");
         assert_eq!(self.expected, [each; P], "descriptors are missing");
     }
 }

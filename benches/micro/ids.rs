@@ -1,21 +1,21 @@
-//! The ids that a thread claims: a producer's sequence, and now and then one that has been claimed before.
+//! Generates the ids that a thread claims: sequential ids with occasional duplicates.
 
 use eventstream::dedup::EventId;
 use fastrand::Rng;
 
-/// Ids claimed at once, a worker's burst.
+/// Number of ids claimed at once. Matches a worker's burst size.
 pub const BATCH: usize = 256;
 /// One in this many ids is a duplicate.
 const DUPLICATES: u64 = 10;
-/// Duplicates are drawn from the younger half of what is remembered: none comes so late that the answer depends on how
-/// far apart the threads are, or on what a round adds.
+/// Duplicates are drawn from the newest `1 / DRAWN_FROM` of the table. This ensures that they have not expired,
+/// regardless of skew between threads or ids added during a round.
 const DRAWN_FROM: u64 = 2;
 
-/// What all threads of a case have in common.
+/// Parameters shared by all threads of a case.
 #[derive(Clone, Copy)]
 pub struct Plan {
     pub threads: u64,
-    /// Ids remembered, over all threads.
+    /// Total number of ids in the table, across all threads.
     pub remembered: u64,
     pub window_ns: u64,
 }
@@ -25,9 +25,10 @@ impl Plan {
         self.remembered / self.threads
     }
 
-    /// When a thread claims its `sequence`-th id: each claims what it is to remember in just one window.
+    /// Returns the time at which a thread claims id number `sequence`. Each thread claims its share of the table in
+    /// exactly one window.
     fn time_ns(self, sequence: u64) -> u64 {
-        // Not zero, as no clock of an engine is.
+        // Add an offset, because the engine's clock is never zero.
         let spread = u128::from(sequence) * u128::from(self.window_ns) / u128::from(self.remembered_each());
         1_000_000_000 + spread as u64
     }
@@ -38,7 +39,7 @@ pub struct Batch {
     pub now_ns: u64,
 }
 
-/// One thread's ids. The same for every contestant.
+/// One thread's sequence of ids, which is identical for every candidate.
 pub struct Stream {
     plan: Plan,
     thread: u64,
@@ -51,12 +52,12 @@ impl Stream {
         Self { plan, thread, next: 0, random: Rng::with_seed(thread) }
     }
 
-    /// How many of the thread's own ids have been claimed.
+    /// Returns the number of new ids generated so far.
     pub fn next(&self) -> u64 {
         self.next
     }
 
-    /// New ids only, to fill a table with.
+    /// Returns a batch without duplicates, for filling a table.
     pub fn fresh(&mut self) -> Batch {
         let now_ns = self.plan.time_ns(self.next);
         let first = self.next;
@@ -64,8 +65,8 @@ impl Stream {
         Batch { ids: (first..self.next).map(|sequence| id(self.thread, sequence)).collect(), now_ns }
     }
 
-    /// Ids of which one in ten is a duplicate: of any thread's id before `common`, which all threads have claimed. Returns the number of new
-    /// ones.
+    /// Returns batches with 10% duplicates, and the number of new ids in them. Duplicates are drawn from any thread's
+    /// ids below `common`, which all threads have already claimed.
     pub fn mixed(&mut self, count: usize, common: u64) -> (Vec<Batch>, u64) {
         let before = self.next;
         let drawn_from = self.plan.remembered_each() / DRAWN_FROM;

@@ -1,24 +1,24 @@
-//! Which thread runs where, and whether there is memory enough.
+//! Thread pinning and memory checks.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::sync::OnceLock;
 
-/// CPUs this process may use. Asked for once, before anything is pinned.
+/// Returns the CPUs that this process may use. The list is cached before any thread is pinned.
 fn cpus() -> &'static [usize] {
     static CPUS: OnceLock<Vec<usize>> = OnceLock::new();
     CPUS.get_or_init(|| {
-        let allowed = sched_getaffinity(None).expect("affinity of this process");
+        let allowed = sched_getaffinity(None).expect("failed to read the CPU affinity");
         (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).collect()
     })
 }
 
-/// Pins the calling thread, which is the consumer of a queue, or the only one of its case.
+/// Pins the calling thread to the consumer's CPU. Single-threaded cases also use this CPU.
 pub fn pin_consumer() {
     pin(cpus()[1 % cpus().len()]);
 }
 
-/// Pins the calling thread, which is the `index`-th producer: on CPUs other than the consumer's while there are such,
-/// beyond that on all in turn.
+/// Pins the calling thread as producer number `index`. Producers use the CPUs other than the consumer's first, then all
+/// CPUs round-robin.
 pub fn pin_producer(index: usize) {
     let cpus = cpus();
     let others = cpus.iter().take(1).chain(cpus.iter().skip(2)).chain(cpus.iter().skip(1).take(1));
@@ -30,17 +30,18 @@ pub fn pin_producer(index: usize) {
 fn pin(cpu: usize) {
     let mut set = CpuSet::new();
     set.set(cpu);
-    sched_setaffinity(None, &set).expect("a CPU that was allowed a moment ago");
+    sched_setaffinity(None, &set).expect("failed to set the CPU affinity");
 }
 
-/// Whether the machine can give `bytes`.
+/// Returns an error if less than `bytes` of memory is available.
 pub fn has_memory(bytes: u64) -> Result<(), String> {
     let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
     let available = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
     match available.map(|kib| kib * 1024) {
         Some(available) if available < bytes => Err(format!(
-            "{} MiB of memory are available, the tables of ids need {} MiB; with --quick they are smaller",
+            "only {} MiB of memory is available, but the deduplication tables need {} MiB; use --quick for \
+             smaller tables",
             available >> 20,
             bytes >> 20
         )),
@@ -48,9 +49,9 @@ pub fn has_memory(bytes: u64) -> Result<(), String> {
     }
 }
 
-/// Bytes the heap has given out, its own overhead included.
+/// Returns the number of bytes allocated on the heap, including allocator overhead.
 pub fn heap_bytes() -> u64 {
-    // SAFETY: reads the allocator's own books; glibc takes its locks for it.
+    // SAFETY: `mallinfo2` only reads allocator statistics, and glibc takes the necessary locks.
     let info = unsafe { libc::mallinfo2() };
     (info.uordblks + info.hblkhd) as u64
 }

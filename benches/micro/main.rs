@@ -1,14 +1,14 @@
-//! Micro benchmarks of the lock-free core, each beside the closest crates for the same job, in the same run.
+//! Microbenchmarks of the lock-free core. Each is compared with the closest equivalent crates in the same run.
 //!
 //! ```text
-//!   spsc · mpsc ─► transfer   descriptors through a queue, between pinned threads
-//!   pool                      slots acquired and released, on one thread and across two
-//!   dedup ─► ids, maps        ids claimed in a full table, with expiry
-//!        └──────┴──► case     contestants measured in turns, handed to criterion, compared
+//!   spsc · mpsc ─► transfer   sends descriptors through a queue between pinned threads
+//!   pool                      acquires and releases slots, on one thread and across two
+//!   dedup ─► ids, maps        claims ids in a full table, with expiry
+//!        └──────┴──► case     interleaves the candidates and passes the samples to criterion
 //! ```
 //!
-//! `cargo xtask bench micro` runs them and makes the table. Run as a test, every case is passed through once with few
-//! operations, and only what comes out is checked.
+//! Run them with `cargo xtask bench micro`. As a test, each case runs once with few operations and only checks
+//! correctness.
 
 mod baselines;
 mod case;
@@ -50,14 +50,14 @@ fn main() -> ExitCode {
     code
 }
 
-/// Lets criterion take its samples of every contestant, and compares what the rounds took.
+/// Samples every candidate with criterion and returns the comparison rows.
 fn measure(criterion: &mut Criterion, case: &Case) -> Vec<Row> {
     let turns = case.turns();
     let mut group = criterion.benchmark_group(case.name);
     group.sampling_mode(SamplingMode::Flat).throughput(criterion::Throughput::Elements(case::OPERATIONS));
-    for (index, contestant) in case.contestants.iter().enumerate() {
+    for (index, candidate) in case.candidates.iter().enumerate() {
         let sample = |iterations| turns.borrow_mut().sample(index, iterations);
-        group.bench_function(*contestant, |bencher| bencher.iter_custom(sample));
+        group.bench_function(*candidate, |bencher| bencher.iter_custom(sample));
     }
     group.finish();
     case.rows(&turns.borrow())

@@ -1,8 +1,9 @@
-//! Deduplication with a concurrent map: an id and its time are inserted if absent, and removed when the window is over.
+//! Deduplication baseline built on a concurrent map. An id is inserted with its timestamp if absent, and removed when
+//! the window expires.
 //!
-//! The map does not know expiry, so each thread keeps a ring of the ids that it has inserted, oldest first, and removes expired ones
-//! before it inserts a batch. It hashes by foldhash, which is faster than its default. The id is two words and not a `u128`, whose
-//! alignment would cost 8 bytes an entry.
+//! The map has no expiry, so each thread keeps a FIFO of the ids it inserted and removes expired ids before each batch.
+//! The map uses foldhash, which is faster than its default hasher. Keys are two words because the alignment of `u128`
+//! would cost 8 bytes per entry.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -33,11 +34,11 @@ impl From<EventId> for Key {
 
 type Map = scc::HashMap<Key, u64, RandomState>;
 
-/// Removes expired ids, then inserts each id that is absent and shows it.
+/// Removes expired ids, then inserts each new id and passes it to `inserted`.
 #[inline]
 fn step(map: &Map, expired: impl Iterator<Item = Key>, ids: &[EventId], now_ns: u64, mut inserted: impl FnMut(Key)) {
     for key in expired {
-        assert!(map.remove_sync(&key).is_some(), "an id was forgotten");
+        assert!(map.remove_sync(&key).is_some(), "an expired id is missing from the map");
     }
     for key in ids.iter().copied().map(Key::from) {
         if map.insert_sync(key, now_ns).is_ok() {
@@ -50,18 +51,19 @@ fn step(map: &Map, expired: impl Iterator<Item = Key>, ids: &[EventId], now_ns: 
 struct Ring {
     window_ns: u64,
     keys: VecDeque<Key>,
-    /// Time of a batch, and how many ids it inserted.
+    /// The timestamp and number of inserted ids for each batch.
     batches: VecDeque<(u64, usize)>,
 }
 
-/// One thread's end of the map.
+/// A per-thread handle to the map.
 pub struct MapClaims {
     map: Arc<Map>,
     ring: Option<Ring>,
 }
 
 impl MapClaims {
-    /// Ends for `threads` that remember `remembered` ids altogether, for `window_ns` or, if there is none, for ever.
+    /// Creates a map for `remembered` ids and returns one handle per thread. Ids expire after `window_ns`, or never if
+    /// it is `None`.
     pub fn new(threads: usize, remembered: usize, window_ns: Option<u64>) -> Vec<Self> {
         let map = Arc::new(Map::with_capacity_and_hasher(remembered, RandomState::default()));
         let keys = remembered / threads + 2 * crate::ids::BATCH;
@@ -89,7 +91,7 @@ impl Claims for MapClaims {
             expired += count;
             batches.pop_front();
         }
-        // The map shows what it inserts while the expired ones are still being drawn out of the ring.
+        // Buffer the new ids, because `keys` is still borrowed for draining the expired ids.
         let mut fresh = [Key(0, 0); crate::ids::BATCH];
         step(&self.map, keys.drain(..expired), ids, now_ns, |key| {
             fresh[won as usize] = key;

@@ -1,16 +1,16 @@
-//! The queue from ingest agents to a dispatcher, at the engine's depth.
+//! Benchmarks the queue from the ingest agents to a dispatcher, at the depth that the engine uses.
 
 use eventstream::queue::mpsc::{self, Consumer, Producer};
 
 use crate::baselines::{array_queue, disruptor_multi};
 use crate::case::{Case, Made, Scale};
 use crate::descriptor::Descriptor;
-use crate::transfer::{Load, Receiver, Sender, contestant};
+use crate::transfer::{Load, Receiver, Sender, candidate};
 
 const DEPTH: usize = 64 << 10;
-/// A claim: about a full datagram's worth of events of 64 bytes.
+/// Producer batch size, roughly one full datagram of 64-byte events.
 const CLAIM: u32 = 32;
-/// What the consumer takes before it gives cells back.
+/// Number of items that the consumer takes before releasing their cells.
 const BURST: u32 = 256;
 const NAMES: &[&str] = &["ours", "ArrayQueue", "disruptor"];
 
@@ -39,23 +39,23 @@ pub fn cases(scale: Scale) -> Vec<Case> {
     let single = Load { total: total(1_000_000), send: 1, receive: 1 };
     let batch = Load { total: total(1_000_000), send: CLAIM, receive: BURST };
     vec![
-        Case::new("mpsc_1p1c", NAMES, move || contestants::<1>(single)),
-        Case::new("mpsc_1p1c_batch32", NAMES, move || contestants::<1>(batch)),
-        Case::new("mpsc_2p1c", NAMES, move || contestants::<2>(single)),
-        Case::new("mpsc_2p1c_batch32", NAMES, move || contestants::<2>(batch)),
-        Case::new("mpsc_4p1c", NAMES, move || contestants::<4>(single)),
-        Case::new("mpsc_4p1c_batch32", NAMES, move || contestants::<4>(batch)),
+        Case::new("mpsc_1p1c", NAMES, move || candidates::<1>(single)),
+        Case::new("mpsc_1p1c_batch32", NAMES, move || candidates::<1>(batch)),
+        Case::new("mpsc_2p1c", NAMES, move || candidates::<2>(single)),
+        Case::new("mpsc_2p1c_batch32", NAMES, move || candidates::<2>(batch)),
+        Case::new("mpsc_4p1c", NAMES, move || candidates::<4>(single)),
+        Case::new("mpsc_4p1c_batch32", NAMES, move || candidates::<4>(batch)),
     ]
 }
 
-fn contestants<const P: usize>(load: Load) -> Vec<Made> {
+fn candidates<const P: usize>(load: Load) -> Vec<Made> {
     let (producers, consumer) = mpsc::queue(DEPTH, P);
     let producers: [Producer<Descriptor>; P] =
-        producers.try_into().unwrap_or_else(|_| unreachable!("a lane for each producer"));
+        producers.try_into().unwrap_or_else(|_| unreachable!("the queue returns exactly P producers"));
     let (array, disruptor) = (array_queue::<P>(DEPTH), disruptor_multi::<P>(DEPTH));
     vec![
-        contestant(producers, consumer, load).into(),
-        contestant(array.0, array.1, load).into(),
-        contestant(disruptor.0, disruptor.1, load).into(),
+        candidate(producers, consumer, load).into(),
+        candidate(array.0, array.1, load).into(),
+        candidate(disruptor.0, disruptor.1, load).into(),
     ]
 }

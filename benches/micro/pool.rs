@@ -1,8 +1,9 @@
-//! Slots of a frame pool beside blocks of the heap, and beside a pool made of crossbeam's queue.
+//! Compares frame pool slots with heap allocation and with a pool built on crossbeam's queue.
 //!
-//! An operation is a slot's whole cycle: acquire it, seal it with one event, release the event, and reclaim the slot. Most slots carry many
-//! events, so this is the most expensive use of a pool. The memory itself is not touched, which would cost every contestant the same.
-//! Running sums of addresses check that the acquired slots are the released ones. Between threads all contestants use our ring.
+//! One operation is a slot's full life cycle: acquire it, seal it with one event, release the event, and reclaim the
+//! slot. This is the worst case for a pool, since most slots hold many events. The memory is never touched, because
+//! that would cost every candidate the same. Address checksums verify that the released slots match the acquired slots.
+//! In the two-thread cases, all candidates use our SPSC ring.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -19,26 +20,26 @@ use crate::case::{Case, Made, Round, Run, Scale};
 use crate::machine;
 use crate::transfer::wait_until;
 
-/// Packets the engine takes from an AF_XDP ring at once.
+/// Number of packets that the engine reads from an AF_XDP ring per batch.
 const BATCH: usize = 32;
-/// A region's size by default, for AF_XDP.
+/// Default size of an AF_XDP memory region.
 const REGION_BYTES: usize = 8 << 20;
 const NAMES: &[&str] = &["ours", "malloc", "ArrayQueue of boxes"];
 
-/// The end that takes slots out.
+/// The allocating side of a pool.
 trait Acquire: Send {
     type Item: Send;
     fn acquire(&mut self, sum: &mut Sum) -> Option<Self::Item>;
 }
 
-/// The end that gives them back.
+/// The releasing side of a pool.
 trait Release: Send {
     type Item: Send;
     fn release(&mut self, item: Self::Item, sum: &mut Sum);
     fn flush(&mut self) {}
 }
 
-/// Depends on every number and on their order.
+/// An order-dependent checksum.
 #[derive(Default, PartialEq, Debug)]
 struct Sum(u64);
 
@@ -80,13 +81,14 @@ impl Release for OursReleased {
 }
 
 fn ours(slot_bytes: usize) -> (Ours, OursReleased) {
-    let region = Region::map(slots(slot_bytes) * slot_bytes).expect("memory for a pool");
+    let region = Region::map(slots(slot_bytes) * slot_bytes).expect("failed to map memory for a pool");
     let pool = FramePool::new(0, region, &PoolSpec { slot_bytes, reliable: false });
     let frames = Frames::new(&[&pool]);
     (Ours(pool), OursReleased(frames.clone(), Releaser::new(frames)))
 }
 
-/// As large as an event's descriptor, so that the ring moves as many bytes for everyone.
+/// A heap block handle, padded to the size of an event descriptor so that every candidate moves the same number of
+/// bytes through the ring.
 struct Block {
     address: usize,
     _rest: [u64; 2],
@@ -99,7 +101,7 @@ impl Acquire for Malloc {
 
     #[inline]
     fn acquire(&mut self, sum: &mut Sum) -> Option<Block> {
-        // SAFETY: any size may be asked for; null is an answer, dealt with below.
+        // SAFETY: `malloc` accepts any size, and a null result is handled below.
         let pointer = black_box(unsafe { libc::malloc(self.0) });
         sum.add(pointer.addr() as u64);
         (!pointer.is_null()).then(|| Block { address: pointer.expose_provenance(), _rest: [0; 2] })
@@ -114,14 +116,14 @@ impl Release for Free {
     #[inline]
     fn release(&mut self, block: Block, sum: &mut Sum) {
         sum.add(block.address as u64);
-        // SAFETY: the address came from `malloc`, and its block is moved in here: it is freed once.
+        // SAFETY: The address came from `malloc`, and `block` is taken by value, so it is freed exactly once.
         unsafe { libc::free(std::ptr::with_exposed_provenance_mut(block.address)) };
     }
 }
 
 type Boxed = Box<[u8]>;
 
-/// A pool whose free blocks wait in a queue.
+/// A pool that keeps its free blocks in a queue.
 struct Listed(Arc<ArrayQueue<Boxed>>);
 
 impl Acquire for Listed {
@@ -141,7 +143,7 @@ impl Release for Listed {
     #[inline]
     fn release(&mut self, block: Boxed, sum: &mut Sum) {
         sum.add(block.as_ptr().addr() as u64);
-        assert!(self.0.push(block).is_ok(), "more blocks than there are");
+        assert!(self.0.push(block).is_ok(), "the free list overflowed");
     }
 }
 
@@ -151,7 +153,7 @@ fn listed(slot_bytes: usize) -> (Listed, Listed) {
     (Listed(list.clone()), Listed(list))
 }
 
-/// As the engine's defaults: 4096 slots of 2 KiB, 256 of 64 KiB.
+/// Returns the engine's default slot count: 4096 slots of 2 KiB, or 256 slots of 64 KiB.
 fn slots(slot_bytes: usize) -> usize {
     (REGION_BYTES / slot_bytes).max(256)
 }
@@ -168,7 +170,7 @@ where
         let started = Instant::now();
         for _ in 0..count / at_once as u64 {
             held.extend((0..at_once).map_while(|_| acquirer.acquire(&mut acquired)));
-            assert!(held.len() == at_once, "blocks have got lost");
+            assert!(held.len() == at_once, "the pool leaked blocks");
             held.drain(..).for_each(|item| releaser.release(item, &mut released));
             releaser.flush();
         }
@@ -183,9 +185,9 @@ where
     A: Acquire + 'static,
     R: Release<Item = A::Item> + 'static,
 {
-    // At most half of the slots are on the ring, so that none is missing.
+    // The ring holds at most half of the slots, so the pool never runs out.
     let (producer, consumer) = spsc::ring::<A::Item>(slots / 2);
-    // What a thread writes shares no cache line with what the other does, as in `transfer`.
+    // Pad both sides to avoid false sharing, as in `transfer`.
     let (mut acquirer, mut releaser) = (CachePadded::new((acquirer, producer)), CachePadded::new((releaser, consumer)));
     Box::new(move || {
         let ready = AtomicUsize::new(0);
@@ -205,7 +207,7 @@ where
             ready.store(2, Ordering::Relaxed);
             let released = receive_and_release(releaser, consumer, count);
             let time = started.elapsed();
-            assert_eq!(other.join().expect("it has not panicked"), released);
+            assert_eq!(other.join().expect("the acquiring thread panicked"), released);
             Round { operations: count, time }
         })
     })

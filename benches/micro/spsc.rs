@@ -1,14 +1,14 @@
-//! The ring from a dispatcher to a worker, at the engine's depth.
+//! Benchmarks the ring from a dispatcher to a worker, at the depth that the engine uses.
 
 use eventstream::queue::spsc::{self, Consumer, Producer};
 
 use crate::baselines::{array_queue, disruptor_single};
 use crate::case::{Case, Scale};
 use crate::descriptor::Descriptor;
-use crate::transfer::{Load, Receiver, Sender, contestant};
+use crate::transfer::{Load, Receiver, Sender, candidate};
 
 const DEPTH: usize = 16 << 10;
-/// A worker's burst.
+/// Batch size. Matches a worker's burst size.
 const BATCH: u32 = 256;
 const NAMES: &[&str] = &["ours", "rtrb", "ArrayQueue", "disruptor"];
 
@@ -31,7 +31,7 @@ impl Receiver for Consumer<Descriptor> {
     }
 }
 
-/// Ours and rtrb one by one.
+/// Adapter that transfers one item at a time through our ring or rtrb.
 struct Single<T>(T);
 
 impl Sender for Single<Producer<Descriptor>> {
@@ -73,18 +73,18 @@ impl Receiver for Single<rtrb::Consumer<Descriptor>> {
     }
 }
 
-/// rtrb in chunks, written and read where they lie.
+/// Adapter for rtrb's chunk API, which reads and writes in place.
 struct Chunks<T>(T);
 
 impl Sender for Chunks<rtrb::Producer<Descriptor>> {
     #[inline]
     fn send(&mut self, producer: u32, first: u32, count: u32) -> u32 {
         let descriptors = (first..first + count).map(|sequence| Descriptor::new(producer, sequence));
-        let room = match self.0.write_chunk_uninit(count as usize) {
+        let free = match self.0.write_chunk_uninit(count as usize) {
             Ok(chunk) => return chunk.fill_from_iter(descriptors) as u32,
-            Err(rtrb::chunks::ChunkError::TooFewSlots(room)) => room,
+            Err(rtrb::chunks::ChunkError::TooFewSlots(free)) => free,
         };
-        self.0.write_chunk_uninit(room).map_or(0, |chunk| chunk.fill_from_iter(descriptors) as u32)
+        self.0.write_chunk_uninit(free).map_or(0, |chunk| chunk.fill_from_iter(descriptors) as u32)
     }
 }
 
@@ -110,15 +110,15 @@ pub fn cases(scale: Scale) -> Vec<Case> {
     let singles = move || {
         let (producer, consumer) = spsc::ring(DEPTH);
         let (rtrb_producer, rtrb_consumer) = rtrb::RingBuffer::new(DEPTH);
-        let ours = contestant([Single(producer)], Single(consumer), single);
-        let rtrb = contestant([Single(rtrb_producer)], Single(rtrb_consumer), single);
+        let ours = candidate([Single(producer)], Single(consumer), single);
+        let rtrb = candidate([Single(rtrb_producer)], Single(rtrb_consumer), single);
         [vec![ours.into(), rtrb.into()], others(single)].into_iter().flatten().collect()
     };
     let batches = move || {
         let (producer, consumer) = spsc::ring(DEPTH);
         let (rtrb_producer, rtrb_consumer) = rtrb::RingBuffer::new(DEPTH);
-        let ours = contestant([producer], consumer, batch);
-        let rtrb = contestant([Chunks(rtrb_producer)], Chunks(rtrb_consumer), batch);
+        let ours = candidate([producer], consumer, batch);
+        let rtrb = candidate([Chunks(rtrb_producer)], Chunks(rtrb_consumer), batch);
         [vec![ours.into(), rtrb.into()], others(batch)].into_iter().flatten().collect()
     };
     vec![Case::new("spsc_1p1c", NAMES, singles), Case::new("spsc_1p1c_batch256", NAMES, batches)]
@@ -126,5 +126,5 @@ pub fn cases(scale: Scale) -> Vec<Case> {
 
 fn others(load: Load) -> Vec<crate::case::Made> {
     let (array, disruptor) = (array_queue::<1>(DEPTH), disruptor_single(DEPTH));
-    vec![contestant(array.0, array.1, load).into(), contestant(disruptor.0, disruptor.1, load).into()]
+    vec![candidate(array.0, array.1, load).into(), candidate(disruptor.0, disruptor.1, load).into()]
 }

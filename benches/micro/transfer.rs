@@ -1,7 +1,7 @@
-//! Descriptors through a queue, from pinned producers to one pinned consumer.
+//! Transfers descriptors through a queue, from pinned producers to one pinned consumer.
 //!
-//! A thread that finds the queue full or empty backs off with crossbeam's `Backoff`, for every contestant alike: it spins, then yields to the
-//! scheduler.
+//! When the queue is full or empty, every candidate waits with crossbeam's `Backoff`, which spins and then yields to
+//! the scheduler.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -13,32 +13,32 @@ use crate::case::{Round, Run};
 use crate::descriptor::{Descriptor, Order};
 use crate::machine;
 
-/// A producer's end.
+/// The producer side of a queue.
 pub trait Sender: Send {
-    /// Sends descriptors `first..first + count` as far as there is room, and says how many.
+    /// Sends as many of the descriptors `first..first + count` as fit, and returns the number sent.
     fn send(&mut self, producer: u32, first: u32, count: u32) -> u32;
 }
 
-/// The consumer's end.
+/// The consumer side of a queue.
 pub trait Receiver {
-    /// Shows up to `limit` descriptors and takes them out of the queue.
+    /// Dequeues up to `limit` descriptors, passes each to `see`, and returns their number.
     fn receive(&mut self, limit: u32, see: impl FnMut(&Descriptor)) -> u32;
 }
 
-/// How much goes through at once.
+/// The total count and batch sizes of a transfer.
 #[derive(Clone, Copy)]
 pub struct Load {
-    /// Descriptors a round, over all producers.
+    /// Number of descriptors per round, across all producers.
     pub total: u32,
     pub send: u32,
     pub receive: u32,
 }
 
-/// A contestant: `P` producers on queue ends made once, over all rounds.
+/// Creates a candidate with `P` producers. The queue handles are reused for all rounds.
 ///
-/// Each end has cache lines to itself, as it has where threads own theirs. Ends keep what they know of each other in themselves: side by
-/// side, every value would move that line between the threads, which costs several times what the queues do.
-pub fn contestant<const P: usize, S, R>(senders: [S; P], receiver: R, load: Load) -> Run
+/// Each handle gets its own cache lines, as it would if its thread owned it. Handles cache each other's position, so
+/// false sharing between them would cost several times as much as the queue operations.
+pub fn candidate<const P: usize, S, R>(senders: [S; P], receiver: R, load: Load) -> Run
 where
     S: Sender + 'static,
     R: Receiver + 'static,

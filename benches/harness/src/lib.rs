@@ -27,7 +27,7 @@ const RESULTS_DIRECTORY: &str = "docs/results";
 /// Amount of work that a benchmark does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effort {
-    /// It runs as a test: each case once, with a small load.
+    /// Runs each case once with a small load, as a test.
     Test,
     Quick,
     Full,
@@ -35,7 +35,7 @@ pub enum Effort {
 
 impl Effort {
     /// Returns the effort requested of this process. `cargo bench` passes `--bench`, and `cargo test` does not.
-    pub fn asked() -> Self {
+    pub fn requested() -> Self {
         let has = |name: &str| env::args().any(|argument| argument == name);
         match (has("--bench") && !has("--test"), is_quick()) {
             (false, _) => Self::Test,
@@ -50,7 +50,7 @@ pub fn is_quick() -> bool {
     env::var_os(QUICK).is_some()
 }
 
-/// Returns the text that the names of the selected cases contain.
+/// Returns the `--only` filter, a substring of the case names to run.
 pub fn only() -> String {
     env::var(ONLY).unwrap_or_default()
 }
@@ -67,7 +67,7 @@ impl Run {
         Self { name, setting: Setting::of_machine() }
     }
 
-    /// Names other programs that took part, with their versions.
+    /// Records the names and versions of the third-party programs used.
     #[must_use]
     pub fn beside(self, others: Vec<String>) -> Self {
         Self { setting: self.setting.beside(others), ..self }
@@ -100,7 +100,7 @@ pub fn measure_cases<C>(
         return ExitCode::from(2);
     }
     let rows: Vec<Row> = cases.iter().copied().flat_map(measure).collect();
-    if Effort::asked() == Effort::Test {
+    if Effort::requested() == Effort::Test {
         // The test harness's summary line, which `cargo xtask verify` counts.
         println!("\ntest result: ok. {} passed; 0 failed; 0 ignored; 0 measured; 0 filtered out", cases.len());
         return ExitCode::SUCCESS;

@@ -1,4 +1,4 @@
-//! The pages with the current results, each written whole by the benchmark of its name.
+//! Generates the result pages of the manual, one per benchmark.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! A row of results: one figure of ours beside one baseline's.
+//! Result rows. Each row compares one of our measurements with one baseline.
 
 use eventstream_support::{Error, Result};
 use serde_json::{Value, json};
@@ -17,19 +17,19 @@ pub struct Row {
     pub unit: String,
     pub ours: Measured,
     pub baseline: String,
-    /// `None` where the baseline is not installed.
+    /// The baseline's result, or `None` if the baseline is not installed.
     pub against: Option<Against>,
 }
 
-/// A baseline's figure.
+/// A baseline's result, and how ours compares with it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Against {
     pub theirs: Measured,
-    /// How many times better ours is than the baseline.
+    /// Improvement factor over the baseline. Values above 1 mean that ours is better.
     pub ratio: Measured,
 }
 
-/// Which of two figures is the better one.
+/// Whether higher or lower values of a metric are better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Better {
     More,
@@ -37,7 +37,7 @@ pub enum Better {
 }
 
 impl Measured {
-    /// Of at least one value.
+    /// Computes the median and quartiles. `values` must not be empty.
     fn of(values: impl Iterator<Item = f64>) -> Self {
         let mut sorted: Vec<f64> = values.collect();
         sorted.sort_by(f64::total_cmp);
@@ -51,8 +51,10 @@ impl Measured {
 }
 
 impl Row {
-    /// Makes a row from both contestants' figures in the same rounds; an absent baseline has none. `what` is case, metric and unit. The ratio is
-    /// that of the medians, and its quartiles are those of the ratios within the rounds.
+    /// Builds a row from per-round values. `what` holds the case, metric and unit, and `theirs` is empty if the
+    /// baseline is not installed.
+    ///
+    /// The ratio compares the two medians. Its quartiles come from the per-round ratios.
     pub fn of_rounds(what: (&str, &str, &str), ours: &[f64], baseline: &str, theirs: &[f64], better: Better) -> Self {
         let ratio = |ours: f64, theirs: f64| match better {
             Better::More => ours / theirs,
@@ -75,7 +77,7 @@ impl Row {
     }
 }
 
-/// Writes what [`parse`] reads. What an absent baseline would have is null.
+/// Serializes rows in the format that [`parse`] reads. The values of a missing baseline are null.
 pub fn to_json(rows: &[Row]) -> String {
     let row = |row: &Row| {
         let (theirs, ratio) = (row.against.map(|against| against.theirs), row.against.map(|against| against.ratio));
@@ -91,10 +93,11 @@ pub fn to_json(rows: &[Row]) -> String {
     format!("{:#}\n", Value::Array(rows.iter().map(row).collect()))
 }
 
-/// Reads an array of rows.
+/// Parses a JSON array of rows.
 pub fn parse(text: &str) -> Result<Vec<Row>> {
-    let rows: Value = serde_json::from_str(text).map_err(|error| Error::failed(format!("benchmark rows: {error}")))?;
-    let rows = rows.as_array().ok_or_else(|| Error::failed("benchmark rows: an array was expected"))?;
+    let rows: Value = serde_json::from_str(text)
+        .map_err(|error| Error::failed(format!("cannot parse the benchmark results: {error}")))?;
+    let rows = rows.as_array().ok_or_else(|| Error::failed("cannot parse the benchmark results: expected an array"))?;
     if rows.is_empty() {
         return Err(Error::failed("the benchmark wrote no results"));
     }

@@ -1,4 +1,4 @@
-//! Where and when something was measured.
+//! Records the date, commit and machine of a benchmark run.
 
 use std::{fmt, fs};
 
@@ -14,7 +14,7 @@ pub struct Setting {
     cpus: usize,
     kernel: String,
     load: String,
-    /// Others' programs that took part, with their versions.
+    /// Names and versions of the third-party programs used.
     others: Vec<String>,
 }
 
@@ -34,7 +34,7 @@ impl Setting {
         }
     }
 
-    /// With others' programs.
+    /// Sets the list of third-party programs.
     pub fn beside(self, others: Vec<String>) -> Self {
         Self { others, ..self }
     }
@@ -43,16 +43,20 @@ impl Setting {
 impl fmt::Display for Setting {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { date, commit, cpu, cpus, kernel, load, others } = self;
-        write!(out, "{date}, commit {commit}, {cpu}, {cpus} CPUs, Linux {kernel}, load {load} before the run")?;
+        write!(
+            out,
+            "on {date} at commit {commit}: {cpu}, {cpus} CPUs, Linux {kernel}, load average {load} before the run"
+        )?;
         others.iter().try_for_each(|other| write!(out, ", {other}"))
     }
 }
 
-/// The pages with the results are left out: an earlier benchmark may just have written one.
+/// Returns the current commit, noting any uncommitted changes. Ignores the result pages, which an earlier benchmark may
+/// have just rewritten.
 fn commit() -> String {
     let git = |arguments: &[&str]| capture(tool("git").current_dir(workspace_root()).args(arguments));
     let Ok(head) = git(&["rev-parse", "--short=10", "HEAD"]) else { return "unknown".into() };
     let changed = git(&["status", "--porcelain", "--", ".", &format!(":!{RESULTS_DIRECTORY}")])
         .is_ok_and(|text| !text.trim().is_empty());
-    format!("{}{}", head.trim(), if changed { " with changes" } else { "" })
+    format!("{}{}", head.trim(), if changed { " with uncommitted changes" } else { "" })
 }

@@ -1,10 +1,10 @@
-//! Rows laid out for reading.
+//! Formats result rows for the terminal and as Markdown.
 
 use std::fmt::Write;
 
 use super::row::{Against, Measured, Row};
 
-/// A case's rows under each other, with every figure and its quartiles.
+/// Formats rows for the terminal, grouped by case, with quartiles for every value.
 pub fn for_terminal(rows: &[Row]) -> String {
     let mut text = String::new();
     let mut before = None;
@@ -23,12 +23,12 @@ pub fn for_terminal(rows: &[Row]) -> String {
     text
 }
 
-/// One table for cases of a family that have the same baselines; a line for each case.
+/// Formats rows as Markdown. Cases with the same name prefix and the same baselines share a table.
 pub fn for_markdown(rows: &[Row]) -> String {
     let mut tables: Vec<(&str, Vec<&str>, String)> = Vec::new();
     for line in rows.chunk_by(|a, b| a.case == b.case && a.metric == b.metric) {
         let Some(first) = line.first() else { continue };
-        // Cases that begin with a size are one family.
+        // Cases whose names start with a number form one group.
         let family = first.case.split('_').next().filter(|word| word.parse::<u64>().is_err()).unwrap_or_default();
         let baselines: Vec<&str> = line.iter().map(|row| row.baseline.as_str()).collect();
         let same = tables.iter().position(|(name, names, _)| *name == family && *names == baselines);
@@ -53,14 +53,14 @@ pub fn for_markdown(rows: &[Row]) -> String {
     tables.into_iter().map(|(.., table)| table).collect::<Vec<_>>().join("\n")
 }
 
-/// The median, and the quartiles where they differ from it.
+/// Formats the median, followed by the quartiles if they differ from it.
 fn figure(measured: &Measured) -> String {
     let [first, third] = measured.quartiles.map(rounded);
     let median = rounded(measured.median);
     if first == median && third == median { median } else { format!("{median} ({first}–{third})") }
 }
 
-/// Three digits that count.
+/// Formats a value with about three significant digits.
 fn rounded(value: f64) -> String {
     let digits = if value >= 100.0 {
         0

@@ -1,12 +1,12 @@
-//! Where load may go: loopback and the address ranges set aside for benchmarks and private networks.
+//! Restricts load to loopback and to the address ranges reserved for benchmarks and private networks.
 //!
-//! A load generator with a wrong address is an attack. So every generator checks its destination here; testing another network needs an
-//! option on the command line.
+//! Sending load to the wrong address amounts to a denial-of-service attack, so every generator checks its destination
+//! here. Other networks require an explicit command-line flag.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// A destination that was not allowed.
+/// Error for a destination outside the allowed ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused(pub IpAddr);
 
@@ -14,8 +14,8 @@ impl fmt::Display for Refused {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             formatter,
-            "--dst {}: load goes only to loopback, 198.18.0.0/15 and fc00::/7; for a network of your own, \
-             add --i-own-this-network",
+            "--dst {}: load can only be sent to loopback, 198.18.0.0/15 and fc00::/7; if you own the destination \
+             network, add --i-own-this-network",
             self.0
         )
     }
@@ -23,9 +23,9 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// Lets loopback, 198.18.0.0/15 (benchmarks, RFC 2544) and fc00::/7 (private, RFC 4193) pass.
+/// Accepts only loopback, 198.18.0.0/15 (benchmarking, RFC 2544) and fc00::/7 (unique local, RFC 4193).
 pub fn check_destination(address: IpAddr) -> Result<(), Refused> {
-    // An IPv4 address in IPv6 clothes reaches the IPv4 host.
+    // Treat an IPv4-mapped IPv6 address as the IPv4 address that it reaches.
     let is_allowed = match address.to_canonical() {
         IpAddr::V4(v4) => v4.is_loopback() || is_benchmark(v4),
         IpAddr::V6(v6) => v6.is_loopback() || v6.is_unique_local(),

@@ -1,4 +1,4 @@
-//! The load generator `blast`, the TCP load `publish`, and the baseline receivers `walk`.
+//! The load generator `blast`, the TCP load generator `publish`, and the baseline receivers in `walk`.
 //!
 //! ```text
 //!   options ─► guard ─► mix (what)  ┐
@@ -6,13 +6,15 @@
 //!                       link (where)┘
 //! ```
 //!
-//! [`mix::Stamper`] is the part tests use by themselves: it fills datagrams with events whose topic, priority and id
-//! follow from their sequence, and says what it stamped.
+//! Tests also use [`mix::Stamper`] directly. It fills datagrams with events whose topic, priority and id are derived
+//! from
+//! their sequence number, and reports what it wrote.
 //!
-//! Two stand by themselves: [`receive`], receivers without a pipeline, as baselines; and [`publish`], the same messages over
-//! TCP to different servers.
+//! Two modules are independent of `blast`: [`receive`] has minimal receivers that serve as baselines, and [`publish`]
+//! sends
+//! the same messages over TCP to different servers.
 //!
-//! Unsafe code stands only where a system call is made: `send`, `link`, `stop`.
+//! Unsafe code is limited to the system calls in `send`, `link` and `stop`.
 
 pub mod guard;
 pub mod link;

@@ -1,25 +1,26 @@
-//! What the kernel says about the sender's interface: its number, address, driver, and what it dropped.
+//! Queries the kernel for the sending interface's index, MAC address, driver and drop counters.
 //!
-//! Set-up and end of a run only. A load generator counts what it handed over; what the link then lost is only known here.
+//! These queries run only before and after a run. A generator counts the packets it submits, and only the interface
+//! counters show how many the link then dropped.
 
 use std::os::fd::AsRawFd;
 use std::{fs, io, mem};
 
 use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 
-/// An interface of the namespace the process runs in.
+/// A network interface in the current network namespace.
 #[derive(Clone, Debug)]
 pub struct Link {
     name: String,
     index: u32,
 }
 
-/// Packets an interface has sent and dropped since it exists.
+/// Cumulative transmit counters of an interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkCounters {
     pub sent: u64,
-    /// On veth this holds what the peer's full ring refused as well (`tx_queue_*_xdp_xmit_errors` of `ethtool -S`), so
-    /// adding those would count them twice.
+    /// Number of packets dropped. On veth, this already includes packets rejected by the peer's full ring
+    /// (`tx_queue_*_xdp_xmit_errors` in `ethtool -S`), so do not add those.
     pub dropped: u64,
 }
 
@@ -38,11 +39,12 @@ impl Link {
         self.index
     }
 
-    /// The interface's hardware address.
+    /// Returns the interface's MAC address.
     pub fn mac(&self) -> io::Result<[u8; 6]> {
         let mut request = self.request();
         self.ioctl(libc::SIOCGIFHWADDR as libc::Ioctl, &mut request)?;
-        // SAFETY: after SIOCGIFHWADDR succeeded the kernel has filled in this member; any bytes are a valid `sockaddr`.
+        // SAFETY: SIOCGIFHWADDR succeeded, so the kernel initialized this union member. Any bit pattern is a valid
+        // `sockaddr`.
         let address = unsafe { request.ifr_ifru.ifru_hwaddr };
         let mut mac = [0; 6];
         for (byte, raw) in mac.iter_mut().zip(address.sa_data) {
@@ -51,16 +53,17 @@ impl Link {
         Ok(mac)
     }
 
-    /// Bytes an Ethernet frame may carry.
+    /// Returns the interface's MTU, in bytes.
     pub fn mtu(&self) -> io::Result<usize> {
         let mut request = self.request();
         self.ioctl(libc::SIOCGIFMTU as libc::Ioctl, &mut request)?;
-        // SAFETY: after SIOCGIFMTU succeeded the kernel has filled in this member; any bytes are a valid number.
+        // SAFETY: SIOCGIFMTU succeeded, so the kernel initialized this union member. Any bit pattern is a valid
+        // integer.
         let mtu = unsafe { request.ifr_ifru.ifru_mtu };
         Ok(usize::try_from(mtu).unwrap_or(0))
     }
 
-    /// The name of the driver, such as `veth`.
+    /// Returns the driver name, such as `veth`.
     pub fn driver(&self) -> io::Result<String> {
         let mut info = DriverInfo { command: ETHTOOL_GDRVINFO, driver: [0; 160], counts: [0; 8] };
         let mut request = self.request();
@@ -71,17 +74,18 @@ impl Link {
         Ok(String::from_utf8_lossy(&name[..end]).into_owned())
     }
 
-    /// Read from `/proc/thread-self/net/dev`, which, unlike `/sys/class/net`, always shows the reader's own namespace.
+    /// Reads the counters from `/proc/thread-self/net/dev`. Unlike `/sys/class/net`, that file always reflects the
+    /// caller's network namespace.
     pub fn counters(&self) -> io::Result<LinkCounters> {
         let table = fs::read_to_string("/proc/thread-self/net/dev")?;
         parse_counters(&table, &self.name)
-            .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("interface {} is gone", self.name)))
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("interface {} no longer exists", self.name)))
     }
 
     fn request(&self) -> libc::ifreq {
-        // SAFETY: all zeros is a valid `ifreq`: it consists of bytes, numbers and a null pointer.
+        // SAFETY: `ifreq` contains only bytes, integers and a pointer, so all zeros is a valid value.
         let mut request: libc::ifreq = unsafe { mem::zeroed() };
-        // The last byte stays zero: `name_to_index` has refused names that do not fit.
+        // Leave the last byte as the NUL terminator. `name_to_index` has already rejected longer names.
         for (target, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(self.name.bytes()) {
             *target = byte as libc::c_char;
         }
@@ -90,8 +94,8 @@ impl Link {
 
     fn ioctl(&self, command: libc::Ioctl, request: &mut libc::ifreq) -> io::Result<()> {
         let control = socket(AddressFamily::INET, SocketType::DGRAM, None)?;
-        // SAFETY: all commands used here take an `ifreq`; its data pointer, where one is read, is to a `DriverInfo` of
-        // the caller's that lives on its stack until this returns.
+        // SAFETY: Every command used here takes an `ifreq`. If the command uses the data pointer, it points to a
+        // `DriverInfo` on the caller's stack, which outlives this call.
         let result = unsafe { libc::ioctl(control.as_raw_fd(), command, &raw mut *request) };
         if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
@@ -100,19 +104,20 @@ impl Link {
 const SIOCETHTOOL: u32 = 0x8946;
 const ETHTOOL_GDRVINFO: u32 = 3;
 
-/// `struct ethtool_drvinfo` of `linux/ethtool.h`.
+/// Mirrors `struct ethtool_drvinfo` in `linux/ethtool.h`.
 #[repr(C)]
 struct DriverInfo {
     command: u32,
-    /// Driver (32 bytes), version (32), firmware (32), bus (32) and expansion ROM (32), one after the other.
+    /// Five 32-byte strings: driver name, driver version, firmware version, bus and expansion ROM version.
     driver: [u8; 160],
-    /// Reserved (12 bytes) and five numbers.
+    /// 12 reserved bytes, followed by five integers.
     counts: [u32; 8],
 }
 
 const _: () = assert!(mem::size_of::<DriverInfo>() == 196);
 
-/// Columns after the colon: eight of reception, then bytes, packets, errors and drops of transmission.
+/// Parses an interface's line of `/proc/net/dev`. It has eight receive columns, followed by transmitted bytes, packets,
+/// errors and drops.
 fn parse_counters(table: &str, name: &str) -> Option<LinkCounters> {
     let columns = table.lines().find_map(|line| {
         let (interface, columns) = line.split_once(':')?;

@@ -1,4 +1,4 @@
-//! The command line, and what it is turned into once everything in it has been checked.
+//! Command-line options of `blast` and their validation.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use crate::guard;
 use crate::mix::{Content, Layout, Mix};
 use crate::pace::{RATE_MAX, Rate};
 
-/// Longest run: load is bounded in time.
+/// Maximum duration of a run, in seconds.
 const SECONDS_MAX: f64 = 3_600.0;
 
-/// Sends load to an EventStreamCore engine, and says exactly what it sent.
+/// Sends load to an EventStreamCore engine and reports exactly what was sent.
 #[derive(Debug, Parser)]
 #[command(name = "blast", version, after_help = AFTER_HELP)]
 pub struct Cli {
@@ -21,63 +21,64 @@ pub struct Cli {
     pub kind: Kind,
 }
 
-const AFTER_HELP: &str = "Ends with 0, with 1 when the run ended before its time (the report says why), with 2 when it \
-    could not start. SIGINT and SIGTERM end a run early; it reports all the same.";
+const AFTER_HELP: &str = "Exit status: 0 on success, 1 if the run stopped early because of an error (see the report), 2 if it could not \
+ start. SIGINT and SIGTERM stop the run and still print the report.";
 
 #[derive(Debug, Subcommand)]
 pub enum Kind {
-    /// In-kernel: BPF_PROG_TEST_RUN with live frames, on the sender's end of a veth pair. For ceilings; cannot be paced.
+    /// Generate packets in the kernel with BPF_PROG_TEST_RUN live frames, on the sending side of a veth pair. Measures
+    /// peak throughput; cannot be rate-limited.
     Testrun(TestrunArgs),
-    /// AF_XDP transmission, paced or not.
+    /// Send through an AF_XDP socket, optionally at a fixed rate.
     Afxdp(AfxdpArgs),
-    /// The kernel's packet generator, or where there is none the same packets by AF_XDP.
+    /// Use the kernel's packet generator, or send the same packets through AF_XDP if it is unavailable.
     Pktgen(PktgenArgs),
-    /// A UDP socket with segmentation offload.
+    /// Send through a UDP socket with segmentation offload.
     Gso(UdpArgs),
-    /// An ordinary UDP client: sendmmsg.
+    /// Send through an ordinary UDP socket with sendmmsg.
     Udp(UdpArgs),
-    /// TCP connections, frames back to back; waits when the engine does not read.
+    /// Send frames over TCP connections. Waits when the engine applies backpressure.
     Tcp(TcpArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct CommonArgs {
-    /// Where to send to.
+    /// Destination IP address.
     #[arg(long, value_name = "IP")]
     pub dst: IpAddr,
     /// Allow destinations outside loopback, 198.18.0.0/15 and fc00::/7.
     #[arg(long)]
     pub i_own_this_network: bool,
-    /// How long to send.
+    /// Duration of the run, in seconds.
     #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = parse_seconds)]
     pub seconds: f64,
-    /// Send at most this many datagrams (for TCP, groups of frames). With 0 nothing is sent: the exit code says whether this
-    /// load can start here.
+    /// Send at most this many datagrams (for TCP, groups of frames). Use 0 to send nothing and check from the exit code
+    /// whether the generator works on this machine.
     #[arg(long, value_name = "N")]
     pub count: Option<u64>,
     #[arg(long, value_name = "N", default_value_t = 23)]
     pub events_per_datagram: usize,
-    /// Bytes of an event's frame on the wire, its 4-byte length included.
+    /// Size of each frame on the wire, including its 4-byte length field.
     #[arg(long, value_name = "N", default_value_t = 64)]
     pub frame_bytes: usize,
-    /// How many topics: the prefix and six digits each.
+    /// Number of topics. Each topic name is the prefix followed by six digits.
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub topics: u32,
     #[arg(long, value_name = "TEXT", default_value = "load/")]
     pub topic_prefix: String,
-    /// One priority, or a range of equally frequent ones.
+    /// A single priority, or a range of uniformly distributed priorities.
     #[arg(long, value_name = "P|LOW-HIGH", default_value = "0-4", value_parser = parse_priorities)]
     pub priorities: (u8, u8),
-    /// Give events an id: producer number and sequence, 8 bytes each.
+    /// Add an id to each event: an 8-byte producer number and an 8-byte sequence number.
     #[arg(long)]
     pub ids: bool,
-    /// Producer number of the first queue, connection or CPU; each further one adds 1.
+    /// Producer number of the first queue, connection or CPU. Each additional one uses the next number.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub producer: u64,
-    /// Stamp the sent time: paced, the time at which the schedule wanted the datagram sent.
+    /// Add a send timestamp to each event. At a fixed rate, this is the scheduled send time.
     #[arg(long)]
     pub timestamps: bool,
-    /// Share of events that repeat one of the last few, 0 to 1 [default: 0.01 with --ids, else 0].
+    /// Fraction of events that duplicate a recent event, from 0 to 1 [default: 0.01 with --ids, else 0].
     #[arg(long, value_name = "SHARE", value_parser = parse_share)]
     pub duplicates: Option<u32>,
     /// Run on this CPU only.
@@ -86,26 +87,26 @@ pub struct CommonArgs {
     /// Print the report as one JSON object.
     #[arg(long)]
     pub json: bool,
-    /// No progress on standard error.
+    /// Do not print progress to standard error.
     #[arg(long)]
     pub quiet: bool,
 }
 
-/// For those that send datagrams.
+/// Options for generators that send datagrams.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct MalformedArgs {
-    /// Share of datagrams whose last frame has a reserved flag set, 0 to 1.
+    /// Fraction of datagrams that are made malformed by setting a reserved flag in the last frame, from 0 to 1.
     #[arg(long, value_name = "SHARE", default_value = "0", value_parser = parse_share)]
     pub malformed: u32,
 }
 
-/// For those that can send datagrams without frames.
+/// Options for generators that can send unframed datagrams.
 #[derive(Clone, Debug, Args)]
 pub struct ContentArgs {
-    /// Send this text as each datagram, instead of frames: to a port of the engine's inputs, or to another receiver.
+    /// Send this text in each datagram instead of frames. Use it with an engine input port or a third-party receiver.
     #[arg(long, value_name = "TEXT", conflicts_with = "pktgen")]
     pub text: Option<String>,
-    /// Send packets of --frame-bytes with the head of the kernel's packet generator, instead of frames.
+    /// Send packets in the kernel's pktgen format instead of frames. --frame-bytes sets their size.
     #[arg(long)]
     pub pktgen: bool,
 }
@@ -120,16 +121,16 @@ impl ContentArgs {
     }
 }
 
-/// For those that write whole packets.
+/// Options for generators that build raw Ethernet packets.
 #[derive(Clone, Debug, Args)]
 pub struct RawArgs {
-    /// The sender's end of the veth pair.
+    /// Interface on the sending side of the veth pair.
     #[arg(long, value_name = "IF")]
     pub iface: String,
-    /// The engine's hardware address.
+    /// MAC address of the engine's interface.
     #[arg(long, value_name = "MAC", value_parser = parse_mac)]
     pub dst_mac: [u8; 6],
-    /// [default: the interface's own]
+    /// Source MAC address [default: the address of --iface]
     #[arg(long, value_name = "MAC", value_parser = parse_mac)]
     pub src_mac: Option<[u8; 6]>,
     #[arg(long, value_name = "IP")]
@@ -140,17 +141,17 @@ pub struct RawArgs {
     pub port: u16,
 }
 
-/// For those that can be paced.
+/// Options for generators that can send at a fixed rate.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct RateArgs {
-    /// Events a second, such as 500k or 2.5M, or max.
+    /// Events per second, such as 500k or 2.5M, or max for no limit.
     #[arg(long, value_name = "EVENTS_PER_S|max", default_value = "max", value_parser = parse_rate)]
     pub rate: EventRate,
-    /// The same as datagrams a second.
+    /// Datagrams per second, as an alternative to --rate.
     #[arg(long, value_name = "DATAGRAMS_PER_S", conflicts_with = "rate", value_parser = parse_number)]
     pub datagram_rate: Option<f64>,
-    /// Send everything that is due once in this many milliseconds and sleep in between, as ordinary clients do, instead of spinning until each
-    /// datagram is due.
+    /// Wake up at this interval, in milliseconds, and send all datagrams that are due, as a typical client would. By
+    /// default, the sender spins until each datagram is due.
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(1..=1_000))]
     pub tick: Option<u64>,
 }
@@ -177,10 +178,10 @@ pub struct AfxdpArgs {
     pub malformed: MalformedArgs,
     #[command(flatten)]
     pub content: ContentArgs,
-    /// Transmit queues and their shares of the datagrams, such as 1 or 0:95,1:5.
+    /// Transmit queues and their relative weights, such as 1 or 0:95,1:5.
     #[arg(long, visible_alias = "queue", value_name = "N[:SHARE],..", default_value = "0", value_parser = parse_queues)]
     pub queues: QueueShares,
-    /// Most datagrams between two wake-ups of the kernel.
+    /// Maximum number of datagrams per kernel wakeup.
     #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub batch: u16,
 }
@@ -197,10 +198,10 @@ pub struct PktgenArgs {
 
 #[derive(Debug, Args)]
 pub struct SocketArgs {
-    /// Interface whose drops are reported.
+    /// Interface whose drop counter is included in the report.
     #[arg(long, value_name = "IF")]
     pub iface: Option<String>,
-    /// Address to send from.
+    /// Source IP address.
     #[arg(long, value_name = "IP")]
     pub src: Option<IpAddr>,
 }
@@ -219,10 +220,10 @@ pub struct UdpArgs {
     pub content: ContentArgs,
     #[arg(long, value_name = "PORT", default_value_t = 8082)]
     pub port: u16,
-    /// [default: any]
+    /// Source port [default: any]
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
     pub src_port: u16,
-    /// Most datagrams a system call.
+    /// Maximum number of datagrams per system call.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub batch: u16,
 }
@@ -241,21 +242,21 @@ pub struct TcpArgs {
     pub connections: u32,
 }
 
-/// Events a second; `None` for as many as go.
+/// A rate in events per second. `None` means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct EventRate(pub Option<f64>);
 
-/// Queues with the share of datagrams each gets.
+/// Transmit queue numbers, each with its relative weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueShares(pub Vec<(u32, u32)>);
 
 impl CommonArgs {
-    /// The mix, checked; `Err` names the option.
+    /// Returns the validated layout for framed events. An error names the invalid option.
     pub fn layout(&self, malformed: u32) -> Result<Layout, String> {
         self.layout_of(Content::Frames, malformed)
     }
 
-    /// The same with other content than frames, where that is asked for.
+    /// Returns the validated layout for the given payload format.
     pub fn layout_of(&self, content: Content, malformed: u32) -> Result<Layout, String> {
         let mix = Mix {
             content,
@@ -273,7 +274,7 @@ impl CommonArgs {
         mix.layout().map_err(|error| error.to_string())
     }
 
-    /// The destination, if load may go there.
+    /// Returns the destination address after checking that sending load to it is allowed.
     pub fn destination(&self, port: u16) -> Result<SocketAddr, String> {
         if !self.i_own_this_network {
             guard::check_destination(self.dst).map_err(|refused| refused.to_string())?;
@@ -295,30 +296,39 @@ impl RateArgs {
         let by_events = events.map(|rate| rate / events_per_datagram as f64);
         match (self.datagram_rate.or(by_events), self.tick) {
             (None, None) => Ok(Rate::Max),
-            (None, Some(_)) => Err("--tick: a load as fast as it goes has none; give it a --rate".to_owned()),
+            (None, Some(_)) => Err("--tick requires a fixed --rate".to_owned()),
             (Some(rate), None) if rate > 0.0 && rate <= RATE_MAX => Ok(Rate::DatagramsPerS(rate)),
             (Some(datagrams_per_s), Some(tick)) if datagrams_per_s > 0.0 && datagrams_per_s <= RATE_MAX => {
                 Ok(Rate::InTicks { datagrams_per_s, tick: Duration::from_millis(tick) })
             }
-            (Some(rate), _) => Err(format!("--rate: {rate} datagrams a second is not within 0 and {RATE_MAX:e}")),
+            (Some(rate), _) => Err(format!(
+                "--rate: {rate} datagrams per second is out of range; it must be above 0 and at most {RATE_MAX:e}"
+            )),
         }
     }
 }
 
 impl TestrunArgs {
-    /// What the in-kernel program cannot stamp.
+    /// Rejects options that the in-kernel generator does not support.
     pub fn check(&self) -> Result<(), String> {
         let common = &self.common;
         if common.topic_prefix.as_bytes() != TOPIC_PREFIX {
-            return Err(format!("--topic-prefix {}: in-kernel topics start with load/", common.topic_prefix));
+            return Err(format!(
+                "--topic-prefix {}: the in-kernel generator only supports the prefix load/",
+                common.topic_prefix
+            ));
         }
         if common.timestamps {
-            return Err("--timestamps: in-kernel load carries no times".to_owned());
+            return Err("--timestamps: the in-kernel generator does not support timestamps".to_owned());
         }
         match common.priorities {
             (0, 4) => {}
             (low, high) if low == high => {}
-            (low, high) => return Err(format!("--priorities {low}-{high}: in-kernel load has 0-4 or a single one")),
+            (low, high) => {
+                return Err(format!(
+                    "--priorities {low}-{high}: the in-kernel generator only supports 0-4 or a single priority"
+                ));
+            }
         }
         Ok(())
     }
@@ -349,7 +359,7 @@ fn parse_share(text: &str) -> Result<u32, String> {
     }
     let ten_thousandths = (share * f64::from(SHARE_ONE)).round() as u32;
     if ten_thousandths == 0 && share > 0.0 {
-        return Err("the smallest share is 0.0001".to_owned());
+        return Err("the smallest nonzero fraction is 0.0001".to_owned());
     }
     Ok(ten_thousandths)
 }
@@ -372,7 +382,9 @@ fn parse_number(text: &str) -> Result<f64, String> {
 fn parse_mac(text: &str) -> Result<[u8; 6], String> {
     let bytes: Option<Vec<u8>> =
         text.split(':').map(|byte| if byte.len() == 2 { u8::from_str_radix(byte, 16).ok() } else { None }).collect();
-    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| "must be like 02:00:00:00:00:01".to_owned())
+    bytes
+        .and_then(|bytes| bytes.try_into().ok())
+        .ok_or_else(|| "must be a MAC address such as 02:00:00:00:00:01".to_owned())
 }
 
 fn parse_queues(text: &str) -> Result<QueueShares, String> {
@@ -385,7 +397,7 @@ fn parse_queues(text: &str) -> Result<QueueShares, String> {
             return Err(format!("share {share} of queue {queue} must be 1 to 1000000"));
         }
         if queues.iter().any(|(earlier, _)| *earlier == queue) {
-            return Err(format!("queue {queue} is there twice"));
+            return Err(format!("queue {queue} is listed twice"));
         }
         queues.push((queue, share));
     }
@@ -403,7 +415,7 @@ mod tests {
     const RAW: &str = "--iface veth0 --dst 198.18.0.1 --src 198.18.0.2 --dst-mac 02:00:00:00:00:01";
 
     #[test]
-    fn the_definition_of_the_command_line_holds() {
+    fn cli_definition_is_valid() {
         use clap::CommandFactory;
         Cli::command().debug_assert();
     }
@@ -411,7 +423,7 @@ mod tests {
     #[test]
     fn queues_rates_and_shares_are_understood() {
         let cli = parse(&format!("afxdp {RAW} --queues 0:95,1:5 --rate 2.5M --ids --malformed 0.001")).unwrap();
-        let Kind::Afxdp(args) = cli.kind else { panic!("another kind") };
+        let Kind::Afxdp(args) = cli.kind else { panic!("unexpected subcommand") };
         assert_eq!(args.queues, QueueShares(vec![(0, 95), (1, 5)]));
         assert_eq!(args.rate.rate(25).unwrap(), Rate::DatagramsPerS(100_000.0));
         assert_eq!(args.raw.dst_mac, [2, 0, 0, 0, 0, 1]);
@@ -419,22 +431,24 @@ mod tests {
         assert_eq!((layout.mix().duplicates, layout.mix().malformed), (100, 10), "1 % duplicates with ids");
         assert_eq!(layout.mix().priorities, (0, 4));
         let Kind::Udp(args) = parse("udp --dst 127.0.0.1 --datagram-rate 20k --priorities 3").unwrap().kind else {
-            panic!("another kind")
+            panic!("unexpected subcommand")
         };
         assert_eq!(args.rate.rate(23).unwrap(), Rate::DatagramsPerS(20_000.0));
         assert_eq!(args.common.priorities, (3, 3));
-        assert_eq!(args.common.layout(0).unwrap().mix().duplicates, 0, "none without ids");
-        let Kind::Tcp(args) = parse("tcp --dst ::1 --rate max").unwrap().kind else { panic!("another kind") };
+        assert_eq!(args.common.layout(0).unwrap().mix().duplicates, 0, "no duplicates without ids");
+        let Kind::Tcp(args) = parse("tcp --dst ::1 --rate max").unwrap().kind else { panic!("unexpected subcommand") };
         assert_eq!(args.rate.rate(23).unwrap(), Rate::Max);
-        let Kind::Tcp(args) = parse("tcp --dst ::1 --rate 46 --tick 5").unwrap().kind else { panic!("another kind") };
+        let Kind::Tcp(args) = parse("tcp --dst ::1 --rate 46 --tick 5").unwrap().kind else {
+            panic!("unexpected subcommand")
+        };
         let rate = Rate::InTicks { datagrams_per_s: 2.0, tick: Duration::from_millis(5) };
         assert_eq!(args.rate.rate(23).unwrap(), rate);
-        let Kind::Udp(args) = parse("udp --dst ::1 --tick 5").unwrap().kind else { panic!("another kind") };
+        let Kind::Udp(args) = parse("udp --dst ::1 --tick 5").unwrap().kind else { panic!("unexpected subcommand") };
         assert!(args.rate.rate(23).unwrap_err().contains("--tick"));
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn errors_name_the_invalid_option() {
         let mistakes = [
             ("udp", "--dst"),
             ("udp --dst nowhere", "nowhere"),
@@ -461,9 +475,9 @@ mod tests {
     }
 
     #[test]
-    fn the_guard_is_asked_unless_the_network_is_ones_own() {
+    fn destination_is_checked_unless_overridden() {
         let destination = |arguments: &str| {
-            let Kind::Udp(args) = parse(arguments).unwrap().kind else { panic!("another kind") };
+            let Kind::Udp(args) = parse(arguments).unwrap().kind else { panic!("unexpected subcommand") };
             args.common.destination(args.port)
         };
         assert!(destination("udp --dst 198.18.0.1").is_ok());
@@ -478,7 +492,7 @@ mod tests {
             [("--timestamps", "--timestamps"), ("--priorities 1-3", "1-3"), ("--topic-prefix a/", "--topic-prefix")]
         {
             let Kind::Testrun(args) = parse(&format!("testrun {RAW} {option}")).unwrap().kind else {
-                panic!("another kind")
+                panic!("unexpected subcommand")
             };
             assert!(args.check().unwrap_err().contains(named));
         }

@@ -1,23 +1,23 @@
-//! What a program prints on its standard output for the process that started it.
+//! Writes status lines and reports to stdout for the parent process.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
 
 use serde::Serialize;
 
-/// A line, at once. Not `println!`: a reader that has gone is no reason to panic.
-pub fn say(line: &str) -> io::Result<()> {
+/// Prints a line and flushes it. Unlike `println!`, this does not panic if stdout is closed.
+pub fn print_line(line: &str) -> io::Result<()> {
     let mut output = io::stdout();
     writeln!(output, "{line}").and_then(|()| output.flush())
 }
 
-/// Ends with the report as the last line, or with what was wrong on standard error.
-pub fn end(program: &str, report: Result<impl Serialize, String>) -> ExitCode {
-    let said = report.and_then(|report| {
+/// Prints the report as the last line of stdout, or the error to stderr, and returns the exit code.
+pub fn print_report(program: &str, report: Result<impl Serialize, String>) -> ExitCode {
+    let output = report.and_then(|report| {
         let text = serde_json::to_string(&report).map_err(|error| error.to_string())?;
-        say(&text).map_err(|error| format!("printing the report: {error}"))
+        print_line(&text).map_err(|error| format!("cannot print the report: {error}"))
     });
-    match said {
+    match output {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{program}: {error}");

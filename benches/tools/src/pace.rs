@@ -1,39 +1,38 @@
-//! When datagrams are due: an open-loop schedule, or as fast as they go.
+//! Send scheduling, either open-loop at a fixed rate or as fast as possible.
 //!
-//! Runs on the sending thread. A paced schedule is fixed at its start: datagram `i` is due at `i` intervals, however long
-//! the ones before took. A sender that was held up catches up and never silently sends less; what it could not catch up
-//! with before the end is reported as [`Schedule::behind`]. Latencies counted from [`Batch::time_ns`], the intended time,
-//! therefore contain every wait in the sender too.
+//! Runs on the sending thread. At a fixed rate, datagram `i` is due `i` intervals after the start, regardless of
+//! earlier delays. A delayed sender catches up, and [`Schedule::behind`] reports any datagrams still unsent when the
+//! run stops. [`Batch::time_ns`] is the scheduled time, so latencies measured from it include delays in the sender.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::stop;
 
-/// Closer than this the sender spins: sleeping overshoots by tens of microseconds, and by more on a busy machine.
+/// Waits shorter than this spin instead of sleeping, because a sleep overshoots by tens of microseconds or more.
 const SPIN: Duration = Duration::from_micros(100);
-/// The longest sleep, so that a signal is noticed.
+/// Maximum sleep time, so that signals are handled promptly.
 const SLEEP_MAX: Duration = Duration::from_millis(20);
-/// How long after its end a paced run may still catch up: one late wake-up must not cost it its last datagrams.
+/// Grace period after a fixed-rate run, so that one late wakeup does not drop the last datagrams.
 const CATCH_UP: Duration = Duration::from_millis(100);
-/// Datagrams a second below which the schedule's arithmetic is exact for hours.
+/// Maximum rate, in datagrams per second. Up to this rate, the schedule's arithmetic stays exact for hours.
 pub const RATE_MAX: f64 = 1e9;
 
-/// How fast to send.
+/// The send rate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Rate {
     Max,
     DatagramsPerS(f64),
-    /// At each tick what has become due since the last one. Sleeps in between, and leaves the core to others.
+    /// Sends all due datagrams once per tick and sleeps in between, leaving the CPU free.
     InTicks {
         datagrams_per_s: f64,
         tick: Duration,
     },
 }
 
-/// Datagrams to send now.
+/// A batch of datagrams that are due now.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Batch {
-    /// At least 1.
+    /// Number of datagrams. Always at least 1.
     pub count: usize,
     first_ns: f64,
     interval_ns: f64,
@@ -41,33 +40,34 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// When the batch's datagram `index` was to be sent, in nanoseconds since the UNIX epoch. Unpaced: now.
+    /// Returns the scheduled send time of datagram `index`, in nanoseconds since the Unix epoch. Without a rate limit,
+    /// this is the time when the batch was issued.
     #[inline]
     pub fn time_ns(&self, index: usize) -> u64 {
         self.start_unix_ns + (self.first_ns + index as f64 * self.interval_ns) as u64
     }
 }
 
-/// Hands out batches until time, count or a signal ends the run.
+/// Issues batches until the duration elapses, the count is reached or a signal arrives.
 #[derive(Debug)]
 pub struct Schedule {
     started: Instant,
     start_unix_ns: u64,
     end: Duration,
-    /// Zero: unpaced.
+    /// Interval between datagrams. Zero means no rate limit.
     interval_ns: f64,
-    /// Datagrams become due at multiples of this.
+    /// If set, datagrams become due only at multiples of this interval.
     tick: Option<Duration>,
     limit: u64,
     issued: u64,
-    /// How long the run took, once it is over.
+    /// Total duration, set when the run stops.
     took: Option<Duration>,
-    /// When to next say how far the run is; `None` for never.
+    /// Time of the next progress line, or `None` if progress output is disabled.
     next_progress: Option<Duration>,
 }
 
 impl Schedule {
-    /// Starts the clock. `limit` is a number of datagrams, `u64::MAX` for none.
+    /// Starts the schedule. `limit` is the maximum number of datagrams, or `u64::MAX` for no limit.
     pub fn start(rate: Rate, seconds: f64, limit: u64, shows_progress: bool) -> Self {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let end = Duration::from_secs_f64(seconds);
@@ -90,7 +90,8 @@ impl Schedule {
         }
     }
 
-    /// Waits until at least one datagram is due and hands out at most `most`; `None` when the run is over.
+    /// Waits until a datagram is due and returns a batch of up to `most` datagrams. Returns `None` when the run is
+    /// over.
     #[inline]
     pub fn next(&mut self, most: usize) -> Option<Batch> {
         loop {
@@ -111,37 +112,37 @@ impl Schedule {
         }
     }
 
-    /// Time since the start; after [`Schedule::stop`], until then.
+    /// Returns the time since the start, or the total duration after [`Schedule::stop`].
     pub fn elapsed(&self) -> Duration {
         self.took.unwrap_or_else(|| self.started.elapsed())
     }
 
-    /// The most datagrams of the run.
+    /// Returns the maximum number of datagrams in this run.
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// Takes over what another sender has sent, and how long it took.
+    /// Records the datagram count and duration of a run performed by an external sender.
     pub fn sent_elsewhere(&mut self, datagrams: u64, took: Duration) {
         (self.issued, self.took) = (datagrams, Some(took));
     }
 
-    /// Stops the clock: what comes after is clearing up and no part of the rates.
+    /// Stops the clock, so that cleanup time does not affect the reported rates.
     pub fn stop(&mut self) {
         self.took = Some(self.elapsed());
     }
 
-    /// What is left of the run's time.
+    /// Returns the time remaining in the run.
     pub fn remaining(&self) -> Duration {
         self.end.saturating_sub(self.started.elapsed())
     }
 
-    /// Whether time, count or a signal has ended the run.
+    /// Returns whether the duration has elapsed, the count has been reached or a signal has arrived.
     pub fn is_over(&self) -> bool {
         self.issued >= self.limit || stop::is_requested() || self.started.elapsed() >= self.end
     }
 
-    /// Datagrams that were due and never handed out, because the sender could not keep up with the rate.
+    /// Returns the number of datagrams that were due but never issued because the sender could not keep up.
     pub fn behind(&self) -> u64 {
         if self.interval_ns == 0.0 {
             return 0;
@@ -149,7 +150,7 @@ impl Schedule {
         self.due(self.elapsed()).saturating_sub(self.issued)
     }
 
-    /// How many datagrams are due after this time, the ones handed out included.
+    /// Returns the total number of datagrams due by `elapsed`, including those already issued.
     #[inline]
     fn due(&self, elapsed: Duration) -> u64 {
         if self.interval_ns == 0.0 {
@@ -157,7 +158,7 @@ impl Schedule {
         }
         let elapsed_ns = elapsed.as_nanos() as u64;
         let at_ns = self.tick.map_or(elapsed_ns, |tick| elapsed_ns - elapsed_ns % tick.as_nanos() as u64);
-        // The first is due at once, hence one more than whole intervals.
+        // Add one because the first datagram is due at time zero.
         let due = (at_ns as f64 / self.interval_ns) as u64 + 1;
         due.min(self.limit)
     }
@@ -194,7 +195,7 @@ impl Schedule {
     #[cold]
     fn print_progress(&mut self, elapsed: Duration) {
         let rate = self.issued as f64 / elapsed.as_secs_f64();
-        eprintln!("{:.0} s: {} datagrams, {rate:.0} a second", elapsed.as_secs_f64(), self.issued);
+        eprintln!("{:.0} s: {} datagrams, {rate:.0} per second", elapsed.as_secs_f64(), self.issued);
         self.next_progress = Some(Duration::from_secs(elapsed.as_secs() + 1));
     }
 }
@@ -209,7 +210,7 @@ mod tests {
         let (mut total, mut last) = (0, 0);
         while let Some(batch) = schedule.next(64) {
             assert!((1..=64).contains(&batch.count));
-            assert!(batch.time_ns(0) > last, "intended times only grow");
+            assert!(batch.time_ns(0) > last, "scheduled times should increase");
             last = batch.time_ns(batch.count - 1);
             total += batch.count as u64;
         }
@@ -217,19 +218,19 @@ mod tests {
     }
 
     #[test]
-    fn each_tick_hands_out_what_has_become_due() {
+    fn each_tick_issues_the_due_datagrams() {
         let tick = Duration::from_millis(10);
         let rate = Rate::InTicks { datagrams_per_s: 1_000.0, tick };
         let mut schedule = Schedule::start(rate, 0.1, u64::MAX, false);
         let (mut total, mut batches) = (0, 0);
         while let Some(batch) = schedule.next(1_000) {
             let due = schedule.elapsed();
-            assert!(total + batch.count as u64 <= due.as_millis() as u64 + 1, "nothing before its time");
+            assert!(total + batch.count as u64 <= due.as_millis() as u64 + 1, "no datagram should be issued early");
             total += batch.count as u64;
             batches += 1;
         }
         assert_eq!((total, schedule.behind()), (100, 0));
-        assert!(batches <= 11, "{batches} batches in ten ticks and the end");
+        assert!(batches <= 11, "expected at most 11 batches in ten ticks, got {batches}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Whole packets for senders that bypass the kernel's stack: Ethernet, IPv4 or IPv6, UDP.
+//! Builds Ethernet, IP and UDP headers for senders that bypass the kernel's network stack.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -9,7 +9,7 @@ const UDP_BYTES: usize = 8;
 const PROTOCOL_UDP: u8 = 17;
 const HOP_LIMIT: u8 = 64;
 
-/// Who talks to whom. Both addresses are of one family: checked by [`Headers::new`].
+/// Source and destination of a packet. [`Headers::new`] checks that both IP addresses are of the same family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoints {
     pub source_mac: [u8; 6],
@@ -20,17 +20,17 @@ pub struct Endpoints {
     pub destination_port: u16,
 }
 
-/// The headers before a payload whose length never changes.
+/// Precomputed headers for a fixed-size payload.
 #[derive(Clone, Debug)]
 pub struct Headers {
     bytes: Vec<u8>,
-    /// Where the UDP checksum stands and what the pseudo header adds to it; `None` over IPv4, where zero says there is
-    /// none, so that stamping does not have to read every byte it sends.
+    /// Offset of the UDP checksum, and the sum of the pseudo-header. `None` for IPv4, where the optional checksum is
+    /// omitted to avoid reading the whole payload.
     checksum: Option<(usize, u32)>,
 }
 
 impl Headers {
-    /// `None` when source and destination are of different families, or the payload is too long for UDP.
+    /// Builds the headers. Returns `None` if the address families differ or the payload is too large for UDP.
     pub fn new(endpoints: &Endpoints, payload_bytes: usize) -> Option<Self> {
         let udp_bytes = u16::try_from(payload_bytes + UDP_BYTES).ok()?;
         let mut bytes = Vec::with_capacity(ETHERNET_BYTES + IPV6_BYTES + UDP_BYTES);
@@ -60,14 +60,14 @@ impl Headers {
         &self.bytes
     }
 
-    /// Sets what depends on the payload. `packet` starts with [`Headers::bytes`].
+    /// Fills in the UDP checksum, if one is needed. `packet` must start with [`Headers::bytes`].
     #[inline]
     pub fn finish(&self, packet: &mut [u8]) {
         let Some((checksum_at, pseudo_header)) = self.checksum else { return };
         packet[checksum_at..checksum_at + 2].fill(0);
         let udp = &packet[checksum_at - 6..];
         let checksum = match !fold(pseudo_header + sum(udp)) {
-            // Zero says there is none, which IPv6 does not allow.
+            // Zero means "no checksum", which IPv6 does not allow.
             0 => 0xffff,
             checksum => checksum,
         };
@@ -79,7 +79,7 @@ fn write_ipv4(bytes: &mut Vec<u8>, source: Ipv4Addr, destination: Ipv4Addr, udp_
     let total_bytes = udp_bytes.checked_add(IPV4_BYTES as u16)?;
     bytes.extend(0x0800_u16.to_be_bytes());
     let start = bytes.len();
-    // Version and header length, no service class; no identification, don't fragment.
+    // Version 4, a 20-byte header, default DSCP, identification 0 and the Don't Fragment flag.
     bytes.extend([0x45, 0]);
     bytes.extend(total_bytes.to_be_bytes());
     bytes.extend([0, 0, 0x40, 0, HOP_LIMIT, PROTOCOL_UDP, 0, 0]);
@@ -99,7 +99,7 @@ fn write_ipv6(bytes: &mut Vec<u8>, source: Ipv6Addr, destination: Ipv6Addr, udp_
     bytes.extend(destination.octets());
 }
 
-/// Sum of 16-bit words, unfolded: 64 KiB of them stay below 2^31.
+/// Sums 16-bit words without folding the carries. The sum of 64 KiB stays below 2^31.
 fn sum(bytes: &[u8]) -> u32 {
     let words = bytes.chunks_exact(2);
     let last = words.remainder().first().map_or(0, |byte| u32::from(*byte) << 8);

@@ -1,4 +1,4 @@
-//! What a run says at its end.
+//! The report that `blast` prints after a run.
 
 use std::fmt::{self, Write as _};
 use std::time::Duration;
@@ -7,68 +7,68 @@ use serde::Serialize;
 
 use crate::mix::{PRIORITY_COUNT, Tally};
 
-/// One run. Printed as one JSON object, whose keys stay.
+/// The result of a run, printed as a JSON object. Its keys are stable.
 ///
-/// *Sent* means handed over to the kernel, which may still drop it: see `link_dropped`, and the receiver's own counters.
-/// On a veth link of one's own, packets sent are packets that arrived plus `link_dropped`, exactly. After a `failure` of
-/// AF_XDP, what was handed over and never completed is among the sent as well: see the flows.
-/// Well-formed and malformed datagrams are told apart because a receiver refuses a malformed datagram whole, with all its
-/// events.
+/// *Sent* means accepted by the kernel, which may still drop the packet (see `link_dropped` and the receiver's
+/// counters). On a dedicated veth link, the number sent equals the number received plus `link_dropped`. After an AF_XDP
+/// `failure`, packets that were submitted but never completed also count as sent (see `flows`). Malformed datagrams are
+/// counted separately because a receiver rejects all of their events.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     pub kind: &'static str,
-    /// From the first datagram until the last was handed over.
+    /// Time from the first datagram until the last was submitted.
     pub seconds: f64,
-    /// All datagrams, malformed ones included. For TCP, which has none, groups of `events_per_datagram` frames.
+    /// Number of datagrams, including malformed datagrams. For TCP, the number of groups of `events_per_datagram`
+    /// frames.
     pub sent_datagrams: u64,
-    /// Events in well-formed datagrams, duplicates included.
+    /// Number of events in well-formed datagrams, including duplicates.
     pub sent_events: u64,
-    /// Those of `sent_events` that repeat an earlier event of the same producer.
+    /// Number of `sent_events` that duplicate an earlier event of the same producer.
     pub sent_duplicates: u64,
     pub sent_malformed_datagrams: u64,
-    /// Events in malformed datagrams; none of them is in `sent_events`.
+    /// Number of events in malformed datagrams. They are not included in `sent_events`.
     pub events_in_malformed: u64,
-    /// `sent_events` by priority, 0 to 4.
+    /// Breakdown of `sent_events` by priority, from 0 to 4.
     pub sent_by_priority: [u64; PRIORITY_COUNT],
-    /// Packets the sender's interface dropped while the run lasted; `null` when no interface was named, or it is gone. The interface
-    /// counts everybody's packets: others must not send on it meanwhile.
+    /// Number of packets that the sending interface dropped during the run, including those of other processes. `null`
+    /// if no interface was given or it no longer exists.
     pub link_dropped: Option<u64>,
     pub rate_datagrams_per_s: f64,
     pub rate_events_per_s: f64,
     pub bytes_per_datagram: usize,
-    /// Datagrams a paced run was to send and did not, because the sender could not keep up.
+    /// Number of scheduled datagrams that were not sent because the sender could not keep up.
     pub behind_datagrams: u64,
-    /// What each flow (queue, connection or CPU) sent.
+    /// Counts per flow (queue, connection or CPU).
     pub flows: Vec<Flow>,
-    /// A signal ended the run.
+    /// Whether a signal stopped the run.
     pub interrupted: bool,
-    /// What ended the run before its time.
+    /// The error that stopped the run early, if any.
     pub failure: Option<String>,
 }
 
-/// One producer's part.
+/// The results of one flow, which has its own producer number.
 #[derive(Clone, Debug, Serialize)]
 pub struct Flow {
-    /// Which queue, connection or CPU.
+    /// Name of the queue, connection or CPU.
     pub name: String,
     pub producer: u64,
-    /// The sequences sent are 0 to one below this, each at least once.
+    /// The next unused sequence number. Every lower number was sent at least once.
     pub next_sequence: u64,
     #[serde(flatten)]
     pub counts: FlowCounts,
 }
 
-/// A flow's counters, defined as those of the [`Report`].
+/// A flow's counters, with the same meaning as in [`Report`].
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct FlowCounts {
     pub sent_datagrams: u64,
     pub sent_events: u64,
     pub sent_duplicates: u64,
-    /// Datagrams whose buffer the kernel has given back; `null` where it does not say.
+    /// Number of datagrams whose transmission the kernel has completed. `null` if the generator gets no completions.
     pub completed_datagrams: Option<u64>,
 }
 
-/// What a kind of load hands back.
+/// The result returned by a generator.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
     pub flows: Vec<FlowOutcome>,
@@ -84,9 +84,9 @@ pub struct FlowOutcome {
     pub completed: Option<u64>,
 }
 
-/// Circumstances of a run that its outcome does not know.
+/// Report data that is collected outside the generator.
 #[derive(Clone, Copy, Debug)]
-pub struct Circumstances {
+pub struct RunInfo {
     pub kind: &'static str,
     pub elapsed: Duration,
     pub bytes_per_datagram: usize,
@@ -96,14 +96,14 @@ pub struct Circumstances {
 }
 
 impl Report {
-    pub fn new(outcome: Outcome, circumstances: Circumstances) -> Self {
+    pub fn new(outcome: Outcome, run_info: RunInfo) -> Self {
         let mut sum = Tally::default();
         for flow in &outcome.flows {
             sum += flow.tally;
         }
-        let seconds = circumstances.elapsed.as_secs_f64();
+        let seconds = run_info.elapsed.as_secs_f64();
         Self {
-            kind: circumstances.kind,
+            kind: run_info.kind,
             seconds,
             sent_datagrams: sum.datagrams,
             sent_events: sum.events,
@@ -111,13 +111,13 @@ impl Report {
             sent_malformed_datagrams: sum.malformed_datagrams,
             events_in_malformed: sum.events_in_malformed,
             sent_by_priority: sum.priorities,
-            link_dropped: circumstances.link_dropped,
+            link_dropped: run_info.link_dropped,
             rate_datagrams_per_s: sum.datagrams as f64 / seconds,
             rate_events_per_s: sum.events as f64 / seconds,
-            bytes_per_datagram: circumstances.bytes_per_datagram,
-            behind_datagrams: circumstances.behind_datagrams,
+            bytes_per_datagram: run_info.bytes_per_datagram,
+            behind_datagrams: run_info.behind_datagrams,
             flows: outcome.flows.into_iter().map(Flow::from).collect(),
-            interrupted: circumstances.interrupted,
+            interrupted: run_info.interrupted,
             failure: outcome.failure,
         }
     }
@@ -145,7 +145,8 @@ impl fmt::Display for Report {
         let gigabits = self.rate_datagrams_per_s * self.bytes_per_datagram as f64 * 8.0 / 1e9;
         writeln!(
             text,
-            "{}: {} datagrams in {:.2} s, {:.0} a second ({:.0} events a second, {gigabits:.2} Gbit/s of payload)",
+            "{}: {} datagrams in {:.2} s, {:.0} per second ({:.0} events per second, {gigabits:.2} Gbit/s of \
+             payload)",
             self.kind, self.sent_datagrams, self.seconds, self.rate_datagrams_per_s, self.rate_events_per_s
         )?;
         writeln!(
@@ -159,13 +160,13 @@ impl fmt::Display for Report {
         )?;
         match self.link_dropped {
             Some(dropped) => writeln!(text, "  {dropped} dropped by the link")?,
-            None => writeln!(text, "  drops of the link unknown")?,
+            None => writeln!(text, "  link drops unknown")?,
         }
         if self.behind_datagrams > 0 {
-            writeln!(text, "  {} datagrams short of the rate asked for", self.behind_datagrams)?;
+            writeln!(text, "  {} datagrams short of the requested rate", self.behind_datagrams)?;
         }
         if let Some(failure) = &self.failure {
-            writeln!(text, "  ended early: {failure}")?;
+            writeln!(text, "  stopped early: {failure}")?;
         }
         formatter.write_str(text.trim_end())
     }

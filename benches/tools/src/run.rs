@@ -1,4 +1,4 @@
-//! From the command line to the report: checks everything that can be checked before the first packet.
+//! Validates the command line, runs the selected generator and builds the report.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -12,18 +12,18 @@ use crate::options::{
 };
 use crate::pace::{Rate, Schedule};
 use crate::packet::{Endpoints, Headers};
-use crate::report::{Circumstances, Outcome, Report};
+use crate::report::{Outcome, Report, RunInfo};
 use crate::send::{self, TcpFlows, UdpFlow};
 use crate::stop;
 
-/// Drivers whose packets stay on this machine.
+/// Drivers whose packets never leave this machine.
 const LOCAL_DRIVERS: [&str; 2] = ["veth", "dummy"];
-/// Packets a wake-up where AF_XDP stands in for the kernel's generator.
+/// Number of packets per wakeup when AF_XDP is used as the fallback for `pktgen`.
 const PKTGEN_BATCH: usize = 32;
 
-/// Runs what the command line asks for. `Err`: nothing was sent, and the text names the input to blame.
+/// Runs the selected generator. On `Err`, nothing was sent, and the message names the offending option.
 pub fn run(cli: &Cli) -> Result<Report, String> {
-    stop::on_signals().map_err(|error| format!("installing signal handlers: {error}"))?;
+    stop::on_signals().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     match &cli.kind {
         Kind::Testrun(args) => testrun(args),
         Kind::Afxdp(args) => afxdp(args),
@@ -40,7 +40,7 @@ fn testrun(args: &TestrunArgs) -> Result<Report, String> {
     let link = raw_link(&args.raw, &args.common)?;
     let endpoints = endpoints(&args.raw, &args.common, &link)?;
     headers(&endpoints, &layout, &link)?;
-    // The counters are per CPU and a call stays on its own: without pinning the sequences would be spread at random.
+    // The program's counters are per CPU. Without pinning, the sequence numbers would be split randomly between CPUs.
     pin(args.common.cpu.or(Some(0)))?;
     measured("testrun", Some(&link), &layout, || {
         send::testrun(&endpoints, &link, layout.mix(), || schedule(&args.common, Rate::Max))
@@ -59,7 +59,7 @@ fn afxdp(args: &AfxdpArgs) -> Result<Report, String> {
     })
 }
 
-/// The kernel's generator where it is there, else AF_XDP on the first queue.
+/// Runs the kernel's `pktgen` if it is available, and otherwise falls back to AF_XDP on queue 0.
 fn pktgen(args: &PktgenArgs) -> Result<Report, String> {
     let layout = args.common.layout_of(Content::Pktgen, 0)?;
     let rate = args.rate.rate(1)?;
@@ -78,7 +78,7 @@ fn pktgen(args: &PktgenArgs) -> Result<Report, String> {
             };
             send::pktgen(&endpoints, &link, &layout, (interval, args.common.cpu.unwrap_or(0)), schedule)
         } else {
-            eprintln!("blast: this kernel has no pktgen; AF_XDP sends the same packets");
+            eprintln!("blast: this kernel has no pktgen; sending the same packets through AF_XDP instead");
             send::afxdp(&link, &[(0, 1)], PKTGEN_BATCH, &headers, &layout, schedule)
         }
     })
@@ -109,7 +109,7 @@ fn tcp(args: &TcpArgs) -> Result<Report, String> {
     measured("tcp", link.as_ref(), &layout, || send::tcp(flows, &layout, || schedule(&args.common, rate)))
 }
 
-/// Surrounds a run with the link's counters and makes its report.
+/// Runs `send`, reading the link's drop counter before and after, and builds the report.
 fn measured(
     kind: &'static str,
     link: Option<&Link>,
@@ -121,7 +121,7 @@ fn measured(
     let (mut outcome, schedule) = send()?;
     let link_dropped = match dropped() {
         Ok(after) => after.zip(before).map(|(after, before)| after.saturating_sub(before)),
-        // The run is over and what it sent is known: say so, and that this one number is not.
+        // Still report what was sent, with the drop count marked as unknown.
         Err(error) => {
             outcome.failure = outcome.failure.or(Some(error.to_string()));
             None
@@ -129,7 +129,7 @@ fn measured(
     };
     Ok(Report::new(
         outcome,
-        Circumstances {
+        RunInfo {
             kind,
             elapsed: schedule.elapsed(),
             bytes_per_datagram: layout.datagram_bytes(),
@@ -144,13 +144,15 @@ fn schedule(common: &CommonArgs, rate: Rate) -> Schedule {
     Schedule::start(rate, common.seconds, common.limit(), !common.quiet)
 }
 
-/// The interface for whole packets. Those go out whatever the routing table says, so the guard looks at the driver too.
+/// Looks up the interface for raw packets. They bypass the routing table, so this also checks that the driver is
+/// local-only.
 fn raw_link(raw: &RawArgs, common: &CommonArgs) -> Result<Link, String> {
     let link = find_link(&raw.iface)?;
-    let driver = link.driver().map_err(|error| format!("--iface {}: asking for its driver: {error}", raw.iface))?;
+    let driver = link.driver().map_err(|error| format!("--iface {}: cannot query the driver: {error}", raw.iface))?;
     if !common.i_own_this_network && !LOCAL_DRIVERS.contains(&driver.as_str()) {
         return Err(format!(
-            "--iface {}: its driver {driver} may reach other machines; if they are yours, add --i-own-this-network",
+            "--iface {}: packets sent through driver {driver} may reach other machines; if you own them, add \
+             --i-own-this-network",
             raw.iface
         ));
     }
@@ -169,7 +171,7 @@ fn endpoints(raw: &RawArgs, common: &CommonArgs, link: &Link) -> Result<Endpoint
     let destination = common.destination(raw.port)?;
     let source_mac = match raw.src_mac {
         Some(mac) => mac,
-        None => link.mac().map_err(|error| format!("--iface {}: its hardware address: {error}", raw.iface))?,
+        None => link.mac().map_err(|error| format!("--iface {}: cannot read the MAC address: {error}", raw.iface))?,
     };
     Ok(Endpoints {
         source_mac,
@@ -184,13 +186,13 @@ fn endpoints(raw: &RawArgs, common: &CommonArgs, link: &Link) -> Result<Endpoint
 fn headers(endpoints: &Endpoints, layout: &Layout, link: &Link) -> Result<Headers, String> {
     let (source, destination) = (endpoints.source, endpoints.destination);
     let headers = Headers::new(endpoints, layout.datagram_bytes())
-        .ok_or_else(|| format!("--src {source} --dst {destination}: not of one family"))?;
-    let mtu = link.mtu().map_err(|error| format!("--iface {}: its MTU: {error}", link.name()))?;
+        .ok_or_else(|| format!("--src {source} and --dst {destination} must be of the same address family"))?;
+    let mtu = link.mtu().map_err(|error| format!("--iface {}: cannot read the MTU: {error}", link.name()))?;
     let ip_bytes = headers.bytes().len() - 14 + layout.datagram_bytes();
     if ip_bytes > mtu {
         return Err(format!(
-            "--iface {}: packets of {ip_bytes} bytes do not fit its MTU of {mtu}; \
-             fewer --events-per-datagram or --frame-bytes do",
+            "--iface {}: packets of {ip_bytes} bytes exceed the MTU of {mtu}; reduce --events-per-datagram or \
+             --frame-bytes",
             link.name()
         ));
     }
@@ -201,7 +203,7 @@ fn local_address(socket: &SocketArgs, remote: SocketAddr, port: u16) -> Result<S
     let any = if remote.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let address = socket.src.unwrap_or(any);
     if address.is_ipv4() != remote.is_ipv4() {
-        return Err(format!("--src {address} --dst {}: not of one family", remote.ip()));
+        return Err(format!("--src {address} and --dst {} must be of the same address family", remote.ip()));
     }
     Ok(SocketAddr::new(address, port))
 }

@@ -1,4 +1,4 @@
-//! Ending early: SIGINT and SIGTERM set a flag that every kind of load looks at between batches.
+//! Signal handling. SIGINT and SIGTERM set a flag that every generator checks between batches.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,14 +8,14 @@ use rustix::event::Timespec;
 static STOP: AtomicBool = AtomicBool::new(false);
 
 extern "C" fn request(_signal: libc::c_int) {
-    // Relaxed, here and below: nothing but the flag itself passes between the two.
+    // Relaxed ordering is enough here and in `is_requested`, because the flag guards no other data.
     STOP.store(true, Ordering::Relaxed);
 }
 
-/// Makes SIGINT and SIGTERM set the flag. Blocking calls end with `EINTR`: a load generator waiting for a peer that does
-/// not read has to report as well.
+/// Installs handlers for SIGINT and SIGTERM that set the stop flag. Blocking calls then fail with `EINTR`, so a
+/// generator that is blocked on its peer can still print its report.
 pub fn on_signals() -> io::Result<()> {
-    // SAFETY: all zeros is a valid `sigaction`: no flags, in particular no SA_RESTART, and an empty mask.
+    // SAFETY: All zeros is a valid `sigaction`, with an empty mask and no flags (in particular, no `SA_RESTART`).
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
     action.sa_sigaction = request as extern "C" fn(libc::c_int) as libc::sighandler_t;
     for signal in [libc::SIGINT, libc::SIGTERM] {
@@ -27,10 +27,10 @@ pub fn on_signals() -> io::Result<()> {
     Ok(())
 }
 
-/// Longest wait, in case a signal came between the look at the flag and the wait.
-pub const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
+/// Timeout for blocking waits, in case a signal arrives between checking the flag and blocking.
+pub const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 
-/// Whether a signal asked for the end.
+/// Returns whether SIGINT or SIGTERM has been received.
 #[inline]
 pub fn is_requested() -> bool {
     STOP.load(Ordering::Relaxed)

@@ -1,4 +1,4 @@
-//! The load generator's command line: see `eventstream_tools`.
+//! Entry point of the `blast` load generator. See `eventstream_tools`.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -24,13 +24,13 @@ fn main() -> ExitCode {
         Kind::Tcp(args) => &args.common,
     };
     let text = if common.json { serde_json::to_string(&report) } else { Ok(report.to_string()) };
-    // Not println: a reader that has gone is no reason to panic.
+    // Avoid `println!`, which panics if stdout is closed.
     if let Err(error) = text.map_err(io::Error::from).and_then(|text| writeln!(io::stdout(), "{text}")) {
-        eprintln!("blast: printing the report: {error}");
+        eprintln!("blast: cannot print the report: {error}");
         return ExitCode::from(1);
     }
     if let Some(failure) = &report.failure {
-        eprintln!("blast: ended early: {failure}");
+        eprintln!("blast: stopped early: {failure}");
         return ExitCode::from(1);
     }
     ExitCode::SUCCESS

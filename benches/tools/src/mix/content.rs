@@ -1,34 +1,35 @@
-//! Datagrams without frames: text, and the packets of the kernel's generator.
+//! Unframed datagram payloads: plain text, and packets in the kernel's `pktgen` format.
 //!
-//! Each is one event to an engine: on a port of its inputs, and what has the generator's magic number on any.
+//! The engine treats each datagram as one event. Text must be sent to an input port, while `pktgen` packets are
+//! recognized on any port by their magic number.
 
 use super::{PRIORITY_COUNT, Stamped};
 
-/// Begins each payload of the kernel's `pktgen`.
+/// Magic number at the start of every `pktgen` payload.
 const PKTGEN_MAGIC: u32 = 0xbe9b_e955;
 const PKTGEN_BYTES: usize = 16;
 
-/// What a datagram contains.
+/// The payload format of a datagram.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Content {
     #[default]
     Frames,
-    /// The same text in each, as a sender of syslog or metrics has it.
+    /// The same text in every datagram, to imitate a syslog or metrics client.
     Text(String),
-    /// The head that the kernel's `pktgen` writes: magic number, sequence, time. The rest is padding.
+    /// A `pktgen` header (magic number, sequence number and timestamp), followed by padding.
     Pktgen,
 }
 
 impl Content {
-    /// Of events without frames, as of an input that names none: medium.
+    /// Priority of unframed events. It is medium, the default for an input.
     pub const PRIORITY: usize = 2;
 
-    /// The fewest bytes of a datagram that is as long as `frame_bytes` says.
+    /// Returns the minimum valid datagram size for this format.
     pub(super) fn least_bytes(&self) -> usize {
         if *self == Self::Pktgen { PKTGEN_BYTES } else { 1 }
     }
 
-    /// Makes a template datagram number `sequence`, which counts from 0.
+    /// Turns a template into the datagram with the given zero-based sequence number.
     #[inline]
     pub(super) fn number(&self, datagram: &mut [u8], sequence: u64, sent_time_ns: u64) -> Stamped {
         if *self == Self::Pktgen {

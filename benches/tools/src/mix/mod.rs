@@ -1,11 +1,12 @@
-//! What is sent: which event carries which sequence, topic, priority and id, and where those stand in a frame.
+//! Defines the generated events: their sequence numbers, topics, priorities and ids, and the offsets of these fields in
+//! a frame.
 //!
-//! [`Mix`] is the description, checked once; [`Stamper`] walks through it, one datagram at a time, writing only the bytes
-//! that differ between datagrams into a template laid down beforehand. Both follow the in-kernel stamping program
-//! ([`eventstream_steer::blast`]) byte for byte where it can do the same, so that a receiver verifies either with the same
-//! arithmetic: everything about an event follows from its sequence.
+//! A [`Mix`] describes the load and is validated once. A [`Stamper`] then produces one datagram at a time by
+//! overwriting the variable bytes of a template. Where their features overlap, the output is byte-for-byte identical to
+//! that of the in-kernel generator ([`eventstream_steer::blast`]). All fields of an event are derived from its sequence
+//! number, so a receiver can verify both generators the same way.
 //!
-//! Invariant: a duplicate equals an earlier event of the same producer in every byte but the sent time.
+//! Invariant: a duplicate is identical to an earlier event of the same producer, except for its timestamp.
 
 mod content;
 mod stamper;
@@ -18,12 +19,13 @@ use eventstream_steer::blast::{self, EVENT_ID_BYTES, SEQUENCE_BYTES, SHARE_ONE, 
 pub use content::Content;
 pub use stamper::{Stamped, Stamper, Tally};
 
-/// Priorities an event can have.
+/// Number of priority levels.
 pub const PRIORITY_COUNT: usize = blast::PRIORITY_COUNT;
 /// The largest UDP payload over IPv4.
 pub const DATAGRAM_BYTES_MAX: usize = 65_507;
 
-/// Producer numbers end here: above 2^63 they mark malformed datagrams, and flows count up from what was given.
+/// Exclusive upper bound for producer numbers. Numbers from 2^63 mark malformed datagrams, and the remaining gap leaves
+/// space for one number per flow.
 const PRODUCER_END: u64 = blast::PRODUCER_MALFORMED / 2;
 
 const FLAGS_AT: usize = LENGTH_BYTES;
@@ -31,26 +33,28 @@ const TOPIC_LENGTH_AT: usize = FLAGS_AT + 1;
 const ID_AT: usize = LENGTH_BYTES + HEADER_BYTES;
 const TIME_BYTES: usize = 8;
 
-/// What to send. Start from [`Mix::default`], set what differs, and let [`Mix::layout`] check it.
+/// Describes the events to send. Start from [`Mix::default`], override fields as needed, and validate with
+/// [`Mix::layout`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mix {
-    /// Without frames, only `frame_bytes`, the datagram's length, applies to anything but text, which has its own.
+    /// Payload format. For `pktgen` packets, only `frame_bytes` applies and sets the datagram size. Text ignores all
+    /// other fields.
     pub content: Content,
     pub events_per_datagram: usize,
-    /// Bytes of a frame, length field included.
+    /// Frame size, including the length field.
     pub frame_bytes: usize,
     pub topics: u32,
-    /// Topics are this prefix and six digits.
+    /// Topic name prefix. Six digits are appended to it.
     pub topic_prefix: String,
-    /// Lowest and highest priority; those between are equally frequent.
+    /// Inclusive range of priorities, which are distributed uniformly.
     pub priorities: (u8, u8),
     pub ids: bool,
     pub timestamps: bool,
-    /// Duplicates among the events, in ten-thousandths.
+    /// Fraction of events that are duplicates, in units of 1/10,000.
     pub duplicates: u32,
-    /// Malformed ones among the datagrams, in ten-thousandths.
+    /// Fraction of datagrams that are malformed, in units of 1/10,000.
     pub malformed: u32,
-    /// First half of the event ids; every further flow of the same sender adds one.
+    /// Producer number, which forms the first half of each event id. Each additional flow increments it.
     pub producer: u64,
 }
 
@@ -72,11 +76,12 @@ impl Default for Mix {
     }
 }
 
-/// Why a mix cannot be sent.
+/// Error for an invalid [`Mix`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MixError {
     Events(usize),
-    /// What was asked for, and the least that holds header, id, time, topic and sequence.
+    /// The frame is too small. Holds the requested size and the minimum size for the header, id, timestamp, topic and
+    /// sequence number.
     FrameBytes(usize, usize),
     DatagramBytes(usize),
     Topics(u32),
@@ -92,14 +97,21 @@ impl fmt::Display for MixError {
         match self {
             Self::Events(events) => write!(formatter, "events per datagram {events}: must be at least 1"),
             Self::FrameBytes(bytes, least) => {
-                write!(formatter, "frame bytes {bytes}: header, topic and payload need at least {least}")
+                write!(
+                    formatter,
+                    "a frame size of {bytes} bytes is too small: the header, topic and payload need at least {least}"
+                )
             }
             Self::DatagramBytes(bytes) => {
-                write!(formatter, "datagrams of {bytes} bytes: at most {DATAGRAM_BYTES_MAX} fit in UDP")
+                write!(formatter, "a datagram size of {bytes} bytes exceeds the UDP maximum of {DATAGRAM_BYTES_MAX}")
             }
             Self::Topics(topics) => write!(formatter, "topics {topics}: must be 1 to {TOPICS_MAX}"),
             Self::TopicPrefix(prefix) => {
-                write!(formatter, "topic prefix {prefix:?}: at most 249 bytes, without NUL, '+' and '#', not '$esc/'")
+                write!(
+                    formatter,
+                    "invalid topic prefix {prefix:?}: must be at most 249 bytes, must not contain NUL, '+' or '#', \
+                 and must not start with '$esc/'"
+                )
             }
             Self::Priorities(low, high) => {
                 write!(formatter, "priorities {low}-{high}: must be within 0-4, lowest first")
@@ -117,7 +129,7 @@ impl fmt::Display for MixError {
 
 impl std::error::Error for MixError {}
 
-/// A checked mix: where in a frame the parts that vary stand.
+/// A validated [`Mix`], with the offsets of the variable fields in a frame.
 #[derive(Clone, Debug)]
 pub struct Layout {
     mix: Mix,
@@ -128,7 +140,7 @@ pub struct Layout {
 }
 
 impl Mix {
-    /// Checks everything [`Stamper`] relies on.
+    /// Validates the mix and computes the layout that a [`Stamper`] needs.
     pub fn layout(&self) -> Result<Layout, MixError> {
         if self.content != Content::Frames {
             return self.layout_without_frames();
@@ -193,23 +205,23 @@ impl Layout {
         &self.mix
     }
 
-    /// Bytes of every datagram.
+    /// Returns the size of each datagram, in bytes.
     pub fn datagram_bytes(&self) -> usize {
         self.mix.events_per_datagram * self.mix.frame_bytes
     }
 
-    /// Topic of the event with this sequence, as the receiver sees it.
+    /// Returns the topic of the event with this sequence number.
     pub fn topic(&self, sequence: u64) -> String {
         let topic = blast::topic_of(blast::spread(sequence), self.mix.topics);
         format!("{}{topic:06}", self.mix.topic_prefix)
     }
 
-    /// Priority of the event with this sequence.
+    /// Returns the priority of the event with this sequence number.
     pub fn priority(&self, sequence: u64) -> u8 {
         stamper::priority_within(self.mix.priorities, blast::spread(sequence))
     }
 
-    /// A datagram with everything that is the same in all of them; [`Stamper::stamp`] makes it one that can be sent.
+    /// Returns a datagram with only the constant bytes filled in. [`Stamper::stamp`] writes the rest.
     pub fn template(&self) -> Vec<u8> {
         let mut datagram = vec![b'.'; self.datagram_bytes()];
         match &self.mix.content {

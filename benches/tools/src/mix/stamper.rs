@@ -1,7 +1,7 @@
-//! Stamping: the bytes that make each datagram unlike every other.
+//! Stamping writes the variable fields of each datagram into a template.
 //!
-//! Runs on the sending thread, between every two datagrams; nothing here allocates or looks at a clock. The generator of
-//! duplicates and malformed datagrams is the in-kernel program's, state for state.
+//! It runs on the sending thread for every datagram, so it never allocates or reads the clock. Duplicates and malformed
+//! datagrams are chosen with the same random number sequence as in the in-kernel generator.
 
 use std::ops::AddAssign;
 
@@ -10,35 +10,36 @@ use eventstream_steer::blast::{self, DUPLICATE_DISTANCE, FLAG_RESERVED, PRODUCER
 
 use super::{Content, FLAGS_AT, ID_AT, Layout, PRIORITY_COUNT, TIME_BYTES};
 
-const _: () = assert!(FLAG_RESERVED & !FLAGS_RESERVED == 0, "the flag that spoils a frame is a reserved one");
+const _: () =
+    assert!(FLAG_RESERVED & !FLAGS_RESERVED == 0, "the flag that marks a frame as malformed must be a reserved flag");
 
-/// What was stamped into one datagram: to be counted once the datagram has been handed over.
+/// Summary of one stamped datagram. Add it to a [`Tally`] once the kernel has accepted the datagram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamped {
     pub is_malformed: bool,
-    /// Duplicates among the events.
+    /// Number of duplicate events.
     pub duplicates: u16,
-    /// Events by priority.
+    /// Event counts, indexed by priority.
     pub priorities: [u16; PRIORITY_COUNT],
 }
 
-/// What was sent.
+/// Running totals of the datagrams and events sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// All datagrams, malformed ones included.
+    /// Number of datagrams, including malformed datagrams.
     pub datagrams: u64,
     pub malformed_datagrams: u64,
-    /// Events in well-formed datagrams, duplicates included.
+    /// Number of events in well-formed datagrams, including duplicates.
     pub events: u64,
     pub events_in_malformed: u64,
-    /// Those of `events` that repeat an earlier one.
+    /// Number of `events` that duplicate an earlier event.
     pub duplicates: u64,
-    /// `events` by priority.
+    /// Breakdown of `events` by priority.
     pub priorities: [u64; PRIORITY_COUNT],
 }
 
 impl Tally {
-    /// Counts one datagram that was handed over.
+    /// Counts one datagram that the kernel has accepted.
     #[inline]
     pub fn count(&mut self, stamped: &Stamped) {
         let events: u64 = stamped.priorities.iter().map(|count| u64::from(*count)).sum();
@@ -69,7 +70,7 @@ impl AddAssign for Tally {
     }
 }
 
-/// One producer's way through a mix.
+/// Generates one producer's datagrams from a [`Layout`].
 #[derive(Clone, Debug)]
 pub struct Stamper {
     layout: Layout,
@@ -81,7 +82,7 @@ pub struct Stamper {
     malformed_threshold: u64,
 }
 
-/// What one datagram's stamping carries from event to event.
+/// State carried from event to event while stamping one datagram.
 struct Numbering {
     producer: [u8; 8],
     next: u64,
@@ -90,13 +91,14 @@ struct Numbering {
 }
 
 impl Stamper {
-    /// The stamper of one flow: a queue or a connection, with a producer number of its own.
+    /// Creates the stamper for one flow (a queue or a connection), which gets its own producer number.
     ///
     /// # Panics
-    /// When `flow` carries the producer number into the half that marks malformed datagrams.
+    ///
+    /// Panics if adding `flow` moves the producer number into the range reserved for malformed datagrams.
     pub fn new(layout: &Layout, flow: u64) -> Self {
         let producer = layout.mix.producer + flow;
-        assert!(producer < PRODUCER_MALFORMED, "producer {producer} is in the half for malformed datagrams");
+        assert!(producer < PRODUCER_MALFORMED, "producer {producer} is in the range reserved for malformed datagrams");
         Self {
             layout: layout.clone(),
             producer,
@@ -112,18 +114,19 @@ impl Stamper {
         self.producer
     }
 
-    /// The next event's sequence, which is also the number of different events in well-formed datagrams so far.
+    /// Returns the next sequence number, which equals the number of distinct events in well-formed datagrams so far.
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// Makes a template, or a datagram stamped earlier, the next datagram.
+    /// Writes the next datagram over a template or a previously stamped datagram.
     ///
     /// # Panics
-    /// When `datagram` is not as long as the layout's template.
+    ///
+    /// Panics if the length of `datagram` differs from that of the layout's template.
     #[inline]
     pub fn stamp(&mut self, datagram: &mut [u8], sent_time_ns: u64) -> Stamped {
-        assert_eq!(datagram.len(), self.layout.datagram_bytes(), "the buffer is no template of this layout");
+        assert_eq!(datagram.len(), self.layout.datagram_bytes(), "the buffer size does not match the layout");
         if self.layout.mix.content != Content::Frames {
             self.sequence += 1;
             return self.layout.mix.content.number(datagram, self.sequence - 1, sent_time_ns);
@@ -157,7 +160,7 @@ impl Stamper {
 }
 
 impl Numbering {
-    /// The sequence to stamp: the next one, or now and then one of the last few again.
+    /// Returns the next sequence number, or occasionally a recent one to create a duplicate.
     #[inline(always)]
     fn pick(&mut self, duplicate_threshold: u64) -> u64 {
         if duplicate_threshold != 0 {
@@ -195,20 +198,21 @@ impl Layout {
     }
 }
 
-/// The priority for a spread sequence, from its lower half: for 0 to 4 what [`blast::priority_of`] says.
+/// Maps the low 32 bits of a hashed sequence number to a priority. For the range 0 to 4, the result matches
+/// [`blast::priority_of`].
 #[inline(always)]
 pub(super) fn priority_within((low, high): (u8, u8), spread: u64) -> u8 {
     let count = u64::from(high - low) + 1;
     low + (((spread & 0xffff_ffff) * count) >> 32) as u8
 }
 
-/// A share in ten-thousandths as a bound for the upper half of a random number.
+/// Converts a fraction in units of 1/10,000 to a threshold for a 32-bit random number.
 fn threshold(share: u32) -> u64 {
-    // Rounded up, so that a share of one exceeds every 32-bit number.
+    // Round up, so that a fraction of 100% exceeds every 32-bit number.
     u64::from(share) * ((1 << 32) / u64::from(SHARE_ONE) + 1)
 }
 
-/// The next state of a 64-bit linear congruential generator; its upper half is random enough to pick by.
+/// Advances a 64-bit linear congruential generator. Use only the upper bits of the result, which are the most random.
 #[inline(always)]
 fn advance(random: u64) -> u64 {
     random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407)
@@ -239,7 +243,7 @@ mod tests {
                 assert_eq!(frame[7..15], 3_u64.to_be_bytes(), "producer 1, flow 2");
                 assert_eq!(frame[15..23], frame[34..42], "the payload carries the sequence");
                 if let Some(earlier) = seen.insert(frame[7..23].to_vec(), frame.to_vec()) {
-                    assert_eq!(earlier, frame, "a duplicate is the same event");
+                    assert_eq!(earlier, frame, "a duplicate should be identical to the original");
                     repeats += 1;
                 }
             }
@@ -248,7 +252,7 @@ mod tests {
         assert_eq!(tally.duplicates, repeats);
         assert_eq!(tally.events - tally.duplicates, stamper.sequence());
         assert_eq!(tally.priorities.iter().sum::<u64>(), tally.events);
-        assert!((1_000..1_300).contains(&repeats), "1 % of 115,000: {repeats}");
+        assert!((1_000..1_300).contains(&repeats), "expected about 1% of 115,000, got {repeats}");
     }
 
     #[test]
@@ -261,7 +265,7 @@ mod tests {
             tally.count(&stamper.stamp(&mut datagram, 0));
         }
         assert_eq!(tally.datagrams, 20_000);
-        assert!((900..1_100).contains(&tally.malformed_datagrams), "5 %: {tally:?}");
+        assert!((900..1_100).contains(&tally.malformed_datagrams), "expected about 5% malformed: {tally:?}");
         assert_eq!(tally.events_in_malformed, tally.malformed_datagrams * 23);
         assert_eq!(tally.events, (20_000 - tally.malformed_datagrams) * 23);
         let [none, low, medium, high, still_none] = tally.priorities;
@@ -279,7 +283,11 @@ mod tests {
         for _ in 0..1_000 {
             let stamped = stamper.stamp(&mut datagram, 0);
             let reserved = datagram.chunks(64).filter(|frame| frame[4] & FLAGS_RESERVED != 0).count();
-            assert_eq!(reserved, usize::from(stamped.is_malformed), "exactly one frame of a malformed datagram");
+            assert_eq!(
+                reserved,
+                usize::from(stamped.is_malformed),
+                "a malformed datagram should have exactly one bad frame"
+            );
             let producer = u64::from_be_bytes(datagram[7..15].try_into().unwrap());
             assert_eq!(producer & PRODUCER_MALFORMED != 0, stamped.is_malformed);
             for frame in datagram.chunks(64).filter(|_| !stamped.is_malformed) {

@@ -1,4 +1,4 @@
-//! A publisher that asks for an acknowledgement of every message, with a limit on outstanding ones.
+//! A publisher that requests an ack for every message and limits the number of unacknowledged messages.
 
 use std::io::{BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,22 +7,22 @@ use std::time::{Duration, Instant};
 use eventstream_core::frame::{FLAG_ACK, FrameHeader, HEADER_BYTES, LENGTH_BYTES, Priority, encode};
 use hdrhistogram::Histogram;
 
-use super::{Cli, Report, STALLED};
+use super::{Cli, Report, STALL_TIMEOUT};
 use crate::receive::Latency;
 use crate::stop;
 
-/// Longer than a server may leave everything unanswered.
+/// Upper bound of the latency histogram. Larger than the stall timeout.
 const LATENCY_MAX_NS: u64 = 60_000_000_000;
-/// Of one acknowledgement: status, reason, ordinal, id.
+/// Size of one ack: status, reason, ordinal and id.
 const ACK_BYTES: usize = 26;
 const ORDINAL_AT: usize = 2;
-/// Statuses of events that have ended well: durable, written, processed.
-const ENDED_WELL: std::ops::RangeInclusive<u8> = 1..=3;
+/// Ack statuses that indicate success: durable, written and processed.
+const SUCCESS_STATUSES: std::ops::RangeInclusive<u8> = 1..=3;
 
-/// Read in one go: all that may be answered at once.
-const ANSWER_BYTES: usize = 256 << 10;
+/// Read buffer size, large enough for the acks of all outstanding messages.
+const RESPONSE_BYTES: usize = 256 << 10;
 
-/// Sends until the time is over, and waits for the rest of the answers.
+/// Sends for the configured duration, then waits for the remaining acks.
 pub(super) fn run(
     cli: &Cli,
     remote: SocketAddr,
@@ -55,12 +55,12 @@ pub(super) fn run(
 
 struct Publisher {
     stream: TcpStream,
-    answers: BufReader<TcpStream>,
+    responses: BufReader<TcpStream>,
     message: Vec<u8>,
     batch: Vec<u8>,
     sent: u64,
     acknowledged: u64,
-    /// When each outstanding message was sent, by its ordinal in turns.
+    /// Send time of each outstanding message, indexed by its ordinal modulo the window size.
     sent_at: Vec<Instant>,
     ages: Histogram<u64>,
 }
@@ -69,12 +69,12 @@ impl Publisher {
     fn connect(cli: &Cli, remote: SocketAddr, outstanding: usize) -> std::io::Result<Self> {
         let stream = TcpStream::connect(remote)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(STALLED))?;
+        stream.set_read_timeout(Some(STALL_TIMEOUT))?;
         let mut message = Vec::new();
         let header = FrameHeader { flags: FLAG_ACK, ..FrameHeader::new(Priority::Medium) };
         encode(&mut message, &header, cli.topic.as_bytes(), &vec![b'.'; usize::from(cli.payload_bytes)]);
         Ok(Self {
-            answers: BufReader::with_capacity(ANSWER_BYTES, stream.try_clone()?),
+            responses: BufReader::with_capacity(RESPONSE_BYTES, stream.try_clone()?),
             stream,
             batch: Vec::with_capacity(outstanding * message.len()),
             message,
@@ -85,7 +85,7 @@ impl Publisher {
         })
     }
 
-    /// Sends as many as may be outstanding.
+    /// Sends messages until the window is full.
     fn fill(&mut self) -> std::io::Result<()> {
         let limit = self.sent_at.len() as u64;
         let now = Instant::now();
@@ -98,18 +98,19 @@ impl Publisher {
         self.stream.write_all(&self.batch)
     }
 
-    /// Reads one frame of answers.
+    /// Reads one frame of acks.
     fn read(&mut self) -> std::io::Result<()> {
         let mut length = [0; LENGTH_BYTES];
-        self.answers.read_exact(&mut length)?;
+        self.responses.read_exact(&mut length)?;
         let mut body = vec![0; u32::from_be_bytes(length) as usize];
-        self.answers.read_exact(&mut body)?;
-        let refused = || std::io::Error::other(format!("no acknowledgements: {:?}", String::from_utf8_lossy(&body)));
+        self.responses.read_exact(&mut body)?;
+        let refused =
+            || std::io::Error::other(format!("expected successful acks, got {:?}", String::from_utf8_lossy(&body)));
         let (head, rest) = body.split_at_checked(HEADER_BYTES).ok_or_else(refused)?;
         let topic_length = usize::from(u16::from_be_bytes([head[1], head[2]]));
         let (topic, acks) = rest.split_at_checked(topic_length).ok_or_else(refused)?;
         let (acks, []) = acks.as_chunks::<ACK_BYTES>() else { return Err(refused()) };
-        if topic != b"$esc/ack" || acks.iter().any(|ack| !ENDED_WELL.contains(&ack[0])) {
+        if topic != b"$esc/ack" || acks.iter().any(|ack| !SUCCESS_STATUSES.contains(&ack[0])) {
             return Err(refused());
         }
         let now = Instant::now();

@@ -1,4 +1,4 @@
-//! A connection that writes batches whole and listens to what is answered meanwhile.
+//! A TCP connection that writes complete batches while reading the server's responses.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -9,13 +9,13 @@ use std::time::Instant;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{MemfdFlags, memfd_create, sendfile};
 
-use super::STALLED;
-use super::protocol::{Answers, Protocol};
+use super::STALL_TIMEOUT;
+use super::protocol::{Protocol, Responses};
 use crate::stop;
 
-const ANSWER_BYTES: usize = 64 << 10;
+const RESPONSE_BYTES: usize = 64 << 10;
 
-/// Messages that are sent again and again.
+/// A pre-encoded batch of messages that is sent repeatedly.
 pub(super) struct Batch {
     file: OwnedFd,
     pub bytes: usize,
@@ -34,10 +34,10 @@ impl Batch {
 pub(super) struct Connection {
     protocol: Protocol,
     stream: TcpStream,
-    /// Messages the kernel has taken whole.
+    /// Number of messages that the kernel has fully accepted.
     pub sent: u64,
-    answers: Answers,
-    /// The server has closed.
+    responses: Responses,
+    /// Whether the server has closed the connection.
     is_over: bool,
 }
 
@@ -46,35 +46,35 @@ impl Connection {
         let stream = TcpStream::connect(remote).map_err(|error| error.to_string())?;
         let prepared = stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true));
         prepared.map_err(|error| error.to_string())?;
-        let mut connection = Self { protocol, stream, sent: 0, answers: Answers::default(), is_over: false };
-        connection.write(protocol.greeting())?;
+        let mut connection = Self { protocol, stream, sent: 0, responses: Responses::default(), is_over: false };
+        connection.write(protocol.handshake())?;
         Ok(connection)
     }
 
-    /// Sends all of a batch, from the kernel's memory: it costs this side no copy.
+    /// Sends a complete batch with `sendfile`, which avoids a copy on the sending side.
     pub fn send(&mut self, batch: &Batch) -> Result<(), String> {
         self.transfer(batch.bytes, |stream, sent| {
             let mut offset = sent as u64;
             Ok(sendfile(stream, &batch.file, Some(&mut offset), batch.bytes - sent)?)
         })?;
         self.sent += batch.messages;
-        if self.protocol.is_talkative() { self.listen() } else { Ok(()) }
+        if self.protocol.replies_to_each_message() { self.listen() } else { Ok(()) }
     }
 
     fn write(&mut self, words: &[u8]) -> Result<(), String> {
         self.transfer(words.len(), |mut stream, sent| stream.write(&words[sent..]))
     }
 
-    /// Has all of so many bytes sent by `go_on`, which is told how many were. A signal does not cut them in two: no stream ends
-    /// inside a message.
+    /// Calls `write_from` with the current offset until `bytes` bytes have been sent. Signals do not interrupt the
+    /// transfer, so the stream never stops in the middle of a message.
     fn transfer(
         &mut self,
         bytes: usize,
-        mut go_on: impl FnMut(&TcpStream, usize) -> io::Result<usize>,
+        mut write_from: impl FnMut(&TcpStream, usize) -> io::Result<usize>,
     ) -> Result<(), String> {
         let (mut sent, mut since) = (0, Instant::now());
         while sent < bytes {
-            match go_on(&self.stream, sent) {
+            match write_from(&self.stream, sent) {
                 Ok(count) => {
                     sent += count;
                     since = Instant::now();
@@ -82,7 +82,7 @@ impl Connection {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.wait(PollFlags::OUT, since)?,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
-                    // Its reason may be among what it has said.
+                    // The server may have sent a more specific error before closing.
                     self.listen()?;
                     return Err(error.to_string());
                 }
@@ -91,54 +91,57 @@ impl Connection {
         Ok(())
     }
 
-    pub fn say_farewell(&mut self) -> Result<(), String> {
-        match self.protocol.farewell() {
+    pub fn begin_close(&mut self) -> Result<(), String> {
+        match self.protocol.closing_bytes() {
             Some(words) => self.write(words),
             None => self.stream.shutdown(Shutdown::Write).map_err(|error| error.to_string()),
         }
     }
 
-    /// Waits until the server has taken in everything.
-    pub fn wait_for_farewell(&mut self) -> Result<(), String> {
+    /// Waits until the server has received all messages.
+    pub fn wait_for_close(&mut self) -> Result<(), String> {
         let (protocol, since) = (self.protocol, Instant::now());
-        let wanted = protocol.answers(self.sent);
-        let closes = protocol.farewell().is_none();
-        while if closes { !self.is_over } else { self.answers.count < wanted } {
+        let wanted = protocol.responses(self.sent);
+        let closes = protocol.closing_bytes().is_none();
+        while if closes { !self.is_over } else { self.responses.count < wanted } {
             if self.is_over {
-                return Err(format!("the server has closed, {} answers of {wanted}", self.answers.count));
+                return Err(format!(
+                    "the server closed the connection after {} of {wanted} responses",
+                    self.responses.count
+                ));
             }
             self.wait(PollFlags::IN, since)?;
         }
         Ok(())
     }
 
-    /// Waits a moment for `what`, and listens if there is something to hear.
+    /// Polls briefly for `what`, and reads any pending responses.
     fn wait(&mut self, what: PollFlags, since: Instant) -> Result<(), String> {
-        if since.elapsed() > STALLED {
-            return Err(format!("nothing was read or answered for {} s", STALLED.as_secs()));
+        if since.elapsed() > STALL_TIMEOUT {
+            return Err(format!("the server has not read or responded for {} s", STALL_TIMEOUT.as_secs()));
         }
         if stop::is_requested() && what == PollFlags::IN {
             return Err("interrupted".to_owned());
         }
         let mut files = [PollFd::from_borrowed_fd(self.stream.as_fd(), what | PollFlags::IN)];
-        match poll(&mut files, Some(&stop::LOOK)) {
+        match poll(&mut files, Some(&stop::POLL_INTERVAL)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(io::Error::from(error).to_string()),
         }
-        let has_answers = files[0].revents().intersects(PollFlags::IN | PollFlags::HUP | PollFlags::ERR);
-        if has_answers { self.listen() } else { Ok(()) }
+        let has_responses = files[0].revents().intersects(PollFlags::IN | PollFlags::HUP | PollFlags::ERR);
+        if has_responses { self.listen() } else { Ok(()) }
     }
 
-    /// Reads what the server has said so far.
+    /// Reads all responses that are currently available.
     fn listen(&mut self) -> Result<(), String> {
-        let mut bytes = [0; ANSWER_BYTES];
+        let mut bytes = [0; RESPONSE_BYTES];
         loop {
             match self.stream.read(&mut bytes) {
                 Ok(0) => {
                     self.is_over = true;
                     return Ok(());
                 }
-                Ok(count) => self.answers.take(self.protocol, &bytes[..count])?,
+                Ok(count) => self.responses.take(self.protocol, &bytes[..count])?,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error.to_string()),

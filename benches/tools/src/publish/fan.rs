@@ -1,7 +1,8 @@
-//! A publisher and its subscribers in one thread: every message must reach each subscriber once and in order.
+//! Fan-out load: one publisher and its subscribers on a single thread. Every message must reach each subscriber exactly
+//! once and in order.
 //!
-//! The publisher stays within a fixed number of bytes of the slowest subscriber, so that no server has to drop messages, and the result
-//! does not depend on its buffers.
+//! The publisher stays a bounded number of bytes ahead of the slowest subscriber. The server therefore never has to
+//! drop messages, and the result does not depend on its buffer sizes.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,17 +12,17 @@ use std::time::{Duration, Instant};
 use eventstream_core::frame::{FrameHeader, HEADER_BYTES, LENGTH_BYTES, Priority, encode};
 use rustix::event::{PollFd, PollFlags, poll};
 
-use super::{Cli, Protocol, Report, STALLED};
+use super::{Cli, Protocol, Report, STALL_TIMEOUT};
 use crate::stop;
 
 const READ_BYTES: usize = 256 << 10;
-/// Writes that may be on their way to the slowest subscriber.
+/// Maximum number of writes by which the publisher may lead the slowest subscriber.
 const AHEAD: u64 = 8;
-/// Of a delivery, beside the frame as it was published.
+/// Number of bytes that a delivery adds to the published frame.
 const DELIVERY_BYTES: usize = 28;
 const SUBSCRIPTION: &str = "1";
 
-/// Publishes until the time is over, and waits for the rest.
+/// Publishes for the configured duration, then waits for the remaining deliveries.
 pub(super) fn run(
     cli: &Cli,
     remote: SocketAddr,
@@ -34,7 +35,7 @@ pub(super) fn run(
     let mut writer = Writer::connect(cli, &wire, remote)?;
     step("READY")?;
     let (began, time) = (Instant::now(), Duration::from_secs_f64(cli.seconds));
-    let mut heard_at = Instant::now();
+    let mut last_progress = Instant::now();
     loop {
         let slowest = readers.iter().map(|reader| reader.received).min().unwrap_or(writer.sent);
         let is_over = began.elapsed() >= time || stop::is_requested();
@@ -49,9 +50,13 @@ pub(super) fn run(
             moved |= reader.read(&wire)?;
         }
         if moved {
-            heard_at = Instant::now();
-        } else if heard_at.elapsed() > STALLED {
-            return Err(format!("nothing moved for {} s: {slowest} of {} arrived", STALLED.as_secs(), writer.sent));
+            last_progress = Instant::now();
+        } else if last_progress.elapsed() > STALL_TIMEOUT {
+            return Err(format!(
+                "no progress for {} s: {slowest} of {} messages arrived",
+                STALL_TIMEOUT.as_secs(),
+                writer.sent
+            ));
         } else {
             wait(&writer, &readers)?;
         }
@@ -70,26 +75,26 @@ pub(super) fn run(
     })
 }
 
-/// Sleeps until something can be read, or written where something is left.
+/// Waits until a socket is readable, or until the publisher can write its pending data.
 fn wait(writer: &Writer, readers: &[Reader]) -> Result<(), String> {
     let mut files: Vec<PollFd<'_>> =
         readers.iter().map(|reader| PollFd::from_borrowed_fd(reader.stream.as_fd(), PollFlags::IN)).collect();
     let wanted = if writer.left.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
     files.push(PollFd::from_borrowed_fd(writer.stream.as_fd(), wanted));
-    match poll(&mut files, Some(&stop::LOOK)) {
+    match poll(&mut files, Some(&stop::POLL_INTERVAL)) {
         Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
         Err(error) => Err(std::io::Error::from(error).to_string()),
     }
 }
 
-/// How messages look on their way in and out.
+/// Wire format of published and delivered messages.
 struct Wire {
     protocol: Protocol,
     topic: String,
     payload_bytes: usize,
-    /// What goes before the payload of a message that is delivered, as far as it is always the same.
+    /// Size of the fixed prefix before the payload in a delivered message.
     delivered_before: usize,
-    /// Of a message that is delivered, with everything.
+    /// Total size of a delivered message.
     delivered_bytes: usize,
 }
 
@@ -97,19 +102,22 @@ impl Wire {
     fn of(cli: &Cli) -> Result<Self, String> {
         let payload_bytes = usize::from(cli.payload_bytes);
         if payload_bytes < 8 {
-            return Err("--payload-bytes: with subscribers each payload has a number of eight bytes".to_owned());
+            return Err(
+                "--payload-bytes must be at least 8 with --subscribers, because each payload carries a sequence number"
+                    .to_owned(),
+            );
         }
         let topic = cli.topic.clone();
         let (delivered_before, behind) = match cli.protocol {
             Protocol::Eventstream => (LENGTH_BYTES + HEADER_BYTES + DELIVERY_BYTES + topic.len(), 0),
             Protocol::Nats => (format!("MSG {topic} {SUBSCRIPTION} {payload_bytes}\r\n").len(), 2),
-            Protocol::Redis => return Err("--subscribers: for eventstream and nats".to_owned()),
+            Protocol::Redis => return Err("--subscribers is only supported for eventstream and nats".to_owned()),
         };
         let delivered_bytes = delivered_before + payload_bytes + behind;
         Ok(Self { protocol: cli.protocol, topic, payload_bytes, delivered_before, delivered_bytes })
     }
 
-    /// A message and where its number is.
+    /// Returns an encoded message and the offset of its sequence number.
     fn message(&self) -> (Vec<u8>, usize) {
         let payload = vec![b'.'; self.payload_bytes];
         match self.protocol {
@@ -130,8 +138,8 @@ impl Wire {
     fn subscription(&self) -> Vec<u8> {
         match self.protocol {
             Protocol::Nats => {
-                let greeting = String::from_utf8_lossy(self.protocol.greeting()).into_owned();
-                format!("{greeting}SUB {} {SUBSCRIPTION}\r\nPING\r\n", self.topic).into_bytes()
+                let handshake = String::from_utf8_lossy(self.protocol.handshake()).into_owned();
+                format!("{handshake}SUB {} {SUBSCRIPTION}\r\nPING\r\n", self.topic).into_bytes()
             }
             _ => {
                 let mut request = Vec::new();
@@ -142,7 +150,7 @@ impl Wire {
         }
     }
 
-    /// How many bytes say that there is a subscription, once all of them have come.
+    /// Parses the response to a subscribe request. Returns its length, or `None` if it is incomplete.
     fn answer(&self, bytes: &[u8]) -> Result<Option<usize>, String> {
         match self.protocol {
             Protocol::Nats => {
@@ -156,7 +164,7 @@ impl Wire {
                 if body[HEADER_BYTES..].starts_with(b"$esc/ok") {
                     return Ok(Some(LENGTH_BYTES + length));
                 }
-                Err(format!("no subscription: {:?}", String::from_utf8_lossy(body)))
+                Err(format!("the subscription was rejected: {:?}", String::from_utf8_lossy(body)))
             }
         }
     }
@@ -166,10 +174,10 @@ fn open(remote: SocketAddr) -> Result<TcpStream, String> {
     let open = || {
         let stream = TcpStream::connect(remote)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(STALLED))?;
+        stream.set_read_timeout(Some(STALL_TIMEOUT))?;
         std::io::Result::Ok(stream)
     };
-    open().map_err(|error| format!("connecting to {remote}: {error}"))
+    open().map_err(|error| format!("cannot connect to {remote}: {error}"))
 }
 
 struct Writer {
@@ -179,14 +187,14 @@ struct Writer {
     message_bytes: usize,
     number_at: usize,
     sent: u64,
-    /// Of the batch, what is still to be written.
+    /// The range of `batch` that has not been written yet.
     left: std::ops::Range<usize>,
 }
 
 impl Writer {
     fn connect(cli: &Cli, wire: &Wire, remote: SocketAddr) -> Result<Self, String> {
         let mut stream = open(remote)?;
-        stream.write_all(wire.protocol.greeting()).map_err(|error| error.to_string())?;
+        stream.write_all(wire.protocol.handshake()).map_err(|error| error.to_string())?;
         stream.set_nonblocking(true).map_err(|error| error.to_string())?;
         let (message, number_at) = wire.message();
         let messages = (cli.write_bytes as usize / message.len()).max(1);
@@ -195,7 +203,7 @@ impl Writer {
         Ok(Self { stream, batch, messages, message_bytes, number_at, sent: 0, left: 0..0 })
     }
 
-    /// Numbers the next messages.
+    /// Writes the next sequence numbers into the batch.
     fn fill(&mut self) {
         for message in self.batch.chunks_exact_mut(self.message_bytes) {
             message[self.number_at..self.number_at + 8].copy_from_slice(&self.sent.to_be_bytes());
@@ -204,7 +212,7 @@ impl Writer {
         self.left = 0..self.batch.len();
     }
 
-    /// Writes what is taken. Returns whether something was.
+    /// Writes as much as the socket accepts. Returns whether any bytes were written.
     fn write(&mut self) -> Result<bool, String> {
         if self.left.is_empty() {
             return Ok(false);
@@ -215,7 +223,7 @@ impl Writer {
                 Ok(true)
             }
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(false),
-            Err(error) => Err(format!("publishing: {error}")),
+            Err(error) => Err(format!("cannot publish: {error}")),
         }
     }
 }
@@ -240,7 +248,7 @@ impl Reader {
             }
             let count = this.stream.read(&mut this.buffer[this.filled..]).map_err(|error| error.to_string())?;
             if count == 0 {
-                return Err("the server has closed before there was a subscription".to_owned());
+                return Err("the server closed the connection before confirming the subscription".to_owned());
             }
             this.filled += count;
         }
@@ -248,13 +256,15 @@ impl Reader {
         Ok(this)
     }
 
-    /// Takes what has come and looks at each number. Returns whether something has.
+    /// Reads the available messages and checks their sequence numbers. Returns whether any bytes were read.
     fn read(&mut self, wire: &Wire) -> Result<bool, String> {
         match self.stream.read(&mut self.buffer[self.filled..]) {
-            Ok(0) => return Err(format!("the server has closed a subscriber after {} messages", self.received)),
+            Ok(0) => {
+                return Err(format!("the server closed a subscriber's connection after {} messages", self.received));
+            }
             Ok(count) => self.filled += count,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => return Ok(false),
-            Err(error) => return Err(format!("a subscriber: {error}")),
+            Err(error) => return Err(format!("cannot read from a subscriber's connection: {error}")),
         }
         let mut at = 0;
         loop {
@@ -268,7 +278,7 @@ impl Reader {
             let number = message[wire.delivered_before..].first_chunk().map(|number| u64::from_be_bytes(*number));
             if number != Some(self.received) {
                 let start = String::from_utf8_lossy(&message[..message.len().min(60)]).into_owned();
-                return Err(format!("message {number:?} where {} was to come: {start:?}", self.received));
+                return Err(format!("received message {number:?}, expected {}: {start:?}", self.received));
             }
             self.received += 1;
             at += wire.delivered_bytes;

@@ -1,4 +1,4 @@
-//! The same messages through the client library, as a program publishes them: one by one, each acknowledged.
+//! Publishes through the client library as an application would, one message at a time with acks.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,10 +8,10 @@ use eventstream_client::{Message, Options, Publisher};
 use super::{Cli, Report};
 use crate::stop;
 
-/// Messages between two looks at the clock.
+/// Number of messages published between clock reads.
 const BURST: u64 = 64;
 
-/// Publishes until the time is over, and waits for the rest of the acknowledgements.
+/// Publishes for the configured duration, then waits for the remaining acks.
 pub(super) fn run(
     cli: &Cli,
     remote: SocketAddr,

@@ -1,17 +1,18 @@
-//! The same messages over TCP to different servers, so that they can be compared.
+//! Sends the same messages over TCP to different servers, so that the servers can be compared.
 //!
 //! ```text
-//!   protocol    what a message, the beginning and the end look like to each server
-//!   connection  a socket that writes a batch whole, and reads the answers meanwhile
-//!   fan         a publisher with subscribers, who look at each message
-//!   acknowledged  asks for an acknowledgement of each message, and waits for them
-//!   library     does so through the client library
+//!   protocol      each server's handshake, message encoding and shutdown
+//!   connection    a socket that writes complete batches while reading responses
+//!   fan           a publisher with subscribers that verify every message
+//!   acknowledged  a publisher that requests and waits for an ack per message
+//!   library       the same, through the client library
 //! ```
 //!
-//! A batch of messages is made once and sent again and again, from the kernel's own memory: what is compared is the servers, and a
-//! sender that has nothing to do but to write, and not even to copy, is none of them. Over several connections it writes one batch to each in turn.
+//! One batch is encoded up front and sent repeatedly with `sendfile`, so that the sender does not become the
+//! bottleneck. With
+//! several connections, the batches are sent round-robin.
 //!
-//! One thread. A server that does not read stops it; one that reads nothing for [`STALLED`] fails the run.
+//! The sender is single-threaded and blocks when the server stops reading. The run fails if that lasts for [`STALL_TIMEOUT`].
 
 mod acknowledged;
 mod connection;
@@ -34,11 +35,12 @@ use crate::pace::{RATE_MAX, Rate, Schedule};
 use crate::receive::Latency;
 use crate::stop;
 
-/// How long a server may leave everything unread, or unanswered at the end.
-const STALLED: Duration = Duration::from_secs(10);
+/// Maximum time to wait for the server to read data or send its final responses.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Publishes messages of one topic as fast as they are taken, or at a rate. Says READY once it is connected and SENT once
-/// it has sent, and goes on each time when it is given a line, or the end of its input. SIGINT or SIGTERM ends it early.
+/// Publishes messages to one topic, at a fixed rate or as fast as the server accepts them. Prints READY after
+/// connecting and SENT after sending, and each time waits for a line or EOF on standard input. SIGINT or SIGTERM stops
+/// it early.
 #[derive(Debug, Parser)]
 #[command(name = "publish", version)]
 pub struct Cli {
@@ -52,30 +54,30 @@ pub struct Cli {
     pub port: u16,
     #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = parse_seconds)]
     pub seconds: f64,
-    /// Messages a second over all connections.
+    /// Messages per second, across all connections.
     #[arg(long, value_name = "MESSAGES_PER_S|max", default_value = "max", value_parser = parse_rate)]
     pub rate: EventRate,
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub connections: u32,
-    /// Bytes of a write, or as many less as whole messages leave.
+    /// Size of each write, rounded down to a whole number of messages.
     #[arg(long, value_name = "BYTES", default_value_t = 65_536, value_parser = clap::value_parser!(u32).range(1_024..=1_048_576))]
     pub write_bytes: u32,
     #[arg(long, value_name = "TEXT", default_value = "load/000000", value_parser = parse_topic)]
     pub topic: String,
     #[arg(long, value_name = "N", default_value_t = 44, value_parser = clap::value_parser!(u16).range(1..=4_096))]
     pub payload_bytes: u16,
-    /// Ask for an acknowledgement of each message, with at most N outstanding. For one connection to `eventstream`, without a
-    /// rate.
+    /// Request an ack for each message, with at most N unacknowledged. Only for `eventstream`; uses one connection and
+    /// ignores --rate.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=8_192))]
     pub outstanding: Option<u32>,
-    /// Publish through the Rust client library, message by message, instead of from a prepared batch.
+    /// Publish one message at a time through the Rust client library, instead of sending a pre-encoded batch.
     #[arg(long, requires = "outstanding")]
     pub library: bool,
-    /// Also subscribe over N connections, and check each message there. For `eventstream` and `nats`, with one publishing connection, without
-    /// a rate.
+    /// Open N subscriber connections and verify every message on each. Only for `eventstream` and `nats`; uses one
+    /// publishing connection and ignores --rate.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub subscribers: Option<u32>,
-    /// Of further connections that subscribe, and read nothing.
+    /// Number of additional subscribers that never read.
     #[arg(long, value_name = "N", default_value_t = 0, requires = "subscribers", value_parser = clap::value_parser!(u32).range(0..=10_000))]
     pub stopped: u32,
     /// Run on this CPU only.
@@ -83,33 +85,33 @@ pub struct Cli {
     pub cpu: Option<usize>,
 }
 
-/// Printed as one JSON object, whose keys stay.
+/// The result of a run, printed as a JSON object. Its keys are stable.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Report {
-    /// From the first write until the server had taken in everything; with a rate, until the last write.
+    /// Time from the first write until the server received everything. At a fixed rate, the time until the last write.
     pub seconds: f64,
     pub sent_events: u64,
     pub rate_events_per_s: f64,
-    /// Messages that were due and not sent, because sender or server could not keep up with the rate.
+    /// Number of scheduled messages that were not sent because the sender or the server could not keep up.
     pub behind_events: u64,
     pub write_bytes: usize,
     pub connections: usize,
-    /// From the writing of a message to its acknowledgement; where those are asked for.
+    /// Time from writing a message to receiving its ack, if acks were requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latency_ns: Option<Latency>,
 }
 
-/// Connects, sends and takes leave. `step` is told what has been done, and comes back when it is time to go on.
+/// Connects, sends and disconnects. Calls `step` with the name of each completed phase, and continues when it returns.
 pub fn run(cli: &Cli, mut step: impl FnMut(&str) -> Result<(), String>) -> Result<Report, String> {
     if !cli.i_own_this_network {
         guard::check_destination(cli.dst).map_err(|refused| refused.to_string())?;
     }
-    stop::on_signals().map_err(|error| format!("installing signal handlers: {error}"))?;
+    stop::on_signals().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     crate::run::pin(cli.cpu)?;
     let remote = SocketAddr::new(cli.dst, cli.port);
     if let Some(outstanding) = cli.outstanding {
         if cli.protocol != Protocol::Eventstream {
-            return Err("--outstanding: only eventstream acknowledges messages like this".to_owned());
+            return Err("--outstanding is only supported for eventstream".to_owned());
         }
         if cli.library {
             return library::run(cli, remote, outstanding, step);
@@ -120,7 +122,7 @@ pub fn run(cli: &Cli, mut step: impl FnMut(&str) -> Result<(), String>) -> Resul
         return fan::run(cli, remote, subscribers, step);
     }
     let (batch, messages) = batch(cli);
-    let batch = Batch::new(&batch, messages).map_err(|error| format!("memory for a batch: {error}"))?;
+    let batch = Batch::new(&batch, messages).map_err(|error| format!("cannot allocate the batch: {error}"))?;
     let rate = rate(cli.rate, messages)?;
     let connect = |index| {
         Connection::open(cli.protocol, remote).map_err(|error| format!("connection {} to {remote}: {error}", index + 1))
@@ -132,7 +134,8 @@ pub fn run(cli: &Cli, mut step: impl FnMut(&str) -> Result<(), String>) -> Resul
     send(&mut connections, &batch, &mut schedule)?;
     schedule.stop();
     let mut seconds = schedule.elapsed().as_secs_f64();
-    // Who is as fast as the server is done when the server is; who has a pace is done, and its server has long been.
+    // At the maximum rate, include the time that the server needs to drain its backlog. At a fixed rate, there is no
+    // backlog.
     if rate == Rate::Max {
         finish(&mut connections)?;
         seconds = started.elapsed().as_secs_f64();
@@ -153,7 +156,7 @@ pub fn run(cli: &Cli, mut step: impl FnMut(&str) -> Result<(), String>) -> Resul
     })
 }
 
-/// As many messages as a write has room for, which is at least one, and their number.
+/// Encodes as many messages as fit in one write. Returns the bytes and the message count.
 fn batch(cli: &Cli) -> (Vec<u8>, u64) {
     let payload = vec![b'.'; usize::from(cli.payload_bytes)];
     let (mut batch, mut count) = (Vec::new(), 0);
@@ -171,7 +174,9 @@ fn rate(EventRate(events): EventRate, messages: u64) -> Result<Rate, String> {
     match events.map(|events| events / messages as f64) {
         None => Ok(Rate::Max),
         Some(writes) if writes > 0.0 && writes <= RATE_MAX => Ok(Rate::DatagramsPerS(writes)),
-        Some(writes) => Err(format!("--rate: {writes} writes a second is not within 0 and {RATE_MAX:e}")),
+        Some(writes) => Err(format!(
+            "--rate: {writes} writes per second is out of range; it must be above 0 and at most {RATE_MAX:e}"
+        )),
     }
 }
 
@@ -185,16 +190,16 @@ fn send(connections: &mut [Connection], batch: &Batch, schedule: &mut Schedule) 
     Ok(())
 }
 
-/// All are told first, so that they are waited for together.
+/// Shuts down all connections before waiting for any, so that the waits overlap.
 fn finish(connections: &mut [Connection]) -> Result<(), String> {
     let of = |index: usize, result: Result<(), String>| {
-        result.map_err(|error| format!("taking leave of connection {}: {error}", index + 1))
+        result.map_err(|error| format!("cannot close connection {}: {error}", index + 1))
     };
-    connections.iter_mut().enumerate().try_for_each(|(index, connection)| of(index, connection.say_farewell()))?;
-    connections.iter_mut().enumerate().try_for_each(|(index, connection)| of(index, connection.wait_for_farewell()))
+    connections.iter_mut().enumerate().try_for_each(|(index, connection)| of(index, connection.begin_close()))?;
+    connections.iter_mut().enumerate().try_for_each(|(index, connection)| of(index, connection.wait_for_close()))
 }
 
-/// What every protocol can carry as it is.
+/// Accepts only topics that are valid in every protocol without escaping.
 fn parse_topic(text: &str) -> Result<String, String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/_-".contains(&byte);
     if (1..=200).contains(&text.len()) && text.bytes().all(is_allowed) {

@@ -1,24 +1,25 @@
-//! Each server's protocol: messages and answers.
+//! Message encoding and response parsing for each server.
 
 use clap::ValueEnum;
 use eventstream_core::frame::{FrameHeader, Priority, encode};
 
-/// Every priority there is, in turn: events of all classes.
+/// Priorities that the messages cycle through, so that every class gets events.
 const PRIORITIES: [Priority; 5] =
     [Priority::Batch, Priority::Low, Priority::Medium, Priority::High, Priority::Critical];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Protocol {
-    /// Frames without flags. The engine closes when it has read all of a connection that sends no more.
+    /// Frames without flags. After the client shuts down its side, the engine reads the remaining data and closes the
+    /// connection.
     Eventstream,
-    /// PUB without acknowledgements; PING at the end, which is answered after everything before it.
+    /// PUB without acks. The reply to a final PING confirms that all messages were received.
     Nats,
-    /// PUBLISH, pipelined. Each is answered with a number.
+    /// Pipelined PUBLISH commands, each with an integer reply.
     Redis,
 }
 
 impl Protocol {
-    /// The message with this number.
+    /// Encodes the message with the given sequence number.
     pub fn message(self, number: u64, topic: &str, payload: &[u8]) -> Vec<u8> {
         let mut message = Vec::new();
         let [topic_bytes, payload_bytes] = [topic.len(), payload.len()];
@@ -40,15 +41,15 @@ impl Protocol {
         message
     }
 
-    pub(super) fn greeting(self) -> &'static [u8] {
+    pub(super) fn handshake(self) -> &'static [u8] {
         match self {
             Self::Nats => b"CONNECT {\"verbose\":false,\"pedantic\":false}\r\n",
             Self::Eventstream | Self::Redis => b"",
         }
     }
 
-    /// What is written last; `None`: that nothing follows is said by closing.
-    pub(super) fn farewell(self) -> Option<&'static [u8]> {
+    /// Returns the bytes to send after the last message, or `None` if the client should shut down its side instead.
+    pub(super) fn closing_bytes(self) -> Option<&'static [u8]> {
         match self {
             Self::Eventstream => None,
             Self::Nats => Some(b"PING\r\n"),
@@ -56,8 +57,8 @@ impl Protocol {
         }
     }
 
-    /// How many answers there are once so many messages and the farewell have been taken in.
-    pub(super) fn answers(self, sent: u64) -> u64 {
+    /// Returns the number of responses expected after `sent` messages and the closing sequence.
+    pub(super) fn responses(self, sent: u64) -> u64 {
         match self {
             Self::Eventstream => 0,
             Self::Nats => 1,
@@ -65,13 +66,14 @@ impl Protocol {
         }
     }
 
-    /// Whether so much is answered that it has to be read all the time.
-    pub(super) fn is_talkative(self) -> bool {
+    /// Returns whether the server replies to every message, so that replies must be read continuously.
+    pub(super) fn replies_to_each_message(self) -> bool {
         self == Self::Redis
     }
 
-    /// Whether a line is an answer that counts; `Err` if it is a complaint. The engine says something only to complain.
-    pub(super) fn judge(self, line: &[u8]) -> Result<bool, String> {
+    /// Returns whether a line is an expected response, or `Err` if it reports an error. Any response from the engine is
+    /// an error.
+    pub(super) fn check_response(self, line: &[u8]) -> Result<bool, String> {
         let is_fine = match self {
             Self::Eventstream => return Err(printable(line)),
             Self::Nats => line.starts_with(b"PONG"),
@@ -84,30 +86,30 @@ impl Protocol {
 fn printable(bytes: &[u8]) -> String {
     let text: String =
         String::from_utf8_lossy(bytes).chars().filter(|character| matches!(character, ' '..='~')).collect();
-    format!("the server says {text:?}")
+    format!("the server responded with {text:?}")
 }
 
-/// The server's answers, cut into lines.
+/// Splits the server's output into lines and counts the responses.
 #[derive(Debug, Default)]
-pub(super) struct Answers {
+pub(super) struct Responses {
     pub count: u64,
-    /// The beginning of a line whose end has not come yet.
+    /// Buffer for an incomplete line.
     rest: Vec<u8>,
 }
 
-impl Answers {
+impl Responses {
     pub fn take(&mut self, protocol: Protocol, mut bytes: &[u8]) -> Result<(), String> {
         if protocol == Protocol::Eventstream && !bytes.is_empty() {
-            return protocol.judge(bytes).map(drop);
+            return protocol.check_response(bytes).map(drop);
         }
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
             let (line, after) = bytes.split_at(end + 1);
             bytes = after;
             let counts = if self.rest.is_empty() {
-                protocol.judge(line)?
+                protocol.check_response(line)?
             } else {
                 self.rest.extend(line);
-                let counts = protocol.judge(&self.rest)?;
+                let counts = protocol.check_response(&self.rest)?;
                 self.rest.clear();
                 counts
             };

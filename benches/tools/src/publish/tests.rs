@@ -4,7 +4,7 @@ use std::thread;
 
 use eventstream_core::frame::{Limits, Parser as FrameParser, Priority, Transport};
 
-use super::protocol::Answers;
+use super::protocol::Responses;
 use super::*;
 
 fn cli(arguments: &str) -> Cli {
@@ -19,7 +19,7 @@ fn a_batch_is_as_many_whole_messages_as_fit() {
         assert!(65_536 - batch.len() < message_bytes as usize, "{protocol}");
     }
     let longest = format!("redis --port 1 --write-bytes 1024 --payload-bytes 512 --topic {}", "t".repeat(200));
-    assert_eq!(batch(&cli(&longest)).1, 1, "the smallest write has room for the longest message");
+    assert_eq!(batch(&cli(&longest)).1, 1, "the longest message should fit in the smallest write");
 }
 
 #[test]
@@ -33,28 +33,28 @@ fn the_engine_parses_published_frames() {
 }
 
 #[test]
-fn other_servers_are_spoken_to_in_their_own_words() {
+fn nats_and_redis_messages_are_encoded() {
     let text = |protocol: Protocol| String::from_utf8(protocol.message(3, "a/b", b"xy")).unwrap();
     assert_eq!(text(Protocol::Nats), "PUB a/b 2\r\nxy\r\n");
     assert_eq!(text(Protocol::Redis), "*3\r\n$7\r\nPUBLISH\r\n$3\r\na/b\r\n$2\r\nxy\r\n");
 }
 
 #[test]
-fn answers_are_counted_however_they_are_cut() {
-    let said = b"INFO {\"a\":1}\r\nPING\r\nPONG\r\n:0\r\n:12\r\n";
-    for piece in 1..said.len() {
+fn responses_are_counted_across_read_boundaries() {
+    let output = b"INFO {\"a\":1}\r\nPING\r\nPONG\r\n:0\r\n:12\r\n";
+    for piece in 1..output.len() {
         let [nats, redis] = [(Protocol::Nats, 1), (Protocol::Redis, 2)].map(|(protocol, count)| {
-            let mut answers = Answers::default();
-            said.chunks(piece).for_each(|bytes| answers.take(protocol, bytes).unwrap());
-            (answers.count, count)
+            let mut responses = Responses::default();
+            output.chunks(piece).for_each(|bytes| responses.take(protocol, bytes).unwrap());
+            (responses.count, count)
         });
         assert_eq!((nats.0, redis.0), (nats.1, redis.1), "{piece}");
     }
-    let mut answers = Answers::default();
-    answers.take(Protocol::Nats, b"-ERR 'Unk").unwrap();
-    let error = answers.take(Protocol::Nats, b"nown'\r\n").unwrap_err();
+    let mut responses = Responses::default();
+    responses.take(Protocol::Nats, b"-ERR 'Unk").unwrap();
+    let error = responses.take(Protocol::Nats, b"nown'\r\n").unwrap_err();
     assert!(error.contains("-ERR 'Unknown'"), "{error}");
-    assert!(Answers::default().take(Protocol::Eventstream, b"anything").is_err());
+    assert!(Responses::default().take(Protocol::Eventstream, b"anything").is_err());
 }
 
 #[test]
@@ -66,7 +66,8 @@ fn invalid_topics_and_destinations_are_refused() {
     assert!(error.contains("--dst 192.0.2.1"), "{error}");
 }
 
-/// Reads everything, then says `last` if there is something to say, and closes. Returns how much it has read.
+/// Starts a mock server that reads until EOF or `until`, writes `last` and closes. Its thread returns the number of
+/// bytes read.
 fn server(last: &'static [u8], until: &'static [u8]) -> (u16, thread::JoinHandle<usize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -88,7 +89,7 @@ fn server(last: &'static [u8], until: &'static [u8]) -> (u16, thread::JoinHandle
 }
 
 #[test]
-fn everything_that_is_reported_has_arrived_and_the_end_is_waited_for() {
+fn run_waits_until_all_reported_messages_arrive() {
     let (port, server) = server(b"PONG\r\n", b"PING\r\n");
     let mut steps = Vec::new();
     let report = run(&cli(&format!("nats --port {port} --seconds 0.05")), |step| {
@@ -96,7 +97,7 @@ fn everything_that_is_reported_has_arrived_and_the_end_is_waited_for() {
         Ok(())
     });
     let report = report.unwrap();
-    let around = Protocol::Nats.greeting().len() + b"PING\r\n".len();
+    let around = Protocol::Nats.handshake().len() + b"PING\r\n".len();
     assert_eq!(server.join().unwrap(), report.sent_events as usize * 66 + around);
     assert_eq!(steps, ["READY", "SENT"]);
     assert!(report.sent_events > 0 && report.seconds >= 0.05, "{report:?}");

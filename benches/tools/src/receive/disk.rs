@@ -1,6 +1,6 @@
-//! The least that can be done to keep something: write it to a file, and sync that now and then.
+//! Disk baseline that writes to a file and syncs it periodically.
 //!
-//! What is written comes from nowhere and is made of nothing, so this is what the disk gives, and no log can do more.
+//! It writes constant data and does no other work, so its throughput is an upper bound for any log on this disk.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,18 +10,19 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::ages::Ages;
+use super::latencies::LatencyHistogram;
 use super::{Report, Seen};
 use crate::stop;
 
-/// The engine's defaults: what is synced together, and what is set aside at a time.
+/// Interval between syncs. This and the segment size match the engine's defaults.
 const SYNC_INTERVAL: Duration = Duration::from_millis(5);
 const SEGMENT_BYTES: u64 = 128 << 20;
-/// Of a write; the log writer's are of this order when it is busy.
+/// Size of each write, similar to that of the log writer under load.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// Writes records of `record_bytes` until it is stopped, and syncs them at intervals, or after every `together` records. Creates the file,
-/// and removes it at the end. With `grows`, each pass over the file also pays for the blocks of a next one, as a log does.
+/// Writes records of `record_bytes` until a signal arrives. Syncs after every `together` records if set, and
+/// periodically otherwise. The file is created first and removed afterwards. With `grows`, each pass over the file also
+/// preallocates another segment, as a log does.
 pub fn keep(
     path: &Path,
     record_bytes: u32,
@@ -31,25 +32,28 @@ pub fn keep(
 ) -> Result<Report, String> {
     let fail = |error: io::Error| format!("--file {}: {error}", path.display());
     let file = OpenOptions::new().write(true).create(true).truncate(true).open(path).map_err(fail)?;
-    let mut ages = Ages::new()?;
+    let mut latencies = LatencyHistogram::new()?;
     let next = grows.then(|| path.with_extension("next"));
     let written = match together {
-        Some(records) => write_each(&file, record_bytes as usize * records as usize, next.as_deref(), &mut ages, ready),
+        Some(records) => {
+            write_each(&file, record_bytes as usize * records as usize, next.as_deref(), &mut latencies, ready)
+        }
         None => write(&file, ready),
     };
     let (bytes, seconds) = written.and_then(|written| std::fs::remove_file(path).map(|()| written)).map_err(fail)?;
     let events = bytes / u64::from(record_bytes.max(1));
     let seen = Seen { events, ..Seen::default() };
-    let latency_ns = together.map(|_| ages.latency());
+    let latency_ns = together.map(|_| latencies.latency());
     Ok(Report { seconds, busy_seconds: seconds, dropped: 0, seen, latency_ns })
 }
 
-/// Into a file that has been written before, so that its blocks are on disk and a sync has nothing to do but these bytes.
+/// Writes and syncs one batch at a time. The file is zero-filled first, so that a sync only has to flush data and not
+/// allocate blocks.
 fn write_each(
     file: &File,
     bytes: usize,
     next: Option<&Path>,
-    ages: &mut Ages,
+    latencies: &mut LatencyHistogram,
     ready: impl FnOnce(),
 ) -> io::Result<(u64, f64)> {
     let records = vec![0x5a; bytes];
@@ -69,17 +73,17 @@ fn write_each(
         let before = Instant::now();
         file.write_all_at(&records, written % rounds * bytes as u64)?;
         file.sync_data()?;
-        ages.note(before.elapsed());
+        latencies.note(before.elapsed());
         written += 1;
     }
     let seconds = began.elapsed().as_secs_f64();
     for prewriter in prewriters {
-        std::fs::remove_file(prewriter.join().expect("it does not panic")?)?;
+        std::fs::remove_file(prewriter.join().expect("the zero-fill thread panicked")?)?;
     }
     Ok((written * bytes as u64, seconds))
 }
 
-/// Fills a new segment with zeros, as the engine does: a sync of blocks that were never written takes twice as long.
+/// Fills a new segment with zeros, as the engine does. Syncing blocks that were never written takes twice as long.
 fn prewrite(path: &Path) -> io::Result<()> {
     let (file, zeros) = (File::create(path)?, vec![0; WRITE_BYTES]);
     fallocate(&file, FallocateFlags::empty(), 0, SEGMENT_BYTES)?;

@@ -1,21 +1,22 @@
-//! Receivers without a pipeline: what the engine is held against.
+//! Minimal receivers without a pipeline, used as baselines for the engine.
 //!
 //! ```text
-//!   xdp       rx ring ─► walk                  AF_XDP by the same steering program and rings as the engine
-//!   bare      rx ring ─► count                 how fast frames can be had at all
-//!   recvmmsg  socket, 64 datagrams a call ─► walk
-//!   gro       the same, the kernel joining datagrams
-//!   recv-spin socket, one datagram a call ─► how long ago was it to be sent?
-//!   xdp-spin  rx ring ─► the same question
-//!   disk      nothing ─► a file, synced now and then
-//!   disk-each nothing ─► a file, each write of some records synced
+//!   xdp       rx ring ─► walk       AF_XDP, with the engine's steering program and rings
+//!   bare      rx ring ─► count      the maximum AF_XDP receive rate
+//!   recvmmsg  socket  ─► walk       64 datagrams per call
+//!   gro       socket  ─► walk       the same, with UDP_GRO
+//!   recv-spin socket  ─► latency    one datagram per call, busy polling
+//!   xdp-spin  rx ring ─► latency    busy polling
+//!   disk      writes a file and syncs it periodically
+//!   disk-each writes a file and syncs it after every batch of records
 //! ```
 //!
-//! All that receive look again at once when nothing has come, and all but those that spin after a while wait in `poll`. How busy they
-//! were is the time in which they found something.
+//! When no data is available, a receiver spins briefly and then blocks in `poll`. The `-spin` modes never block. Busy
+//! time
+//! excludes the time spent polling or waiting without data.
 
-mod ages;
 mod disk;
+mod latencies;
 mod socket;
 mod spin;
 mod walk;
@@ -31,55 +32,55 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use serde::Serialize;
 
-use ages::Ages;
+use latencies::LatencyHistogram;
 pub use walk::Seen;
 
 use crate::stop;
 
-/// How long a receiver looks in vain before it waits: what it would wait for is a batch of the generator's, and to be woken
-/// for that costs the sender more than the looking costs here.
+/// Time to spin before blocking. The next batch usually follows quickly, and waking the receiver costs the sender more
+/// than spinning costs the receiver.
 const SPIN: Duration = Duration::from_micros(100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Way {
-    /// AF_XDP, each datagram walked.
+    /// Receive through AF_XDP and parse each datagram.
     Xdp,
-    /// AF_XDP, packets counted and nothing else.
+    /// Receive through AF_XDP and only count packets.
     Bare,
-    /// The kernel's UDP socket.
+    /// Receive from a UDP socket with recvmmsg.
     Recvmmsg,
-    /// The kernel's UDP socket with UDP_GRO.
+    /// Receive from a UDP socket with UDP_GRO.
     Gro,
-    /// The kernel's UDP socket, a datagram a call and never waiting; the time from its sent time on is recorded.
+    /// Busy-poll a UDP socket, one datagram per call, and record latency.
     RecvSpin,
-    /// AF_XDP, never waiting; the time from its sent time on is recorded.
+    /// Busy-poll an AF_XDP socket and record latency.
     XdpSpin,
-    /// Receives nothing, and writes records to a file, which it syncs every five milliseconds.
+    /// Write records to a file and sync it every 5 ms, without receiving anything.
     Disk,
-    /// The same, some records at a time, which are synced at once; how long that takes is recorded.
+    /// Write records to a file, sync after every batch, and record the latency.
     DiskEach,
 }
 
-/// Receives events, does nothing with them, and says how many they were. SIGINT or SIGTERM ends it.
+/// Receives and counts events without processing them. Runs until SIGINT or SIGTERM.
 #[derive(Debug, Parser)]
 #[command(name = "walk", version)]
 pub struct Cli {
     pub way: Way,
-    /// The interface whose queue 0 is received from; for AF_XDP only.
+    /// Interface to receive from, on queue 0. Only used for AF_XDP.
     #[arg(long, value_name = "IF", required_if_eq_any([("way", "xdp"), ("way", "bare"), ("way", "xdp-spin")]))]
     pub iface: Option<String>,
     #[arg(long, value_name = "PORT", default_value_t = 8082)]
     pub port: u16,
-    /// Where `disk` writes.
+    /// File that the disk modes write to.
     #[arg(long, value_name = "PATH", required_if_eq_any([("way", "disk"), ("way", "disk-each")]))]
     pub file: Option<PathBuf>,
-    /// Bytes of a record, of which `disk` counts those that it has written.
+    /// Size of each record written by the disk modes.
     #[arg(long, value_name = "N", default_value_t = 96)]
     pub record_bytes: u32,
-    /// Records that `disk-each` writes together.
+    /// Number of records per write in `disk-each` mode.
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub records: u32,
-    /// Let `disk-each` prepare a next segment for each one that it writes.
+    /// In `disk-each` mode, preallocate a new segment for each segment written.
     #[arg(long)]
     pub grow: bool,
     /// Run on this CPU only.
@@ -87,19 +88,18 @@ pub struct Cli {
     pub cpu: Option<usize>,
 }
 
-/// Printed as one JSON object, whose keys stay.
+/// The result of a run, printed as a JSON object. Its keys are stable.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Report {
-    /// From the first datagram to the last.
+    /// Time from the first datagram to the last.
     pub seconds: f64,
-    /// The part of it in which there was something to receive.
+    /// The portion of `seconds` spent receiving rather than waiting.
     pub busy_seconds: f64,
-    /// Datagrams the kernel dropped at the socket; with `gro` runs of them.
+    /// Number of datagrams that the kernel dropped at the socket. With GRO, a coalesced group counts as one.
     pub dropped: u64,
     #[serde(flatten)]
     pub seen: Seen,
-    /// From the first frame's sent time until the datagram had been received, or from before a write until it was synced; where
-    /// that is recorded.
+    /// Latency from send timestamp to arrival, or the duration of a write and its sync. Only some modes record it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latency_ns: Option<Latency>,
 }
@@ -113,41 +113,41 @@ pub struct Latency {
     pub max: u64,
 }
 
-/// Receives until a signal comes. `ready` is called once what is sent arrives.
+/// Receives until a signal arrives. Calls `ready` once the receiver can accept traffic.
 pub fn run(cli: &Cli, ready: impl FnOnce()) -> Result<Report, String> {
-    stop::on_signals().map_err(|error| format!("installing signal handlers: {error}"))?;
+    stop::on_signals().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     crate::run::pin(cli.cpu)?;
     match (cli.way, &cli.iface) {
         (Way::Recvmmsg, _) => socket::receive(cli.port, false, ready),
         (Way::Gro, _) => socket::receive(cli.port, true, ready),
         (Way::Disk | Way::DiskEach, _) => {
-            let path = cli.file.as_deref().ok_or("--file: a disk is written at some place")?;
+            let path = cli.file.as_deref().ok_or("--file is required for the disk modes")?;
             disk::keep(path, cli.record_bytes, (cli.way == Way::DiskEach).then_some(cli.records), cli.grow, ready)
         }
         (Way::RecvSpin, _) => spin::receive(cli.port, ready),
         (Way::Bare, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Count, ready),
-        (Way::XdpSpin, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Age(Ages::new()?), ready),
+        (Way::XdpSpin, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Age(LatencyHistogram::new()?), ready),
         (Way::Xdp, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Walk, ready),
         (_, None) => Err("--iface: AF_XDP needs an interface".to_owned()),
     }
 }
 
-/// Tells when to spin and when to wait, how long datagrams came, and how much of that time there were none.
+/// Tracks busy and idle time, and decides when to stop spinning and block.
 #[derive(Debug, Default)]
-struct Watch {
+struct IdleTracker {
     first: Option<Instant>,
-    /// When looking in vain began, and when it was last found to be in vain; `None` while something comes.
-    vain: Option<(Instant, Instant)>,
-    /// In vain, between the first and the last datagram.
+    /// Times of the first and latest empty poll in the current idle period. `None` while data is arriving.
+    idle_period: Option<(Instant, Instant)>,
+    /// Total idle time between the first and the last datagram.
     idle: Duration,
 }
 
-impl Watch {
-    /// Something came. The clock is read only at the first: what the look itself took is no idleness, and when the last
-    /// one before it ended is known.
+impl IdleTracker {
+    /// Records a successful poll. Reads the clock only the first time, because an idle period stops at its last empty
+    /// poll, whose time is already recorded.
     #[inline]
     fn found(&mut self) {
-        if let Some((since, until)) = self.vain.take()
+        if let Some((since, until)) = self.idle_period.take()
             && self.first.is_some()
         {
             self.idle += until - since;
@@ -157,23 +157,23 @@ impl Watch {
         }
     }
 
-    /// Nothing came: true when it is time to wait.
+    /// Records an empty poll. Returns whether the caller should stop spinning and block.
     #[inline]
-    fn in_vain(&mut self) -> bool {
+    fn record_empty_poll(&mut self) -> bool {
         let now = Instant::now();
-        let (since, until) = self.vain.get_or_insert((now, now));
+        let (since, until) = self.idle_period.get_or_insert((now, now));
         *until = now;
         std::hint::spin_loop();
         now - *since >= SPIN
     }
 
-    /// Waiting is over.
+    /// Extends the idle period after a blocking wait.
     fn waited(&mut self) {
-        self.in_vain();
+        self.record_empty_poll();
     }
 
     fn seconds(&self) -> f64 {
-        let last = self.vain.map_or_else(Instant::now, |(since, _)| since);
+        let last = self.idle_period.map_or_else(Instant::now, |(since, _)| since);
         self.first.map_or(0.0, |first| last.saturating_duration_since(first).as_secs_f64())
     }
 
@@ -182,9 +182,9 @@ impl Watch {
     }
 }
 
-/// Until there is something, or for a while.
+/// Blocks until `file` is readable or a short timeout expires.
 fn wait_for(file: BorrowedFd<'_>) -> io::Result<()> {
-    match poll(&mut [PollFd::from_borrowed_fd(file, PollFlags::IN)], Some(&stop::LOOK)) {
+    match poll(&mut [PollFd::from_borrowed_fd(file, PollFlags::IN)], Some(&stop::POLL_INTERVAL)) {
         Ok(_) | Err(Errno::INTR) => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -195,37 +195,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_receiver_waits_only_after_looking_in_vain_for_a_while() {
-        let mut watch = Watch::default();
-        assert_eq!(watch.seconds(), 0.0);
-        let mut looks = 1;
-        while !watch.in_vain() {
-            looks += 1;
+    fn receiver_spins_before_blocking() {
+        let mut tracker = IdleTracker::default();
+        assert_eq!(tracker.seconds(), 0.0);
+        let mut polls = 1;
+        while !tracker.record_empty_poll() {
+            polls += 1;
         }
-        assert!(looks > 1, "not at the first");
-        watch.found();
-        assert!(!watch.in_vain(), "and begins anew");
-        assert!(watch.seconds() >= 0.0);
+        assert!(polls > 1, "should not block after the first empty poll");
+        tracker.found();
+        assert!(!tracker.record_empty_poll(), "receiving data should reset the spin timer");
+        assert!(tracker.seconds() >= 0.0);
     }
 
     #[test]
     fn idle_time_counts_only_between_datagrams() {
-        let pause = |watch: &mut Watch| {
-            watch.in_vain();
+        let pause = |tracker: &mut IdleTracker| {
+            tracker.record_empty_poll();
             std::thread::sleep(Duration::from_millis(20));
-            watch.waited();
+            tracker.waited();
         };
-        let mut watch = Watch::default();
-        pause(&mut watch);
-        watch.found();
-        assert_eq!(watch.idle, Duration::ZERO, "before the first");
-        pause(&mut watch);
-        watch.found();
-        let idle = watch.idle;
+        let mut tracker = IdleTracker::default();
+        pause(&mut tracker);
+        tracker.found();
+        assert_eq!(tracker.idle, Duration::ZERO, "idle time before the first datagram should not count");
+        pause(&mut tracker);
+        tracker.found();
+        let idle = tracker.idle;
         assert!(idle >= Duration::from_millis(20));
-        pause(&mut watch);
-        assert_eq!(watch.idle, idle, "behind the last");
-        assert!(watch.busy_seconds() >= 0.0 && watch.busy_seconds() <= watch.seconds() - 0.02);
+        pause(&mut tracker);
+        assert_eq!(tracker.idle, idle, "idle time after the last datagram should not count");
+        assert!(tracker.busy_seconds() >= 0.0 && tracker.busy_seconds() <= tracker.seconds() - 0.02);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The kernel's UDP socket, 64 datagrams a call.
+//! Baseline that receives from a UDP socket, 64 datagrams per call.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -7,20 +7,22 @@ use std::os::fd::AsFd;
 use eventstream_core::memory::{FramePool, PoolSpec, Region, Slot};
 use eventstream_nic::{Gro, Messages, UdpSocket, UdpSocketOptions};
 
-use super::{Report, Seen, Watch, wait_for};
+use super::{IdleTracker, Report, Seen, wait_for};
 use crate::stop;
 
 const BATCH: usize = 64;
-/// Room for a datagram of an ordinary MTU, and for a run of them. The less is touched, the more stays in the cache.
+/// Buffer size for one datagram at a standard MTU. The larger `RUN_BYTES` is used only with GRO, to keep the cache
+/// footprint small.
 const DATAGRAM_BYTES: usize = 2048;
 const RUN_BYTES: usize = 65_536;
-/// The engine's default.
+/// Socket receive buffer size. Matches the engine's default.
 const RECEIVE_BUFFER_BYTES: u32 = 8 << 20;
 
 pub fn receive(port: u16, gro: bool, ready: impl FnOnce()) -> Result<Report, String> {
     let socket = bind(port, if gro { Gro::On } else { Gro::Off })?;
     let slot_bytes = if gro { RUN_BYTES } else { DATAGRAM_BYTES };
-    let region = Region::map(BATCH * slot_bytes).map_err(|error| format!("memory for datagrams: {error}"))?;
+    let region =
+        Region::map(BATCH * slot_bytes).map_err(|error| format!("cannot allocate receive buffers: {error}"))?;
     let mut pool = FramePool::new(0, region, &PoolSpec { slot_bytes, reliable: false });
     let mut slots: Vec<Slot> = std::iter::from_fn(|| pool.acquire()).collect();
     ready();
@@ -29,7 +31,7 @@ pub fn receive(port: u16, gro: bool, ready: impl FnOnce()) -> Result<Report, Str
     report
 }
 
-/// As the engine binds its own.
+/// Binds a UDP socket with the same options as the engine.
 pub(super) fn bind(port: u16, gro: Gro) -> Result<UdpSocket, String> {
     let address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     let receive_buffer_bytes = RECEIVE_BUFFER_BYTES;
@@ -37,7 +39,7 @@ pub(super) fn bind(port: u16, gro: Gro) -> Result<UdpSocket, String> {
 }
 
 fn serve(socket: &UdpSocket, pool: &FramePool, slots: &mut [Slot]) -> io::Result<Report> {
-    let (mut seen, mut watch) = (Seen::default(), Watch::default());
+    let (mut seen, mut tracker) = (Seen::default(), IdleTracker::default());
     let mut messages = Messages::new(slots.len());
     while !stop::is_requested() {
         let count = match messages.receive(socket, pool, slots) {
@@ -46,10 +48,10 @@ fn serve(socket: &UdpSocket, pool: &FramePool, slots: &mut [Slot]) -> io::Result
             Err(error) => return Err(error),
         };
         if count > 0 {
-            watch.found();
-        } else if watch.in_vain() {
+            tracker.found();
+        } else if tracker.record_empty_poll() {
             wait_for(socket.as_fd())?;
-            watch.waited();
+            tracker.waited();
         }
         for (index, slot) in slots[..count].iter().enumerate() {
             let message = messages.message(index);
@@ -61,6 +63,6 @@ fn serve(socket: &UdpSocket, pool: &FramePool, slots: &mut [Slot]) -> io::Result
             }
         }
     }
-    let (seconds, busy_seconds) = (watch.seconds(), watch.busy_seconds());
+    let (seconds, busy_seconds) = (tracker.seconds(), tracker.busy_seconds());
     Ok(Report { seconds, busy_seconds, dropped: u64::from(socket.drops()?), seen, latency_ns: None })
 }

@@ -1,4 +1,4 @@
-//! The least that can be done on the kernel's UDP socket to hear of a datagram soon: ask for one all the time.
+//! Latency baseline that busy-polls a UDP socket.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -8,42 +8,42 @@ use eventstream_nic::{Gro, UdpSocket};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 
-use super::ages::Ages;
-use super::{Report, Seen, Watch, socket};
+use super::latencies::LatencyHistogram;
+use super::{IdleTracker, Report, Seen, socket};
 use crate::stop;
 
 const DATAGRAM_BYTES: usize = 2048;
 
 pub fn receive(port: u16, ready: impl FnOnce()) -> Result<Report, String> {
     let socket = socket::bind(port, Gro::Off)?;
-    let mut ages = Ages::new()?;
+    let mut latencies = LatencyHistogram::new()?;
     ready();
-    serve(&socket, &mut ages).map_err(|error| format!("--port {port}: {error}"))
+    serve(&socket, &mut latencies).map_err(|error| format!("--port {port}: {error}"))
 }
 
-fn serve(socket: &UdpSocket, ages: &mut Ages) -> io::Result<Report> {
-    let (mut seen, mut watch) = (Seen::default(), Watch::default());
+fn serve(socket: &UdpSocket, latencies: &mut LatencyHistogram) -> io::Result<Report> {
+    let (mut seen, mut tracker) = (Seen::default(), IdleTracker::default());
     let mut buffer = [MaybeUninit::<u8>::uninit(); DATAGRAM_BYTES];
     while !stop::is_requested() {
         let bytes = match recv(socket, &mut buffer[..], RecvFlags::DONTWAIT) {
             Ok(((bytes, _), _)) => bytes,
             Err(Errno::AGAIN | Errno::INTR) => {
-                watch.in_vain();
+                tracker.record_empty_poll();
                 continue;
             }
             Err(error) => return Err(error.into()),
         };
-        // Before anything is done with it: what is recorded is when it was there.
+        // Read the clock first, so that the latency excludes processing time.
         let now = unix_now();
-        watch.found();
+        tracker.found();
         seen.datagram(bytes);
-        ages.record(bytes, now);
+        latencies.record(bytes, now);
     }
     Ok(Report {
-        seconds: watch.seconds(),
-        busy_seconds: watch.busy_seconds(),
+        seconds: tracker.seconds(),
+        busy_seconds: tracker.busy_seconds(),
         dropped: u64::from(socket.drops()?),
         seen,
-        latency_ns: Some(ages.latency()),
+        latency_ns: Some(latencies.latency()),
     })
 }

@@ -1,19 +1,20 @@
-//! The least a receiver has to do with a datagram: follow the length fields, and hash each topic as if to look it up.
+//! The minimum work that a receiver must do per datagram: follow the length fields and hash each topic, as for a
+//! lookup.
 
 use eventstream_core::frame::{FLAG_ID, FLAG_TIME, HEADER_BYTES, LENGTH_BYTES};
 use serde::Serialize;
 
 const ID_BYTES: usize = 16;
 const TIME_BYTES: usize = 8;
-/// Odd, with bits all over: the golden ratio in 64 bits.
+/// Hash multiplier: the 64-bit golden ratio constant, which is odd and mixes bits well.
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// What has been received.
+/// Counts of received datagrams and events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Seen {
     pub datagrams: u64,
     pub events: u64,
-    /// Datagrams whose length fields lead nowhere; none of their events is among the above.
+    /// Number of datagrams with invalid length fields. Their events are not counted in `events`.
     pub malformed: u64,
     /// Hash of all topics. It is reported so that the compiler cannot remove the work.
     pub hash: u64,
@@ -32,7 +33,7 @@ impl Seen {
         }
     }
 
-    /// A packet whose headers cannot be read.
+    /// Counts a packet whose headers cannot be parsed.
     #[cold]
     pub fn unreadable(&mut self) {
         self.datagrams += 1;
@@ -40,7 +41,7 @@ impl Seen {
     }
 }
 
-/// Events of a datagram and what their topics hash to.
+/// Returns a datagram's event count and combined topic hash, or `None` if it is malformed.
 #[inline]
 fn walk(mut rest: &[u8]) -> Option<(u64, u64)> {
     let (mut events, mut hash) = (0, 0_u64);
@@ -58,7 +59,7 @@ fn walk(mut rest: &[u8]) -> Option<(u64, u64)> {
     Some((events, hash))
 }
 
-/// When the first frame says that it was to be sent.
+/// Returns the send timestamp of the first frame, if it has one.
 #[inline]
 pub fn sent_time(datagram: &[u8]) -> Option<u64> {
     let head = *datagram.get(LENGTH_BYTES)?;
@@ -67,7 +68,7 @@ pub fn sent_time(datagram: &[u8]) -> Option<u64> {
     (head & FLAG_TIME != 0).then(|| u64::from_be_bytes(*time))
 }
 
-/// Eight bytes at a time, the last eight once more if need be: what a fast hash of a short text is today.
+/// Hashes eight bytes at a time with an overlapping final read, like modern fast hashes for short strings.
 #[inline]
 fn hash_of(topic: &[u8]) -> u64 {
     let fold = |hash: u64, word: u64| {
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sent_time_is_found_behind_an_id_and_without_one() {
+    fn timestamp_is_parsed_with_and_without_an_id() {
         for ids in [false, true] {
             let mix = Mix { ids, timestamps: true, ..Mix::default() };
             assert_eq!(sent_time(&datagram(mix.clone())), Some(77));
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn every_event_of_the_generators_is_walked() {
+    fn all_generated_events_are_counted() {
         for (ids, timestamps) in [(false, false), (true, false), (true, true)] {
             let mut seen = Seen::default();
             seen.datagram(&datagram(Mix { ids, timestamps, ..Mix::default() }));

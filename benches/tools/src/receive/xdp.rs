@@ -1,23 +1,24 @@
-//! AF_XDP on queue 0 of an interface, through the engine's own kernel boundary.
+//! Baseline that receives through AF_XDP on queue 0 of an interface.
 //!
-//! The rings, the steering program and the prefetching are the engine's, so that what differs is the pipeline.
+//! It uses the engine's rings, steering program and prefetching, so the only difference from the engine is the
+//! pipeline.
 
 use eventstream_core::clock::unix_now;
 use eventstream_core::memory::FramePool;
 use eventstream_nic::{NicSetup, PREFETCH_AHEAD, Received, Require, XdpOptions, XskQueue, XskReady, XskRings, open};
 use eventstream_steer::Datagram;
 
-use super::ages::Ages;
-use super::{Report, Seen, Watch, wait_for};
+use super::latencies::LatencyHistogram;
+use super::{IdleTracker, Report, Seen, wait_for};
 use crate::stop;
 
-/// What is done with a packet.
+/// The work to do for each packet.
 #[derive(Debug)]
 pub enum Work {
     Count,
     Walk,
-    /// Walked, and its age recorded; and when there is none, one is looked for at once.
-    Age(Ages),
+    /// Parses the packet and records its latency. This mode busy-polls instead of blocking.
+    Age(LatencyHistogram),
 }
 
 pub fn receive(iface: &str, port: u16, mut work: Work, ready: impl FnOnce()) -> Result<Report, String> {
@@ -26,13 +27,13 @@ pub fn receive(iface: &str, port: u16, mut work: Work, ready: impl FnOnce()) -> 
     let XskReady { mut rings, mut pool, .. } = queues.pop().ok_or("the queue was not opened")?;
     ready();
     let report = serve(&mut rings, &mut pool, &mut work).map_err(|error| format!("--iface {iface}: {error}"));
-    // Detached before the socket goes: nothing is steered into nothing.
+    // Detach the program before closing the socket, so that no packets are steered to a closed socket.
     drop(program);
     report
 }
 
 fn serve(queue: &mut XskQueue<XskRings>, pool: &mut FramePool, work: &mut Work) -> std::io::Result<Report> {
-    let (mut seen, mut watch) = (Seen::default(), Watch::default());
+    let (mut seen, mut tracker) = (Seen::default(), IdleTracker::default());
     let mut batch = XskQueue::<XskRings>::batch();
     while !stop::is_requested() {
         if queue.fill(pool) > 0 {
@@ -41,18 +42,18 @@ fn serve(queue: &mut XskQueue<XskRings>, pool: &mut FramePool, work: &mut Work) 
         queue.receive(pool, &mut batch);
         if batch.is_empty() {
             queue.wake_if_asked();
-            if watch.in_vain()
+            if tracker.record_empty_poll()
                 && !matches!(work, Work::Age(_))
                 && let Some(file) = queue.file()
             {
                 wait_for(file)?;
-                watch.waited();
+                tracker.waited();
             }
             continue;
         }
-        // Before anything is done with them: what is recorded is when they were there.
+        // Read the clock first, so that the latency excludes processing time.
         let now = if let Work::Age(_) = work { unix_now() } else { 0 };
-        watch.found();
+        tracker.found();
         while let Some(received) = batch.pop_front() {
             if let Work::Count = work {
                 seen.datagrams += 1;
@@ -61,8 +62,8 @@ fn serve(queue: &mut XskQueue<XskRings>, pool: &mut FramePool, work: &mut Work) 
                 match payload(pool, &received) {
                     Some(payload) => {
                         seen.datagram(payload);
-                        if let Work::Age(ages) = work {
-                            ages.record(payload, now);
+                        if let Work::Age(latencies) = work {
+                            latencies.record(payload, now);
                         }
                     }
                     None => seen.unreadable(),
@@ -73,8 +74,8 @@ fn serve(queue: &mut XskQueue<XskRings>, pool: &mut FramePool, work: &mut Work) 
     }
     let statistics = queue.statistics()?;
     let dropped = statistics.rx_dropped + statistics.rx_ring_full;
-    let latency_ns = if let Work::Age(ages) = work { Some(ages.latency()) } else { None };
-    Ok(Report { seconds: watch.seconds(), busy_seconds: watch.busy_seconds(), dropped, seen, latency_ns })
+    let latency_ns = if let Work::Age(latencies) = work { Some(latencies.latency()) } else { None };
+    Ok(Report { seconds: tracker.seconds(), busy_seconds: tracker.busy_seconds(), dropped, seen, latency_ns })
 }
 
 #[inline]

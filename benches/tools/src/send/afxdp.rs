@@ -1,12 +1,12 @@
-//! AF_XDP transmission: packets stamped in a UMEM and handed to the driver's queue past the kernel's stack.
+//! AF_XDP generator. Stamps packets in a UMEM and submits them directly to a driver queue, bypassing the network stack.
 //!
-//! One thread; per queue a socket with a UMEM of its own and a producer number of its own. Every frame of a UMEM holds
-//! the template from the start, so that sending is stamping, a descriptor and a wake-up. In copy mode, which is all that
-//! veth has, the wake-up is what sends, on this thread, and the completion says that the receiver's side let go of the
-//! copy, not that it was delivered.
+//! It runs on one thread. Each queue has its own socket, UMEM and producer number. Every frame is prefilled with the
+//! template, so sending only requires stamping, submitting a descriptor and waking the kernel. In copy mode, the only
+//! mode that veth supports, the wakeup call transmits on this thread. A completion then means that the receiving side
+//! has released the copy, not that the packet was delivered.
 //!
-//! Overload: a packet refused by the link is the link's drop. Frames that do not come back stop the sender, for at most
-//! [`STALLED`].
+//! Overload: packets that the link rejects count as link drops. If no frames complete, the sender blocks for up to
+//! [`STALL_TIMEOUT`].
 
 use std::error::Error;
 use std::num::NonZeroU32;
@@ -25,16 +25,16 @@ use crate::packet::Headers;
 use crate::report::{FlowOutcome, Outcome};
 use crate::stop;
 
-/// Small is fast: all frames of a queue stay in the second-level cache's reach, and rings of 512 to 2048 were the
-/// fastest measured on veth.
+/// Number of frames per queue. A small count keeps the frames in the L2 cache. Ring sizes of 512 to 2048 measured
+/// fastest on veth.
 const FRAME_COUNT: u32 = 1_024;
 const FRAME_BYTES: u32 = 2_048;
 const LARGE_FRAME_BYTES: u32 = 4_096;
-/// The kernel copies into socket buffers of this socket: the default of 208 KiB would hold fewer than a hundred.
+/// Socket send buffer size. Copy mode charges packets to this buffer, and the default of 208 KiB holds fewer than 100.
 const SEND_BUFFER_BYTES: usize = 8 << 20;
-/// How long frames may stay away before the link is taken for dead.
-const STALLED: Duration = Duration::from_secs(2);
-/// How long a queue may still belong to its last user.
+/// Maximum time to wait for completions before assuming that the link is down.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time to wait for the kernel to release a queue from its previous socket.
 const RELEASE: Duration = Duration::from_secs(2);
 
 struct Queue {
@@ -43,10 +43,11 @@ struct Queue {
     umem: Umem,
     tx: TxQueue,
     completion: CompQueue,
-    /// The device is only released when these are dropped too.
+    /// Unused rings. The device is not released until they are dropped too.
     _rx: RxQueue,
     _fill: FillQueue,
-    /// By frame number: a consumed completion has lost its length, and so is no descriptor to send again.
+    /// Descriptors, indexed by frame number. Descriptors from the completion ring have no length, so they cannot be
+    /// resubmitted.
     frames: Vec<FrameDesc>,
     free: Vec<u32>,
     frame_bytes: usize,
@@ -58,7 +59,7 @@ struct Queue {
     consumed: Vec<FrameDesc>,
 }
 
-/// Sends over `queues` (number and share), at most `batch` datagrams a wake-up.
+/// Sends over `queues`, given as queue number and weight, with at most `batch` datagrams per wakeup.
 pub fn afxdp(
     link: &Link,
     queues: &[(u32, u32)],
@@ -96,7 +97,7 @@ fn run(queues: &mut [Queue], batch: usize, headers: &Headers, schedule: &mut Sch
     }
 }
 
-/// The queue that is furthest behind its share.
+/// Returns the index of the queue that is furthest below its share of the traffic.
 fn next_queue(queues: &[Queue]) -> usize {
     let progress = |queue: &Queue| queue.tally.datagrams as f64 / f64::from(queue.share);
     let furthest = queues.iter().enumerate().min_by(|(_, one), (_, other)| progress(one).total_cmp(&progress(other)));
@@ -116,7 +117,7 @@ impl Queue {
         let size = |size| QueueSize::new(size).map_err(|error| with_causes(&error));
         let (umem, mut frames) = create_umem(packet.len(), size(FRAME_COUNT)?)?;
         for frame in &mut frames {
-            // SAFETY: the frame is one of this UMEM's, and no socket exists yet that the kernel could reach it by.
+            // SAFETY: The frame belongs to this UMEM, and the kernel cannot access it because no socket exists yet.
             let mut data = unsafe { umem.data_mut(frame) };
             std::io::Write::write_all(&mut data.cursor(), &packet).map_err(|error| error.to_string())?;
         }
@@ -128,7 +129,7 @@ impl Queue {
             .build();
         let interface: Interface = link.name().parse().map_err(|error| format!("{error}"))?;
         let (tx, rx, rings) = bind(config, &umem, &interface, number)?;
-        let (fill, completion) = rings.ok_or("the kernel gave no completion ring")?;
+        let (fill, completion) = rings.ok_or("the socket has no completion ring")?;
         enlarge_send_buffer(&tx)?;
         let frame_bytes = umem_frame_bytes(packet.len())? as usize;
         Ok(Self {
@@ -151,7 +152,7 @@ impl Queue {
         })
     }
 
-    /// Waits until `count` frames are free; `false` when a signal came first.
+    /// Waits until `count` frames are free. Returns `false` if a signal arrives first.
     fn wait_for_frames(&mut self, count: usize) -> Result<bool, String> {
         self.reclaim();
         if self.free.len() >= count {
@@ -162,8 +163,8 @@ impl Queue {
             if stop::is_requested() {
                 return Ok(false);
             }
-            if waiting_since.elapsed() > STALLED {
-                return Err(format!("queue {}: the kernel gives no frames back; is the link up?", self.number));
+            if waiting_since.elapsed() > STALL_TIMEOUT {
+                return Err(format!("queue {}: the kernel is not completing any frames; is the link up?", self.number));
             }
             self.wake()?;
             self.reclaim();
@@ -171,7 +172,7 @@ impl Queue {
         Ok(true)
     }
 
-    /// Stamps `count` free frames. There are as many: [`Queue::wait_for_frames`].
+    /// Stamps `count` free frames. Call [`Queue::wait_for_frames`] first.
     fn stamp(&mut self, count: usize, headers: &Headers, time_ns: impl Fn(usize) -> u64) {
         let payload_at = headers.bytes().len();
         self.pending.clear();
@@ -179,7 +180,8 @@ impl Queue {
         for index in 0..count {
             let Some(number) = self.free.pop() else { break };
             let frame = &mut self.frames[number as usize];
-            // SAFETY: `frame` is of this UMEM and was in `free`: never sent, or back by the completion ring.
+            // SAFETY: `frame` belongs to this UMEM and came from `free`, so it was either never submitted or has
+            // completed.
             let mut data = unsafe { self.umem.data_mut(frame) };
             let packet = data.contents_mut();
             let stamped = self.stamper.stamp(&mut packet[payload_at..], time_ns(index));
@@ -189,31 +191,31 @@ impl Queue {
         }
     }
 
-    /// Hands the stamped frames over. There is room: the ring has a place for every frame there is.
+    /// Submits the stamped frames. They always fit, because the ring has an entry for every frame.
     fn send(&mut self) -> Result<(), String> {
-        // SAFETY: the frames are of this UMEM, and left `free` when they were stamped, so nobody touches them until
-        // the completion ring has given them back.
+        // SAFETY: The frames belong to this UMEM. They were removed from `free` when stamped, so they are not accessed
+        // again until they complete.
         let taken = unsafe { self.tx.produce(&self.to_send) };
         for (_, stamped) in &self.pending[..taken] {
             self.tally.count(stamped);
         }
         if taken < self.to_send.len() {
-            return Err(format!("queue {}: the transmit ring is full with frames to spare", self.number));
+            return Err(format!("queue {}: the transmit ring is unexpectedly full", self.number));
         }
         self.wake()
     }
 
-    /// In copy mode this is what sends. `ENOBUFS`, `EAGAIN` and `EBUSY` are no errors here: what was not taken stays in
-    /// the ring for the next call.
+    /// Wakes the kernel, which triggers transmission in copy mode. `ENOBUFS`, `EAGAIN` and `EBUSY` are ignored, because
+    /// unsent frames stay in the ring for the next call.
     fn wake(&mut self) -> Result<(), String> {
         if self.tx.needs_wakeup() {
-            self.tx.wakeup().map_err(|error| format!("queue {}: waking the kernel: {error}", self.number))?;
+            self.tx.wakeup().map_err(|error| format!("queue {}: cannot wake the kernel: {error}", self.number))?;
         }
         Ok(())
     }
 
     fn reclaim(&mut self) {
-        // SAFETY: the completion ring and the frames are of the same UMEM.
+        // SAFETY: The completion ring and the frames belong to the same UMEM.
         let count = unsafe { self.completion.consume(&mut self.consumed) };
         self.completed += count as u64;
         for frame in &self.consumed[..count] {
@@ -221,11 +223,11 @@ impl Queue {
         }
     }
 
-    /// Waits until the kernel has sent and given back everything: what stays in the ring was not sent.
+    /// Waits until all submitted frames have completed. Frames still in the ring have not been sent.
     fn settle(&mut self) -> Result<(), String> {
         let started = Instant::now();
         while self.completed < self.tally.datagrams {
-            if started.elapsed() > STALLED {
+            if started.elapsed() > STALL_TIMEOUT {
                 let missing = self.tally.datagrams - self.completed;
                 return Err(format!("queue {}: {missing} datagrams counted as sent were never completed", self.number));
             }
@@ -240,7 +242,7 @@ impl Queue {
     }
 }
 
-/// Frame size for packets of this size, of which 256 bytes are the kernel's.
+/// Returns the smallest frame size that fits a packet plus 256 bytes of kernel headroom.
 fn umem_frame_bytes(packet_bytes: usize) -> Result<u32, String> {
     [FRAME_BYTES, LARGE_FRAME_BYTES]
         .into_iter()
@@ -255,18 +257,19 @@ fn create_umem(packet_bytes: usize, ring: QueueSize) -> Result<(Umem, Vec<FrameD
         .comp_queue_size(ring)
         .build()
         .map_err(|error| with_causes(&error))?;
-    let count = NonZeroU32::new(FRAME_COUNT).ok_or("no frames")?;
+    let count = NonZeroU32::new(FRAME_COUNT).ok_or("the frame count is zero")?;
     Umem::new(config, count, false).map_err(|error| with_causes(&error))
 }
 
 type Bound = (TxQueue, RxQueue, Option<(FillQueue, CompQueue)>);
 
-/// Binds, and waits a moment for a queue that is taken: the kernel gives one back only some time after its last user,
-/// such as the run before this one, has closed it.
+/// Binds the socket, retrying while the queue is busy. The kernel releases a queue only some time after its previous
+/// socket has closed.
 fn bind(config: SocketConfig, umem: &Umem, interface: &Interface, number: u32) -> Result<Bound, String> {
     let started = Instant::now();
     loop {
-        // SAFETY: the UMEM is the caller's alone and no socket of it is bound: an attempt that failed has left none.
+        // SAFETY: The caller owns the UMEM exclusively, and no socket is bound to it. A failed attempt leaves no socket
+        // behind.
         let result = unsafe { Socket::new(config, umem, interface, number) };
         match result {
             Ok(bound) => return Ok(bound),
@@ -284,7 +287,7 @@ fn is_busy(error: &SocketCreateError) -> bool {
 }
 
 fn enlarge_send_buffer(tx: &TxQueue) -> Result<(), String> {
-    // SAFETY: the descriptor belongs to the socket that `tx` keeps open, which outlives this function.
+    // SAFETY: `tx` keeps the socket's file descriptor open for the duration of this function.
     let descriptor = unsafe { BorrowedFd::borrow_raw(tx.fd().as_raw_fd()) };
     rustix::net::sockopt::set_socket_send_buffer_size_force(descriptor, SEND_BUFFER_BYTES)
         .map_err(|error| format!("SO_SNDBUFFORCE: {error}"))

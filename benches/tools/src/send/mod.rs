@@ -1,7 +1,7 @@
-//! The kinds of load, one file each. All run on the calling thread and hand back what they sent.
+//! The generators, one per file. Each runs on the calling thread and returns counts of what it sent.
 //!
-//! Invariant: a datagram counts as sent when, and only when, the kernel has taken it; what was stamped and then not taken
-//! is in no counter, and can only be the last of its flow.
+//! Invariant: a datagram counts as sent if and only if the kernel has accepted it. Stamped datagrams that were not
+//! accepted are not counted, and occur only at the end of a flow.
 
 #[cfg_attr(not(feature = "afxdp"), path = "afxdp/absent.rs")]
 mod afxdp;
@@ -21,7 +21,7 @@ pub use udp::{UdpFlow, gso, udp};
 use crate::mix::{Stamper, Tally};
 use crate::report::FlowOutcome;
 
-/// An error with all its causes: some libraries keep the errno, which is what one needs, in the last of them.
+/// Formats an error with its chain of sources, because some libraries report the errno only in the innermost source.
 fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -35,7 +35,7 @@ fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Says what was being done when an error came.
+/// Returns a closure that prefixes an I/O error with context.
 fn during(what: impl fmt::Display) -> impl FnOnce(std::io::Error) -> String {
     move |error| format!("{what}: {error}")
 }

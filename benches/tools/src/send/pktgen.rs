@@ -1,6 +1,7 @@
-//! The kernel's own packet generator, `pktgen`: a kernel thread sends, and this one sets it up, waits, and reads its counts.
+//! Drives the kernel's `pktgen` packet generator. A kernel thread sends, while this thread configures it, waits and
+//! reads its counters.
 //!
-//! Where the kernel has none, [`super::afxdp`] sends the same packets.
+//! On kernels without `pktgen`, [`super::afxdp`] sends the same packets.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -15,17 +16,17 @@ use crate::pace::Schedule;
 use crate::packet::Endpoints;
 use crate::report::{FlowOutcome, Outcome};
 
-const FOLDER: &str = "/proc/net/pktgen";
-const LOOK: Duration = Duration::from_millis(5);
+const PKTGEN_DIRECTORY: &str = "/proc/net/pktgen";
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Whether this kernel has the generator. Loads its module if it can.
+/// Returns whether `pktgen` is available, loading its module if necessary.
 pub fn has_pktgen() -> bool {
-    let is_there = || Path::new(FOLDER).exists();
+    let is_there = || Path::new(PKTGEN_DIRECTORY).exists();
     let load = || Command::new("modprobe").arg("pktgen").stderr(Stdio::null()).status();
     is_there() || (load().is_ok_and(|status| status.success()) && is_there())
 }
 
-/// Gives the device back, however the run ends.
+/// Guard that removes all devices from a `pktgen` thread when dropped.
 struct Device(String);
 
 impl Drop for Device {
@@ -34,7 +35,7 @@ impl Drop for Device {
     }
 }
 
-/// Sends until the schedule's time, count or a signal ends it: from the kernel's thread on `cpu`, a packet each `interval`.
+/// Sends one packet per `interval` from the `pktgen` thread on `cpu`, until the schedule is over.
 pub fn pktgen(
     endpoints: &Endpoints,
     link: &Link,
@@ -52,23 +53,23 @@ pub fn pktgen(
     }
     let run = |schedule: &Schedule| {
         thread::scope(|scope| {
-            // Returns when the generator has ended.
+            // This write blocks until the generator stops.
             let start = scope.spawn(|| write("pgctrl", "start"));
             while !start.is_finished() {
                 if schedule.is_over() {
                     let _ = write("pgctrl", "stop");
                 }
-                thread::sleep(LOOK);
+                thread::sleep(POLL_INTERVAL);
             }
-            start.join().unwrap_or_else(|_| Err("the thread that started pktgen has ended in a panic".to_owned())).err()
+            start.join().unwrap_or_else(|_| Err("the thread that started pktgen panicked".to_owned())).err()
         })
     };
-    // To the kernel a count of zero is no limit.
+    // Skip the run for a count of zero, which `pktgen` would treat as unlimited.
     let failure = if schedule.limit() == 0 { None } else { run(&schedule) };
-    let path = PathBuf::from(FOLDER).join(link.name());
-    let said = fs::read_to_string(&path).map_err(during(path.display()))?;
-    let silent = || format!("{}: it does not say what was sent: {said:?}", path.display());
-    let read = |key| number_behind(&said, key).ok_or_else(silent);
+    let path = PathBuf::from(PKTGEN_DIRECTORY).join(link.name());
+    let output = fs::read_to_string(&path).map_err(during(path.display()))?;
+    let silent = || format!("{}: cannot parse the pktgen counters: {output:?}", path.display());
+    let read = |key| number_after(&output, key).ok_or_else(silent);
     let datagrams = read("pkts-sofar:")?;
     let took = if datagrams == 0 { 0 } else { read("stopped:")?.saturating_sub(read("started:")?) };
     schedule.sent_elsewhere(datagrams, Duration::from_micros(took));
@@ -81,15 +82,15 @@ pub fn pktgen(
 
 fn settings(endpoints: &Endpoints, bytes: usize, interval: Duration, count: u64) -> Result<Vec<String>, String> {
     let (IpAddr::V4(source), IpAddr::V4(destination)) = (endpoints.source, endpoints.destination) else {
-        return Err(format!("--dst {}: the kernel's generator is used for IPv4 only", endpoints.destination));
+        return Err(format!("--dst {}: the pktgen generator only supports IPv4", endpoints.destination));
     };
     let mac = endpoints.destination_mac.map(|byte| format!("{byte:02x}")).join(":");
     let (from, to) = (endpoints.source_port, endpoints.destination_port);
     Ok(vec![
-        // Without one it goes on until it is stopped.
+        // A count of zero runs until stopped.
         format!("count {}", if count == u64::MAX { 0 } else { count }),
         format!("delay {}", interval.as_nanos()),
-        // With the Ethernet, IPv4 and UDP headers.
+        // The size includes the Ethernet, IPv4 and UDP headers.
         format!("pkt_size {}", bytes + 14 + 20 + 8),
         format!("dst_mac {mac}"),
         format!("dst {destination}"),
@@ -103,8 +104,8 @@ fn settings(endpoints: &Endpoints, bytes: usize, interval: Duration, count: u64)
 }
 
 fn write(file: &str, command: &str) -> Result<(), String> {
-    let path = Path::new(FOLDER).join(file);
-    // A command is one write.
+    let path = Path::new(PKTGEN_DIRECTORY).join(file);
+    // Each command must be sent in a single write.
     let written = fs::OpenOptions::new()
         .write(true)
         .open(&path)
@@ -112,9 +113,10 @@ fn write(file: &str, command: &str) -> Result<(), String> {
     written.map_err(during(format!("{}: `{command}`", path.display())))
 }
 
-/// Of lines such as `pkts-sofar: 20000  errors: 0` and `started: 1200us  stopped: 3400us`.
-fn number_behind(said: &str, key: &str) -> Option<u64> {
-    said.split_whitespace().skip_while(|word| *word != key).nth(1)?.trim_end_matches("us").parse().ok()
+/// Parses the number after `key` in lines such as `pkts-sofar: 20000  errors: 0` and `started: 1200us  stopped:
+/// 3400us`.
+fn number_after(output: &str, key: &str) -> Option<u64> {
+    output.split_whitespace().skip_while(|word| *word != key).nth(1)?.trim_end_matches("us").parse().ok()
 }
 
 #[cfg(test)]
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_generator_is_told_where_to_and_asked_how_much() {
+    fn pktgen_settings_are_formatted_and_counters_parsed() {
         let endpoints = Endpoints {
             source_mac: [2, 0, 0, 0, 0, 1],
             destination_mac: [2, 0, 0, 0, 0, 0xfe],
@@ -131,18 +133,18 @@ mod tests {
             source_port: 9,
             destination_port: 8_082,
         };
-        let said = settings(&endpoints, 18, Duration::from_micros(5), u64::MAX).unwrap();
+        let output = settings(&endpoints, 18, Duration::from_micros(5), u64::MAX).unwrap();
         for expected in ["count 0", "delay 5000", "pkt_size 60", "dst_mac 02:00:00:00:00:fe", "udp_dst_max 8082"] {
-            assert!(said.iter().any(|setting| setting == expected), "{said:?}");
+            assert!(output.iter().any(|setting| setting == expected), "{output:?}");
         }
         let other = Endpoints { source: IpAddr::V6([0; 16].into()), ..endpoints };
         assert!(settings(&other, 18, Duration::ZERO, 1).is_err());
-        let said =
+        let output =
             "Params: count 5\n     pkts-sofar: 20000  errors: 0\n     started: 1200us  stopped: 3400us idle: 5us\n";
         assert_eq!(
-            ["pkts-sofar:", "started:", "stopped:"].map(|key| number_behind(said, key)),
+            ["pkts-sofar:", "started:", "stopped:"].map(|key| number_after(output, key)),
             [Some(20_000), Some(1_200), Some(3_400)]
         );
-        assert_eq!(number_behind("Params: count 5", "pkts-sofar:"), None);
+        assert_eq!(number_after("Params: count 5", "pkts-sofar:"), None);
     }
 }

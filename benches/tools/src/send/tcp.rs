@@ -1,8 +1,8 @@
-//! TCP connections, frames back to back.
+//! TCP generator that sends a continuous stream of frames.
 //!
-//! One thread serves all connections, each with its own producer number and its own buffer of frames. A connection that
-//! takes no more is left alone until the kernel says it does: that is the engine's back-pressure, and the schedule falls
-//! behind visibly. A group of frames that was begun is finished before the end, so that no stream ends inside a frame.
+//! One thread serves all connections, each of which has its own producer number and buffer. When the engine applies
+//! backpressure, the connection is skipped until it is writable again, and the report shows the shortfall. Partially
+//! written frames are completed before closing.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -17,12 +17,12 @@ use crate::pace::Schedule;
 use crate::report::Outcome;
 use crate::stop;
 
-/// Bytes stamped ahead for a connection: few system calls, and still in the nearest cache.
+/// Size of each connection's buffer. Large enough to need few system calls, and small enough to stay in cache.
 const BUFFER_BYTES: usize = 64 << 10;
-/// How long a peer that does not read may hold up the end.
+/// Maximum time to wait at shutdown for the peer to read the remaining data.
 const FINISH: Duration = Duration::from_secs(5);
 
-/// Whom to connect to, how often.
+/// The addresses and number of connections to open.
 #[derive(Clone, Copy, Debug)]
 pub struct TcpFlows {
     pub local: Option<SocketAddr>,
@@ -35,14 +35,14 @@ struct Connection {
     stamper: Stamper,
     buffer: Vec<u8>,
     pending: Vec<Stamped>,
-    /// Bytes stamped, and those of them the kernel has taken.
+    /// Number of stamped bytes in `buffer`. The kernel has accepted the first `written` of them.
     filled: usize,
     written: usize,
     tally: Tally,
     is_blocked: bool,
 }
 
-/// Sends until the schedule ends, then waits until the peer has read everything.
+/// Sends until the schedule is over, then waits until the peer has read everything.
 pub fn tcp(
     flows: TcpFlows,
     layout: &Layout,
@@ -87,12 +87,12 @@ fn connect_from(local: SocketAddr, remote: SocketAddr) -> io::Result<TcpStream> 
     Ok(TcpStream::from(socket))
 }
 
-/// Serves the connections in turn, one buffer each.
+/// Serves the connections round-robin, one buffer at a time.
 fn run(connections: &mut [Connection], group_bytes: usize, schedule: &mut Schedule) -> Result<(), String> {
     let mut turn = 0;
     while !schedule.is_over() {
         let Some(index) = next_open(connections, turn) else {
-            wait_for_room(connections).map_err(during("waiting for connections"))?;
+            wait_until_writable(connections).map_err(during("waiting for connections"))?;
             continue;
         };
         turn = index + 1;
@@ -111,19 +111,19 @@ fn run(connections: &mut [Connection], group_bytes: usize, schedule: &mut Schedu
     Ok(())
 }
 
-/// The first connection from `turn` on, round about, that is not blocked.
+/// Returns the first unblocked connection at or after `turn`, wrapping around.
 fn next_open(connections: &[Connection], turn: usize) -> Option<usize> {
     let count = connections.len();
     (0..count).map(|step| (turn + step) % count).find(|index| !connections[*index].is_blocked)
 }
 
-/// Waits until one of the connections, all of them blocked, takes bytes again, or for a moment.
-fn wait_for_room(connections: &mut [Connection]) -> io::Result<()> {
+/// Waits until a blocked connection becomes writable or a short timeout expires.
+fn wait_until_writable(connections: &mut [Connection]) -> io::Result<()> {
     let mut descriptors: Vec<PollFd<'_>> = connections
         .iter()
         .map(|connection| PollFd::from_borrowed_fd(connection.stream.as_fd(), PollFlags::OUT))
         .collect();
-    match poll(&mut descriptors, Some(&stop::LOOK)) {
+    match poll(&mut descriptors, Some(&stop::POLL_INTERVAL)) {
         Ok(_) | Err(rustix::io::Errno::INTR) => {}
         Err(error) => return Err(error.into()),
     }
@@ -149,7 +149,7 @@ impl Connection {
         }
     }
 
-    /// Writes as much as the kernel takes at once, and counts the groups of which it has taken all.
+    /// Writes as much as the kernel accepts, and counts the groups of frames that were written completely.
     fn write(&mut self, group_bytes: usize) -> Result<(), String> {
         match self.stream.write(&self.buffer[self.written..self.filled]) {
             Ok(bytes) => {
@@ -164,12 +164,12 @@ impl Connection {
                 Ok(())
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => Ok(()),
-            Err(error) => Err(format!("connection closed: {error}{}", self.last_words())),
+            Err(error) => Err(format!("connection closed: {error}{}", self.peer_message())),
         }
     }
 
-    /// Writes what was begun, says that nothing follows and waits for the peer to close, which it does when it has read
-    /// everything. A peer that keeps the connection open has read what the kernel says was acknowledged.
+    /// Flushes the buffer, shuts down the write side and waits for the peer to close, which indicates that it has read
+    /// everything. If the peer stays open past the deadline, the data is assumed to be delivered.
     fn finish(&mut self, group_bytes: usize, deadline: Instant) -> Result<(), String> {
         while self.written < self.filled {
             if Instant::now() > deadline {
@@ -178,7 +178,7 @@ impl Connection {
             }
             self.write(group_bytes)?;
             if self.is_blocked {
-                wait_for_room(std::slice::from_mut(self)).map_err(during("waiting for a connection"))?;
+                wait_until_writable(std::slice::from_mut(self)).map_err(during("waiting for a connection"))?;
             }
         }
         self.stream.shutdown(Shutdown::Write).map_err(during("closing a connection"))?;
@@ -198,14 +198,15 @@ impl Connection {
         Ok(())
     }
 
-    /// What the peer said before it closed: the engine's error frame is text for the most part.
-    fn last_words(&mut self) -> String {
+    /// Returns the printable part of any data that the peer sent before closing. The engine's error frames are mostly
+    /// text.
+    fn peer_message(&mut self) -> String {
         let mut bytes = [0; 1_024];
         match self.stream.read(&mut bytes) {
             Ok(count) if count > 0 => {
                 let is_printable = |character: &char| matches!(character, ' '..='~');
                 let text: String = String::from_utf8_lossy(&bytes[..count]).chars().filter(is_printable).collect();
-                format!(", after saying {text:?}")
+                format!("; the peer sent {text:?}")
             }
             _ => String::new(),
         }

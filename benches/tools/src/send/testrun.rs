@@ -1,10 +1,10 @@
-//! In-kernel load: the stamping program, run by the kernel on copies of a template that it then sends.
+//! In-kernel generator. The kernel runs the stamping program on copies of a template and transmits them.
 //!
-//! One call of BPF_PROG_TEST_RUN is many datagrams, on the CPU that makes the call. The program counts what it handed to
-//! `XDP_TX`; what the link refused after that, the link counts. A signal ends a call early and loses no counter.
+//! Each BPF_PROG_TEST_RUN call sends many datagrams on the calling CPU. The program counts the packets it returns with
+//! `XDP_TX`, and the link counts any later drops. A signal interrupts a call without losing counts.
 //!
-//! Some kernels refuse live frames and run programs all the same. [`testrun`] finds out before its clock starts, with one
-//! frame that the program drops: a refusal is an error, and nothing was sent.
+//! Some kernels can run test programs but reject live frames. [`testrun`] probes for this before starting the clock,
+//! using one frame that the program drops. If the probe fails, it returns an error without sending anything.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -24,13 +24,15 @@ use crate::pace::Schedule;
 use crate::report::{FlowOutcome, Outcome};
 use crate::{packet, stop};
 
-/// Frames the kernel handles at a time. A repeat count that is no multiple of it is exceeded, hence [`next_repeat`].
+/// Number of frames that the kernel processes per batch. It overshoots a repeat count that is not a multiple of this,
+/// so [`next_repeat`] rounds down.
 const KERNEL_BATCH: u32 = 64;
-/// The first call is short, to learn the rate.
+/// Repeat count of the first call, which is kept short to estimate the rate.
 const FIRST_REPEAT: u32 = 1 << 16;
-/// A call costs 24 ms whatever it sends: long ones hide that, and this one still ends within a status line.
+/// Target duration of a call. It is long enough to amortize the fixed cost of 24 ms, and shorter than the progress
+/// interval.
 const CALL: Duration = Duration::from_millis(500);
-/// Bounds a call at any rate; a multiple of the kernel's batch.
+/// Maximum repeat count per call. A multiple of the kernel's batch size.
 const REPEAT_MAX: u32 = 1 << 26;
 
 #[repr(transparent)]
@@ -41,13 +43,15 @@ struct ConfigValue([u8; size_of::<BlastConfig>()]);
 #[derive(Clone, Copy)]
 struct StateValue([u8; size_of::<BlastState>()]);
 
-// SAFETY: an array of bytes: no padding, every content valid.
+// SAFETY: The type is a byte array, so it has no padding and every bit pattern is valid.
 unsafe impl Pod for ConfigValue {}
-// SAFETY: an array of bytes whose length is a multiple of the alignment: no padding, every content valid.
+// SAFETY: The type is a byte array whose length is a multiple of its alignment, so it has no padding and every bit
+// pattern is valid.
 unsafe impl Pod for StateValue {}
 
-/// Bytes of the frame that finds out whether the kernel takes live ones: a whole Ethernet frame, too short for any event.
-const TRIAL_BYTES: usize = 60;
+/// Size of the frame used to probe for live frame support. It is a valid Ethernet frame, but too short to hold an
+/// event.
+const PROBE_BYTES: usize = 60;
 
 struct Loaded {
     object: Ebpf,
@@ -55,7 +59,7 @@ struct Loaded {
     context: Vec<u8>,
 }
 
-/// Sends until the schedule's time, count or a signal ends it.
+/// Sends until the duration elapses, the count is reached or a signal arrives.
 pub fn testrun(
     endpoints: &packet::Endpoints,
     link: &Link,
@@ -69,19 +73,19 @@ pub fn testrun(
     let mut failure = run(&mut loaded, &mut schedule).err();
     schedule.stop();
     let states = read_states(&loaded.object)?;
-    // The trial's frame is one.
+    // Exclude the probe frame.
     let misfits = states.iter().map(|state| state.misfits).sum::<u64>().saturating_sub(1);
     if misfits > 0 {
         failure = failure.or(Some(format!("{misfits} packets did not fit the program's configuration")));
     }
     let flows = states.iter().enumerate().filter(|(_, state)| state.datagrams > 0);
     let flows: Vec<_> = flows.map(|(cpu, state)| flow_of(cpu, state, mix)).collect();
-    // A link that is gone by now is no reason to lose what the program counted.
+    // Keep the program's counts even if the link has disappeared.
     let has_moved = link.counters().map(|after| after != before);
     if !flows.is_empty() && matches!(has_moved, Ok(false)) {
         // The kernel drops such frames without counting them anywhere.
         let name = link.name();
-        failure = failure.or(Some(format!("nothing left {name}: its peer needs an XDP program attached")));
+        failure = failure.or(Some(format!("no packets left {name}: its veth peer needs an XDP program attached")));
     }
     Ok((Outcome { flows, failure }, schedule))
 }
@@ -89,7 +93,7 @@ pub fn testrun(
 fn load(endpoints: &packet::Endpoints, link: &Link, mix: &Mix) -> Result<Loaded, String> {
     let config = configuration(mix)?;
     let (IpAddr::V4(source), IpAddr::V4(destination)) = (endpoints.source, endpoints.destination) else {
-        return Err(format!("--dst {}: in-kernel load is IPv4 only", endpoints.destination));
+        return Err(format!("--dst {}: the in-kernel generator only supports IPv4", endpoints.destination));
     };
     let endpoints = Endpoints {
         source_mac: endpoints.source_mac,
@@ -101,19 +105,19 @@ fn load(endpoints: &packet::Endpoints, link: &Link, mix: &Mix) -> Result<Loaded,
     };
     let mut packet = vec![0; config.packet_bytes()];
     write_template(&mut packet, &endpoints, &config).map_err(|error| error.to_string())?;
-    let mut object =
-        Ebpf::load(BLAST_OBJECT).map_err(|error| format!("loading the stamping program: {}", with_causes(&error)))?;
+    let mut object = Ebpf::load(BLAST_OBJECT)
+        .map_err(|error| format!("cannot load the stamping program: {}", with_causes(&error)))?;
     let map = object.map_mut(BLAST_CONFIG).ok_or("the stamping program has no configuration map")?;
     let mut configs = Array::<_, ConfigValue>::try_from(map).map_err(|error| with_causes(&error))?;
     configs.set(0, ConfigValue(config.to_bytes()), 0).map_err(|error| with_causes(&error))?;
     let program = program(&mut object)?;
-    program.load().map_err(|error| format!("loading the stamping program: {}", with_causes(&error)))?;
+    program.load().map_err(|error| format!("cannot load the stamping program: {}", with_causes(&error)))?;
     Ok(Loaded { object, context: context(packet.len(), link.index()), packet })
 }
 
-/// Hands the kernel one live frame that is too short for an event, which the program drops.
+/// Probes for live frame support with one frame that is too short for an event, so the program drops it.
 fn try_live_frames(loaded: &mut Loaded, link: &Link) -> Result<(), String> {
-    let trial = &loaded.packet[..TRIAL_BYTES];
+    let trial = &loaded.packet[..PROBE_BYTES];
     call(program(&mut loaded.object)?, trial, &context(trial.len(), link.index()), 1, 1)
 }
 
@@ -126,8 +130,8 @@ fn configuration(mix: &Mix) -> Result<BlastConfig, String> {
     Ok(BlastConfig { producer: mix.producer, ..config })
 }
 
-/// `struct xdp_md`: data, end, metadata, interface, queue, egress. Live frames leave by the interface they claim to have
-/// come in by.
+/// Builds a `struct xdp_md` (data, data end, metadata, ingress interface, queue, egress interface). Live frames are
+/// transmitted on their ingress interface.
 fn context(packet_bytes: usize, interface: u32) -> Vec<u8> {
     [0, packet_bytes as u32, 0, interface, 0, 0].iter().flat_map(|field| field.to_ne_bytes()).collect()
 }
@@ -142,7 +146,7 @@ fn run(loaded: &mut Loaded, schedule: &mut Schedule) -> Result<(), String> {
     let mut repeat = FIRST_REPEAT;
     while let Some(batch) = schedule.next(repeat as usize) {
         let started = schedule.elapsed();
-        // The schedule's limit may have cut the batch to a number that is no multiple of the kernel's.
+        // The count limit may leave a remainder that is smaller than the kernel's batch size.
         let (whole, rest) = (batch.count as u32 / KERNEL_BATCH * KERNEL_BATCH, batch.count as u32 % KERNEL_BATCH);
         for (repeat, kernel_batch) in [(whole, KERNEL_BATCH), (rest, rest)] {
             if repeat > 0 {
@@ -165,18 +169,19 @@ fn call(program: &Xdp, packet: &[u8], context: &[u8], repeat: u32, kernel_batch:
     };
     match program.test_run(options) {
         Ok(_) => Ok(()),
-        // The kernel ends a call at a signal; what it has sent by then is counted.
+        // A signal interrupts the call. The packets sent so far have been counted.
         Err(_) if stop::is_requested() => Ok(()),
         Err(error) => Err(format!("BPF_PROG_TEST_RUN with live frames: {}", cause_of(&error))),
     }
 }
 
-/// The errno, which is the last of an error's causes.
+/// Returns the message of the innermost source of an error, which holds the errno.
 fn cause_of(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), cause_of)
 }
 
-/// How many datagrams the next call sends, from what the last one did: a multiple of the kernel's batch.
+/// Returns the repeat count for the next call, based on the rate of the previous call. The result is a multiple of the
+/// kernel's batch size.
 fn next_repeat(last: u32, took: Duration, remaining: Duration) -> u32 {
     let per_second = f64::from(last) / took.as_secs_f64().max(1e-6);
     let repeat = (per_second * CALL.min(remaining).as_secs_f64()) as u32;
@@ -214,7 +219,11 @@ mod tests {
     #[test]
     fn calls_are_sized_by_the_rate_and_end_with_the_run() {
         let second = Duration::from_secs(1);
-        assert_eq!(next_repeat(1_000_000, second, 10 * second), 499_968, "half a second's, in whole batches");
+        assert_eq!(
+            next_repeat(1_000_000, second, 10 * second),
+            499_968,
+            "half a second of packets, rounded down to whole batches"
+        );
         assert_eq!(next_repeat(1_000_000, second, second / 10), 99_968);
         assert_eq!(next_repeat(64, second, Duration::ZERO), KERNEL_BATCH);
         assert_eq!(next_repeat(u32::MAX, Duration::ZERO, 10 * second), REPEAT_MAX);

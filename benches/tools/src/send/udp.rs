@@ -1,7 +1,7 @@
-//! UDP sockets: with segmentation offload, and as an ordinary client does with sendmmsg.
+//! UDP socket generators, using either segmentation offload or `sendmmsg`.
 //!
-//! A batch is stamped into one buffer of templates, back to back, and handed over in one system call. A full socket
-//! buffer blocks; a refusal by ICMP, reported on the next call and meaning an earlier datagram, is stepped over.
+//! Each batch is stamped into one contiguous buffer and sent with one system call, which blocks if the socket buffer is
+//! full. ICMP "port unreachable" errors refer to an earlier datagram, so the call is retried.
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, UdpSocket};
@@ -13,25 +13,25 @@ use crate::pace::Schedule;
 use crate::report::Outcome;
 use crate::stop;
 
-/// What one system call carries.
+/// The way that a batch is passed to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
-    /// One buffer that the kernel cuts into datagrams.
+    /// One buffer, which the kernel splits into datagrams.
     Segmented,
-    /// A message for each datagram.
+    /// One message per datagram.
     Messages,
 }
 
-/// The kernel's limits for one segmented send: segments, and the bytes of the datagram that never was.
+/// The kernel's limits on the segment count and total size of one segmented send.
 const SEGMENTS_MAX: usize = 64;
 const SEGMENTED_BYTES_MAX: usize = 65_507 - 40;
 
-/// How a socket is to be set up.
+/// Socket settings of a UDP generator.
 #[derive(Clone, Copy, Debug)]
 pub struct UdpFlow {
     pub local: SocketAddr,
     pub remote: SocketAddr,
-    /// Most datagrams a system call.
+    /// Maximum number of datagrams per system call.
     pub batch: usize,
 }
 
@@ -81,7 +81,7 @@ fn run(socket: &UdpSocket, mode: Mode, flow: UdpFlow, layout: &Layout, mut sched
                     pending[sent..sent + count].iter().for_each(|stamped| tally.count(stamped));
                     sent += count;
                 }
-                Err(error) if is_passing(&error) => {
+                Err(error) if is_transient(&error) => {
                     if stop::is_requested() || schedule.remaining().is_zero() {
                         break 'run;
                     }
@@ -98,15 +98,15 @@ fn run(socket: &UdpSocket, mode: Mode, flow: UdpFlow, layout: &Layout, mut sched
     (Outcome { flows: vec![flow], failure }, schedule)
 }
 
-/// Errors after which the same datagrams can be sent again: nothing was taken.
-fn is_passing(error: &io::Error) -> bool {
+/// Returns whether an error is transient. In that case nothing was sent, and the call can be retried.
+fn is_transient(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock | ErrorKind::ConnectionRefused)
         || error.raw_os_error() == Some(libc::ENOBUFS)
 }
 
 fn set_segment_bytes(socket: &UdpSocket, bytes: usize) -> io::Result<()> {
     let bytes = libc::c_int::try_from(bytes).map_err(io::Error::other)?;
-    // SAFETY: the option is an int, the pointer is to one, and its size is what is passed.
+    // SAFETY: The option takes a `c_int`, and we pass a valid pointer to one along with its size.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -119,7 +119,8 @@ fn set_segment_bytes(socket: &UdpSocket, bytes: usize) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// The vectors of sendmmsg. They hold addresses only during [`Messages::send`], which sets them anew each time.
+/// Reusable argument arrays for `sendmmsg`. Their pointers are valid only during [`Messages::send`], which resets them
+/// on each call.
 struct Messages {
     parts: Vec<libc::iovec>,
     headers: Vec<libc::mmsghdr>,
@@ -128,12 +129,12 @@ struct Messages {
 impl Messages {
     fn new(most: usize) -> Self {
         let part = libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 };
-        // SAFETY: all zeros is a valid `mmsghdr`: null pointers and numbers.
+        // SAFETY: `mmsghdr` contains only pointers and integers, so all zeros is a valid value.
         let header: libc::mmsghdr = unsafe { std::mem::zeroed() };
         Self { parts: vec![part; most], headers: vec![header; most] }
     }
 
-    /// Sends `bytes` cut into datagrams; returns how many the kernel took.
+    /// Splits `bytes` into datagrams and sends them. Returns the number that the kernel accepted.
     fn send(&mut self, socket: &UdpSocket, bytes: &[u8], datagram_bytes: usize) -> io::Result<usize> {
         let mut count = 0;
         let vectors = self.parts.iter_mut().zip(&mut self.headers);
@@ -143,8 +144,8 @@ impl Messages {
             header.msg_hdr.msg_iovlen = 1;
             count += 1;
         }
-        // SAFETY: `count` headers were just set, each to a part that lies in `self` and points into `bytes`; both are
-        // borrowed until this returns, and sending only reads what they point to.
+        // SAFETY: The first `count` headers point to iovecs in `self`, which point into `bytes`. Both stay borrowed
+        // during the call, and the kernel only reads the payloads.
         let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), self.headers.as_mut_ptr(), count, 0) };
         usize::try_from(sent).map_err(|_| io::Error::last_os_error())
     }

@@ -1,4 +1,4 @@
-//! The load generators send what they report.
+//! Tests that the load generators send exactly what they report.
 
 mod reports;
 mod stamping;

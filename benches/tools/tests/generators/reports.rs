@@ -1,4 +1,4 @@
-//! What a run reports as sent is what arrives, for every kind that works on loopback.
+//! Checks that the reported counts match the traffic received, for every generator that works on loopback.
 
 use std::collections::HashSet;
 use std::io::Read;
@@ -12,8 +12,8 @@ use eventstream_tools::report::Report;
 use eventstream_tools::run::run;
 use rustix::net::sockopt;
 
-/// For a thousand datagrams with what the kernel has beside each; it doubles what is asked for.
-const ROOM_BYTES: usize = 4 << 20;
+/// Receive buffer size for 1,000 datagrams, including kernel overhead. The kernel doubles the requested value.
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
 struct Arrived {
@@ -31,7 +31,7 @@ impl Arrived {
         let view = FrameView::new(bytes, frame.shape);
         self.events += 1;
         self.priorities[view.priority() as usize] += 1;
-        let is_new = self.ids.insert(view.id().expect("sent with ids"));
+        let is_new = self.ids.insert(view.id().expect("every event should have an id"));
         self.duplicates += u64::from(!is_new);
     }
 
@@ -40,7 +40,7 @@ impl Arrived {
         assert_eq!(self.events, report.sent_events);
         assert_eq!(self.duplicates, report.sent_duplicates);
         assert_eq!(self.priorities, report.sent_by_priority);
-        assert!(self.duplicates > 0, "the mix has duplicates");
+        assert!(self.duplicates > 0, "the mix should include duplicates");
     }
 }
 
@@ -56,11 +56,12 @@ fn blast(arguments: String) -> Report {
 fn receive_datagrams(kind: &str, address: &str) {
     let socket = UdpSocket::bind((address, 0)).unwrap();
     let port = socket.local_addr().unwrap().port();
-    // There is room for all, as far as we may ask for it: the receiver may not run for longer than a default buffer lasts.
-    sockopt::set_socket_recv_buffer_size_force(&socket, ROOM_BYTES)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, ROOM_BYTES))
+    // Try to buffer all datagrams, because the receiver may be descheduled for long enough to overflow the default
+    // buffer.
+    sockopt::set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, RECEIVE_BUFFER_BYTES))
         .unwrap();
-    // The end is silence.
+    // If datagrams are lost, the read timeout stops the receive loop.
     let arguments = format!("{kind} --dst {address} --port {port} --count 1000 --datagram-rate 5k --malformed 0.05");
     let sender = std::thread::spawn(move || blast(arguments));
     socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
@@ -79,7 +80,7 @@ fn receive_datagrams(kind: &str, address: &str) {
     assert_eq!((arrived.datagrams, report.sent_datagrams), (1_000, 1_000));
     assert_eq!(arrived.malformed_datagrams, report.sent_malformed_datagrams);
     assert_eq!(report.events_in_malformed, report.sent_malformed_datagrams * 23);
-    assert!((0.19..0.5).contains(&report.seconds), "1000 at 5000 a second: {}", report.seconds);
+    assert!((0.19..0.5).contains(&report.seconds), "1000 datagrams at 5000 per second took {} s", report.seconds);
 }
 
 #[test]
@@ -105,7 +106,7 @@ fn tcp_with_a_slow_reader() {
     let (mut stream, _) = listener.accept().unwrap();
     let (parser, mut arrived) = (parser(Transport::Tcp), Arrived::default());
     let (mut bytes, mut received) = (vec![0; 1 << 20], 0);
-    // Buffers fill up, the sender has to wait.
+    // Let the buffers fill up, so that the sender blocks.
     std::thread::sleep(Duration::from_millis(100));
     loop {
         let length = stream.read(&mut bytes[received..]).unwrap();
@@ -121,7 +122,7 @@ fn tcp_with_a_slow_reader() {
             break;
         }
     }
-    assert_eq!(received, 0, "the stream ends with a whole frame");
+    assert_eq!(received, 0, "the stream should end on a frame boundary");
     drop(stream);
     arrived.assert_is(&sender.join().unwrap());
 }

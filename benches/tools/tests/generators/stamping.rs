@@ -1,7 +1,7 @@
-//! The in-kernel program and [`Stamper`] make the same datagrams, byte for byte: what a receiver has checked of one kind
-//! of load holds for the other.
+//! Checks that the in-kernel program and [`Stamper`] produce identical datagrams, so that a receiver can verify both
+//! the same way.
 //!
-//! Needs the right to load BPF programs; without it says so and passes.
+//! Requires permission to load BPF programs. Without it, the test prints a notice and passes.
 
 use aya::maps::Array;
 use aya::programs::{TestRun, TestRunOptions, Xdp};
@@ -16,7 +16,7 @@ use eventstream_tools::mix::{Mix, Stamper, Tally};
 #[derive(Clone, Copy)]
 struct ConfigValue([u8; size_of::<BlastConfig>()]);
 
-// SAFETY: an array of bytes: no padding, every content valid.
+// SAFETY: The type is a byte array, so it has no padding and every bit pattern is valid.
 unsafe impl Pod for ConfigValue {}
 
 const ENDPOINTS: Endpoints = Endpoints {
@@ -28,7 +28,7 @@ const ENDPOINTS: Endpoints = Endpoints {
     destination_port: 8082,
 };
 
-/// Compares this many datagrams, stamped one call each; `None` when programs cannot be loaded here.
+/// Compares the output of both generators for `datagrams` datagrams. Returns `None` if BPF programs cannot be loaded.
 fn compare(mix: &Mix, priority: u32, datagrams: usize) -> Option<Tally> {
     let (events, frame_bytes) = (mix.events_per_datagram as u32, mix.frame_bytes as u32);
     let config = BlastConfig::new(events, frame_bytes, mix.ids)
@@ -38,7 +38,7 @@ fn compare(mix: &Mix, priority: u32, datagrams: usize) -> Option<Tally> {
     let mut object = match Ebpf::load(BLAST_OBJECT) {
         Ok(object) => object,
         Err(error) => {
-            eprintln!("skipped: no BPF program can be loaded here: {error}");
+            eprintln!("skipped: cannot load BPF programs: {error}");
             return None;
         }
     };
@@ -51,7 +51,7 @@ fn compare(mix: &Mix, priority: u32, datagrams: usize) -> Option<Tally> {
     write_template(&mut packet, &ENDPOINTS, &config).unwrap();
     let layout = mix.layout().unwrap();
     assert_eq!(layout.template(), packet[FIRST_FRAME as usize..], "templates");
-    // The program adds the number of the CPU it runs on, which pinning has made 0.
+    // The program adds the CPU number to the producer number, and the test is pinned to CPU 0.
     let mut stamper = Stamper::new(&layout, 0);
     let (mut expected, mut tally) = (layout.template(), Tally::default());
     for index in 0..datagrams {

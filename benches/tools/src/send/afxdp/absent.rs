@@ -1,4 +1,4 @@
-//! Takes the place of the AF_XDP generator in builds without libxdp.
+//! Stub for the AF_XDP generator in builds without libxdp.
 
 use crate::link::Link;
 use crate::mix::Layout;

@@ -1,4 +1,4 @@
-//! How old datagrams are when they have been received.
+//! Records the latency of received datagrams.
 
 use std::time::Duration;
 
@@ -7,22 +7,22 @@ use hdrhistogram::Histogram;
 use super::Latency;
 use super::walk::sent_time;
 
-/// A minute: longer than a measurement.
+/// Upper bound of the histogram. One minute is longer than any measurement.
 const LATENCY_MAX_NS: u64 = 60_000_000_000;
-/// Significant digits of a recorded time.
+/// Histogram precision, in significant digits.
 const DIGITS: u8 = 3;
 
-/// From the first frame's sent time until now.
+/// Histogram of the time from a datagram's send timestamp to its arrival.
 #[derive(Debug)]
-pub struct Ages(Histogram<u64>);
+pub struct LatencyHistogram(Histogram<u64>);
 
-impl Ages {
+impl LatencyHistogram {
     pub fn new() -> Result<Self, String> {
         Histogram::new_with_max(LATENCY_MAX_NS, DIGITS).map(Self).map_err(|error| error.to_string())
     }
 
-    /// Age of a datagram received at `now`, by the clock of [`unix_now`](eventstream_core::clock::unix_now). A sender's
-    /// clock that is ahead says nothing.
+    /// Records the latency of a datagram received at `now`, as returned by
+    /// [`unix_now`](eventstream_core::clock::unix_now). Ignores timestamps in the future.
     #[inline]
     pub fn record(&mut self, datagram: &[u8], now: u64) {
         if let Some(waited) = sent_time(datagram).and_then(|sent| now.checked_sub(sent)) {
@@ -30,7 +30,7 @@ impl Ages {
         }
     }
 
-    /// Something that took so long.
+    /// Records a duration.
     pub fn note(&mut self, took: Duration) {
         self.0.saturating_record(took.as_nanos() as u64);
     }
@@ -47,9 +47,9 @@ mod tests {
 
     #[test]
     fn percentiles_are_those_of_the_recorded_values() {
-        let mut ages = Ages::new().unwrap();
-        (1..=1_000).for_each(|value| ages.0.saturating_record(value * 1_000));
-        let latency = ages.latency();
+        let mut latencies = LatencyHistogram::new().unwrap();
+        (1..=1_000).for_each(|value| latencies.0.saturating_record(value * 1_000));
+        let latency = latencies.latency();
         assert_eq!(latency.count, 1_000);
         for (found, expected) in [(latency.p50, 500_000), (latency.p99, 990_000), (latency.max, 1_000_000)] {
             assert!(found.abs_diff(expected) <= expected / 500, "{latency:?}");
