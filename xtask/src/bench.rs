@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: builds a benchmark and what it measures, and runs it. The benchmarks are in `benches`.
+//! `cargo xtask bench`: builds and runs one of the benchmarks in `benches`, along with any binaries that it needs.
 
 use std::path::PathBuf;
 
@@ -10,27 +10,29 @@ use crate::setup::{Installer, Purpose};
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Bench {
-    /// Measure the lock-free core, each structure beside crates for the same job. Takes about four minutes.
+    /// Compare the lock-free data structures with equivalent crates. Takes about four minutes.
     Micro(Arguments),
-    /// Measure the engine's stages on one thread, fed from memory, beside a plain loop for the same work. Takes about a minute.
+    /// Compare the engine's stages with a plain loop, on one thread with in-memory input. Takes about a minute.
     Core(Arguments),
-    /// Measure the whole engine on a veth link, beside bare receivers and the kernel's sockets. Takes about twenty minutes.
+    /// Compare the whole engine with minimal receivers and kernel sockets on a veth link. Takes about twenty minutes.
     E2e(Arguments),
-    /// Measure the client libraries and commands, beside the clients of NATS JetStream. Takes about three minutes.
+    /// Compare the client libraries and commands with the NATS JetStream clients. Takes about three minutes.
     Clients(Arguments),
-    /// Measure the engine with ten times the topics, connections, subscriptions, durable names and log. Takes about three minutes.
+    /// Measure how the engine scales with ten times the topics, connections, subscriptions, durable subscriptions or
+    /// log size. Takes about three minutes.
     Growth(Arguments),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Arguments {
-    /// Write the rows as JSON: an array of {case, metric, unit, ours, baseline, baseline_value, ratio} and quartiles.
+    /// Write the results to this file as a JSON array of {case, metric, unit, ours, baseline, baseline_value, ratio},
+    /// with quartiles.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Run fewer and shorter rounds, for a first look.
+    /// Run fewer and shorter rounds for a rough result.
     #[arg(long)]
     quick: bool,
-    /// Run only the cases whose names contain this, such as spsc or topics.
+    /// Run only the cases whose names contain this text, such as spsc or topics.
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
     /// Write the results to docs/results, which README.md links to.
@@ -49,7 +51,7 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
     installer.ensure(&[Purpose::Run])?;
     let binaries = tools.map(|tools| build::release(installer, tools, true)).transpose()?;
     let mut command = cargo();
-    // The options after `--` are criterion's.
+    // The options after `--` are for criterion.
     command.args(target).args(["--package", "eventstream-benches", "--", "--quiet", "--noplot"]);
     command.envs(binaries.as_ref().and_then(|built| built.eventstream.parent()).map(|path| (PROGRAMS_VARIABLE, path)));
     // The benchmark runs in another directory. `eventstream-harness` reads these variables.

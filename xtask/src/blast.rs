@@ -1,8 +1,8 @@
 //! `cargo xtask blast`: sends load to an engine.
 //!
-//! With a destination among the arguments, all of them go to the load generator as they are. Otherwise the load goes to the engine that
-//! `cargo xtask run` keeps in another terminal, on its testbed or on loopback, or to one started for it. Without a generator's name
-//! the fastest that works here is used.
+//! If the arguments include a destination, they are passed to the load generator unchanged. Otherwise, the load goes to
+//! the engine started by `cargo xtask run` in another terminal (on its testbed or on loopback), or to a temporary
+//! engine. If no generator is named, the fastest available generator is used.
 
 use eventstream_support::cpus::allowed_cpus;
 use eventstream_support::load::generator::choose;
@@ -16,15 +16,11 @@ use crate::run::run_one_load;
 use crate::setup::Installer;
 
 const SECONDS: f64 = 10.0;
-const USAGE: &str = "\
-Send load to the running engine, or to one that is started for it.
+const USAGE: &str = "Send load to the running engine, or start a temporary engine if none is running.\n\nUsage: cargo xtask blast \
+ [testrun|afxdp|pktgen|gso|udp|tcp] [OPTIONS]\n\nIf you do not name a generator, the fastest available one is \
+ used.\n`cargo xtask blast udp --help` builds the generator and lists its options.";
 
-Usage: cargo xtask blast [testrun|afxdp|pktgen|gso|udp|tcp] [OPTIONS]
-
-Without a name, the fastest generator that works here is used.
-`cargo xtask blast udp --help` builds the generator and lists its options.";
-
-/// `given`: a generator's name, or none, and its arguments.
+/// Runs the command. `given` holds an optional generator name, followed by the generator's arguments.
 pub fn blast(given: &[String], installer: Installer) -> Result<()> {
     if matches!(given, [only] if only == "--help" || only == "-h") {
         println!("{USAGE}");
@@ -46,7 +42,7 @@ pub fn blast(given: &[String], installer: Installer) -> Result<()> {
         None => SECONDS,
     };
     let binaries = build()?;
-    // Only the demonstration's link, by its name: a test's testbed must not get other load.
+    // Match only the demo's link by name, so that a running test's testbed never receives this load.
     let link = Link::living().into_iter().find(|link| link.namespace.starts_with("esc-demo-"));
     if link.is_some() || answers(&binaries.eventstream) {
         at_running_engine(&binaries, kind, rest, seconds, link)
@@ -56,11 +52,11 @@ pub fn blast(given: &[String], installer: Installer) -> Result<()> {
 }
 
 fn kind_of(name: &str) -> Result<Kind> {
-    let names = "testrun, afxdp, pktgen, gso, udp or tcp, or none for the fastest that works here";
+    let names = "testrun, afxdp, pktgen, gso, udp or tcp, or omit the name to get the fastest available generator";
     Kind::of_name(name).ok_or_else(|| Error::failed(format!("unknown generator `{name}`; use {names}")))
 }
 
-/// Whether an engine with the default configuration runs here.
+/// Returns whether an engine with the default configuration is running on this machine.
 fn answers(eventstream: &std::path::Path) -> bool {
     capture(std::process::Command::new(eventstream).args(["state", "get"])).is_ok()
 }
@@ -80,7 +76,7 @@ fn at_running_engine(
     let load = choose(kind, &binaries.blast, &target)?;
     let slot = Slot { seconds, rate: None, producer: producer(0, 0), cpu: allowed_cpus()[0] };
     let mut defaults = arguments(&load, &target, &slot);
-    // Its output is for people.
+    // Use human-readable output.
     defaults.retain(|argument| !["--json", "--quiet"].contains(&argument.as_str()));
     let mut command = load::command(&binaries.blast, &target, load.path);
     visible(command.args(merged(defaults, rest)))

@@ -1,4 +1,4 @@
-//! Cargo builds: the release of the engine and its tools, and the tests.
+//! Runs the cargo builds for the release binaries and for the tests.
 
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
@@ -31,9 +31,9 @@ pub struct Binaries {
     pub blast: PathBuf,
 }
 
-/// Installs what the build needs, and builds the engine and `tools`.
+/// Installs the build prerequisites, then builds the engine and `tools`.
 ///
-/// Tests name a directory of binaries in [`PROGRAMS_VARIABLE`] instead.
+/// If [`PROGRAMS_VARIABLE`] is set, as it is in tests, uses the prebuilt binaries in that directory instead.
 pub fn release(installer: Installer, tools: Tools, is_verbose: bool) -> Result<Binaries> {
     let in_directory = |path: PathBuf| Binaries { eventstream: path.join("eventstream"), blast: path.join("blast") };
     if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
@@ -43,16 +43,18 @@ pub fn release(installer: Installer, tools: Tools, is_verbose: bool) -> Result<B
     println!("Building the engine and the load generator. The first build takes a few minutes.");
     visible(cargo_build(is_verbose).args(ENGINE_AND_BLAST))?;
     if tools == Tools::All {
-        // Separately: libxdp's dependencies enable features that would compile the engine again.
+        // Build this separately, because libxdp's dependencies enable features that would force a rebuild of the
+        // engine.
         visible(cargo_build(is_verbose).args(["--package", "eventstream-tools", "--features", "afxdp"]))?;
     }
     Ok(in_directory(target_directory()?.join("release")))
 }
 
-/// Returns `cargo VERB` for the tests.
+/// Returns a `cargo VERB` command for the tests.
 ///
-/// Every such command selects the whole workspace and must select a test, so that cargo resolves the same features and compiles
-/// nothing twice. For the same reason clippy is the compiler: a separate `cargo clippy` would analyze every crate again.
+/// Every such command selects the whole workspace and must include a test target, so that cargo resolves the same
+/// features and compiles nothing twice. For the same reason, clippy wraps the compiler, since a separate `cargo clippy`
+/// would analyze every crate again.
 pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
     static HAS_CLIPPY: LazyLock<bool> = LazyLock::new(|| capture(tool("clippy-driver").arg("--version")).is_ok());
     let mut command = cargo();
@@ -61,7 +63,8 @@ pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
     command
 }
 
-/// Unless `is_verbose`, cargo prints only errors, and on a terminal a progress bar.
+/// Returns a release build command. Unless `is_verbose` is set, it prints only errors, plus a progress bar on a
+/// terminal.
 fn cargo_build(is_verbose: bool) -> Command {
     let mut command = cargo();
     command.args(["build", "--release"]).args((!is_verbose).then_some("--quiet"));

@@ -8,7 +8,7 @@ use crate::setup::{Installer, Purpose};
 use crate::verification::orderings;
 use crate::{bench, blast, checks, cluster, ebpf, package, run, tidy, vm};
 
-/// Sets up, runs, loads, measures and tests EventStreamCore.
+/// Sets up, runs, benchmarks and tests EventStreamCore.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 pub struct Cli {
@@ -21,41 +21,41 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Install the packages that building and running need, after naming each with its purpose.
+    /// List and install the packages needed to build and run the engine.
     Setup {
         /// Also install the toolchain for rebuilding the XDP programs.
         #[arg(long)]
         ebpf: bool,
-        /// Also install what `check` and `test` need.
+        /// Also install the tools that `check` and `test` need.
         #[arg(long)]
         tests: bool,
     },
-    /// Build and run the engine, on an interface or under load on a test network.
+    /// Build and run the engine, either on a network interface or under load on a test network.
     Run(run::Arguments),
-    /// Build and run three engines that replicate topics, each on a host of its own, and kill, pause or cut them off.
+    /// Build and run a three-node cluster on virtual hosts, and interactively kill, pause or disconnect nodes.
     Cluster(cluster::Arguments),
-    /// Send load to an engine. Name a generator first (testrun, afxdp, pktgen, gso, udp or tcp), or let the fastest that works here be
-    /// chosen.
+    /// Send load to an engine. The first argument selects a generator (testrun, afxdp, pktgen, gso, udp or tcp); the
+    /// default is the fastest available.
     #[command(disable_help_flag = true)]
     Blast {
         /// The generator's name and its arguments.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Measure the engine or its parts beside alternatives.
+    /// Benchmark the engine or its components against alternatives.
     Bench {
         #[command(subcommand)]
         which: bench::Bench,
     },
     /// Rebuild the committed XDP programs.
     Ebpf {
-        /// Compare the committed programs with their sources, and replace nothing.
+        /// Check that the committed programs match their sources, without replacing them.
         #[arg(long)]
         check: bool,
     },
-    /// Build a Debian package of the engine, with a service for systemd.
+    /// Build a Debian package of the engine, including a systemd service.
     Package(package::Arguments),
-    /// Check format and lints, and run the unit and pipeline tests. Needs no root, and installs nothing.
+    /// Check formatting and lints, and run the unit and pipeline tests. Does not need root or install anything.
     Check(checks::Filter),
     /// Run `check`, and the integration tests with real processes and XDP.
     Test(checks::Filter),
@@ -77,7 +77,7 @@ impl Cli {
                 let mut purposes =
                     if tests { [Purpose::TESTS, &[Purpose::Style]].concat() } else { vec![Purpose::Run] };
                 purposes.extend(ebpf.then_some(Purpose::Ebpf));
-                installer.ensure(&purposes).map(|()| println!("Nothing is missing."))
+                installer.ensure(&purposes).map(|()| println!("All prerequisites are installed."))
             }
             Command::Run(arguments) => run::run(&arguments, installer),
             Command::Cluster(arguments) => cluster::run(&arguments, installer),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_definition_is_sound() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
@@ -124,20 +124,23 @@ mod tests {
     }
 
     #[test]
-    fn a_hurried_run_is_not_for_the_readme() {
+    fn readme_conflicts_with_quick_and_only() {
         assert!(parsed("xtask bench micro --quick --json rows.json").is_ok());
         assert!(parsed("xtask bench micro --readme").is_ok());
         assert!(parsed("xtask bench core --only 1_topic").is_ok());
         assert!(parsed("xtask bench micro --quick --readme").is_err());
         assert!(parsed("xtask bench micro --only spsc --quick").is_ok());
-        assert!(parsed("xtask bench micro --only spsc --readme").is_err(), "the table is of one run");
+        assert!(
+            parsed("xtask bench micro --only spsc --readme").is_err(),
+            "a results page must come from one complete run"
+        );
         assert!(parsed("xtask bench e2e --quick --only xdp_1ev --json rows.json").is_ok());
         assert!(parsed("xtask bench e2e --quick --readme").is_err());
         assert!(parsed("xtask bench").is_err());
     }
 
     #[test]
-    fn everything_behind_blast_is_the_generators() {
+    fn arguments_after_blast_are_passed_through() {
         for text in ["udp --rate 5 --ids --help", "--seconds 5", ""] {
             let Command::Blast { arguments } = parsed(&format!("xtask blast {text}")).unwrap() else {
                 panic!("not blast")

@@ -1,9 +1,9 @@
-//! Builds the XDP programs into the objects committed under `ebpf/object`, or checks that those are what a build gives.
+//! Builds the XDP object files committed under `ebpf/object`, or checks that they match their sources.
 //!
-//! The objects must come out the same from any folder, so paths are mapped away, debug data is stripped (BTF stays), and
-//! the versions of what wrote the bytes are recorded beside them. `--check` compares bytes only where those versions
-//! match: other versions give other bytes, which prove nothing by themselves, and then the verifier and the packet tests
-//! must judge the rebuilt objects.
+//! The build must be reproducible from any directory, so paths are remapped and debug info other than BTF is stripped.
+//! The toolchain versions are recorded next to the objects. `--check` compares bytes only if those versions match,
+//! because other versions produce different output. In that case, the rebuilt objects must pass the verifier and the
+//! packet tests instead.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -14,20 +14,21 @@ use eventstream_support::process::cargo_home;
 
 const TARGET: &str = "bpfel-unknown-none";
 const PROGRAMS: [&str; 2] = ["steer", "blast"];
-/// A `rustc` to use instead of the ones looked for.
+/// Environment variable that overrides which `rustc` builds the XDP programs.
 const RUSTC_VARIABLE: &str = "EVENTSTREAM_BPF_RUSTC";
-/// Makes the packet tests take objects from a folder instead of the committed ones.
+/// Environment variable that makes the packet tests load objects from a directory instead of using the committed
+/// objects.
 pub const OBJECT_VARIABLE: &str = "EVENTSTREAM_STEER_OBJECT";
 
-pub const HOW_TO_GET: &str = "\
-Building the XDP programs (not needed to run the engine: the objects are committed) takes
-  - a rustc with the standard library for bpfel-unknown-none. Debian 12: apt install rustc-web libstd-rust-web-dev-bpf
-    llvm-22-dev. Elsewhere a nightly with rust-src, named by EVENTSTREAM_BPF_RUSTC;
-  - bpf-linker for the same LLVM: LLVM_PREFIX=/usr/lib/llvm-22 LLVM_SYS_221_PREFIX=/usr/lib/llvm-22
-    cargo install bpf-linker --version 0.13.0 --locked --no-default-features --features llvm-22;
-  - llvm-strip of the same LLVM.";
+pub const HOW_TO_GET: &str = "The XDP objects are committed, so you do not need to build them to run the engine. Rebuilding them requires:\n  \
+ - rustc with the standard library for bpfel-unknown-none. On Debian 12: apt install rustc-web \
+ libstd-rust-web-dev-bpf\n    llvm-22-dev. Elsewhere, set EVENTSTREAM_BPF_RUSTC to a nightly rustc with \
+ rust-src;\n  - bpf-linker for the same LLVM version: LLVM_PREFIX=/usr/lib/llvm-22 \
+ LLVM_SYS_221_PREFIX=/usr/lib/llvm-22\n    cargo install bpf-linker --version 0.13.0 --locked \
+ --no-default-features --features llvm-22;\n  - llvm-strip from the same LLVM version.";
 
-/// Builds the objects and writes them, with their record, to `ebpf/object`; with `check`, compares instead of writing.
+/// Builds the objects and writes them to `ebpf/object`, along with the `BUILD` record. With `check`, compares them
+/// instead of writing.
 pub fn build(workspace_root: &Path, check: bool) -> Result<(), String> {
     let committed = workspace_root.join("ebpf/object");
     let sources = source_hash(workspace_root)?;
@@ -77,12 +78,12 @@ pub fn check_sources(workspace_root: &Path) -> Result<(), String> {
     }
 }
 
-/// Where a build leaves its objects before they are copied or compared.
+/// Returns the directory that holds newly built objects before they are copied or compared.
 pub fn rebuilt_directory(workspace_root: &Path) -> PathBuf {
     target_directory(workspace_root).join("object")
 }
 
-/// A target folder of its own: the programs are built by another rustc than the workspace.
+/// Returns a separate target directory, because the XDP programs are built with a different `rustc` than the workspace.
 fn target_directory(workspace_root: &Path) -> PathBuf {
     let base = env::var_os("CARGO_TARGET_DIR").map_or_else(|| "target".into(), PathBuf::from);
     workspace_root.join(base).join("ebpf")
@@ -103,10 +104,10 @@ fn indented(text: &str) -> String {
 fn compare(committed: &Path, rebuilt: &Path) -> Result<(), String> {
     for program in PROGRAMS {
         let name = file_name(program);
-        let read = |folder: &Path| fs::read(folder.join(&name)).map_err(|error| at(folder, &error));
+        let read = |directory: &Path| fs::read(directory.join(&name)).map_err(|error| at(directory, &error));
         if read(committed)? != read(rebuilt)? {
             return Err(format!(
-                "committed {name} differs from a build of its sources with the recorded versions: {}",
+                "the committed {name} differs from a rebuild with the same toolchain versions: {}",
                 rebuilt.join(&name).display()
             ));
         }
@@ -115,7 +116,7 @@ fn compare(committed: &Path, rebuilt: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the objects could be built here; if not, what is missing for it.
+/// Checks that the BPF toolchain is installed. The error describes what is missing.
 pub fn find_toolchain() -> Result<(), String> {
     Toolchain::find().map(drop)
 }
@@ -124,9 +125,9 @@ struct Toolchain {
     rustc: PathBuf,
     linker: PathBuf,
     strip: PathBuf,
-    /// No prebuilt core for the target: cargo builds it from the compiler's own source.
+    /// Whether cargo must build `core` from source because the target has no prebuilt copy.
     builds_core: bool,
-    /// What decides about the bytes, as recorded beside the objects.
+    /// The tool versions that affect the output, in the format of the `BUILD` record.
     versions: String,
 }
 
@@ -174,7 +175,7 @@ impl Toolchain {
             .env("RUSTC", &self.rustc)
             // The target's built-in specification and the inline assembly are unstable.
             .env("RUSTC_BOOTSTRAP", "1")
-            // Incremental compilation changes the bytes.
+            // Incremental compilation changes the output.
             .env("CARGO_INCREMENTAL", "0")
             .env("CARGO_ENCODED_RUSTFLAGS", self.flags(workspace_root, &target))
             .env_remove("RUSTFLAGS");
@@ -183,7 +184,7 @@ impl Toolchain {
         }
         output(&mut cargo)?;
         let built = target.join(TARGET).join("release").join(program);
-        // Debug sections hold paths and compiler whims; what the kernel reads of them is in BTF already.
+        // Debug sections contain paths and other non-reproducible data. The kernel only needs the BTF.
         output(Command::new(&self.strip).arg("-g").arg("-o").arg(object).arg(&built))?;
         Ok(())
     }
@@ -192,15 +193,15 @@ impl Toolchain {
         let mut flags = vec![
             format!("-Clinker={}", self.linker.display()),
             "-Clink-arg=--btf".to_owned(),
-            // 32-bit operations and jumps: kernels since 5.1.
+            // Enables 32-bit ALU operations and jumps, which require Linux 5.1 or later.
             "-Ctarget-cpu=v3".to_owned(),
-            // Packet fields are where they are: without it each is read and written byte by byte.
+            // Packet fields may be unaligned. Without this feature, they are accessed byte by byte.
             "-Ctarget-feature=+allows-misaligned-mem-access".to_owned(),
         ];
         let mut remap = |from: &Path, to: &str| {
             flags.push(format!("--remap-path-prefix={}={to}", from.display()));
         };
-        // The last one that matches wins.
+        // The last matching prefix takes precedence.
         remap(workspace_root, "/eventstream");
         remap(target, "/target");
         let registries = cargo_home().join("registry/src");
@@ -211,7 +212,8 @@ impl Toolchain {
     }
 }
 
-/// A compiler that has core for the target or its source, and whether it must build core first.
+/// Finds a `rustc` that has `core` for the BPF target, either prebuilt or as source. Also returns whether `core` must
+/// be built.
 fn find_rustc() -> Result<(PathBuf, bool), String> {
     let candidates = match env::var_os(RUSTC_VARIABLE) {
         Some(named) => vec![PathBuf::from(named)],
@@ -223,7 +225,7 @@ fn find_rustc() -> Result<(PathBuf, bool), String> {
         output(&mut command).ok().map(|path| PathBuf::from(path.trim()))
     };
     let has_core = |rustc: &Path| {
-        let files = print(rustc, "target-libdir").and_then(|folder| fs::read_dir(folder).ok());
+        let files = print(rustc, "target-libdir").and_then(|directory| fs::read_dir(directory).ok());
         files.into_iter().flatten().flatten().any(|file| file.file_name().to_string_lossy().starts_with("libcore-"))
     };
     let has_source = |rustc: &Path| {
@@ -236,7 +238,7 @@ fn find_rustc() -> Result<(PathBuf, bool), String> {
         .ok_or_else(|| format!("no rustc for {TARGET} found.\n{HOW_TO_GET}"))
 }
 
-/// The first of the names that runs: on the search path, or where cargo installs.
+/// Returns the first of `names` that can be run, searching `PATH` and cargo's `bin` directory.
 fn find_tool<const N: usize>(what: &str, names: [String; N]) -> Result<PathBuf, String> {
     let installed = cargo_home().join("bin");
     names
@@ -246,7 +248,7 @@ fn find_tool<const N: usize>(what: &str, names: [String; N]) -> Result<PathBuf, 
         .ok_or_else(|| format!("{what} not found.\n{HOW_TO_GET}"))
 }
 
-/// What the command printed; if it failed, an error that holds what it complained about.
+/// Runs a command and returns its stdout. If it fails, the error includes its stderr.
 fn output(command: &mut Command) -> Result<String, String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|error| format!("{name}: {error}"))?;
@@ -257,16 +259,16 @@ fn output(command: &mut Command) -> Result<String, String> {
     }
 }
 
-/// A number over everything the objects are built from: FNV-1a, 64 bits, over names and contents. It finds a forgotten
-/// rebuild, not a forgery: that is what comparing bytes is for.
+/// Hashes the names and contents of all BPF source files with 64-bit FNV-1a. This detects a forgotten rebuild.
+/// Detecting tampering requires the byte comparison.
 fn source_hash(workspace_root: &Path) -> Result<String, String> {
     let ebpf = workspace_root.join("ebpf");
     let mut files: Vec<PathBuf> = ["Cargo.toml", "program/Cargo.toml", "program/Cargo.lock"].map(PathBuf::from).into();
-    for folder in ["src", "program/src", "program/src/bin"] {
-        let entries = fs::read_dir(ebpf.join(folder)).map_err(|error| at(&ebpf.join(folder), &error))?;
+    for directory in ["src", "program/src", "program/src/bin"] {
+        let entries = fs::read_dir(ebpf.join(directory)).map_err(|error| at(&ebpf.join(directory), &error))?;
         for entry in entries.flatten() {
             if entry.path().extension().is_some_and(|extension| extension == "rs") {
-                files.push(Path::new(folder).join(entry.file_name()));
+                files.push(Path::new(directory).join(entry.file_name()));
             }
         }
     }

@@ -1,6 +1,6 @@
-//! Reads the output of Rust's test harness.
+//! Parses the output of Rust's test harness.
 //!
-//! A test that cannot run here passes and prints `SKIPPED: name: reason`. It is counted as skipped.
+//! A test that cannot run on this machine passes and prints `SKIPPED: name: reason`. It is counted as skipped.
 
 use std::io::{BufRead, BufReader, Read};
 
@@ -8,7 +8,7 @@ use eventstream_support::SKIPPED;
 
 use crate::outcome::Outcome;
 
-/// Reads a test run's standard output to its end. Prints each binary's result, and the output of failed tests.
+/// Reads a test run's stdout until EOF. Prints each binary's result and the output of failed tests.
 pub fn read(output: impl Read) -> Outcome {
     let mut run = TestRun::default();
     let mut reader = BufReader::new(output);
@@ -20,57 +20,58 @@ pub fn read(output: impl Read) -> Outcome {
         }
         bytes.clear();
     }
-    run.end()
+    run.finish()
 }
 
-/// Where in a test program's output we are. What tests have said comes behind a heading, and their names behind the same
-/// heading once more; what stands between the two is theirs, whatever it looks like.
+/// The current section of a test binary's output. The harness prints a heading, the captured output, the same heading
+/// again, and then the test names. Everything between the two headings is test output, even if it resembles harness
+/// output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Part {
     #[default]
     Tests,
-    SaidByPassed,
+    PassedOutput,
     Passed,
-    SaidByFailed,
+    FailedOutput,
     Failed,
 }
 
-/// Test programs, one after the other.
+/// Parser state for the output of one or more test binaries.
 #[derive(Debug, Default)]
 struct TestRun {
     outcome: Outcome,
-    /// Passed by the programs' own count, the skipped included.
+    /// Number of passed tests as reported by the harness, which includes skipped tests.
     passed: u64,
     part: Part,
-    /// How many tests the program that has not ended yet announced.
+    /// Number of tests announced by the current binary. `None` once it has printed its result.
     announced: Option<u64>,
-    /// The output of this program's failed tests, line by line.
-    said: Vec<String>,
+    /// Output lines of the current binary's failed tests.
+    output: Vec<String>,
 }
 
 impl TestRun {
-    /// Takes one line; returns what is to be shown.
+    /// Parses one line and returns the lines to display.
     fn read(&mut self, line: &str) -> Vec<String> {
         if let Some(reason) = skipped(line.trim()) {
-            // Repeated when a test's output is shown twice, as it is for one that fails.
+            // Deduplicate, because the output of a failed test appears twice.
             if !self.outcome.skipped.iter().any(|known| known == reason) {
                 self.outcome.skipped.push(reason.to_owned());
             }
         }
         match (self.part, line) {
-            (Part::Tests | Part::Passed, "successes:") => self.part = Part::SaidByPassed,
-            (Part::SaidByPassed, "successes:") => self.part = Part::Passed,
-            (Part::Tests | Part::Passed, "failures:") => self.part = Part::SaidByFailed,
-            (Part::SaidByFailed, "failures:") => self.part = Part::Failed,
-            (Part::SaidByFailed, _) => self.said.push(line.to_owned()),
+            (Part::Tests | Part::Passed, "successes:") => self.part = Part::PassedOutput,
+            (Part::PassedOutput, "successes:") => self.part = Part::Passed,
+            (Part::Tests | Part::Passed, "failures:") => self.part = Part::FailedOutput,
+            (Part::FailedOutput, "failures:") => self.part = Part::Failed,
+            (Part::FailedOutput, _) => self.output.push(line.to_owned()),
             (Part::Failed, _) if line.starts_with("    ") => self.outcome.failures.push(line.trim().to_owned()),
-            (Part::SaidByPassed, _) => {}
+            (Part::PassedOutput, _) => {}
             (Part::Tests | Part::Passed | Part::Failed, _) => return self.between(line),
         }
         Vec::new()
     }
 
-    /// A line that is the harness's own.
+    /// Handles a line printed by the harness itself.
     fn between(&mut self, line: &str) -> Vec<String> {
         let mut shown = Vec::new();
         if let Some(counts) = line.strip_prefix("test result: ") {
@@ -80,15 +81,15 @@ impl TestRun {
             if passed + failed > 0 {
                 shown.push(counts.split("; 0 measured").next().unwrap_or(counts).to_owned());
             }
-            // Marked, so that a program that counts our output does not take these lines for its own.
-            shown.extend(std::mem::take(&mut self.said).iter().map(|line| format!("| {line}")));
+            // Prefix the lines, so that a parser of our output does not mistake them for harness output.
+            shown.extend(std::mem::take(&mut self.output).iter().map(|line| format!("| {line}")));
             (self.part, self.announced) = (Part::Tests, None);
         } else if let Some(count) = announced(line) {
-            self.break_off();
+            self.check_unfinished();
             self.announced = Some(count);
         } else if let Some(ignored) = ignored(line) {
             self.outcome.skipped.push(ignored);
-            // Not among the passed ones, from which the skipped are taken in the end.
+            // Compensate for `finish`, which subtracts all skipped tests from the passed count.
             self.passed += 1;
         } else if line.starts_with("test ") && line.ends_with("FAILED") {
             shown.push(format!("| {line}"));
@@ -96,46 +97,46 @@ impl TestRun {
         shown
     }
 
-    /// A program that has not said how its tests went was killed, or has killed itself.
-    fn break_off(&mut self) {
+    /// Records a failure if the current binary crashed or was killed before printing its result.
+    fn check_unfinished(&mut self) {
         if let Some(count) = self.announced.take() {
-            self.outcome += Outcome::failure(format!("a test program ended before its {count} tests did"));
+            self.outcome += Outcome::failure(format!("a test binary exited before finishing its {count} tests"));
         }
     }
 
-    fn end(mut self) -> Outcome {
-        self.break_off();
+    fn finish(mut self) -> Outcome {
+        self.check_unfinished();
         self.outcome.passed = self.passed.saturating_sub(self.outcome.skipped.len() as u64);
         self.outcome
     }
 }
 
-/// The number in `running 5 tests`.
+/// Parses the count from a line such as `running 5 tests`.
 fn announced(line: &str) -> Option<u64> {
     let count = line.strip_prefix("running ")?;
     count.strip_suffix(" tests").or_else(|| count.strip_suffix(" test"))?.parse().ok()
 }
 
-/// A line of its own, or what a test said past the harness, which had begun the line with the test's name.
+/// Parses a `SKIPPED` notice, either on its own line or after the harness's `test NAME ... ` prefix.
 pub fn skipped(line: &str) -> Option<&str> {
-    let said = match line.strip_prefix("test ") {
+    let output = match line.strip_prefix("test ") {
         Some(rest) => rest.split_once(" ... ")?.1,
         None => line,
     };
-    said.strip_prefix(SKIPPED)
+    output.strip_prefix(SKIPPED)
 }
 
-/// The number before `word` in `ok. 5 passed; 0 failed; ...`.
+/// Parses the number before `word` in `ok. 5 passed; 0 failed; ...`.
 fn counted(text: &str, word: &str) -> u64 {
     let part = text.split(['.', ';']).map(str::trim).find(|part| part.ends_with(word));
     part.and_then(|part| part.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
-/// `test name ... ignored, reason`.
+/// Parses a line of the form `test name ... ignored, reason`.
 fn ignored(line: &str) -> Option<String> {
     let (name, rest) = line.strip_prefix("test ")?.split_once(" ... ignored")?;
     let reason = rest.strip_prefix(", ").unwrap_or("marked as ignored");
-    // Doc examples that are not meant to be run are no tests.
+    // Ignored doc examples are not meant to run, so they do not count as skipped tests.
     (!name.contains(" - ")).then(|| format!("{name}: {reason}"))
 }
 

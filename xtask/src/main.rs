@@ -1,6 +1,6 @@
-//! `cargo xtask`: sets up, runs, loads, measures and tests the project.
+//! `cargo xtask`: sets up, runs, benchmarks and tests the project.
 //!
-//! Nothing depends on this crate. It must not need a C library, because it is what installs them.
+//! No other crate depends on this one. It must build without C libraries, because it is the tool that installs them.
 #![forbid(unsafe_code)]
 
 mod bench;

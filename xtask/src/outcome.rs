@@ -7,7 +7,7 @@ use std::ops::AddAssign;
 pub struct Outcome {
     pub passed: u64,
     pub failed: u64,
-    /// Names of the failures. A test binary that reports only a count adds none.
+    /// Names of the failed tests or checks. May be incomplete if a test binary reports only a count.
     pub failures: Vec<String>,
     /// One `name: reason` for each skip.
     pub skipped: Vec<String>,

@@ -10,13 +10,14 @@ use crate::setup::{Installer, Purpose};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Folder for the package, instead of target/package.
+    /// Output directory for the package [default: target/package]
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Instead of the package, a folder `container` with the files of an image: see configs/kubernetes/Containerfile.
+    /// Write the files for a container image to a `container` directory instead of building a package. See
+    /// configs/kubernetes/Containerfile.
     #[arg(long)]
     container: bool,
-    /// The gateway's package instead of the engine's.
+    /// Package the gateway instead of the engine.
     #[arg(long, conflicts_with = "container")]
     gateway: bool,
 }
@@ -31,10 +32,10 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     let program = target_directory()?.join("release").join(product.name);
     let out = arguments.out.clone().map_or_else(|| target_directory().map(|target| target.join("package")), Ok)?;
     if arguments.container {
-        let folder = container::fill(&program, out.join("container"))?;
+        let directory = container::fill(&program, out.join("container"))?;
         println!(
             "{0}\nTo build the image: podman build --tag eventstream --file configs/kubernetes/Containerfile {0}",
-            folder.display()
+            directory.display()
         );
         return Ok(());
     }

@@ -27,7 +27,7 @@ pub fn build(features: &str) -> Result<Outcome> {
     })
 }
 
-/// Prints the compiler's diagnostics among cargo's JSON messages, and returns their number.
+/// Prints the compiler diagnostics found in cargo's JSON output, and returns their count.
 fn print_diagnostics(messages: impl BufRead) -> usize {
     // A file that is part of several targets repeats its diagnostics.
     let mut printed = BTreeSet::new();

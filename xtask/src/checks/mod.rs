@@ -38,11 +38,11 @@ pub struct Verify {
 #[derive(Clone, Debug)]
 struct Context {
     installer: Installer,
-    /// Cargo features of every build. They decide which system packages the build needs.
+    /// Cargo features for every build. They determine which system packages are required.
     features: &'static str,
     filter: Option<String>,
     is_full: bool,
-    /// Whether a skip fails unless it is on the list.
+    /// Whether a skip counts as a failure unless it is on the allowlist.
     is_strict: bool,
 }
 
@@ -51,7 +51,7 @@ pub fn is_ci() -> bool {
     std::env::var("CI").is_ok_and(|value| value == "true" || value == "1")
 }
 
-/// The inner loop. It installs nothing, and needs no privileges.
+/// Runs the fast checks for the edit-test cycle. Installs nothing and needs no privileges.
 pub fn check(arguments: Filter) -> Result<()> {
     let installer = Installer::FORBIDDEN;
     installer.ensure(&[Purpose::Run, Purpose::Gateway])?;

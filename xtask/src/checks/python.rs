@@ -12,7 +12,7 @@ use crate::tidy;
 
 const RUFF: &str = "ruff==0.17.8";
 const MYPY: &str = "mypy==2.5.0";
-/// Lists the files that are older than these checks.
+/// Path of the list of Python files that predate these checks and are exempt from them.
 const EXEMPT: &str = ".ci/python-exempt.txt";
 
 pub fn check(installer: Installer) -> Result<Outcome> {

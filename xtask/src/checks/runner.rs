@@ -1,6 +1,7 @@
-//! Runs tests with cargo-nextest where it is installed, and with `cargo test` elsewhere.
+//! Runs tests with cargo-nextest if it is installed, and with `cargo test` otherwise.
 //!
-//! nextest gives each test a process and a timeout, and runs tests of different binaries in parallel; see `.config/nextest.toml`.
+//! nextest runs each test in its own process with a timeout, and runs test binaries in parallel. See
+//! `.config/nextest.toml`.
 
 use std::process::{Command, Stdio};
 
@@ -17,9 +18,9 @@ pub struct Selection<'a> {
     /// Cargo's target options, such as `--lib`.
     pub targets: &'a [&'a str],
     pub features: &'a str,
-    /// A test runs if its name contains one of these. If there are none, all tests run.
+    /// Substrings of the test names to run. If empty, all tests run.
     pub filters: &'a [&'a str],
-    /// A test does not run if its name contains one of these.
+    /// Substrings of the test names to skip.
     pub skips: &'a [&'a str],
     pub environment: &'a [(&'a str, &'a str)],
 }
@@ -63,7 +64,8 @@ pub fn count(command: &mut Command) -> Result<Outcome> {
     concluded(outcome, command, status)
 }
 
-/// Adds a failure if the command failed although no test did, as it does when the build fails, or if no test ran.
+/// Records a failure if the command failed without a failing test, for example on a build error. Returns an error if no
+/// test ran.
 fn concluded(mut outcome: Outcome, command: &Command, status: std::process::ExitStatus) -> Result<Outcome> {
     if !status.success() && outcome.failed == 0 {
         outcome += Outcome::failure(format!("`{}`: {status}", shown(command)));
@@ -72,8 +74,8 @@ fn concluded(mut outcome: Outcome, command: &Command, status: std::process::Exit
 }
 
 fn read_junit(xml: &str) -> Result<Outcome> {
-    let report =
-        roxmltree::Document::parse(xml).map_err(|error| Error::failed(format!("nextest's report: {error}")))?;
+    let report = roxmltree::Document::parse(xml)
+        .map_err(|error| Error::failed(format!("cannot parse nextest's report: {error}")))?;
     let mut outcome = Outcome::default();
     for case in report.descendants().filter(|node| node.has_tag_name("testcase")) {
         let child = |tag| case.children().find(|node| node.has_tag_name(tag));
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_program_that_breaks_off_is_a_failure() {
+    fn a_crashed_test_binary_is_a_failure() {
         let outcome = counted("echo 'test result: ok. 2 passed; 0 failed'; exit 101");
         assert_eq!((outcome.passed, outcome.failed), (2, 1));
         assert!(outcome.failures[0].contains("101"), "{:?}", outcome.failures);

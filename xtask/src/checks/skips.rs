@@ -1,4 +1,5 @@
-//! The skips that CI accepts. Any other skip fails, so a machine that loses XDP or a tool does not stay green.
+//! Enforces the allowlist of skipped tests in CI. Any other skip fails, so CI cannot stay green after a machine loses
+//! XDP support or a tool.
 
 use eventstream_support::process::workspace_root;
 

@@ -1,4 +1,4 @@
-//! The steps of `check`, `test` and `verify`, quick ones first.
+//! The steps of `check`, `test` and `verify`, ordered with the fastest first.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,15 +14,17 @@ use crate::setup::{Purpose, nightly};
 use crate::verification::{self, Sanitizer};
 use crate::{ebpf, vm};
 
-/// Time for each fuzz target. That is enough to reach the parser's limits from the seeds, which are frames at those limits.
+/// Time limit per fuzz target. This is enough to reach the parser's limits, because the seed frames are already at
+/// those limits.
 const FUZZ_SECONDS: u32 = 20;
-/// Simulated clusters. A seeded fault shows within some hundreds. The rarest real faults took several thousand.
+/// Number of clusters to simulate. An injected bug shows up within a few hundred runs, and the rarest real bugs took
+/// several thousand.
 const CLUSTERS: &str = "1000";
 const CLUSTERS_FULL: &str = "10000";
 
 const CHAOS_TESTS: &str = "cluster::chaos::";
 
-/// Modules of the `system` tests. The step `servers` runs all others.
+/// The `system` test modules that have their own steps. The `servers` step runs all other modules.
 const BROWSER_TESTS: [&str; 2] = ["admin_page::", "live_page::"];
 const PACKAGE_TESTS: [&str; 3] = ["package::", "kubernetes::", "releases::"];
 
@@ -76,7 +78,7 @@ pub const TEST: &[Step] = &[
 pub const VERIFY: &[Step] = &[
     step("simulator", "the replicated stream under faults", &[], simulator),
     step("chaos", "a cluster of real processes under random faults", &[], chaos),
-    step("ebpf", "the committed XDP programs against their sources", &[Purpose::Ebpf], ebpf_objects),
+    step("ebpf", "checks that the committed XDP programs match their sources", &[Purpose::Ebpf], ebpf_objects),
     step("models", "the lock-free code under loom and shuttle", &[], models),
     step(
         "sanitizers",
@@ -97,7 +99,8 @@ pub const VERIFY: &[Step] = &[
     step("vm", "real NIC drivers and other kernels, emulated", &[], |context| vm::check(context.is_full)),
 ];
 
-/// Steps that only `verify --full` runs, unless they are named. Other features mean that every dependency is checked again.
+/// Steps that run only with `verify --full` or when named explicitly. They use different features, so every dependency
+/// must be checked again.
 pub const FULL: &[Step] = &[step("embedding", "the library without the `cli` feature", &[], embedding)];
 
 fn checked(command: &mut Command) -> Result<Outcome> {
@@ -105,7 +108,8 @@ fn checked(command: &mut Command) -> Result<Outcome> {
     visible(command).map(|()| Outcome::pass())
 }
 
-/// Runs in a child, because it checks the manual against this program's whole command line, which this module does not know.
+/// Runs `tidy` in a child process, because it needs xtask's full command-line definition, which this module cannot
+/// access.
 fn tidy(_: &Context) -> Result<Outcome> {
     let xtask = std::env::current_exe().map_err(|error| Error::of_io("the path of xtask", &error))?;
     checked(Command::new(xtask).arg("tidy"))
@@ -127,7 +131,7 @@ fn unit_tests(context: &Context) -> Result<Outcome> {
 }
 
 fn all_tests(context: &Context) -> Result<Outcome> {
-    // Nothing is left to do here, unless the lints were skipped.
+    // This is a no-op unless the clippy step was skipped.
     build(context, &["--examples"])?;
     // The driver tests are marked as ignored, which `cargo test` would report as skips. The step `vm` runs them.
     let skips = &["drivers::", CHAOS_TESTS];
@@ -145,13 +149,13 @@ fn embedding(_: &Context) -> Result<Outcome> {
     checked(cargo().args(["check", "--package", "eventstream", "--no-default-features"]))
 }
 
-/// The test prints the seed that fails, and how to replay it.
+/// Runs the cluster simulator. On failure, the test prints the seed and how to replay it.
 fn simulator(context: &Context) -> Result<Outcome> {
     let environment = &[("SEEDS", if context.is_full { CLUSTERS_FULL } else { CLUSTERS })];
     Selection { filters: &["simulator::tests::seeds"], environment, ..selection(context, &["--lib"]) }.run_with_cargo()
 }
 
-/// Runs without nextest, whose timeout 30 seeds would exceed.
+/// Runs the chaos tests with `cargo test`, because 30 seeds would exceed nextest's timeout.
 fn chaos(context: &Context) -> Result<Outcome> {
     const TARGETS: &[&str] = &["--test", "engine"];
     build(context, TARGETS)?;
@@ -159,7 +163,8 @@ fn chaos(context: &Context) -> Result<Outcome> {
     Selection { filters: &[CHAOS_TESTS], environment, ..selection(context, TARGETS) }.run_with_cargo()
 }
 
-/// Another compiler produces other bytes, which proves nothing. Its objects then have to pass the same tests.
+/// Rebuilds the XDP programs and compares them with the committed objects. A different compiler may produce different
+/// bytes, so on a mismatch the rebuilt objects must pass the steering tests instead.
 fn ebpf_objects(context: &Context) -> Result<Outcome> {
     let root = workspace_root();
     ebpf::build(&root, true).map_err(Error::Failed)?;
@@ -187,7 +192,7 @@ fn models(_: &Context) -> Result<Outcome> {
 fn sanitizers(_: &Context) -> Result<Outcome> {
     let version = capture(nightly("rustc").arg("-vV"))?;
     let host = version.lines().find_map(|line| line.strip_prefix("host: "));
-    let host = host.ok_or_else(|| Error::failed("`rustc -vV` prints no host"))?;
+    let host = host.ok_or_else(|| Error::failed("cannot find the host triple in the output of `rustc -vV`"))?;
     let mut outcome = Outcome::default();
     for sanitizer in [Sanitizer::Thread, Sanitizer::Address] {
         outcome += count(&mut sanitizer.tests(host)?)?;
@@ -211,7 +216,7 @@ fn fuzz(_: &Context) -> Result<Outcome> {
         let arguments = ["run", target, &found, &seeds, "--", &seconds, "-verbosity=0", "-print_final_stats=1"];
         outcome += checked(&mut cargo_fuzz(&arguments))?;
     }
-    if outcome == Outcome::default() { Err(Error::failed("there is no fuzz target")) } else { Ok(outcome) }
+    if outcome == Outcome::default() { Err(Error::failed("no fuzz targets found")) } else { Ok(outcome) }
 }
 
 fn benches(context: &Context) -> Result<Outcome> {

@@ -1,4 +1,4 @@
-//! Keys, each as soon as it is pressed.
+//! Reads key presses from the terminal without waiting for Enter.
 
 use std::io::{IsTerminal as _, Read as _, stdin};
 use std::sync::mpsc::{Receiver, channel};
@@ -6,14 +6,14 @@ use std::sync::mpsc::{Receiver, channel};
 use eventstream_support::{Error, Result};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
-/// Dropped, the terminal is as it was.
+/// A source of key presses. Restores the terminal settings when dropped.
 pub struct Keys {
     before: Termios,
     pub pressed: Receiver<char>,
 }
 
 impl Keys {
-    /// `None` where there is no terminal.
+    /// Starts reading keys. Returns `None` if stdin is not a terminal.
     pub fn listen() -> Result<Option<Self>> {
         if !stdin().is_terminal() {
             return Ok(None);
@@ -21,7 +21,7 @@ impl Keys {
         let failed = |error: rustix::io::Errno| Error::of_io("terminal", &error.into());
         let before = tcgetattr(stdin()).map_err(failed)?;
         let mut settings = before.clone();
-        // Ctrl-c still is a signal.
+        // Leave `ISIG` set, so that Ctrl-C still raises SIGINT.
         settings.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
         tcsetattr(stdin(), OptionalActions::Now, &settings).map_err(failed)?;
         let (press, pressed) = channel();

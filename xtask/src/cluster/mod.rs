@@ -1,6 +1,7 @@
-//! `cargo xtask cluster`: three engines on hosts of their own, with load, and faults at the press of a key.
+//! `cargo xtask cluster`: runs three engines under load on separate virtual hosts, and injects faults on key presses.
 //!
-//! At the end everything is healed, and the books are checked: each event that was sent is acknowledged, and in the stream of all nodes once.
+//! Before exiting, it reverts all faults and checks that every event sent was acknowledged and appears exactly once in
+//! each node's stream.
 
 mod keys;
 mod node;
@@ -22,23 +23,25 @@ use node::Node;
 use sender::Sender;
 
 const NODES: usize = 3;
-/// Between two faults that are named beforehand: longer than an election.
+/// Interval between the faults given with `--faults`. Longer than a leader election.
 const FAULT_TIME: Duration = Duration::from_secs(3);
-/// Interval between two lines about the nodes.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
-const KEYS_LOOKED_FOR_EVERY: Duration = Duration::from_millis(50);
-/// For the nodes to find each other, and to catch up at the end.
-const PATIENCE: Duration = Duration::from_secs(60);
-const HELP: &str = "Press k and a node's number to kill or start it, p to pause it or let it go on, c to cut it off or connect it. q ends.";
+/// Interval between status lines.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout for the first leader election, and for the nodes to catch up before shutdown.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const HELP: &str = "Press a key, then a node number: k kills or restarts, p pauses or resumes, c disconnects or reconnects. Press q \
+ to quit.";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Arguments {
-    /// Do these things instead of waiting for keys, 3 s apart, and end: k1,k1,c2,c2 kills and starts node 1, and cuts node 2 off and connects it.
+    /// Inject these faults 3 s apart and exit, instead of reading keys. For example, k1,k1,c2,c2 kills and restarts
+    /// node 1, then disconnects and reconnects node 2.
     #[arg(long, value_name = "FAULTS", value_delimiter = ',')]
     pub faults: Vec<Fault>,
 }
 
-/// Something that is done to a node, or undone.
+/// A fault to toggle on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
     kind: Kind,
@@ -77,50 +80,51 @@ impl FromStr for Fault {
         let mut keys = text.chars();
         let fault = keys.next().and_then(Kind::of).and_then(|kind| Self::of(kind, keys.next()?));
         let fault = fault.filter(|_| keys.next().is_none());
-        fault.ok_or_else(|| format!("`{text}` is not k, p or c with the number of a node, such as k1"))
+        fault.ok_or_else(|| format!("invalid fault `{text}`: expected k, p or c followed by a node number, such as k1"))
     }
 }
 
 pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     let binary = &build::release(installer, Tools::Blast, false)?.eventstream;
     let stop = Stop::on_signals()?;
-    let folder = std::env::temp_dir().join(format!("eventstream-cluster-{}", std::process::id()));
+    let directory = std::env::temp_dir().join(format!("eventstream-cluster-{}", std::process::id()));
     let network = Network::create(NODES)?;
-    let result = play(arguments, binary, &folder, &network, &stop);
+    let result = play(arguments, binary, &directory, &network, &stop);
     drop(network);
-    let _ = std::fs::remove_dir_all(folder);
+    let _ = std::fs::remove_dir_all(directory);
     result
 }
 
-fn play(arguments: &Arguments, binary: &Path, folder: &Path, network: &Network, stop: &Stop) -> Result<()> {
-    let mut nodes = (0..NODES).map(|host| Node::new(host, NODES, binary, folder)).collect::<Result<Vec<_>>>()?;
+fn play(arguments: &Arguments, binary: &Path, directory: &Path, network: &Network, stop: &Stop) -> Result<()> {
+    let mut nodes = (0..NODES).map(|host| Node::new(host, NODES, binary, directory)).collect::<Result<Vec<_>>>()?;
     nodes.iter_mut().try_for_each(|node| node.start(network))?;
     wait_for("a leader", &nodes, |nodes| {
         nodes.iter().all(|node| node.cluster().is_some_and(|cluster| cluster["leader"].is_u64()))
     })?;
     let senders = (0..NODES).map(|host| Sender::start(network, host, binary)).collect::<Result<Vec<_>>>()?;
     if arguments.faults.is_empty() {
-        let keys = Keys::listen()?.ok_or_else(|| Error::failed("there is no terminal for keys: name --faults"))?;
+        let keys = Keys::listen()?
+            .ok_or_else(|| Error::failed("standard input is not a terminal; use --faults to run non-interactively"))?;
         println!("{HELP}");
         take_keys(&keys, &mut nodes, &senders, network, stop)?;
     } else {
         for fault in &arguments.faults {
-            tell(&nodes, &senders);
+            print_status(&nodes, &senders);
             apply(*fault, &mut nodes, network)?;
             if !sleep(FAULT_TIME, stop) {
                 break;
             }
         }
     }
-    println!("Healing everything, and waiting for the senders.");
+    println!("Reverting all faults and waiting for the senders to finish.");
     nodes.iter_mut().try_for_each(|node| node.heal(network))?;
     settle(nodes, senders)
 }
 
 fn take_keys(keys: &Keys, nodes: &mut [Node], senders: &[Sender], network: &Network, stop: &Stop) -> Result<()> {
-    let (mut kind, mut told) = (None, Instant::now());
+    let (mut kind, mut last_status) = (None, Instant::now());
     while !stop.requested() {
-        match keys.pressed.recv_timeout(KEYS_LOOKED_FOR_EVERY) {
+        match keys.pressed.recv_timeout(POLL_INTERVAL) {
             Ok('q') => break,
             Ok(key) => match kind.take().and_then(|kind| Fault::of(kind, key)) {
                 Some(fault) => apply(fault, nodes, network)?,
@@ -128,9 +132,9 @@ fn take_keys(keys: &Keys, nodes: &mut [Node], senders: &[Sender], network: &Netw
             },
             Err(_) => {}
         }
-        if told.elapsed() >= TOLD_EVERY {
-            tell(nodes, senders);
-            told = Instant::now();
+        if last_status.elapsed() >= STATUS_INTERVAL {
+            print_status(nodes, senders);
+            last_status = Instant::now();
         }
     }
     Ok(())
@@ -147,36 +151,36 @@ fn apply(fault: Fault, nodes: &mut [Node], network: &Network) -> Result<()> {
     Ok(())
 }
 
-fn tell(nodes: &[Node], senders: &[Sender]) {
+fn print_status(nodes: &[Node], senders: &[Sender]) {
     let nodes: Vec<String> = nodes.iter().map(Node::describe).collect();
     let acknowledged: u64 = senders.iter().map(Sender::acknowledged).sum();
     println!("{} | {acknowledged} acknowledged", nodes.join(" | "));
 }
 
-/// Ends the senders and the engines, and compares their counts.
+/// Stops the senders and the engines, and compares their event counts.
 fn settle(mut nodes: Vec<Node>, senders: Vec<Sender>) -> Result<()> {
     let counts = senders.into_iter().map(Sender::finish).collect::<Result<Vec<_>>>()?;
     let (sent, acknowledged) = counts.iter().fold((0, 0), |sum, count| (sum.0 + count.0, sum.1 + count.1));
-    wait_for("equal logs", &nodes, |nodes| {
+    wait_for("all nodes to catch up", &nodes, |nodes| {
         nodes.iter().all(|node| node.cluster().is_some_and(|cluster| cluster["next_offset"] == sent))
     })?;
     print!("{}", capture(&mut nodes[0].command(&["cluster", "verify"]))?);
     let reports = nodes.iter_mut().map(Node::stop).collect::<Result<Vec<_>>>()?;
     println!("{sent} events sent, {acknowledged} acknowledged, {sent} in the stream of each node.");
     if acknowledged != sent || reports.iter().any(|report| report["ledger"]["balanced"] != true) {
-        return Err(Error::failed("the books do not balance"));
+        return Err(Error::failed("some events were not acknowledged, or a node's ledger does not balance"));
     }
     Ok(())
 }
 
 fn wait_for(what: &str, nodes: &[Node], is_so: impl Fn(&[Node]) -> bool) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while !is_so(nodes) {
         if Instant::now() >= until {
             let nodes: Vec<String> = nodes.iter().map(Node::describe).collect();
-            return Err(Error::failed(format!("waited in vain for {what}; {}", nodes.join("; "))));
+            return Err(Error::failed(format!("timed out waiting for {what}; {}", nodes.join("; "))));
         }
-        std::thread::sleep(KEYS_LOOKED_FOR_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! One of the engines, and what is done to it.
+//! Controls one node of the demo cluster and injects faults into it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,67 +12,67 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 const PEER_PORT: u16 = 7400;
-/// A drain is bounded by the engine's own configuration, which is shorter.
-const DRAINED_WITHIN: Duration = Duration::from_secs(60);
+/// Shutdown timeout. Longer than the engine's own drain timeout.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Node {
     host: usize,
     binary: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     child: Option<Child>,
     is_paused: bool,
     is_cut: bool,
 }
 
 impl Node {
-    pub fn new(host: usize, count: usize, binary: &Path, folder: &Path) -> Result<Self> {
-        let folder = folder.join(format!("node-{}", host + 1));
+    pub fn new(host: usize, count: usize, binary: &Path, directory: &Path) -> Result<Self> {
+        let directory = directory.join(format!("node-{}", host + 1));
         let node = |host: usize| format!("    - {{id: {}, address: '{}:{PEER_PORT}'}}\n", host + 1, address(host));
         let nodes: String = (0..count).map(node).collect();
         let config = format!(
             "listen: {{udp_port: {UDP_PORT}, tcp_port: {TCP_PORT}}}\nadmin: {{enabled: false}}\nlog: {{level: error}}\n\
              control: {{socket: {0}/control.sock}}\nstorage: {{directory: {0}/data}}\n\
              cluster:\n  topics: ['orders/#']\n  node: {1}\n  nodes:\n{nodes}",
-            folder.display(),
+            directory.display(),
             host + 1
         );
-        let written = fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join("config.yaml"), config));
-        written.map_err(|error| Error::of_io(&folder.display().to_string(), &error))?;
-        Ok(Self { host, binary: binary.to_owned(), folder, child: None, is_paused: false, is_cut: false })
+        let written = fs::create_dir_all(&directory).and_then(|()| fs::write(directory.join("config.yaml"), config));
+        written.map_err(|error| Error::of_io(&directory.display().to_string(), &error))?;
+        Ok(Self { host, binary: binary.to_owned(), directory, child: None, is_paused: false, is_cut: false })
     }
 
     pub fn start(&mut self, network: &Network) -> Result<()> {
         let mut command = network.command(self.host, &self.binary);
-        command.args(["run", "--quiet", "--config"]).arg(self.folder.join("config.yaml"));
+        command.args(["run", "--quiet", "--config"]).arg(self.directory.join("config.yaml"));
         command.arg("--report").arg(self.report_file()).stdout(Stdio::null());
         self.child = Some(command.spawn().map_err(|error| Error::of_io("start an engine", &error))?);
         Ok(())
     }
 
-    /// Kills the engine, or starts it if it does not run.
+    /// Kills the engine, or starts it if it is not running.
     pub fn kill(&mut self, network: &Network) -> Result<()> {
         let Some(mut child) = self.child.take() else { return self.start(network) };
         self.is_paused = false;
         child.kill().and_then(|()| child.wait()).map(drop).map_err(|error| Error::of_io("kill an engine", &error))
     }
 
-    /// Stops the engine as a machine that hangs does, or lets it go on.
+    /// Suspends the engine to simulate a hung machine, or resumes it.
     pub fn pause(&mut self) {
         if let Some(child) = &self.child {
             self.is_paused = !self.is_paused;
             let signal = if self.is_paused { Signal::STOP } else { Signal::CONT };
-            // It may have ended.
+            // The process may have exited already.
             let _ = kill_process(Pid::from_child(child), signal);
         }
     }
 
-    /// Cuts the host off the network, or connects it again.
+    /// Disconnects the host from the network, or reconnects it.
     pub fn cut(&mut self, network: &Network) -> Result<()> {
         self.is_cut = !self.is_cut;
         network.connect(self.host, !self.is_cut)
     }
 
-    /// Undoes all that was done.
+    /// Reverts all faults on this node.
     pub fn heal(&mut self, network: &Network) -> Result<()> {
         if self.is_paused {
             self.pause();
@@ -83,21 +83,21 @@ impl Node {
         if self.child.is_none() { self.start(network) } else { Ok(()) }
     }
 
-    /// `eventstream` with this engine's configuration.
+    /// Returns an `eventstream` command that uses this node's configuration.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
-        command.args(arguments).arg("--config").arg(self.folder.join("config.yaml"));
+        command.args(arguments).arg("--config").arg(self.directory.join("config.yaml"));
         command
     }
 
-    /// The report's part about the cluster, if the engine answers.
+    /// Returns the `cluster` section of the status report, or `None` if the engine does not respond.
     pub fn cluster(&self) -> Option<Value> {
         let answers = self.child.is_some() && !self.is_paused;
         let text = answers.then(|| capture(&mut self.command(&["status", "--json"])).ok()).flatten()?;
         serde_json::from_str::<Value>(&text).ok().map(|mut report| report["cluster"].take())
     }
 
-    /// In a few words.
+    /// Returns a one-line summary of the node's state.
     pub fn describe(&self) -> String {
         let number = self.host + 1;
         let state = match self.cluster() {
@@ -109,21 +109,21 @@ impl Node {
             }
             _ => "starting".to_owned(),
         };
-        let cut = if self.is_cut { ", cut off" } else { "" };
+        let cut = if self.is_cut { ", disconnected" } else { "" };
         format!("node {number}: {state}{cut}")
     }
 
-    /// Drains the engine, and gives its last report.
+    /// Shuts down the engine gracefully and returns its final report.
     pub fn stop(&mut self) -> Result<Value> {
         if let Some(mut child) = self.child.take() {
-            terminate(&mut child, DRAINED_WITHIN)?;
+            terminate(&mut child, DRAIN_TIMEOUT)?;
         }
         let text =
             fs::read_to_string(self.report_file()).map_err(|error| Error::of_io("the engine's report", &error))?;
-        serde_json::from_str(&text).map_err(|error| Error::failed(format!("the engine's report: {error}")))
+        serde_json::from_str(&text).map_err(|error| Error::failed(format!("cannot parse the engine's report: {error}")))
     }
 
     fn report_file(&self) -> PathBuf {
-        self.folder.join("report.json")
+        self.directory.join("report.json")
     }
 }

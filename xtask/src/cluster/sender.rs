@@ -1,4 +1,4 @@
-//! `eventstream send` on a node's host: it sends again what the node has not acknowledged, for as long as that takes.
+//! Runs `eventstream send` on a node's host. It resends events until the node acknowledges them.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Stdio};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use eventstream_support::testbed::network::Network;
 use eventstream_support::{Error, Result, TCP_PORT};
 
-/// Events in one go, and the time between two.
+/// Number of events per burst. Bursts are `PAUSE` apart.
 const BURST: u64 = 100;
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -26,11 +26,11 @@ impl Sender {
     pub fn start(network: &Network, host: usize, binary: &std::path::Path) -> Result<Self> {
         let mut command = network.command(host, binary);
         command.args(["send", "--json", "--timeout", "86400", "--address", &format!("127.0.0.1:{TCP_PORT}")]);
-        // It would tell of each connection that breaks.
+        // Discard stderr, which would report every broken connection.
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().map_err(|error| Error::of_io("start a sender", &error))?;
         let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
-            return Err(Error::failed("a sender has no input or output"));
+            return Err(Error::failed("the sender's stdin or stdout is not piped"));
         };
         let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let is_over = stop.clone();
@@ -68,7 +68,7 @@ impl Sender {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Ends it once everything is acknowledged. Gives the numbers of events sent and acknowledged.
+    /// Stops generating events and waits for the remaining acks. Returns the numbers of events sent and acknowledged.
     pub fn finish(mut self) -> Result<(u64, u64)> {
         self.stop.store(true, Ordering::Relaxed);
         let failed = |_| Error::failed("a sender's thread has panicked");

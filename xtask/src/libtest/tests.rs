@@ -1,6 +1,6 @@
 use super::*;
 
-/// What libtest prints with `--show-output` of a program whose tests do one of everything.
+/// Sample libtest output with `--show-output`, covering every kind of test result.
 const ONE_OF_EACH: &str = "
 running 6 tests
 test group::fails ... FAILED
@@ -44,8 +44,8 @@ test result: FAILED. 3 passed; 2 failed; 1 ignored; 0 measured; 0 filtered out; 
 
 ";
 
-/// And of one whose tests all pass.
-const ALL_WELL: &str = "
+/// Sample output of a binary whose tests all pass.
+const ALL_PASSED: &str = "
 running 2 tests
 test a ... ok
 test b ... ok
@@ -64,7 +64,7 @@ test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fini
 
 ";
 
-/// One thread: the harness has begun the line when the test writes past it.
+/// Sample single-threaded output, where a test's `SKIPPED` notice follows its name on the same line.
 const ONE_THREAD: &str = "
 running 2 tests
 test group::fails ... SKIPPED: group::fails: no rights for half of it
@@ -86,7 +86,7 @@ test result: FAILED. 1 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out; 
 fn read(text: &str) -> (Outcome, Vec<String>) {
     let mut run = TestRun::default();
     let shown = text.lines().flat_map(|line| run.read(line)).collect();
-    (run.end(), shown)
+    (run.finish(), shown)
 }
 
 #[test]
@@ -105,22 +105,22 @@ fn failed_tests_are_named_and_only_their_output_is_shown() {
 }
 
 #[test]
-fn of_tests_that_pass_one_line_is_shown() {
-    let (outcome, shown) = read(ALL_WELL);
+fn passing_tests_print_one_summary_line() {
+    let (outcome, shown) = read(ALL_PASSED);
     assert_eq!(outcome, Outcome { passed: 2, ..Outcome::default() });
     assert_eq!(shown, ["ok. 2 passed; 0 failed; 0 ignored"]);
 }
 
 #[test]
 fn programs_are_added_up() {
-    let (outcome, shown) = read(&[ALL_WELL, ONE_OF_EACH, ALL_WELL].concat());
+    let (outcome, shown) = read(&[ALL_PASSED, ONE_OF_EACH, ALL_PASSED].concat());
     assert_eq!((outcome.passed, outcome.failed, outcome.skipped.len()), (6, 2, 2));
     assert_eq!(outcome.failures.len(), 2);
     assert_eq!(shown.iter().filter(|line| line.contains("a failed test's words")).count(), 1);
 }
 
 #[test]
-fn a_failure_behind_a_skip_on_its_line_is_named() {
+fn a_failure_after_a_skip_notice_is_reported() {
     let (outcome, shown) = read(ONE_THREAD);
     assert_eq!((outcome.failed, outcome.failures), (1, vec!["group::fails".to_owned()]));
     assert!(shown.contains(&"| the other half's words".to_owned()), "{shown:?}");
@@ -128,9 +128,9 @@ fn a_failure_behind_a_skip_on_its_line_is_named() {
 }
 
 #[test]
-fn a_program_that_breaks_off_is_a_failure() {
+fn a_missing_result_line_is_a_failure() {
     let broken = "\nrunning 2 tests\ntest a ... ok\n";
-    for text in [broken.to_owned(), [broken, ALL_WELL].concat()] {
+    for text in [broken.to_owned(), [broken, ALL_PASSED].concat()] {
         let (outcome, _) = read(&text);
         assert_eq!((outcome.failed, outcome.failures.len()), (1, 1), "{text}");
         assert!(outcome.failures[0].contains("2 tests"), "{:?}", outcome.failures);
@@ -138,7 +138,7 @@ fn a_program_that_breaks_off_is_a_failure() {
 }
 
 #[test]
-fn a_skip_is_seen_wherever_a_test_may_say_it() {
+fn skip_notices_are_parsed_in_both_positions() {
     assert_eq!(skipped("SKIPPED: a: no rights"), Some("a: no rights"));
     assert_eq!(skipped("test a ... SKIPPED: a: no rights"), Some("a: no rights"));
     assert_eq!(skipped("test a ... ok"), None);

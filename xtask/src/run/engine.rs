@@ -1,4 +1,4 @@
-//! The engine as a child process: start, wait until it listens, read its ledger, end.
+//! Runs the engine as a child process: starts it, waits until it is ready, queries its ledger and shuts it down.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
@@ -15,12 +15,13 @@ use serde_json::Value;
 use super::screen;
 
 const READY: &str = "READY";
-/// Only status lines contain this.
+/// A substring that occurs only in the engine's status lines.
 const STATUS_MARK: &str = " dgram/s ";
-/// Registering memory and loading programs takes well under a second; a verifier on a busy machine takes longer.
-const READY_WITHIN: Duration = Duration::from_secs(30);
-/// A drain is bounded by the engine's own configuration, which is shorter.
-const DRAINED_WITHIN: Duration = Duration::from_secs(60);
+/// Startup timeout. Registering memory and loading XDP programs normally takes well under a second, but the verifier is
+/// slower on a busy machine.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Shutdown timeout. Longer than the engine's own drain timeout.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -75,20 +76,20 @@ impl Engine {
         Ok(Engine { settings, child, ready, relays })
     }
 
-    /// Until everything listens. Returns the line that says so; `None` when a stop was asked for before.
+    /// Waits for the engine's `READY` line and returns it. Returns `None` if a stop is requested first.
     pub fn wait_until_ready(&mut self, stop: &Stop) -> Result<Option<String>> {
-        let deadline = Instant::now() + READY_WITHIN;
+        let deadline = Instant::now() + READY_TIMEOUT;
         while !stop.requested() {
             match self.ready.recv_timeout(Duration::from_millis(50)) {
                 Ok(line) => return Ok(Some(line)),
-                // Disconnected means that the output is closed, which an engine that ends does first.
+                // `Disconnected` means that the engine closed its stdout and is exiting. The check below handles that.
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {}
             }
             if let Some(status) = self.exited()? {
-                return Err(Error::failed(format!("the engine ended before it was ready: {status}")));
+                return Err(Error::failed(format!("the engine exited before it was ready: {status}")));
             }
             if Instant::now() > deadline {
-                return Err(Error::failed(format!("the engine was not ready within {} s", READY_WITHIN.as_secs())));
+                return Err(Error::failed(format!("the engine was not ready within {} s", READY_TIMEOUT.as_secs())));
             }
         }
         Ok(None)
@@ -98,7 +99,7 @@ impl Engine {
         self.child.try_wait().map_err(|error| Error::of_io("wait for the engine", &error))
     }
 
-    /// The live ledger, with the keys of the report.
+    /// Returns the engine's current status, in the same format as its final report.
     pub fn status(&self) -> Result<Value> {
         let mut command = std::process::Command::new(&self.settings.binary);
         command.args(["status", "--json"]);
@@ -106,12 +107,12 @@ impl Engine {
             command.arg("--config").arg(&self.settings.config);
         }
         let text = capture(&mut command)?;
-        serde_json::from_str(&text).map_err(|error| Error::failed(format!("the engine's status: {error}")))
+        serde_json::from_str(&text).map_err(|error| Error::failed(format!("cannot parse the engine's status: {error}")))
     }
 
-    /// Asks the engine to drain, and waits for its end and its last words.
+    /// Shuts down the engine gracefully, and waits for it to exit and for its remaining output.
     pub fn stop(mut self) -> Result<ExitStatus> {
-        let status = process::terminate(&mut self.child, DRAINED_WITHIN)?;
+        let status = process::terminate(&mut self.child, DRAIN_TIMEOUT)?;
         Ok(status)
     }
 }
@@ -119,14 +120,14 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         if let Ok(None) = self.child.try_wait() {
-            let _ = process::terminate(&mut self.child, DRAINED_WITHIN);
+            let _ = process::terminate(&mut self.child, DRAIN_TIMEOUT);
         }
-        // The engine's last lines, such as the reason why it did not start, come before anything that is printed next.
+        // Flush the engine's remaining output, such as a startup error, before printing anything else.
         self.relays.drain(..).for_each(|relay| drop(relay.join()));
     }
 }
 
-/// Passes each line from `pipe` to `show`, on a thread of its own.
+/// Spawns a thread that passes each line from `pipe` to `show`.
 fn relay(
     pipe: Option<impl Read + Send + 'static>,
     mut show: impl FnMut(&str) + Send + 'static,
@@ -135,7 +136,7 @@ fn relay(
     Some(thread::spawn(move || lines.for_each(|line| show(&String::from_utf8_lossy(&line)))))
 }
 
-/// Looks for `key=HOST:PORT` in the line that says the engine is ready.
+/// Returns the port of the `key=HOST:PORT` entry in the `READY` line.
 pub fn port_of(ready: &str, key: &str) -> Option<u16> {
     let value = ready.split_whitespace().find_map(|word| word.strip_prefix(key)?.strip_prefix('='))?;
     value.rsplit(':').next()?.trim_end_matches([',', ';']).parse().ok()
@@ -148,16 +149,16 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
-    fn fake(folder: &Path, script: &str) -> Settings {
-        let binary = folder.join("eventstream");
+    fn fake(directory: &Path, script: &str) -> Settings {
+        let binary = directory.join("eventstream");
         write_script(&binary, script);
-        let report = folder.join("report.json");
-        let config = folder.join("config.yaml");
+        let report = directory.join("report.json");
+        let config = directory.join("config.yaml");
         Settings { binary, config, config_is_default: true, iface: None, cpus: None, report, is_verbose: false }
     }
 
     #[test]
-    fn an_engine_is_waited_for_asked_and_drained() {
+    fn engine_starts_reports_status_and_drains() {
         let scratch = tempfile::tempdir().unwrap();
         let settings = fake(
             scratch.path(),

@@ -1,7 +1,8 @@
-//! `cargo xtask run`: the whole engine on this machine, with one command.
+//! `cargo xtask run`: builds and runs the engine on this machine.
 //!
-//! With `--iface` it uses that interface. Otherwise it builds a testbed and loads it, or without the rights for that, runs on loopback
-//! with the kernel's UDP socket. At the end it stops the load first, then the engine, then the network, also after a signal.
+//! With `--iface`, the engine uses that interface. Otherwise, this creates a veth testbed and sends load over it.
+//! Without the privileges for a testbed, it falls back to UDP sockets on loopback. On exit, including after a signal,
+//! it stops the load, then the engine, and then removes the testbed.
 
 mod engine;
 mod phase;
@@ -28,11 +29,12 @@ use self::report::PhaseResult;
 use crate::build::{self, Binaries, Tools};
 use crate::setup::Installer;
 
-/// Long enough to see the status line move in each phase.
+/// Default duration of the demo, long enough to show several status updates per phase.
 const DEMO_SECONDS: f64 = 30.0;
-/// What is on its way when the load ends is given this long to arrive.
+/// Maximum time to wait for in-flight events after the load stops.
 const SETTLE: Duration = Duration::from_secs(3);
-/// An overload state has a least time it lasts, which is a matter of configuration; seconds are usual.
+/// Maximum time to wait for the engine to leave an overload state. Each state has a configurable minimum duration,
+/// typically a few seconds.
 const RECOVERY: Duration = Duration::from_secs(10);
 const SETTLE_STEP: Duration = Duration::from_millis(100);
 const NEXT_STEPS: &str = "\
@@ -44,16 +46,16 @@ Try next:
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Arguments {
-    /// Run on this interface, without load. Default: build a veth pair and load it.
+    /// Run on this interface and generate no load. By default, the engine runs under load on a new veth pair.
     #[arg(long, value_name = "IF")]
     pub iface: Option<String>,
     /// The engine's configuration [default: configs/default.yaml]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Stop after this time. Default: after 30 s of load; without load, at ctrl-c.
+    /// Stop after this many seconds. The default is 30 with load; without load, the engine runs until Ctrl-C.
     #[arg(long, value_name = "N", value_parser = positive)]
     pub seconds: Option<f64>,
-    /// Write the report as JSON: what was sent, and the outcomes.
+    /// Write a JSON report of the events sent and their outcomes to this file.
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
     /// Generate no load, so that you can use your own clients.
@@ -73,56 +75,57 @@ fn positive(text: &str) -> std::result::Result<f64, String> {
 
 /// The network that the engine runs on.
 #[derive(Debug)]
-enum Ground {
+enum Network {
     Interface(String),
     Testbed(Testbed),
     Loopback,
 }
 
-impl Ground {
+impl Network {
     fn iface(&self) -> Option<&str> {
         match self {
-            Ground::Interface(name) => Some(name),
-            Ground::Testbed(testbed) => Some(&testbed.iface),
-            Ground::Loopback => None,
+            Network::Interface(name) => Some(name),
+            Network::Testbed(testbed) => Some(&testbed.iface),
+            Network::Loopback => None,
         }
     }
 
     fn link(&self) -> Option<&Link> {
         match self {
-            Ground::Testbed(testbed) => Some(testbed),
-            Ground::Interface(_) | Ground::Loopback => None,
+            Network::Testbed(testbed) => Some(testbed),
+            Network::Interface(_) | Network::Loopback => None,
         }
     }
 }
 
 pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     let binaries = &build::release(installer, Tools::Blast, arguments.verbose)?;
-    // Until here ctrl-c ends everything at once; from now on it ends the run in order.
+    // From here on, Ctrl-C triggers a graceful shutdown instead of terminating immediately.
     let stop = Stop::on_signals()?;
-    let ground = match &arguments.iface {
-        Some(iface) => Ground::Interface(iface.clone()),
+    let network = match &arguments.iface {
+        Some(iface) => Network::Interface(iface.clone()),
         None => testbed_or_loopback(),
     };
     let work = if arguments.no_load || arguments.iface.is_some() { Work::Wait } else { Work::Demonstration };
-    drive(arguments, binaries, &ground, work, &stop)?;
+    drive(arguments, binaries, &network, work, &stop)?;
     if matches!(work, Work::Demonstration) {
         screen::print(&format!("\n{NEXT_STEPS}"));
     }
     Ok(())
 }
 
-/// One load at an engine of its own, for `cargo xtask blast`; `None`: the fastest that works.
+/// Starts an engine and sends it a single load, for `cargo xtask blast`. If `kind` is `None`, uses the fastest
+/// available generator.
 pub fn run_one_load(binaries: &Binaries, kind: Option<Kind>, extra: &[String], seconds: f64) -> Result<()> {
     let stop = Stop::on_signals()?;
-    let ground = testbed_or_loopback();
-    let target = Target { link: ground.link().cloned(), udp_port: UDP_PORT, tcp_port: TCP_PORT };
+    let network = testbed_or_loopback();
+    let target = Target { link: network.link().cloned(), udp_port: UDP_PORT, tcp_port: TCP_PORT };
     let load = choose(kind, &binaries.blast, &target)?;
     let arguments = Arguments { seconds: Some(seconds), ..Arguments::default() };
-    drive(&arguments, binaries, &ground, Work::One { load, extra }, &stop)
+    drive(&arguments, binaries, &network, Work::One { load, extra }, &stop)
 }
 
-/// The load on the engine while it runs.
+/// The load to apply while the engine runs.
 #[derive(Clone, Copy, Debug)]
 enum Work<'a> {
     Demonstration,
@@ -130,37 +133,38 @@ enum Work<'a> {
     Wait,
 }
 
-fn testbed_or_loopback() -> Ground {
+fn testbed_or_loopback() -> Network {
     match Testbed::create(&Options::demo()) {
         Ok(testbed) => {
             screen::print(&format!(
                 "Testing XDP on a veth pair: the engine has {} ({}), the senders have {} ({}) in namespace {}.",
                 testbed.iface, testbed.engine_ip, testbed.peer, testbed.peer_ip, testbed.namespace
             ));
-            Ground::Testbed(testbed)
+            Network::Testbed(testbed)
         }
         Err(Error::NotPermitted(reason)) => {
             screen::print(&format!(
                 "Running on loopback with the kernel's UDP socket. As root, UDP would use AF_XDP on a veth pair instead \
                  ({reason})."
             ));
-            Ground::Loopback
+            Network::Loopback
         }
         Err(error) => {
             screen::print(&format!(
-                "Running on loopback with the kernel's UDP socket, because no veth pair can be built here ({error})."
+                "Running on loopback with the kernel's UDP socket, because a veth pair could not be created \
+                 ({error})."
             ));
-            Ground::Loopback
+            Network::Loopback
         }
     }
 }
 
-fn drive(arguments: &Arguments, binaries: &Binaries, ground: &Ground, work: Work, stop: &Stop) -> Result<()> {
+fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Work, stop: &Stop) -> Result<()> {
     let report_file = arguments.report.clone().unwrap_or(target_directory()?.join("xtask-run.report.json"));
     let report_file = std::path::absolute(&report_file).unwrap_or(report_file);
     let config = arguments.config.clone().unwrap_or_else(|| workspace_root().join("configs/default.yaml"));
     let cpus = allowed_cpus();
-    // The engine itself reports a wrong configuration, below.
+    // Ignore configuration errors here. The engine reports them when it starts.
     let load_cpu = left_cpu(&binaries.eventstream, &config).ok().filter(|cpu| cpus.contains(cpu)).unwrap_or(cpus[0]);
     let others: Vec<usize> = cpus.into_iter().filter(|cpu| *cpu != load_cpu).collect();
     let loaded = !matches!(work, Work::Wait);
@@ -168,8 +172,8 @@ fn drive(arguments: &Arguments, binaries: &Binaries, ground: &Ground, work: Work
         binary: binaries.eventstream.clone(),
         config,
         config_is_default: arguments.config.is_none(),
-        iface: ground.iface().map(str::to_owned),
-        // The load's core is its own, so that what is measured is the engine and not the scheduler.
+        iface: network.iface().map(str::to_owned),
+        // Give the generator a dedicated core, so that it does not compete with the engine for CPU time.
         cpus: (loaded && !others.is_empty()).then(|| listed(&others)),
         report: report_file.clone(),
         is_verbose: arguments.verbose,
@@ -177,7 +181,7 @@ fn drive(arguments: &Arguments, binaries: &Binaries, ground: &Ground, work: Work
     let (done, phases) = match engine.wait_until_ready(stop)? {
         Some(ready) => {
             let target = Target {
-                link: ground.link().cloned(),
+                link: network.link().cloned(),
                 udp_port: port_of(&ready, "udp").unwrap_or(UDP_PORT),
                 tcp_port: port_of(&ready, "tcp").unwrap_or(TCP_PORT),
             };
@@ -193,8 +197,8 @@ fn drive(arguments: &Arguments, binaries: &Binaries, ground: &Ground, work: Work
     let status = engine.stop()?;
     let text = fs::read_to_string(&report_file)
         .map_err(|error| Error::failed(format!("the engine ({status}) wrote no report: {error}")))?;
-    let engine_report: Value =
-        serde_json::from_str(&text).map_err(|error| Error::failed(format!("the engine's report: {error}")))?;
+    let engine_report: Value = serde_json::from_str(&text)
+        .map_err(|error| Error::failed(format!("cannot parse the engine's report: {error}")))?;
     let load = loaded.then(|| phases.iter().fold(Sent::default(), |mut sum, phase| (sum += phase.sent, sum).1));
     let merged = report::merge(engine_report, load.as_ref(), &phases);
     let pretty = serde_json::to_string_pretty(&merged).unwrap_or_default();
@@ -208,25 +212,25 @@ fn drive(arguments: &Arguments, binaries: &Binaries, ground: &Ground, work: Work
     conclude(status.success(), is_balanced(&merged), &status.to_string())
 }
 
-fn conclude(ended_well: bool, balanced: bool, status: &str) -> Result<()> {
-    match (ended_well, balanced) {
+fn conclude(exited_cleanly: bool, balanced: bool, status: &str) -> Result<()> {
+    match (exited_cleanly, balanced) {
         (true, true) => Ok(()),
         (true, false) => Err(Error::failed("the ledger does not balance")),
-        (false, _) => Err(Error::failed(format!("the engine ended with {status}, balanced: {balanced}"))),
+        (false, _) => Err(Error::failed(format!("the engine failed with {status} (ledger balanced: {balanced})"))),
     }
 }
 
-/// A ready engine and the load that is put on it.
+/// A running engine and the state of the load sent to it.
 struct Session<'a> {
     blast: &'a Path,
     target: Target,
     engine: &'a mut Engine,
     stop: &'a Stop,
     cpu: usize,
-    /// Replaces live frames where the kernel refuses them.
+    /// The generator to use for loads that request live frames, which some kernels reject.
     generator: Option<Generator>,
     phases: Vec<PhaseResult>,
-    /// Errors of loads. The others go on, but the run fails at the end.
+    /// Generator errors. The remaining loads continue, but the run is reported as failed.
     failures: Vec<String>,
 }
 
@@ -276,7 +280,7 @@ impl Session<'_> {
             screen::print(&format!("{}, {:.1} s: {}", phase.name, seconds * phase.share, phase.about));
             let first = self.phase(phase, seconds * phase.share, measured)?;
             if phase.measures {
-                // The pace follows what the engine received, not what the sender could send.
+                // Base the later rates on what the engine handled, which may be less than what was sent.
                 let handled = self.phases.last().map_or(0.0, PhaseResult::handled_per_s);
                 measured = first.events_per_s.min(handled);
             }
@@ -284,7 +288,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Runs a phase's loads side by side and keeps what they and the engine counted. Returns the first one's count.
+    /// Runs a phase's loads concurrently and records the generator and engine counts. Returns the counts of the first
+    /// load.
     fn phase(&mut self, phase: &Phase, seconds: f64, measured: f64) -> Result<Sent> {
         let mut commands = Vec::new();
         for (index, load) in phase.loads.iter().enumerate() {
@@ -299,7 +304,7 @@ impl Session<'_> {
         })
     }
 
-    /// A load with arguments of the caller's own.
+    /// Runs a single load with extra arguments from the user.
     fn one(&mut self, load: &Load, extra: &[String], seconds: f64) -> Result<()> {
         let slot = Slot { seconds, rate: None, producer: producer(0, 0), cpu: self.cpu };
         let arguments = load::merged(load::arguments(load, &self.target, &slot), extra);
@@ -332,10 +337,10 @@ impl Session<'_> {
             }
             self.failures.extend(failure.map(|error| format!("{name}: {error}")));
         }
-        // Measured over the load's time only, without the silence after it.
+        // Measure the elapsed time now, to exclude the idle period after the load.
         let elapsed_ns = Totals::of(&self.engine.status()?).since(&before).elapsed_ns;
         let engine = Totals { elapsed_ns, ..self.settled()?.since(&before) };
-        // The link's counters know more than each sender: theirs overlap where loads run side by side.
+        // Use the link's own counters, because concurrent generators would each report the same drops.
         if let (Some(before), Some(after)) = (link_before, self.link_counters()?) {
             sum.link_dropped = after.dropped_since(&before, engine.redirects_failed());
         }
@@ -343,7 +348,7 @@ impl Session<'_> {
         Ok(first)
     }
 
-    /// Waits until the engine no longer sheds, so that the next phase counts only its own losses.
+    /// Waits until the engine stops shedding load, so that the next phase counts only its own losses.
     fn recovered(&self) -> Result<()> {
         let deadline = Instant::now() + RECOVERY;
         while ["dropping", "emergency"].map(Some).contains(&self.engine.status()?["state"].as_str()) {
@@ -376,13 +381,13 @@ impl Session<'_> {
 
     fn check_engine(&mut self) -> Result<()> {
         match self.engine.exited()? {
-            Some(status) => Err(Error::failed(format!("the engine ended by itself: {status}"))),
+            Some(status) => Err(Error::failed(format!("the engine exited unexpectedly: {status}"))),
             None => Ok(()),
         }
     }
 }
 
-/// Whether all queues are on XDP. In-kernel load to a queue without it would vanish.
+/// Returns whether all NIC queues use XDP. A queue without XDP would silently drop in-kernel load.
 fn all_queues_on_xdp(report: &Value) -> bool {
     let queues = report["queues"].as_array().map(Vec::as_slice).unwrap_or_default();
     let by_xdp = |queue: &Value| queue["mode"].as_str().is_some_and(|mode| mode.starts_with("xdp-"));

@@ -1,7 +1,7 @@
-//! What the demonstration sends, when and from where, as a table.
+//! The phases of the demo and the loads that each one sends.
 //!
-//! A phase lasts its share of the time and runs its loads side by side. Its rates and losses are differences of the
-//! engine's live ledger, so a phase needs nothing from the engine but that.
+//! Each phase takes a fixed fraction of the total time and runs its loads concurrently. Its rates and losses are
+//! computed from the engine's ledger before and after the phase.
 
 use eventstream_support::load::{Kind, Load, Path, Rate};
 
@@ -9,9 +9,9 @@ use eventstream_support::load::{Kind, Load, Path, Rate};
 pub struct Phase {
     pub name: &'static str,
     pub about: &'static str,
-    /// Of the run's seconds.
+    /// Fraction of the total run time.
     pub share: f64,
-    /// What this phase's first load reaches is what later phases take their shares of.
+    /// Whether the rate reached by this phase's first load is the reference rate for later phases.
     pub measures: bool,
     pub loads: &'static [Load],
 }
@@ -19,24 +19,24 @@ pub struct Phase {
 const CEILING: &str = "sending as fast as possible; any loss must show up in a counter";
 const PACED: &str = "sending at half of the measured rate, where nothing should be lost";
 
-/// 23 events of 64 bytes fill a datagram of an ordinary MTU; one event in a hundred is a duplicate.
+/// Returns a bulk load of 23 64-byte events per datagram, which fills a standard MTU. 1% of the events are duplicates.
 const fn bulk(kind: Kind, path: Path, rate: Rate) -> Load {
     Load { kind, path, queues: "0", rate, events_per_datagram: 23, duplicates: 0.01, tick_ms: None }
 }
 
-/// What anybody's own client would do, while the bulk goes by. One that waited for each event's time with the core in use
-/// would take half of it from the bulk.
+/// Returns a light load that imitates a typical client. It sleeps between ticks, because spinning would take half of
+/// the core from the bulk load.
 const fn ordinary(kind: Kind, path: Path) -> Load {
     let rate = Rate::EventsPerS(5_000);
     Load { kind, path, queues: "0", rate, events_per_datagram: 1, duplicates: 0.0, tick_ms: Some(2) }
 }
 
-/// The TCP client uses loopback although the link would carry it: what the link drops under the ceiling's flood is then
-/// only ever a datagram of the load, and sent datagrams equal those that arrived plus those the link dropped.
+/// The TCP client load. It uses loopback so that every packet the link drops under flood is a UDP datagram, which keeps
+/// the datagram accounting exact.
 const ORDINARY_TCP: Load = ordinary(Kind::Tcp, Path::Loopback);
 
-/// On XDP: the most the engine takes, then a pace at which nothing may be lost. Before the pace can be set it has to be
-/// known what the sender can do; that is measured in a short phase, which is in the report like any other.
+/// Phases for XDP: maximum load, a short calibration that measures the sender's top rate, and then a fixed rate at
+/// which nothing should be lost.
 pub const XDP: &[Phase] = &[
     Phase {
         name: "ceiling",
@@ -47,7 +47,7 @@ pub const XDP: &[Phase] = &[
     },
     Phase {
         name: "calibration",
-        about: "measuring the highest rate of a sender that can be paced",
+        about: "measuring the maximum rate of the sender used in the next phase",
         share: 0.1,
         measures: true,
         loads: &[bulk(Kind::Gso, Path::Link, Rate::Max)],
@@ -61,7 +61,7 @@ pub const XDP: &[Phase] = &[
     },
 ];
 
-/// Without XDP the kernel's sockets are the ceiling.
+/// Phases for a link without XDP, where the kernel's sockets limit the throughput.
 pub const SOCKETS_ON_LINK: &[Phase] = &[
     Phase {
         name: "ceiling",

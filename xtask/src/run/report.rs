@@ -1,29 +1,30 @@
-//! The engine's report against what the load says it has sent.
+//! Reconciles the engine's report with the generators' counts.
 //!
-//! The engine knows what reached it; only the senders and the link know the rest. Both together attribute every datagram:
-//! what was sent equals what the link dropped, what the kernel dropped on the way to the engine, and what it validated.
+//! The engine only counts traffic that reached it, so the generator and link counters supply the rest. Every datagram
+//! sent must have been dropped by the link, dropped by the kernel, or validated by the engine.
 
 use eventstream_support::load::Sent;
 use eventstream_support::totals::Totals;
 use serde_json::{Value, json};
 
-/// One phase of a run, measured.
+/// The measurements of one phase.
 #[derive(Clone, Debug)]
 pub struct PhaseResult {
     pub name: String,
     pub sent: Sent,
-    /// The engine's books over this phase.
+    /// The change in the engine's ledger during this phase.
     pub engine: Totals,
 }
 
 impl PhaseResult {
-    /// Events of all loads that ended, a second.
+    /// Returns the number of events processed or deduplicated per second, across all loads.
     pub fn handled_per_s(&self) -> f64 {
         let ended = self.engine.processed + self.engine.duplicate;
         if self.sent.seconds > 0.0 { ended as f64 / self.sent.seconds } else { 0.0 }
     }
 
-    /// Datagrams that were sent and are in no book. Negative: the engine has seen more than the load says it sent.
+    /// Returns the number of datagrams sent that no counter accounts for. Negative if the engine saw more than the
+    /// generators reported.
     pub fn unattributed_datagrams(&self) -> i64 {
         let known = self.sent.link_dropped
             + self.engine.parsed
@@ -32,8 +33,8 @@ impl PhaseResult {
         difference(self.sent.datagrams, known)
     }
 
-    /// Events that were sent and not accepted. Known only when every datagram arrived whole: what was in the others the
-    /// engine cannot know.
+    /// Returns the number of events sent but not accepted. Returns `None` if any datagram was lost or malformed,
+    /// because the engine cannot count its events.
     pub fn unattributed_events(&self) -> Option<i64> {
         let lost = self.sent.link_dropped + self.engine.lost_datagrams().iter().map(|(_, count)| count).sum::<u64>();
         (lost == 0 && self.engine.malformed == 0).then(|| difference(self.sent.events, self.engine.accepted))
@@ -75,7 +76,8 @@ fn difference(larger: u64, smaller: u64) -> i64 {
     larger as i64 - smaller as i64
 }
 
-/// Adds to the engine's report what only we know. Without load of ours there is nothing to say about what was sent.
+/// Adds the generator counts and the phase results to the engine's report. Without `load`, returns the report
+/// unchanged.
 pub fn merge(mut report: Value, load: Option<&Sent>, phases: &[PhaseResult]) -> Value {
     if let Some(load) = load {
         report["load"] = load.to_json();
@@ -84,7 +86,7 @@ pub fn merge(mut report: Value, load: Option<&Sent>, phases: &[PhaseResult]) -> 
     report
 }
 
-/// Returns one row for each phase: the senders' count of datagrams, and what became of them.
+/// Formats one row per phase, with the number of datagrams sent, parsed and dropped.
 pub fn summary(phases: &[PhaseResult]) -> String {
     let row = |cells: [&str; 6]| {
         let [name, rest @ ..] = cells;
@@ -104,14 +106,14 @@ pub fn summary(phases: &[PhaseResult]) -> String {
     text
 }
 
-/// What was sent and what became of it, a line a place, for every phase.
+/// Formats a detailed breakdown of each phase, with one line per outcome or drop location.
 pub fn table(phases: &[PhaseResult]) -> String {
     let mut text = String::new();
     for phase in phases {
         let (sent, engine) = (&phase.sent, &phase.engine);
         let rate = if sent.seconds > 0.0 { engine.processed as f64 / sent.seconds / 1e6 } else { 0.0 };
         text.push_str(&format!(
-            "\n{}: {:.1} s, {rate:.2} million events/s handled, busy {:.0}%, {:.1} ns an event\n",
+            "\n{}: {:.1} s, {rate:.2} million events/s handled, busy {:.0}%, {:.1} ns per event\n",
             phase.name,
             sent.seconds,
             engine.busy_share() * 100.0,
@@ -147,7 +149,7 @@ pub fn table(phases: &[PhaseResult]) -> String {
     text
 }
 
-/// 1234567 as 1,234,567.
+/// Formats a number with thousands separators, such as 1,234,567.
 fn grouped(number: i64) -> String {
     let digits = number.unsigned_abs().to_string();
     let mut text = String::new();
@@ -171,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn every_datagram_is_attributed_or_said_to_be_missing() {
+    fn every_datagram_is_attributed_or_reported_missing() {
         let sent = Sent { datagrams: 100, link_dropped: 5, events: 230, seconds: 2.0, ..Sent::default() };
         let engine = Totals { parsed: 80, malformed: 5, rx_dropped: 9, processed: 46, ..Totals::default() };
         let result = phase(sent, engine);

@@ -5,7 +5,7 @@
 use std::io::{self, IsTerminal as _, Write as _};
 
 const CLEAR_LINE: &str = "\r\x1b[K";
-/// The engine prints one status line per second.
+/// When stdout is not a terminal, print every Nth status line. The engine emits one per second.
 const KEEP_EVERY: u64 = 10;
 
 /// Prints a line of ordinary output in place of the status line.
@@ -27,7 +27,7 @@ pub fn status(line: &str, count: u64) {
         let width = if columns == 0 { 79 } else { usize::from(columns) - 1 };
         write(&format!("{CLEAR_LINE}{}", line.chars().take(width).collect::<String>()));
     } else if count % KEEP_EVERY == 2 {
-        // Not the first one, which may predate the load.
+        // Skip the first line, which may predate the load.
         print(line);
     }
 }
@@ -36,7 +36,8 @@ fn clear() -> &'static str {
     if io::stdout().is_terminal() { CLEAR_LINE } else { "" }
 }
 
-/// Ignores errors: if a closed terminal stopped the relay, the engine would block on its full pipe.
+/// Writes to stdout and ignores errors. If a closed terminal stopped the relay thread, the engine would block on its
+/// full pipe.
 fn write(text: &str) {
     let mut stdout = io::stdout().lock();
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());

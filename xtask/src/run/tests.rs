@@ -14,10 +14,10 @@ fn in_kernel_load_is_for_queues_that_are_all_on_xdp() {
 }
 
 #[test]
-fn only_a_balanced_run_that_ended_well_is_a_success() {
+fn success_requires_clean_exit_and_balanced_ledger() {
     assert!(conclude(true, true, "").is_ok());
-    for (ended_well, balanced) in [(true, false), (false, true), (false, false)] {
-        assert!(conclude(ended_well, balanced, "exit status: 1").is_err());
+    for (exited_cleanly, balanced) in [(true, false), (false, true), (false, false)] {
+        assert!(conclude(exited_cleanly, balanced, "exit status: 1").is_err());
     }
 }
 
@@ -29,42 +29,44 @@ fn seconds_are_a_positive_number() {
     }
 }
 
-/// Says that a copy of this program is to run against programs that only pretend, in the folder named here.
+/// Environment variable that makes a child copy of this test binary run the demo with fake binaries in the given
+/// directory.
 const RUN: &str = "EVENTSTREAM_TEST_RUNS_IN";
 
-/// An engine that is ready at once, has books that balance, and notes its process; a load that has sent two datagrams.
-fn pretenders(folder: &Path, mode: &str, load_seconds: f64) -> Binaries {
+/// Writes two fake binaries: an engine that starts immediately, records its PID and reports a balanced ledger, and a
+/// generator that reports two datagrams.
+fn fake_binaries(directory: &Path, mode: &str, load_seconds: f64) -> Binaries {
     let ledger = r#""ledger": {"balanced": true, "datagrams": {"parsed": 0}, "events": {}}"#;
     let queues = format!(r#"[{{"iface": "x", "queue": 0, "mode": "{mode}"}}]"#);
-    fs::write(folder.join("ledger"), format!(r#"{{"seconds": 1, "queues": {queues}, {ledger}}}"#)).unwrap();
-    let folder_name = folder.display();
+    fs::write(directory.join("ledger"), format!(r#"{{"seconds": 1, "queues": {queues}, {ledger}}}"#)).unwrap();
+    let directory_name = directory.display();
     let eventstream = format!(
-        "case \"$1\" in status) exec cat {folder_name}/ledger;; topology) exit 2;; esac\n\
-         trap 'cp {folder_name}/ledger \"$5\"; exit 0' TERM\n\
-         echo $$ > {folder_name}/pid\necho READY\nwhile :; do sleep 0.02; done"
+        "case \"$1\" in status) exec cat {directory_name}/ledger;; topology) exit 2;; esac\n\
+         trap 'cp {directory_name}/ledger \"$5\"; exit 0' TERM\n\
+         echo $$ > {directory_name}/pid\necho READY\nwhile :; do sleep 0.02; done"
     );
     let sent = "{\"sent_datagrams\": 2, \"sent_events\": 46, \"seconds\": 0.1, \"rate_events_per_s\": 460}";
     let say = format!("echo '{sent}'; exit 0");
     let blast = format!("trap \"{}\" TERM\nsleep {load_seconds} >/dev/null & wait\n{say}", say.replace('"', "\\\""));
-    let binaries = Binaries { eventstream: folder.join("eventstream"), blast: folder.join("blast") };
+    let binaries = Binaries { eventstream: directory.join("eventstream"), blast: directory.join("blast") };
     process::write_script(&binaries.eventstream, &eventstream);
     process::write_script(&binaries.blast, &blast);
     binaries
 }
 
-fn demonstrate(folder: &Path, ground: &Ground, mode: &str, seconds: f64, stop: &Stop) -> Result<Value> {
-    let binaries = pretenders(folder, mode, seconds / 4.0);
-    let report = folder.join("report.json");
+fn demonstrate(directory: &Path, network: &Network, mode: &str, seconds: f64, stop: &Stop) -> Result<Value> {
+    let binaries = fake_binaries(directory, mode, seconds / 4.0);
+    let report = directory.join("report.json");
     let arguments = Arguments { report: Some(report.clone()), seconds: Some(seconds), ..Arguments::default() };
-    drive(&arguments, &binaries, ground, Work::Demonstration, stop)?;
+    drive(&arguments, &binaries, network, Work::Demonstration, stop)?;
     Ok(serde_json::from_str(&fs::read_to_string(report).unwrap()).unwrap())
 }
 
 #[test]
-fn a_run_ends_with_the_report_of_both_sides() {
-    let folder = TempDir::new().unwrap();
-    let merged = demonstrate(folder.path(), &Ground::Loopback, "socket", 0.2, &Stop::default()).unwrap();
-    // Two phases with two and three loads, of which one each is TCP and has no datagrams.
+fn report_merges_engine_and_generator_counts() {
+    let directory = TempDir::new().unwrap();
+    let merged = demonstrate(directory.path(), &Network::Loopback, "socket", 0.2, &Stop::default()).unwrap();
+    // The two phases have two and three loads. One load in each is TCP, which sends no datagrams.
     assert_eq!(merged["load"]["sent_datagrams"], 2 + 4);
     assert_eq!(merged["load"]["sent_events"], 5 * 46);
     assert_eq!(merged["phases"][1]["name"], "paced");
@@ -79,71 +81,71 @@ fn a_run_on_a_testbed_sends_from_its_namespace() {
             return skipped("a_run_on_a_testbed_sends_from_its_namespace", &error.to_string());
         }
     };
-    let folder = TempDir::new().unwrap();
-    let ground = Ground::Testbed(testbed);
-    let merged = demonstrate(folder.path(), &ground, "xdp-native-copy", 0.2, &Stop::default()).unwrap();
+    let directory = TempDir::new().unwrap();
+    let network = Network::Testbed(testbed);
+    let merged = demonstrate(directory.path(), &network, "xdp-native-copy", 0.2, &Stop::default()).unwrap();
     let names: Vec<&Value> = merged["phases"].as_array().unwrap().iter().map(|phase| &phase["name"]).collect();
     assert_eq!(names, ["ceiling", "calibration", "paced"]);
     assert_eq!(merged["load"]["link_dropped"], 0);
 }
 
-/// Says that a copy of this program is to look for its ground.
-const LOOK: &str = "EVENTSTREAM_TEST_LOOKS_FOR_GROUND";
+/// Environment variable that makes a child copy of this test binary run the network selection.
+const SELECT_NETWORK: &str = "EVENTSTREAM_TEST_SELECT_NETWORK";
 
 #[test]
-fn looks_for_its_ground_when_asked_to() {
-    if std::env::var_os(LOOK).is_some() {
-        assert!(matches!(testbed_or_loopback(), Ground::Loopback));
+fn child_selects_network() {
+    if std::env::var_os(SELECT_NETWORK).is_some() {
+        assert!(matches!(testbed_or_loopback(), Network::Loopback));
     }
 }
 
 #[test]
-fn without_rights_a_run_uses_loopback_and_names_what_root_would_add() {
-    const TEST: &str = "without_rights_a_run_uses_loopback_and_names_what_root_would_add";
+fn unprivileged_run_falls_back_to_loopback() {
+    const TEST: &str = "unprivileged_run_falls_back_to_loopback";
     let Some(setpriv) = process::find_program("setpriv") else {
-        return skipped(TEST, "there is no setpriv here");
+        return skipped(TEST, "setpriv is not installed");
     };
     let mut command = std::process::Command::new(setpriv);
     command.args(["--bounding-set=-all", "--inh-caps=-all"]).arg(std::env::current_exe().unwrap());
-    command.args(["--exact", "run::tests::looks_for_its_ground_when_asked_to", "--nocapture"]).env(LOOK, "1");
-    let said = match process::capture(&mut command) {
-        Ok(said) => said,
-        // A process without capabilities may not drop any either.
+    command.args(["--exact", "run::tests::child_selects_network", "--nocapture"]).env(SELECT_NETWORK, "1");
+    let output = match process::capture(&mut command) {
+        Ok(output) => output,
+        // Dropping capabilities itself requires a capability.
         Err(Error::NotPermitted(reason)) => return skipped(TEST, &reason),
         Err(error) => panic!("{error}"),
     };
-    let lines: Vec<&str> = said.lines().filter(|line| line.contains("Running on loopback")).collect();
-    assert_eq!(lines.len(), 1, "{said}");
-    assert!(lines[0].contains("As root") && lines[0].contains("AF_XDP"), "{said}");
+    let lines: Vec<&str> = output.lines().filter(|line| line.contains("Running on loopback")).collect();
+    assert_eq!(lines.len(), 1, "{output}");
+    assert!(lines[0].contains("As root") && lines[0].contains("AF_XDP"), "{output}");
 }
 
-/// A run in a process of its own, once its engine is there: the run, and the engine's process number.
-fn start_run(folder: &Path) -> (std::process::Child, String) {
+/// Starts the demo in a child process and waits for its engine. Returns the child and the engine's PID.
+fn start_run(directory: &Path) -> (std::process::Child, String) {
     let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "run::tests::runs_when_asked_to"]).env(RUN, folder);
-    // It is a test program, too, and its lines must not be counted as this one's.
+    command.args(["--exact", "run::tests::child_runs_demo"]).env(RUN, directory);
+    // Discard the child's harness output, so that its results are not counted as ours.
     let run = command.stdout(std::process::Stdio::null()).spawn().unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut pid = String::new();
     while !pid.ends_with('\n') && Instant::now() < deadline {
         std::thread::sleep(SETTLE_STEP);
-        pid = fs::read_to_string(folder.join("pid")).unwrap_or_default();
+        pid = fs::read_to_string(directory.join("pid")).unwrap_or_default();
     }
-    // In the middle of the first phase.
+    // Wait until the first phase is under way.
     std::thread::sleep(Duration::from_millis(500));
     (run, pid.trim().to_owned())
 }
 
 #[test]
-fn runs_when_asked_to() {
-    let Some(folder) = std::env::var_os(RUN) else {
+fn child_runs_demo() {
+    let Some(directory) = std::env::var_os(RUN) else {
         return;
     };
     let stop = Stop::on_signals().unwrap();
-    let _ = demonstrate(Path::new(&folder), &Ground::Loopback, "socket", 60.0, &stop);
+    let _ = demonstrate(Path::new(&directory), &Network::Loopback, "socket", 60.0, &stop);
 }
 
-fn ends_within(pid: &str, limit: Duration) -> bool {
+fn exits_within(pid: &str, limit: Duration) -> bool {
     let deadline = Instant::now() + limit;
     let process = Path::new("/proc").join(pid);
     while process.exists() && Instant::now() < deadline {
@@ -153,22 +155,23 @@ fn ends_within(pid: &str, limit: Duration) -> bool {
 }
 
 #[test]
-fn a_signal_ends_load_and_engine_and_keeps_the_books() {
-    let folder = TempDir::new().unwrap();
-    let (mut run, engine) = start_run(folder.path());
+fn a_signal_stops_the_run_and_writes_the_report() {
+    let directory = TempDir::new().unwrap();
+    let (mut run, engine) = start_run(directory.path());
     let started = Instant::now();
     assert!(process::terminate(&mut run, Duration::from_secs(20)).unwrap().success());
     assert!(started.elapsed() < Duration::from_secs(10));
-    assert!(ends_within(&engine, Duration::ZERO));
-    let merged: Value = serde_json::from_str(&fs::read_to_string(folder.path().join("report.json")).unwrap()).unwrap();
-    assert_eq!(merged["load"]["sent_events"], 2 * 46, "loads ended early say what they have sent");
+    assert!(exits_within(&engine, Duration::ZERO));
+    let merged: Value =
+        serde_json::from_str(&fs::read_to_string(directory.path().join("report.json")).unwrap()).unwrap();
+    assert_eq!(merged["load"]["sent_events"], 2 * 46, "interrupted generators should still report what they sent");
 }
 
 #[test]
 fn a_killed_run_leaves_no_engine() {
-    let folder = TempDir::new().unwrap();
-    let (mut run, engine) = start_run(folder.path());
+    let directory = TempDir::new().unwrap();
+    let (mut run, engine) = start_run(directory.path());
     run.kill().unwrap();
     run.wait().unwrap();
-    assert!(ends_within(&engine, Duration::from_secs(5)));
+    assert!(exits_within(&engine, Duration::from_secs(5)));
 }

@@ -1,7 +1,7 @@
-//! Finds missing packages and tools, prints the purpose of each, and installs them if it has the rights.
+//! Detects missing packages and tools, prints why each is needed, and installs them if permitted.
 //!
-//! It finds out by trying, because the user id says nothing about the rights of a container's root or about capabilities. It asks no
-//! questions.
+//! It never prompts. It attempts the installation instead of checking the user ID, which does not reflect capabilities
+//! or the privileges of root in a container.
 
 mod needs;
 
@@ -17,7 +17,7 @@ pub use needs::{Purpose, nightly};
 /// With `--no-remove`, apt fails rather than removing an installed package.
 const APT_INSTALL: [&str; 4] = ["install", "-y", "--no-install-recommends", "--no-remove"];
 
-/// Families of distributions, by how packages are named and installed.
+/// Linux distribution families, which differ in package names and package manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distribution {
     Debian,
@@ -31,7 +31,7 @@ impl Distribution {
         Self::of_os_release(&std::fs::read_to_string("/etc/os-release").unwrap_or_default())
     }
 
-    /// A derivative names its parents in ID_LIKE.
+    /// Parses `/etc/os-release`. A derivative distribution lists its parents in `ID_LIKE`.
     fn of_os_release(text: &str) -> Self {
         let value = |key: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
@@ -69,16 +69,16 @@ pub struct Installer {
 impl Installer {
     pub const FORBIDDEN: Self = Self { is_allowed: false };
 
-    /// Installs what is missing for `purposes`. Prints nothing if nothing is missing.
+    /// Installs the missing requirements for `purposes`. Prints nothing if all are present.
     ///
-    /// If it cannot install something, the error lists what is missing and the commands that install it.
+    /// On failure, the error lists the missing requirements and the commands to install them.
     pub fn ensure(self, purposes: &[Purpose]) -> Result<()> {
         let missing = missing(purposes);
         if missing.is_empty() {
             return Ok(());
         }
         let distribution = Distribution::of_this_machine();
-        // Other distributions have no such packages.
+        // The BPF toolchain packages exist only on Debian.
         let is_debians = |need: &&Need| need.purpose == Purpose::Ebpf && need.tool == Tool::Package;
         if distribution != Distribution::Debian && missing.iter().any(is_debians) {
             return Err(Error::Prerequisites(ebpf::HOW_TO_GET.into()));
@@ -92,21 +92,21 @@ impl Installer {
         if distribution != Distribution::Debian && !packages.is_empty() {
             return Err(manually("automatic installation works only on Debian and Ubuntu"));
         }
-        print!("Installing what this machine lacks:\n{}", listed(distribution, &missing));
+        print!("Installing missing requirements:\n{}", listed(distribution, &missing));
         let tools = || missing.iter().filter_map(|need| tool_command(need)).try_for_each(|mut tool| visible(&mut tool));
         let installed = install_packages(&packages).and_then(|()| tools());
         installed.map_err(|error| manually(&format!("the installation failed: {error}")))?;
         match self::missing(purposes).as_slice() {
             [] => Ok(()),
             still => {
-                Err(Error::Prerequisites(format!("not found after the installation:\n{}", listed(distribution, still))))
+                Err(Error::Prerequisites(format!("still missing after installation:\n{}", listed(distribution, still))))
             }
         }
     }
 }
 
 fn missing(purposes: &[Purpose]) -> Vec<&'static Need> {
-    // A toolchain for BPF that is not Debian's is as good.
+    // Accept any working BPF toolchain, not only Debian's.
     let is_wanted =
         |purpose| purposes.contains(&purpose) && (purpose != Purpose::Ebpf || ebpf::find_toolchain().is_err());
     let mut missing: Vec<&Need> = Vec::new();
@@ -140,12 +140,13 @@ fn instructions(distribution: Distribution, needs: &[&Need]) -> String {
     text.trim_end().to_owned()
 }
 
-/// Installs Debian packages. Of apt's output it prints only the summary, and the packages that apt upgrades.
+/// Installs Debian packages. Prints only apt's summary line and the list of upgraded packages.
 fn install_packages(packages: &[&str]) -> Result<()> {
     if packages.is_empty() {
         return Ok(());
     }
-    // Old package lists name files that the mirrors no longer have. The installation may work even if the update fails.
+    // Stale package lists refer to files that the mirrors have removed. The installation may still succeed if the
+    // update fails.
     if let Err(refused @ Error::NotPermitted(_)) = capture(&mut apt(&["update"])) {
         return Err(refused);
     }
@@ -172,7 +173,7 @@ fn tool_command(need: &Need) -> Option<Command> {
         Tool::Rustup(arguments) => (rustup(), arguments),
         Tool::Cargo(arguments) => {
             let mut command = cargo();
-            // bpf-linker has to be built against the LLVM of the compiler that it serves.
+            // bpf-linker must be built against the same LLVM version as the compiler.
             command.arg("install").env("LLVM_PREFIX", needs::LLVM).env("LLVM_SYS_221_PREFIX", needs::LLVM);
             (command, arguments)
         }

@@ -1,6 +1,6 @@
-//! Required packages and tools: purpose, how to find them, and their names in each distribution.
+//! The required packages and tools, with their purpose, detection method and name in each distribution.
 //!
-//! It looks for the files and programs themselves, not for packages, so any way of installing them counts.
+//! Detection checks for the files and executables rather than for packages, so any installation method works.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +11,7 @@ use self::Probe::{CargoInstalled, File, LibClang, NightlyToolchain, PkgConfig, P
 use self::Purpose::{Ebpf, FirstRelease, Fuzz, Gateway, Nightly, Python, Run, Servers, Style, Xdp};
 use super::Distribution;
 
-/// Where Debian puts the LLVM that bpf-linker is built against.
+/// Debian's install prefix for the LLVM version that bpf-linker is built against.
 pub const LLVM: &str = "/usr/lib/llvm-22";
 
 /// A group of requirements.
@@ -47,13 +47,13 @@ impl Purpose {
     pub const TESTS: &[Self] = &[Self::Run, Self::Gateway, Self::Xdp, Self::Python];
 }
 
-/// What installs it.
+/// The installation method of a requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tool {
     Package,
-    /// `rustup` with these arguments.
+    /// Installed by running `rustup` with these arguments.
     Rustup(&'static [&'static str]),
-    /// Built from source, in the version that is known to work.
+    /// Built with `cargo install`, pinned to a known working version.
     Cargo(&'static [&'static str]),
 }
 
@@ -62,12 +62,12 @@ enum Probe {
     PkgConfig(&'static str),
     LibClang,
     File(&'static str),
-    /// What cargo runs by this name.
+    /// A cargo subcommand with this name.
     Subcommand(&'static str),
     NightlyToolchain,
     Pip,
     Postgres,
-    /// What `cargo install` has put where it puts things.
+    /// A binary on `PATH` or in cargo's `bin` directory.
     CargoInstalled(&'static str),
 }
 
@@ -81,7 +81,7 @@ pub struct Need {
     arch: &'static str,
 }
 
-/// A package, with its names on Debian, Fedora and Arch.
+/// Defines a system package, given its names on Debian, Fedora and Arch.
 const fn package(purpose: Purpose, [name, fedora, arch]: [&'static str; 3], probe: Probe, why: &'static str) -> Need {
     Need { name, why, purpose, tool: Tool::Package, probe, fedora, arch }
 }
@@ -90,19 +90,22 @@ const fn check(purpose: Purpose, name: &'static str, tool: Tool, probe: Probe, w
     Need { name, why, purpose, tool, probe, fedora: name, arch: name }
 }
 
-/// The version that wrote the committed objects; another version's output is not compared byte for byte. Both tools are built
-/// with `--debug`, because optimizing them takes longer than they ever run.
+/// `cargo install` arguments for the bpf-linker version that built the committed objects. Other versions cannot be
+/// compared byte for byte. It is built with `--debug`, like cargo-fuzz, because optimizing would take more time than it
+/// saves.
 const BPF_LINKER: &[&str] =
     &["bpf-linker", "--version", "0.13.0", "--locked", "--debug", "--no-default-features", "--features", "llvm-22"];
 const CARGO_FUZZ: &[&str] = &["cargo-fuzz", "--version", "0.13.1", "--locked", "--debug"];
-/// The nightly toolchain to install if the machine has none. A later one may change the sanitizers' flags.
+/// The nightly toolchain to install if none is present. It is pinned because later versions may change the sanitizer
+/// flags.
 const NIGHTLY: &str = "nightly-2026-05-20";
 const GO_EXAMPLE: &str = "builds the gRPC example in Go";
 
-/// By their names on Debian. pkg-config stands before the libraries it is asked about.
+/// All requirements, listed under their Debian names. pkg-config must come before the libraries that are detected with
+/// it.
 pub const NEEDS: &[Need] = &[
-    package(Run, ["gcc", "gcc", "gcc"], Program("gcc"), "compiles C code, and links"),
-    package(Run, ["libc6-dev", "glibc-devel", "glibc"], File("/usr/include/stdio.h"), "headers of the C library"),
+    package(Run, ["gcc", "gcc", "gcc"], Program("gcc"), "compiles C code and links binaries"),
+    package(Run, ["libc6-dev", "glibc-devel", "glibc"], File("/usr/include/stdio.h"), "C library headers"),
     package(Run, ["pkg-config", "pkgconf-pkg-config", "pkgconf"], Program("pkg-config"), "finds C libraries"),
     package(
         Run,
@@ -113,11 +116,11 @@ pub const NEEDS: &[Need] = &[
     package(Run, ["iproute2", "iproute", "iproute2"], Program("ip"), "creates the test network"),
     package(Run, ["ethtool", "ethtool", "ethtool"], Program("ethtool"), "reads the drop counters of the test network"),
     package(Gateway, ["make", "make", "make"], Program("make"), "builds librdkafka"),
-    package(Gateway, ["g++", "gcc-c++", "gcc"], Program("g++"), "librdkafka's build checks for it"),
+    package(Gateway, ["g++", "gcc-c++", "gcc"], Program("g++"), "required by librdkafka's configure script"),
     package(Gateway, ["zlib1g-dev", "zlib-devel", "zlib"], PkgConfig("zlib"), "compression for Kafka"),
     package(Gateway, ["libssl-dev", "openssl-devel", "openssl"], PkgConfig("openssl"), "TLS for Kafka"),
     package(Xdp, ["make", "make", "make"], Program("make"), "builds libbpf and libxdp"),
-    package(Xdp, ["zlib1g-dev", "zlib-devel", "zlib"], PkgConfig("zlib"), "libbpf links to it"),
+    package(Xdp, ["zlib1g-dev", "zlib-devel", "zlib"], PkgConfig("zlib"), "compression library required by libbpf"),
     package(Xdp, ["m4", "m4", "m4"], Program("m4"), "generates code in libxdp's build"),
     package(Xdp, ["clang", "clang", "clang"], Program("clang"), "compiles libxdp's own BPF programs"),
     package(Xdp, ["llvm", "llvm", "llvm"], Program("llvm-strip"), "strips debug info from BPF objects"),
@@ -126,13 +129,13 @@ pub const NEEDS: &[Need] = &[
         Xdp,
         ["libelf-dev", "elfutils-libelf-devel", "libelf"],
         PkgConfig("libelf"),
-        "libbpf reads BPF objects with it",
+        "used by libbpf to read BPF objects",
     ),
     package(
         Xdp,
         ["libpcap-dev", "libpcap-devel", "libpcap"],
         PkgConfig("libpcap"),
-        "libxdp's configure script requires it",
+        "required by libxdp's configure script",
     ),
     package(Python, ["python3", "python3", "python"], Program("python3"), "runs the Python client and its tests"),
     package(
@@ -145,15 +148,15 @@ pub const NEEDS: &[Need] = &[
         FirstRelease,
         ["libudev-dev", "systemd-devel", "systemd-libs"],
         PkgConfig("libudev"),
-        "the first release links to it",
+        "required to build the first release for compatibility tests",
     ),
     package(
         Servers,
         ["postgresql", "postgresql-server", "postgresql"],
         Postgres,
-        "a real target for the PostgreSQL bridge",
+        "database server for testing the PostgreSQL bridge",
     ),
-    package(Servers, ["pgbouncer"; 3], Program("pgbouncer"), "a connection pooler in front of that target"),
+    package(Servers, ["pgbouncer"; 3], Program("pgbouncer"), "connection pooler for testing the PostgreSQL bridge"),
     check(Servers, "golang-go", Tool::Package, Program("go"), GO_EXAMPLE),
     check(
         Servers,
@@ -191,9 +194,9 @@ pub const NEEDS: &[Need] = &[
         "rustfmt",
         Tool::Rustup(&["component", "add", "rustfmt"]),
         Subcommand("fmt"),
-        "checks the source's format",
+        "checks source formatting",
     ),
-    check(Style, "clippy", Tool::Rustup(&["component", "add", "clippy"]), Subcommand("clippy"), "checks the lints"),
+    check(Style, "clippy", Tool::Rustup(&["component", "add", "clippy"]), Subcommand("clippy"), "runs the lints"),
     check(Ebpf, "rustc-web", Tool::Package, File("/usr/bin/rustc"), "compiles for BPF without a nightly toolchain"),
     check(
         Ebpf,
@@ -202,13 +205,7 @@ pub const NEEDS: &[Need] = &[
         File("/usr/lib/rustlib/bpfel-unknown-none"),
         "the Rust core library for BPF",
     ),
-    check(
-        Ebpf,
-        "llvm-22-dev",
-        Tool::Package,
-        File("/usr/lib/llvm-22/include/llvm-c"),
-        "bpf-linker is built against it",
-    ),
+    check(Ebpf, "llvm-22-dev", Tool::Package, File("/usr/lib/llvm-22/include/llvm-c"), "required to build bpf-linker"),
     check(
         Ebpf,
         "bpf-linker",
@@ -221,7 +218,7 @@ pub const NEEDS: &[Need] = &[
         "nightly",
         Tool::Rustup(&["toolchain", "install", NIGHTLY, "--profile", "minimal", "--no-self-update"]),
         NightlyToolchain,
-        "a toolchain with sanitizers, for the lock-free parts and the fuzzer",
+        "provides the sanitizers for the lock-free code and the fuzzer",
     ),
     check(
         Fuzz,
@@ -252,7 +249,7 @@ impl Need {
             Probe::Subcommand(name) => capture(cargo().args([name, "--version"])).is_ok(),
             Probe::NightlyToolchain => installed_nightly().is_some(),
             Probe::Pip => capture(tool("python3").args(["-m", "pip", "--version"])).is_ok(),
-            // Debian keeps the server's programs out of PATH.
+            // Debian installs the server binaries outside `PATH`.
             Probe::Postgres => {
                 let mut versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
                 find_program("initdb").is_some() || versions.any(|entry| entry.path().join("bin/initdb").exists())
@@ -262,19 +259,19 @@ impl Need {
     }
 }
 
-/// Returns the name of the pinned nightly toolchain, or else of the machine's own, if rustup has it.
+/// Returns the name of an installed nightly toolchain, preferring the pinned version.
 fn installed_nightly() -> Option<&'static str> {
     [NIGHTLY, "nightly"].into_iter().find(|name| capture(rustup().args(["run", name, "rustc", "--version"])).is_ok())
 }
 
-/// Returns a command for a program of the nightly toolchain.
+/// Returns a command that runs `program` from the nightly toolchain.
 pub fn nightly(program: &str) -> Command {
     let mut command = rustup();
     command.args(["run", installed_nightly().unwrap_or(NIGHTLY), program]).current_dir(workspace_root());
     command
 }
 
-/// bindgen loads libclang while it runs, from wherever the distribution or `LIBCLANG_PATH` has it.
+/// Returns whether libclang is in `LIBCLANG_PATH` or a standard location. bindgen loads it at run time.
 fn libclang_present() -> bool {
     let named = std::env::var_os("LIBCLANG_PATH").map(std::path::PathBuf::from);
     if named.is_some_and(|path| path.is_file() || holds_libclang(&path)) {
@@ -283,12 +280,13 @@ fn libclang_present() -> bool {
     let versions = std::fs::read_dir("/usr/lib").into_iter().flatten().flatten();
     let llvms = versions.map(|entry| entry.path().join("lib")).filter(|path| path.to_string_lossy().contains("llvm"));
     let fixed = ["/usr/lib64", "/usr/lib", "/usr/local/lib", "/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu"];
-    llvms.chain(fixed.map(Into::into)).any(|folder| holds_libclang(&folder))
+    llvms.chain(fixed.map(Into::into)).any(|directory| holds_libclang(&directory))
 }
 
-/// `libclang.so`, `libclang.so.14`, `libclang-14.so`; not `libclang-cpp`, which is another library.
-fn holds_libclang(folder: &Path) -> bool {
-    let names = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
+/// Returns whether a directory contains `libclang.so`, `libclang.so.14` or `libclang-14.so`. `libclang-cpp` is a
+/// different library and does not count.
+fn holds_libclang(directory: &Path) -> bool {
+    let names = std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.file_name());
     names
         .map(|name| name.to_string_lossy().into_owned())
         .any(|name| name.starts_with("libclang") && !name.starts_with("libclang-cpp") && name.contains(".so"))

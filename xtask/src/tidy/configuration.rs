@@ -1,8 +1,8 @@
-//! The default configuration documents itself: every key has a comment on its line or directly above it.
+//! Checks that every key in the default configuration has a comment on the same line or directly above it.
 
 use std::collections::BTreeSet;
 
-/// The keys without one.
+/// Returns a violation for each key that has no comment.
 pub fn undocumented(name: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut above_is_comment = false;
@@ -16,14 +16,14 @@ pub fn undocumented(name: &str, text: &str) -> Vec<String> {
             && !above_is_comment
             && !has_comment(trimmed)
         {
-            found.push(format!("{name}:{}: `{key}` is not explained", index + 1));
+            found.push(format!("{name}:{}: `{key}` has no comment", index + 1));
         }
         above_is_comment = false;
     }
     found
 }
 
-/// Every section and key of a configuration file, as `section.key`.
+/// Returns all sections and keys of a configuration file as dotted paths, such as `section.key`.
 pub fn keys(text: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut above: Vec<(usize, &str)> = Vec::new();
@@ -38,7 +38,7 @@ pub fn keys(text: &str) -> BTreeSet<String> {
     found
 }
 
-/// `key:` or `- key:`, of which the second is a list item's first.
+/// Returns the key of a line that starts with `key:`, or with `- key:` in a list item.
 fn key_of(line: &str) -> Option<&str> {
     let line = line.strip_prefix("- ").unwrap_or(line);
     let (key, rest) = line.split_once(':')?;
@@ -60,7 +60,7 @@ mod tests {
         let found = undocumented("c.yaml", text);
         assert_eq!(
             found,
-            ["c.yaml:4: `c` is not explained", "c.yaml:8: `e` is not explained", "c.yaml:9: `f` is not explained"]
+            ["c.yaml:4: `c` has no comment", "c.yaml:8: `e` has no comment", "c.yaml:9: `f` has no comment"]
         );
     }
 

@@ -1,21 +1,22 @@
-//! The manual: README.md, the pages under docs/, and whatever else is written in Markdown.
+//! Checks the manual, which consists of README.md, the pages under docs/ and all other Markdown files.
 //!
-//! Commands in code blocks are ones that this program understands, links lead to a file and heading that exist, keys are those of
-//! `configs/default.yaml`, links from the README lead to every page, and its headline figures are among the results.
+//! `cargo xtask` commands in code blocks must parse, links must point to an existing file and heading, and
+//! configuration keys must exist in `configs/default.yaml`. Every page must be reachable from the README, and the
+//! README's headline numbers must appear in the benchmark results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::configuration;
 
-/// The README is one screen and an index.
+/// Path of the README. Its size is limited, so that it stays a short overview and index.
 const README: &str = "README.md";
 const README_LINES_MAX: usize = 150;
 const README_BYTES_MAX: usize = 12 * 1024;
-/// Pages that `cargo xtask bench` writes.
+/// Directory of the pages that `cargo xtask bench` generates.
 const RESULTS: &str = "docs/results/";
 
-/// Checks all pages, given by their paths from `root`, against each other and the text of the default configuration.
+/// Checks all pages, keyed by their paths relative to `root`, against each other and the default configuration.
 pub fn check(
     pages: &BTreeMap<String, String>,
     default_configuration: &str,
@@ -26,19 +27,19 @@ pub fn check(
     let mut found = Vec::new();
     for (name, text) in pages {
         for (number, line) in lines(text) {
-            let complaints = match line {
+            let violations = match line {
                 Line::Code(line) => command(line, root, xtask),
                 Line::Prose(line) => {
                     let broken = links(line).filter_map(|link| broken(name, link, pages, root));
                     broken.chain(unknown_keys(line, &keys)).collect()
                 }
             };
-            found.extend(complaints.into_iter().map(|complaint| format!("{name}:{number}: {complaint}")));
+            found.extend(violations.into_iter().map(|violation| format!("{name}:{number}: {violation}")));
         }
     }
     let reached = reached(pages);
     let lost = pages.keys().filter(|name| !reached.contains(*name));
-    found.extend(lost.map(|name| format!("{name}: no links from {README} lead here")));
+    found.extend(lost.map(|name| format!("{name}: not reachable by links from {README}")));
     if let Some(readme) = pages.get(README) {
         found.extend(too_long(readme));
         let results: String =
@@ -48,7 +49,7 @@ pub fn check(
     found
 }
 
-/// The pages that a reader of the README finds by following links.
+/// Returns the pages that are reachable by following links from the README.
 fn reached(pages: &BTreeMap<String, String>) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
     let mut next = vec![README.to_owned()];
@@ -66,13 +67,13 @@ fn reached(pages: &BTreeMap<String, String>) -> BTreeSet<String> {
     reached
 }
 
-/// Numbers in bold letters are copied from the results, and have to be replaced with them.
+/// Reports bold numbers in the README that do not appear in the current benchmark results.
 fn outdated_figures(readme: &str, results: &str) -> Vec<String> {
     let bold = readme.split("**").skip(1).step_by(2);
     let figures = bold.filter(|text| text.parse::<f64>().is_ok());
     let is_measured = |figure: &&str| results.split([' ', '|']).any(|word| word == *figure);
     let outdated = figures.filter(|figure| !is_measured(figure));
-    outdated.map(|figure| format!("{README}: {figure} is not among the results in {RESULTS}")).collect()
+    outdated.map(|figure| format!("{README}: {figure} does not appear in the benchmark results in {RESULTS}")).collect()
 }
 
 fn too_long(readme: &str) -> Option<String> {
@@ -89,7 +90,7 @@ enum Line<'a> {
     Prose(&'a str),
 }
 
-/// The lines of a page with their numbers, without the fences of code blocks.
+/// Returns a page's lines with their line numbers, omitting code fences.
 fn lines(text: &str) -> impl Iterator<Item = (usize, Line<'_>)> {
     let mut in_block = false;
     text.lines().enumerate().filter_map(move |(index, line)| {
@@ -101,7 +102,7 @@ fn lines(text: &str) -> impl Iterator<Item = (usize, Line<'_>)> {
     })
 }
 
-/// What is wrong with a command: one of `cargo xtask` that this program refuses, or a configuration file that is not there.
+/// Checks a line of a code block for invalid `cargo xtask` commands and missing configuration files.
 fn command(line: &str, root: &Path, xtask: &clap::Command) -> Vec<String> {
     let line = line.trim().trim_start_matches("$ ").trim_start_matches("sudo ");
     let command = line.split(" #").next().unwrap_or(line);
@@ -115,16 +116,16 @@ fn command(line: &str, root: &Path, xtask: &clap::Command) -> Vec<String> {
         found.push(format!("`{command}`: {}", reason.lines().next().unwrap_or_default()));
     }
     let missing = words.iter().filter(|word| word.starts_with("configs/") && !root.join(word).exists());
-    found.extend(missing.map(|word| format!("there is no {word}")));
+    found.extend(missing.map(|word| format!("{word} does not exist")));
     found
 }
 
-/// The targets of `[text](target)`.
+/// Returns the targets of all `[text](target)` links in a line.
 fn links(line: &str) -> impl Iterator<Item = &str> {
     line.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0))
 }
 
-/// The file that a link on `page` leads to, as a path from the root, and the heading's anchor. `None` for other sites.
+/// Resolves a link on `page` to a path relative to the root and an anchor. Returns `None` for external links.
 fn target<'a>(page: &str, link: &'a str) -> Option<(String, &'a str)> {
     if link.contains("://") {
         return None;
@@ -148,25 +149,26 @@ fn target<'a>(page: &str, link: &'a str) -> Option<(String, &'a str)> {
 fn broken(page: &str, link: &str, pages: &BTreeMap<String, String>, root: &Path) -> Option<String> {
     let (file, anchor) = target(page, link)?;
     let Some(text) = pages.get(&file) else {
-        return (!root.join(&file).exists()).then(|| format!("link to {link}: there is no {file}"));
+        return (!root.join(&file).exists()).then(|| format!("link to {link}: {file} does not exist"));
     };
     let has_anchor = || headings(text).any(|heading| heading == anchor);
     (!anchor.is_empty() && !has_anchor()).then(|| format!("link to {link}: {file} has no such heading"))
 }
 
-/// The anchors of a page's headings: in small letters, with hyphens for spaces and without punctuation.
+/// Returns the anchors of a page's headings, which are lowercased, with punctuation removed and spaces replaced by
+/// hyphens.
 fn headings(text: &str) -> impl Iterator<Item = String> {
     let titles = lines(text).filter_map(|(_, line)| match line {
         Line::Prose(line) if line.starts_with('#') => Some(line.trim_start_matches('#').trim()),
         _ => None,
     });
     titles.map(|title| {
-        let letters = title.chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
-        letters.flat_map(char::to_lowercase).map(|letter| if letter == ' ' { '-' } else { letter }).collect()
+        let chars = title.chars().filter(|ch| ch.is_alphanumeric() || " -_".contains(*ch));
+        chars.flat_map(char::to_lowercase).map(|ch| if ch == ' ' { '-' } else { ch }).collect()
     })
 }
 
-/// Code such as `xdp.frames` whose first part is a section of the configuration, and whose whole is no key in it.
+/// Reports code spans such as `xdp.frames` that start with a configuration section but are not a known key.
 fn unknown_keys(line: &str, keys: &BTreeSet<String>) -> Vec<String> {
     let spans = line.split('`').skip(1).step_by(2);
     let names = spans.map(|span| span.split(':').next().unwrap_or(span));
@@ -174,7 +176,11 @@ fn unknown_keys(line: &str, keys: &BTreeSet<String>) -> Vec<String> {
         name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"_.".contains(&byte))
             && name.split_once('.').is_some_and(|(section, _)| keys.contains(section))
     };
-    names.filter(is_key).filter(|name| !keys.contains(*name)).map(|name| format!("there is no key `{name}`")).collect()
+    names
+        .filter(is_key)
+        .filter(|name| !keys.contains(*name))
+        .map(|name| format!("unknown configuration key `{name}`"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -183,7 +189,7 @@ mod tests {
 
     const KEYS: &str = "xdp:\n  frames: 1\n  deep:\n    er: 2\nadmin:\n  port: 1\n";
 
-    fn complaints(pages: &[(&str, &str)]) -> Vec<String> {
+    fn violations(pages: &[(&str, &str)]) -> Vec<String> {
         let pages = pages.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
         check(&pages, KEYS, Path::new("/nowhere"), &<crate::cli::Cli as clap::CommandFactory>::command())
     }
@@ -192,19 +198,19 @@ mod tests {
     fn commands_that_do_not_exist_are_found() {
         let text = "cargo xtask outside is prose\n```sh\n$ cargo xtask run --seconds 10 # a while\nsudo cargo xtask setup\n\
                     cargo xtask fly\ncargo xtask run --wings\ncargo xtask run --config configs/none.yaml\n```\n";
-        let found = complaints(&[("README.md", text)]);
+        let found = violations(&[("README.md", text)]);
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(found[0].starts_with("README.md:5:") && found[1].starts_with("README.md:6:"), "{found:?}");
-        assert_eq!(found[2], "README.md:7: there is no configs/none.yaml");
+        assert_eq!(found[2], "README.md:7: configs/none.yaml does not exist");
     }
 
     #[test]
     fn links_without_a_target_are_found() {
         let readme = "[a](docs/a.md) [b](docs/none.md) [c](docs/a.md#who-reads-it) [d](docs/a.md#nobody) [e](https://example.org/x)";
         let page = "# A\n## Who *reads* it?\n[up](../README.md) [here](#a)\n```\n# no heading\n[no](link.md)\n```\n[x](#no-heading)";
-        let found = complaints(&[("README.md", readme), ("docs/a.md", page)]);
+        let found = violations(&[("README.md", readme), ("docs/a.md", page)]);
         let expected = [
-            "README.md:1: link to docs/none.md: there is no docs/none.md",
+            "README.md:1: link to docs/none.md: docs/none.md does not exist",
             "README.md:1: link to docs/a.md#nobody: docs/a.md has no such heading",
             "docs/a.md:8: link to #no-heading: docs/a.md has no such heading",
         ];
@@ -212,35 +218,35 @@ mod tests {
     }
 
     #[test]
-    fn pages_without_a_way_from_the_readme_are_found() {
+    fn unreachable_pages_are_reported() {
         let pages =
             [("docs/a.md", "[b](b.md)"), ("docs/b.md", ""), ("docs/c.md", "[d](d.md)"), ("docs/d.md", "[c](c.md)")];
-        let found = complaints(&[&[("README.md", "[a](docs/a.md)")], &pages[..]].concat());
-        assert_eq!(found, ["c", "d"].map(|page| format!("docs/{page}.md: no links from README.md lead here")));
+        let found = violations(&[&[("README.md", "[a](docs/a.md)")], &pages[..]].concat());
+        assert_eq!(found, ["c", "d"].map(|page| format!("docs/{page}.md: not reachable by links from README.md")));
     }
 
     #[test]
     fn headline_figures_of_an_earlier_run_are_found() {
         let readme = "[r](docs/results/e2e.md) | **25.6** M/s | **5.60** M/s | **events** |";
         let found =
-            complaints(&[("README.md", readme), ("docs/results/e2e.md", "| xdp | 25.6 (20.1) M/s | 15.60: 2 |")]);
-        assert_eq!(found, ["README.md: 5.60 is not among the results in docs/results/"]);
+            violations(&[("README.md", readme), ("docs/results/e2e.md", "| xdp | 25.6 (20.1) M/s | 15.60: 2 |")]);
+        assert_eq!(found, ["README.md: 5.60 does not appear in the benchmark results in docs/results/"]);
     }
 
     #[test]
     fn keys_that_the_configuration_lacks_are_found() {
         let text =
             "`xdp.frames: 64`, `xdp.deep.er`, `other.key`, `xdp`, `xdp.rs:1`, xdp.none, `xdp.none`, `admin.frames`";
-        let found = complaints(&[("README.md", text)]);
+        let found = violations(&[("README.md", text)]);
         let expected =
-            ["xdp.rs", "xdp.none", "admin.frames"].map(|key| format!("README.md:1: there is no key `{key}`"));
+            ["xdp.rs", "xdp.none", "admin.frames"].map(|key| format!("README.md:1: unknown configuration key `{key}`"));
         assert_eq!(found, expected);
     }
 
     #[test]
     fn a_readme_of_more_than_a_few_screens_is_found() {
-        assert_eq!(complaints(&[("README.md", &"line\n".repeat(README_LINES_MAX))]), Vec::<String>::new());
-        assert_eq!(complaints(&[("README.md", &"line\n".repeat(README_LINES_MAX + 1))]).len(), 1);
-        assert_eq!(complaints(&[("README.md", &"x".repeat(README_BYTES_MAX + 1))]).len(), 1);
+        assert_eq!(violations(&[("README.md", &"line\n".repeat(README_LINES_MAX))]), Vec::<String>::new());
+        assert_eq!(violations(&[("README.md", &"line\n".repeat(README_LINES_MAX + 1))]).len(), 1);
+        assert_eq!(violations(&[("README.md", &"x".repeat(README_BYTES_MAX + 1))]).len(), 1);
     }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::source::code;
 
-/// For each node, the nodes that it uses, with the first place that does so.
+/// Maps each node to its dependencies, each with the source location of its first use.
 type Graph = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Checks the packages in the output of `cargo metadata`. `files` are the project's files, relative to `root`.
@@ -19,7 +19,7 @@ pub fn check(metadata: &Value, root: &Path, files: &[PathBuf]) -> Vec<String> {
     }
     let text = |value: &Value, key: &str| value[key].as_str().unwrap_or_default().to_owned();
     let mut crates = Graph::new();
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for package in items(metadata, "packages") {
         // Cargo itself allows cycles through dev-dependencies.
         let used = items(package, "dependencies").map(|used| (text(used, "name"), text(package, "manifest_path")));
@@ -37,14 +37,15 @@ pub fn check(metadata: &Value, root: &Path, files: &[PathBuf]) -> Vec<String> {
             let is_source =
                 |file: &&PathBuf| file.starts_with(directory) && file.extension().is_some_and(|it| it == "rs");
             let sources = files.iter().filter(is_source).map(|file| (file.as_path(), read(file)));
-            complaints.extend(cycles(&modules(directory, &read(path), sources)));
+            violations.extend(cycles(&modules(directory, &read(path), sources)));
         }
     }
-    complaints.extend(cycles(&crates));
-    complaints
+    violations.extend(cycles(&crates));
+    violations
 }
 
-/// Builds the graph of the top-level modules of the crate in `directory`, whose root file has the text `root`.
+/// Builds the dependency graph of the top-level modules of the crate in `directory`. `root` is the source text of the
+/// crate root.
 fn modules<'a>(directory: &Path, root: &str, sources: impl Iterator<Item = (&'a Path, String)>) -> Graph {
     let owners = owners(&code(root));
     let mut graph = Graph::new();
@@ -62,8 +63,8 @@ fn modules<'a>(directory: &Path, root: &str, sources: impl Iterator<Item = (&'a 
             if before.trim_end().trim_end_matches("use").trim_end().ends_with("#[cfg(test)]") {
                 continue;
             }
-            // A glob or an alias of the crate's root can reach any module.
-            // An indented `use super::*` is in an inline module, and means its own file.
+            // A glob import or an alias of the crate root can reach any module. An indented `use super::*` is inside an
+            // inline module, so it refers to the same file.
             let is_indented = before.rsplit('\n').next().is_some_and(|line| line.starts_with(' '));
             let is_wildcard = prefix.ends_with("as ") || path.starts_with('*');
             if is_wildcard && is_indented && prefix == supers {
@@ -107,15 +108,15 @@ fn owners(root: &str) -> BTreeMap<String, String> {
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty())
+    text.split(|ch: char| !ch.is_alphanumeric() && ch != '_').filter(|word| !word.is_empty())
 }
 
 /// Returns the first segment of the path that `text` starts with, or of each path in `{a::b, c::{d, e}}`.
 fn first_segments(text: &str) -> impl Iterator<Item = &str> {
     let mut starts = vec![0];
     let mut depth = 0;
-    for (position, letter) in text.char_indices() {
-        match letter {
+    for (position, ch) in text.char_indices() {
+        match ch {
             '{' => depth += 1,
             '}' => depth -= 1,
             ',' if depth == 1 && !text[position + 1..].trim_start().starts_with('}') => starts.push(position),
@@ -128,17 +129,17 @@ fn first_segments(text: &str) -> impl Iterator<Item = &str> {
     starts.into_iter().filter_map(|start| words(&text[start..]).next())
 }
 
-/// Describes the shortest cycle through each node, leaving out nodes of cycles that are described already.
+/// Reports the shortest cycle through each node, skipping nodes that are part of an already reported cycle.
 fn cycles(graph: &Graph) -> Vec<String> {
     let mut described = BTreeSet::new();
-    let mut complaints = Vec::new();
+    let mut violations = Vec::new();
     for start in graph.keys() {
         let Some(cycle) = shortest_cycle(graph, start).filter(|_| !described.contains(start)) else { continue };
         let edges = cycle.windows(2).map(|edge| format!("{} uses {} ({})", edge[0], edge[1], graph[edge[0]][edge[1]]));
-        complaints.push(format!("dependency cycle: {}", edges.collect::<Vec<_>>().join(", ")));
+        violations.push(format!("dependency cycle: {}", edges.collect::<Vec<_>>().join(", ")));
         described.extend(cycle);
     }
-    complaints
+    violations
 }
 
 /// Searches breadth-first for a path from `start` back to itself.
@@ -165,7 +166,7 @@ mod tests {
 
     const ROOT: &str = "mod a; pub mod b;\n#[doc(hidden)]\nmod c; pub use c::{Item, Other};";
 
-    fn complaints(sources: &[(&str, &str)]) -> Vec<String> {
+    fn violations(sources: &[(&str, &str)]) -> Vec<String> {
         let sources = sources.iter().map(|(path, text)| (Path::new(*path), (*text).to_owned()));
         cycles(&modules(Path::new("src"), ROOT, sources))
     }
@@ -181,11 +182,11 @@ mod tests {
             "use crate as root;",
         ];
         for text in uses_of_c {
-            let found = complaints(&[("src/a/x.rs", text), ("src/c/mod.rs", "\nuse super::a;")]);
+            let found = violations(&[("src/a/x.rs", text), ("src/c/mod.rs", "\nuse super::a;")]);
             assert_eq!(found, ["dependency cycle: a uses c (src/a/x.rs:1), c uses a (src/c/mod.rs:2)"], "{text}");
         }
         let long = [("src/a.rs", "crate::b::f()"), ("src/b.rs", "crate::c::f()"), ("src/c.rs", "crate::a::f()")];
-        assert_eq!(complaints(&long).len(), 1);
+        assert_eq!(violations(&long).len(), 1);
     }
 
     #[test]
@@ -199,7 +200,7 @@ mod tests {
             ("src/a/released.rs", "pub use crate::c::X;"),
             ("src/a/x.rs", "use super::c; use crate::{b::{x, c},}; c"),
         ] {
-            assert_eq!(complaints(&[source, ("src/c.rs", "use crate::a;")]), [""; 0], "{source:?}");
+            assert_eq!(violations(&[source, ("src/c.rs", "use crate::a;")]), [""; 0], "{source:?}");
         }
     }
 

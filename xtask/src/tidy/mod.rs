@@ -1,5 +1,6 @@
-//! Rules that no compiler knows. For the source: no dependency cycles, where unsafe code is allowed, how long a file may be, and what the
-//! project never mentions. For the manual: every configuration key is explained, and commands, links and keys exist.
+//! Project-specific lints. For source code, they check dependency cycles, the location of unsafe code, file length and
+//! forbidden strings. For the manual, they check that every configuration key is documented and that commands, links
+//! and keys are valid.
 
 mod configuration;
 mod documentation;
@@ -15,41 +16,41 @@ use std::path::{Path, PathBuf};
 use eventstream_support::process::{metadata, workspace_root};
 use eventstream_support::{Error, Result};
 
-/// Folders that are built or fetched.
-const NOT_OURS: &[&str] = &["target", ".git", "corpus", "artifacts", "node_modules"];
-/// Endings of what is read as text. Cargo.lock is not among them: it names the registry, and is generated.
+/// Names of generated or downloaded directories, which are not checked.
+const IGNORED_DIRECTORIES: &[&str] = &["target", ".git", "corpus", "artifacts", "node_modules"];
+/// Extensions of the files to check. Cargo.lock is excluded because it is generated and contains the registry URL.
 const TEXT: &[&str] = &["rs", "md", "toml", "yaml", "yml", "sh", "py", "proto", "txt"];
 
 const DEFAULT_CONFIGURATION: &str = "configs/default.yaml";
 
-/// `cargo xtask tidy`. `xtask` is this program's command line, against which the manual's commands are checked.
+/// Runs `cargo xtask tidy`. The commands in the manual are validated against the `xtask` command-line definition.
 pub fn run(xtask: &clap::Command) -> Result<()> {
     let root = workspace_root();
-    let complaints = check(&root, xtask)?;
-    for complaint in &complaints {
-        println!("tidy: {complaint}");
+    let violations = check(&root, xtask)?;
+    for violation in &violations {
+        println!("tidy: {violation}");
     }
-    match complaints.len() {
+    match violations.len() {
         0 => Ok(()),
-        count => Err(Error::failed(format!("tidy: {count} complaint(s)"))),
+        count => Err(Error::failed(format!("tidy found {count} problem(s)"))),
     }
 }
 
-/// Everything that is not as it should be, as `path:line: what`.
+/// Returns all rule violations, formatted as `path:line: message`.
 fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
     let files = files(root);
-    let mut complaints = layering::check(metadata()?, root, &files);
-    complaints.extend(crate::ebpf::check_sources(root).err());
+    let mut violations = layering::check(metadata()?, root, &files);
+    violations.extend(crate::ebpf::check_sources(root).err());
     let mut pages = BTreeMap::new();
     for path in files {
         let Ok(text) = fs::read_to_string(root.join(&path)) else {
             continue;
         };
         let name = path.to_string_lossy().replace('\\', "/");
-        complaints.extend(source::mentions(&name, &text));
+        violations.extend(source::mentions(&name, &text));
         if name.ends_with(".rs") {
-            complaints.extend(source::length(&name, &text));
-            complaints.extend(source::unsafe_code(&name, &text));
+            violations.extend(source::length(&name, &text));
+            violations.extend(source::unsafe_code(&name, &text));
         }
         if name.ends_with(".md") {
             pages.insert(name, text);
@@ -57,27 +58,27 @@ fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
     }
     match fs::read_to_string(root.join(DEFAULT_CONFIGURATION)) {
         Ok(text) => {
-            complaints.extend(configuration::undocumented(DEFAULT_CONFIGURATION, &text));
-            complaints.extend(documentation::check(&pages, &text, root, xtask));
+            violations.extend(configuration::undocumented(DEFAULT_CONFIGURATION, &text));
+            violations.extend(documentation::check(&pages, &text, root, xtask));
         }
-        Err(error) => complaints.push(format!("{DEFAULT_CONFIGURATION}: {error}")),
+        Err(error) => violations.push(format!("{DEFAULT_CONFIGURATION}: {error}")),
     }
-    Ok(complaints)
+    Ok(violations)
 }
 
-/// Every text file of the project, relative to its root, in order.
+/// Returns the sorted paths of all text files in the project, relative to `root`.
 pub fn files(root: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut folders = vec![root.to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+    let mut directories = vec![root.to_path_buf()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
             let (path, name) = (entry.path(), entry.file_name());
-            if NOT_OURS.iter().any(|folder| name == *folder) {
+            if IGNORED_DIRECTORIES.iter().any(|directory| name == *directory) {
                 continue;
             }
             let kind = entry.file_type();
             if kind.as_ref().is_ok_and(|kind| kind.is_dir()) {
-                folders.push(path);
+                directories.push(path);
             } else if kind.is_ok_and(|kind| kind.is_file()) && is_text(&path) {
                 found.extend(path.strip_prefix(root).map(Path::to_path_buf));
             }

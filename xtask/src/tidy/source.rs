@@ -1,7 +1,7 @@
 //! Rules for source files.
 
-/// Where unsafe code is allowed: the kernel boundary, memory, the lock-free structures and the clock.
-/// Tests, benchmarks and the XDP program are other programs than the engine.
+/// Paths in which unsafe code is allowed: the kernel interface, memory management, the lock-free structures and the
+/// clock. Tests, benchmarks and the XDP program are exempt because they are not part of the engine.
 const UNSAFE_ALLOWED: &[&str] = &[
     "engine/nic/",
     "engine/core/src/clock.rs",
@@ -16,11 +16,12 @@ const UNSAFE_ALLOWED: &[&str] = &[
     "ebpf/program/",
 ];
 
-/// A file should stay under the first, and must stay under the second.
+/// Soft limit on the number of lines per file. Exceeding it prints a warning, and exceeding `LINES_ALLOWED` is an
+/// error.
 const LINES_WANTED: usize = 500;
 const LINES_ALLOWED: usize = 600;
 
-/// What the project never mentions. In two halves, because this file is checked like any other.
+/// Strings that must not appear in the project. Each is split in two so that this file passes its own check.
 const FORBIDDEN: &[[&str; 2]] = &[
     ["../sha", "red"],
     ["/wo", "rk/"],
@@ -32,7 +33,7 @@ const FORBIDDEN: &[[&str; 2]] = &[
     ["archive.ubuntu", ".com"],
 ];
 
-/// Paths of ours that contain a forbidden one.
+/// Reports lines that contain a forbidden string or an issue number.
 pub fn mentions(name: &str, text: &str) -> Vec<String> {
     let words: Vec<String> = FORBIDDEN.iter().map(|halves| halves.concat()).collect();
     let mut found = Vec::new();
@@ -47,7 +48,7 @@ pub fn mentions(name: &str, text: &str) -> Vec<String> {
     found
 }
 
-/// A number sign and digits where a word begins. In `{:#010x}`, `page#12` or `r#"` it is something else.
+/// Finds a `#` followed by digits at the start of a word. Does not match `{:#010x}`, `page#12` or `r#"`.
 fn issue_number(line: &str) -> Option<&str> {
     for (start, _) in line.match_indices('#') {
         let before = line[..start].chars().next_back();
@@ -77,7 +78,7 @@ pub fn unsafe_code(name: &str, text: &str) -> Vec<String> {
     }
     let mut found = Vec::new();
     for (index, line) in code(text).lines().enumerate() {
-        let mut words = line.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+        let mut words = line.split(|ch: char| !ch.is_alphanumeric() && ch != '_');
         if words.any(|word| word == "unsafe") {
             found.push(format!("{name}:{}: unsafe code outside the modules that allow it", index + 1));
         }
@@ -85,44 +86,44 @@ pub fn unsafe_code(name: &str, text: &str) -> Vec<String> {
     found
 }
 
-/// The text without what stands in comments and string literals; lines stay where they are.
+/// Replaces comments and string literals with spaces, preserving line numbers.
 pub(crate) fn code(text: &str) -> String {
-    let letters: Vec<char> = text.chars().collect();
+    let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
     let mut at = 0;
-    while at < letters.len() {
-        let end = match (letters[at], letters.get(at + 1)) {
-            ('/', Some('/')) => until_newline(&letters, at),
-            ('/', Some('*')) => after_block_comment(&letters, at),
-            ('"', _) => after_string(&letters, at),
-            ('r', Some('"' | '#')) if !continues_word(&letters, at) => after_raw_string(&letters, at),
-            ('\'', _) => after_character(&letters, at),
+    while at < chars.len() {
+        let end = match (chars[at], chars.get(at + 1)) {
+            ('/', Some('/')) => until_newline(&chars, at),
+            ('/', Some('*')) => after_block_comment(&chars, at),
+            ('"', _) => after_string(&chars, at),
+            ('r', Some('"' | '#')) if !continues_word(&chars, at) => after_raw_string(&chars, at),
+            ('\'', _) => after_character(&chars, at),
             _ => at,
         };
         if end == at {
-            out.push(letters[at]);
+            out.push(chars[at]);
             at += 1;
         } else {
-            out.extend(letters[at..end].iter().map(|letter| if *letter == '\n' { '\n' } else { ' ' }));
+            out.extend(chars[at..end].iter().map(|ch| if *ch == '\n' { '\n' } else { ' ' }));
             at = end;
         }
     }
     out
 }
 
-fn continues_word(letters: &[char], at: usize) -> bool {
-    // `br"` is a raw string too, and its `b` is no word of its own.
-    at > 0 && (letters[at - 1].is_alphanumeric() || letters[at - 1] == '_') && letters[at - 1] != 'b'
+fn continues_word(chars: &[char], at: usize) -> bool {
+    // A preceding `b` does not count, because `br"` also starts a raw string.
+    at > 0 && (chars[at - 1].is_alphanumeric() || chars[at - 1] == '_') && chars[at - 1] != 'b'
 }
 
-fn until_newline(letters: &[char], at: usize) -> usize {
-    letters[at..].iter().position(|letter| *letter == '\n').map_or(letters.len(), |length| at + length)
+fn until_newline(chars: &[char], at: usize) -> usize {
+    chars[at..].iter().position(|ch| *ch == '\n').map_or(chars.len(), |length| at + length)
 }
 
-fn after_block_comment(letters: &[char], mut at: usize) -> usize {
+fn after_block_comment(chars: &[char], mut at: usize) -> usize {
     let mut depth = 0;
-    while at < letters.len() {
-        match (letters[at], letters.get(at + 1)) {
+    while at < chars.len() {
+        match (chars[at], chars.get(at + 1)) {
             ('/', Some('*')) => {
                 depth += 1;
                 at += 2;
@@ -137,47 +138,45 @@ fn after_block_comment(letters: &[char], mut at: usize) -> usize {
             _ => at += 1,
         }
     }
-    letters.len()
+    chars.len()
 }
 
-fn after_string(letters: &[char], at: usize) -> usize {
+fn after_string(chars: &[char], at: usize) -> usize {
     let mut next = at + 1;
-    while next < letters.len() {
-        match letters[next] {
+    while next < chars.len() {
+        match chars[next] {
             '\\' => next += 2,
             '"' => return next + 1,
             _ => next += 1,
         }
     }
-    letters.len()
+    chars.len()
 }
 
-fn after_raw_string(letters: &[char], at: usize) -> usize {
-    let hashes = letters[at + 1..].iter().take_while(|letter| **letter == '#').count();
+fn after_raw_string(chars: &[char], at: usize) -> usize {
+    let hashes = chars[at + 1..].iter().take_while(|ch| **ch == '#').count();
     let quote = at + 1 + hashes;
-    if letters.get(quote) != Some(&'"') {
+    if chars.get(quote) != Some(&'"') {
         // A raw identifier.
         return at;
     }
     let mut next = quote + 1;
-    while next < letters.len() {
-        let closed = letters[next] == '"'
-            && letters[next + 1..].iter().take(hashes).filter(|letter| **letter == '#').count() == hashes;
+    while next < chars.len() {
+        let closed =
+            chars[next] == '"' && chars[next + 1..].iter().take(hashes).filter(|ch| **ch == '#').count() == hashes;
         if closed {
             return next + 1 + hashes;
         }
         next += 1;
     }
-    letters.len()
+    chars.len()
 }
 
-/// A character literal, so that `'"'` opens no string; a lifetime is left alone.
-fn after_character(letters: &[char], at: usize) -> usize {
-    match letters.get(at + 1) {
-        Some('\\') => {
-            letters[at + 2..].iter().skip(1).position(|letter| *letter == '\'').map_or(at, |length| at + 4 + length)
-        }
-        Some(_) if letters.get(at + 2) == Some(&'\'') => at + 3,
+/// Skips a character literal, so that `'"'` is not mistaken for the start of a string. Lifetimes are not skipped.
+fn after_character(chars: &[char], at: usize) -> usize {
+    match chars.get(at + 1) {
+        Some('\\') => chars[at + 2..].iter().skip(1).position(|ch| *ch == '\'').map_or(at, |length| at + 4 + length),
+        Some(_) if chars.get(at + 2) == Some(&'\'') => at + 3,
         _ => at,
     }
 }

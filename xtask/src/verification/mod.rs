@@ -1,4 +1,4 @@
-//! The lock-free parts under the tools that check them: how `eventstream-core` is built for each.
+//! Commands that build and test the lock-free code in `eventstream-core` under model checkers and sanitizers.
 
 pub mod orderings;
 
@@ -11,30 +11,30 @@ use crate::outcome::Outcome;
 use crate::setup::nightly;
 
 const PACKAGE: &str = "eventstream-core";
-/// A profile of the workspace: optimised, with the assertions of debug builds.
+/// The workspace's cargo profile for these tests, which is optimized but keeps debug assertions.
 const PROFILE: &str = "models";
-/// What the modules of the loom models are called.
+/// Test filter that selects the loom model modules.
 const MODELS: &str = "models::";
 
-/// Builds, and runs if not told otherwise, the package's tests with what `arguments` select.
+/// Returns a `cargo test` command for the package, with extra `arguments`.
 fn tests(arguments: &[&str]) -> Command {
     let mut command = cargo();
     command.args(["test", "--package", PACKAGE, "--profile", PROFILE]).args(arguments);
     command
 }
 
-/// Loom's models.
+/// Returns the command that runs the loom models.
 pub fn models() -> Command {
     tests(&["--features", "loom", "--lib", MODELS, "--", "--show-output"])
 }
 
-/// Larger scenarios under shuttle's random schedules.
+/// Returns the command that runs larger scenarios under shuttle's random scheduler.
 pub fn schedules() -> Command {
     tests(&["--features", "shuttle", "--test", "schedules", "--", "--show-output"])
 }
 
-/// A sanitizer of the nightly compiler. Its standard library is not built with it, which would need that library's
-/// sources: `engine/core/tests/stress.rs` says what follows for the tests.
+/// A sanitizer of the nightly compiler. The standard library is not instrumented, because that would require its
+/// sources. See `engine/core/tests/stress.rs` for how this affects the tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sanitizer {
     Thread,
@@ -49,7 +49,7 @@ impl Sanitizer {
         }
     }
 
-    /// A mistake of `seeded_fault.rs`, and what the sanitizer has to say to it.
+    /// Returns the name of a deliberate bug in `seeded_fault.rs` and the report that the sanitizer should print for it.
     fn seeded(self) -> (&'static str, &'static str) {
         match self {
             Self::Thread => ("race", "ThreadSanitizer: data race"),
@@ -59,7 +59,7 @@ impl Sanitizer {
 
     fn cargo(self, host: &str, verb: &str) -> Result<Command> {
         let mut command = nightly("cargo");
-        // With a target of its own, build scripts and macros are built as usual.
+        // An explicit `--target` keeps the sanitizer flags away from build scripts and procedural macros.
         command.args([verb, "--package", PACKAGE, "--profile", PROFILE, "--target", host]);
         let flags = format!("-Zsanitizer={} -Cunsafe-allow-abi-mismatch=sanitizer", self.name());
         command.env("RUSTFLAGS", flags).env("CARGO_TARGET_DIR", target_directory()?.join("sanitizer"));
@@ -68,14 +68,14 @@ impl Sanitizer {
         Ok(command)
     }
 
-    /// The tests' command, built for `host`.
+    /// Returns the command that runs the tests under this sanitizer for the `host` target.
     pub fn tests(self, host: &str) -> Result<Command> {
         let mut command = self.cargo(host, "test")?;
         match self {
-            // Only what crosses threads: the other tests hand things over by means it does not see.
+            // Run only the stress tests. The other tests use synchronization that ThreadSanitizer cannot see.
             Self::Thread => command.args(["--test", "stress", "--", "--show-output"]),
             Self::Address => {
-                // Only these tests run the property tests, which take minutes if their generators are not optimized.
+                // Only this run includes the property tests, which take minutes unless their generators are optimized.
                 for name in ["proptest", "chacha20"] {
                     let package = format!("profile.{PROFILE}.package.{name}");
                     command.args([
@@ -91,17 +91,20 @@ impl Sanitizer {
         Ok(command)
     }
 
-    /// Runs a program that has to be reported. A sanitizer that says nothing to it says nothing by its silence.
+    /// Checks that the sanitizer reports a deliberate bug. Without this check, a clean test run would prove nothing.
     pub fn finds_seeded_fault(self, host: &str) -> Result<Outcome> {
         let (fault, report) = self.seeded();
         let mut command = self.cargo(host, "run")?;
         command.args(["--quiet", "--example", "seeded_fault", "--", fault]);
-        println!("    {}, to be reported", shown(&command));
+        println!("    {} (expecting a sanitizer report)", shown(&command));
         let output = command.stdin(Stdio::null()).output().map_err(|error| Error::of_io(&shown(&command), &error))?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        if !output.status.success() && said.contains(report) {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        if !output.status.success() && stderr.contains(report) {
             return Ok(Outcome::pass());
         }
-        Err(Error::failed(format!("the seeded fault `{fault}` was not reported ({}):\n{said}", output.status)))
+        Err(Error::failed(format!(
+            "the sanitizer did not report the seeded fault `{fault}` ({}):\n{stderr}",
+            output.status
+        )))
     }
 }

@@ -1,9 +1,9 @@
-//! `cargo xtask mutate-orderings`: checks that every memory ordering of the lock-free parts is needed, and that a model notices if it is too
-//! weak.
+//! `cargo xtask mutate-orderings`: mutation testing for the memory orderings in the lock-free code.
 //!
-//! The models are built once, of atomics that weaken one ordering chosen by the environment (`engine/core/src/sync/mutation.rs`).
-//! A first run weakens nothing and lists the places; then each place gets each weaker ordering in turn, and some model
-//! must fail. If none fails, the ordering is not needed, or a model is missing.
+//! The models are built once, with atomics that weaken a single ordering selected by an environment variable
+//! (`engine/core/src/sync/mutation.rs`). An initial run without mutations lists the call sites. Each site is then
+//! tested with every weaker ordering, and at least one model must fail. If none does, either the ordering is
+//! unnecessary or a model is missing.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -20,32 +20,32 @@ use eventstream_support::{Error, Result};
 use super::{MODELS, tests};
 use crate::tidy::code;
 
-/// Longest run of one part's models with one ordering weakened. All parts take some seconds with none, on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Folders and files of `engine/core/src` whose orderings have to be caught, and the models that have to do it.
+/// Timeout for one mutation. Without mutations, all models finish within seconds on an idle machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Directories and files under `engine/core/src` whose orderings must be covered by models.
 const PARTS: &[&str] = &["queue", "memory", "dedup", "runtime/waker.rs"];
 const STRONG: &[&str] = &["Acquire", "Release", "AcqRel", "SeqCst"];
 
-/// Weaken each memory ordering of the lock-free parts in turn, and fail if no model notices.
+/// Weaken each memory ordering in the lock-free code in turn, and fail if no model detects the change.
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// Time limit in seconds, after the build. Orderings not tried by then count as failed.
+    /// Time limit in seconds, excluding the build. Orderings that have not been tested by then count as failures.
     #[arg(long, default_value_t = 900)]
     budget: u64,
-    /// Try only places whose name contains this, such as `mpsc.rs` or `pool.rs:61`.
+    /// Test only the call sites whose location contains this text, such as `mpsc.rs` or `pool.rs:61`.
     #[arg(long, default_value = "")]
     only: String,
 }
 
-/// An operation with an ordering, as the run that lists them names it.
+/// The call site of an atomic operation, as listed by the initial run.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
-    /// Relative to `engine/core/src`.
+struct CallSite {
+    /// Source file, relative to `engine/core/src`.
     file: String,
     line: u32,
     operation: String,
     ordering: String,
-    /// What the environment has to say to choose it.
+    /// The identifier that selects this site in `ORDERINGS_WEAKEN`.
     name: String,
 }
 
@@ -53,27 +53,27 @@ struct Place {
 enum Verdict {
     Caught(String),
     Survived,
-    /// It ran on for longer than the patience or the budget.
+    /// The run exceeded its timeout or the overall time limit.
     Undecided,
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
     let program = build()?;
     let deadline = Instant::now() + Duration::from_secs(arguments.budget);
-    let places = list(&program)?;
-    let unreached = unreached(&places)?;
+    let sites = list(&program)?;
+    let unreached = unreached(&sites)?;
     let (mut caught, mut missed) = (0, 0);
-    for place in places.iter().filter(|place| place.label().contains(&arguments.only)) {
-        for weaker in weaker(&place.ordering, &place.operation) {
-            let verdict = weakened(&program, place, weaker, deadline.min(Instant::now() + PATIENCE))?;
-            let row = format!("{:<20} {:<10} {:>7} as {weaker:<8}", place.label(), place.operation, place.ordering);
+    for site in sites.iter().filter(|site| site.label().contains(&arguments.only)) {
+        for weaker in weaker(&site.ordering, &site.operation) {
+            let verdict = weakened(&program, site, weaker, deadline.min(Instant::now() + TIMEOUT))?;
+            let row = format!("{:<20} {:<10} {:>7} as {weaker:<8}", site.label(), site.operation, site.ordering);
             println!("{row} {verdict}");
             let counter = if matches!(verdict, Verdict::Caught(_)) { &mut caught } else { &mut missed };
             *counter += 1;
         }
     }
     unreached.iter().for_each(|line| println!("{line}"));
-    println!("{caught} caught, {missed} not; {} files with orderings no model reaches", unreached.len());
+    println!("{caught} caught, {missed} missed; {} files have orderings that no model reaches", unreached.len());
     if caught > 0 && missed == 0 && unreached.is_empty() {
         Ok(())
     } else {
@@ -86,13 +86,13 @@ impl fmt::Display for Verdict {
         match self {
             Self::Caught(model) => write!(f, "caught by {model}"),
             Self::Survived => f.write_str("SURVIVED"),
-            Self::Undecided => f.write_str("not decided in time"),
+            Self::Undecided => f.write_str("timed out"),
         }
     }
 }
 
-impl Place {
-    /// Reads `engine/core/src/queue/spsc.rs:127:32:store Release`.
+impl CallSite {
+    /// Parses a line such as `engine/core/src/queue/spsc.rs:127:32:store Release`.
     fn parse(line: &str) -> Option<Self> {
         let (name, ordering) = line.split_once(' ')?;
         let mut parts = name.rsplitn(4, ':');
@@ -106,14 +106,14 @@ impl Place {
         format!("{}:{}", self.file, self.line)
     }
 
-    /// The models of its part stand in the same folder.
+    /// Returns the test filter for the models in this site's top-level module.
     fn models(&self) -> String {
         format!("{}::{MODELS}", self.file.split('/').next().unwrap_or_default())
     }
 }
 
-/// What an ordering can be weakened to, weakest first: that one is the most likely to be caught. A fence that is
-/// `Relaxed` is none.
+/// Returns the orderings weaker than `ordering`, starting with the weakest, which is the most likely to be caught. A
+/// `Relaxed` fence means no fence.
 fn weaker(ordering: &str, operation: &str) -> &'static [&'static str] {
     match ordering {
         "SeqCst" if operation == "fence" => &["Relaxed", "AcqRel"],
@@ -123,57 +123,57 @@ fn weaker(ordering: &str, operation: &str) -> &'static [&'static str] {
     }
 }
 
-/// The program with the models, which cargo names among much else.
+/// Builds the model test binary and returns its path from cargo's JSON output.
 fn build() -> Result<PathBuf> {
     let mut command =
         tests(&["--features", "mutation", "--lib", "--no-run", "--message-format", "json-render-diagnostics"]);
     println!("Building the models with atomics that can be weakened.");
-    let said = capture(command.stderr(Stdio::inherit()))?;
-    let mut programs = said.lines().filter_map(|line| {
+    let output = capture(command.stderr(Stdio::inherit()))?;
+    let mut programs = output.lines().filter_map(|line| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
         message["executable"].as_str().map(PathBuf::from)
     });
-    programs.next_back().ok_or_else(|| Error::failed("cargo built no program with models"))
+    programs.next_back().ok_or_else(|| Error::failed("cargo did not produce a test binary for the models"))
 }
 
-/// Runs everything unchanged, and returns each place that was reached.
-fn list(program: &Path) -> Result<Vec<Place>> {
+/// Runs all models without mutations and returns the call sites that they reach.
+fn list(program: &Path) -> Result<Vec<CallSite>> {
     let file = target_directory()?.join("orderings");
-    // Of an earlier run, if there was one.
+    // Remove the output of any previous run.
     let _ = fs::remove_file(&file);
     let mut command = Command::new(program);
     command.arg(MODELS).env("ORDERINGS_LIST", &file).env_remove("ORDERINGS_WEAKEN");
     capture(&mut command)?;
     let text = fs::read_to_string(&file).map_err(|error| Error::of_io(&file.display().to_string(), &error))?;
-    let mut places = text.lines().map(Place::parse).collect::<Option<Vec<_>>>();
-    places.iter_mut().for_each(|places| places.sort());
-    places.ok_or_else(|| Error::failed(format!("{} has lines of another kind", file.display())))
+    let mut sites = text.lines().map(CallSite::parse).collect::<Option<Vec<_>>>();
+    sites.iter_mut().for_each(|sites| sites.sort());
+    sites.ok_or_else(|| Error::failed(format!("{} contains lines in an unexpected format", file.display())))
 }
 
-/// Files in which more orderings are written than the models have come across.
-fn unreached(places: &[Place]) -> Result<Vec<String>> {
+/// Reports files in which the models do not reach every ordering.
+fn unreached(sites: &[CallSite]) -> Result<Vec<String>> {
     let mut reached = BTreeMap::<&str, usize>::new();
-    places.iter().for_each(|place| *reached.entry(&place.file).or_default() += 1);
+    sites.iter().for_each(|site| *reached.entry(&site.file).or_default() += 1);
     let source = workspace_root().join("engine/core/src");
     let mut lines = Vec::new();
     for file in files(&source)? {
         let text = fs::read_to_string(source.join(&file)).map_err(|error| Error::of_io(&file, &error))?;
         let (written, reached) = (written(&text), reached.get(file.as_str()).copied().unwrap_or(0));
         if written != reached {
-            lines.push(format!("{file}: {written} orderings are written, the models reach {reached}"));
+            lines.push(format!("{file}: the source has {written} orderings, but the models reach {reached}"));
         }
     }
     Ok(lines)
 }
 
-/// The Rust files of the parts, relative to `source`, without those of tests.
+/// Returns the non-test source files in [`PARTS`], relative to `source`.
 fn files(source: &Path) -> Result<Vec<String>> {
     let mut found = Vec::new();
     let mut paths: Vec<PathBuf> = PARTS.iter().map(|part| source.join(part)).collect();
     while let Some(path) = paths.pop() {
         if path.is_dir() {
-            let folder = fs::read_dir(&path).map_err(|error| Error::of_io(&path.display().to_string(), &error))?;
-            paths.extend(folder.flatten().map(|entry| entry.path()));
+            let directory = fs::read_dir(&path).map_err(|error| Error::of_io(&path.display().to_string(), &error))?;
+            paths.extend(directory.flatten().map(|entry| entry.path()));
             continue;
         }
         let name = path.strip_prefix(source).map_err(|error| Error::failed(error.to_string()))?;
@@ -185,7 +185,7 @@ fn files(source: &Path) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// How many orderings above `Relaxed` a file asks for, its unit tests left out.
+/// Counts the orderings stronger than `Relaxed` in a file, excluding its unit tests.
 fn written(text: &str) -> usize {
     let code = code(text);
     let code = code.split("#[cfg(all(test").next().unwrap_or_default();
@@ -193,13 +193,13 @@ fn written(text: &str) -> usize {
     code.split("Ordering::").skip(1).filter(strong).count()
 }
 
-/// Runs the models of the place's part until one fails.
-fn weakened(program: &Path, place: &Place, weaker: &str, deadline: Instant) -> Result<Verdict> {
-    let mut command = child_command(program);
-    // One after the other, so that the last one named is the one that ended the program, if one does.
+/// Runs the site's models with its ordering weakened, until one fails.
+fn weakened(program: &Path, site: &CallSite, weaker: &str, deadline: Instant) -> Result<Verdict> {
+    let mut command = bound_to_us(program);
+    // Use one thread, so that an abort can be attributed to the last test that started.
     command
-        .args([&place.models(), "--test-threads=1"])
-        .env("ORDERINGS_WEAKEN", format!("{}={weaker}", place.name))
+        .args([&site.models(), "--test-threads=1"])
+        .env("ORDERINGS_WEAKEN", format!("{}={weaker}", site.name))
         .env("RUST_BACKTRACE", "0");
     let mut child = command
         .env_remove("ORDERINGS_LIST")
@@ -208,33 +208,33 @@ fn weakened(program: &Path, place: &Place, weaker: &str, deadline: Instant) -> R
         .spawn()
         .map_err(|error| Error::of_io("models", &error))?;
     let verdict = judge(&mut child, deadline);
-    // It may have more models to run, or never end; its result is known.
+    // The verdict is known, so do not wait for the remaining models, which might hang.
     let _ = child.kill();
     child.wait().map_err(|error| Error::of_io("wait", &error))?;
     Ok(verdict)
 }
 
 fn judge(child: &mut Child, deadline: Instant) -> Verdict {
-    let (said, heard) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     if let Some(output) = child.stdout.take() {
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(std::result::Result::ok) {
-                if said.send(line).is_err() {
+                if sender.send(line).is_err() {
                     return;
                 }
             }
         });
     }
     loop {
-        let Ok(line) = heard.recv_timeout(deadline.saturating_duration_since(Instant::now())) else {
+        let Ok(line) = receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())) else {
             return Verdict::Undecided;
         };
-        let Some(said) = line.strip_prefix("test ") else { continue };
-        match said.split_once(" ... ") {
+        let Some(output) = line.strip_prefix("test ") else { continue };
+        match output.split_once(" ... ") {
             Some((model, "FAILED")) => return Verdict::Caught(model.to_owned()),
-            // Nothing after the name: a second panic, in a destructor, has aborted the program.
+            // No result follows the name if a second panic in a destructor aborted the process.
             Some((model, "")) => return Verdict::Caught(format!("{model} (aborts)")),
-            _ if said.starts_with("result: ok") => return Verdict::Survived,
+            _ if output.starts_with("result: ok") => return Verdict::Survived,
             _ => {}
         }
     }
@@ -246,10 +246,10 @@ mod tests {
 
     #[test]
     fn places_are_read_as_the_models_write_them() {
-        let place = Place::parse("engine/core/src/queue/spsc.rs:127:32:store Release").unwrap();
-        assert_eq!((place.label().as_str(), place.models().as_str()), ("queue/spsc.rs:127", "queue::models::"));
-        assert_eq!((place.operation.as_str(), place.ordering.as_str()), ("store", "Release"));
-        assert!(Place::parse("nonsense").is_none());
+        let site = CallSite::parse("engine/core/src/queue/spsc.rs:127:32:store Release").unwrap();
+        assert_eq!((site.label().as_str(), site.models().as_str()), ("queue/spsc.rs:127", "queue::models::"));
+        assert_eq!((site.operation.as_str(), site.ordering.as_str()), ("store", "Release"));
+        assert!(CallSite::parse("nonsense").is_none());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The guest's root file system: an archive that the kernel unpacks into memory (cpio, "newc").
+//! Builds the guest's root file system as an initramfs (a cpio archive in "newc" format).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,7 +9,7 @@ use eventstream_support::{Error, Result};
 
 use super::kernel::libraries;
 
-const FOLDER: u32 = 0o040_755;
+const DIRECTORY: u32 = 0o040_755;
 const PROGRAM: u32 = 0o100_755;
 
 /// An archive under construction.
@@ -21,25 +21,25 @@ pub struct Image {
 }
 
 impl Image {
-    /// Adds a file, and the folders it is in.
+    /// Adds a file and its parent directories.
     pub fn add(&mut self, path: &str, content: &[u8]) {
         let path = path.trim_start_matches('/');
         if !self.paths.insert(path.to_owned()) {
             return;
         }
         for (at, _) in path.match_indices('/') {
-            self.folder(&path[..at]);
+            self.directory(&path[..at]);
         }
         self.entry(path, PROGRAM, content);
     }
 
-    pub fn folder(&mut self, path: &str) {
+    pub fn directory(&mut self, path: &str) {
         if self.paths.insert(path.to_owned()) {
-            self.entry(path, FOLDER, &[]);
+            self.entry(path, DIRECTORY, &[]);
         }
     }
 
-    /// Adds a program of the host under another path, and the libraries it is linked with under their own.
+    /// Adds a host binary at `path`, and its shared libraries at their original paths.
     pub fn add_program(&mut self, path: &str, program: &Path) -> Result<()> {
         let read = |file: &Path| fs::read(file).map_err(|error| Error::of_io(&file.display().to_string(), &error));
         self.add(path, &read(program)?);
@@ -49,13 +49,14 @@ impl Image {
         Ok(())
     }
 
-    /// A header of 13 numbers in hexadecimal, the name, and the content, each padded to four bytes.
+    /// Writes one entry: a header of 13 hexadecimal fields, the name and the content. The name and content are padded
+    /// to four-byte boundaries.
     fn entry(&mut self, name: &str, mode: u32, content: &[u8]) {
         self.count += 1;
         let fields = [self.count, mode, 0, 0, 1, 0, content.len() as u32, 0, 0, 0, 0, name.len() as u32 + 1, 0];
         self.bytes.extend(b"070701");
         for field in fields {
-            // Writing to memory does not fail.
+            // Writing to a `Vec` cannot fail.
             let _ = write!(self.bytes, "{field:08X}");
         }
         self.bytes.extend(name.as_bytes());
@@ -69,7 +70,7 @@ impl Image {
         self.bytes.resize(self.bytes.len().next_multiple_of(4), 0);
     }
 
-    /// The whole archive.
+    /// Appends the trailer and returns the archive.
     pub fn finish(mut self) -> Vec<u8> {
         self.entry("TRAILER!!!", 0, &[]);
         self.bytes
@@ -81,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_come_once_and_before_their_files() {
+    fn directories_are_added_once_before_their_files() {
         let mut image = Image::default();
         image.add("/bin/sh", b"#!");
         image.add("bin/cat", b"12345");

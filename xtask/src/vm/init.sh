@@ -1,5 +1,5 @@
 #!/bin/busybox sh
-# The guest's first process: mounts, modules, names for the NICs, then the scenarios' programs one after the other, or a shell.
+# The guest's init process. Mounts file systems, loads modules and renames the NICs, then runs the scenarios or a shell.
 /bin/busybox --install -s /bin
 export PATH=/usr/sbin:/usr/bin:/bin:/programs HOME=/tmp TMPDIR=/tmp RUST_BACKTRACE=1 EVENTSTREAM_TEST_PROGRAMS=/programs
 mount -t proc proc /proc; mount -t sysfs sysfs /sys; mount -t devtmpfs dev /dev; mount -t tmpfs tmp /tmp; mount -t tmpfs run /run
@@ -23,7 +23,7 @@ done < /programs/list
 echo "GUEST-DONE"
 if [ -e /programs/shell ]; then
     cat /programs/shell
-    # The console itself cannot control a shell's jobs; the serial line behind it can.
+    # Job control does not work on /dev/console, so use the underlying serial port.
     setsid -c sh < /dev/ttyS0 > /dev/ttyS0 2>&1
 fi
 poweroff -f

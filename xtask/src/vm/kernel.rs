@@ -1,4 +1,4 @@
-//! The kernels to test on, and the modules of one that a guest loads.
+//! The kernel releases to test, and the modules that a guest loads.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,7 @@ use eventstream_support::debian::Suite;
 use eventstream_support::process::{capture, tool};
 use eventstream_support::{Error, Result};
 
-/// A Linux release by its number, and the Debian suite that has it.
+/// A Linux version and the Debian suite that provides it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Release {
     pub name: &'static str,
@@ -22,7 +22,7 @@ pub const RELEASES: [Release; 4] = [
     Release { name: "5.10", suite: "bullseye" },
 ];
 
-/// For the NICs, for what stands on them, and for the way back to the host.
+/// Kernel modules for the NICs, the virtual network devices on top of them, and communication with the host.
 const MODULES: [&str; 11] = [
     "virtio_pci",
     "virtio_net",
@@ -37,7 +37,7 @@ const MODULES: [&str; 11] = [
     "xsk_diag",
 ];
 
-/// A kernel and the modules of [`MODULES`] that it does not have built in, in the order of loading.
+/// A kernel image and those of [`MODULES`] that are not built in, in load order.
 pub struct Kernel {
     pub image: PathBuf,
     pub modules: Vec<(String, Vec<u8>)>,
@@ -48,17 +48,17 @@ impl Release {
         let found = RELEASES.iter().find(|release| release.name == name).copied();
         found.ok_or_else(|| {
             let known: Vec<_> = RELEASES.iter().map(|release| release.name).collect();
-            Error::failed(format!("no kernel {name}; known are {}", known.join(", ")))
+            Error::failed(format!("unknown kernel {name}; choose one of {}", known.join(", ")))
         })
     }
 
     pub fn fetch(self) -> Result<Kernel> {
-        let folder = Suite::open(self.suite)?.kernel("linux-image-cloud-amd64")?;
-        let modules = ["usr/lib/modules", "lib/modules"].iter().find_map(|place| only_entry(&folder.join(place)));
-        let modules = modules.ok_or_else(|| Error::failed(format!("{} has no modules", folder.display())))?;
-        let image = [modules.join("vmlinuz")].into_iter().chain(entries(&folder.join("boot")));
+        let directory = Suite::open(self.suite)?.kernel("linux-image-cloud-amd64")?;
+        let modules = ["usr/lib/modules", "lib/modules"].iter().find_map(|place| only_entry(&directory.join(place)));
+        let modules = modules.ok_or_else(|| Error::failed(format!("{} has no modules", directory.display())))?;
+        let image = [modules.join("vmlinuz")].into_iter().chain(entries(&directory.join("boot")));
         let image = image.into_iter().find(|path| path.exists() && file_name(path).starts_with("vmlinuz"));
-        let image = image.ok_or_else(|| Error::failed(format!("{} has no kernel", folder.display())))?;
+        let image = image.ok_or_else(|| Error::failed(format!("{} has no kernel", directory.display())))?;
         let mut loader = Loader { files: Vec::new(), seen: BTreeSet::new(), loaded: Vec::new() };
         loader.find(&modules.join("kernel"));
         MODULES.iter().try_for_each(|module| loader.load(module))?;
@@ -73,8 +73,8 @@ struct Loader {
 }
 
 impl Loader {
-    fn find(&mut self, folder: &Path) {
-        for path in entries(folder) {
+    fn find(&mut self, directory: &Path) {
+        for path in entries(directory) {
             if path.is_dir() {
                 self.find(&path);
             } else {
@@ -83,7 +83,8 @@ impl Loader {
         }
     }
 
-    /// Loads a module behind those it depends on. One without a file is built in, or unknown to this kernel.
+    /// Adds a module after its dependencies. Skips modules without a file, which are either built in or not available
+    /// for this kernel.
     fn load(&mut self, name: &str) -> Result<()> {
         let name = name.replace('-', "_");
         if !self.seen.insert(name.clone()) {
@@ -114,29 +115,29 @@ fn decompressed(path: &Path) -> Result<Vec<u8>> {
     }
 }
 
-/// What a module names in its own description: `depends=failover,net_failover`.
+/// Returns the dependencies listed in a module's metadata, such as `depends=failover,net_failover`.
 fn dependencies(module: &[u8]) -> Vec<String> {
     let text = module.split(|byte| *byte == 0).find_map(|line| line.strip_prefix(b"depends="));
     let text = String::from_utf8_lossy(text.unwrap_or_default()).into_owned();
     text.split(',').filter(|name| !name.is_empty()).map(ToOwned::to_owned).collect()
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
+fn entries(directory: &Path) -> Vec<PathBuf> {
     let mut found: Vec<PathBuf> =
-        fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+        fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     found.sort();
     found
 }
 
-fn only_entry(folder: &Path) -> Option<PathBuf> {
-    entries(folder).into_iter().next()
+fn only_entry(directory: &Path) -> Option<PathBuf> {
+    entries(directory).into_iter().next()
 }
 
 fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-/// The libraries that a program is linked with, by the host's own account; none for a static one.
+/// Returns a binary's shared libraries according to `ldd`. The list is empty for a static binary.
 pub fn libraries(program: &Path) -> Vec<PathBuf> {
     let text = capture(tool("ldd").arg(program)).unwrap_or_default();
     text.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_release_is_answered_with_the_known_ones() {
+    fn unknown_release_error_lists_the_choices() {
         assert_eq!(Release::named("6.1").unwrap().suite, "bookworm");
         let error = Release::named("2.4").err().unwrap().to_string();
         assert!(error.contains("latest, 6.12, 6.1, 5.10"), "{error}");

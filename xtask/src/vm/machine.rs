@@ -1,6 +1,7 @@
-//! The emulated machine: four CPUs on two NUMA nodes, and on each node a virtio NIC of four queues; the two are joined by a bridge.
+//! The emulated machine. It has four CPUs on two NUMA nodes, and each node has a four-queue virtio NIC. A bridge
+//! connects the two NICs.
 //!
-//! It is emulated in software, so it runs anywhere, and says whether something works and never how fast it is.
+//! Software emulation runs on any host, but is only suitable for functional tests, not for performance measurements.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -14,26 +15,26 @@ use eventstream_support::debian::Suite;
 use eventstream_support::process::{child_command, find_program, terminate};
 use eventstream_support::{Error, Result};
 
-/// A boot takes 15 to 40 s where nothing else runs.
+/// Boot timeout. A boot takes 15 to 40 s on an idle host.
 const BOOT_LIMIT: Duration = Duration::from_secs(150);
-/// The emulator loses a few boots in a hundred to faults of its own, before anything of ours runs.
+/// Maximum number of boot attempts. A few percent of boots fail because of emulator bugs, before any project code runs.
 const BOOTS_MAX: u32 = 3;
 const MEMORY_MIB: u32 = 1_536;
 const READY: &str = "GUEST-READY";
 
-/// Where the guest's console is.
+/// The way that the guest's console is connected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Console {
-    /// Only read.
+    /// The output is captured, and there is no input.
     Read,
-    /// In our terminal, whose keys all go to the guest.
+    /// The console is attached to the terminal, and all input goes to the guest.
     Joined,
 }
 
-/// What it takes to emulate.
+/// A QEMU installation.
 pub struct Emulator {
     program: PathBuf,
-    /// Where its own libraries are, if it came from a package.
+    /// The directory with QEMU's libraries and data, if it was unpacked from a package.
     unpacked: Option<PathBuf>,
 }
 
@@ -44,7 +45,7 @@ pub struct Guest {
     _initrd: Option<Initrd>,
 }
 
-/// The emulator, which ends with its guest.
+/// The emulator process, which is terminated on drop.
 struct Process(Child);
 
 impl Drop for Process {
@@ -53,7 +54,7 @@ impl Drop for Process {
     }
 }
 
-/// A file that goes with its guest.
+/// A temporary initramfs file, which is deleted on drop.
 struct Initrd(PathBuf);
 
 impl Drop for Initrd {
@@ -63,7 +64,7 @@ impl Drop for Initrd {
 }
 
 impl Emulator {
-    /// The host's own, or one that is unpacked into the cache.
+    /// Finds QEMU on the host, or unpacks its package into the cache.
     pub fn find(suite: &Suite) -> Result<Self> {
         const NAME: &str = "qemu-system-x86_64";
         if let Some(program) = find_program(NAME) {
@@ -73,7 +74,7 @@ impl Emulator {
         Ok(Self { program: unpacked.join("usr/bin").join(NAME), unpacked: Some(unpacked) })
     }
 
-    /// Boots until the guest says that it is there.
+    /// Boots a guest and waits until it reports that it is ready. Retries failed boots.
     pub fn boot(&self, cache: &Path, kernel: &Path, initrd: &[u8], console: Console) -> Result<Guest> {
         static BOOTS: AtomicU32 = AtomicU32::new(0);
         let path = cache.join(format!("initrd-{}-{}", std::process::id(), BOOTS.fetch_add(1, Ordering::Relaxed)));
@@ -84,14 +85,14 @@ impl Emulator {
             match self.attempt(kernel, &initrd.0, console)? {
                 Ok(guest) => return Ok(Guest { _initrd: Some(initrd), ..guest }),
                 Err(last) => {
-                    println!("    boot {attempt} of at most {BOOTS_MAX} ended before the guest was there: {last}");
+                    println!("    boot attempt {attempt} of {BOOTS_MAX} failed; last console line: {last}");
                 }
             }
         }
-        Err(Error::failed("the emulated machine does not boot"))
+        Err(Error::failed("the emulated machine failed to boot"))
     }
 
-    /// Boots once; answers with the console's last line if the guest ended first.
+    /// Makes one boot attempt. If the guest exits before it is ready, the inner error holds the last console line.
     fn attempt(&self, kernel: &Path, initrd: &Path, console: Console) -> Result<std::result::Result<Guest, String>> {
         let mut command = self.command(kernel, initrd);
         if console == Console::Joined {
@@ -104,8 +105,8 @@ impl Emulator {
         let mut guest = Guest { emulator: Process(child), console: BufReader::new(output), _initrd: None };
         let started = Instant::now();
         let mut last = String::new();
-        // A boot that hangs says nothing more; one that dies closes the console.
-        let watchdog = guest.end_after(BOOT_LIMIT);
+        // A crash closes the console, but a hang produces no output and needs a watchdog.
+        let watchdog = guest.kill_after(BOOT_LIMIT);
         while let Some(line) = guest.line() {
             if line.contains(READY) {
                 watchdog.disarm();
@@ -118,7 +119,7 @@ impl Emulator {
     }
 
     fn command(&self, kernel: &Path, initrd: &Path) -> Command {
-        // In a network namespace of its own: the bridge is nobody else's, and goes with the emulator.
+        // Use a private network namespace, so that the bridge is isolated and disappears when the emulator exits.
         const NETWORK: &str = "set -e; ip link set lo up; ip link add br0 type bridge mcast_snooping 0; ip link set br0 up; \
             for tap in t0 t1; do ip tuntap add $tap mode tap multi_queue vnet_hdr; ip link set $tap txqueuelen 10000 master br0 up; \
             done; exec \"$@\"";
@@ -152,7 +153,8 @@ impl Emulator {
                 "-netdev",
                 &format!("tap,id=net{node},ifname=t{node},script=no,downscript=no,vhost=off,queues=4"),
                 "-device",
-                // Checksums are whole, as on a wire; the rest is what zero-copy asks of the device.
+                // Disable offloads so that packets have complete checksums, as on a physical link. The other options
+                // are required for zero-copy mode.
                 &format!(
                     "virtio-net-pci,netdev=net{node},mac=52:54:00:00:00:0{},bus=port{node},romfile=,mq=on,vectors=18,\
                      iommu_platform=on,disable-legacy=on,guest_tso4=off,guest_tso6=off,guest_ecn=off,guest_ufo=off,\
@@ -166,7 +168,7 @@ impl Emulator {
     }
 }
 
-/// Ends the emulator unless it is disarmed in time.
+/// Kills the emulator unless it is disarmed in time.
 struct Watchdog(std::sync::mpsc::Sender<()>);
 
 impl Watchdog {
@@ -176,8 +178,8 @@ impl Watchdog {
 }
 
 impl Guest {
-    /// Ends the guest if the watchdog is neither disarmed nor dropped in time.
-    fn end_after(&self, limit: Duration) -> Watchdog {
+    /// Starts a watchdog that kills the guest after `limit`, unless it is disarmed or dropped first.
+    fn kill_after(&self, limit: Duration) -> Watchdog {
         let (sender, receiver) = std::sync::mpsc::channel();
         let process = rustix::process::Pid::from_child(&self.emulator.0);
         std::thread::spawn(move || {
@@ -188,23 +190,23 @@ impl Guest {
         Watchdog(sender)
     }
 
-    /// The next line of its console; none once it has ended.
+    /// Returns the next console line, or `None` once the guest has exited.
     fn line(&mut self) -> Option<String> {
         let mut bytes = Vec::new();
         let count = self.console.read_until(b'\n', &mut bytes).ok()?;
         (count > 0).then(|| String::from_utf8_lossy(&bytes).trim_end().to_owned())
     }
 
-    /// What it says until it ends, for at most `limit`.
+    /// Returns the console lines until the guest exits. Kills the guest after `limit`.
     pub fn lines(mut self, limit: Duration) -> impl Iterator<Item = String> {
-        let watchdog = self.end_after(limit);
+        let watchdog = self.kill_after(limit);
         std::iter::from_fn(move || {
             let _armed = &watchdog;
             self.line()
         })
     }
 
-    /// Shows what it says, as it comes, until it ends.
+    /// Copies the console output to stdout until the guest exits.
     pub fn relay(mut self) -> io::Result<()> {
         let screen = io::stdout();
         loop {
@@ -214,7 +216,7 @@ impl Guest {
             }
             match rustix::io::write(&screen, bytes) {
                 Ok(count) => self.console.consume(count),
-                // The emulator makes the terminal non-blocking, which is ours, too.
+                // QEMU puts the terminal, which we share with it, into non-blocking mode.
                 Err(rustix::io::Errno::AGAIN) => std::thread::sleep(Duration::from_millis(10)),
                 Err(error) => return Err(error.into()),
             }

@@ -1,14 +1,15 @@
-//! `cargo xtask vm`: tests on real NIC drivers and on other kernels, in an emulated machine.
+//! `cargo xtask vm`: runs tests against real NIC drivers and other kernel versions in an emulated machine.
 //!
 //! ```text
-//! kernel     which releases there are, and the modules of one
-//! image      the guest's files: test programs, the engine, and what they call
-//! machine    the emulated machine: boot, console, end
-//! scenario   what is run there: tests of this workspace, by name
+//! kernel     the available kernel releases and their modules
+//! image      the guest's file system: test binaries, the engine and the tools they run
+//! machine    the emulated machine: boot, console and shutdown
+//! scenario   named groups of workspace tests to run in the guest
 //! ```
 //!
-//! Scenarios are ordinary tests, which a kernel without the features for them skips. Here they have them all: zero-copy, several
-//! queues, two NUMA nodes, latency stamps, the kernel's packet generator.
+//! Scenarios are ordinary tests that are skipped on kernels without the required features. The guest provides all of
+//! them:
+//! zero-copy, multiple queues, two NUMA nodes, latency timestamps and `pktgen`.
 
 mod image;
 mod kernel;
@@ -31,19 +32,19 @@ use kernel::{Kernel, RELEASES, Release};
 use machine::{Console, Emulator};
 use scenario::{Programs, SCENARIOS, Scenario};
 
-/// Programs of the host that tests and the engine call.
+/// Host tools that the tests and the engine run.
 const TOOLS: [&str; 8] = ["ip", "ethtool", "taskset", "setpriv", "sh", "cat", "sleep", "ping"];
-/// What they are, when the host's own would need more than its libraries.
+/// Tools provided by BusyBox, because the host versions need more than their shared libraries.
 const FROM_BUSYBOX: [&str; 4] = ["sh", "cat", "sleep", "ping"];
-/// What a person sees first in the machine.
+/// Message shown when an interactive shell starts in the guest.
 const WELCOME: &[u8] =
-    b"The NICs nic0 and nic1 are joined by a wire, without addresses. eventstream, blast and the test programs are in \
-    /programs.\n`exit` ends the machine.\n";
-const SUITE_OF_THE_EMULATOR: &str = "bookworm";
-/// For all that runs in one guest, which is six minutes where nothing else runs.
+    b"The NICs nic0 and nic1 are connected to each other and have no addresses. eventstream, blast and the test \
+     binaries are in /programs.\nRun `exit` to shut down the machine.\n";
+const EMULATOR_SUITE: &str = "bookworm";
+/// Timeout for all scenarios in one guest. They take six minutes on an idle host.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// Test on real NIC drivers and other kernels, in an emulated machine. Needs a Debian-like host; installs nothing on it.
+/// Test against real NIC drivers and other kernels in an emulated machine. Requires a Debian-based host.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// Linux release: latest, 6.12, 6.1 or 5.10
@@ -55,7 +56,7 @@ pub struct Arguments {
     /// Boot and open a shell in the machine, instead of running scenarios
     #[arg(long, conflicts_with_all = ["scenario", "list"])]
     shell: bool,
-    /// List the scenarios and end
+    /// List the scenarios and exit
     #[arg(long)]
     list: bool,
 }
@@ -79,7 +80,8 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     if outcome.failed == 0 { Ok(()) } else { Err(Error::Reported) }
 }
 
-/// For `cargo xtask verify`: runs all scenarios on the latest kernel, and starts the engine on the oldest, or on all older ones.
+/// Runs the `vm` step of `cargo xtask verify`: all scenarios on the latest kernel, and a startup test on the oldest
+/// kernel. With `all_kernels`, the startup test runs on every older kernel.
 pub fn check(all_kernels: bool) -> Result<Outcome> {
     let host = match Host::prepare() {
         Ok(host) => host,
@@ -94,7 +96,7 @@ pub fn check(all_kernels: bool) -> Result<Outcome> {
     };
     let [latest, older @ ..] = RELEASES;
     let mut outcome = run(latest)?;
-    // A boot is mostly the work of one CPU, and each of these has one test.
+    // Run these guests in parallel. Each mostly uses one CPU to boot, and runs a single test.
     std::thread::scope(|scope| {
         let releases = if all_kernels { &older[..] } else { &older[older.len() - 1..] };
         let guests: Vec<_> = releases.iter().map(|release| scope.spawn(move || run(*release))).collect();
@@ -105,7 +107,7 @@ pub fn check(all_kernels: bool) -> Result<Outcome> {
     })
 }
 
-/// What every guest needs of the host.
+/// Host resources shared by all guests.
 struct Host {
     cache: PathBuf,
     emulator: Emulator,
@@ -117,7 +119,7 @@ impl Host {
     fn prepare() -> Result<Self> {
         let cache = target_directory()?.join("vm");
         std::fs::create_dir_all(&cache).map_err(|error| Error::of_io(&cache.to_string_lossy(), &error))?;
-        let suite = Suite::open(SUITE_OF_THE_EMULATOR)?;
+        let suite = Suite::open(EMULATOR_SUITE)?;
         let emulator = Emulator::find(&suite)?;
         let busybox = suite.package("busybox-static")?.join("bin/busybox");
         Ok(Self { emulator, busybox, programs: Programs::build(&cache)?, cache })
@@ -137,26 +139,28 @@ impl Host {
         let (mut outcome, mut left) = (Outcome::default(), scenarios);
         while !left.is_empty() {
             let console = self.cache.join(format!("console-{}-{}.txt", release.name, left.len()));
-            let (said, ended) = self.run_guest(kernel, left)?;
-            std::fs::write(&console, &said).map_err(|error| Error::of_io(&console.display().to_string(), &error))?;
+            let (output, ended) = self.run_guest(kernel, left)?;
+            std::fs::write(&console, &output).map_err(|error| Error::of_io(&console.display().to_string(), &error))?;
             let console = console.display();
-            if let Some(whole) = before_fault_of_emulator(&said) {
+            if let Some(whole) = output_before_emulator_fault(&output) {
                 outcome += libtest::read(Cursor::new(whole));
                 let name = left.get(ended).map_or("the end", |scenario| scenario.name);
                 outcome += Outcome::skip(format!(
-                    "emulator_fault: in scenario {name}, it ran code that was being changed; see {console}"
+                    "emulator_fault: in scenario {name}, QEMU executed kernel code while it was being patched; \
+                     see {console}"
                 ));
                 left = left.get(ended + 1..).unwrap_or_default();
                 continue;
             }
-            let ran = libtest::read(Cursor::new(&said));
+            let ran = libtest::read(Cursor::new(&output));
             outcome += ran;
-            for part in said.split("GUEST-RUNS ").skip(1).filter(|part| part.contains("running 0 tests")) {
+            for part in output.split("GUEST-RUNS ").skip(1).filter(|part| part.contains("running 0 tests")) {
                 let name = part.lines().next().unwrap_or_default();
-                outcome += Outcome::failure(format!("scenario {name} has no test: its filter matches none"));
+                outcome += Outcome::failure(format!("scenario {name} matches no tests"));
             }
             if ended < left.len() {
-                outcome += Outcome::failure(format!("the guest broke off; its console: {console}"));
+                outcome +=
+                    Outcome::failure(format!("the guest stopped before finishing; see its console log in {console}"));
             }
             break;
         }
@@ -165,23 +169,23 @@ impl Host {
         Ok(outcome)
     }
 
-    /// Returns what the guest said, and how many scenarios have ended.
+    /// Runs scenarios in a new guest. Returns its console output and the number of scenarios completed.
     fn run_guest(&self, kernel: &Kernel, scenarios: &[&Scenario]) -> Result<(String, usize)> {
         let guest = self.emulator.boot(&self.cache, &kernel.image, &self.image(kernel, scenarios)?, Console::Read)?;
-        let (mut said, mut ended, mut scenario_started) = (String::new(), 0, Instant::now());
+        let (mut output, mut ended, mut scenario_started) = (String::new(), 0, Instant::now());
         for line in guest.lines(LIMIT) {
             if let Some((_, scenario)) = line.split_once("GUEST-ENDED ") {
                 println!("    {scenario:<12} {:>3.0} s", scenario_started.elapsed().as_secs_f64());
                 scenario_started = Instant::now();
                 ended += 1;
             }
-            said.push_str(&line);
-            said.push('\n');
+            output.push_str(&line);
+            output.push('\n');
         }
-        Ok((said, ended))
+        Ok((output, ended))
     }
 
-    /// A shell in the machine, until it ends.
+    /// Runs an interactive shell in a guest until the user exits.
     fn shell(&self, release: Release) -> Result<()> {
         let kernel = release.fetch()?;
         let guest = self.emulator.boot(&self.cache, &kernel.image, &self.image(&kernel, &[])?, Console::Joined)?;
@@ -192,7 +196,7 @@ impl Host {
         let mut image = Image::default();
         image.add("init", include_bytes!("init.sh"));
         image.add_program("bin/busybox", &self.busybox)?;
-        ["proc", "sys", "dev", "tmp", "run", "var", "etc"].into_iter().for_each(|folder| image.folder(folder));
+        ["proc", "sys", "dev", "tmp", "run", "var", "etc"].into_iter().for_each(|directory| image.directory(directory));
         image.add("etc/os-release", b"ID=guest\n");
         for (name, module) in &kernel.modules {
             image.add(&format!("modules/{name}.ko"), module);
@@ -216,24 +220,24 @@ impl Host {
     }
 }
 
-/// What a guest said before the scenario in which the emulator failed, if it did.
+/// Detects a known QEMU bug, and returns the console output from before the affected scenario.
 ///
-/// The kernel changes the jump to an XDP program while other CPUs run it, behind a breakpoint. Now and then the emulator still runs the
-/// breakpoint when the kernel has forgotten it, and the guest's kernel ends.
-fn before_fault_of_emulator(said: &str) -> Option<&str> {
-    let (before, fault) = said.split_once("Oops: int3")?;
+/// The kernel patches the jump to an XDP program through a temporary breakpoint while other CPUs execute it. QEMU
+/// occasionally hits the breakpoint after the kernel has removed it, which crashes the guest.
+fn output_before_emulator_fault(output: &str) -> Option<&str> {
+    let (before, fault) = output.split_once("Oops: int3")?;
     let is_emulators = fault.contains("RIP: 0010:bpf_dispatcher_xdp_func");
-    let (whole, broken_off) = match before.rfind("GUEST-RUNS ") {
+    let (whole, interrupted) = match before.rfind("GUEST-RUNS ") {
         Some(start) if !before[start..].contains("GUEST-ENDED ") => before.split_at(start),
-        // Between two scenarios: what stands before the line of the fault.
+        // The crash occurred between scenarios, so keep everything before the line that reports it.
         _ => (&before[..before.rfind('\n').map_or(0, |end| end + 1)], ""),
     };
-    (is_emulators && !broken_off.contains(" ... FAILED")).then_some(whole)
+    (is_emulators && !interrupted.contains(" ... FAILED")).then_some(whole)
 }
 
-/// Copies a program without what only a debugger reads: the guest holds all files in memory.
+/// Copies a binary without its debug symbols, because the guest keeps all files in memory.
 fn stripped(program: &Path, into: &Path) -> Result<PathBuf> {
-    let name = program.file_name().ok_or_else(|| Error::failed(format!("{} is no file", program.display())))?;
+    let name = program.file_name().ok_or_else(|| Error::failed(format!("{} is not a file", program.display())))?;
     let copy = into.join(name);
     eventstream_support::process::capture(tool("strip").arg("-o").arg(&copy).arg(program))?;
     Ok(copy)
@@ -244,14 +248,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_emulators_own_fault_is_none_of_a_test() {
+    fn only_the_known_emulator_crash_is_excused() {
         let fault = "GUEST-RUNS a\ntest one ... ok\nGUEST-ENDED a\nGUEST-RUNS b\ntest two ... [  220.9] Oops: int3: 0000 SMP\n\
                      [  220.9] RIP: 0010:bpf_dispatcher_xdp_func+0xa/0x10\n";
-        assert_eq!(before_fault_of_emulator(fault), Some("GUEST-RUNS a\ntest one ... ok\nGUEST-ENDED a\n"));
+        assert_eq!(output_before_emulator_fault(fault), Some("GUEST-RUNS a\ntest one ... ok\nGUEST-ENDED a\n"));
         let between = fault.replace("GUEST-RUNS b\ntest two ... ", "");
-        assert!(before_fault_of_emulator(&between).unwrap().ends_with("GUEST-ENDED a\n"));
-        assert_eq!(before_fault_of_emulator(&fault.replace("test two", "test two ... FAILED\ntest three")), None);
-        assert_eq!(before_fault_of_emulator(&fault.replace("bpf_dispatcher", "xsk_recvmsg")), None);
-        assert_eq!(before_fault_of_emulator("GUEST-RUNS a\nGUEST-ENDED a\n"), None);
+        assert!(output_before_emulator_fault(&between).unwrap().ends_with("GUEST-ENDED a\n"));
+        assert_eq!(output_before_emulator_fault(&fault.replace("test two", "test two ... FAILED\ntest three")), None);
+        assert_eq!(output_before_emulator_fault(&fault.replace("bpf_dispatcher", "xsk_recvmsg")), None);
+        assert_eq!(output_before_emulator_fault("GUEST-RUNS a\nGUEST-ENDED a\n"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! What runs in the emulated machine: tests of this workspace, picked by name.
+//! The scenarios that run in the emulated machine. Each selects workspace tests by name.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use super::kernel::Release;
 use super::stripped;
 use crate::build::{TEST_FEATURES, cargo_for_tests};
 
-/// Tests that belong together.
+/// A named group of related tests.
 pub struct Scenario {
     pub name: &'static str,
     pub what: &'static str,
@@ -21,7 +21,7 @@ pub struct Scenario {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kernels {
     Latest,
-    /// On the latest one, every other scenario does as much.
+    /// Runs only on older kernels. On the latest kernel, the other scenarios already cover it.
     Older,
 }
 
@@ -32,46 +32,50 @@ const fn latest(name: &'static str, what: &'static str, tests: &'static [&'stati
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "start",
-        what: "the engine steers, on older kernel releases",
+        what: "the engine starts and steers packets on older kernels",
         tests: &["every_kernel_steers"],
         kernels: Kernels::Older,
     },
-    latest("pktgen", "the kernel's generator floods four zero-copy queues", &["the_kernels_generator"]),
-    latest("modes", "copy mode, and generic XDP, on four queues", &["without_zero_copy"]),
-    latest("devices", "a VLAN, a macvlan device and a bridge over the NIC", &["a_vlan_", "a_macvlan_", "a_bridge_"]),
-    latest("bond", "a bond, whose packets come in on the queues of its members", &["a_bond_"]),
+    latest("pktgen", "pktgen floods four zero-copy queues", &["the_kernels_generator"]),
+    latest("modes", "copy mode and generic XDP on four queues", &["without_zero_copy"]),
+    latest(
+        "devices",
+        "a VLAN, a macvlan device and a bridge on top of the NIC",
+        &["a_vlan_", "a_macvlan_", "a_bridge_"],
+    ),
+    latest("bond", "a bond that receives packets on its members' queues", &["a_bond_"]),
     latest("link", "the link goes down and up under load", &["a_link_that_goes_down"]),
-    latest("queues", "the NIC's queues become more and fewer under load", &["queues_that_come_and_go"]),
-    latest("driver", "the NIC loses its driver and gets it back", &["a_driver_that_comes_back"]),
-    latest("stall", "a data thread stands still, and the interface goes on", &["a_data_thread_that_stands_still"]),
+    latest("queues", "the number of NIC queues changes under load", &["queues_that_come_and_go"]),
+    latest("driver", "the NIC's driver is unbound and bound again", &["a_driver_that_comes_back"]),
+    latest("stall", "a data thread stalls while the interface keeps receiving", &["a_data_thread_that_stands_still"]),
     latest("pause", "pause, resume and drain with packets in the rings", &["packets_in_the_rings"]),
     latest(
         "numa",
-        "frames and threads on the NIC's node, and on the wrong one",
+        "frames and threads on the NIC's NUMA node and on a remote node",
         &["memory_and_threads", "a_thread_on_another_node", "memory_that_a_control_group"],
     ),
     latest("huge-pages", "a control group forbids huge pages", &["huge_pages_that"]),
-    latest("rights", "an ordinary user with the capabilities that XDP needs", &["an_ordinary_user"]),
-    latest("host", "packets of the host's VLANs are steered, and no others", &["a_vlan_is_ours"]),
-    latest("stamps", "the XDP program says when it saw a packet", &["stamps_say"]),
+    latest("rights", "an unprivileged user with only the capabilities that XDP needs", &["an_ordinary_user"]),
+    latest("host", "only packets on the host's own VLANs are steered", &["a_vlan_is_ours"]),
+    latest("stamps", "the XDP program timestamps received packets", &["stamps_say"]),
     latest(
         "live",
-        "what many kernels refuse to the tests of the XDP programs: live frames, metadata",
+        "XDP program tests that need live frames or metadata, which many kernels reject",
         &["live_frames_arrive", "steered_packets_that_are_due"],
     ),
-    // The last one: the emulator itself often fails in it, and then nothing else has to boot again.
-    latest("kill", "kill -9 under load, then the same command again", &["after_a_kill"]),
+    // Keep this scenario last. It often crashes QEMU, and any later scenario would need another boot.
+    latest("kill", "the engine restarts after kill -9 under load", &["after_a_kill"]),
 ];
 
 impl Scenario {
     pub fn named(name: &str) -> Result<&'static Self> {
         SCENARIOS.iter().find(|scenario| scenario.name == name).ok_or_else(|| {
             let known: Vec<_> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
-            Error::failed(format!("no scenario {name}; known are {}", known.join(", ")))
+            Error::failed(format!("unknown scenario {name}; choose one of {}", known.join(", ")))
         })
     }
 
-    /// Returns the guest's line for this scenario: its name, then its command.
+    /// Returns this scenario's line in the guest's run list: its name, followed by its command.
     pub fn command(&self) -> String {
         let tests = self.tests.join(" ");
         format!("{} /programs/kernel --include-ignored --test-threads 1 --show-output {tests}\n", self.name)
@@ -82,19 +86,19 @@ impl Scenario {
     }
 }
 
-/// The programs that go into every guest: tests, and what they start.
+/// The binaries copied into every guest: the tests and the binaries they start.
 pub struct Programs(Vec<(String, PathBuf)>);
 
 impl Programs {
-    /// Builds them as `cargo xtask test` does, so that nothing is built twice.
+    /// Builds the binaries with the same options as `cargo xtask test`, to reuse its build artifacts.
     pub fn build(cache: &Path) -> Result<Self> {
         let mut command = cargo_for_tests(&["build", "--quiet"], TEST_FEATURES);
         command.args(["--test", "kernel", "--bin", "eventstream", "--bin", "blast"]);
         let mut found = executables(&capture(command.args(["--message-format", "json-render-diagnostics"]))?);
         found.retain(|(name, _)| ["kernel", "eventstream", "blast"].contains(&name.as_str()));
-        let folder = cache.join("programs");
-        std::fs::create_dir_all(&folder).map_err(|error| Error::of_io(&folder.display().to_string(), &error))?;
-        let strip = |(name, path): (String, PathBuf)| Ok((name, stripped(&path, &folder)?));
+        let directory = cache.join("programs");
+        std::fs::create_dir_all(&directory).map_err(|error| Error::of_io(&directory.display().to_string(), &error))?;
+        let strip = |(name, path): (String, PathBuf)| Ok((name, stripped(&path, &directory)?));
         found.into_iter().map(strip).collect::<Result<_>>().map(Self)
     }
 
@@ -103,7 +107,7 @@ impl Programs {
     }
 }
 
-/// Names and paths of the programs in what cargo says of a build.
+/// Extracts the names and paths of the executables from cargo's JSON output.
 fn executables(messages: &str) -> Vec<(String, PathBuf)> {
     let program = |line: &str| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
