@@ -14,7 +14,7 @@ use crate::{Client, DONE_TOGETHER, IN_FLIGHT, Job, OUTSTANDING, PAYLOAD, TOPIC, 
 
 /// Times a job against a new engine.
 pub fn run(client: Client, job: Job, events: usize) -> Duration {
-    let directory = DataFolder::new();
+    let directory = DataDir::new();
     let storage = if job == Job::Publish { String::new() } else { directory.storage("") };
     let engine = Setup::default().config(&storage).start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());

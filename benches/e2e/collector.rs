@@ -51,7 +51,7 @@ impl Collector {
         let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
         let file = path("collector.conf");
         fs::write(&file, self.config(port, directory)).map_err(|error| Error::of_io(&file, &error))?;
-        let mut command = bound_to_us(find_program("taskset").ok_or_else(|| missing("taskset"))?);
+        let mut command = child_command(find_program("taskset").ok_or_else(|| missing("taskset"))?);
         command.args(["-c", &cpu.to_string()]).arg(program);
         match self {
             Collector::Rsyslog => command.args(["-n", "-f", &file, "-i", &path("collector.pid")]),

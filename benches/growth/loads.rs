@@ -77,14 +77,14 @@ pub fn subscriptions(count: usize, events: usize) -> Cost {
 }
 
 pub fn durable_names(count: usize, events: usize) -> Cost {
-    let directory = DataFolder::new();
+    let directory = DataDir::new();
     let setup = Setup::default().config("subscriptions: {per_connection: 10000, names: 10000}\n");
     deliver(setup.config(&directory.storage("")).start(), count, events, true)
 }
 
 /// Measures an engine that starts with `records` records in its log and appends events for a durable subscriber.
 pub fn log_size(records: usize, events: usize) -> Cost {
-    let directory = DataFolder::new();
+    let directory = DataDir::new();
     let setup = Setup::default().config(&directory.storage(""));
     let first = setup.start();
     let publishers = [connect(first.tcp_port())];

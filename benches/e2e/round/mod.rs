@@ -154,7 +154,7 @@ impl Environment<'_> {
 
     /// Measures raw write throughput on the disk that would hold the engine's log.
     fn disk(&self, writes: Writes, payload_bytes: u32, seconds: f64) -> Result<Round> {
-        let mut command = bound_to_us(&self.programs.walk);
+        let mut command = child_command(&self.programs.walk);
         let records_per_sync = match writes {
             Writes::Megabytes => {
                 command.arg("disk");

@@ -82,7 +82,7 @@ impl Environment<'_> {
         port: u16,
         busy: impl Fn() -> Result<f64>,
     ) -> Result<(Sent, f64)> {
-        let mut command = bound_to_us(&self.programs.publish);
+        let mut command = child_command(&self.programs.publish);
         command.args(arguments(stream, candidate, seconds, port, self.cpus.generator)).stdin(Stdio::piped());
         let mut load = Process::start(command, self.stop)?;
         let before = busy()?;

@@ -195,7 +195,7 @@ fn written(text: &str) -> usize {
 
 /// Runs the site's models with its ordering weakened, until one fails.
 fn weakened(program: &Path, site: &CallSite, weaker: &str, deadline: Instant) -> Result<Verdict> {
-    let mut command = bound_to_us(program);
+    let mut command = child_command(program);
     // Use one thread, so that an abort can be attributed to the last test that started.
     command
         .args([&site.models(), "--test-threads=1"])
