@@ -15,7 +15,7 @@ pub struct ByteRing {
 impl ByteRing {
     /// Creates a ring that holds at most `capacity` bytes and at most `records` records.
     pub fn new(capacity: usize, records: usize) -> Self {
-        Self { bytes: Slab::from_fn(capacity, |_| 0), records: VecDeque::with_capacity(records), end: 0 }
+        Self { bytes: Slab::zeros(capacity), records: VecDeque::with_capacity(records), end: 0 }
     }
 
     pub fn len(&self) -> usize {

@@ -21,6 +21,7 @@ mod leak_checker;
 #[cfg(all(test, loom_model))]
 mod models;
 mod node;
+mod paging;
 mod peer;
 mod pool;
 mod pool_memory;
@@ -35,12 +36,13 @@ pub use event::SlotCounter;
 pub use event::{ArrivalBatch, BYTES_BEFORE_COPY, Event, EventMaker, EventSlot, Frames, Releaser, Route};
 pub use leak_checker::LostSlot;
 pub use node::{Placement, Policy, on_node};
+pub use paging::{HUGE_PAGE_BYTES, Paging};
 pub use peer::Peer;
 pub use pool::{FramePool, PoolGauges, PoolSpec};
 pub use pool_memory::PoolMemory;
 pub use prefetch::{CACHE_LINE_BYTES, prefetch};
 pub use region::{Backing, Region, are_huge_pages_forbidden};
-pub use slab::{HUGE_PAGE_BYTES, Slab};
+pub use slab::Slab;
 pub use slot::{OpenSlot, Slot};
 
 #[deprecated(note = "use `ArrivalBatch`")]

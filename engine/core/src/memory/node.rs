@@ -5,7 +5,7 @@
 //!
 //! A page's node is chosen on first touch, and these mappings pre-fault all pages (MADV_POPULATE_WRITE, or MAP_POPULATE
 //! for a UMEM). The thread's memory policy is therefore set for the duration of the mapping. Pages registered with the
-//! kernel, such as a UMEM's, cannot be migrated later.
+//! kernel, such as a UMEM's, cannot be migrated later. A demand-paged mapping gets a policy of its own instead.
 //!
 //! With MPOL_BIND, the kernel reclaims the node's page cache and then kills the process if that is not enough. It is
 //! only used if the node has enough free memory. Otherwise, the policy is MPOL_PREFERRED.
@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use super::slab::HUGE_PAGE_BYTES;
+use super::paging::{HUGE_PAGE_BYTES, Paging};
 
 /// Extra free memory required on a node, because other processes may allocate between the check and the mapping.
 const MARGIN_BYTES: u64 = 64 << 20;
@@ -39,7 +39,7 @@ pub enum Policy {
 pub struct Placement {
     pub node: Option<u32>,
     pub policy: Policy,
-    /// Number of pages on each node. Empty if the kernel does not report it.
+    /// Number of pages on each node. Empty if none is resident yet, or if the kernel does not report it.
     pub pages: BTreeMap<u32, u64>,
 }
 
@@ -87,8 +87,12 @@ pub fn on_node<T, E>(
     // Prefer local regular pages to remote huge pages.
     let may_be_huge = before.is_none() || available.is_some_and(|available| available.huge_bytes >= bytes as u64);
     let mapped = map(may_be_huge);
-    drop(before);
     let (mapped, address) = mapped?;
+    if before.is_some() && Paging::current() == Paging::OnDemand {
+        // If this fails, pages go to the node of the thread that first writes them, which is the pool's pinned owner.
+        let _ = ThreadPolicy::copy_to(address, bytes);
+    }
+    drop(before);
     Ok((mapped, Placement { node, policy, pages: pages_by_node(address, bytes) }))
 }
 
@@ -169,6 +173,15 @@ impl ThreadPolicy {
         *nodes.get_mut(node as usize / 64).ok_or(io::ErrorKind::InvalidInput)? |= 1 << (node % 64);
         Self::apply(mode, &nodes)?;
         Ok(before)
+    }
+
+    /// Applies this thread's policy to the future pages of a mapping.
+    fn copy_to(address: usize, bytes: usize) -> io::Result<()> {
+        let policy = std::mem::ManuallyDrop::new(Self::current()?);
+        let (nodes, flags) = (policy.nodes.as_ptr(), 0_usize);
+        // SAFETY: the kernel reads `NODE_BITS` bits from `nodes`. A policy does not affect the contents of memory.
+        let result = unsafe { libc::syscall(libc::SYS_mbind, address, bytes, policy.mode, nodes, NODE_BITS, flags) };
+        if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
     fn current() -> io::Result<Self> {

@@ -7,8 +7,8 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::node::{Placement, on_node};
+use super::paging::{HUGE_PAGE_BYTES, Paging};
 use super::prefetch::{CACHE_LINE_BYTES, prefetch_at};
-use super::slab::{HUGE_PAGE_BYTES, populate};
 
 /// The kind of memory that backs a region. Printed at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ unsafe impl Send for Region {}
 unsafe impl Sync for Region {}
 
 impl Region {
-    /// Maps and pre-faults `bytes` of zeroed memory. Tries reserved huge pages first.
+    /// Maps `bytes` of zeroed memory, with the thread's [`Paging`]. Tries reserved huge pages first.
     pub fn map(bytes: usize) -> io::Result<Self> {
         Self::map_with(bytes, true)
     }
@@ -72,8 +72,10 @@ impl Region {
         if base == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
+        // Reserved huge pages occupy memory whether or not they are used.
+        let paging = if backing == Backing::HugePages { Paging::Prefault } else { Paging::current() };
         // SAFETY: the mapping was just created, so it is page-aligned and has no other references.
-        let populated = unsafe { populate(base, bytes) };
+        let populated = unsafe { paging.prepare(base, bytes) };
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mmap returned null"))?;
         let region = Self { base, bytes, backing, _keeper: None };
         match populated {

@@ -1,24 +1,16 @@
-//! Arrays that are pre-faulted at startup, on huge pages if the kernel provides them.
-//!
-//! The thread that builds the engine allocates these arrays. Without pre-faulting, the data path would take a page
-//! fault on the first touch of each page, and a memory shortage would only appear under load.
+//! Large arrays on huge pages, if the kernel provides them. [`Paging`] controls when they become resident.
 //!
 //! Huge pages matter because a table of 100,000 topics or 10 million ids spans more regular pages than the TLB holds.
 //! Each lookup would then cost a page table walk in addition to its cache miss.
 
-use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
-use std::ffi::c_void;
-use std::mem::MaybeUninit;
+use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
-use rustix::mm::{Advice, madvise};
 use rustix::param::page_size;
 
-/// Size of the smallest huge page on x86-64 and most arm64 systems, in bytes.
-pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+use super::paging::{HUGE_PAGE_BYTES, Paging};
+
 /// Allocations of at least this size are rounded up to whole huge pages, which wastes at most half of the memory.
 const HUGE_FROM_BYTES: usize = 1 << 20;
 
@@ -26,55 +18,14 @@ const HUGE_FROM_BYTES: usize = 1 << 20;
 pub struct Slab<T> {
     start: NonNull<T>,
     len: usize,
-    layout: Layout,
+    /// The allocation that contains the elements, unless they have no size.
+    allocation: Option<(NonNull<u8>, Layout)>,
 }
 
 // SAFETY: like a boxed slice, a slab has exclusive ownership of its elements.
 unsafe impl<T: Send> Send for Slab<T> {}
 // SAFETY: a shared reference only gives access to `&[T]`.
 unsafe impl<T: Sync> Sync for Slab<T> {}
-
-/// Pre-faults newly allocated memory, using huge pages if possible.
-///
-/// An error means that there are too few pages or that a limit forbids them. Touching the memory would then fail, with
-/// SIGBUS in the case of reserved huge pages.
-///
-/// # Safety
-///
-/// The range must be a mapping or allocation with no other references. It must be page-aligned unless it is smaller
-/// than a page.
-pub(super) unsafe fn populate(start: *mut c_void, bytes: usize) -> Result<(), Errno> {
-    if bytes >= HUGE_PAGE_BYTES {
-        // SAFETY: this advice changes how the memory is backed, but not its contents.
-        let _ = unsafe { madvise(start, bytes, Advice::LinuxHugepage) };
-    }
-    if bytes < page_size() {
-        return Ok(());
-    }
-    // SAFETY: as above.
-    match unsafe { madvise(start, bytes, Advice::LinuxPopulateWrite) } {
-        // SAFETY: this function has the same requirements as `populate`.
-        Err(Errno::INVAL) => unsafe { populate_by_read(start, bytes) },
-        populated => populated,
-    }
-}
-
-/// Fallback for Linux before 5.14, which lacks MADV_POPULATE_WRITE. Reads `/dev/zero` into the pages, so that a failed
-/// page fault returns an error instead of raising a signal.
-///
-/// # Safety
-///
-/// See [`populate`].
-unsafe fn populate_by_read(start: *mut c_void, bytes: usize) -> Result<(), Errno> {
-    let zeroes = rustix::fs::open("/dev/zero", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-    // SAFETY: the caller guarantees exclusive access, and `MaybeUninit<u8>` has no validity requirements.
-    let mut rest = unsafe { std::slice::from_raw_parts_mut(start.cast::<MaybeUninit<u8>>(), bytes) };
-    while !rest.is_empty() {
-        let written = rustix::io::read(&zeroes, &mut *rest)?.0.len();
-        rest = &mut rest[written..];
-    }
-    Ok(())
-}
 
 impl<T> Slab<T> {
     /// Returns the size of a slab with `len` elements, in bytes.
@@ -89,31 +40,61 @@ impl<T> Slab<T> {
     ///
     /// Panics if the size exceeds the address space. Configuration validation rules this out.
     pub fn from_fn(len: usize, mut make: impl FnMut(usize) -> T) -> Self {
-        let bytes = Self::bytes(len);
-        let align = match bytes {
-            0..HUGE_FROM_BYTES if bytes < page_size() => align_of::<T>(),
-            0..HUGE_FROM_BYTES => align_of::<T>().max(page_size()),
-            _ => align_of::<T>().max(HUGE_PAGE_BYTES),
-        };
-        let layout = Layout::from_size_align(bytes, align).expect("validated lengths");
-        if bytes == 0 {
-            // An empty or zero-sized array needs no allocation.
-            (0..len).for_each(|index| std::mem::forget(make(index)));
-            return Self { start: NonNull::dangling(), len, layout };
-        }
-        // SAFETY: the check above ensures that the layout's size is not zero.
-        let start = unsafe { alloc(layout) };
-        let Some(start) = NonNull::new(start.cast::<T>()) else { handle_alloc_error(layout) };
-        // SAFETY: the memory was just allocated, and is page-aligned if it is at least one page long.
-        let _ = unsafe { populate(start.as_ptr().cast(), bytes) };
+        let mut slab = Self::with_capacity(len);
         for index in 0..len {
-            // SAFETY: the allocation is large enough for `len` elements. If `make` panics, the earlier elements are
-            // leaked.
-            let place = unsafe { start.add(index) };
+            // SAFETY: the allocation is large enough for `len` elements.
+            let place = unsafe { slab.start.add(index) };
             // SAFETY: the pointer is aligned for `T`, is within the allocation, and is not aliased.
             unsafe { place.write(make(index)) };
         }
-        Self { start, len, layout }
+        // If `make` panics, the earlier elements are leaked.
+        slab.len = len;
+        slab
+    }
+
+    /// Creates an array of `len` default elements without touching its memory.
+    ///
+    /// # Safety
+    ///
+    /// `T::default()` must consist of zero bytes. This is not required of the model checkers' atomics.
+    pub(crate) unsafe fn zeroed(len: usize) -> Self
+    where
+        T: Default,
+    {
+        if cfg!(any(loom_model, shuttle_model)) {
+            return Self::from_fn(len, |_| T::default());
+        }
+        let mut slab = Self::with_capacity(len);
+        slab.len = len;
+        slab
+    }
+
+    /// Creates an empty slab with zeroed memory for `capacity` elements.
+    fn with_capacity(capacity: usize) -> Self {
+        let bytes = Self::bytes(capacity);
+        let align = match bytes {
+            0 => return Self { start: NonNull::dangling(), len: 0, allocation: None },
+            1..HUGE_FROM_BYTES if bytes < page_size() => align_of::<T>(),
+            1..HUGE_FROM_BYTES => align_of::<T>().max(page_size()),
+            _ => align_of::<T>().max(HUGE_PAGE_BYTES),
+        };
+        // Align by hand. The allocator would write the zeros of an aligned request, and so make them resident.
+        let layout = Layout::array::<u8>(bytes.saturating_add(align - 1)).expect("validated lengths");
+        // SAFETY: the layout's size is not zero.
+        let Some(memory) = NonNull::new(unsafe { alloc_zeroed(layout) }) else { handle_alloc_error(layout) };
+        // SAFETY: the offset is less than `align`, so `bytes` of the allocation remain after it.
+        let start = unsafe { memory.add(memory.align_offset(align)) };
+        // SAFETY: the memory was just allocated, and is page-aligned if it is at least one page long.
+        let _ = unsafe { Paging::current().prepare(start.as_ptr().cast(), bytes) };
+        Self { start: start.cast(), len: 0, allocation: Some((memory, layout)) }
+    }
+}
+
+impl Slab<u8> {
+    /// Creates an array of `len` zero bytes without touching its memory.
+    pub fn zeros(len: usize) -> Self {
+        // SAFETY: the default byte is zero.
+        unsafe { Self::zeroed(len) }
     }
 }
 
@@ -122,7 +103,7 @@ impl<T> Deref for Slab<T> {
 
     #[inline(always)]
     fn deref(&self) -> &[T] {
-        // SAFETY: `start` points to `len` elements that `from_fn` initialized, and they are valid until `drop`.
+        // SAFETY: `start` points to `len` initialized elements, which are valid until `drop`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 }
@@ -140,9 +121,9 @@ impl<T> Drop for Slab<T> {
         let elements: *mut [T] = &raw mut **self;
         // SAFETY: the elements are initialized, and no reference outlives the slab.
         unsafe { std::ptr::drop_in_place(elements) };
-        if self.layout.size() > 0 {
-            // SAFETY: `from_fn` allocated the memory with this layout, and it is only freed here.
-            unsafe { dealloc(self.start.as_ptr().cast::<u8>(), self.layout) };
+        if let Some((memory, layout)) = self.allocation {
+            // SAFETY: `with_capacity` allocated the memory with this layout, and it is only freed here.
+            unsafe { dealloc(memory.as_ptr(), layout) };
         }
     }
 }
@@ -172,20 +153,15 @@ mod tests {
         assert_eq!(slab.len(), bytes);
     }
 
-    /// Tests the fallback for kernels without MADV_POPULATE_WRITE.
     #[test]
-    fn the_fallback_populates_memory() {
-        let layout = Layout::from_size_align(8 << 20, page_size()).unwrap();
-        // SAFETY: the size is not zero.
-        let start = unsafe { alloc(layout) };
-        // SAFETY: the memory was just allocated and is page-aligned.
-        assert_eq!(unsafe { populate_by_read(start.cast(), layout.size()) }, Ok(()));
-        let mut pages = vec![0_u8; layout.size() / page_size()];
-        // SAFETY: `mincore` writes one byte per page, and `pages` has that length.
-        assert_eq!(unsafe { libc::mincore(start.cast(), layout.size(), pages.as_mut_ptr()) }, 0);
-        // SAFETY: allocated above with this layout.
-        unsafe { dealloc(start, layout) };
-        assert!(pages.iter().all(|page| page & 1 == 1));
+    fn demand_paged_memory_is_zero_and_not_resident() {
+        let slab = Paging::OnDemand.scope(|| Slab::zeros(64 << 20));
+        let mut pages = vec![0_u8; slab.len() / page_size()];
+        // SAFETY: the range is mapped and page-aligned, and the kernel writes one byte per page.
+        assert_eq!(unsafe { libc::mincore(slab.as_ptr().cast_mut().cast(), slab.len(), pages.as_mut_ptr()) }, 0);
+        let resident = pages.iter().filter(|page| **page & 1 == 1).count();
+        assert!(resident < pages.len() / 8, "{resident} pages are resident");
+        assert!(slab.iter().step_by(page_size()).all(|byte| *byte == 0));
     }
 
     #[test]

@@ -91,8 +91,10 @@ impl DedupTable {
             effective_window_ns: AtomicU64::new(window_ns),
         };
         let table = Arc::new(Self {
-            buckets: Slab::from_fn(buckets, |_| Bucket::default()),
-            cells: Slab::from_fn(cells, |_| Cell::default()),
+            // SAFETY: a bucket consists of atomic integers, and derives `Default`.
+            buckets: unsafe { Slab::zeroed(buckets) },
+            // SAFETY: so does a cell.
+            cells: unsafe { Slab::zeroed(cells) },
             arenas: (0..claimers).map(|_| CachePadded::new(arena())).collect(),
             arena_len: arena_len as u32,
             arena_inverse: inverse(arena_len as u32),

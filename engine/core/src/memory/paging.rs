@@ -1,0 +1,108 @@
+//! Controls whether new regions and slabs are pre-faulted or paged in on first use.
+//!
+//! Pre-faulting keeps page faults off the data path, and reveals a memory shortage at startup. Demand paging keeps
+//! unused features from occupying memory. Both use transparent huge pages for large allocations.
+
+use std::cell::Cell;
+use std::ffi::c_void;
+use std::mem::MaybeUninit;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use rustix::mm::{Advice, madvise};
+use rustix::param::page_size;
+
+/// Size of the smallest huge page on x86-64 and most arm64 systems, in bytes.
+pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// The time at which memory becomes resident.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Paging {
+    /// At allocation. This is the default.
+    Prefault,
+    /// At first use.
+    OnDemand,
+}
+
+thread_local! {
+    static CURRENT: Cell<Paging> = const { Cell::new(Paging::Prefault) };
+}
+
+impl Paging {
+    /// Applies this mode to the regions and slabs that `allocate` creates on the calling thread.
+    pub fn scope<R>(self, allocate: impl FnOnce() -> R) -> R {
+        let before = CURRENT.replace(self);
+        let allocated = allocate();
+        CURRENT.set(before);
+        allocated
+    }
+
+    pub(super) fn current() -> Self {
+        CURRENT.get()
+    }
+
+    /// Prepares newly allocated memory: requests huge pages for it and, depending on the mode, pre-faults it.
+    ///
+    /// An error means that there are too few pages or that a limit forbids them. Touching the memory would then fail,
+    /// with SIGBUS in the case of reserved huge pages.
+    ///
+    /// # Safety
+    ///
+    /// The range must be a mapping or allocation with no other references. It must be page-aligned unless it is smaller
+    /// than a page.
+    pub(super) unsafe fn prepare(self, start: *mut c_void, bytes: usize) -> Result<(), Errno> {
+        if bytes >= HUGE_PAGE_BYTES {
+            // SAFETY: this advice changes how the memory is backed, but not its contents.
+            let _ = unsafe { madvise(start, bytes, Advice::LinuxHugepage) };
+        }
+        if self == Self::OnDemand || bytes < page_size() {
+            return Ok(());
+        }
+        // SAFETY: as above.
+        match unsafe { madvise(start, bytes, Advice::LinuxPopulateWrite) } {
+            // SAFETY: this function has the same requirements.
+            Err(Errno::INVAL) => unsafe { populate_by_read(start, bytes) },
+            populated => populated,
+        }
+    }
+}
+
+/// Fallback for Linux before 5.14, which lacks MADV_POPULATE_WRITE. Reads `/dev/zero` into the pages, so that a failed
+/// page fault returns an error instead of raising a signal.
+///
+/// # Safety
+///
+/// See [`Paging::prepare`].
+unsafe fn populate_by_read(start: *mut c_void, bytes: usize) -> Result<(), Errno> {
+    let zeroes = rustix::fs::open("/dev/zero", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    // SAFETY: the caller guarantees exclusive access, and `MaybeUninit<u8>` has no validity requirements.
+    let mut rest = unsafe { std::slice::from_raw_parts_mut(start.cast::<MaybeUninit<u8>>(), bytes) };
+    while !rest.is_empty() {
+        let written = rustix::io::read(&zeroes, &mut *rest)?.0.len();
+        rest = &mut rest[written..];
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::alloc::{Layout, alloc, dealloc};
+
+    use super::*;
+
+    /// Tests the fallback for kernels without MADV_POPULATE_WRITE.
+    #[test]
+    fn the_fallback_populates_memory() {
+        let layout = Layout::from_size_align(8 << 20, page_size()).unwrap();
+        // SAFETY: the size is not zero.
+        let start = unsafe { alloc(layout) };
+        // SAFETY: the memory was just allocated and is page-aligned.
+        assert_eq!(unsafe { populate_by_read(start.cast(), layout.size()) }, Ok(()));
+        let mut pages = vec![0_u8; layout.size() / page_size()];
+        // SAFETY: `mincore` writes one byte per page, and `pages` has that length.
+        assert_eq!(unsafe { libc::mincore(start.cast(), layout.size(), pages.as_mut_ptr()) }, 0);
+        // SAFETY: allocated above with this layout.
+        unsafe { dealloc(start, layout) };
+        assert!(pages.iter().all(|page| page & 1 == 1));
+    }
+}
