@@ -10,6 +10,7 @@ pub mod invoker;
 mod models;
 mod polling;
 mod runner;
+mod spin;
 mod state;
 pub mod threads;
 pub mod waker;

@@ -13,8 +13,9 @@ use std::time::Duration;
 use rustix::event::epoll;
 
 use super::agent::{Agent, Blocking, Cycle};
-use super::idle::{IdleStrategy, SPIN_NS, SPINS, YIELDS};
+use super::idle::IdleStrategy;
 use super::polling::{Polling, RING_CHECKS};
+use super::spin::Spin;
 use super::threads::{self, ThreadWork};
 use super::waker::Waker;
 use crate::clock::{Clock, Nanos};
@@ -138,8 +139,9 @@ impl RunnerSpec {
             rounds: runner_rounds,
             load: runner_load,
             busy_ns: 0,
-            idle_rounds: 0,
-            idle_since: 0,
+            idle_at_busy_ns: 0,
+            has_worked: false,
+            spin: Spin::default(),
             sources,
             rings,
             prefers_rings,
@@ -183,26 +185,29 @@ fn raise_priority() {
 struct EpollSet(std::os::fd::OwnedFd);
 
 impl EpollSet {
+    const WAKER: u64 = 0;
+    const AGENT: u64 = 1;
+
     fn new(waker: &Waker, agents: &[Box<dyn Agent>]) -> io::Result<Self> {
         let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let event = |index| epoll::EventData::new_u64(index);
-        epoll::add(&set, waker.descriptor(), event(0), epoll::EventFlags::IN)?;
+        epoll::add(&set, waker.descriptor(), event(Self::WAKER), epoll::EventFlags::IN)?;
         for agent in agents {
             for descriptor in agent.descriptors() {
-                epoll::add(&set, descriptor, event(1), epoll::EventFlags::IN)?;
+                epoll::add(&set, descriptor, event(Self::AGENT), epoll::EventFlags::IN)?;
             }
         }
         Ok(Self(set))
     }
 
-    /// Blocks until a descriptor is ready or `timeout` expires. The events are ignored, because every agent is stepped
-    /// afterwards.
-    fn wait(&self, timeout: Duration) {
+    /// Blocks until a descriptor is ready or `timeout` expires. Returns whether the waker is among the ready ones.
+    fn wait(&self, timeout: Duration) -> bool {
         let mut events = [epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) }; 4];
         let timeout =
             rustix::event::Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
         // EINTR and spurious wakeups only cause an extra idle round.
-        let _ = epoll::wait(&self.0, &mut events[..], Some(&timeout));
+        let count = epoll::wait(&self.0, &mut events[..], Some(&timeout)).unwrap_or(0);
+        events[..count].iter().any(|event| event.data.u64() == Self::WAKER)
     }
 }
 
@@ -213,9 +218,11 @@ struct Runner {
     load: Arc<RunnerLoad>,
     /// Total duration of the rounds that found work, in nanoseconds.
     busy_ns: Nanos,
-    idle_rounds: u32,
-    /// Start time of the current run of idle rounds.
-    idle_since: Nanos,
+    /// The value of `busy_ns` at the start of the last idle period.
+    idle_at_busy_ns: Nanos,
+    /// Whether a round has found work since the start of the last idle period.
+    has_worked: bool,
+    spin: Spin,
     /// Number of sources at the front of the agent list.
     sources: usize,
     /// Number of [memory-polled sources](Agent::asks_memory) at the front of the agent list.
@@ -245,7 +252,7 @@ impl Runner {
                 }
             }
             if busy {
-                self.idle_rounds = 0;
+                self.has_worked = true;
             } else {
                 self.idle(now);
             }
@@ -309,22 +316,19 @@ impl Runner {
     }
 
     fn idle(&mut self, now: Nanos) {
-        if self.idle_rounds == 0 {
-            self.idle_since = now;
-        }
-        self.idle_rounds = self.idle_rounds.saturating_add(1);
         match self.spec.idle {
             IdleStrategy::BusySpin if self.prefers_rings && self.polling.are_others_quiet(now) => self.watch_rings(),
             IdleStrategy::BusySpin => std::hint::spin_loop(),
             IdleStrategy::Yield => std::thread::yield_now(),
-            IdleStrategy::Backoff if self.idle_rounds <= SPINS && now > self.idle_since + SPIN_NS => {
-                self.idle_rounds = SPINS + YIELDS;
-                self.block();
-            }
-            IdleStrategy::Backoff if self.idle_rounds <= SPINS => std::hint::spin_loop(),
-            IdleStrategy::Backoff if self.idle_rounds <= SPINS + YIELDS => std::thread::yield_now(),
-            IdleStrategy::Backoff => self.block(),
+            IdleStrategy::Backoff => self.back_off(now),
         }
+    }
+
+    fn back_off(&mut self, now: Nanos) {
+        if std::mem::take(&mut self.has_worked) {
+            self.spin.start(now, self.busy_ns - std::mem::replace(&mut self.idle_at_busy_ns, self.busy_ns));
+        }
+        if self.spin.continues(now) { std::hint::spin_loop() } else { self.block() }
     }
 
     /// Spins until a ring has input, for at most [`RING_CHECKS`] iterations.
@@ -343,8 +347,8 @@ impl Runner {
         let now = self.spec.clock.now();
         // Pick up any work that was published before producers could see the parked flag.
         if self.step(now, false) > 0 {
-            self.spec.waker.unpark();
-            self.idle_rounds = 0;
+            self.spec.waker.resume();
+            self.has_worked = true;
             self.busy_ns += self.spec.clock.now().saturating_sub(now);
             return;
         }
@@ -357,12 +361,12 @@ impl Runner {
                 Blocking::Forbidden => until = now,
             }
         }
-        if until > now && !self.spec.shutdown.is_requested() {
-            self.poll.wait(Duration::from_nanos(until - now));
-        } else {
+        if until <= now || self.spec.shutdown.is_requested() {
             std::thread::yield_now();
+        } else if self.poll.wait(Duration::from_nanos(until - now)) {
+            return self.spec.waker.unpark();
         }
-        self.spec.waker.unpark();
+        self.spec.waker.resume();
     }
 }
 

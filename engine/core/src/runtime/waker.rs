@@ -95,6 +95,11 @@ impl Waker {
         let _ = rustix::io::read(&self.0.descriptor, &mut count);
     }
 
+    /// Like [`unpark`](Self::unpark), but without the system call. A pending wakeup makes the next wait return at once.
+    pub(super) fn resume(&self) {
+        self.0.parked.clear();
+    }
+
     /// Returns the eventfd, which becomes readable when a producer wakes the runner.
     pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.0.descriptor.as_fd()

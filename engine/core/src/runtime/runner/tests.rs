@@ -144,14 +144,14 @@ impl Agent for Slow {
 }
 
 #[test]
-fn slow_rounds_cut_spinning_short() {
+fn a_runner_that_has_had_no_work_blocks_without_spinning() {
     let (time, shutdown) = (Arc::new(AtomicU64::new(0)), Shutdown::default());
     let agents: Vec<Box<dyn Agent>> = vec![Box::new(Slow(time.clone(), shutdown.clone()))];
     let (idle, waker, clock) = (IdleStrategy::Backoff, Waker::new().unwrap(), Clock::manual(time.clone()));
     let spec = RunnerSpec { name: "test".into(), cpu: None, idle, agents, waker, clock, shutdown };
     assert!(spec.spawn().unwrap().join());
-    // Two spins, the check before blocking, and the final round.
-    assert_eq!(time.load(Ordering::Relaxed) / HOUSEKEEPING_NS, 4);
+    // One idle round, the check before blocking, and the final round.
+    assert_eq!(time.load(Ordering::Relaxed) / HOUSEKEEPING_NS, 3);
 }
 
 #[test]
