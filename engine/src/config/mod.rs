@@ -17,6 +17,7 @@ mod inputs;
 mod layout;
 mod limit;
 mod log;
+mod memory;
 mod multicast;
 mod number;
 mod operation;

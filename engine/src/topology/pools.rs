@@ -77,7 +77,8 @@ pub(super) fn pools(
         }
     }
     if config.storage.directory.is_some() {
-        add(REPLAY.into(), REPLAY_SLOTS, large_slot_bytes(config).max(REPLAY_SLOT_BYTES_MIN), None);
+        let slot_bytes = large_slot_bytes(config).max(REPLAY_SLOT_BYTES_MIN);
+        add(REPLAY.into(), (REPLAY_BYTES / slot_bytes).clamp(4, 16), slot_bytes, None);
     }
     if config.cluster.is_on() {
         // Each slot holds a batch.
@@ -107,8 +108,8 @@ pub(crate) fn cluster_spill(dispatcher: &str) -> String {
 
 /// Owner name of the pool used to replay dead letters.
 pub const REPLAY: &str = "replay";
-/// Number of slots in the replay pool, enough for a few bursts.
-const REPLAY_SLOTS: u64 = 16;
+/// Target size of the replay pool, which is enough for a few bursts.
+const REPLAY_BYTES: u64 = 8 << 20;
 const REPLAY_SLOT_BYTES_MIN: u64 = 128 << 10;
 
 /// Returns a slot size that holds the largest allowed frame and its length field.

@@ -1,5 +1,6 @@
 //! The `eventstream` command.
 
+mod cgroup;
 mod client;
 mod control_socket;
 mod doctor;

@@ -67,6 +67,7 @@ pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
         config.layout.cpus = cpus.clone();
         config.places.override_by("layout.cpus", "--cpus");
     }
+    crate::cgroup::fit_memory_limit(&mut config);
     Ok(config)
 }
 

@@ -7,14 +7,15 @@ use std::net::{SocketAddr, UdpSocket};
 use eventstream::config::Config;
 use eventstream::engine::{check_files, check_multicast};
 use eventstream::nic::{PortKind, holder_of, missing_rights};
+use eventstream::runtime::IdleStrategy;
 use eventstream::runtime::clock::{self, Clock};
 use eventstream::runtime::descriptors;
 use eventstream::topology::Plan;
 use rustix::process::{Resource, getrlimit};
 
-use super::cgroup::{self, Limits};
 use super::check::Check;
 use super::service::Service;
+use crate::cgroup::Limits;
 
 /// The oldest kernel version on which the XDP program is tested.
 const KERNEL_MIN: (u32, u32) = (5, 10);
@@ -31,7 +32,7 @@ pub fn checks(config: &Config, plan: &Result<Plan, String>, service: Option<&Ser
     if let Ok(plan) = plan {
         let limits = service.map_or_else(|| Limits::of(None), Service::limits);
         checks.extend(memory(plan.memory_bytes(), &read("/proc/meminfo"), limits.memory_bytes));
-        checks.extend(limits.cpu_percent.map(|percent| cgroup::cpu(plan, percent)));
+        checks.extend(limits.cpu_percent.map(|percent| cpu_limit(plan, percent)));
     }
     checks.extend(clocks());
     checks
@@ -218,6 +219,29 @@ fn memory(needed: u64, meminfo: &str, limit: Option<u64>) -> Option<Check> {
     } else {
         Check::problem("memory", found, "the kernel may kill the engine under load").with_fix(fix)
     })
+}
+
+/// Checks the CPU quota. When the quota is exhausted, the kernel suspends all threads for the rest of the period, which
+/// is 100 ms by default.
+fn cpu_limit(plan: &Plan, percent: u64) -> Check {
+    const NAME: &str = "cpu limit";
+    let threads = plan.runners.len() as u64;
+    let spinning = plan.runners.iter().filter(|runner| runner.idle != IdleStrategy::Backoff).count() as u64;
+    let found =
+        format!("the cgroup's CPU quota is {percent}% of one CPU; data threads: {threads}, spinning: {spinning}");
+    // Allow one extra CPU for the event log, subscribers and the control plane.
+    let wanted = threads + 1;
+    let fix = format!(
+        "raise the quota to {wanted} CPUs (CPUQuota={wanted}00% in a systemd unit, limits.cpu in Kubernetes), or \
+         remove it"
+    );
+    if percent >= wanted * 100 {
+        Check::ok(NAME, found)
+    } else if percent <= spinning * 100 || percent < 100 {
+        Check::problem(NAME, found, "the kernel throttles the data threads, which causes packet loss").with_fix(fix)
+    } else {
+        Check::advice(NAME, found, "the kernel throttles the engine under full load").with_fix(fix)
+    }
 }
 
 fn clocks() -> Vec<Check> {

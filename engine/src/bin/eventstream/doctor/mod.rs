@@ -12,7 +12,6 @@
 //!
 //! The checks use the same information as the engine does at startup. Each produces a [`Check`].
 
-mod cgroup;
 mod check;
 mod cluster;
 mod disk;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::thread::CapabilitySet;
 
-use super::cgroup::Limits;
+use crate::cgroup::Limits;
 
 pub const UNIT: &str = "eventstream.service";
 /// The unit search path, in order of precedence. `systemctl set-property` writes to the first two directories.

@@ -1,12 +1,11 @@
-//! Reads a cgroup's memory and CPU limits, for both cgroup v1 and v2, and checks the CPU limit.
+//! Reads a cgroup's memory and CPU limits, for both cgroup v1 and v2, and fits the defaults to them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
-use eventstream::runtime::IdleStrategy;
-use eventstream::topology::Plan;
-
-use super::check::Check;
+use eventstream::config::Config;
+use eventstream::topology::{Machine, Nic, Plan};
 
 /// The lowest limits that apply to a cgroup, including those of its ancestors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,27 +70,31 @@ fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> 
     is_wanted.then_some((fields.next()?, fields.next()?.into()))
 }
 
-/// Checks the CPU quota. When the quota is exhausted, the kernel suspends all threads for the rest of the period, which
-/// is 100 ms by default.
-pub fn cpu(plan: &Plan, percent: u64) -> Check {
-    const NAME: &str = "cpu limit";
-    let threads = plan.runners.len() as u64;
-    let spinning = plan.runners.iter().filter(|runner| runner.idle != IdleStrategy::Backoff).count() as u64;
-    let found =
-        format!("the cgroup's CPU quota is {percent}% of one CPU; data threads: {threads}, spinning: {spinning}");
-    // Allow one extra CPU for the event log, subscribers and the control plane.
-    let wanted = threads + 1;
-    let fix = format!(
-        "raise the quota to {wanted} CPUs (CPUQuota={wanted}00% in a systemd unit, limits.cpu in Kubernetes), or \
-         remove it"
-    );
-    if percent >= wanted * 100 {
-        Check::ok(NAME, found)
-    } else if percent <= spinning * 100 || percent < 100 {
-        Check::problem(NAME, found, "the kernel throttles the data threads, which causes packet loss").with_fix(fix)
-    } else {
-        Check::advice(NAME, found, "the kernel throttles the engine under full load").with_fix(fix)
+/// Lowers the default buffer sizes until the engine fits the memory limit of its cgroup.
+pub fn fit_memory_limit(config: &mut Config) {
+    // A reload must get the same sizes as the running engine, even if the limit has changed.
+    static HALVINGS: OnceLock<(u32, u64)> = OnceLock::new();
+    let (halvings, limit_bytes) = *HALVINGS.get_or_init(|| {
+        let limit_bytes = Limits::of(None).memory_bytes;
+        limit_bytes.and_then(|limit| Some((halvings_for(config, limit)?, limit))).unwrap_or_default()
+    });
+    config.shrink_default_buffers(halvings, limit_bytes);
+}
+
+/// Returns how often the default buffer sizes must be halved, or `None` if the configuration has no valid plan.
+fn halvings_for(config: &Config, limit_bytes: u64) -> Option<u32> {
+    const HALVINGS_MAX: u32 = 3;
+    // The rest is for socket buffers and the page cache, which count against the limit too.
+    let budget_bytes = limit_bytes / 8 * 7;
+    let (machine, (nic, _)) = (Machine::discover(), Nic::wanted(config).ok()?);
+    for halvings in 0..HALVINGS_MAX {
+        let mut smaller = config.clone();
+        smaller.shrink_default_buffers(halvings, limit_bytes);
+        if Plan::derive(&smaller, &machine, &nic).ok()?.memory_bytes() <= budget_bytes {
+            return Some(halvings);
+        }
     }
+    Some(HALVINGS_MAX)
 }
 
 #[cfg(test)]

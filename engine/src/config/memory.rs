@@ -1,0 +1,95 @@
+//! Smaller default buffer sizes for an engine that has a memory limit.
+
+use super::findings::Findings;
+use super::{Config, rules};
+
+const MIB: u64 = 1 << 20;
+
+/// Halves a size and returns the result, or returns `None` if the size is at its lower bound.
+type Halve = fn(&mut Config) -> Option<u64>;
+
+/// The keys that determine most of the engine's memory.
+const BUFFERS: &[(&str, Halve)] = &[
+    ("udp.slots", |config| halve(&mut config.udp.slots, 128)),
+    ("tcp.slots", |config| halve(&mut config.tcp.slots, 64)),
+    ("tcp.large_slots", |config| halve(&mut config.tcp.large_slots, 3)),
+    ("tcp.carry_bytes", |config| halve(&mut config.tcp.carry_bytes, 2 * MIB)),
+    ("queues.mpsc_depth", |config| halve(&mut config.queues.mpsc_depth, 16_384)),
+    ("queues.spsc_depth", |config| halve(&mut config.queues.spsc_depth, 4096)),
+    ("spill.bytes_per_class", |config| halve(&mut config.spill.bytes_per_class, 2 * MIB)),
+    ("dedup.capacity", |config| halve(&mut config.dedup.capacity, 131_072)),
+    ("dlq.failed_memory_bytes", |config| halve(&mut config.dlq.failed_memory_bytes, 2 * MIB)),
+    ("dlq.shed_memory_bytes", |config| halve(&mut config.dlq.shed_memory_bytes, 2 * MIB)),
+    ("storage.buffer_bytes", |config| halve(&mut config.storage.buffer_bytes, 4 * MIB)),
+    ("cluster.buffer_bytes", |config| halve(&mut config.cluster.buffer_bytes, 8 * MIB)),
+];
+
+fn halve<T: Copy + Ord + From<u8> + Into<u64> + std::ops::Div<Output = T>>(size: &mut T, min: T) -> Option<u64> {
+    (*size > min).then(|| {
+        *size = min.max(*size / T::from(2));
+        (*size).into()
+    })
+}
+
+impl Config {
+    /// Halves the buffer sizes that the file does not set, `halvings` times, and adds a warning that lists them. A size
+    /// stays large enough for the rest of the configuration.
+    #[doc(hidden)]
+    pub fn shrink_default_buffers(&mut self, halvings: u32, limit_bytes: u64) {
+        // No rule relates topics to these sizes, and the list can be very long to clone.
+        let topics = std::mem::take(&mut self.topics);
+        let mut lowered = Vec::new();
+        for (key, halve) in BUFFERS {
+            let size = (0..halvings).map_while(|_| self.try_halve(key, *halve)).last();
+            lowered.extend(size.map(|size| format!("{key}: {size}")));
+        }
+        self.topics = topics;
+        if !lowered.is_empty() {
+            self.places.warnings.push(format!(
+                "the cgroup's memory limit is {} MiB, so these defaults are lower: {}. Set a key to override its size",
+                limit_bytes / MIB,
+                lowered.join(", ")
+            ));
+        }
+    }
+
+    fn try_halve(&mut self, key: &str, halve: Halve) -> Option<u64> {
+        if self.places.has(key) {
+            return None;
+        }
+        let (mut smaller, findings) = (self.clone(), Findings::default());
+        let size = halve(&mut smaller)?;
+        rules::check(&smaller, &findings);
+        findings.is_clean().then(|| {
+            *self = smaller;
+            size
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shrunk(text: &str) -> Config {
+        let mut config = Config::parse(text, "c.yaml").unwrap();
+        config.shrink_default_buffers(3, 128 * MIB);
+        config.validate().unwrap();
+        config
+    }
+
+    #[test]
+    fn defaults_shrink_and_configured_sizes_stay() {
+        let config = shrunk("tcp: {slots: 256}");
+        assert_eq!((config.tcp.slots, config.udp.slots, config.dedup.capacity), (256, 128, 131_072));
+        let warning = config.warnings().join("\n");
+        assert!(warning.contains("128 MiB") && warning.contains("dedup.capacity: 131072"), "{warning}");
+        assert!(!warning.contains("tcp.slots"), "{warning}");
+    }
+
+    #[test]
+    fn sizes_stay_large_enough_for_other_keys() {
+        let config = shrunk("udp: {batch: 128}\nlimits: {frame_bytes: 2MiB}");
+        assert_eq!((config.udp.slots, config.spill.bytes_per_class), (256, 4 * MIB));
+    }
+}
