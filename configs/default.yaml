@@ -594,7 +594,7 @@ layout:
   napi_cpus: []
 
   # How a thread waits when its agents have no work. busy_spin has the lowest latency, but uses a whole CPU. backoff
-  # spins, then yields, then sleeps until it is woken. auto uses busy_spin if dedicated or explicit mode gives the
+  # sleeps, and spins briefly first while that pays off. auto uses busy_spin if dedicated or explicit mode gives the
   # thread its own CPU, and backoff otherwise.
   # auto | busy_spin | yield | backoff
   idle: auto
@@ -603,6 +603,13 @@ layout:
   # empty poll takes up to 0.4 us, which is about 1% of a CPU at an interval of 50 us.
   # 1..=10000 (us)
   poll_interval_us: 50
+
+  # Maximum latency that a backoff thread adds to datagrams, so that one wakeup reads several of them. It applies only
+  # while a socket or NIC queue receives at least four datagrams in this time, and never to TCP or to a source of
+  # realtime events. Events that need no ack are also passed to the log once per sync interval, or every 5 ms if that
+  # is shorter. 0 turns both off.
+  # 0..=10000 (us, 0: off)
+  coalesce_us: 1000
 
   # Threads for explicit mode. Each has a `name`, a `cpu` to pin it to (null: not pinned), an optional `idle`, and a
   # list of `agents`. `xdp-*` matches all agents of one kind, and `*` matches all agents that no other runner lists. For

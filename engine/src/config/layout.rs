@@ -40,6 +40,9 @@ pub struct Layout {
     /// Polling interval for agents whose poll needs a system call, while other agents on the same thread are busy.
     #[serde(rename = "poll_interval_us", serialize_with = "super::micros")]
     pub poll_interval: Duration,
+    /// Maximum latency that a `backoff` thread adds to datagrams in order to read several of them per wakeup.
+    #[serde(rename = "coalesce_us", serialize_with = "super::micros")]
+    pub coalesce: Duration,
     /// The threads of an explicit layout. Empty in all other modes.
     pub runners: Vec<Runner>,
 }
@@ -55,6 +58,7 @@ impl Default for Layout {
             // An empty recvmmsg takes 0.4 µs and an empty epoll_wait 0.15 µs, so polling every 50 µs uses about 1 % of
             // a core.
             poll_interval: Duration::from_micros(50),
+            coalesce: Duration::from_millis(1),
             runners: Vec::new(),
         }
     }
@@ -131,6 +135,7 @@ impl Layout {
             napi_cpus: read_cpus(s, "napi_cpus").unwrap_or_default(),
             idle: s.word("idle", d.idle),
             poll_interval: s.micros("poll_interval_us", range(1, 10_000, "us"), d.poll_interval),
+            coalesce: s.micros("coalesce_us", range(0, 10_000, "us, 0: off"), d.coalesce),
             runners: read_runners(s, &cpus).unwrap_or_default(),
             cpus,
         }

@@ -172,7 +172,7 @@ impl<F: HandlerFactory> EngineBuilder<F> {
         let mut context = build::Context::new(&config, &plan, clock.clone(), run_id.clone())?;
         context.access = access.clone();
         let state = context.state.clone();
-        let mut built = build::build(context, ready, &mut self.handlers)?;
+        let mut built = context.paging().scope(|| build::build(context, ready, &mut self.handlers))?;
         let relayed = std::mem::take(&mut built.relayed);
         let tls = certificates.map(|certificates| TlsThreads::start(relayed, certificates, &plan.control_cpus));
         let tls = tls.transpose().map_err(EngineError)?;

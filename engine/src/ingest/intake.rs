@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use self::payloads::Split;
 pub use self::throttle::LaneOf;
 use self::throttle::Throttle;
+use super::coalescing::RealtimeSampler;
 use super::inputs::InputReader;
 use super::pktgen::{self, HEAD_BYTES};
 use crate::fault::{self, Stage};
@@ -67,6 +68,7 @@ pub struct Intake {
     /// Holds the payloads of `split` when their own slot is needed for the first copies.
     scratch: Box<[u8]>,
     throttle: Option<Throttle>,
+    pub(super) realtime: RealtimeSampler,
 }
 
 impl Intake {
@@ -76,6 +78,7 @@ impl Intake {
         Self {
             scratch: vec![0; spec.pool.slot_bytes()].into(),
             throttle: None,
+            realtime: RealtimeSampler::default(),
             pool: spec.pool,
             counters: Counters::default(),
             parser: spec.parser,
@@ -233,8 +236,11 @@ impl Intake {
     #[inline]
     fn accept(&mut self, slot: Slot, offset: usize, arrival: Arrival, peer: Peer) -> usize {
         let Arrival { consumed_ns, waited_ns } = arrival;
-        let Self { pool, counters, queue, frames, pending, .. } = self;
+        let Self { pool, counters, queue, frames, pending, realtime, .. } = self;
         let count = frames.len();
+        if realtime.is_sampling() {
+            realtime.sample(&pool.bytes(&slot)[offset..], frames);
+        }
         counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
         let maker = pool.seal(slot, count as u32, consumed_ns.saturating_sub(waited_ns.into()), peer);
         let origin = FrameOrigin { at: offset as u32, connection: 0, arrival_delta_ns: waited_ns };

@@ -5,11 +5,13 @@
 //! [`intake`] turns the received bytes into events in the dispatcher's queue.
 
 mod changes;
+mod coalescing;
 pub(crate) mod framing;
 pub mod inputs;
 pub mod intake;
 pub mod memory;
 mod pktgen;
+mod readiness;
 mod released;
 pub mod senders;
 pub mod udp;

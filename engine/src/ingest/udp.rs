@@ -19,12 +19,12 @@ mod ports;
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-
-use rustix::event::epoll;
+use std::os::fd::{AsFd, BorrowedFd};
 
 pub use self::ports::{GroupChange, UdpChange, UdpPorts};
+use super::coalescing::Coalescer;
 use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
+use super::readiness::Readiness;
 use super::senders::Gate;
 use super::{Backend, Intake};
 use crate::memory::{Peer, Slot};
@@ -120,6 +120,7 @@ pub struct UdpBackend {
     drain: Drain,
     drops: Drops,
     readiness: Readiness,
+    coalescer: Coalescer,
     /// Whether the port belongs to an input, so that its datagrams are plain payloads.
     is_input: bool,
     /// Set if the socket receives a multicast channel.
@@ -134,7 +135,8 @@ impl UdpBackend {
     ///
     /// Returns an error if the epoll instance cannot be created.
     pub fn new(socket: UdpSocket, options: UdpOptions) -> io::Result<Self> {
-        let readiness = Readiness::new(&socket)?;
+        let readiness = Readiness::new(socket.as_fd())?;
+        let coalescer = Coalescer::for_socket(socket.receive_buffer_bytes());
         let batch = options.batch.max(1);
         Ok(Self {
             socket,
@@ -152,6 +154,7 @@ impl UdpBackend {
             drain: Drain::Open,
             drops: Drops::default(),
             readiness,
+            coalescer,
             is_input: false,
             multicast: None,
             gate: Gate::default(),
@@ -186,7 +189,7 @@ impl UdpBackend {
     fn has_pending_work(&self) -> bool {
         // An unwatched socket raises no events until a cycle on an idle runner watches it again.
         !self.pending.is_empty()
-            || !self.readiness.watches
+            || !self.readiness.is_watching()
             || self.starving
             || self.waits_for.is_some()
             || (self.should_refuse && self.drain != Drain::Over)
@@ -286,7 +289,7 @@ impl UdpBackend {
         if state == State::Paused && !self.refuses {
             return false;
         }
-        !cycle.busy || cycle.now >= self.next_poll
+        !self.coalescer.holds_back(cycle.now) && (!cycle.busy || cycle.now >= self.next_poll)
     }
 
     /// Attaches or detaches the reject filter to match the state. Housekeeping retries on failure.
@@ -318,7 +321,9 @@ impl Backend for UdpBackend {
         self.now = cycle.now;
         let mut done = 0;
         self.waits_for = self.waits_for.filter(|lane| intake.is_congested(*lane));
-        if self.waits_for.is_none() && self.pending.is_empty() && self.is_due(state, cycle) {
+        let reads = self.waits_for.is_none() && self.pending.is_empty() && self.is_due(state, cycle);
+        if reads {
+            self.coalescer.before_read(intake);
             let read = self.read(intake);
             done = read - self.pending.len(); // truncated datagrams and copies
         }
@@ -343,10 +348,13 @@ impl Backend for UdpBackend {
         if events > 0 {
             intake.wake();
         }
+        if reads && !self.should_refuse {
+            self.coalescer.after_read(intake, cycle.now, done, self.next_poll != 0);
+        }
         if !cycle.busy {
             // The runner may block after this cycle.
             let waits = self.starving || self.waits_for.is_some() || (state == State::Paused && !self.refuses);
-            self.readiness.watch(&self.socket, !waits);
+            self.readiness.watch(self.socket.as_fd(), !waits && self.coalescer.deadline().is_none());
         }
         done
     }
@@ -356,6 +364,7 @@ impl Backend for UdpBackend {
         self.apply_refusal(intake);
         self.drain = Drain::Open;
         self.next_poll = 0;
+        self.coalescer.stop();
     }
 
     fn drained(&self) -> bool {
@@ -381,37 +390,12 @@ impl Backend for UdpBackend {
         }
         match self.drain {
             Drain::EmptySince(since) => Blocking::Until(since + DRAIN_PAUSE_NS),
-            _ => Blocking::Allowed,
+            _ => self.coalescer.deadline().map_or(Blocking::Allowed, Blocking::Until),
         }
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.readiness.set.as_fd()]
-    }
-}
-
-/// An epoll set that contains only the socket, and that the runner waits on instead of the socket. It is disabled while
-/// the backend is paused or out of slots, because unread datagrams would otherwise keep waking the runner.
-struct Readiness {
-    set: OwnedFd,
-    watches: bool,
-}
-
-impl Readiness {
-    fn new(socket: &UdpSocket) -> io::Result<Self> {
-        let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        epoll::add(&set, socket.as_fd(), epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
-        Ok(Self { set, watches: true })
-    }
-
-    #[inline]
-    fn watch(&mut self, socket: &UdpSocket, watches: bool) {
-        if watches != self.watches {
-            let flags = if watches { epoll::EventFlags::IN } else { epoll::EventFlags::empty() };
-            let changed = epoll::modify(&self.set, socket.as_fd(), epoll::EventData::new_u64(0), flags);
-            // On failure the old state stays, and the next cycle tries again.
-            self.watches = if changed.is_ok() { watches } else { self.watches };
-        }
+        vec![self.readiness.as_fd()]
     }
 }
 

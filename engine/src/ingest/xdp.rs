@@ -13,17 +13,19 @@
 //! ingests those already steered, so the rx ring is empty and the fill ring is full when steering resumes.
 
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use eventstream_steer::maps::{AddressKey, v4_mapped};
 use eventstream_steer::stamp::STAMP_BYTES;
 use eventstream_steer::{Datagram, Packet};
 
+use super::coalescing::Coalescer;
 use super::inputs::{Destination, InterfaceId, Multicast};
+use super::readiness::Readiness;
 use super::{Arrival, Backend, Intake};
 use crate::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
 use crate::metrics::{Counter, Histogram, MalformedReason, Span, Spans};
-use crate::nic::{Batch, PREFETCH_AHEAD, Received, Rings, StampReader, XskQueue, XskRings};
+use crate::nic::{BURST, Batch, PREFETCH_AHEAD, Received, Rings, StampReader, XskQueue, XskRings};
 use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
@@ -64,6 +66,9 @@ pub struct XdpBackend<R: Rings = XskRings> {
     /// Whether the queue's socket was replaced since the runner last fetched the descriptors.
     is_renewed: bool,
     interface: InterfaceId,
+    coalescer: Coalescer,
+    /// Set if the backend may coalesce wakeups.
+    readiness: Option<Readiness>,
 }
 
 impl<R: Rings> XdpBackend<R> {
@@ -81,12 +86,26 @@ impl<R: Rings> XdpBackend<R> {
             starving: false,
             is_renewed: false,
             interface: InterfaceId::default(),
+            coalescer: Coalescer::default(),
+            readiness: None,
         }
     }
 
     /// Sets the queue's interface, which distinguishes inputs that join the same group on different interfaces.
     pub(crate) fn on_interface(self, name: Option<&str>) -> Self {
         Self { interface: InterfaceId::of(name), ..self }
+    }
+
+    /// Allows the backend to coalesce wakeups, given the number of descriptors in its rx ring.
+    pub(crate) fn coalescing(mut self, rx_ring: u32) -> Self {
+        self.coalescer = Coalescer::for_ring(rx_ring);
+        self.watch_socket();
+        self
+    }
+
+    /// Creates the epoll set for the current socket. Without one, the runner watches the socket directly.
+    fn watch_socket(&mut self) {
+        self.readiness = self.queue.file().and_then(|socket| Readiness::new(socket).ok());
     }
 
     /// Refills, then receives. Refilling first gives the kernel frames as early as possible.
@@ -211,9 +230,11 @@ fn datagram_in(pool: &FramePool, slot: &Slot, offset: usize, length: usize) -> O
 }
 
 impl<R: Rings> Backend for XdpBackend<R> {
-    fn receive(&mut self, intake: &mut Intake, _state: State, cycle: &Cycle) -> usize {
+    fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
-        if self.batch.is_empty() {
+        let reads = self.batch.is_empty() && !self.coalescer.holds_back(cycle.now);
+        if reads {
+            self.coalescer.before_read(intake);
             self.refill_and_receive(intake, cycle.now);
         }
         let mut ingested = 0;
@@ -232,6 +253,16 @@ impl<R: Rings> Backend for XdpBackend<R> {
         if ingested > 0 {
             intake.wake();
         }
+        if let Some(readiness) = &mut self.readiness {
+            if reads && state.takes_in() {
+                self.coalescer.after_read(intake, cycle.now, ingested, self.batch.is_empty() && ingested < BURST);
+            }
+            if !cycle.busy
+                && let Some(socket) = self.queue.file()
+            {
+                readiness.watch(socket, self.coalescer.deadline().is_none());
+            }
+        }
         ingested
     }
 
@@ -245,6 +276,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
 
     fn state_changed(&mut self, _intake: &mut Intake, state: State) {
         self.drain = Drain::Open;
+        self.coalescer.stop();
         if state.takes_in() {
             // A driver that went idle while steering was off needs a wakeup to see the available frames.
             self.queue.wake_if_asked();
@@ -261,7 +293,13 @@ impl<R: Rings> Backend for XdpBackend<R> {
 
     fn housekeeping(&mut self, intake: &mut Intake, _now: Nanos) {
         self.stamps.compare_clocks();
-        self.is_renewed |= self.batch.is_empty() && self.queue.renew(&mut intake.pool);
+        if self.batch.is_empty() && self.queue.renew(&mut intake.pool) {
+            self.is_renewed = true;
+            if self.readiness.is_some() {
+                self.coalescer.stop();
+                self.watch_socket();
+            }
+        }
         // This fails only if the socket is gone. Keep the last values.
         if let Ok(statistics) = self.queue.statistics() {
             intake.counters.set(Counter::KERNEL_RX_DROPPED, statistics.rx_dropped);
@@ -274,6 +312,9 @@ impl<R: Rings> Backend for XdpBackend<R> {
         if !self.batch.is_empty() || self.starving {
             return Blocking::Forbidden;
         }
+        if let Some(deadline) = self.coalescer.deadline() {
+            return Blocking::Until(deadline);
+        }
         match self.drain {
             // Polling once more after the pause costs an idle agent one cycle, and avoids a separate flag for drains.
             Drain::EmptySince(since) => Blocking::Until(since + DRAIN_PAUSE_NS),
@@ -283,7 +324,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        self.queue.file().into_iter().collect()
+        self.readiness.as_ref().map(Readiness::as_fd).or(self.queue.file()).into_iter().collect()
     }
 
     fn has_new_descriptors(&mut self) -> bool {

@@ -422,7 +422,7 @@ impl<H: Handler> Agent for Worker<H> {
         self.busy_ns.store(self.busy_ns.load(Ordering::Relaxed) + spent, Ordering::Relaxed);
         work += taken;
         if let Some(logged) = &mut self.logged {
-            logged.publish();
+            logged.publish(cycle.now);
         }
         if work > 0 {
             // Flush counters before releasing ring positions, so that the ledger includes these events even if the next
@@ -460,7 +460,8 @@ impl<H: Handler> Agent for Worker<H> {
         let retries = self.spec.retries.as_ref().map(RetryQueue::next_due_ns);
         let windows = self.spec.windows.as_ref().map(Windows::next_due_ns);
         let dead_letters = self.spec.dead_letters.due_ns();
-        match retries.into_iter().chain(windows).chain(self.acks.due_ns()).chain(dead_letters).min() {
+        let log = self.logged.as_ref().and_then(Logged::due_ns);
+        match [retries, windows, self.acks.due_ns(), dead_letters, log].into_iter().flatten().min() {
             None | Some(Nanos::MAX) => Blocking::Allowed,
             Some(due) => Blocking::Until(due),
         }

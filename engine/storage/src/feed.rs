@@ -8,11 +8,13 @@
 //! - **Overload**: a fixed number of batches circulates. While the writer holds all the others, the worker fills the
 //!   last one and then stops reading its input ring, which applies backpressure.
 //! - **Invariant**: a batch is handed over as soon as an empty one is available to replace it. A slow disk therefore
-//!   gets a few large batches, and a fast disk gets small batches with low latency.
+//!   gets a few large batches, and a fast disk gets small batches with low latency. The exception is a small
+//!   batch that no client waits for, which may [linger](LogProducer::with_linger).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use eventstream_core::clock::Nanos;
 use eventstream_core::frame::Class;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::waker::Waker;
@@ -29,6 +31,10 @@ const FRAMES_PER_BATCH_MIN: usize = 2;
 /// Maximum number of frames per worker that may await an outcome. This is more than a second of events at disk speed,
 /// so a larger limit would only delay acknowledgements.
 pub const OUTSTANDING_MAX: usize = 1 << 18;
+/// Size at which a batch stops lingering, because a wakeup of the writer is cheap compared with writing it.
+const LINGER_BYTES: usize = 128 << 10;
+/// Interval at which a worker polls for the outcomes of a batch that lingered.
+const OUTCOME_POLL_NS: Nanos = 20_000_000;
 
 /// A buffer of consecutive records that have not been assigned offsets yet.
 #[derive(Debug)]
@@ -38,11 +44,18 @@ pub struct Batch {
     replayed: Vec<(usize, u32)>,
     /// Byte position of the first record whose body has not been checksummed.
     checksummed: usize,
+    /// Time for which the worker held the batch back.
+    pub(crate) lingered_ns: Nanos,
 }
 
 impl Batch {
     fn new(capacity: usize) -> Self {
-        Self { bytes: Vec::with_capacity(capacity), replayed: Vec::with_capacity(REPLAYED_MAX), checksummed: 0 }
+        Self {
+            bytes: Vec::with_capacity(capacity),
+            replayed: Vec::with_capacity(REPLAYED_MAX),
+            checksummed: 0,
+            lingered_ns: 0,
+        }
     }
 
     fn room(&self) -> usize {
@@ -121,6 +134,18 @@ pub struct LogProducer {
     waits: Arc<AtomicBool>,
     /// Wakes the log writer's runner.
     waker: Option<Waker>,
+    linger_ns: Nanos,
+    linger: Linger,
+    polls: Arc<AtomicBool>,
+}
+
+/// The progress of the current batch towards its handover.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Linger {
+    NotStarted,
+    Since(Nanos),
+    /// The batch is handed over as soon as possible.
+    Over,
 }
 
 /// The log writer's end of a feed.
@@ -130,6 +155,8 @@ pub struct LogConsumer {
     pub settled: spsc::Producer<Settled>,
     /// Wakes the worker's runner.
     pub waker: Option<Waker>,
+    /// Set while the worker polls for outcomes and needs no wakeup.
+    polls: Arc<AtomicBool>,
 }
 
 const fn batch_bytes(frame_bytes_max: usize) -> usize {
@@ -159,6 +186,7 @@ pub fn feed(
         debug_assert!(pushed.is_ok(), "the ring can hold every batch");
     }
     back.publish();
+    let polls = Arc::<AtomicBool>::default();
     let sender = LogProducer {
         class,
         current: Batch::new(capacity),
@@ -170,11 +198,20 @@ pub fn feed(
         largest: event_bytes(frame_bytes_max),
         waits: Arc::default(),
         waker: writer,
+        linger_ns: 0,
+        linger: Linger::NotStarted,
+        polls: polls.clone(),
     };
-    (sender, LogConsumer { full: filled, empty: back, settled: settled_in, waker: worker })
+    (sender, LogConsumer { full: filled, empty: back, settled: settled_in, waker: worker, polls })
 }
 
 impl LogProducer {
+    /// Lets [`publish_when_due`](Self::publish_when_due) hold a small batch back for `linger_ns`, so that the writer
+    /// wakes up once per sync instead of once per event. The writer deducts this time from its sync interval.
+    pub fn with_linger(self, linger_ns: Nanos) -> Self {
+        Self { linger_ns, ..self }
+    }
+
     /// Returns a flag that is set while the worker is waiting for the log. A worker in that state is not considered
     /// stalled.
     pub fn waits(&self) -> Arc<AtomicBool> {
@@ -259,12 +296,45 @@ impl LogProducer {
             if let Some(next) = self.empty.take() {
                 self.empty.release();
                 self.hand_over(next);
+                self.linger = Linger::NotStarted;
             }
         }
         if self.full.publish() > 0
             && let Some(waker) = &self.waker
         {
             waker.wake();
+        }
+    }
+
+    /// Like [`publish`](Self::publish), but lets a small batch linger unless a client waits for an outcome.
+    #[inline]
+    pub fn publish_when_due(&mut self, now: Nanos, is_awaited: bool) {
+        if self.linger_ns == 0 || self.current.bytes.is_empty() {
+            return self.publish();
+        }
+        let is_urgent = is_awaited || self.current.bytes.len() >= LINGER_BYTES || self.spare.is_none();
+        let since = match self.linger {
+            Linger::Since(since) => since,
+            Linger::NotStarted | Linger::Over => now,
+        };
+        if !is_urgent && self.linger != Linger::Over && now < since + self.linger_ns {
+            self.linger = Linger::Since(since);
+            return;
+        }
+        self.current.lingered_ns = self.current.lingered_ns.max(now - since);
+        // Relaxed: publishing the batch orders this store before the writer's check for that batch. The flag is clear if
+        // the writer has no empty batch to return, because the worker must then retry as soon as it has one.
+        self.polls.store(!is_urgent && self.empty.available(1) > 0, Ordering::Relaxed);
+        self.linger = Linger::Over;
+        self.publish();
+    }
+
+    /// Returns the time by which the worker must call [`publish_when_due`](Self::publish_when_due) and
+    /// [`take_settled`](Self::take_settled) again, even if it is not woken.
+    pub fn due_ns(&self, now: Nanos) -> Option<Nanos> {
+        match self.linger {
+            Linger::Since(since) => Some(since + self.linger_ns),
+            _ => (self.linger_ns > 0 && self.outstanding > 0).then_some(now + OUTCOME_POLL_NS),
         }
     }
 
@@ -282,11 +352,19 @@ impl LogProducer {
 }
 
 impl LogConsumer {
+    /// Wakes the worker after outcomes have been published, unless it polls for them.
+    pub(crate) fn wake_worker(&self) {
+        if let Some(waker) = self.waker.as_ref().filter(|_| !self.polls.load(Ordering::Relaxed)) {
+            waker.wake();
+        }
+    }
+
     /// Clears a consumed batch and returns it to the worker.
     pub fn give_back(&mut self, mut batch: Batch) {
         batch.bytes.clear();
         batch.replayed.clear();
         batch.checksummed = 0;
+        batch.lingered_ns = 0;
         let pushed = self.empty.push(batch);
         debug_assert!(pushed.is_ok(), "the ring can hold every batch");
     }
@@ -377,5 +455,24 @@ mod tests {
         inlet.settled.publish();
         assert_eq!((sender.take_settled(), sender.take_settled()), (Some(settled), None));
         assert_eq!(sender.fits(std::iter::repeat_n(4, 100)), 3);
+    }
+
+    #[test]
+    fn a_small_batch_lingers_until_it_is_due_or_awaited() {
+        let (producer, mut inlet) = feed(Class::Batch, 100, None, None);
+        let mut producer = producer.with_linger(5);
+        for now in [10, 14] {
+            producer.append(b"\0\0\x01t", None);
+            producer.publish_when_due(now, false);
+        }
+        assert_eq!((taken(&mut inlet).len(), producer.due_ns(14)), (0, Some(15)));
+        producer.publish_when_due(15, false);
+        assert_eq!((taken(&mut inlet).len(), producer.due_ns(15)), (2, Some(15 + OUTCOME_POLL_NS)));
+        assert!(inlet.polls.load(Ordering::Relaxed));
+
+        producer.append(b"\0\0\x01t", None);
+        producer.publish_when_due(16, true);
+        assert_eq!(taken(&mut inlet).len(), 1);
+        assert!(!inlet.polls.load(Ordering::Relaxed));
     }
 }

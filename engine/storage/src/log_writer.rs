@@ -136,6 +136,8 @@ pub struct LogWriter {
     /// The deadline at which a drain abandons streams that cannot be written.
     give_up_at: Option<Nanos>,
     readers: Option<LogReaders>,
+    /// The longest time that a worker held back any of the records received in this duty cycle.
+    lingered_ns: Nanos,
 }
 
 impl LogWriter {
@@ -156,6 +158,7 @@ impl LogWriter {
             counters: Counters::default(),
             now: 0,
             readers: None,
+            lingered_ns: 0,
         }
     }
 
@@ -182,11 +185,12 @@ impl LogWriter {
     /// Appends incoming records until the buffers are full. Returns the number of records taken.
     fn receive(&mut self) -> usize {
         let (time_ns, mut count) = (unix_now(), 0);
-        let Self { sources, streams, replays, .. } = self;
+        let Self { sources, streams, replays, lingered_ns, .. } = self;
         for source in sources {
             while let Some((batch, mut at)) =
                 source.batch.take().or_else(|| source.feed.full.take().map(|batch| (batch, 0)))
             {
+                *lingered_ns = batch.lingered_ns.max(*lingered_ns);
                 while let Some(part) = batch.part(at) {
                     let (stream, taken) = append(streams, replays, &part, time_ns);
                     let noted = match taken {
@@ -216,8 +220,10 @@ impl LogWriter {
     /// changes, and when it recovers.
     fn flush(&mut self) {
         let is_urgent = self.state.get() == State::Draining || self.sources.iter().any(Source::is_half_full);
+        let lingered_ns = std::mem::take(&mut self.lingered_ns);
         for (log, health) in self.streams.logs_mut().iter_mut().zip(&mut self.health) {
             let mut flushed = log.end_sync(self.now).and_then(|()| log.write(self.now));
+            log.start_sync_interval_at(self.now.saturating_sub(lingered_ns));
             if is_urgent {
                 log.expedite_sync(self.now);
             }
@@ -308,10 +314,8 @@ impl LogWriter {
             }
             source.frames -= settled;
             source.feed.settled.publish();
-            if settled > 0
-                && let Some(waker) = &source.feed.waker
-            {
-                waker.wake();
+            if settled > 0 {
+                source.feed.wake_worker();
             }
             count += settled;
         }

@@ -31,7 +31,13 @@ impl DatagramSources {
         dispatcher: &AgentPlan,
         intake: Intake,
     ) -> Intake {
-        if source.role == Role::Tcp || context.config.control.burst.is_zero() {
+        if source.role == Role::Tcp {
+            return intake;
+        }
+        let topics = self.topics.clone();
+        let class_of = move |hash, shape, topic: &[u8]| topics.class_of(hash, shape, topic);
+        let intake = intake.with_coalescing(context.coalescing_ns(&source.name), Box::new(class_of));
+        if context.config.control.burst.is_zero() {
             return intake;
         }
         let signals = Arc::<Backpressure>::default();

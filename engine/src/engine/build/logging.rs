@@ -130,7 +130,8 @@ impl Logging {
             let frame_bytes = context.config.limits.frame_bytes as usize;
             let wakers = (Some(waker.clone()), Some(context.waker_of(&worker.name)));
             let (sender, inlet) = feed(class, frame_bytes, wakers.0, wakers.1);
-            senders.insert(worker.name, sender);
+            let linger_ns = linger_ns(storage, context.coalescing_ns(&worker.name));
+            senders.insert(worker.name, sender.with_linger(linger_ns));
             inlets.push(inlet);
         }
         let done = if never { AckStatus::WRITTEN } else { AckStatus::DURABLE };
@@ -499,4 +500,18 @@ fn remove_replayed(streams: &Streams, queues: &mut Queues<'_>) -> Result<u64, St
         count += u64::from(removed == Ok(true));
     }
     Ok(count)
+}
+
+/// Returns how long a worker may hold back records that no client waits for.
+///
+/// A record becomes durable and visible to subscribers only at the next sync, so holding it back until then adds no
+/// latency. The upper limit bounds what a crash of the process loses in addition.
+fn linger_ns(storage: &crate::config::Storage, coalescing_ns: u64) -> u64 {
+    const LINGER_MAX_NS: u64 = 5_000_000;
+    let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
+    let limits = policies.map(|policy| match policy.fsync {
+        FsyncPolicy::Every if coalescing_ns > 0 => LINGER_MAX_NS.min(policy.fsync_every.as_nanos() as u64),
+        FsyncPolicy::Every | FsyncPolicy::Always | FsyncPolicy::Never => 0,
+    });
+    limits.min().unwrap_or(0)
 }

@@ -31,7 +31,7 @@ use self::subscriptions::Subscribing;
 use self::topics::{claiming, limits, topic_entries};
 use super::EngineError;
 use crate::acks::{AckSender, AckStatus};
-use crate::config::{Config, Window};
+use crate::config::{Config, LayoutMode, Window};
 use crate::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
 use crate::dispatch::{
     Dispatcher, DispatcherSpec, Link, LinkSpec, ReplicatedRoute, Sampler, SourceAccount, SpillPool, TopicTableCell,
@@ -40,14 +40,14 @@ use crate::dispatch::{
 use crate::frame::{Class, Limits, Parser, Priority, Transport};
 use crate::ingest::inputs::InputCell;
 use crate::ingest::senders::SenderRules;
-use crate::memory::{Event, FramePool, Frames};
+use crate::memory::{Event, FramePool, Frames, Paging};
 use crate::nic::XskReady;
 use crate::queue::{mpsc, spsc};
 use crate::replication::{NodeLink, Topics};
 use crate::runtime::agent::Agent;
 use crate::runtime::clock::{Clock, Nanos};
 use crate::runtime::waker::Waker;
-use crate::runtime::{RunnerHandle, RunnerSpec, Shutdown, StateCell};
+use crate::runtime::{IdleStrategy, RunnerHandle, RunnerSpec, Shutdown, StateCell};
 use crate::server::{Admission, RelayedPort};
 use crate::storage::{DeadLetterSender, LetterControl, StreamAnswers, is_logged};
 use crate::subscribe::SubscriptionLink;
@@ -150,6 +150,18 @@ impl<'a> Context<'a> {
             runner_of,
             wakers,
         })
+    }
+
+    /// Returns when memory becomes resident. Layouts that are tuned for latency take their page faults at startup.
+    pub fn paging(&self) -> Paging {
+        let spins = self.plan.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin);
+        if spins || self.config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }
+    }
+
+    /// Returns the latency that an agent may add to save wakeups. It is zero if the agent's runner never blocks.
+    pub fn coalescing_ns(&self, agent: &str) -> Nanos {
+        let blocks = self.plan.runners[self.runner(agent)].idle == IdleStrategy::Backoff;
+        if blocks { self.config.layout.coalesce.as_nanos() as Nanos } else { 0 }
     }
 
     fn runner(&self, agent: &str) -> usize {

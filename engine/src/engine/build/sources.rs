@@ -379,6 +379,8 @@ impl Sources {
         for ready in self.xsk {
             let backend =
                 XdpBackend::new(ready.rings, context.clock.clone()).on_interface(config.xdp.interface.as_deref());
+            let coalesces = context.coalescing_ns(&format!("xdp-{}", ready.queue)) > 0;
+            let backend = if coalesces { backend.coalescing(config.xdp.rx_ring) } else { backend };
             place(context, ready.pool, Transport::Udp, config.xdp.max_priority, boxed(backend));
         }
         for (backend, pool) in self.udp {

@@ -54,6 +54,7 @@ impl Intake {
 
     /// Looks up a lane once on the agent's thread, because a thread's first lookup allocates.
     pub(in crate::ingest) fn start(&self) {
+        self.realtime.start();
         if let Some(throttle) = &self.throttle {
             (throttle.lane_of)(0, Shape::default(), b"");
         }

@@ -220,7 +220,7 @@ impl UdpPorts {
             let gate = self.senders.as_ref().map(|senders| senders.gate(backend.input())).unwrap_or_default();
             epoll::add(
                 &self.watched,
-                backend.readiness.set.as_fd(),
+                backend.readiness.as_fd(),
                 epoll::EventData::new_u64(index as u64),
                 epoll::EventFlags::IN,
             )?;

@@ -32,12 +32,16 @@ pub(super) struct Logged {
     unsettled: VecDeque<Unsettled>,
     /// Total number of events in `unsettled`.
     count: usize,
+    /// Number of events in `unsettled` that requested an ack.
+    awaited: usize,
+    /// Start time of the last duty cycle.
+    now: Nanos,
 }
 
 impl Logged {
     pub(super) fn new(producer: LogProducer) -> Self {
         let unsettled = VecDeque::with_capacity(OUTSTANDING_MAX + BURST);
-        Self { producer, unsettled, count: 0 }
+        Self { producer, unsettled, count: 0, awaited: 0, now: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -56,6 +60,7 @@ impl Logged {
     pub(super) fn append(&mut self, body: &[u8], token: Option<ClaimToken>, request: Option<AckRequest>) {
         self.producer.append(body, request.as_ref().and_then(AckRequest::replayed));
         self.count += 1;
+        self.awaited += usize::from(request.is_some());
         let new = Unsettled { count: 1, token, request };
         match self.unsettled.back_mut() {
             Some(last) if last.is_bare() && new.is_bare() => last.count += 1,
@@ -68,8 +73,14 @@ impl Logged {
         self.producer.checksum_bodies();
     }
 
-    pub(super) fn publish(&mut self) {
-        self.producer.publish();
+    pub(super) fn publish(&mut self, now: Nanos) {
+        self.now = now;
+        self.producer.publish_when_due(now, self.awaited > 0);
+    }
+
+    /// Returns the time by which the worker must run again.
+    pub(super) fn due_ns(&self) -> Option<Nanos> {
+        self.producer.due_ns(self.now)
     }
 
     /// Removes up to `count` events from the oldest entry.
@@ -78,6 +89,7 @@ impl Logged {
         let taken = next.count.min(count);
         self.count -= taken as usize;
         if taken == next.count {
+            self.awaited -= usize::from(next.request.is_some());
             return self.unsettled.pop_front();
         }
         next.count -= taken;

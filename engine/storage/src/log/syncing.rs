@@ -45,6 +45,13 @@ impl EventLog {
         self.sync_due = self.sync_due.map(|due| due.min(now));
     }
 
+    /// Makes written records due for a sync no later than one interval after `start`.
+    pub(crate) fn start_sync_interval_at(&mut self, start: Nanos) {
+        if let Fsync::Every(interval) = self.options.fsync {
+            self.expedite_sync(start.saturating_add(interval));
+        }
+    }
+
     #[deprecated(note = "use `expedite_sync`")]
     pub fn press(&mut self, now: Nanos) {
         self.expedite_sync(now);

@@ -1,0 +1,209 @@
+//! Wakeup coalescing for datagram sources, in the manner of a NIC's interrupt moderation.
+//!
+//! A wakeup costs far more than a datagram. While a socket or rx ring is busy, its backend therefore stops watching it
+//! and reads it on a timer. Each source decides for itself, so a quiet source is never delayed by a busy one.
+//!
+//! - **Thread**: the ingest agent's.
+//! - **Overload**: a read that does not empty the source is followed by another at once.
+//! - **Invariant**: the delay is at most `layout.coalesce_us`, and short enough for the kernel's buffer.
+
+use super::Intake;
+use crate::frame::{Class, FrameView, ParsedFrame, Shape};
+use crate::runtime::clock::Nanos;
+
+/// Minimum number of datagrams that a delay must be expected to collect.
+const BATCH_MIN: u64 = 4;
+/// Number of datagrams at which a longer delay saves little, and they no longer fit in the L2 cache.
+const BATCH_MAX: u64 = 256;
+/// Minimum delay. This is the kernel's default timer slack.
+const DELAY_MIN_NS: Nanos = 50_000;
+/// Minimum time over which the arrival rate is measured.
+const WINDOW_NS: Nanos = 4_000_000;
+/// Time after a realtime event during which its source is not delayed.
+const REALTIME_HOLD_NS: Nanos = 60_000_000_000;
+/// Maximum number of events per window whose class is looked up. This covers all events up to 128,000 per second.
+const SAMPLES_PER_WINDOW: usize = 512;
+/// Socket buffer space that the kernel charges for a datagram of up to 1,500 bytes.
+const DATAGRAM_BUFFER_BYTES: usize = 2304;
+
+/// A function that returns an event's class, given its topic hash, shape and topic.
+pub(crate) type ClassOf = Box<dyn Fn(u32, Shape, &[u8]) -> Class + Send>;
+
+/// Decides when one socket or rx ring is read next.
+#[derive(Debug, Default)]
+pub(super) struct Coalescer {
+    /// Number of datagrams that the kernel can queue.
+    capacity: u64,
+    /// The time in which a sudden burst could fill the kernel's queue.
+    fill_ns: Nanos,
+    window_start_ns: Nanos,
+    window_count: u64,
+    samples_left: usize,
+    /// The current delay between reads, or zero while wakeups are not coalesced.
+    delay_ns: Nanos,
+    next_read_ns: Nanos,
+    /// Whether any datagram has arrived since the source was last empty.
+    has_arrivals: bool,
+    realtime_until_ns: Nanos,
+}
+
+impl Coalescer {
+    /// Creates a coalescer for a kernel socket, which can receive about 500,000 datagrams per second.
+    pub fn for_socket(buffer_bytes: usize) -> Self {
+        let capacity = (buffer_bytes / DATAGRAM_BUFFER_BYTES) as u64;
+        Self { capacity, fill_ns: capacity * 2_000, ..Self::default() }
+    }
+
+    /// Creates a coalescer for an rx ring, which can receive about 4 million datagrams per second.
+    pub fn for_ring(descriptors: u32) -> Self {
+        let capacity = u64::from(descriptors);
+        Self { capacity, fill_ns: capacity * 250, ..Self::default() }
+    }
+
+    /// Returns whether the source should be left unread for now.
+    #[inline]
+    pub fn holds_back(&self, now: Nanos) -> bool {
+        now < self.next_read_ns
+    }
+
+    /// Returns the time of the next read while wakeups are coalesced. The source need not be watched until then.
+    #[inline]
+    pub fn deadline(&self) -> Option<Nanos> {
+        (self.delay_ns > 0).then_some(self.next_read_ns)
+    }
+
+    /// Returns to reading each datagram when it arrives.
+    pub fn stop(&mut self) {
+        (self.delay_ns, self.next_read_ns) = (0, 0);
+    }
+
+    #[inline]
+    pub fn before_read(&self, intake: &mut Intake) {
+        intake.realtime.samples_left = self.samples_left;
+    }
+
+    /// Records a read of `count` datagrams. `is_empty` means that the source has no more.
+    #[inline]
+    pub fn after_read(&mut self, intake: &mut Intake, now: Nanos, count: usize, is_empty: bool) {
+        let sampler = &mut intake.realtime;
+        if sampler.budget_ns > 0 {
+            self.samples_left = std::mem::take(&mut sampler.samples_left);
+            if std::mem::take(&mut sampler.has_found) {
+                self.realtime_until_ns = now + REALTIME_HOLD_NS;
+                self.stop();
+            }
+            self.record(sampler.budget_ns, now, count as u64, is_empty);
+        }
+    }
+
+    fn record(&mut self, budget_ns: Nanos, now: Nanos, count: u64, is_empty: bool) {
+        self.window_count += count;
+        self.has_arrivals |= count > 0;
+        let elapsed_ns = now.saturating_sub(self.window_start_ns);
+        if elapsed_ns >= WINDOW_NS {
+            let gap_ns = elapsed_ns / std::mem::take(&mut self.window_count).max(1);
+            let batch = BATCH_MAX.min(self.capacity / 4);
+            let delay_ns = budget_ns.min(self.fill_ns).min(gap_ns.saturating_mul(batch));
+            let pays = delay_ns >= DELAY_MIN_NS.max(gap_ns.saturating_mul(BATCH_MIN)) && now >= self.realtime_until_ns;
+            self.delay_ns = if pays { delay_ns } else { 0 };
+            (self.window_start_ns, self.samples_left) = (now, SAMPLES_PER_WINDOW);
+        }
+        if is_empty && !std::mem::take(&mut self.has_arrivals) && self.next_read_ns > 0 {
+            self.stop(); // a whole delay has passed without a datagram
+        }
+        self.next_read_ns = if is_empty && self.delay_ns > 0 { now + self.delay_ns } else { 0 };
+    }
+}
+
+/// Looks up the class of some incoming events, to find the sources of realtime events.
+#[derive(Default)]
+pub(super) struct RealtimeSampler {
+    /// Maximum delay, or zero if the agent does not coalesce wakeups.
+    budget_ns: Nanos,
+    class_of: Option<ClassOf>,
+    samples_left: usize,
+    has_found: bool,
+}
+
+impl RealtimeSampler {
+    /// Looks up a class once on the agent's thread, because a thread's first lookup allocates.
+    pub fn start(&self) {
+        self.class_of.iter().for_each(|class_of| _ = class_of(0, Shape::default(), b""));
+    }
+
+    #[inline]
+    pub fn is_sampling(&self) -> bool {
+        self.samples_left > 0
+    }
+
+    /// Samples `frames`, whose offsets are relative to `bytes`.
+    #[inline(never)]
+    pub fn sample(&mut self, bytes: &[u8], frames: &[ParsedFrame]) {
+        let Some(class_of) = &self.class_of else { return };
+        let is_realtime = |frame: &ParsedFrame| {
+            let body = bytes.get(frame.offset as usize..(frame.offset + frame.length) as usize);
+            let topic = body.map(|body| FrameView::new(body, frame.shape).topic_bytes());
+            topic.is_some_and(|topic| class_of(frame.topic_hash, frame.shape, topic) == Class::Realtime)
+        };
+        let sampled = &frames[..frames.len().min(self.samples_left)];
+        self.has_found |= sampled.iter().any(is_realtime);
+        self.samples_left = if self.has_found { 0 } else { self.samples_left - sampled.len() };
+    }
+}
+
+impl Intake {
+    /// Allows the agent's sources to delay a read by up to `budget_ns`.
+    pub(crate) fn with_coalescing(mut self, budget_ns: Nanos, class_of: ClassOf) -> Self {
+        self.realtime = RealtimeSampler { budget_ns, class_of: Some(class_of), ..RealtimeSampler::default() };
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BUDGET_NS: Nanos = 1_000_000;
+
+    /// Simulates 100 ms of evenly spaced datagrams. Returns the largest read in the second half.
+    fn largest_read(coalescer: &mut Coalescer, gap_ns: Nanos) -> u64 {
+        let (mut waiting, mut largest) = (0, 0);
+        for now in (0..100_000_000).step_by(gap_ns as usize) {
+            waiting += 1;
+            if !coalescer.holds_back(now) {
+                largest = if now < 50_000_000 { 0 } else { largest.max(waiting) };
+                coalescer.record(BUDGET_NS, now, std::mem::take(&mut waiting), true);
+            }
+        }
+        largest
+    }
+
+    #[test]
+    fn wakeups_are_coalesced_only_if_several_datagrams_are_expected() {
+        let largest =
+            [1_000_000, 400_000, 100_000, 10_000].map(|gap| largest_read(&mut Coalescer::for_ring(4096), gap));
+        assert_eq!(largest, [1, 1, 10, 100]);
+    }
+
+    #[test]
+    fn the_delay_shrinks_at_high_rates_and_for_small_buffers() {
+        assert_eq!(largest_read(&mut Coalescer::for_ring(4096), 1_000), BATCH_MAX);
+        assert_eq!(largest_read(&mut Coalescer::for_socket(100 * DATAGRAM_BUFFER_BYTES), 10_000), 20);
+        assert_eq!(largest_read(&mut Coalescer::for_ring(64), 10_000), 1);
+    }
+
+    #[test]
+    fn a_source_of_realtime_events_is_not_delayed() {
+        let mut coalescer = Coalescer { realtime_until_ns: REALTIME_HOLD_NS, ..Coalescer::for_ring(4096) };
+        assert_eq!(largest_read(&mut coalescer, 10_000), 1);
+    }
+
+    #[test]
+    fn a_source_that_falls_silent_is_watched_again() {
+        let mut coalescer = Coalescer::for_ring(4096);
+        largest_read(&mut coalescer, 10_000);
+        let deadline = coalescer.deadline().unwrap();
+        coalescer.record(BUDGET_NS, deadline, 0, true);
+        assert_eq!(coalescer.deadline(), None);
+    }
+}
