@@ -25,7 +25,7 @@ use eventstream_harness::{Effort, measure_cases};
 use crate::lap::{Candidate, Cost, STAGES};
 use crate::pipeline::{Pipeline, Threads};
 use crate::plain::Plain;
-use crate::traffic::Traffic;
+use crate::traffic::{Packing, Traffic};
 
 /// A comparison of a candidate and a baseline under the same load.
 struct Case {
@@ -51,7 +51,7 @@ impl Setup {
 }
 
 fn cases() -> Vec<Case> {
-    let one = Traffic { topics: 1, event_bytes: 64, has_ids: false };
+    let one = Traffic { topics: 1, event_bytes: 64, has_ids: false, packing: Packing::Full };
     let against_plain = |name, traffic| Case {
         name,
         ours: Setup::Pipeline(traffic, Threads::One),
@@ -62,6 +62,8 @@ fn cases() -> Vec<Case> {
         against_plain("1_topic", one),
         against_plain("1000_topics", Traffic { topics: 1000, ..one }),
         against_plain("100000_topics", Traffic { topics: 100_000, ..one }),
+        against_plain("single_events", Traffic { event_bytes: 128, packing: Packing::Single, ..one }),
+        against_plain("inputs", Traffic { event_bytes: 128, packing: Packing::Input, ..one }),
         against_plain("1kb_events", Traffic { event_bytes: 1024, ..one }),
         against_plain("1_topic_ids", Traffic { has_ids: true, ..one }),
         Case { name: "deduplicated", ours: with_ids, baseline: ("no ids", Setup::Pipeline(one, Threads::One)) },

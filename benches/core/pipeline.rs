@@ -5,12 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use eventstream::acks::{AckSender, AckStatus};
+use eventstream::config::Config;
 use eventstream::control::{State, StateCell};
 use eventstream::dedup::{Claimer, DedupConfig, DedupTable};
 use eventstream::dispatch::{
     Dispatcher, DispatcherSpec, Link, LinkSpec, Sampler, SpillPool, TopicEntry, TopicTableCell, TrafficSample,
 };
 use eventstream::frame::{Class, Limits, Parser, Priority, Transport};
+use eventstream::ingest::inputs::{InputCell, InputReader};
 use eventstream::ingest::xdp::XdpBackend;
 use eventstream::ingest::{IngestAgent, Intake, IntakeSpec};
 use eventstream::memory::{FramePool, Frames, PoolSpec, Region};
@@ -26,7 +28,7 @@ use fastrand::Rng;
 
 use crate::lap::{Candidate, Cost, PACKETS, SLOTS, core_dispatch, core_ingest, core_work};
 use crate::rings::{HEADROOM, Left, MemoryRings, SLOT_BYTES};
-use crate::traffic::{SEED, Traffic};
+use crate::traffic::{FRAME_PORT, INPUT_PORT, SEED, Traffic};
 
 /// Interval between housekeeping calls. Matches the engine's runner.
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
@@ -96,6 +98,9 @@ impl Pipeline {
             parser: parser(Transport::Udp),
             waker: None,
         });
+        let inputs = format!("inputs: [{{udp_port: {INPUT_PORT}, format: datagram, topic: 'syslog/{{source}}'}}]");
+        let inputs = InputCell::new(&Config::parse(&inputs, "inputs").expect("a valid input").inputs);
+        let intake = intake.with_inputs(InputReader::new(inputs, FRAME_PORT, parser(Transport::Udp)));
         let mut blocks = vec![intake.counters.block()];
         let source = IngestAgent::new("xdp-0".into(), XdpBackend::new(xsk, clock.clone()), intake, state.clone());
 

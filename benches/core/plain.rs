@@ -13,7 +13,7 @@ use fastrand::Rng;
 use foldhash::fast::FixedState;
 
 use crate::lap::{Candidate, Cost, PACKETS, core_dispatch, core_ingest, core_work};
-use crate::traffic::{HEADERS, SEED, Traffic};
+use crate::traffic::{HEADERS, Packing, SEED, SOURCE_AT, Traffic};
 
 const SLOT_BYTES: usize = 2048;
 const QUEUE: usize = 8192;
@@ -105,17 +105,34 @@ impl Plain {
         }
     }
 
-    /// Parses a packet into claimed queue cells and prefetches the next packet.
-    fn ingest<const HAS_IDS: bool>(&mut self, slot: usize) {
+    /// Prefetches the next packet and claims queue cells for this one. Returns the position of the first cell.
+    #[inline(always)]
+    fn claim_cells(&self, slot: usize) -> u64 {
         let next = &self.memory[(slot + 1) % PACKETS * SLOT_BYTES..];
         next[..self.traffic.packet_bytes()].chunks(CACHE_LINE_BYTES).for_each(|line| prefetch(&line[0]));
-        let packet = &self.memory[slot * SLOT_BYTES..][..self.traffic.packet_bytes()];
         let count = self.traffic.events_in_packet() as u64;
         let first = self.pushed.load(Ordering::Relaxed);
         let last = first + count - 1;
         assert_eq!(self.queue[last as usize % QUEUE].sequence.load(Ordering::Acquire), last, "the queue is full");
         let claimed = self.pushed.compare_exchange(first, first + count, Ordering::Relaxed, Ordering::Relaxed);
         assert!(claimed.is_ok(), "the claim cannot fail with a single producer");
+        first
+    }
+
+    /// Queues a packet's payload as one event, whose topic hash is that of the sender's address.
+    fn ingest_payload(&mut self, slot: usize) {
+        let position = self.claim_cells(slot);
+        let hash = self.hasher.hash_one(&self.memory[slot * SLOT_BYTES + SOURCE_AT..][..4]);
+        let cell = &self.queue[position as usize % QUEUE];
+        cell.write([(slot as u64) << 32 | HEADERS as u64, (self.traffic.event_bytes as u64) << 32 | 2, hash]);
+        cell.sequence.store(position + 1, Ordering::Release);
+        self.references[slot].store(1, Ordering::Release);
+    }
+
+    /// Parses a packet's frames into queue cells.
+    fn ingest<const HAS_IDS: bool>(&mut self, slot: usize) {
+        let first = self.claim_cells(slot);
+        let packet = &self.memory[slot * SLOT_BYTES..][..self.traffic.packet_bytes()];
         let (mut at, mut position, topic_at) = (HEADERS, first, if HAS_IDS { 7 + 16 } else { 7 });
         while let Some(header) = packet.get(at..).and_then(|rest| rest.first_chunk::<7>()) {
             let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
@@ -239,6 +256,9 @@ impl Candidate for Plain {
         for first in (0..PACKETS).step_by(BURST) {
             let begun = started.elapsed();
             core_ingest(|| match self.traffic.has_ids {
+                _ if self.traffic.packing == Packing::Input => {
+                    (first..first + BURST).for_each(|slot| self.ingest_payload(slot))
+                }
                 false => (first..first + BURST).for_each(|slot| self.ingest::<false>(slot)),
                 true => (first..first + BURST).for_each(|slot| self.ingest::<true>(slot)),
             });

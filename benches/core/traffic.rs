@@ -7,6 +7,12 @@ use fastrand::Rng;
 pub const HEADERS: usize = 42;
 /// Seed for packet contents. The baseline and the candidate share it, so that they get the same packets.
 pub const SEED: u64 = 12_345;
+/// Offset of the sender's IPv4 address in a packet.
+pub const SOURCE_AT: usize = 26;
+pub const FRAME_PORT: u16 = 8082;
+pub const INPUT_PORT: u16 = 514;
+/// Number of addresses that send to the input.
+const SENDERS: u64 = 200;
 /// Maximum UDP payload size with a standard MTU.
 const PAYLOAD_BYTES: usize = 1472;
 /// Offset of the id in a frame, after the length, flags and topic length fields.
@@ -20,11 +26,26 @@ pub struct Traffic {
     /// Frame size, including the length field.
     pub event_bytes: usize,
     pub has_ids: bool,
+    pub packing: Packing,
+}
+
+/// The way in which events are put into datagrams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Packing {
+    /// As many frames as fit.
+    Full,
+    /// One frame.
+    Single,
+    /// One payload without a frame, sent to an input. Each sender has its own topic.
+    Input,
 }
 
 impl Traffic {
     pub const fn events_in_packet(&self) -> usize {
-        PAYLOAD_BYTES / self.event_bytes
+        match self.packing {
+            Packing::Full => PAYLOAD_BYTES / self.event_bytes,
+            Packing::Single | Packing::Input => 1,
+        }
     }
 
     pub const fn packet_bytes(&self) -> usize {
@@ -35,14 +56,21 @@ impl Traffic {
         format!("sensor/{number:06}")
     }
 
+    /// Returns the Ethernet, IPv4 and UDP headers of a packet from the given host.
+    fn headers(&self, host: u8) -> [u8; HEADERS] {
+        let udp_bytes = (self.packet_bytes() - HEADERS + 8) as u16;
+        let port = if self.packing == Packing::Input { INPUT_PORT } else { FRAME_PORT };
+        let mut headers = [0; HEADERS];
+        headers[12..16].copy_from_slice(&[0x08, 0x00, 0x45, 0]);
+        headers[16..18].copy_from_slice(&(20 + udp_bytes).to_be_bytes());
+        headers[22..34].copy_from_slice(&[64, 17, 0, 0, 198, 18, 1, host, 198, 18, 0, 1]);
+        headers[34..40].copy_from_slice([4000, port, udp_bytes].map(u16::to_be_bytes).as_flattened());
+        headers
+    }
+
     /// Writes a packet of random topics and priorities.
     pub fn write_packet(&self, packet: &mut [u8], random: &mut Rng) {
-        let udp_bytes = (8 + self.events_in_packet() * self.event_bytes) as u16;
-        let mut bytes = vec![0; 12];
-        bytes.extend([0x08, 0x00, 0x45, 0]);
-        bytes.extend((20 + udp_bytes).to_be_bytes());
-        bytes.extend([0, 0, 0, 0, 64, 17, 0, 0, 198, 18, 0, 9, 198, 18, 0, 1]);
-        bytes.extend([4000, 8082, udp_bytes, 0].map(u16::to_be_bytes).concat());
+        let mut bytes = self.headers(9).to_vec();
         for _ in 0..self.events_in_packet() {
             let end = bytes.len() + self.event_bytes;
             let topic = Self::topic(random.usize(..self.topics));
@@ -60,6 +88,10 @@ impl Traffic {
     /// Writes a new sequence number into each event of a packet, either as its id or in its payload. Both variants
     /// touch the same number of cache lines.
     pub fn renew_packet(&self, packet: &mut [u8], next: &mut u64) {
+        if self.packing == Packing::Input {
+            // The engine has overwritten the headers with those of a frame.
+            packet[..HEADERS].copy_from_slice(&self.headers((*next % SENDERS) as u8));
+        }
         let at = if self.has_ids { ID_AT } else { ID_AT + TOPIC_BYTES };
         for event in packet[HEADERS..self.packet_bytes()].chunks_exact_mut(self.event_bytes) {
             *next += 1;

@@ -69,6 +69,18 @@ impl StampReader {
         is_due
     }
 
+    /// Returns the number of packets before the next check.
+    #[inline]
+    pub fn packets_until_due(&self) -> usize {
+        self.skip_count as usize
+    }
+
+    /// Counts packets for which no check was [due](Self::packets_until_due).
+    #[inline]
+    pub fn skip(&mut self, packets: usize) {
+        self.skip_count = self.skip_count.saturating_sub(packets as u32);
+    }
+
     /// Returns whether a check is due within the next `packets + 1` packets.
     #[inline]
     pub fn is_due_within(&self, packets: usize) -> bool {

@@ -13,6 +13,7 @@
 mod channels;
 mod feed;
 mod head;
+mod head_cache;
 mod unknown;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,6 +27,7 @@ use self::feed::is_same_feed;
 pub(crate) use self::feed::{Feed, Review};
 pub use self::head::HEAD_BYTES_MAX;
 pub(super) use self::head::{Head, Sources};
+use self::head_cache::{HeadCache, Template};
 use self::unknown::Sampler;
 pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
 use super::framing::stream::{Refusal, StreamTotals};
@@ -254,6 +256,7 @@ pub struct InputReader {
     table: Arc<InputTable>,
     counts: Vec<InputCounts>,
     sources: Sources,
+    heads: HeadCache,
     /// Like the agent's parser, but without a priority cap, because the operator sets an input's priority.
     pub(super) parser: Parser,
     unknown: Sampler,
@@ -263,7 +266,8 @@ impl InputReader {
     pub fn new(cell: Arc<InputCell>, frame_port: u16, parser: Parser) -> Self {
         let unknown = Sampler::new(cell.unknown());
         let (table, counts, sources) = (Arc::default(), Vec::new(), Sources::default());
-        let mut reader = Self { cell, frame_port, version: 0, table, counts, sources, parser, unknown };
+        let mut reader =
+            Self { cell, frame_port, version: 0, table, counts, sources, heads: HeadCache::default(), parser, unknown };
         reader.refresh();
         reader
     }
@@ -304,6 +308,27 @@ impl InputReader {
     /// Records a datagram that arrived on the native port but contains no valid frames.
     pub(super) fn note_unknown(&mut self, peer: Peer, bytes: &[u8], now: Nanos) {
         self.unknown.note(peer, bytes, now);
+    }
+
+    /// Turns a datagram of `length` bytes into a frame by writing a header at the end of `headroom`, and counts it.
+    /// Returns `None` unless the port belongs to an input whose events are whole datagrams without ids.
+    #[inline(always)]
+    pub(super) fn single_event(
+        &mut self,
+        port: u16,
+        peer: &Peer,
+        headroom: &mut [u8],
+        length: usize,
+    ) -> Option<ParsedFrame> {
+        let Some((input, InputFormat::Datagram)) = self.table.index_of(port) else { return None };
+        let head = Some(&*self.table.entries[input].head).filter(|head| !head.has_ids() && length > 0)?;
+        let template = Template { input, head, sources: &mut self.sources, parser: &self.parser };
+        let frame = self.heads.write(template, peer, headroom, length as u32)?;
+        let counts = &mut self.counts[input];
+        counts.datagrams += 1;
+        counts.parsed += 1;
+        counts.events += 1;
+        Some(frame)
     }
 
     pub(super) fn count(&mut self, index: usize) -> &mut InputCounts {
@@ -355,6 +380,7 @@ impl InputReader {
         self.publish_counts();
         self.version = self.cell.version.load(Ordering::Acquire);
         self.table = self.cell.load();
+        self.heads.clear();
         self.counts = vec![InputCounts::default(); self.table.entries.len()];
     }
 }

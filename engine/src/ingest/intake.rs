@@ -7,6 +7,7 @@
 //! - **Invariant**: a datagram is fully validated, and its events are counted, before the first event is published.
 
 mod payloads;
+mod single_events;
 mod throttle;
 
 use std::sync::Arc;

@@ -40,6 +40,8 @@ const REFILL_PAUSE_NS: Nanos = 1_000_000;
 /// Minimum time between wakeups while the rx ring is empty. Each is a system call, so without this limit a driver that
 /// always requests a wakeup would keep a spinning agent in the kernel.
 const WAKE_INTERVAL_NS: Nanos = 50_000;
+/// Number of bytes at the start of each packet that [`XskQueue::receive`] prefetches.
+const HEADER_LINES_BYTES: usize = 2 * CACHE_LINE_BYTES;
 
 /// Progress in draining the rx ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +68,8 @@ pub struct XdpBackend<R: Rings = XskRings> {
     /// Whether the queue's socket was replaced since the runner last fetched the descriptors.
     is_renewed: bool,
     interface: InterfaceId,
+    /// Whether the last packet on the general path became exactly one event.
+    expects_single_events: bool,
     coalescer: Coalescer,
     /// Set if the backend may coalesce wakeups.
     readiness: Option<Readiness>,
@@ -86,6 +90,7 @@ impl<R: Rings> XdpBackend<R> {
             starving: false,
             is_renewed: false,
             interface: InterfaceId::default(),
+            expects_single_events: false,
             coalescer: Coalescer::default(),
             readiness: None,
         }
@@ -164,14 +169,41 @@ impl<R: Rings> XdpBackend<R> {
         Some(waited.clamp(1, u64::from(u32::MAX)) as u32)
     }
 
-    /// Turns a packet into events. The XDP program has already checked the headers, but they are parsed again to locate
+    /// Ingests packets from the front of the batch until one needs the general path. Returns their number.
+    #[inline(never)]
+    fn ingest_single_events(&mut self, intake: &mut Intake) -> usize {
+        let limit = self.batch.len().min(self.stamps.packets_until_due());
+        let Some(mut events) = intake.single_events(limit, self.consumed_ns) else { return 0 };
+        self.batch.iter().for_each(|received| events.pool.prefetch_state(&received.slot));
+        if let Some(stamped) = self.batch.get(limit) {
+            events.pool.prefetch((events.pool.position(&stamped.slot) + stamped.offset).saturating_sub(STAMP_BYTES));
+        }
+        let mut count = 0;
+        while count < limit
+            && let Some(Received { slot, offset, length }) = self.batch.front_mut()
+            && let Some(datagram) = datagram_in(events.pool, slot, *offset, *length)
+            && group_in(events.pool.bytes(slot), *offset + datagram.source_at, datagram.is_v6).is_none()
+            && let LocatedDatagram { payload_at, payload_bytes, peer, port, .. } = datagram
+            && let Some(frame) = events.frame(slot, *offset + payload_at, payload_bytes, port, &peer)
+            && let Some(Received { slot, offset, length }) = self.batch.pop_front()
+        {
+            // The queue has prefetched the headers. The rest is for the later stages.
+            events.pool.prefetch_range(&slot, offset + HEADER_LINES_BYTES, length.saturating_sub(HEADER_LINES_BYTES));
+            events.push(slot, frame, peer);
+            count += 1;
+        }
+        self.stamps.skip(count);
+        count
+    }
+
+    /// Turns a packet into events, and returns their number. The XDP program has already checked the headers, but they are parsed again to locate
     /// the payload, and because frame contents are untrusted.
     ///
     /// This also prefetches the packet at `ahead`. Parsing follows a chain of length fields, so without prefetching
     /// each frame stalls on a cache miss, which costs a third of the pipeline's time. Half of the lines are requested
     /// before parsing and half after, because a core supports only 10 to 16 outstanding requests.
     #[inline]
-    fn ingest_packet(&self, intake: &mut Intake, received: Received, ahead: Range<usize>, arrival: Arrival) {
+    fn ingest_packet(&self, intake: &mut Intake, received: Received, ahead: Range<usize>, arrival: Arrival) -> usize {
         let Received { slot, offset, length } = received;
         let middle = ahead.start + (ahead.len() / 2).next_multiple_of(CACHE_LINE_BYTES);
         intake.pool.prefetch_state_at(ahead.start);
@@ -179,18 +211,18 @@ impl<R: Rings> XdpBackend<R> {
         let Some(found) = datagram_in(&intake.pool, &slot, offset, length) else {
             intake.counters.add(Counter::datagram_malformed(MalformedReason::PacketHeaders), 1);
             intake.pool.give_back(slot);
-            return;
+            return 0;
         };
         let LocatedDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 } = found;
         let at = offset + payload_at;
         let prefetch_next = |pool: &FramePool| pool.prefetch_positions(middle..ahead.end);
         if intake.is_for_frames(port) {
-            intake.datagram_with_prefetch(slot, at, payload_bytes, arrival, peer, prefetch_next);
+            intake.datagram_with_prefetch(slot, at, payload_bytes, arrival, peer, prefetch_next)
         } else {
             let group = group_in(intake.pool.bytes(&slot), offset + source_at, is_v6);
             let multicast = group.map(|group| Multicast { group, source: peer.address, interface: self.interface });
             let to = Destination { port, multicast: multicast.as_ref() };
-            intake.payload(to, slot, at..at + payload_bytes, arrival, peer, prefetch_next);
+            intake.payload(to, slot, at..at + payload_bytes, arrival, peer, prefetch_next)
         }
     }
 }
@@ -217,7 +249,7 @@ fn group_in(bytes: &[u8], source_at: usize, is_v6: bool) -> Option<AddressKey> {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn datagram_in(pool: &FramePool, slot: &Slot, offset: usize, length: usize) -> Option<LocatedDatagram> {
     let packet = pool.bytes(slot).get(offset..)?.get(..length)?;
     let found = Datagram::locate(packet).ok()?;
@@ -238,13 +270,17 @@ impl<R: Rings> Backend for XdpBackend<R> {
             self.refill_and_receive(intake, cycle.now);
         }
         let mut ingested = 0;
-        while let Some(received) = self.batch.pop_front() {
+        loop {
+            if self.expects_single_events && !self.batch.is_empty() {
+                ingested += self.ingest_single_events(intake);
+            }
+            let Some(received) = self.batch.pop_front() else { break };
             let arrival = self.arrival(&intake.pool, &received);
             let ahead = self.queue.ahead(&intake.pool, &self.batch, PREFETCH_AHEAD - 1);
             if self.stamps.is_due_within(PREFETCH_AHEAD) {
                 intake.pool.prefetch(ahead.start.saturating_sub(STAMP_BYTES));
             }
-            self.ingest_packet(intake, received, ahead, arrival);
+            self.expects_single_events = self.ingest_packet(intake, received, ahead, arrival) == 1;
             ingested += 1;
             if intake.is_blocked() {
                 break;

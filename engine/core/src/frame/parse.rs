@@ -110,6 +110,15 @@ impl Parser {
         Ok(())
     }
 
+    /// Parses a datagram that consists of exactly one [`plain`](Self::plain) frame. `None` does not mean that the
+    /// datagram is invalid.
+    #[inline(always)]
+    #[doc(hidden)]
+    pub fn single_frame(&self, bytes: &[u8]) -> Option<ParsedFrame> {
+        header_at(bytes, 0).filter(|(length, _)| LENGTH_BYTES + *length as usize == bytes.len())?;
+        self.plain::<1, { u16::MAX }>(bytes, 0)
+    }
+
     /// Appends consecutive [`plain`](Self::plain) frames starting at `at`, until `frames` is full or has `most`
     /// elements. Returns the offset of the next frame.
     ///

@@ -10,12 +10,15 @@
 //! The return stack is a Treiber stack whose only pop operation takes all nodes. This avoids the ABA problem, because
 //! no thread unlinks a single node by comparing the head with an earlier value.
 
+mod returns;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64; // only for gauges, which need no model checking
 
 use crossbeam_utils::CachePadded;
 
+pub(super) use self::returns::Returns;
 use super::event::EventMaker;
 use super::leak_checker::{LeakChecker, LostSlot};
 use super::peer::Peer;
@@ -79,29 +82,7 @@ impl PoolShared {
     /// Drops `count` references to a slot. Dropping the last reference returns the slot to the pool.
     #[inline]
     pub(super) fn release(&self, slot: u32, count: u32) {
-        let state = &self.states[slot as usize];
-        // Release: orders this thread's reads of the frame before the owner reuses it. Acquire: lets the last releaser
-        // synchronize with all earlier ones.
-        let before = state.references.fetch_sub(count, Ordering::AcqRel);
-        debug_assert!(before >= count, "slot {slot} was released more times than it was referenced");
-        if before == count {
-            self.give_back(slot);
-        }
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn give_back(&self, slot: u32) {
-        let mut head = self.returned.load(Ordering::Relaxed);
-        loop {
-            self.states[slot as usize].next.store(head, Ordering::Relaxed);
-            // Release: pairs with the Acquire swap in `reclaim`. Publishes `next`, and orders all reads of the frame
-            // before its reuse.
-            match self.returned.compare_exchange_weak(head, slot, Ordering::Release, Ordering::Relaxed) {
-                Ok(_) => return,
-                Err(now) => head = now,
-            }
-        }
+        Returns::new(self).release(slot, count);
     }
 }
 
@@ -302,7 +283,7 @@ impl FramePool {
         if self.shared.returned.load(Ordering::Relaxed) == NONE {
             return 0;
         }
-        // Acquire: pairs with the Release in `give_back`, so all reads of the frames have finished.
+        // Acquire: pairs with the Release in `returns::push`, so all reads of the frames have finished.
         let mut slot = self.shared.returned.swap(NONE, Ordering::Acquire);
         let before = self.free.len();
         while slot != NONE {

@@ -99,6 +99,12 @@ impl<T: Send> Claim<'_, T> {
         self.ring.push_below(u64::MAX, || value, |_| {});
     }
 
+    /// Shrinks the claim to the cells that have been written.
+    #[inline]
+    pub fn give_up_rest(&mut self) {
+        self.left = 0;
+    }
+
     /// Fills the claim by calling `make` with each cell's index in the claim.
     #[inline]
     pub fn fill_with(mut self, make: impl FnMut(usize) -> T) {

@@ -51,6 +51,12 @@ impl Head {
         self.id.is_some()
     }
 
+    /// Returns whether the topic contains the sender's address.
+    #[inline]
+    pub fn has_source(&self) -> bool {
+        self.topic.len() > 1
+    }
+
     /// Returns the bytes that identify a payload, or `None` if it is too short to have the field.
     fn id_field<'p>(&self, payload: &'p [u8]) -> Option<&'p [u8]> {
         match self.id? {
@@ -72,7 +78,7 @@ impl Head {
 
     /// Returns the sender's address as text, or an empty slice if the topic does not include it.
     fn source<'s>(&self, sources: &'s mut Sources, peer: &Peer) -> &'s [u8] {
-        if self.topic.len() > 1 { sources.text(&peer.address) } else { &[] }
+        if self.has_source() { sources.text(&peer.address) } else { &[] }
     }
 
     /// Returns the maximum header size for this sender. The header is shorter if the payload is too short to have an
@@ -149,12 +155,15 @@ impl Sources {
     /// Number of cache entries (14 KiB). Senders that map to the same entry evict each other.
     const COUNT: usize = 256;
 
+    /// Mixes the last three bytes, which differ between the hosts of a network even if addresses are assigned in steps.
+    #[inline]
+    pub fn hash(address: &[u8; 16]) -> usize {
+        let number = u128::from_be_bytes(*address) as u32;
+        usize::from((number ^ (number >> 8) ^ (number >> 16)) as u16)
+    }
+
     fn text(&mut self, address: &[u8; 16]) -> &[u8] {
-        let number = u128::from_be_bytes(*address);
-        // Mix the last three bytes, which differ between the hosts of a network even if addresses are assigned in
-        // steps.
-        let index = ((number ^ (number >> 8) ^ (number >> 16)) as usize) % Self::COUNT;
-        let source = &mut self.0[index];
+        let source = &mut self.0[Self::hash(address) % Self::COUNT];
         if source.length == 0 || source.address != *address {
             source.remember(address);
         }

@@ -26,10 +26,15 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
+    #[inline]
+    pub(super) fn has_congestion(&self) -> bool {
+        !self.signals.congested().is_empty()
+    }
+
     /// Records the lane of an input's frame, whose offset is relative to `bytes`.
     #[inline]
     pub(super) fn note(&mut self, bytes: &[u8], frame: Option<&ParsedFrame>) {
-        if !self.signals.congested().is_empty()
+        if self.has_congestion()
             && let Some(frame) = frame
             && let Some(body) = bytes.get(frame.offset as usize..(frame.offset + frame.length) as usize)
         {
@@ -39,7 +44,7 @@ impl Throttle {
     }
 
     pub(super) fn is_far_ahead(&self) -> bool {
-        let depth = self.queue_depth.as_ref().filter(|_| !self.signals.congested().is_empty());
+        let depth = self.queue_depth.as_ref().filter(|_| self.has_congestion());
         depth.is_some_and(|depth| depth.len() >= READ_AHEAD_EVENTS)
     }
 }

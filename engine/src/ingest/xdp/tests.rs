@@ -312,3 +312,55 @@ fn the_kernels_counters_are_totals() {
     let found = [Counter::KERNEL_RX_DROPPED, Counter::KERNEL_RX_RING_FULL, Counter::KERNEL_FILL_RING_EMPTY];
     assert_eq!(found.map(|counter| bench.count(counter)), [5, 6, 5]);
 }
+
+/// Ingests `packets` in bursts of `burst`. Returns the events with their senders, the counters and the inputs' totals.
+fn outcome(packets: &[Vec<u8>], burst: usize) -> impl PartialEq + std::fmt::Debug + use<> {
+    let long = "t".repeat(80);
+    let inputs = format!(
+        "inputs:
+          - {{udp_port: 1, format: datagram, topic: 'a/{{source}}'}}
+          - {{udp_port: 2, format: datagram, topic: b, priority: high}}
+          - {{udp_port: 3, format: datagram, topic: {long}}}
+          - {{udp_port: 4, format: datagram, topic: d, id: payload}}
+          - {{udp_port: 5, format: lines, topic: e}}"
+    );
+    let cell = InputCell::new(&crate::config::Config::parse(&inputs, "test").unwrap().inputs);
+    let mut bench = bench(128, 1024);
+    let parser = bench.intake.parser.clone();
+    bench.intake = bench.intake.with_inputs(InputReader::new(cell.clone(), 8082, parser));
+    let mut events = Vec::new();
+    for burst in packets.chunks(burst) {
+        bench.step();
+        // The first packet of a step takes the general path.
+        bench.backend.expects_single_events = false;
+        burst.iter().for_each(|packet| bench.deliver(packet));
+        assert_eq!(bench.step(), burst.len());
+        let (taken, frames) = (bench.take(), &bench.frames);
+        let describe = |event| (frames.bytes(event).to_vec(), frames.ordinal(event), frames.peer(event));
+        events.extend(taken.iter().map(|event| (describe(event), event.shape(), event.topic())));
+        bench.release(taken);
+    }
+    bench.intake.flush_counters();
+    let counters = [Counter::BYTES_RECEIVED, Counter::DATAGRAMS_PARSED, Counter::EVENTS_ACCEPTED];
+    let flows: Vec<_> = cell.known().iter().map(|input| format!("{:?}", input.flow())).collect();
+    (events, counters.map(|counter| bench.count(counter)), bench.count(Counter::ACK_FLAG_IGNORED), flows)
+}
+
+#[test]
+fn the_path_for_single_events_agrees_with_the_general_path() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut make = || {
+        let mut payload = events([0, 1, 1, 1, 1, 1, 2][random.usize(..7)]);
+        if !payload.is_empty() && random.usize(..8) == 0 {
+            let at = random.usize(..8);
+            payload[at] = random.u8(..);
+        }
+        let mut packet = packet(&payload);
+        packet[28..30].copy_from_slice(&random.u16(..2_000).to_be_bytes());
+        let port = [8082, 8082, 8082, 1, 1, 1, 2, 3, 4, 5, 6][random.usize(..11)];
+        packet[36..38].copy_from_slice(&u16::to_be_bytes(port));
+        packet
+    };
+    let packets: Vec<_> = (0..3_000).map(|_| make()).collect();
+    assert_eq!(outcome(&packets, BURST), outcome(&packets, 1));
+}

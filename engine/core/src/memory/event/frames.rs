@@ -166,6 +166,12 @@ impl EventSlot {
         u64::from(self.pool()) << 32 | u64::from(self.start())
     }
 
+    /// Returns the slot of an event from this slot's pool.
+    #[inline(always)]
+    pub(super) fn in_same_pool(self, event: &Event) -> Self {
+        Self { place: event.place & self.mask, ..self }
+    }
+
     #[inline]
     pub(super) fn start(&self) -> u32 {
         (self.place & self.mask) as u32

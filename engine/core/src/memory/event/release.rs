@@ -2,6 +2,7 @@
 
 use super::{Event, EventSlot, Frames};
 use crate::clock::Nanos;
+use crate::memory::pool::Returns;
 
 /// A group of events that share a slot and an arrival time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,35 +18,48 @@ impl Frames {
     /// calls, so its state stays in registers.
     #[inline(always)]
     pub fn release_all(&self, mut events: impl Iterator<Item = Event>, mut ended: impl FnMut(ArrivalBatch)) {
-        let Some(first) = events.next() else { return };
-        let (mut slot, mut arrival_delta_ns, mut count) = (self.slot(&first), first.arrival_delta_ns, 1);
-        first.reference.end();
-        for event in events {
-            if slot.distance(&event) | u64::from(event.arrival_delta_ns ^ arrival_delta_ns) != 0 {
-                std::hint::cold_path();
-                self.drop_references(slot, arrival_delta_ns, count, &mut ended);
-                (slot, arrival_delta_ns, count) = (self.slot(&event), event.arrival_delta_ns, 0);
+        let mut next = events.next();
+        // Each iteration handles consecutive events from one pool.
+        while let Some(first) = next.take() {
+            let mut returns = Returns::new(self.pool(first.pool()));
+            let (mut slot, mut arrival_delta_ns, mut count) = (self.slot(&first), first.arrival_delta_ns, 1);
+            first.reference.end();
+            for event in events.by_ref() {
+                if slot.distance(&event) | u64::from(event.arrival_delta_ns ^ arrival_delta_ns) != 0 {
+                    if event.pool() != slot.pool() {
+                        next = Some(event);
+                        break;
+                    }
+                    drop_references(&mut returns, slot, arrival_delta_ns, count, &mut ended);
+                    (slot, arrival_delta_ns, count) = (slot.in_same_pool(&event), event.arrival_delta_ns, 0);
+                }
+                event.reference.end();
+                count += 1;
             }
-            event.reference.end();
-            count += 1;
+            drop_references(&mut returns, slot, arrival_delta_ns, count, &mut ended);
         }
-        self.drop_references(slot, arrival_delta_ns, count, ended);
     }
+}
 
-    /// Drops the slot references of `count` completed events.
-    #[inline(always)]
-    fn drop_references(&self, slot: EventSlot, arrival_delta_ns: u32, count: u32, ended: impl FnOnce(ArrivalBatch)) {
-        let pool = self.pool(slot.pool());
-        let slot = slot.start() >> pool.slot_shift;
-        let arrival = pool.states[slot as usize].arrival_ns.with(|arrival_ns| {
-            // SAFETY: the owner writes this before publishing the slot's first event, and not again until the last
-            // reference is dropped. This call still holds `count` references.
-            unsafe { *arrival_ns }
-        });
-        let waited_ns = pool.waited_ns(arrival_delta_ns);
-        ended(ArrivalBatch { arrived_ns: arrival + u64::from(arrival_delta_ns), waited_ns, count });
-        pool.release(slot, count);
-    }
+/// Drops the slot references of `count` completed events.
+#[inline(always)]
+fn drop_references(
+    returns: &mut Returns<'_>,
+    slot: EventSlot,
+    arrival_delta_ns: u32,
+    count: u32,
+    ended: impl FnOnce(ArrivalBatch),
+) {
+    let pool = returns.pool;
+    let slot = slot.start() >> pool.slot_shift;
+    let arrival = pool.states[slot as usize].arrival_ns.with(|arrival_ns| {
+        // SAFETY: the owner writes this before publishing the slot's first event, and not again until the last
+        // reference is dropped. This call still holds `count` references.
+        unsafe { *arrival_ns }
+    });
+    let waited_ns = pool.waited_ns(arrival_delta_ns);
+    ended(ArrivalBatch { arrived_ns: arrival + u64::from(arrival_delta_ns), waited_ns, count });
+    returns.release(slot, count);
 }
 
 /// Releases events, batching the reference count updates of events that arrived together.
@@ -91,7 +105,8 @@ impl Releaser {
     pub fn flush_timed(&mut self, ended: impl FnOnce(ArrivalBatch)) {
         let count = std::mem::take(&mut self.count);
         if count > 0 {
-            self.frames.drop_references(self.slot, self.arrival_delta_ns, count, ended);
+            let mut returns = Returns::new(self.frames.pool(self.slot.pool()));
+            drop_references(&mut returns, self.slot, self.arrival_delta_ns, count, ended);
         }
     }
 }
