@@ -80,6 +80,9 @@ pub trait Backend: Send {
     fn has_new_descriptors(&mut self) -> bool {
         false
     }
+
+    /// See [`Agent::woken`].
+    fn woken(&mut self, _now: Nanos, _ready: u32) {}
 }
 
 /// The agent that drives a [`Backend`].
@@ -172,5 +175,9 @@ impl<B: Backend> Agent for IngestAgent<B> {
 
     fn has_new_descriptors(&mut self) -> bool {
         self.backend.has_new_descriptors()
+    }
+
+    fn woken(&mut self, now: Nanos, ready: u32) {
+        self.backend.woken(now, ready);
     }
 }

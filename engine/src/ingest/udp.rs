@@ -120,6 +120,8 @@ pub struct UdpBackend {
     drain: Drain,
     drops: Drops,
     readiness: Readiness,
+    /// Whether a new datagram should wake the runner.
+    needs_wakeups: bool,
     coalescer: Coalescer,
     /// Whether the port belongs to an input, so that its datagrams are plain payloads.
     is_input: bool,
@@ -154,6 +156,7 @@ impl UdpBackend {
             drain: Drain::Open,
             drops: Drops::default(),
             readiness,
+            needs_wakeups: true,
             coalescer,
             is_input: false,
             multicast: None,
@@ -189,7 +192,7 @@ impl UdpBackend {
     fn has_pending_work(&self) -> bool {
         // An unwatched socket raises no events until a cycle on an idle runner watches it again.
         !self.pending.is_empty()
-            || !self.readiness.is_watching()
+            || !(self.needs_wakeups && self.readiness.is_watching())
             || self.starving
             || self.waits_for.is_some()
             || (self.should_refuse && self.drain != Drain::Over)
@@ -351,10 +354,11 @@ impl Backend for UdpBackend {
         if reads && !self.should_refuse {
             self.coalescer.after_read(intake, cycle.now, done, self.next_poll != 0);
         }
+        let waits = self.starving || self.waits_for.is_some() || (state == State::Paused && !self.refuses);
+        self.needs_wakeups = !waits && self.coalescer.deadline().is_none();
         if !cycle.busy {
             // The runner may block after this cycle.
-            let waits = self.starving || self.waits_for.is_some() || (state == State::Paused && !self.refuses);
-            self.readiness.watch(self.socket.as_fd(), !waits && self.coalescer.deadline().is_none());
+            self.readiness.watch(self.socket.as_fd(), self.needs_wakeups);
         }
         done
     }
@@ -382,7 +386,8 @@ impl Backend for UdpBackend {
     }
 
     fn blocking(&self) -> Blocking {
-        if !self.pending.is_empty() && self.waits_for.is_none() {
+        if (!self.pending.is_empty() && self.waits_for.is_none()) || self.needs_wakeups != self.readiness.is_watching()
+        {
             return Blocking::Forbidden;
         }
         if self.starving || self.waits_for.is_some() {
@@ -392,6 +397,12 @@ impl Backend for UdpBackend {
             Drain::EmptySince(since) => Blocking::Until(since + DRAIN_PAUSE_NS),
             _ => self.coalescer.deadline().map_or(Blocking::Allowed, Blocking::Until),
         }
+    }
+
+    fn woken(&mut self, now: Nanos, ready: u32) {
+        // A drain makes progress through empty reads.
+        let is_empty = ready & 1 == 0 && self.readiness.is_watching() && !self.should_refuse;
+        self.next_poll = if is_empty { now + self.options.poll_interval_ns } else { 0 };
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {

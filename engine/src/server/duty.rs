@@ -485,6 +485,10 @@ impl Backend for TcpBackend {
         }
     }
 
+    fn woken(&mut self, now: Nanos, ready: u32) {
+        self.last_poll = if ready == 0 { now } else { 0 };
+    }
+
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         vec![self.epoll.as_fd()]
     }

@@ -34,6 +34,10 @@ use super::streams::Streams;
 
 const LOG_TARGET: &str = "eventstream::storage::log_writer";
 
+/// Maximum number of records per sync for which the writer syncs on its own thread. Using the sync thread costs two more
+/// wakeups, and at this rate the workers' batches absorb a slow sync.
+const LIGHT_RECORDS: usize = 64;
+
 /// The result of appending a worker's frames.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Destination {
@@ -218,9 +222,10 @@ impl LogWriter {
 
     /// Writes appended records and syncs the streams that are due. Logs once when a stream fails, when its error
     /// changes, and when it recovers.
-    fn flush(&mut self) {
+    fn flush(&mut self, received: usize) {
         let is_urgent = self.state.get() == State::Draining || self.sources.iter().any(Source::is_half_full);
         let lingered_ns = std::mem::take(&mut self.lingered_ns);
+        let is_light = lingered_ns > 0 && received <= LIGHT_RECORDS;
         for (log, health) in self.streams.logs_mut().iter_mut().zip(&mut self.health) {
             let mut flushed = log.end_sync(self.now).and_then(|()| log.write(self.now));
             log.start_sync_interval_at(self.now.saturating_sub(lingered_ns));
@@ -229,7 +234,7 @@ impl LogWriter {
             }
             // Also sync after a failure, because only a successful sync makes the log writable again.
             if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {
-                flushed = log.begin_sync(self.now);
+                flushed = if is_light { log.sync(self.now) } else { log.begin_sync(self.now) };
             }
             let (stream, trouble) = (log.stream(), || format!("event log {}", log.stream()));
             match flushed {
@@ -368,7 +373,7 @@ impl Agent for LogWriter {
         // Opening and closing segments is allowed here, because this thread blocks on the disk anyway.
         off_data_path(|| {
             let taken = self.receive();
-            self.flush();
+            self.flush(taken);
             let work = taken + self.abandon_if_due() + self.settle();
             self.retainer.follow_writes(self.streams.logs_mut(), &self.troubles, self.now);
             work

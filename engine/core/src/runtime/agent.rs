@@ -71,6 +71,10 @@ pub trait Agent: Send {
         false
     }
 
+    /// Called on a source after its runner has blocked. `ready` has a bit for each readable
+    /// [descriptor](Self::descriptors), so the source can treat the others as just polled.
+    fn woken(&mut self, _now: Nanos, _ready: u32) {}
+
     /// Returns whether the agent opens files at run time, in which case its thread must keep the privileges to do so.
     fn opens_files(&self) -> bool {
         false

@@ -4,6 +4,7 @@ mod affinity;
 pub mod agent;
 pub mod descriptors;
 mod drain;
+mod epoll_set;
 mod idle;
 pub mod invoker;
 #[cfg(all(test, loom_model))]

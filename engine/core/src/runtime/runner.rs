@@ -10,9 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use rustix::event::epoll;
-
 use super::agent::{Agent, Blocking, Cycle};
+use super::epoll_set::EpollSet;
 use super::idle::IdleStrategy;
 use super::polling::{Polling, RING_CHECKS};
 use super::spin::Spin;
@@ -26,6 +25,9 @@ const LOG_TARGET: &str = "eventstream::runtime::runner";
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
 /// Maximum time that a runner blocks, which bounds the age of an idle engine's gauges.
 const BLOCK_MAX_NS: Nanos = 100_000_000;
+/// Housekeeping interval of a runner that is woken for only one round of work at a time. Its caches are cold after each
+/// wakeup, so housekeeping would cost as much as the work.
+const LIGHT_HOUSEKEEPING_NS: Nanos = 10_000_000;
 
 /// The configuration and agents of a runner.
 pub struct RunnerSpec {
@@ -141,6 +143,8 @@ impl RunnerSpec {
             busy_ns: 0,
             idle_at_busy_ns: 0,
             has_worked: false,
+            housekept_ns: 0,
+            next_housekeeping_ns: 0,
             spin: Spin::default(),
             sources,
             rings,
@@ -181,36 +185,6 @@ fn raise_priority() {
     let _ = rustix::process::setpriority_process(None, NICENESS);
 }
 
-/// The epoll set on which a runner blocks.
-struct EpollSet(std::os::fd::OwnedFd);
-
-impl EpollSet {
-    const WAKER: u64 = 0;
-    const AGENT: u64 = 1;
-
-    fn new(waker: &Waker, agents: &[Box<dyn Agent>]) -> io::Result<Self> {
-        let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let event = |index| epoll::EventData::new_u64(index);
-        epoll::add(&set, waker.descriptor(), event(Self::WAKER), epoll::EventFlags::IN)?;
-        for agent in agents {
-            for descriptor in agent.descriptors() {
-                epoll::add(&set, descriptor, event(Self::AGENT), epoll::EventFlags::IN)?;
-            }
-        }
-        Ok(Self(set))
-    }
-
-    /// Blocks until a descriptor is ready or `timeout` expires. Returns whether the waker is among the ready ones.
-    fn wait(&self, timeout: Duration) -> bool {
-        let mut events = [epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) }; 4];
-        let timeout =
-            rustix::event::Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
-        // EINTR and spurious wakeups only cause an extra idle round.
-        let count = epoll::wait(&self.0, &mut events[..], Some(&timeout)).unwrap_or(0);
-        events[..count].iter().any(|event| event.data.u64() == Self::WAKER)
-    }
-}
-
 struct Runner {
     spec: RunnerSpec,
     poll: EpollSet,
@@ -223,6 +197,9 @@ struct Runner {
     /// Whether a round has found work since the start of the last idle period.
     has_worked: bool,
     spin: Spin,
+    /// Time of the last housekeeping.
+    housekept_ns: Nanos,
+    next_housekeeping_ns: Nanos,
     /// Number of sources at the front of the agent list.
     sources: usize,
     /// Number of [memory-polled sources](Agent::asks_memory) at the front of the agent list.
@@ -235,7 +212,7 @@ struct Runner {
 impl Runner {
     fn run(mut self) {
         self.spec.agents.iter_mut().for_each(|agent| agent.start());
-        let (mut busy, mut before, mut next_housekeeping) = (false, 0, 0);
+        let (mut busy, mut before) = (false, 0);
         loop {
             let now = self.spec.clock.now();
             if busy {
@@ -244,9 +221,9 @@ impl Runner {
             before = now;
             let polls_sockets = if self.prefers_rings { self.polling.polls_sockets(now, busy) } else { !busy };
             busy = self.step(now, !polls_sockets) > 0;
-            if now >= next_housekeeping {
+            if now >= self.next_housekeeping_ns {
                 self.housekeeping(now);
-                next_housekeeping = now + HOUSEKEEPING_NS;
+                self.next_housekeeping_ns = now + HOUSEKEEPING_NS;
                 if self.spec.shutdown.is_requested() {
                     break;
                 }
@@ -311,6 +288,7 @@ impl Runner {
                 }
             }
         }
+        self.housekept_ns = now;
         self.load.busy_ns.store(self.busy_ns, Ordering::Relaxed);
         self.rounds.fetch_add(1, Ordering::Release);
     }
@@ -341,19 +319,49 @@ impl Runner {
         }
     }
 
+    /// Blocks, and serves wakeups for as long as each brings only one round of work.
     #[cold]
     fn block(&mut self) {
-        self.spec.waker.park();
-        let now = self.spec.clock.now();
-        // Pick up any work that was published before producers could see the parked flag.
-        if self.step(now, false) > 0 {
+        let mut now = self.spec.clock.now();
+        let mut is_light = false;
+        loop {
+            self.spec.waker.park();
+            // Pick up any work that was published before producers could see the parked flag. After a wakeup, the
+            // descriptors need not be polled again, because the next wait reports them.
+            let has_work = self.step(now, is_light) > 0;
+            let finished = self.spec.clock.now();
+            if has_work || is_light {
+                self.busy_ns += finished.saturating_sub(now);
+            }
+            if has_work {
+                self.has_worked = true;
+                return self.spec.waker.resume();
+            }
+            if !is_light || finished >= self.housekept_ns + LIGHT_HOUSEKEEPING_NS {
+                self.housekeeping(finished);
+            }
+            let woken = self.wait(finished);
             self.spec.waker.resume();
-            self.has_worked = true;
-            self.busy_ns += self.spec.clock.now().saturating_sub(now);
-            return;
+            let Some(woken) = woken else { return };
+            is_light = self.step(woken, true) > 0;
+            if !is_light {
+                return;
+            }
+            if self.spin.is_due() {
+                self.has_worked = true;
+                self.busy_ns += self.spec.clock.now().saturating_sub(woken);
+                return;
+            }
+            self.spin.skip();
+            (now, self.idle_at_busy_ns) = (woken, self.busy_ns);
         }
-        self.housekeeping(now);
-        let mut until = now + BLOCK_MAX_NS;
+    }
+
+    /// Waits for a descriptor or the earliest deadline. Returns the time of the wakeup, or `None` if the next round must
+    /// poll everything.
+    fn wait(&mut self, now: Nanos) -> Option<Nanos> {
+        let is_published = self.housekept_ns == now;
+        let mut until = if is_published { now + BLOCK_MAX_NS } else { self.housekept_ns + LIGHT_HOUSEKEEPING_NS };
         for agent in &self.spec.agents {
             match agent.blocking() {
                 Blocking::Allowed => {}
@@ -363,10 +371,15 @@ impl Runner {
         }
         if until <= now || self.spec.shutdown.is_requested() {
             std::thread::yield_now();
-        } else if self.poll.wait(Duration::from_nanos(until - now)) {
-            return self.spec.waker.unpark();
+            return None;
         }
-        self.spec.waker.resume();
+        let ready = self.poll.wait(Duration::from_nanos(until - now))?;
+        let woken = self.spec.clock.now();
+        self.spin.note_sleep(woken.saturating_sub(now));
+        for (index, source) in self.spec.agents[..self.sources].iter_mut().enumerate() {
+            source.woken(woken, ready.of(index));
+        }
+        Some(woken)
     }
 }
 

@@ -33,8 +33,26 @@ impl Spin {
             self.misses = 0; // work interrupted the previous spin
         }
         let length = (SPIN_MIN_NS + SPIN_PER_WORK * worked_ns).min(SPIN_MAX_NS);
-        self.until_ns = (self.skips == 0).then_some(now + length);
+        self.until_ns = self.is_due().then_some(now + length);
+        self.skip();
+    }
+
+    /// Returns whether the next idle period will start with a spin.
+    pub fn is_due(&self) -> bool {
+        self.skips == 0
+    }
+
+    /// Counts an idle period.
+    pub fn skip(&mut self) {
         self.skips = self.skips.saturating_sub(1);
+    }
+
+    /// Records the length of a sleep. If spinning already fails, a sleep that no spin could have avoided shows that
+    /// trying again is useless.
+    pub fn note_sleep(&mut self, slept_ns: Nanos) {
+        if self.misses == BACKOFF_MAX && slept_ns > 2 * SPIN_MAX_NS {
+            self.skips = self.skips.max(1);
+        }
     }
 
     /// Returns whether the runner should keep spinning instead of blocking.

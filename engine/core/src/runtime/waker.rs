@@ -95,7 +95,7 @@ impl Waker {
         let _ = rustix::io::read(&self.0.descriptor, &mut count);
     }
 
-    /// Like [`unpark`](Self::unpark), but without the system call. A pending wakeup makes the next wait return at once.
+    /// Like [`unpark`](Self::unpark), for a runner that waits for edges and so need not read the eventfd.
     pub(super) fn resume(&self) {
         self.0.parked.clear();
     }

@@ -304,6 +304,11 @@ impl Backend for UdpPorts {
         ready.fold(self.frames.blocking(), |strictest, input| strictest.min(input.backend.blocking()))
     }
 
+    fn woken(&mut self, now: Nanos, ready: u32) {
+        self.frames.woken(now, ready);
+        self.next_poll = if ready & 2 == 0 { now + self.options.poll_interval_ns } else { 0 };
+    }
+
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         let mut all = self.frames.descriptors();
         all.push(self.watched.as_fd());
