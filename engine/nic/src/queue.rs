@@ -210,6 +210,7 @@ impl<R: Rings> XskQueue<R> {
                 self.in_packet = descriptor.continues;
                 continue;
             }
+            pool.prefetch_state(&received.slot);
             ahead::prefetch_headers(pool, pool.position(&received.slot) + received.offset);
             batch.push_back(received);
             receipt.packets += 1;

@@ -316,14 +316,14 @@ impl InputReader {
     pub(super) fn single_event(
         &mut self,
         port: u16,
-        peer: &Peer,
+        address: u128,
         headroom: &mut [u8],
         length: usize,
     ) -> Option<ParsedFrame> {
         let Some((input, InputFormat::Datagram)) = self.table.index_of(port) else { return None };
         let head = Some(&*self.table.entries[input].head).filter(|head| !head.has_ids() && length > 0)?;
         let template = Template { input, head, sources: &mut self.sources, parser: &self.parser };
-        let frame = self.heads.write(template, peer, headroom, length as u32)?;
+        let frame = self.heads.write(template, address, headroom, length as u32)?;
         let counts = &mut self.counts[input];
         counts.datagrams += 1;
         counts.parsed += 1;

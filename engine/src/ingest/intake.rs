@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use self::payloads::Split;
+pub(super) use self::single_events::UnicastDatagram;
 pub use self::throttle::LaneOf;
 use self::throttle::Throttle;
 use super::coalescing::RealtimeSampler;

@@ -12,6 +12,8 @@
 //! The backend keeps running while the engine is paused or draining. The XDP program drops new packets, and the backend
 //! ingests those already steered, so the rx ring is empty and the fill ring is full when steering resumes.
 
+mod single_events;
+
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -40,8 +42,6 @@ const REFILL_PAUSE_NS: Nanos = 1_000_000;
 /// Minimum time between wakeups while the rx ring is empty. Each is a system call, so without this limit a driver that
 /// always requests a wakeup would keep a spinning agent in the kernel.
 const WAKE_INTERVAL_NS: Nanos = 50_000;
-/// Number of bytes at the start of each packet that [`XskQueue::receive`] prefetches.
-const HEADER_LINES_BYTES: usize = 2 * CACHE_LINE_BYTES;
 
 /// Progress in draining the rx ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,7 +128,6 @@ impl<R: Rings> XdpBackend<R> {
         self.drain = Drain::Open;
         // The first packets have not been prefetched, unless they were already in the ring during the last batch.
         for first in self.batch.iter().take(PREFETCH_AHEAD) {
-            intake.pool.prefetch_state(&first.slot);
             intake.pool.prefetch_range(&first.slot, first.offset, first.length);
         }
         // The cycle's timestamp may be stale, because other sources and their later stages may have run since.
@@ -169,33 +168,6 @@ impl<R: Rings> XdpBackend<R> {
         Some(waited.clamp(1, u64::from(u32::MAX)) as u32)
     }
 
-    /// Ingests packets from the front of the batch until one needs the general path. Returns their number.
-    #[inline(never)]
-    fn ingest_single_events(&mut self, intake: &mut Intake) -> usize {
-        let limit = self.batch.len().min(self.stamps.packets_until_due());
-        let Some(mut events) = intake.single_events(limit, self.consumed_ns) else { return 0 };
-        self.batch.iter().for_each(|received| events.pool.prefetch_state(&received.slot));
-        if let Some(stamped) = self.batch.get(limit) {
-            events.pool.prefetch((events.pool.position(&stamped.slot) + stamped.offset).saturating_sub(STAMP_BYTES));
-        }
-        let mut count = 0;
-        while count < limit
-            && let Some(Received { slot, offset, length }) = self.batch.front_mut()
-            && let Some(datagram) = datagram_in(events.pool, slot, *offset, *length)
-            && group_in(events.pool.bytes(slot), *offset + datagram.source_at, datagram.is_v6).is_none()
-            && let LocatedDatagram { payload_at, payload_bytes, peer, port, .. } = datagram
-            && let Some(frame) = events.frame(slot, *offset + payload_at, payload_bytes, port, &peer)
-            && let Some(Received { slot, offset, length }) = self.batch.pop_front()
-        {
-            // The queue has prefetched the headers. The rest is for the later stages.
-            events.pool.prefetch_range(&slot, offset + HEADER_LINES_BYTES, length.saturating_sub(HEADER_LINES_BYTES));
-            events.push(slot, frame, peer);
-            count += 1;
-        }
-        self.stamps.skip(count);
-        count
-    }
-
     /// Turns a packet into events, and returns their number. The XDP program has already checked the headers, but they are parsed again to locate
     /// the payload, and because frame contents are untrusted.
     ///
@@ -206,7 +178,6 @@ impl<R: Rings> XdpBackend<R> {
     fn ingest_packet(&self, intake: &mut Intake, received: Received, ahead: Range<usize>, arrival: Arrival) -> usize {
         let Received { slot, offset, length } = received;
         let middle = ahead.start + (ahead.len() / 2).next_multiple_of(CACHE_LINE_BYTES);
-        intake.pool.prefetch_state_at(ahead.start);
         intake.pool.prefetch_positions(ahead.start..middle);
         let Some(found) = datagram_in(&intake.pool, &slot, offset, length) else {
             intake.counters.add(Counter::datagram_malformed(MalformedReason::PacketHeaders), 1);
@@ -249,7 +220,7 @@ fn group_in(bytes: &[u8], source_at: usize, is_v6: bool) -> Option<AddressKey> {
     }
 }
 
-#[inline(always)]
+#[inline]
 fn datagram_in(pool: &FramePool, slot: &Slot, offset: usize, length: usize) -> Option<LocatedDatagram> {
     let packet = pool.bytes(slot).get(offset..)?.get(..length)?;
     let found = Datagram::locate(packet).ok()?;
@@ -345,7 +316,11 @@ impl<R: Rings> Backend for XdpBackend<R> {
     }
 
     fn blocking(&self) -> Blocking {
-        if !self.batch.is_empty() || self.starving {
+        let needs_switch = |readiness: &Readiness| readiness.is_watching() == self.coalescer.deadline().is_some();
+        if !self.batch.is_empty()
+            || self.starving
+            || self.readiness.as_ref().is_some_and(needs_switch) && self.queue.file().is_some()
+        {
             return Blocking::Forbidden;
         }
         if let Some(deadline) = self.coalescer.deadline() {

@@ -61,6 +61,7 @@ unsafe impl Sync for PoolShared {}
 unsafe impl Send for PoolShared {}
 
 impl PoolShared {
+    #[inline(always)]
     pub(super) fn leak_checker(&self) -> &LeakChecker {
         &self.gauges.leak_checker
     }
@@ -474,6 +475,7 @@ impl FramePool {
         })
     }
 
+    #[inline(always)]
     fn stamp(&mut self, slot: u32, arrival_ns: Nanos, peer: Peer) {
         let state = &self.shared.states[slot as usize];
         state.arrival_ns.with_mut(|place| {

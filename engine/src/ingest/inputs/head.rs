@@ -47,6 +47,7 @@ impl Head {
     }
 
     /// Returns whether the input's events have ids. Such events are deduplicated regardless of their topic's class.
+    #[inline]
     pub fn has_ids(&self) -> bool {
         self.id.is_some()
     }
@@ -155,15 +156,16 @@ impl Sources {
     /// Number of cache entries (14 KiB). Senders that map to the same entry evict each other.
     const COUNT: usize = 256;
 
-    /// Mixes the last three bytes, which differ between the hosts of a network even if addresses are assigned in steps.
+    /// Hashes an address, given as a little-endian number. The last three bytes differ between the hosts of a network
+    /// even if addresses are assigned in steps.
     #[inline]
-    pub fn hash(address: &[u8; 16]) -> usize {
-        let number = u128::from_be_bytes(*address) as u32;
+    pub fn hash(address: u128) -> usize {
+        let number = ((address >> 96) as u32).swap_bytes();
         usize::from((number ^ (number >> 8) ^ (number >> 16)) as u16)
     }
 
     fn text(&mut self, address: &[u8; 16]) -> &[u8] {
-        let source = &mut self.0[Self::hash(address) % Self::COUNT];
+        let source = &mut self.0[Self::hash(u128::from_le_bytes(*address)) % Self::COUNT];
         if source.length == 0 || source.address != *address {
             source.remember(address);
         }

@@ -9,12 +9,12 @@ use crate::memory::Peer;
 
 /// Maximum size of a cached header. This is enough for a topic of 57 bytes, such as `syslog/` and any address.
 const HEAD_BYTES: usize = 64;
-/// Number of entries, 104 KiB in all. Senders that map to the same entry evict each other.
+/// Number of entries, about 128 KiB in all. Senders that map to the same entry evict each other.
 const ENTRIES: usize = 1024;
 
 #[derive(Clone, Copy)]
 struct Entry {
-    address: [u8; 16],
+    address: u128,
     input: usize,
     /// The frame for an empty payload. Its offset is relative to `bytes`.
     frame: ParsedFrame,
@@ -50,12 +50,18 @@ impl HeadCache {
     /// Writes the header in front of a payload of `length` bytes, at the end of `headroom`. Returns the frame, with an
     /// offset relative to `headroom`, or `None` if the header is too long to cache.
     #[inline(always)]
-    pub fn write(&mut self, from: Template<'_>, peer: &Peer, headroom: &mut [u8], length: u32) -> Option<ParsedFrame> {
-        let address = if from.head.has_source() { peer.address } else { [0; 16] };
-        let index = (Sources::hash(&address) + from.input) % ENTRIES;
+    pub fn write(
+        &mut self,
+        from: Template<'_>,
+        address: u128,
+        headroom: &mut [u8],
+        length: u32,
+    ) -> Option<ParsedFrame> {
+        let address = if from.head.has_source() { address } else { 0 };
+        let index = (Sources::hash(address) + from.input) % ENTRIES;
         let is_cached = |entry: &Entry| entry.address == address && entry.input == from.input;
         if !self.entries[index].as_ref().is_some_and(is_cached) {
-            self.entries[index] = Some(self.build(from, Peer { address, port: 0 })?);
+            self.entries[index] = Some(self.build(from, address)?);
         }
         let Entry { frame, bytes, .. } = self.entries[index].as_ref()?;
         let start = headroom.len().checked_sub(HEAD_BYTES)? as u32;
@@ -67,11 +73,12 @@ impl HeadCache {
     }
 
     #[inline(never)]
-    fn build(&mut self, from: Template<'_>, peer: Peer) -> Option<Entry> {
+    fn build(&mut self, from: Template<'_>, address: u128) -> Option<Entry> {
+        let peer = Peer { address: address.to_le_bytes(), port: 0 };
         let mut bytes = [0; HEAD_BYTES];
         let start = from.head.write(from.sources, &peer, &mut bytes, HEAD_BYTES, 0)?;
         from.parser.datagram(&bytes[start..], &mut self.frames).ok()?;
         let frame = self.frames.first().map(|frame| ParsedFrame { offset: start as u32 + frame.offset, ..*frame })?;
-        Some(Entry { address: peer.address, input: from.input, frame, bytes })
+        Some(Entry { address, input: from.input, frame, bytes })
     }
 }

@@ -11,7 +11,17 @@ use crate::metrics::{Counter, Counters};
 use crate::queue::mpsc::Claim;
 use crate::runtime::clock::Nanos;
 
-/// A burst of events in the making. Dropping it publishes and counts them.
+/// The position of a UDP payload in its slot, with its destination port and sender.
+pub(in crate::ingest) struct UnicastDatagram {
+    pub at: usize,
+    pub length: usize,
+    pub port: u16,
+    /// The bytes of the sender's address as a little-endian number. The compiler would copy an array byte by byte.
+    pub address: u128,
+    pub source_port: u16,
+}
+
+/// An unfinished burst of events. Dropping it publishes and counts them.
 pub(in crate::ingest) struct SingleEvents<'a> {
     pub pool: &'a mut FramePool,
     counters: &'a mut Counters,
@@ -46,27 +56,28 @@ impl Intake {
 }
 
 impl SingleEvents<'_> {
-    /// Returns the frame of the datagram at `at..at + length` in `slot`, which was sent to the unicast `port`. The caller
-    /// must then [`push`](Self::push) it. `None` leaves the slot unchanged, for the general path.
+    /// Makes an event of the datagram that `locate` finds in `slot`. If the datagram needs the general path, returns the
+    /// slot unchanged.
     #[inline(always)]
-    pub fn frame(&mut self, slot: &mut Slot, at: usize, length: usize, port: u16, peer: &Peer) -> Option<ParsedFrame> {
-        let (headroom, rest) = self.pool.bytes_mut(slot).split_at_mut_checked(at)?;
+    pub fn push(&mut self, mut slot: Slot, locate: impl FnOnce(&[u8]) -> Option<UnicastDatagram>) -> Result<(), Slot> {
+        let bytes = self.pool.bytes_mut(&mut slot);
+        let Some(UnicastDatagram { at, length, port, address, source_port }) = locate(bytes) else { return Err(slot) };
+        let Some((headroom, rest)) = bytes.split_at_mut_checked(at) else { return Err(slot) };
         let frame = match &mut self.inputs {
-            Some(inputs) if inputs.frame_port() != port => inputs.single_event(port, peer, headroom, length)?,
-            _ => {
-                let frame = self.parser.single_frame(rest.get(..length)?).filter(|frame| !frame.shape.has(FLAG_ACK))?;
-                ParsedFrame { offset: at as u32 + frame.offset, ..frame }
-            }
+            Some(inputs) if inputs.frame_port() != port => inputs.single_event(port, address, headroom, length),
+            _ => rest
+                .get(..length)
+                .and_then(|datagram| self.parser.single_frame(datagram))
+                .filter(|frame| !frame.shape.has(FLAG_ACK))
+                .map(|frame| ParsedFrame { offset: at as u32 + frame.offset, ..frame }),
         };
-        self.bytes += length as u64;
-        Some(frame)
-    }
-
-    #[inline(always)]
-    pub fn push(&mut self, slot: Slot, frame: ParsedFrame, peer: Peer) {
+        let Some(frame) = frame else { return Err(slot) };
         let route = Route { shape: frame.shape, topic: frame.topic_hash, connection: 0, arrival_delta_ns: 0 };
+        let peer = Peer { address: address.to_le_bytes(), port: source_port };
         self.claim.write(self.pool.seal(slot, 1, self.arrival_ns, peer).make(frame.offset, frame.length, route));
         self.count += 1;
+        self.bytes += length as u64;
+        Ok(())
     }
 }
 

@@ -197,6 +197,15 @@ fn fuzzed_packets_to_any_port_are_events_or_malformed() {
     let to = |port: u16, payload: &[u8]| {
         let mut packet = packet(payload);
         packet[36..38].copy_from_slice(&port.to_be_bytes());
+        if random.usize(..8) == 0 {
+            let at = random.usize(12..42);
+            packet[at] = random.u8(..);
+        }
+        if random.usize(..4) == 0 {
+            let [high, low] = (packet.len() as u16 - 34).to_be_bytes();
+            let (source, group) = ([random.u8(..); 16], [[0xfd, 0xff][random.usize(..2)]; 16]);
+            packet.splice(12..34, [&[0x86, 0xdd, 0x60, 0, 0, 0, high, low, 17, 64][..], &source, &group].concat());
+        }
         packet
     };
     let generated = [0xbe9b_e955_u32, 1, 1_700_000_000, 5].map(u32::to_be_bytes).concat();
