@@ -42,6 +42,8 @@ impl Status {
                 "link_full",
                 "shed_dropping",
                 "shed_emergency",
+                "consumer",
+                "no_quorum",
             ],
             Self::Lost => &[
                 "shed_over_budget",

@@ -332,7 +332,8 @@ impl Forwarding {
             let status = match spec.dead_letters.send(event, letter, self.now, counters, releaser) {
                 // The dead letter agent acknowledges the event after writing it.
                 Sent::Later => continue,
-                Sent::Kept(_) => AckStatus::dead_lettered(reason),
+                Sent::Kept(_) if batch.is_expired => AckStatus::dead_lettered(reason),
+                Sent::Kept(_) => AckStatus::NO_QUORUM,
                 Sent::Lost(reason, _) => AckStatus::lost(reason),
             };
             if let Some(request) = request.take() {

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use eventstream_core::acks::is_replay;
+use eventstream_core::acks::{AckStatus, is_replay};
 use eventstream_core::clock::Nanos;
 use eventstream_core::counters::{Counter, Counters, DeadLetterReason, LostReason, NO_QUORUM};
 use eventstream_core::dedup::ClaimToken;
@@ -166,7 +166,7 @@ impl DeadLetterSender {
     ) -> Sent {
         let is_explained = matches!(reason, DeadLetterReason::Rejected | DeadLetterReason::LinkFull);
         let rejection = self.rejection.take().filter(|_| is_explained);
-        let has_quorum = reason != DeadLetterReason::LinkFull || rejection.is_none();
+        let has_quorum = ack_status(reason, rejection) != AckStatus::NO_QUORUM;
         let mut lose = |event, reason, token| {
             counters.add(Counter::lost(reason), 1);
             releaser.release(event);
@@ -204,6 +204,20 @@ impl DeadLetterSender {
         {
             waker.wake();
         }
+    }
+}
+
+impl DeadLetter {
+    /// Returns the status that the event's publisher receives.
+    pub(crate) fn ack_status(&self) -> AckStatus {
+        ack_status(self.reason, self.rejection)
+    }
+}
+
+fn ack_status(reason: DeadLetterReason, rejection: Option<&str>) -> AckStatus {
+    match (reason, rejection) {
+        (DeadLetterReason::LinkFull, Some(NO_QUORUM)) => AckStatus::NO_QUORUM,
+        _ => AckStatus::dead_lettered(reason),
     }
 }
 

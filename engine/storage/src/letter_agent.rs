@@ -15,9 +15,9 @@ mod unsettled;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use eventstream_core::acks::{AckSender, is_replay};
+use eventstream_core::acks::{AckSender, AckStatus, is_replay};
 use eventstream_core::clock::{Nanos, unix_now};
-use eventstream_core::counters::{Counter, Counters, DeadLetterReason};
+use eventstream_core::counters::{Counter, Counters};
 use eventstream_core::dedup::{ClaimToken, DedupTable, EventId, Scope};
 use eventstream_core::fault::{self, Stage};
 use eventstream_core::frame::LENGTH_BYTES;
@@ -161,7 +161,7 @@ impl LetterAgent {
                 }
                 let Some(letter) = self.spec.links[link].take() else { break };
                 if let Some(place) = place {
-                    self.await_disk(&letter.event, (letter.reason, letter.token), place.ok());
+                    self.await_disk(&letter.event, (letter.ack_status(), letter.token), place.ok());
                 }
                 self.releaser.release(letter.event);
                 count += 1;
@@ -219,14 +219,14 @@ impl LetterAgent {
     fn await_disk(
         &mut self,
         event: &Event,
-        (reason, token): (DeadLetterReason, Option<ClaimToken>),
+        (status, token): (AckStatus, Option<ClaimToken>),
         place: Option<(LetterQueue, u64)>,
     ) {
         if is_replay(event.connection()) {
             return;
         }
         let LetterAgentSpec { acks, frames, claims, .. } = &mut self.spec;
-        let waiting = PendingAck { reason, token, request: acks.request(event, frames) };
+        let waiting = PendingAck { status, token, request: acks.request(event, frames) };
         match place {
             Some((queue, offset)) => self.unsettled[queue as usize].push(offset, waiting),
             None => waiting.settle(true, claims.as_deref(), acks),

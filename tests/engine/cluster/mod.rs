@@ -21,6 +21,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream_client::Status;
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::connect;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, PROCESSED, Publisher, payload_of};
@@ -77,6 +78,22 @@ fn datagram(id: u64, topic: &str) -> Vec<u8> {
     let header = FrameHeader { id: Some(wire_id(id)), ..FrameHeader::new(Priority::Medium) };
     encode(&mut frame, &header, topic.as_bytes(), &payload_of(id));
     frame
+}
+
+#[test]
+fn a_publisher_learns_that_its_event_was_dead_lettered_for_lack_of_a_quorum() {
+    let mut cluster = Cluster::with(2, "drain: {timeout_ms: 3000}\n");
+    cluster.kill(1);
+    cluster.engine(0).wait_until("no leader", |status| status["cluster"]["leader"].is_null());
+    let mut sender = connect(cluster.engine(0).tcp_port());
+    sender.write_all(&frame_with_ack(Priority::Medium, Some(1), "orders/a", b".")).unwrap();
+    cluster.engine(0).wait_until("the event", |status| status["ledger"]["events"]["accepted"] == 1);
+    cluster.drain_one(0).assert_balanced();
+    let ack = Reader::new(&sender).read(1).acks.remove(0);
+    assert_eq!(
+        Status::from_wire(ack.status).and_then(|status| status.reason(ack.reason)).as_deref(),
+        Some("no_quorum")
+    );
 }
 
 #[test]

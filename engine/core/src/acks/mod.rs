@@ -45,6 +45,9 @@ impl AckStatus {
 
     /// A majority of the cluster has synced the event to disk.
     pub const REPLICATED: Self = Self { status: Status::Durable as u8, reason: 1 };
+    /// The event is in the dead letter queue because no majority of the cluster confirmed it. A leader that had already
+    /// received the event may still commit it.
+    pub const NO_QUORUM: Self = Self { status: Self::DEAD_LETTERED, reason: 9 };
     /// The event was not logged because this node lost leadership. Used only between agents, and never sent to a
     /// client.
     pub const RETURNED: Self = Self { status: 0, reason: 0 };
@@ -175,6 +178,9 @@ mod tests {
             (8, "consumer"),
         ];
         assert_eq!(dead, names);
+        for (code, name) in dead.into_iter().chain([(AckStatus::NO_QUORUM.reason, crate::counters::NO_QUORUM)]) {
+            assert_eq!(Status::DeadLettered.reason(code).as_deref(), Some(name));
+        }
         let lost: Vec<_> =
             LostReason::ALL.iter().map(|reason| (AckStatus::lost(*reason).reason, reason.name())).collect();
         assert_eq!(

@@ -3,13 +3,12 @@
 use std::collections::VecDeque;
 
 use eventstream_core::acks::{AckRequest, AckSender, AckStatus};
-use eventstream_core::counters::DeadLetterReason;
 use eventstream_core::dedup::{ClaimToken, DedupTable};
 
 /// The claim and ack to settle once a dead letter is durable.
 #[derive(Debug)]
 pub(super) struct PendingAck {
-    pub reason: DeadLetterReason,
+    pub status: AckStatus,
     pub token: Option<ClaimToken>,
     pub request: Option<AckRequest>,
 }
@@ -22,7 +21,7 @@ impl PendingAck {
             if evicted { claims.release(token) } else { claims.dead_letter(token) }
         }
         if let Some(request) = self.request {
-            acks.acknowledge(request, AckStatus::dead_lettered(self.reason));
+            acks.acknowledge(request, self.status);
         }
     }
 }
