@@ -75,6 +75,21 @@ class Publications(Core):
         self.assertEqual(self.told(first), Acknowledgement(first.event_id, Status.DURABLE, None, True))
         self.assertEqual(self.state.outstanding, 0)
 
+    def test_a_resend_after_the_deduplication_window_is_reported(self) -> None:
+        def resend(window_ms: int, status: int) -> int:
+            resent = self.publish()
+            self.connect()
+            self.state.connection_lost()
+            fresh = self.publish()
+            self.state.connection_made()
+            self.receive(fake.control("$esc/ok", version=1, dedup_window_ms=window_ms))
+            self.receive(fake.ack((status, 0, 0, resent.event_id), (1, 0, 1, fresh.event_id)))
+            return self.state.late_resends
+
+        self.assertEqual((resend(3_600_000, 1), resend(0, 0x81)), (0, 0))
+        with self.assertLogs("eventstream", "WARNING"):
+            self.assertEqual(resend(0, 1), 1)
+
     def test_a_new_connection_gets_what_is_unacknowledged_in_order(self) -> None:
         messages = [self.publish(bytes([number])) for number in range(4)]
         self.connect()

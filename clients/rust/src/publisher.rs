@@ -178,6 +178,12 @@ impl Publisher {
     pub fn outstanding(&self) -> usize {
         self.shared.lock().publishing.outstanding()
     }
+
+    /// Returns the number of events that may have been processed twice despite deduplication. These events were resent
+    /// on a new connection, and acknowledged as new more than `dedup.window_ms` after they were first sent.
+    pub fn late_resends(&self) -> u64 {
+        self.shared.lock().publishing.late_resends()
+    }
 }
 
 impl Drop for Publisher {

@@ -1,8 +1,10 @@
-//! The publisher's state machine, which tracks unacknowledged events and pending output. It does no I/O and reads no
-//! clock.
+//! The publisher's state machine, which tracks unacknowledged events and pending output. It does no I/O, and reads the
+//! clock only to detect late resends.
 //!
 //! Invariants: each publication is settled exactly once, by an acknowledgement or an error. Until then, every new
 //! connection resends it in publish order, with the same bytes and therefore the same id.
+
+use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value};
 
@@ -24,6 +26,9 @@ struct Publication {
     settler: Settler,
     /// Byte position of the frame in the current connection's output.
     start: u64,
+    /// The time at which the frame was first queued for sending, or slightly earlier.
+    first_sent_at: Option<Instant>,
+    is_resent: bool,
 }
 
 /// State of one connection.
@@ -32,6 +37,10 @@ struct Connection {
     /// Number of event frames queued so far, which is also the next frame's ordinal.
     frames: u64,
     output: Vec<u8>,
+    /// The time at which the first event in `output` was queued. Sharing it saves a clock read per event.
+    output_since: Option<Instant>,
+    /// The engine's deduplication window, if it has announced one.
+    dedup_window: Option<Duration>,
     /// Number of bytes queued so far.
     position: u64,
     is_writing: bool,
@@ -58,6 +67,7 @@ pub(crate) struct Publishing {
     /// Whether the client has left an unavailable node and is searching for an available one. No events are sent during
     /// the search, because each node would keep its own copy of them.
     is_searching: bool,
+    late_resends: u64,
     connection: Connection,
 }
 
@@ -80,6 +90,11 @@ impl Publishing {
         self.waiting.len()
     }
 
+    /// See [`Publisher::late_resends`](crate::Publisher::late_resends).
+    pub fn late_resends(&self) -> u64 {
+        self.late_resends
+    }
+
     /// Returns whether the handshake has completed on this connection.
     pub fn is_greeted(&self) -> bool {
         self.connection.is_greeted
@@ -96,7 +111,7 @@ impl Publishing {
 
     /// Queues an event's frame for the current connection, or for the next one if there is none.
     pub fn publish(&mut self, id: [u8; 16], frame: Vec<u8>, settler: Settler) {
-        let mut publication = Publication { id, frame, settler, start: 0 };
+        let mut publication = Publication { id, frame, settler, start: 0, first_sent_at: None, is_resent: false };
         if self.connection.is_writing {
             self.connection.send(&mut publication);
         }
@@ -136,7 +151,9 @@ impl Publishing {
         if connection.is_greeted {
             return Ok(()); // This is the response to the announcement.
         }
-        let features = wire::texts(&wire::decode_json(payload)?, "features");
+        let greeting = wire::decode_json(payload)?;
+        let features = wire::texts(&greeting, "features");
+        connection.dedup_window = greeting.get("dedup_window_ms").and_then(Value::as_u64).map(Duration::from_millis);
         let before = connection.output.len();
         if let Some(Secret(token)) = connection.token.take().filter(|_| features.iter().any(|known| known == "auth")) {
             wire::encode_auth(&mut connection.output, &token)?;
@@ -181,6 +198,7 @@ impl Publishing {
     /// Moves the pending output into `buffer`, and keeps the old buffer for reuse.
     pub fn take_output(&mut self, buffer: &mut Vec<u8>) {
         buffer.clear();
+        self.connection.output_since = None;
         std::mem::swap(buffer, &mut self.connection.output);
     }
 
@@ -214,6 +232,14 @@ impl Publishing {
                 let message = format!("unexpected acknowledgement for frame {ordinal}, which did not request one");
                 return Err(Error::Protocol(message));
             };
+            // The engine checks the id before it acks, so the time until the ack is an upper bound.
+            if publication.is_resent
+                && answer.is_ok()
+                && !answer.is_duplicate
+                && let Some((sent_at, window)) = publication.first_sent_at.zip(self.connection.dedup_window)
+            {
+                self.late_resends += u64::from(sent_at.elapsed() >= window);
+            }
             self.settle(publication, Ok(answer));
         }
         Ok(())
@@ -274,6 +300,8 @@ impl Publishing {
 impl Connection {
     fn send(&mut self, publication: &mut Publication) {
         publication.start = self.position;
+        publication.is_resent = publication.first_sent_at.is_some();
+        publication.first_sent_at.get_or_insert(*self.output_since.get_or_insert_with(Instant::now));
         self.frames += 1;
         self.position += publication.frame.len() as u64;
         self.output.extend_from_slice(&publication.frame);

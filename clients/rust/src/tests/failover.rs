@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::fake::{control, delivered, grant, greeting};
+use super::fake::{ack, control, delivered, grant, greeting};
 use crate::error::Failure;
 use crate::heartbeat::Watch;
 use crate::message::{EventIds, Message};
@@ -37,6 +37,21 @@ fn sent_topics(state: &mut Publishing) -> Vec<String> {
     let mut output = Vec::new();
     state.take_output(&mut output);
     Decoder::default().feed(&output).unwrap().into_iter().map(|frame| frame.topic).collect()
+}
+
+#[test]
+fn a_resend_after_the_deduplication_window_is_counted() {
+    let late_resends = |window_ms: u64, is_resent: bool, status: u8| {
+        let (mut state, mut frame) = (Publishing::default(), Vec::new());
+        let id = Message::new("t", "x").encode(&mut frame, &mut EventIds::new(), FLAG_ACK).unwrap();
+        state.publish(id, frame, Receipts::default().issue(id).0);
+        (0..=u8::from(is_resent)).for_each(|_| state.connection_made(None).unwrap());
+        state.receive(&control("$esc/ok", &json!({"version": 1, "dedup_window_ms": window_ms}))).unwrap();
+        state.receive(&ack(&[(status, 0, 0, id)])).unwrap();
+        state.late_resends()
+    };
+    assert_eq!(late_resends(0, true, 1), 1);
+    assert_eq!([late_resends(3_600_000, true, 1), late_resends(0, false, 1), late_resends(0, true, 0x81)], [0; 3]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! A pool with one engine connection per publishing token, shared by all requests that use the token.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -30,6 +31,18 @@ struct PooledPublisher {
     /// requests on it.
     permits: Arc<Semaphore>,
     used: Mutex<Instant>,
+    /// Number of late resends that have been logged.
+    late_resends: AtomicU64,
+}
+
+impl PooledPublisher {
+    fn log_late_resends(&self) {
+        let total = self.publisher.as_ref().map_or(0, Publisher::late_resends);
+        let events = total - self.late_resends.swap(total, Ordering::Relaxed);
+        if events > 0 {
+            tracing::warn!(events, "events were resent after the engine's dedup.window_ms, and may be stored twice");
+        }
+    }
 }
 
 /// Events that have been submitted to the engine.
@@ -95,18 +108,21 @@ impl Publishers {
             publisher: Some(Publisher::connect(&endpoint, options)?),
             permits: Arc::new(Semaphore::new(Limits::OUTSTANDING)),
             used: Mutex::new(Instant::now()),
+            late_resends: AtomicU64::new(0),
         });
         open.insert(token, shared.clone());
         Ok(shared)
     }
 
-    /// Closes connections that have been idle for longer than `IDLE_MAX`.
+    /// Logs late resends, and closes connections that have been idle for longer than `IDLE_MAX`.
     pub fn clean_up(&self) {
         let is_used = |shared: &Arc<PooledPublisher>| {
             let used = *shared.used.lock().unwrap_or_else(PoisonError::into_inner);
             Arc::strong_count(shared) > 1 || used.elapsed() < IDLE_MAX
         };
-        self.lock().retain(|_, shared| is_used(shared));
+        let mut open = self.lock();
+        open.values().for_each(|shared| shared.log_late_resends());
+        open.retain(|_, shared| is_used(shared));
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Option<Token>, Arc<PooledPublisher>>> {

@@ -124,21 +124,31 @@ impl MonitorState {
                 "the engine at {address} is paused or still starting: it accepts connections but does not read \
                  from them. Run `eventstream state get` on that host to check"
             ),
+            Reason::Busy if address.contains(',') => format!(
+                "{address} has yet to {what}: the cluster may be busy, or have no leader. Run `eventstream cluster \
+                 status` on one of its nodes for details"
+            ),
             Reason::Busy => format!(
-                "{address} has yet to {what}: the engine may be busy, or its disk may be full. Run `eventstream \
-                 status` on that host for details"
+                "{address} has yet to {what}: the engine may be busy, its disk may be full, or its cluster may have no \
+                 leader. Run `eventstream status` on that host for details"
             ),
         }
     }
 
-    /// Probes each address in turn, and returns the result for the first reachable engine.
+    /// Probes each address in turn, and returns the result for the most responsive engine.
     fn probe(&self) -> Reason {
-        let mut reasons = self.address.split(',').map(|address| self.probe_address(address.trim())).peekable();
-        let mut last = Reason::Busy;
-        while let Some(reason) = reasons.next_if(|reason| matches!(reason, Reason::NoEngine(_))) {
-            last = reason;
+        if !self.address.contains(',') {
+            return self.probe_address(self.address.trim());
         }
-        reasons.next().unwrap_or(last)
+        let mut causes = Vec::new();
+        for address in self.address.split(',').map(str::trim) {
+            match self.probe_address(address) {
+                Reason::Busy => return Reason::Busy,
+                Reason::Paused => causes.push(format!("{address}: paused, frozen or still starting")),
+                Reason::NoEngine(why) => causes.push(format!("{address}: {why}")),
+            }
+        }
+        Reason::NoEngine(causes.join("; "))
     }
 
     /// Probes an engine by sending a hello on a separate connection.
@@ -206,6 +216,8 @@ mod tests {
         assert_eq!(reason(&address), Reason::Busy);
         answers.join().unwrap();
         assert!(matches!(reason(&address), Reason::NoEngine(_)));
+        let several = reason(&format!("{address}, {address}"));
+        assert!(matches!(&several, Reason::NoEngine(why) if why.matches(&address).count() == 2), "{several:?}");
     }
 
     #[test]

@@ -113,6 +113,11 @@ impl<'o> Sending<'o> {
         match error {
             // These errors only affect this event.
             Error::Usage(_) | Error::PublishRefused { .. } => self.refused(line, &error.to_string()),
+            // The library's message refers to an option that this command does not have.
+            Error::Unreachable(why) => Err(failed(
+                self.waiting.address(),
+                &format!("could not reach the engine: {why}. Check that it is running, and that --address is correct"),
+            )),
             _ => Err(failed(self.waiting.address(), error)),
         }
     }
@@ -147,6 +152,14 @@ impl<'o> Sending<'o> {
             // A failed connection gives every event the same error, so report it only once.
             let error = self.completed(line, outcome).err();
             errors.extend(error.filter(|error| errors.last() != Some(error)));
+        }
+        if let Transport::Tcp { publisher, .. } = &self.transport
+            && let late @ 1.. = publisher.late_resends()
+        {
+            eprintln!(
+                "eventstream: warning: {late} events may have been stored twice, because they were resent after the \
+                 engine's deduplication window; increase dedup.window_ms"
+            );
         }
         let Self { sent, failed, skipped, options, .. } = self;
         if failed > 0 {
