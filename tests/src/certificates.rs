@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use eventstream_client::Tls;
+pub use rcgen::ExtendedKeyUsagePurpose;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
 use tempfile::TempDir;
 
@@ -66,12 +66,17 @@ impl TestCa {
 
     /// Signs a certificate that expires at the end of `year`.
     pub fn sign_until(&self, name: &str, year: i32) -> Signed {
+        self.sign_for(name, year, &[ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth])
+    }
+
+    /// Like `sign_until`, but allows only the given key usages.
+    pub fn sign_for(&self, name: &str, year: i32, usages: &[ExtendedKeyUsagePurpose]) -> Signed {
         let mut params = CertificateParams::new(vec![name.to_owned()]).expect("a name");
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(year, 12, 31);
         params.distinguished_name.push(DnType::CommonName, name);
         params.use_authority_key_identifier_extension = true;
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = usages.to_vec();
         let key = key();
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
         let path = |kind: &str| self.dir.path().join(format!("{name}-{year}.{kind}"));

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use eventstream_tests::certificates::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::{http, ports};
 
@@ -77,6 +78,18 @@ fn nodes_use_new_addresses_after_a_restart_and_new_certificates_after_a_reload()
     fs::write(&certificate, "unfinished").unwrap();
     let (code, text) = outcome(cluster.engine(0).command(&["reload"]));
     assert!(code == Some(2) && text.contains("cluster.tls.cert_file"), "{text}");
+    let other = TestCa::new();
+    let client_only = other.sign_for("127.0.0.1", 2997, &[ClientAuth]);
+    let server_only = other.sign_for("127.0.0.1", 2996, &[ServerAuth]);
+    // The first certificate has the wrong CA. The others have the wrong host or key usage.
+    for signed in [other.sign("127.0.0.1"), other.sign("127.0.0.9"), client_only, server_only] {
+        fs::copy(signed.certificate, &certificate).unwrap();
+        fs::copy(signed.key, &key).unwrap();
+        let (code, text) = outcome(cluster.engine(0).command(&["reload"]));
+        assert!(code == Some(2) && text.contains("other nodes would reject"), "{text}");
+        fs::copy(other.file(), &ca).unwrap();
+    }
+    assert_eq!(expiry(&cluster), before);
     issue(2999);
     (0..2).for_each(|node| drop(cluster.engine(node).ask(&["reload"])));
     assert_eq!(expiry(&cluster) - before, 365 * 86_400);

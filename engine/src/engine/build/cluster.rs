@@ -95,12 +95,17 @@ impl Clustering {
         })?;
         let disk = disk::for_process().map_err(EngineError)?;
         let node = NodeLink::default();
-        let tls = tls::load_peers(&config.cluster.tls, &config.places).map_err(EngineError)?;
+        let own_address = config.cluster.own_address().unwrap_or_default();
+        let certificates = tls::load_peers(&config.cluster.tls, own_address, &config.places).map_err(EngineError)?;
+        // Start anyway, because the node still serves its unreplicated topics, and a reload can fix the certificate.
+        if let Some(rejection) = certificates.as_ref().and_then(|certificates| certificates.rejection.as_ref()) {
+            tracing::warn!(target: LOG_TARGET, "{rejection}");
+        }
         Ok(Some(Self {
             waker: Waker::new().map_err(|error| EngineError(format!("cannot create an eventfd: {error}")))?,
             topics: Topics::new(&config.cluster.topics),
             listener,
-            tls: tls.map(|tls| node.use_tls(tls)),
+            tls: certificates.map(|certificates| node.use_tls((certificates.tls, certificates.expires))),
             node,
             view: ReplicatedView::new(disk, directory.join(NAME), &config.cluster.stream, FIRST_EPOCH),
             pools: None,

@@ -53,7 +53,7 @@ impl ControlPlane {
         if let Some(why) = refused_move(&guarded.config, &config) {
             return Err(ReloadError(why));
         }
-        let files = self.read_files(&config, guarded.tls.is_some()).map_err(ReloadError)?;
+        let files = self.read_files(&config, &guarded).map_err(ReloadError)?;
         if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow {
             // Keep the other settings that affect inputs as they are, because changing them needs a restart.
             let udp = config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
@@ -102,8 +102,10 @@ impl ControlPlane {
         Ok(diff.restart.iter().map(ToString::to_string).collect())
     }
 
-    fn read_files(&self, config: &Config, has_tls: bool) -> Result<Files, String> {
-        let places = &config.places;
+    fn read_files(&self, config: &Config, running: &ControlState) -> Result<Files, String> {
+        let (places, has_tls) = (&config.places, running.tls.is_some());
+        // A new address takes effect only after a restart.
+        let address = running.config.cluster.own_address().unwrap_or_default();
         let read = |is_used: bool, tls: &config::Tls, section| {
             (is_used && tls.is_on()).then(|| Prepared::load(tls, section, places)).transpose()
         };
@@ -111,7 +113,9 @@ impl ControlPlane {
             certificates: read(has_tls, &config.tls, "tls")?,
             admin_certificates: read(self.admin_tls.is_some(), &config.admin.tls, "admin.tls")?,
             cluster_certificates: match &self.cluster {
-                Some(node) if node.has_tls() => load_peers(&config.cluster.tls, places)?,
+                Some(node) if node.has_tls() => load_peers(&config.cluster.tls, address, places)?
+                    .map(|loaded| loaded.rejection.map_or(Ok((loaded.tls, loaded.expires)), Err))
+                    .transpose()?,
                 _ => None,
             },
             users: (self.access.is_some() && config.access.is_on()).then(|| Directory::load(config)).transpose()?,

@@ -5,16 +5,27 @@ use std::time::SystemTime;
 
 use eventstream_cluster::transport::PeerTls;
 use rustls::RootCertStore;
-use rustls::client::ClientConfig;
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::{ClientConfig, WebPkiServerVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ServerConfig, WebPkiClientVerifier};
 use rustls::version::TLS13;
 
 use super::certificates::{certificates, check_time, key, provider};
 use crate::config::{ClusterTls, Places};
 
-/// Loads the cluster's certificate files. Returns the settings and the certificate's expiry time, or `None` if TLS is
-/// not configured. The error names the configuration key and its location, the file, and the problem.
-pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<(PeerTls, SystemTime)>, String> {
+/// The contents of the cluster's certificate files.
+pub struct PeerCertificates {
+    pub tls: PeerTls,
+    pub expires: SystemTime,
+    /// The reason why other nodes with the same CAs would reject this node's certificate.
+    pub rejection: Option<String>,
+}
+
+/// Loads the cluster's certificate files for the node at `address`. Returns `None` if TLS is not configured. The error
+/// names the configuration key and its location, the file, and the problem.
+pub fn load(tls: &ClusterTls, address: &str, places: &Places) -> Result<Option<PeerCertificates>, String> {
     let ClusterTls { cert_file: Some(cert_file), key_file: Some(key_file), ca_file: Some(ca_file) } = tls else {
         return Ok(None);
     };
@@ -32,6 +43,8 @@ pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<(PeerTls, System
     let unusable = |error: rustls::Error| file_error("key_file", key_file, error.to_string());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone().into(), provider()).build();
     let verifier = verifier.map_err(|error| file_error("ca_file", ca_file, error.to_string()))?;
+    let rejection = verify_as_peer(&chain, address, &roots, &*verifier).err();
+    let rejection = rejection.map(|why| file_error("cert_file", cert_file, why));
     let server = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
     let server = server.map_err(unusable)?.with_client_cert_verifier(verifier);
     let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
@@ -40,5 +53,27 @@ pub fn load(tls: &ClusterTls, places: &Places) -> Result<Option<(PeerTls, System
         server.with_single_cert(chain.clone(), own_key()?).map_err(unusable)?,
         client.with_client_auth_cert(chain, own_key()?).map_err(unusable)?,
     );
-    Ok(Some((tls, expires)))
+    Ok(Some(PeerCertificates { tls, expires, rejection }))
+}
+
+/// Verifies a node's certificate chain as the other nodes do, both when they connect to it and when it connects to
+/// them.
+fn verify_as_peer(
+    chain: &[CertificateDer<'static>],
+    address: &str,
+    roots: &RootCertStore,
+    client_verifier: &dyn ClientCertVerifier,
+) -> Result<(), String> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let name = ServerName::try_from(host).map_err(|error| format!("cannot be valid for {host}: {error}"))?;
+    let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone().into(), provider()).build();
+    let server_verifier = server_verifier.map_err(|error| error.to_string())?;
+    let (own, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
+    let verified = server_verifier.verify_server_cert(own, intermediates, &name, &[], now);
+    verified.and_then(|_| client_verifier.verify_client_cert(own, intermediates, now)).map(drop).map_err(|error| {
+        format!(
+            "other nodes would reject this certificate ({error}). It must be signed by a CA in cluster.tls.ca_file, \
+             be valid for {host}, and allow both serverAuth and clientAuth"
+        )
+    })
 }
