@@ -64,6 +64,9 @@ pub struct RangeRead {
     /// The entries as eraftpb.Entry, from `first` up to the first corrupt one.
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub entries: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Descriptions of the entries that are marked as lost, because no node had an intact copy.
+    #[prost(string, repeated, tag = "6")]
+    pub lost: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Newcomer {
@@ -76,7 +79,7 @@ pub struct Newcomer {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeState {
-    /// The node's role: leader, candidate, follower or learner.
+    /// The node's role: leader, candidate, follower, learner or recovering.
     #[prost(string, tag = "1")]
     pub role: ::prost::alloc::string::String,
     /// The response to `program_request`, which sets no other field. Empty if the node does not support the request.

@@ -17,11 +17,11 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, Entry
 use crate::bootstrap::{self, random_number};
 use crate::disk::{Disk as _, FileDisk};
 use crate::format::{IDENTITY_FILE, Identity, State, first_term};
-use crate::log::{Log, LogOptions, OpenError};
+use crate::log::{Archive, Log, LogOptions, OpenError, Unavailable};
 
-/// Log options for recovery, which writes a few small entries, needs no event ids and deletes nothing.
+/// Log options for recovery, which writes a few small entries and deletes nothing.
 const OPTIONS: LogOptions =
-    LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, window_ns: 0, tail_bytes: 0 };
+    LogOptions { segment_bytes: 1 << 20, retention_bytes: u64::MAX, window_ns: u64::MAX, tail_bytes: 0 };
 const NEW_IDENTITY_FILE: &str = "identity.new";
 
 /// An error that prevents a node from being recovered as a new cluster.
@@ -53,6 +53,16 @@ impl<E: Into<OpenError>> From<E> for RecoveryError {
     }
 }
 
+/// Marks the corrupt entries in a survivor's log as lost, because the new cluster will have no other copy of them.
+pub fn mark_corruption_lost(directory: &Path) -> Result<(), RecoveryError> {
+    let mut disk = FileDisk::new(directory)?;
+    let archive = Archive::survey(&disk)?;
+    for extent in archive.extents() {
+        archive.repair_or_mark_lost(&mut disk, extent.number, &mut |_| Err(Unavailable::Everywhere))?;
+    }
+    Ok(())
+}
+
 /// The data directory of a stopped node that is to be recovered.
 pub struct Survivor {
     directory: PathBuf,
@@ -62,13 +72,19 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Opens the directory in the same way as at startup. This does not change the node's membership.
+    /// Opens the directory and reads all its entries. This does not change the node's membership.
     pub fn open(directory: &Path) -> Result<Self, RecoveryError> {
+        Self::open_with_window(directory, OPTIONS.window_ns)
+    }
+
+    /// Like [`open`](Self::open), but reads only the entries that a node with this deduplication window reads at
+    /// startup. It therefore fails if, and only if, the node could not start.
+    pub fn open_with_window(directory: &Path, window_ns: u64) -> Result<Self, RecoveryError> {
         if !directory.try_exists()? {
             return Err(OpenError::NoIdentity.into());
         }
         let (mut disk, reader) = (FileDisk::new(directory)?, Box::new(FileDisk::new(directory)?));
-        let (log, commit) = Log::open(&mut disk, reader, OPTIONS, random_number())?;
+        let (log, commit) = Log::open(&mut disk, reader, LogOptions { window_ns, ..OPTIONS }, random_number())?;
         let mut state = log.state_before_window(commit);
         log.walk(state.tip.index + 1, log.tip().index, |head, payload, _| {
             state.apply(head.kind, payload);

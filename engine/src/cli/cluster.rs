@@ -88,6 +88,10 @@ impl ClusterOptions {
     /// Runs the command, using `ask` to send requests to the engine. Returns false if the cluster is unhealthy, its
     /// logs differ, or it was not recovered.
     pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<bool, String> {
+        let local_trouble = || {
+            let status = ask(&Request::Status, self.config.as_deref()).ok()?;
+            Some(status["cluster"]["trouble"]["message"].as_str()?.to_owned())
+        };
         let ask: Ask<'_> = &|request| ask(&Request::Cluster(request), self.config.as_deref());
         match &self.command {
             ClusterCommand::Status { json: true } => {
@@ -103,6 +107,7 @@ impl ClusterOptions {
                 Ok(seconds) => {
                     let ms = seconds.as_f64().unwrap_or_default() * 1e3;
                     print(&format!("healthy: a majority has logged an entry in {ms:.1} ms\n"))?;
+                    local_trouble().map_or(Ok(()), |trouble| print(&format!("warning: {trouble}\n")))?;
                     Ok(true)
                 }
                 // Fetch the cause from the engine. If the engine is unreachable, the command fails instead.
@@ -209,7 +214,7 @@ fn table(overview: &ClusterOverview) -> String {
         [
             member.node.to_string(),
             member.address.clone(),
-            node.role.clone().unwrap_or_else(|| "unreachable".to_owned()),
+            node.role.as_deref().unwrap_or(if node.is_out_of_service() { "failed" } else { "unreachable" }).to_owned(),
             if member.votes { "yes" } else { "no" }.to_owned(),
             if_reachable(node.term),
             if_reachable(node.last_entry),

@@ -2,8 +2,11 @@
 
 use std::path::Path;
 
+use eventstream_cluster::disk::FileDisk;
 use eventstream_cluster::format::Tip;
-use eventstream_cluster::recovery::{RecoveryError, Survivor};
+use eventstream_cluster::log::{Archive, Corruption};
+use eventstream_cluster::recovery::{RecoveryError, Survivor, mark_corruption_lost};
+use eventstream_cluster::{OpenError, read_identity};
 
 use super::locked;
 use crate::config::Config;
@@ -20,20 +23,37 @@ pub(super) fn recover(config: Option<&Path>, accepts_loss: bool) -> Result<Strin
     };
     let _lock = locked(directory, "cluster recover")?;
     let dir = directory.join(NAME);
-    let text = recover_in(&dir, address, accepts_loss);
+    let text = recover_in(&dir, address, config.dedup.window.as_nanos() as u64, accepts_loss);
     // Fix ownership even after an error, because the engine may run as a different user than this command.
     std::fs::read_dir(&dir).into_iter().flatten().flatten().for_each(|file| keep_owner(&file.path()));
-    text.map_err(|error| format!("{}: {error}", dir.display()))
+    text.map_err(|error| {
+        let advice = match error {
+            RecoveryError::Open(OpenError::Corrupt(_)) => {
+                ", so this node cannot be recovered. Recover another node, or save the events with `eventstream log \
+                 export` and start a new cluster"
+            }
+            _ => "",
+        };
+        format!("{}: {error}{advice}", dir.display())
+    })
 }
 
-fn recover_in(dir: &Path, address: &str, accepts_loss: bool) -> Result<String, RecoveryError> {
-    let survivor = Survivor::open(dir)?;
-    let (node, Tip { index, term, next_offset, .. }) = (survivor.identity().node, survivor.state().tip);
-    let has = format!(
-        "node {node} has the log up to term {term}, entry {index}, which covers the events before offset \
-         {next_offset}"
-    );
+fn recover_in(dir: &Path, address: &str, window_ns: u64, accepts_loss: bool) -> Result<String, RecoveryError> {
+    if !dir.try_exists()? {
+        return Err(OpenError::NoIdentity.into());
+    }
+    let disk = FileDisk::new(dir)?;
+    let node = read_identity(&disk)?.node;
+    let archive = Archive::survey(&disk)?;
+    let corruption = archive.check(&disk, 0..=archive.committed, |_, _| true)?;
+    let open = || Survivor::open_with_window(dir, window_ns);
     if !accepts_loss {
+        // A corrupt log may not open until its corrupt entries are marked as lost.
+        let tip = match archive.tip() {
+            Some(tip) if !corruption.is_empty() => tip,
+            _ => open()?.state().tip,
+        };
+        let has = describe(node, tip, &corruption);
         return Ok(format!(
             "{has}\nNot recovered. Recovery loses all later events, including acknowledged ones. To proceed:\n1. \
              Permanently stop all other nodes. A majority of them would otherwise continue as a second \
@@ -41,10 +61,28 @@ fn recover_in(dir: &Path, address: &str, accepts_loss: bool) -> Result<String, R
              entry.\n3. Run this command on that node with --accept-loss.\n"
         ));
     }
+    if !corruption.is_empty() {
+        mark_corruption_lost(dir)?;
+    }
+    let survivor = open()?;
+    let tip = survivor.state().tip;
+    let (has, next_offset) = (describe(node, tip, &corruption), tip.next_offset);
     let epoch = survivor.recover(address)?.epoch;
     Ok(format!(
         "{has}\nnode {node} is now the only member of a new cluster; epoch {epoch} begins at offset \
          {next_offset}\nStart the engine. Events are stored on only one disk until you add nodes with new ids: \
          eventstream cluster add ID HOST:PORT\n"
     ))
+}
+
+/// Describes how much of the log a node has.
+fn describe(node: u64, Tip { index, term, next_offset, .. }: Tip, corruption: &[Corruption]) -> String {
+    let mut text = format!(
+        "node {node} has the log up to term {term}, entry {index}, which covers the events before offset \
+         {next_offset}"
+    );
+    for part in corruption.iter().filter(|part| !part.entries.is_empty()) {
+        text += &format!("\ncorrupt on this node, and lost in a recovery: {part}");
+    }
+    text
 }

@@ -11,6 +11,11 @@ use crate::replication::{ClusterNodeReport, ClusterOverview, NodeRead, VerifySte
 /// The results of the steps so far, by node.
 #[derive(Default)]
 struct Results {
+    /// The last entry that every node must have.
+    until: u64,
+    /// The reason why the node that runs the command may not know the current members.
+    trouble: Option<String>,
+    lost: Vec<(u64, String)>,
     /// The first and last entry that each node has read intact.
     read: BTreeMap<u64, (u64, u64)>,
     corrupt: BTreeMap<u64, Vec<String>>,
@@ -27,7 +32,8 @@ pub(super) fn verify(
     ask: &dyn Fn(ClusterRequest) -> Result<Value, String>,
 ) -> Result<(String, bool), String> {
     let until = overview.nodes.iter().map(|node| node.applied_entry).max().unwrap_or_default();
-    let (mut results, mut next) = (Results::default(), Some(0));
+    let mut results = Results { until, trouble: overview.trouble.clone(), ..Results::default() };
+    let mut next = Some(0);
     for node in overview.nodes.iter().filter(|node| node.role.is_none()) {
         results.failed.insert(node.member.node, node.member.trouble.clone().unwrap_or_default());
     }
@@ -39,7 +45,8 @@ pub(super) fn verify(
         let step = match ask(ClusterRequest::Verify { nodes: nodes.clone(), from, until }) {
             // The engine is older than this command.
             Err(error) if error.contains("unknown variant") => {
-                VerifyStep { nodes: nodes.iter().map(|node| (*node, NodeRead::Unsupported)).collect(), next: None }
+                let nodes = nodes.iter().map(|node| (*node, NodeRead::Unsupported)).collect();
+                VerifyStep { nodes, ..VerifyStep::default() }
             }
             step => {
                 serde_json::from_value(step?).map_err(|error| format!("invalid response from the engine: {error}"))?
@@ -47,6 +54,7 @@ pub(super) fn verify(
         };
         next = step.next;
         results.add(step.nodes);
+        results.lost.extend(step.lost);
     }
     Ok(results.report(&overview.nodes))
 }
@@ -86,8 +94,15 @@ impl Results {
             } else if let Some(why) = self.failed.get(&id) {
                 format!("was not compared: {why}")
             } else if !self.unsupported.contains(&id) {
-                let read = self.read.get(&id).map(|(first, last)| format!("has read entries {first} to {last} intact"));
-                read.unwrap_or_else(|| "has no entries to read".to_owned())
+                match self.read.get(&id) {
+                    read if read.map_or(node.applied_entry, |(_, last)| *last) < self.until => {
+                        is_equal = false;
+                        let last = read.map_or(node.applied_entry, |(_, last)| *last);
+                        format!("was compared only up to entry {last} of {}: it lags or was removed", self.until)
+                    }
+                    Some((first, last)) => format!("has read entries {first} to {last} intact"),
+                    None => "has no entries to read".to_owned(),
+                }
             } else if remembered.is_some() && node.checksum == remembered {
                 "has a matching checksum in memory; upgrade the node to verify its disk".to_owned()
             } else {
@@ -96,8 +111,15 @@ impl Results {
             };
             text += &format!("node {id} {line}\n");
         }
+        for (id, entry) in &self.lost {
+            text += &format!("node {id} reports a gap in {entry}, because no node had an intact copy\n");
+        }
+        if let Some(trouble) = &self.trouble {
+            is_equal = false;
+            text += &format!("the result is not conclusive; run the command on a healthy member: {trouble}\n");
+        }
         if !self.corrupt.is_empty() {
-            text += "nodes repair corruption by copying from other nodes: run the command again, and check the \
+            text += "nodes repair corruption automatically: run the command again, and check the \
              node's log if the corruption remains\n";
         }
         if let Some(difference) = &self.difference {
@@ -141,6 +163,18 @@ mod tests {
         let (text, is_equal) = report([1; 3], [intact(5), NodeRead::Corrupt(vec!["entry 3".into()]), intact(5)]);
         assert!(!is_equal && text.contains("node 2 is corrupt: entry 3") && !text.contains("differ"), "{text}");
         assert!(!report([1; 3], [intact(5), NodeRead::Failed("no answer".into()), intact(5)]).1);
+    }
+
+    #[test]
+    fn logs_are_not_equal_if_a_node_lags_or_the_command_runs_on_a_removed_node() {
+        let report = |until, trouble: Option<&str>| {
+            let mut results = Results { until, trouble: trouble.map(str::to_owned), ..Results::default() };
+            results.add(vec![(0, intact(5))]);
+            let (text, is_equal) = results.report(&[ClusterNodeReport::default()]);
+            assert_eq!(text.contains("are equal"), is_equal, "{text}");
+            is_equal
+        };
+        assert_eq!([report(7, None), report(8, None), report(7, Some("this node was removed"))], [true, false, false]);
     }
 
     #[test]

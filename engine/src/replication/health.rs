@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use eventstream_cluster::driver::Status;
+use eventstream_cluster::driver::{CATCHING_UP, Status};
 use eventstream_cluster::transport::PeerTls;
 
 use super::link::NodeLink;
@@ -106,7 +106,8 @@ impl NodeLink {
 fn trouble(report: &ClusterReport, waits_for: Option<String>, is_stalled: bool) -> Option<(&'static str, String)> {
     let is_member = report.members.iter().any(|member| member.node == report.node);
     Some(if let Some(failure) = &report.failure {
-        ("failed", format!("this node has stopped replicating: {failure}"))
+        let prefix = if failure == CATCHING_UP { "" } else { "this node has stopped replicating: " };
+        ("failed", format!("{prefix}{failure}"))
     } else if report.role == "waiting" {
         let cause = waits_for.unwrap_or_else(|| "it is starting".to_owned());
         ("waiting", format!("this node is not a member of a cluster yet: {cause}"))

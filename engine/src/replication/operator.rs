@@ -6,7 +6,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use eventstream_cluster::driver::Handle;
+use eventstream_cluster::driver::{Handle, OUT_OF_SERVICE, RECOVERING_ROLE};
 use eventstream_cluster::transport::Objection;
 use eventstream_cluster::transport::wire::operation::What;
 use eventstream_cluster::transport::wire::{Newcomer, NodeState};
@@ -22,6 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// which a single slow write can cause.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(1500);
 
+const RECOVERING: &str = "lost the end of its log, and does not vote until it has caught up with a leader";
+
 /// A cluster member and the state that it reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -29,8 +31,8 @@ pub struct ClusterNodeReport {
     /// The member as seen by the queried node.
     #[serde(flatten)]
     pub member: ClusterMember,
-    /// `leader`, `candidate`, `follower` or `learner`. If the node did not respond, this is absent and the following
-    /// fields are unset.
+    /// `leader`, `candidate`, `follower`, `learner` or `recovering`. If the node did not respond or is out of service,
+    /// this is absent and the following fields are unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
     pub term: u64,
@@ -43,6 +45,13 @@ pub struct ClusterNodeReport {
     /// Checksum of the node's log up to the compared entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checksum: Option<u32>,
+}
+
+impl ClusterNodeReport {
+    /// Returns whether the node responded that it cannot use its log.
+    pub fn is_out_of_service(&self) -> bool {
+        self.member.trouble.as_ref().is_some_and(|trouble| trouble.starts_with(OUT_OF_SERVICE))
+    }
 }
 
 /// The state of all cluster members.
@@ -66,11 +75,15 @@ impl NodeLink {
         let answers = self.get().map(|handle| handle.operator().ask(&ids(&report), None)).unwrap_or_default();
         let nodes = report.members.iter().zip(answers).map(|(member, (_, answer))| node_report(member, answer));
         let nodes: Vec<_> = nodes.collect();
+        let leader = report.leader.or_else(|| report.failure.as_ref().and_then(|_| leader_among(&nodes)));
         let trouble = report.trouble.as_ref().map(|trouble| match trouble.reason.as_str() {
             "no_leader" => explain_missing_leader(&nodes),
+            "failed" if leader.is_none() && !nodes.is_empty() => {
+                format!("{}\n{}", explain_missing_leader(&nodes), trouble.message)
+            }
             _ => trouble.message.clone(),
         });
-        ClusterOverview { leader: report.leader, trouble, compared_entry: None, nodes }
+        ClusterOverview { leader, trouble, compared_entry: None, nodes }
     }
 
     /// Like [`overview`](Self::overview), but also collects each node's checksum of the entries that all nodes have
@@ -176,12 +189,18 @@ impl NodeLink {
         })
     }
 
+    /// Returns the current leader. A node whose log is closed does not take part in raft, so it queries the others.
+    fn find_leader(&self) -> Option<u64> {
+        let report = self.report();
+        report.leader.or_else(|| report.failure.and_then(|_| self.overview().leader))
+    }
+
     /// Sends a request to the current leader, and retries until it is accepted, refused or times out.
     fn ask_leader(&self, what: &What) -> Result<(), Objection> {
         let handle = self.member().map_err(Objection::Refused)?;
         let until = Instant::now() + LEADER_TIMEOUT;
         loop {
-            let refused = match self.report().leader {
+            let refused = match self.find_leader() {
                 Some(leader) => match handle.operator().ask(&[leader], Some(what.clone())).pop() {
                     Some((_, Ok(_))) => return Ok(()),
                     Some((_, Err(Objection::Later(why)))) => format!("node {leader}: {why}"),
@@ -202,6 +221,11 @@ fn ids(report: &ClusterReport) -> Vec<u64> {
     report.members.iter().map(|member| member.node).collect()
 }
 
+fn leader_among(nodes: &[ClusterNodeReport]) -> Option<u64> {
+    let leaders = nodes.iter().filter(|node| node.role.as_deref() == Some("leader"));
+    leaders.max_by_key(|node| node.term).map(|node| node.member.node)
+}
+
 fn message(objection: Objection) -> String {
     let (Objection::Later(why) | Objection::Refused(why)) = objection;
     why
@@ -211,7 +235,10 @@ fn node_report(member: &ClusterMember, answer: Result<NodeState, Objection>) -> 
     let member = member.clone();
     match answer {
         Ok(state) => ClusterNodeReport {
-            member,
+            member: match state.role.as_str() {
+                RECOVERING_ROLE => ClusterMember { trouble: Some(RECOVERING.to_owned()), ..member },
+                _ => member,
+            },
             role: Some(state.role),
             term: state.term,
             last_entry: state.last,
@@ -231,13 +258,12 @@ fn node_report(member: &ClusterMember, answer: Result<NodeState, Objection>) -> 
 /// Explains why there is no leader, based on what this node can observe.
 fn explain_missing_leader(nodes: &[ClusterNodeReport]) -> String {
     let voters = nodes.iter().filter(|node| node.member.votes);
-    let (there, away): (Vec<_>, Vec<_>) = voters.partition(|node| node.role.is_some());
+    let can_vote = |node: &&ClusterNodeReport| node.role.as_ref().is_some_and(|role| role != RECOVERING_ROLE);
+    let (there, away): (Vec<_>, Vec<_>) = voters.partition(can_vote);
     let needed = (there.len() + away.len()) / 2 + 1;
     if there.len() >= needed {
-        return match nodes.iter().find(|node| node.role.as_deref() == Some("leader")) {
-            Some(leader) => {
-                format!("node {} is the leader, but cannot reach this node or has removed it", leader.member.node)
-            }
+        return match leader_among(nodes) {
+            Some(leader) => format!("node {leader} is the leader, but cannot reach this node or has removed it"),
             None => "there is no leader: an election is in progress".to_owned(),
         };
     }
@@ -246,7 +272,7 @@ fn explain_missing_leader(nodes: &[ClusterNodeReport]) -> String {
         .map(|node| format!("node {}: {}", node.member.node, node.member.trouble.as_deref().unwrap_or_default()))
         .collect();
     format!(
-        "there is no leader: {needed} voting nodes are needed, but only {} responded ({})",
+        "there is no leader: {needed} voting nodes are needed, but only {} can vote ({})",
         there.len(),
         away.join("; ")
     )
@@ -267,10 +293,14 @@ mod tests {
     fn without_a_leader_the_missing_nodes_are_named() {
         let one_away = [node(1, None), node(2, Some("connection refused")), node(3, None)];
         assert!(explain_missing_leader(&one_away).contains("election"));
+        let state = NodeState { role: RECOVERING_ROLE.into(), ..NodeState::default() };
+        let recovering = node_report(&one_away[2].member, Ok(state));
+        let text = explain_missing_leader(&[node(1, None), node(2, Some("connection refused")), recovering]);
+        assert!(text.contains("only 1 can vote") && text.contains("node 3: lost the end"), "{text}");
         let two_away = [node(1, None), node(2, Some("connection refused")), node(3, Some("no route"))];
         assert_eq!(
             explain_missing_leader(&two_away),
-            "there is no leader: 2 voting nodes are needed, but only 1 responded (node 2: connection refused; \
+            "there is no leader: 2 voting nodes are needed, but only 1 can vote (node 2: connection refused; \
              node 3: no route)"
         );
     }

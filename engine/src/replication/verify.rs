@@ -5,6 +5,8 @@
 //! - **Thread**: the caller's, which blocks until the nodes respond. Each step covers a bounded number of bytes, so the
 //!   command runs many steps.
 
+use std::time::{Duration, Instant};
+
 use eventstream_cluster::transport::Objection;
 use eventstream_cluster::transport::wire::ReadRange;
 use eventstream_cluster::transport::wire::operation::What;
@@ -12,12 +14,20 @@ use serde::{Deserialize, Serialize};
 
 use super::link::NodeLink;
 
+/// How long the first step waits for followers to apply the last entry, so that normal replication delay is not
+/// reported as lag.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyStep {
     /// The result of each node that took part in this step.
     pub nodes: Vec<(u64, NodeRead)>,
     /// The entry at which the next step begins. `None` after the last one.
     pub next: Option<u64>,
+    /// The entries that no node had intact, each with the node that has marked it as lost.
+    #[serde(default)]
+    pub lost: Vec<(u64, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +50,15 @@ impl NodeLink {
         let operator = self.get().ok_or("this node is not a member of a cluster yet")?.operator();
         let failed = |(Objection::Later(why) | Objection::Refused(why))| NodeRead::Failed(why);
         let (mut step, mut kept) = (VerifyStep::default(), Vec::new());
-        for (node, state) in operator.ask(nodes, None) {
+        let (mut states, begun) = (operator.ask(nodes, None), Instant::now());
+        while from == 0
+            && states.iter().any(|(_, state)| state.as_ref().is_ok_and(|state| state.applied < until))
+            && begun.elapsed() < CATCH_UP_TIMEOUT
+        {
+            std::thread::sleep(POLL_INTERVAL);
+            states = operator.ask(nodes, None);
+        }
+        for (node, state) in states {
             match state {
                 Ok(state) if state.first == 0 => step.nodes.push((node, NodeRead::Unsupported)),
                 Ok(state) => kept.push((node, state.first, state.applied)),
@@ -59,6 +77,7 @@ impl NodeLink {
                 Ok(Some(read)) if read.first != first || read.last < first => continue,
                 Ok(Some(read)) => {
                     last = last.min(read.last);
+                    step.lost.extend(read.lost.into_iter().map(|entry| (node, entry)));
                     match read.corruption.is_empty() {
                         true => NodeRead::Intact { first, last: read.last, checksum: read.checksum },
                         false => NodeRead::Corrupt(read.corruption),

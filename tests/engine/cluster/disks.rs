@@ -4,12 +4,14 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 
 use eventstream::frame::Priority;
+use eventstream_client::{Delivery, Start, Subscriber, Subscription};
 use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::connect;
 use eventstream_tests::mounted::Mounted;
-use eventstream_tests::publisher::DURABLE;
+use eventstream_tests::publisher::{DUPLICATE, DURABLE};
 use eventstream_tests::skipped;
 use serde_json::Value;
 
@@ -72,6 +74,122 @@ fn corruption_is_found_and_repaired_while_nodes_run_and_when_they_start() {
     (1..3).for_each(|node| cluster.start(node));
     cluster.wait_for_all(&ids);
     (0..3).for_each(|node| assert_eq!(cluster.read(node).ids, ids));
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+/// Asserts that a node serves the first 30 offsets, with a gap in place of the event at offset 15.
+fn assert_gap(cluster: &Cluster, node: usize) {
+    let address = format!("127.0.0.1:{}", cluster.engine(node).tcp_port());
+    let subscriber = Subscriber::new(&address, Subscription::new("orders/#").start(Start::Earliest)).unwrap();
+    let offset = |delivery| match delivery {
+        Ok(Delivery::Event(event)) => event.offset,
+        Ok(Delivery::Gap(_)) => None,
+        other => panic!("{other:?}"),
+    };
+    let expected: Vec<_> = (0..30).map(|offset| (offset != 15).then_some(offset)).collect();
+    assert_eq!(subscriber.take(30).map(offset).collect::<Vec<_>>(), expected);
+}
+
+fn publish_three_entries(cluster: &Cluster) {
+    (0..3).for_each(|round| _ = publish(cluster.engine(0), FIRST + 10 * round..FIRST + 10 * round + 10));
+    cluster.wait_for_all(&(0..30).collect::<Vec<_>>());
+}
+
+#[test]
+fn an_event_that_is_corrupt_on_all_nodes_becomes_a_gap_also_on_a_new_node() {
+    let mut cluster = Cluster::of(2);
+    publish_three_entries(&cluster);
+    (0..2).for_each(|node| cluster.kill(node));
+    (0..2).for_each(|node| corrupt(&cluster, node, FIRST + 15));
+    (0..2).for_each(|node| cluster.start(node));
+    cluster.leader();
+    cluster.add();
+    publish(cluster.engine(2), 0..1);
+    cluster.wait_for_all(&(0..31).collect::<Vec<_>>());
+    (0..3).for_each(|node| assert_gap(&cluster, node));
+    let (_, text) = verify(&cluster);
+    assert!(text.contains("node 3 reports a gap") && !text.contains("is corrupt"), "{text}");
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn recover_reports_corruption_and_succeeds_only_if_the_node_can_start() {
+    let mut cluster = Cluster::of(1);
+    publish_three_entries(&cluster);
+    // Close the segment, so that only the replay of the deduplication window reads it at startup.
+    cluster.drain_one(0).assert_balanced();
+    cluster.start(0);
+    publish(cluster.engine(0), 0..1);
+    cluster.drain_one(0).assert_balanced();
+    corrupt(&cluster, 0, FIRST + 15);
+    let recover = |cluster: &Cluster| outcome(cluster.offline(0, &["cluster", "recover", "--accept-loss"]));
+    let (code, text) = recover(&cluster);
+    assert!(code == Some(0) && text.contains("lost in a recovery: offsets 1"), "{text}");
+    cluster.start(0);
+    publish(cluster.engine(0), 1..2);
+    assert_gap(&cluster, 0);
+    cluster.drain_one(0).assert_balanced();
+
+    // An entry without a header cannot be skipped.
+    let (file, position) = find(&cluster, 0, FIRST + 20);
+    file.write_all_at(&[0; 200], position - 200).unwrap();
+    let (code, text) = recover(&cluster);
+    assert!(code == Some(2) && text.contains("cannot be recovered"), "{text}");
+}
+
+#[test]
+fn verify_finds_corrupt_metadata_files_and_the_node_rewrites_them() {
+    let mut cluster = Cluster::of(1);
+    publish(cluster.engine(0), 0..10);
+    for (name, position) in [("identity", 10), ("vote", 10), ("vote", 4106), ("00000000000000000000.index", 60)] {
+        let file = File::options().write(true).open(cluster.directory(0).join("cluster").join(name)).unwrap();
+        file.write_all_at(b"corrupt", position).unwrap();
+    }
+    let (code, text) = verify(&cluster);
+    assert!(code == Some(1) && text.contains("the identity file; the vote file; the oldest index file"), "{text}");
+    cluster.engine(0).wait_until("the repair", |_| verify(&cluster).0 == Some(0));
+    cluster.kill(0);
+    cluster.start(0);
+    assert_eq!(publish(cluster.engine(0), 0..20), 10);
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_full_follower_keeps_forwarding_and_reports_a_healthy_cluster() {
+    let mut cluster = Cluster::of(3);
+    cluster.drain_one(2).assert_balanced();
+    let directory = cluster.directory(2).join("cluster");
+    let _disk = match small_disk_over(directory.clone()) {
+        Ok(disk) => disk,
+        Err(why) => return skipped("a_full_follower_keeps_forwarding_and_reports_a_healthy_cluster", &why),
+    };
+    cluster.start(2);
+    publish(cluster.engine(2), 0..10);
+    cluster.wait_for_all(&(0..10).collect::<Vec<_>>());
+    // The node scans its directory after a disk error. Opening this FIFO blocks the scan, as a slow disk would.
+    let fifo = directory.join("00000000000000009999.index");
+    assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+    fs::write(directory.join("junk"), vec![1; 9 << 20]).unwrap_err();
+    let term = cluster.engine(2).status()["cluster"]["term"].clone();
+    let mut sender = connect(cluster.engine(0).tcp_port());
+    sender.write_all(&frame_with_ack(Priority::Medium, None, "orders/a", &[7; 1000]).repeat(2200)).unwrap();
+    Reader::new(&sender).read(2200);
+    cluster.engine(2).wait_until("a full disk", |status| failure(status).contains("No space left"));
+    let mut sender = connect(cluster.engine(2).tcp_port());
+    sender.write_all(&frame_with_ack(Priority::Medium, Some(10), "orders/a", b".")).unwrap();
+    // A busy machine can cause an election, which the node learns about only after the scan.
+    cluster.engine(2).wait_until("the event to be forwarded", |status| {
+        status["ledger"]["events"]["forwarded"] == 11 || cluster.engine(0).status()["cluster"]["term"] != term
+    });
+    let writer = File::options().read(true).write(true).open(&fifo).unwrap();
+    fs::remove_file(&fifo).unwrap();
+    drop(writer);
+    assert_eq!(Reader::new(&sender).read(1).acks[0].status & !DUPLICATE, DURABLE);
+
+    let (code, text) = outcome(cluster.engine(2).command(&["cluster", "health"]));
+    assert!(code == Some(0) && text.starts_with("healthy") && text.contains("No space left"), "{text}");
+    let table = cluster.engine(0).ask(&["cluster", "status"]);
+    assert!(table.contains(" failed ") && !table.contains("unreachable"), "{table}");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use crate::log::{Archive, Retention};
+use crate::log::{Archive, MetadataFile, Retention};
 
 /// The result of the next attempt to repair a segment. `true` means that the attempt changed nothing and no other node
 /// can help, so a reader may skip any data that is still unreadable.
@@ -20,6 +20,8 @@ pub(super) struct State {
     pub retention: Option<Retention>,
     /// Segments waiting to be checked, keyed by segment number.
     pub suspects: BTreeMap<u64, RepairTicket>,
+    /// Metadata files that the raft thread has yet to rewrite.
+    pub corrupt_files: Vec<MetadataFile>,
     /// Corruption that could not be repaired, by segment number.
     pub unrepaired: BTreeMap<u64, String>,
     /// Offsets for which no node has an intact copy, keyed by segment number.

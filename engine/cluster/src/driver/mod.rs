@@ -21,7 +21,7 @@ mod status;
 mod write_times;
 
 pub use maintenance::{Maintenance, RepairTicket};
-pub use status::{Peer, Status};
+pub use status::{CATCHING_UP, OUT_OF_SERVICE, Peer, RECOVERING_ROLE, Status};
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -305,7 +305,7 @@ fn open_and_run<R: Records + Clone>(
     let ((to_reader, reads), shared, to_raft) = (bounded(READS), maintenance.clone(), to_node.clone());
     // If a queue is full, the response channel is dropped, which the caller sees as an error.
     let operate = Box::new(move |what, answer: oneshot::Sender<Operated>| {
-        let outage = shared.lock().outage.as_ref().map(|(cause, _)| cause.clone());
+        let outage = shared.lock().outage.as_ref().map(|(cause, _)| format!("{OUT_OF_SERVICE}{cause}"));
         match (what, outage) {
             (Some(What::Read(range)), _) => drop(to_reader.try_send((range, answer))),
             (_, Some(cause)) => drop(answer.send(Err(tonic::Status::unavailable(cause)))),

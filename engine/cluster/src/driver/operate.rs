@@ -4,7 +4,7 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::raft_thread::RaftThread;
-use super::{Answer, Proposed};
+use super::{Answer, Proposed, RECOVERING_ROLE};
 use crate::node::{Change, Records, Refused, Stopped};
 use crate::transport::Operated;
 use crate::transport::wire::operation::What;
@@ -56,7 +56,7 @@ impl<R: Records> RaftThread<R> {
     fn state(&self) -> NodeState {
         let (node, applied) = (&self.node, self.node.state().tip);
         NodeState {
-            role: node.role().as_str().into(),
+            role: if node.log().is_catching_up() { RECOVERING_ROLE } else { node.role().as_str() }.into(),
             program_response: bytes::Bytes::new(),
             term: node.term(),
             last: node.log().tip().index,

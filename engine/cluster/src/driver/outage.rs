@@ -67,7 +67,9 @@ impl<R: Records + Clone> Outage<'_, R> {
         let is_flapping = self.opener.opened_at.elapsed() < STABLE_TIME;
         self.opener.pause = if is_flapping { BACKOFF_MAX.min(self.opener.pause * 2) } else { BACKOFF_MIN };
         let (begun, mut logged) = (Instant::now(), String::new());
-        self.peers.follow(&self.status.load().members, None);
+        // Keep forwarding to the same leader, because no heartbeats are read while the directory is scanned.
+        let status = self.status.load_full();
+        self.peers.follow(&status.members, status.leader.filter(|leader| *leader != status.node));
         self.report(cause.to_string(), None);
         while !self.repairer.is_stopping() {
             let attempt = Instant::now();

@@ -151,6 +151,11 @@ impl<R: Records> RaftThread<R> {
         if let Some(retention) = self.repairer.maintenance.lock().retention {
             self.node.set_retention(retention);
         }
+        let corrupt_files = std::mem::take(&mut self.repairer.maintenance.lock().corrupt_files);
+        for file in corrupt_files {
+            tracing::warn!("{file} of the replicated log is corrupt; rewriting it");
+            self.node.restore_file(file);
+        }
         self.node.tick(self.clock.now_ns())?;
         self.collect();
         for node in self.peers.take_unreachable() {

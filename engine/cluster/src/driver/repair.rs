@@ -22,7 +22,7 @@ use tonic::Status;
 use super::Request;
 use super::maintenance::{Maintenance, RepairTicket};
 use crate::disk::FileDisk;
-use crate::log::{Archive, Repairs, Unavailable};
+use crate::log::{Archive, MetadataFile, Repairs, Unavailable};
 use crate::transport::wire::operation::What;
 use crate::transport::wire::{NodeState, RangeRead, ReadRange};
 use crate::transport::{Objection, Operated, Operator};
@@ -134,8 +134,17 @@ impl Repairer {
             }
         }
         for corruption in found {
-            self.maintenance.suspect(corruption.segment);
-            read.corruption.push(corruption.to_string());
+            if corruption.is_lost {
+                read.lost.push(corruption.to_string());
+            } else {
+                self.maintenance.suspect(corruption.segment);
+                read.corruption.push(corruption.to_string());
+            }
+        }
+        if !range.wants_entries && range.first <= archive.first() {
+            let files = MetadataFile::find_corrupt(&FileDisk::new(&self.directory)?)?;
+            read.corruption.extend(files.iter().map(MetadataFile::to_string));
+            self.maintenance.lock().corrupt_files = files;
         }
         Ok(read)
     }
@@ -171,13 +180,18 @@ impl Repairer {
     /// Repairs a segment, and reports the outcome in the log and the status. Returns a result for each corrupt part.
     pub fn repair(&self, archive: &Archive, segment: u64) -> Vec<Result<(), Unavailable>> {
         let repair = || -> io::Result<Repairs> {
-            archive.repair(&mut FileDisk::new(&self.directory)?, segment, &mut |range| self.fetch(archive, range))
+            let mut disk = FileDisk::new(&self.directory)?;
+            archive.repair_or_mark_lost(&mut disk, segment, &mut |range| self.fetch(archive, range))
         };
         let (mut results, mut lost, mut unrepaired) = (Vec::new(), Vec::new(), None);
         match repair() {
             Ok(repairs) => {
                 for (corruption, result) in repairs {
                     match &result {
+                        Ok(()) if corruption.is_lost => tracing::error!(
+                            "no node has an intact copy of {corruption}; subscribers receive a gap notice for the \
+                             corrupt events"
+                        ),
                         Ok(()) => tracing::warn!("repaired corruption in the replicated log: {corruption}"),
                         Err(why) => _ = unrepaired.get_or_insert_with(|| format!("{corruption}: {why}")),
                     }

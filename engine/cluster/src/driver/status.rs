@@ -6,8 +6,14 @@ use crate::format::{Identity, Members, Tip};
 use crate::node::{Node, Records, Role};
 use crate::transport::{PeerStatus, Peers, Transport};
 
-pub(super) const CATCHING_UP: &str = "the replicated log has lost entries that were synced; this node does not vote until it has caught up \
-    with a leader that the other nodes elect";
+/// The [failure](Status::failure) of a node that has lost the end of its log.
+pub const CATCHING_UP: &str = "the end of this node's replicated log is missing or corrupt, so the node does not vote \
+    until it has fetched those entries from a leader. Start all other nodes; if they can never form a majority, run \
+    `eventstream cluster recover`";
+/// The role that such a node reports to operators.
+pub const RECOVERING_ROLE: &str = "recovering";
+/// Prefix of the error with which a node responds to operators while its log is closed.
+pub const OUT_OF_SERVICE: &str = "out of service: ";
 
 /// The state of a node as of its last tick. It is available without a leader or a quorum, and after the node has
 /// stopped.

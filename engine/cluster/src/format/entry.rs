@@ -35,8 +35,10 @@ pub struct Stamp {
 }
 
 impl Stamp {
+    const BYTES: usize = 1 + 4 + 8;
+
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(13);
+        let mut bytes = Vec::with_capacity(Self::BYTES);
         bytes.push(self.kind as u8);
         put_u32(&mut bytes, self.events);
         put_u64(&mut bytes, self.time_ns);
@@ -58,6 +60,11 @@ impl Stamp {
     }
 }
 
+/// Returns the original payload checksum of an entry that [is lost](Head::is_lost). The context holds it.
+pub(crate) fn lost_checksum(entry: &Entry) -> Option<u32> {
+    Fields(entry.context.get(Stamp::BYTES..)?).u32()
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     pub payload_bytes: u32,
@@ -66,6 +73,9 @@ pub struct Head {
     /// The log's tip after this entry.
     pub tip: Tip,
     pub kind: Kind,
+    /// Whether the payload is corrupt on every node, and therefore does not match its checksum. The entry keeps its
+    /// index and offsets, and is replicated as it is. Readers detect the corrupt events by their own checksums.
+    pub is_lost: bool,
     /// The highest index that the writer knew to be committed.
     pub commit: u64,
     /// The last index that was durable on this disk before this entry was written.
@@ -73,13 +83,13 @@ pub struct Head {
 }
 
 impl Head {
-    fn encode(&self, out: &mut Vec<u8>, salt: u32) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>, salt: u32) {
         let start = out.len();
         for number in [0, self.payload_bytes, self.payload_checksum, self.events] {
             put_u32(out, number);
         }
         self.tip.encode(out);
-        out.extend_from_slice(&[self.kind as u8, 0, 0, 0]);
+        out.extend_from_slice(&[self.kind as u8, u8::from(self.is_lost), 0, 0]);
         put_u64(out, self.commit);
         put_u64(out, self.synced);
         let checksum = crc32c::crc32c_append(salt, &out[start + 4..]);
@@ -96,8 +106,10 @@ impl Head {
         let (payload_bytes, payload_checksum, events) = (fields.u32()?, fields.u32()?, fields.u32()?);
         let tip = Tip::decode(&mut fields)?;
         let kind = Kind::from_code(fields.u8()?)?;
-        fields.bytes(3)?;
-        Some(Self { payload_bytes, payload_checksum, events, tip, kind, commit: fields.u64()?, synced: fields.u64()? })
+        let is_lost = fields.u8()? != 0;
+        fields.bytes(2)?;
+        let (commit, synced) = (fields.u64()?, fields.u64()?);
+        Some(Self { payload_bytes, payload_checksum, events, tip, kind, is_lost, commit, synced })
     }
 
     /// Returns the size of the whole entry, in bytes.
@@ -113,7 +125,11 @@ impl Head {
         entry.term = self.tip.term;
         entry.data = payload.to_vec().into();
         // Set the context even if there are no events, because the timestamp is part of the running checksum.
-        entry.context = stamp.encode().into();
+        let mut context = stamp.encode();
+        if self.is_lost {
+            put_u32(&mut context, self.payload_checksum);
+        }
+        entry.context = context.into();
         if self.kind == Kind::Members {
             entry.set_entry_type(EntryType::EntryConfChangeV2);
         }
@@ -128,10 +144,12 @@ pub const fn entry_bytes(payload_bytes: usize) -> usize {
 /// Appends an entry to `out` in the segment format, and returns the new tip.
 pub fn encode_entry(out: &mut Vec<u8>, entry: &Entry, before: &Tip, (commit, synced): (u64, u64), salt: u32) -> Tip {
     let stamp = Stamp::of(entry);
-    let payload_checksum = crc32c::crc32c(&entry.data);
+    let original_checksum = lost_checksum(entry);
+    let payload_checksum = original_checksum.unwrap_or_else(|| crc32c::crc32c(&entry.data));
     let tip = before.after(entry.index, entry.term, &stamp, payload_checksum);
     let payload_bytes = entry.data.len() as u32;
-    let head = Head { payload_bytes, payload_checksum, events: stamp.events, tip, kind: stamp.kind, commit, synced };
+    let (Stamp { kind, events, .. }, is_lost) = (stamp, original_checksum.is_some());
+    let head = Head { payload_bytes, payload_checksum, events, tip, kind, is_lost, commit, synced };
     let start = out.len();
     head.encode(out, salt);
     out.extend_from_slice(&entry.data);

@@ -30,6 +30,7 @@ mod synced;
 mod tip;
 mod vote;
 
+pub(crate) use entry::lost_checksum;
 pub use entry::{HEAD_BYTES, Head, Kind, Stamp, encode_entry, entry_bytes};
 pub use epoch::{FIRST_EPOCH, epoch_of, first_term};
 pub(crate) use fields::{seal, unseal};

@@ -1,7 +1,8 @@
 //! A description of a log's files that any thread can use to check and repair them, whether or not the log is open.
 //!
 //! - **Invariant**: a repair writes only committed entries, and only over corrupt bytes. Committed entries are
-//!   identical on all nodes, so a copy fits exactly in the original position.
+//!   identical on all nodes, so a copy fits exactly in the original position. An entry is marked as lost only if no
+//!   node has an intact copy.
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use super::segment::{Scan, Segment};
 use super::survey::{Strictness, Survey};
 use super::{Extent, Log, OpenError};
 use crate::disk::Disk;
-use crate::format::{HEAD_BYTES, HEADER_BYTES, Head, Members, Tip, encode_entry};
+use crate::format::{HEAD_BYTES, HEADER_BYTES, Head, Kind, Members, Tip, encode_entry};
 
 #[derive(Clone, Debug, Default)]
 pub struct Archive {
@@ -35,6 +36,8 @@ pub struct Corruption {
     /// Indexes of the corrupt entries. Empty if the corruption is in the segment header.
     pub entries: Range<u64>,
     pub offsets: Range<u64>,
+    /// Whether this is an entry that has been [marked as lost](Head::is_lost), and needs no further repair.
+    pub is_lost: bool,
     /// The log's tip before the corrupt entries, if the check could determine it.
     before: Option<Tip>,
 }
@@ -104,6 +107,11 @@ impl Archive {
         self.segments.first().map_or(self.committed + 1, |segment| segment.name.base_index)
     }
 
+    /// Returns the tip after the last entry, or `None` if the log has no entries.
+    pub fn tip(&self) -> Option<Tip> {
+        self.segments.last().map(|segment| segment.last)
+    }
+
     /// Returns the full extent of each segment, oldest first.
     pub fn extents(&self) -> Vec<Extent<'_>> {
         self.segments.iter().map(Segment::extent).collect()
@@ -151,7 +159,7 @@ impl Archive {
         let mut found = Vec::new();
         check_segment(disk, segment, entries, &mut |_, _| true, &mut found)?;
         let mut repairs = Vec::new();
-        for corruption in found {
+        for corruption in found.into_iter().filter(|corruption| !corruption.is_lost) {
             if corruption.bytes.end == 0 {
                 let why = format!("{} is missing; restart the node to restore it", segment.file);
                 return Ok(vec![(corruption, Err(Unavailable::ForNow(why)))]);
@@ -165,6 +173,66 @@ impl Archive {
             repairs.push((corruption, result));
         }
         Ok(repairs)
+    }
+
+    /// Like [`repair`](Self::repair), but marks the entries that no node has intact as lost, so that the log can be
+    /// opened and replicated. These entries are returned as successful repairs with `is_lost` set.
+    pub fn repair_or_mark_lost(&self, disk: &mut dyn Disk, number: u64, fetch: Fetch<'_>) -> io::Result<Repairs> {
+        let mut repairs = Vec::new();
+        loop {
+            let (mut failed, mut has_marked) = (Vec::new(), false);
+            for (corruption, result) in self.repair(disk, number, fetch)? {
+                if result.is_ok() {
+                    repairs.push((corruption, result));
+                } else if result == Err(Unavailable::Everywhere)
+                    && let Some(lost) = self.mark_lost(disk, &corruption)?
+                {
+                    repairs.push((lost, Ok(())));
+                    has_marked = true;
+                } else {
+                    failed.push((corruption, result));
+                }
+            }
+            // Another node may have the entries that follow a lost one.
+            if !has_marked {
+                repairs.append(&mut failed);
+                return Ok(repairs);
+            }
+        }
+    }
+
+    /// Marks the first entry of a corrupt region as lost, and returns it. Returns `None` if its header is corrupt too,
+    /// or if it is a membership change, which no node may skip.
+    fn mark_lost(&self, disk: &mut dyn Disk, corruption: &Corruption) -> io::Result<Option<Corruption>> {
+        let Some(segment) = self.segments.iter().find(|segment| segment.name.number == corruption.segment) else {
+            return Ok(None);
+        };
+        let (file, salt, position) = (&segment.file, segment.name.salt, corruption.bytes.start);
+        let mut bytes = vec![0; HEAD_BYTES];
+        disk.read(file, position, &mut bytes)?;
+        let is_expected = |head: &Head| head.tip.index == corruption.entries.start && head.kind != Kind::Members;
+        let Some(head) = Head::decode(&bytes, salt).filter(is_expected) else { return Ok(None) };
+        let end = position + head.entry_bytes() as u64;
+        // The failed repair may have restored this entry before it reached one that is unavailable.
+        if end > disk.length(file)? || Scan::new(disk, file, salt, position).next()?.is_some() {
+            return Ok(None);
+        }
+        if head.kind == Kind::Position {
+            // A position has no checksum of its own. Make it undecodable, so that the previous one stays in effect.
+            disk.write(file, position + HEAD_BYTES as u64, &vec![u8::MAX; head.payload_bytes as usize])?;
+            disk.sync(file)?;
+        }
+        bytes.clear();
+        Head { is_lost: true, ..head }.encode(&mut bytes, salt);
+        disk.write(file, position, &bytes)?;
+        disk.sync(file)?;
+        Ok(Some(Corruption {
+            bytes: position..end,
+            entries: head.tip.index..head.tip.index + 1,
+            offsets: corruption.offsets.start..head.tip.next_offset,
+            is_lost: true,
+            ..corruption.clone()
+        }))
     }
 
     fn rewrite(
@@ -217,6 +285,7 @@ fn check_segment(
         bytes,
         entries,
         offsets,
+        is_lost: false,
         before,
     };
     let (mark, base) = (segment.mark_before(*entries.start()), segment.name.base_index);
@@ -237,6 +306,11 @@ fn check_segment(
     while next <= *entries.end() {
         let position = scan.position;
         if let Some((head, payload)) = scan.next()?.filter(|(head, _)| head.tip.index == next) {
+            if entries.contains(&next) && head.is_lost {
+                let bytes = position..position + head.entry_bytes() as u64;
+                let lost = corruption(bytes, next..next + 1, offset..head.tip.next_offset, before);
+                found.push(Corruption { is_lost: true, ..lost });
+            }
             if entries.contains(&next) && !each(&head, payload) {
                 return Ok(false);
             }

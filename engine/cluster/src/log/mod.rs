@@ -8,6 +8,7 @@
 
 mod archive;
 mod extents;
+mod metadata;
 mod open;
 mod plan;
 mod segment;
@@ -18,6 +19,7 @@ mod tests;
 
 pub use archive::{Archive, Corruption, Fetch, Repairs, Unavailable};
 pub use extents::Extent;
+pub use metadata::MetadataFile;
 pub use open::{OpenError, create, read_identity};
 pub use plan::Job;
 

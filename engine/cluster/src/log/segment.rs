@@ -100,15 +100,17 @@ impl<'d> Scan<'d> {
         Ok(&self.buffer[from..(from + count).min(self.buffer.len())])
     }
 
-    /// Returns the next entry and its payload, or `None` if there is no intact entry at the current position.
+    /// Returns the next entry and its payload, or `None` if there is no intact entry at the current position. An entry
+    /// that is marked as lost counts as intact.
     pub fn next(&mut self) -> io::Result<Option<(Head, &[u8])>> {
         let salt = self.salt;
         let Some(head) = Head::decode(self.peek(HEAD_BYTES)?, salt) else { return Ok(None) };
         let payload_end = HEAD_BYTES + head.payload_bytes as usize;
         let whole = self.peek(head.entry_bytes())?;
         let is_whole = whole.len() == head.entry_bytes()
-            && crc32c::crc32c(&whole[HEAD_BYTES..payload_end]) == head.payload_checksum
-            && whole[payload_end..].iter().all(|byte| *byte == 0);
+            && (head.is_lost
+                || crc32c::crc32c(&whole[HEAD_BYTES..payload_end]) == head.payload_checksum
+                    && whole[payload_end..].iter().all(|byte| *byte == 0));
         if !is_whole {
             return Ok(None);
         }

@@ -3,7 +3,7 @@
 use raft::eraftpb::Entry;
 
 use super::{Node, Records};
-use crate::format::{Kind, Stamp, decode_change};
+use crate::format::{Kind, Stamp, decode_change, lost_checksum};
 use crate::safeguard::{Safeguard, is_enabled};
 
 impl<R: Records> Node<R> {
@@ -18,7 +18,7 @@ impl<R: Records> Node<R> {
         let Stamp { kind, .. } = Stamp::of(entry);
         self.state.apply(kind, &entry.data);
         self.state.tip = tip;
-        if kind == Kind::Events {
+        if kind == Kind::Events && lost_checksum(entry).is_none() {
             let Self { records, ids, lead, .. } = self;
             records.for_each_id(&entry.data, &mut |id| {
                 if lead.may_commit_id(id, &tip) {

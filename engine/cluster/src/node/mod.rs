@@ -30,7 +30,7 @@ use raft::{Config, RawNode, StateRole};
 use crate::disk::Disk;
 use crate::format::{Identity, State};
 use crate::ids::{CommittedIds, EventId};
-use crate::log::{Job, Log, LogOptions, OpenError, Retention};
+use crate::log::{Job, Log, LogOptions, MetadataFile, OpenError, Retention};
 use crate::safeguard::{Safeguard, is_enabled};
 use lead::Lead;
 
@@ -156,7 +156,7 @@ impl<R: Records> Node<R> {
         let replayed = log.walk(first, commit, |head, payload, _| {
             state.apply(head.kind, payload);
             state.tip = head.tip;
-            if head.events > 0 {
+            if head.events > 0 && !head.is_lost {
                 records.for_each_id(payload, &mut |id| ids.insert(*id, head.tip.time_ns));
             }
             // The log is borrowed during the walk, so these states are recorded afterwards.
@@ -251,6 +251,11 @@ impl<R: Records> Node<R> {
     /// Sets the retention policy, which takes effect at the next tick.
     pub fn set_retention(&mut self, retention: Retention) {
         self.raft.mut_store().set_retention(retention);
+    }
+
+    /// Rewrites a corrupt metadata file from memory, as part of the next job.
+    pub(crate) fn restore_file(&mut self, file: MetadataFile) {
+        self.raft.mut_store().restore_file(file);
     }
 
     /// Applies retention. Log time advances only with new entries, so idle time is added to let segments age.

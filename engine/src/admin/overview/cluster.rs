@@ -1,5 +1,7 @@
 //! Findings about the cluster and its nodes.
 
+use eventstream_cluster::driver::CATCHING_UP;
+
 use super::findings::{Finding, problem, warning};
 use crate::metrics::{ClusterMember, ClusterReport, ClusterTrouble};
 use crate::runtime::clock::unix_now;
@@ -40,6 +42,10 @@ fn unavailable(trouble: &ClusterTrouble) -> Finding {
             let remedy = "Start the other nodes so that this node can repair its log, then run `eventstream cluster \
                  verify`.";
             return problem("The replicated log is corrupt".into(), trouble.message.clone(), remedy);
+        }
+        "failed" if trouble.message == CATCHING_UP => {
+            let remedy = "Start all other nodes, so that they can elect a leader.";
+            return problem("This node has lost the end of its log".into(), trouble.message.clone(), remedy);
         }
         _ => {
             ("This node has stopped replicating", "Fix the cause. If the node does not recover, restart or replace it.")
