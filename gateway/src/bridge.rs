@@ -6,6 +6,7 @@
 //! - **Overload**: if the target is down or slow, its events wait, and the engine stops delivering at `max_in_flight`.
 //!   The keeper requests more time before `ack_wait_ms` expires, so that the engine does not redeliver the events to
 //!   another gateway. The consumer group has no delivery limit, so timeouts and restarts never create dead letters.
+//!   If refused topics use up the limit, the reader continues with the other topics: see [`ReadAhead`].
 //! - **Shutdown**: the reader stops, the writers flush their events if the target accepts them, and the final acks are
 //!   sent.
 
@@ -19,9 +20,10 @@ use eventstream_client::{Delivery, Endpoint, Error, Event, Handle, Subscriber};
 use foldhash::quality::RandomState;
 use tokio::sync::mpsc;
 
+use crate::ahead::{Progress, ReadAhead};
 use crate::config::{self, Config};
 use crate::item::{Item, UniqueTimes};
-use crate::lane::BridgeLane;
+use crate::lane::{BridgeLane, Refused};
 use crate::policy::{Evidence, Outcomes, Policy};
 use crate::status::Status;
 use crate::target::{self, Target};
@@ -33,6 +35,11 @@ const IDLE_POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// Lower bound on a bridge's limit for held payload bytes. It keeps one blocked topic from immediately stalling the
 /// others when batches are small.
 const HELD_BYTES_MIN: usize = 8 << 20;
+/// A bridge stops reading ahead when it holds this multiple of its limits in refused events. Each topic that is refused
+/// adds the events that were read before the refusal.
+const REFUSED_FACTOR_MAX: usize = 8;
+/// Lower bound on that limit for the number of events.
+const REFUSED_COUNT_MIN: usize = 65_536;
 /// Maximum number of ack deadlines that the keeper extends at once, so that the requests fit in the socket buffer.
 const EXTEND_BATCH_MAX: usize = 512;
 
@@ -176,12 +183,20 @@ impl BridgeRunner {
     fn read(&self, subscriber: &mut Subscriber) -> Result<(), String> {
         let stream_of = |subscriber: &Subscriber| subscriber.stream().unwrap_or_else(|| "default".to_owned());
         let (mut current_log, mut stream) = (subscriber.log(), stream_of(subscriber));
-        let (hasher, mut timeout) = (RandomState::default(), BUSY_POLL_TIMEOUT);
-        let mut by_lane = vec![Vec::new(); self.status.lanes.len()];
-        let mut times: Vec<_> = by_lane.iter().map(|_| UniqueTimes::default()).collect();
-        let mut items = Vec::new();
+        let (mut router, mut timeout) = (Router::new(&self.status), BUSY_POLL_TIMEOUT);
+        let (mut ahead, mut events) = (ReadAhead::new(current_log.clone(), stream.clone()), Vec::new());
         while !self.stop.is_requested() {
-            self.wait_for_capacity();
+            let is_reading_ahead = self.read_ahead(&mut ahead, &mut events);
+            events.drain(..).for_each(|event| router.add(event));
+            router.push(current_log.as_deref(), &stream, |items| ahead.track(items))?;
+            if is_reading_ahead {
+                timeout = BUSY_POLL_TIMEOUT;
+            }
+            if self.held_bytes() > self.held_bytes_max() {
+                self.flush();
+                self.stop.wait(BUSY_POLL_TIMEOUT);
+                continue;
+            }
             self.status.lanes.iter().for_each(|lane| lane.forget_stored());
             let mut next = subscriber.next_within(timeout).map_err(|error| error.to_string())?;
             if subscriber.handle().is_subscribed() && subscriber.log() != current_log {
@@ -194,6 +209,7 @@ impl BridgeRunner {
                      is none"
                 );
                 (current_log, stream) = (subscriber.log(), stream_of(subscriber));
+                ahead = ReadAhead::new(current_log.clone(), stream.clone());
             }
             timeout = if next.is_some() { BUSY_POLL_TIMEOUT } else { IDLE_POLL_TIMEOUT };
             // At the in-flight limit, the engine sends nothing until it receives acks, so flush partial batches.
@@ -203,57 +219,107 @@ impl BridgeRunner {
             // Drain all deliveries from the last socket read.
             while let Some(delivery) = next {
                 match delivery {
-                    Delivery::Event(event) => {
-                        by_lane[hasher.hash_one(&event.topic) as usize % self.status.lanes.len()].push(event);
-                    }
+                    Delivery::Event(event) => match ahead.claim(&event) {
+                        Progress::New => router.add(event),
+                        Progress::Held => {}
+                        Progress::Stored => self.status.log_report_error(subscriber.done(&[&event])),
+                        Progress::Rejected(reason) => self.status.log_report_error(subscriber.reject(&event, &reason)),
+                    },
                     Delivery::Gap(gap) => self.note_missed(gap.count),
                     Delivery::Dropped(_) | Delivery::Reconnected { .. } => {}
                 }
                 next = subscriber.next_within(Duration::ZERO).map_err(|error| error.to_string())?;
             }
-            let lanes = self.status.lanes.iter().zip(&mut times).zip(&mut by_lane);
-            for ((lane, times), events) in lanes.filter(|(_, events)| !events.is_empty()) {
-                let log = subscriber
-                    .log()
-                    .ok_or("the engine does not report the identity of its event log: upgrade the engine")?;
-                // Copy the strings, so that the writer threads do not contend on one reference count.
-                let (log, stream) = (Arc::<str>::from(&*log), Arc::<str>::from(&*stream));
-                items.extend(
-                    events.drain(..).map(|event| Arc::new(Item::new(event, log.clone(), stream.clone(), times))),
-                );
-                lane.remove_known(&mut items);
-                self.status.read.fetch_add(items.len() as u64, Ordering::Relaxed);
-                self.status.held_bytes.fetch_add(payload_bytes(&items), Ordering::Relaxed);
-                lane.push(items.drain(..));
-            }
+            router.push(current_log.as_deref(), &stream, |_| {})?;
         }
         Ok(())
+    }
+
+    /// Reads events of other topics while refused events take up most of a limit. Returns whether there may be more.
+    fn read_ahead(&self, ahead: &mut ReadAhead, events: &mut Vec<Event>) -> bool {
+        let refused = Refused::of(&self.status.lanes);
+        let (count, count_max) = (self.status.unsettled() as usize, self.config.in_flight());
+        let (bytes, bytes_max) = (self.held_bytes(), self.held_bytes_max());
+        if !self.config.read_ahead || (2 * refused.count < count_max && 2 * refused.payload_bytes < bytes_max) {
+            ahead.close();
+            return false;
+        }
+        if (!ahead.is_open() && count < count_max && bytes <= bytes_max)
+            || refused.count > REFUSED_COUNT_MIN.max(REFUSED_FACTOR_MAX * count_max)
+            || refused.payload_bytes > REFUSED_FACTOR_MAX * bytes_max
+        {
+            return false;
+        }
+        let capacity = (count_max + refused.count).saturating_sub(count);
+        if capacity == 0 || bytes > bytes_max + refused.payload_bytes {
+            return true;
+        }
+        let read =
+            ahead.open(&self.endpoint, &self.config.filter).and_then(|()| ahead.read(&refused, capacity, events));
+        read.unwrap_or_else(|error| {
+            tracing::warn!(bridge = self.config.name, error, "cannot read past the refused topics; other topics wait");
+            false
+        })
     }
 
     fn note_missed(&self, events: u64) {
         self.status.missed.fetch_add(events, Ordering::Relaxed);
         tracing::warn!(
             bridge = self.config.name,
-            events,
-            "events were deleted from the engine's log before they were read; increase the log's retention"
+            at_most = events,
+            "events were deleted from the engine's log before they were read; the count includes topics outside the \
+             filter; increase the log's retention"
         );
     }
 
-    /// Blocks while too many payload bytes are held. The limit is two batches per lane: one in flight and one being
-    /// filled.
-    fn wait_for_capacity(&self) {
-        let held = &self.status.held_bytes;
-        let most = (2 * self.config.lanes * self.config.batch().bytes).max(HELD_BYTES_MIN) as u64;
-        while held.load(Ordering::Relaxed) > most {
-            self.flush();
-            if self.stop.wait(BUSY_POLL_TIMEOUT) {
-                break;
-            }
-        }
+    fn held_bytes(&self) -> usize {
+        self.status.held_bytes.load(Ordering::Relaxed) as usize
+    }
+
+    /// Returns the limit on held payload bytes, which is two batches per lane: one in flight and one being filled.
+    fn held_bytes_max(&self) -> usize {
+        (2 * self.config.lanes * self.config.batch().bytes).max(HELD_BYTES_MIN)
     }
 
     fn flush(&self) {
         self.status.lanes.iter().for_each(|lane| lane.flush());
+    }
+}
+
+/// Distributes events to the lanes by topic.
+struct Router<'a> {
+    status: &'a Status,
+    hasher: RandomState,
+    by_lane: Vec<(Vec<Event>, UniqueTimes)>,
+    items: Vec<Arc<Item>>,
+}
+
+impl<'a> Router<'a> {
+    fn new(status: &'a Status) -> Self {
+        let by_lane = status.lanes.iter().map(|_| Default::default()).collect();
+        Self { status, hasher: RandomState::default(), by_lane, items: Vec::new() }
+    }
+
+    fn add(&mut self, event: Event) {
+        let lane = self.hasher.hash_one(&event.topic) as usize % self.by_lane.len();
+        self.by_lane[lane].0.push(event);
+    }
+
+    /// Pushes the added events to their lanes, after passing them to `inspect`.
+    fn push(&mut self, log: Option<&str>, stream: &str, mut inspect: impl FnMut(&[Arc<Item>])) -> Result<(), String> {
+        let Self { status, by_lane, items, .. } = self;
+        for (lane, (events, times)) in status.lanes.iter().zip(by_lane).filter(|(_, (events, _))| !events.is_empty()) {
+            let log = log.ok_or("the engine does not report the identity of its event log: upgrade the engine")?;
+            // Copy the strings, so that the writer threads do not contend on one reference count.
+            let (log, stream) = (Arc::<str>::from(log), Arc::<str>::from(stream));
+            items.extend(events.drain(..).map(|event| Arc::new(Item::new(event, log.clone(), stream.clone(), times))));
+            lane.remove_known(items);
+            inspect(items);
+            status.read.fetch_add(items.len() as u64, Ordering::Relaxed);
+            status.held_bytes.fetch_add(payload_bytes(items), Ordering::Relaxed);
+            lane.push(items.drain(..));
+        }
+        Ok(())
     }
 }
 
@@ -268,6 +334,7 @@ fn write(mut policy: Policy<Reporter>, status: &Status, number: usize) {
         policy.deliver(&items, Instant::now());
         status.note(number, policy.hold_reason().as_deref());
         lane.release_settled();
+        lane.set_refused(policy.is_refusing_topics());
     }
 }
 
@@ -282,27 +349,18 @@ impl Outcomes for Reporter {
         items.iter().for_each(|item| item.mark_stored());
         self.status.held_bytes.fetch_sub(payload_bytes(items), Ordering::Relaxed);
         self.status.delivered.fetch_add(items.len() as u64, Ordering::Relaxed);
-        by_log(&self.engine, items).for_each(|(engine, events)| self.log_report_error(engine.done(&events)));
+        by_log(&self.engine, items).for_each(|(engine, events)| self.status.log_report_error(engine.done(&events)));
     }
 
     fn rejected(&self, item: &Item, reason: &str) {
-        item.mark_rejected();
+        item.mark_rejected(reason);
         self.status.held_bytes.fetch_sub(item.event.payload.len() as u64, Ordering::Relaxed);
         self.status.note_rejected(item, reason);
-        self.log_report_error(self.engine.for_log(item.log.clone()).reject(&item.event, reason));
+        self.status.log_report_error(self.engine.for_log(item.log.clone()).reject(&item.event, reason));
     }
 
     fn failed_attempt(&self) {
         self.status.failed_attempts.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-impl Reporter {
-    /// Logs a failure to report an outcome. The engine will redeliver the event.
-    fn log_report_error(&self, result: Result<(), Error>) {
-        if let Err(error) = result {
-            tracing::warn!(bridge = self.status.name, %error, "cannot report an event's outcome to the engine");
-        }
     }
 }
 

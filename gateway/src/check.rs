@@ -6,7 +6,6 @@ use std::io::ErrorKind;
 use crate::config::{Config, NamedFile, ServeConfig, TlsFiles};
 use crate::target;
 
-#[derive(Default)]
 pub struct Findings {
     /// Problems that `--strict` turns into errors.
     pub warnings: Vec<String>,
@@ -15,7 +14,7 @@ pub struct Findings {
 
 impl Findings {
     pub fn of_bridges(config: &Config) -> Self {
-        let mut findings = Self { warnings: config.warnings(), errors: Vec::new() };
+        let mut findings = Self { warnings: config.warnings(), errors: config.mistakes() };
         findings.check_address(config.engine.address());
         let (token_file, tls) = config.engine.credentials();
         if findings.has_files("engine", token_file.map(|path| ("token_file", path))) {
@@ -35,7 +34,7 @@ impl Findings {
     }
 
     pub fn of_serve(config: &ServeConfig) -> Self {
-        let mut findings = Self::default();
+        let mut findings = Self { warnings: config.yaml_warnings.clone(), errors: config.mistakes() };
         findings.check_address(&config.engine.address);
         findings.check("engine", config.engine.tls.as_ref().map(TlsFiles::check_server_name).transpose());
         match config.check_files() {

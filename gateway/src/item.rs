@@ -1,7 +1,7 @@
 //! A delivered event with its globally unique key.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use eventstream_client::Event;
 
@@ -15,7 +15,8 @@ pub struct Item {
     /// The timestamp assigned by [`UniqueTimes`].
     pub unique_time_ns: u64,
     is_stored: AtomicBool,
-    is_rejected: AtomicBool,
+    /// The reason why the target rejected the event.
+    rejection: OnceLock<Box<str>>,
     was_seen_by_keeper: AtomicBool,
 }
 
@@ -44,8 +45,8 @@ impl UniqueTimes {
 
 impl Item {
     pub fn new(event: Event, log: Arc<str>, stream: Arc<str>, times: &mut UniqueTimes) -> Self {
-        let [is_stored, is_rejected, was_seen_by_keeper] = Default::default();
-        Self { unique_time_ns: times.of(&event), event, log, stream, is_stored, is_rejected, was_seen_by_keeper }
+        let (is_stored, rejection, was_seen_by_keeper) = Default::default();
+        Self { unique_time_ns: times.of(&event), event, log, stream, is_stored, rejection, was_seen_by_keeper }
     }
 
     /// Returns the epoch and offset, which order the events of a stream.
@@ -69,12 +70,16 @@ impl Item {
         self.is_stored.store(true, Ordering::Relaxed);
     }
 
-    pub fn mark_rejected(&self) {
-        self.is_rejected.store(true, Ordering::Relaxed);
+    pub fn mark_rejected(&self, reason: &str) {
+        self.rejection.get_or_init(|| reason.into());
+    }
+
+    pub fn rejection(&self) -> Option<&str> {
+        self.rejection.get().map(|reason| &**reason)
     }
 
     pub fn is_rejected(&self) -> bool {
-        self.is_rejected.load(Ordering::Relaxed)
+        self.rejection().is_some()
     }
 
     pub fn is_settled(&self) -> bool {

@@ -27,6 +27,32 @@ pub struct Batch {
     pub wait: Duration,
 }
 
+/// The events that a bridge holds because the target refuses them, although it may accept other topics.
+#[derive(Default)]
+pub struct Refused {
+    pub count: usize,
+    pub payload_bytes: usize,
+    /// The topics of these events, with one set per lane.
+    topics: Vec<Arc<HashSet<String>>>,
+}
+
+impl Refused {
+    pub fn of(lanes: &[Arc<BridgeLane>]) -> Self {
+        let mut all = Self::default();
+        for lane in lanes {
+            let refused = &lane.lock().refused;
+            all.count += refused.count;
+            all.payload_bytes += refused.payload_bytes;
+            all.topics.extend_from_slice(&refused.topics);
+        }
+        all
+    }
+
+    pub fn has_topic(&self, topic: &str) -> bool {
+        self.topics.iter().any(|topics| topics.contains(topic))
+    }
+}
+
 pub struct BridgeLane {
     batch: Batch,
     state: Mutex<State>,
@@ -44,6 +70,7 @@ struct State {
     just_stored: Vec<(Arc<str>, (u32, u64))>,
     /// The highest position pushed so far for each log. Events beyond it cannot be redeliveries.
     newest: HashMap<Arc<str>, Option<(u32, u64)>>,
+    refused: Refused,
     /// Whether the next batch should be sent without waiting for it to fill up.
     is_flush_requested: bool,
     is_closed: bool,
@@ -140,6 +167,20 @@ impl BridgeLane {
         });
     }
 
+    /// Records whether the events that remain after [`release_settled`](Self::release_settled) count as [`Refused`].
+    pub fn set_refused(&self, are_refused: bool) {
+        let State { taken, refused, .. } = &mut *self.lock();
+        *refused = Refused::default();
+        if are_refused {
+            let topics: HashSet<&String> = taken.iter().map(|item| &item.event.topic).collect();
+            *refused = Refused {
+                count: taken.len(),
+                payload_bytes: taken.iter().map(|item| item.event.payload.len()).sum(),
+                topics: vec![Arc::new(topics.into_iter().cloned().collect())],
+            };
+        }
+    }
+
     /// Returns the unsettled events that were already held at the previous call.
     pub fn held_long(&self) -> Vec<Arc<Item>> {
         let state = self.lock();
@@ -227,7 +268,7 @@ mod tests {
         assert_eq!(offer(&[0, 1, 2, 3, 3]), [0, 1, 2, 3]);
         let batch = lane.next_batch(None).unwrap();
         batch[0].mark_stored();
-        batch[1].mark_rejected();
+        batch[1].mark_rejected("bad");
         lane.release_settled();
         assert_eq!(offer(&[0, 1, 2, 3, 4]), [1, 4]);
     }

@@ -16,6 +16,7 @@
 //! target    the destinations: PostgreSQL, Kafka, NATS and HTTP
 //! lane      the queue between the reader thread and a writer thread
 //! policy    failure handling
+//! ahead     reads past the events of refused topics
 //! status    the metrics and readiness endpoint
 //! bridge    reads events, writes them to the target, and acks them
 //! serve     the HTTP, WebSocket and gRPC server
@@ -26,6 +27,7 @@
 //! target has refused that particular event. All other events wait, and are redelivered if the gateway exits.
 #![forbid(unsafe_code)]
 
+mod ahead;
 mod bridge;
 mod check;
 mod config;
@@ -150,7 +152,7 @@ fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     if check.check_config {
         return report(path, Findings::of_bridges(&config), check, &format!("valid, {} bridges", config.bridges.len()));
     }
-    config.warnings().iter().for_each(|warning| print_warning(path, warning));
+    config.warnings().iter().chain(&config.mistakes()).for_each(|warning| print_warning(path, warning));
     start_log(&config.log);
     run(path, config).map_err(|error| (FAILED, error))
 }
@@ -161,6 +163,7 @@ fn serve(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     if check.check_config {
         return report(path, Findings::of_serve(&config), check, "valid");
     }
+    config.yaml_warnings.iter().chain(&config.mistakes()).for_each(|warning| print_warning(path, warning));
     start_log(&config.log);
     let runtime = tokio::runtime::Runtime::new().map_err(|error| (FAILED, format!("cannot start threads: {error}")))?;
     let served = runtime.block_on(async { serve::run(path, config, signalled()?).await });

@@ -10,7 +10,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
-use eventstream_client::Handle;
+use eventstream_client::{Error, Handle};
 use eventstream_text::prometheus::Family;
 use tokio::net::TcpListener;
 
@@ -42,7 +42,8 @@ pub struct Status {
     pub held_bytes: AtomicU64,
     /// Number of batches that had to be retried.
     pub failed_attempts: AtomicU64,
-    /// Number of events that were deleted from the engine's log before they were read.
+    /// Number of events that were deleted from the engine's log before they were read. It includes topics
+    /// outside the filter, because the topic of a deleted event is unknown.
     pub missed: AtomicU64,
     pub lanes: Vec<Arc<BridgeLane>>,
     /// The subscription's handle, set once the engine has accepted it.
@@ -116,6 +117,13 @@ impl Status {
         }
     }
 
+    /// Logs a failure to report an outcome. The engine will redeliver the event.
+    pub fn log_report_error(&self, result: Result<(), Error>) {
+        if let Err(error) = result {
+            tracing::warn!(bridge = self.name, %error, "cannot report an event's outcome to the engine");
+        }
+    }
+
     fn is_subscribed(&self) -> bool {
         self.subscription.get().is_some_and(Handle::is_subscribed)
     }
@@ -172,7 +180,7 @@ fn metrics(statuses: &[Arc<Status>]) -> String {
         (
             "events_missed_total",
             "counter",
-            "Events that were deleted from the engine's log before they were read.",
+            "Upper bound on the events deleted from the engine's log before they were read; includes other topics.",
             |s| s.missed.load(Ordering::Relaxed),
         ),
         ("failed_attempts_total", "counter", "Batches that had to be retried.", |s| {

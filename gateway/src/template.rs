@@ -54,6 +54,12 @@ impl Template {
         }
     }
 
+    /// Returns whether the literal text has a leading, trailing or doubled separator.
+    pub fn has_empty_level(&self) -> bool {
+        let text = self.0.iter().map(|part| if let Part::Text(text) = part { text.as_str() } else { "x" });
+        text.collect::<String>().split(['.', '/']).any(str::is_empty)
+    }
+
     /// Returns the literal text before the first placeholder.
     fn prefix(&self) -> &str {
         match self.0.first() {

@@ -53,11 +53,15 @@ impl Gateway {
 
     /// Like [`start`](Self::start), with extra keys for the `engine` and `listen` sections.
     pub fn start_with(engine: &Engine, engine_keys: &str, listen_keys: &str, config: &str) -> Self {
+        Self::start_at(&format!("127.0.0.1:{}", engine.tcp_port()), engine_keys, listen_keys, config)
+    }
+
+    /// Like [`start_with`](Self::start_with), for these engine addresses.
+    pub fn start_at(addresses: &str, engine_keys: &str, listen_keys: &str, config: &str) -> Self {
         let dir = TempDir::new().unwrap();
         let file = dir.path().join("serve.yaml");
-        let port = engine.tcp_port();
         let text = format!(
-            "engine: {{address: '127.0.0.1:{port}'{engine_keys}}}\nlisten: {{address: '127.0.0.1:0'{listen_keys}}}\n{config}\n"
+            "engine: {{address: '{addresses}'{engine_keys}}}\nlisten: {{address: '127.0.0.1:0'{listen_keys}}}\n{config}\n"
         );
         std::fs::write(&file, text).unwrap();
         let mut command = child_command(binaries::gateway());

@@ -130,6 +130,19 @@ class Positions(unittest.TestCase):
             self.state.done(list(self.state.items))
             self.state.items.clear()
 
+    def test_an_outcome_applies_only_to_the_log_of_its_event(self) -> None:
+        self.state = Subscribing(Request("#", group="billing"))
+        events = []
+        for log in "ab":
+            hello = fake.control("$esc/ok", version=1, features=["reject", "working"], log=log)
+            self.reconnect(hello, fake.control("$esc/ok", sub=1), fake.delivered(0))
+            events.append(self.state.items.pop())
+        for event, frame_count in zip(events, (0, 3)):
+            self.state.working([event])
+            self.state.reject(event, "late")
+            self.state.done([event])
+            self.assertEqual(len(wire.Decoder().feed(self.state.take_output())), frame_count)
+
     def test_a_position_is_sent_only_to_nodes_that_have_its_stream(self) -> None:
         self.state = Subscribing(Request("#", start="earliest"))
         local = bytearray(fake.delivered(2))

@@ -88,14 +88,19 @@ impl Heartbeats {
         self.watch == Watch::SeveralAddresses && self.received == 0 && self.are_expected != Some(false)
     }
 
-    /// Returns an error message if the connection has been idle for too long.
-    pub fn timed_out(&self, silence: Duration) -> Option<String> {
-        let limit = match self.watch {
+    /// Returns how long the connection may be idle, or `None` if the engine does not send heartbeats.
+    pub fn idle_timeout(&self) -> Option<Duration> {
+        Some(match self.watch {
             _ if self.is_probing() => ATTEMPT_TIMEOUT,
             _ if self.received == 0 => return None,
             Watch::SeveralAddresses => FAILOVER_TIMEOUT,
             Watch::OneAddress | Watch::Off => SINGLE_TIMEOUT,
-        };
+        })
+    }
+
+    /// Returns an error message if the connection has been idle for too long.
+    pub fn timed_out(&self, silence: Duration) -> Option<String> {
+        let limit = self.idle_timeout()?;
         (silence >= limit).then(|| format!("the engine has sent nothing for {} s", limit.as_secs()))
     }
 }

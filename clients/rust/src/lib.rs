@@ -33,6 +33,7 @@
 //! publishing   the publisher's state machine (no I/O)
 //! subscription subscription options
 //! done         recently acked events, for filtering redeliveries
+//! logs         the log that each event came from
 //! positions    the resume position in each stream
 //! subscribing  the subscriber's state machine (no I/O)
 //! session      a subscription for callers that manage their own sockets
@@ -47,6 +48,7 @@ mod done;
 mod endpoint;
 mod error;
 mod heartbeat;
+mod logs;
 mod message;
 mod ordinals;
 mod positions;

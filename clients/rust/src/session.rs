@@ -1,9 +1,11 @@
 //! A single-connection subscription for callers that manage their own sockets.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::endpoint::Secret;
 use crate::error::{Error, Failure};
+use crate::heartbeat::Watch;
 use crate::subscribing::Subscribing;
 use crate::subscription::Subscription;
 use crate::types::Delivery;
@@ -19,7 +21,22 @@ pub struct Session(Subscribing);
 impl Session {
     /// Creates a session. The token is sent if the engine requires authentication.
     pub fn new(subscription: Subscription, token: Option<&str>) -> Result<Self, Error> {
-        let mut state = Subscribing::new(subscription)?;
+        Self::start(subscription, token, Watch::Off)
+    }
+
+    /// Creates a session that requests heartbeats. Close its connection if nothing arrives within
+    /// [`idle_timeout`](Self::idle_timeout). If there is another node to try, set `can_fail_over`: the timeout is then
+    /// shorter, and the session also fails if the node cannot serve its replicated topics.
+    pub fn with_heartbeats(
+        subscription: Subscription,
+        token: Option<&str>,
+        can_fail_over: bool,
+    ) -> Result<Self, Error> {
+        Self::start(subscription, token, if can_fail_over { Watch::SeveralAddresses } else { Watch::OneAddress })
+    }
+
+    fn start(subscription: Subscription, token: Option<&str>, watch: Watch) -> Result<Self, Error> {
+        let mut state = Subscribing::new(subscription)?.with_watch(watch);
         state.connection_made(token.map(|token| Secret(token.to_owned())))?;
         Ok(Self(state))
     }
@@ -50,6 +67,16 @@ impl Session {
     /// Returns the stream that a durable or group subscription reads, if the engine reported it.
     pub fn stream(&self) -> Option<&str> {
         self.0.streams().0.as_deref()
+    }
+
+    /// Returns the streams that contain topics matching the filter, but are not read by this subscription.
+    pub fn left_out(&self) -> &[String] {
+        &self.0.streams().1
+    }
+
+    /// Returns how long the engine may send nothing before it counts as dead, or `None` if there is no limit yet.
+    pub fn idle_timeout(&self) -> Option<Duration> {
+        self.0.heartbeats().idle_timeout()
     }
 
     /// Returns the identity of the engine's event log, if it has one.

@@ -168,8 +168,7 @@ impl Subscriber {
         self.handle.lock().state.streams().0.clone()
     }
 
-    /// Returns the streams that contain topics matching the filter, but are not read by this durable or group
-    /// subscription.
+    /// Returns the streams that contain topics matching the filter, but are not read by this subscription.
     pub fn left_out(&self) -> Vec<String> {
         self.handle.lock().state.streams().1.clone()
     }
@@ -315,8 +314,8 @@ impl Handle {
     /// Returns a handle for events from `log`, the value of [`Subscriber::log`] when they were delivered.
     ///
     /// The handle's `done`, `reject` and `working` methods do nothing while the subscription is reading a different
-    /// log, where the same offsets refer to different events. Use it if you hold on to events while receiving more,
-    /// because a reconnect can reach another node or a replaced data directory.
+    /// log, where the same offsets refer to different events. Events that the subscriber delivered are protected in
+    /// this way with any handle, so you need this only for events that you construct yourself.
     pub fn for_log(&self, log: Arc<str>) -> Self {
         Self { inner: self.inner.clone(), log: Some(log) }
     }

@@ -22,6 +22,7 @@ use crate::done::{DoneEvents, Name};
 use crate::endpoint::Secret;
 use crate::error::{Error, Failure};
 use crate::heartbeat::{self, Heartbeats, UNAVAILABLE, Watch};
+use crate::logs::Logs;
 use crate::positions::Positions;
 use crate::subscription::{PositionOwner, SUB, Start, Subscription};
 use crate::types::{Delivery, Event, Gap};
@@ -82,7 +83,7 @@ pub(crate) struct Subscribing {
     /// The identity of the engine's event log.
     log: Option<Arc<str>>,
     /// The log of the last accepted subscription. The positions in `done` and `rejected` refer to this log.
-    granted_log: Option<Arc<str>>,
+    granted_log: Logs,
     was_granted: bool,
     connection: Connection,
 }
@@ -99,7 +100,7 @@ impl Subscribing {
             rejected: VecDeque::new(),
             streams: (None, Vec::new()),
             log: None,
-            granted_log: None,
+            granted_log: Logs::default(),
             was_granted: false,
             connection: Connection::default(),
         })
@@ -132,7 +133,7 @@ impl Subscribing {
 
     /// Whether positions in `log` are valid for this subscription.
     pub fn reads(&self, log: &str) -> bool {
-        self.granted_log.as_deref() == Some(log)
+        self.granted_log.current() == Some(log)
     }
 
     /// Resets the state for a new connection and queues the greeting.
@@ -208,7 +209,7 @@ impl Subscribing {
     /// Acks events.
     pub fn done(&mut self, events: &[&Event]) -> Result<(), Error> {
         let (offsets, in_flight_max) = (self.offsets(events)?, self.in_flight_max());
-        for (event, offset) in events.iter().zip(&offsets) {
+        for (event, offset) in events.iter().filter(|event| self.granted_log.has(event)).zip(&offsets) {
             self.done.add(event, *offset, in_flight_max);
         }
         if self.connection.is_granted {
@@ -222,12 +223,14 @@ impl Subscribing {
         self.request.max_in_flight.unwrap_or(MAX_IN_FLIGHT) as usize
     }
 
+    /// Returns the offsets of the events, except for those from another log.
     fn offsets(&self, events: &[&Event]) -> Result<Vec<u64>, Error> {
         if !self.request.is_kept_by_engine() {
             let message = "only events of durable and group subscriptions can be acknowledged";
             return Err(Error::Usage(message.into()));
         }
-        let offsets: Option<Vec<u64>> = events.iter().map(|event| event.offset).collect();
+        let offsets: Option<Vec<u64>> =
+            events.iter().filter(|event| self.granted_log.has(event)).map(|event| event.offset).collect();
         offsets.ok_or_else(|| Error::Usage("only logged events can be acknowledged".into()))
     }
 
@@ -322,6 +325,7 @@ impl Subscribing {
                     return wire::encode_reject(&mut self.connection.output, SUB, offset, &reason);
                 }
                 self.connection.unacked_count += 1;
+                self.granted_log.tag(&mut event);
             }
             if self.request.is_logged() && !self.positions.advance(&mut event, offset) {
                 return Ok(());
@@ -379,16 +383,15 @@ impl Subscribing {
         if self.connection.is_granted {
             return Err(Error::Protocol("unexpected response from the engine".into()));
         }
-        if let Some(stream) = payload.get("stream").and_then(Value::as_str) {
-            self.streams = (Some(stream.to_owned()), wire::texts(payload, "left_out"));
-        }
+        let stream = payload.get("stream").and_then(Value::as_str).map(str::to_owned);
+        self.streams = (stream, wire::texts(payload, "left_out"));
         if let Some(log) = payload.get("log").and_then(Value::as_str) {
             // For a replicated stream, every node reports the same log identity.
             self.log = Some(log.into());
         }
-        if self.granted_log != self.log {
+        if self.granted_log.switch_to(&self.log) {
             // The same positions refer to different events in another log.
-            (self.granted_log, self.done) = (self.log.clone(), DoneEvents::default());
+            self.done = DoneEvents::default();
             self.rejected.clear();
         }
         let is_live =

@@ -56,6 +56,8 @@ pub struct Event {
     /// Time at which the engine received the event, in nanoseconds. The engine reads its clock once per batch, so the
     /// value is slightly early for the last events in a batch.
     pub received_time_ns: u64,
+    /// The subscription's number. On a durable or group subscription, it changes when a reconnect reaches another log,
+    /// so that a late ack cannot apply to a different event.
     pub sub: u32,
 }
 

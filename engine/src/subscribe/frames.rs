@@ -115,8 +115,14 @@ pub fn ok(out: &mut Vec<u8>, sub: u32) {
 }
 
 /// Appends the response that accepts a non-durable subscription. `replicated` is whether all its topics are in the
-/// cluster's stream.
-pub fn subscribed(out: &mut Vec<u8>, sub: u32, replicated: bool, streams: &[super::resume::StreamStart]) {
+/// cluster's stream. `only` describes the stream of a subscription that reads just one.
+pub fn subscribed(
+    out: &mut Vec<u8>,
+    sub: u32,
+    replicated: bool,
+    streams: &[super::resume::StreamStart],
+    only: Option<&super::durable::Joined>,
+) {
     #[derive(Serialize)]
     struct Subscribed<'a> {
         sub: u32,
@@ -124,8 +130,13 @@ pub fn subscribed(out: &mut Vec<u8>, sub: u32, replicated: bool, streams: &[supe
         replicated: bool,
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
         streams: &'a [super::resume::StreamStart],
+        #[serde(skip_serializing_if = "<[String]>::is_empty")]
+        left_out: &'a [String],
+        #[serde(skip_serializing_if = "Option::is_none")]
+        log: Option<&'a str>,
     }
-    control(out, control::OK.as_bytes(), &Subscribed { sub, replicated, streams });
+    let (left_out, log) = only.map_or((&[][..], None), |only| (&only.left_out[..], only.log.as_deref()));
+    control(out, control::OK.as_bytes(), &Subscribed { sub, replicated, streams, left_out, log });
 }
 
 /// Appends the response that accepts a durable subscription or group member. It names the stream that is read, and any

@@ -104,7 +104,8 @@ pub fn is_replicated(streams: &Streams, asked: &Subscribe) -> bool {
     streams.find(name).is_some_and(|index| streams.is_replicated(index))
 }
 
-fn only_stream(asked: &Subscribe) -> Option<&str> {
+/// Returns the stream that a subscription is restricted to, if any.
+pub fn only_stream(asked: &Subscribe) -> Option<&str> {
     match &asked.from {
         StartFrom::At { stream, .. } => Some(stream),
         _ => asked.stream.as_deref(),

@@ -3,6 +3,7 @@
 mod database;
 mod files;
 mod log;
+mod mistakes;
 mod serve;
 mod target;
 mod tls;
@@ -42,6 +43,8 @@ pub struct Config {
     #[serde(default)]
     pub log: Log,
     pub bridges: Vec<Bridge>,
+    #[serde(skip)]
+    yaml_warnings: Vec<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -65,7 +68,7 @@ pub struct Status {
 pub struct Bridge {
     /// The name used in log messages and metrics. It is also the default consumer group name.
     pub name: String,
-    filter: String,
+    pub filter: String,
     group: Option<String>,
     /// The event log stream to read. Defaults to the stream that stores the filter's topics.
     stream: Option<String>,
@@ -85,6 +88,9 @@ pub struct Bridge {
     /// Maximum percentage of events that may become dead letters. If the target rejects more, they are held instead.
     #[serde(default = "default_max_rejected_percent")]
     pub max_rejected_percent: usize,
+    /// Whether to continue with the other topics when refused topics fill `max_in_flight`.
+    #[serde(default = "default_read_ahead")]
+    pub read_ahead: bool,
     pub target: Target,
 }
 
@@ -116,6 +122,10 @@ const fn default_lanes() -> usize {
 
 const fn default_max_rejected_percent() -> usize {
     90
+}
+
+const fn default_read_ahead() -> bool {
+    true
 }
 
 const fn default_ack_wait_ms() -> u32 {
@@ -216,11 +226,10 @@ fn load<T>(path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, 
     parse(&text).map_err(in_file)
 }
 
-/// Deserializes YAML with units and environment variables. Warnings go to standard error, because the log is not set up yet.
-fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+/// Deserializes YAML with units and environment variables. Returns the value and any warnings.
+fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<(T, Vec<String>), String> {
     let (value, warnings) = yaml::deserialize(text, &yaml::environment).map_err(|error| error.to_string())?;
-    warnings.iter().for_each(|warning| eprintln!("eventstream-gateway: warning: {warning}"));
-    Ok(value)
+    Ok((value, warnings.iter().map(ToString::to_string).collect()))
 }
 
 impl Config {
@@ -230,7 +239,7 @@ impl Config {
 
     /// Returns warnings about settings that are valid but probably mistakes.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings = self.yaml_warnings.clone();
         for (index, bridge) in self.bridges.iter().enumerate() {
             let (name, group) = (&bridge.name, bridge.group());
             warnings.extend(star_warning(&bridge.filter).map(|warning| format!("bridge {name}: filter: {warning}")));
@@ -246,7 +255,8 @@ impl Config {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let config: Self = from_yaml(text)?;
+        let (config, yaml_warnings) = from_yaml(text)?;
+        let config = Self { yaml_warnings, ..config };
         config.engine.tls.as_ref().map_or(Ok(()), TlsFiles::check).map_err(|error| format!("engine.{error}"))?;
         config.log.directives()?;
         if config.bridges.is_empty() {

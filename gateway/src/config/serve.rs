@@ -27,6 +27,8 @@ pub struct ServeConfig {
     pub origins: Vec<String>,
     #[serde(default)]
     pub limits: Limits,
+    #[serde(skip)]
+    pub yaml_warnings: Vec<String>,
 }
 
 /// How to connect to the engine. There is no token here, because each caller's own token is forwarded.
@@ -178,7 +180,8 @@ impl ServeConfig {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let config: Self = from_yaml(text)?;
+        let (config, yaml_warnings) = from_yaml(text)?;
+        let config = Self { yaml_warnings, ..config };
         config.log.directives()?;
         if config.engine.tls.as_ref().is_some_and(|tls| tls.certificate_file.is_some() || tls.key_file.is_some()) {
             return Err(

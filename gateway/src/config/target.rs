@@ -39,7 +39,11 @@ impl Target {
                 check_tls("kafka", &kafka.tls)?;
                 kafka.check().map_err(|error| format!("target.kafka.{error}"))?;
                 let has_name = kafka.tls.as_ref().is_some_and(|tls| tls.server_name.is_some());
-                let refused = "target.kafka.tls.server_name: each broker is verified by the name that it advertises; remove this key";
+                // `rd_kafka_transport_ssl_set_endpoint_id` always uses the broker's address, and the Rust bindings
+                // expose no verification callback.
+                let refused = "target.kafka.tls.server_name: not supported, because librdkafka verifies each broker \
+                               against its own address; remove this key, and add the names in `brokers` and the \
+                               brokers' advertised names to their certificates";
                 if has_name { Err(refused.to_owned()) } else { Ok(()) }
             }
             Self::Nats(nats) => {

@@ -10,7 +10,7 @@
 //!
 //! - **Thread**: the lane's writer thread. The policy never sleeps, but reports when its next retry is due.
 //! - **Overload**: held events count towards the bridge's limits, so the engine and the reader pause when a limit is
-//!   reached.
+//!   reached. If the target refuses only some topics, `ahead` continues with the others.
 //! - **Invariant**: an event becomes a dead letter only after the target has rejected that particular event.
 
 mod evidence;
@@ -130,6 +130,12 @@ impl<O: Outcomes> Policy<O> {
             let reason = &self.suspects.last().filter(|_| is_overdue)?.failure.reason;
             Some(format!("the target rejects nearly all events, so they are held instead of dead-lettered: {reason}"))
         })
+    }
+
+    /// Returns whether events are held although the target is available, so that it may accept other topics.
+    pub fn is_refusing_topics(&self) -> bool {
+        let is_unavailable = self.is_paused && self.hold_reason.is_some();
+        !is_unavailable && self.hold_reason().is_some()
     }
 
     /// Sends new events, after the held ones if their retry is due at `now`.

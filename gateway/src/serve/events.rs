@@ -1,7 +1,7 @@
 //! Subscriptions over server-sent events: `GET /v1/events?filter=...`.
 //!
-//! The id of a logged event is its position. A browser sends the last id when it reconnects, and resumes after that
-//! event.
+//! The id of a logged event is its position. A second id after each event adds the identity of the log. A browser sends
+//! the last id when it reconnects, and resumes after that event if the log is the same.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::Gateway;
 use super::caller::Caller;
 use super::engine::feeds::Topics;
+use super::engine::upstream::Upstream;
 use super::parameters::{Parameters, check_text};
 use super::problem::Problem;
 use super::source::{Source, SubscriptionOptions, position};
@@ -63,7 +64,14 @@ pub async fn subscribe(
     let slot = gateway.subscription_slot()?;
     let mut first = b": subscribed\n\n".to_vec();
     let source = match wanted.is_logged() {
-        true => logged(&gateway, &caller, &wanted, last_event_id(&headers)?, &mut first).await?,
+        true => {
+            let upstream = logged(&gateway, &caller, &wanted, last_event_id(&headers)?, &mut first).await?;
+            let left_out = upstream.session().left_out();
+            if wanted.stream.is_none() && !left_out.is_empty() {
+                text::append_left_out(&mut first, left_out);
+            }
+            Source::own(upstream, true)
+        }
         false => {
             check_text("filter", &wanted.filter)?;
             let topics = Topics { classes: wanted.classes()?, filter: wanted.filter };
@@ -80,36 +88,56 @@ pub async fn subscribe(
     Ok((head, Body::from_stream(body)).into_response())
 }
 
-fn last_event_id(headers: &HeaderMap) -> Result<Option<(u32, u64)>, Problem> {
-    let Some(value) = headers.get(LAST_EVENT_ID).filter(|value| !value.is_empty()) else { return Ok(None) };
-    let last = value.to_str().ok().and_then(position);
-    last.map(Some).ok_or_else(|| Problem::invalid("Last-Event-ID is not a valid event id, such as 3:17"))
+/// The last event that a reconnecting caller has received.
+struct LastEvent<'a> {
+    position: (u32, u64),
+    /// The identity of the event's log. Without it, the position is applied to any log.
+    log: Option<&'a str>,
 }
 
-/// Subscribes to one stream of the log, resuming after the position `last` if there is one.
+fn last_event_id(headers: &HeaderMap) -> Result<Option<LastEvent<'_>>, Problem> {
+    let Some(value) = headers.get(LAST_EVENT_ID).filter(|value| !value.is_empty()) else { return Ok(None) };
+    let id = value.to_str().unwrap_or_default();
+    let (id, log) = id.split_once('@').map_or((id, None), |(id, log)| (id, Some(log)));
+    let position =
+        position(id).ok_or_else(|| Problem::invalid("Last-Event-ID is not a valid event id, such as 3:17"))?;
+    Ok(Some(LastEvent { position, log }))
+}
+
+/// Subscribes to one stream of the log, resuming after `last` if there is one. Appends any notices to `first`.
 async fn logged(
     gateway: &Gateway,
     caller: &Caller,
     wanted: &SubscriptionOptions,
-    last: Option<(u32, u64)>,
+    last: Option<LastEvent<'_>>,
     first: &mut Vec<u8>,
-) -> Result<Source, Problem> {
-    let stream = wanted.stream();
+) -> Result<Upstream, Problem> {
+    let (stream, start) = (wanted.stream(), wanted.start()?);
     let subscription = wanted.subscription()?.stream(stream);
+    let subscribe = |start| gateway.engine.subscribe(caller, subscription.clone().start(start));
     let at = |(epoch, offset)| Start::At(Position { stream: stream.to_owned(), epoch, offset });
-    let Some((epoch, offset)) = last else {
-        return Ok(Source::own(gateway.engine.subscribe(caller, subscription).await?, true));
-    };
-    let next = subscription.clone().start(at((epoch, offset.saturating_add(1))));
-    let upstream = match gateway.engine.subscribe(caller, next).await {
-        Ok(upstream) => upstream,
-        Err(error) => {
-            let Some(valid) = error.first_valid else { return Err(error) };
-            text::append_truncated(first);
-            gateway.engine.subscribe(caller, subscription.start(at(valid))).await?
+    let Some(LastEvent { position: (epoch, offset), log }) = last else { return subscribe(start).await };
+    let resumed = subscribe(at((epoch, offset.saturating_add(1)))).await;
+    // The engine reports the stream's log only when it accepts a subscription.
+    let is_same_log = |upstream: &Upstream| upstream.session().log().as_deref() == log;
+    if log.is_some() && !resumed.as_ref().is_ok_and(is_same_log) {
+        // A position in `start` belongs to the old log too.
+        let restarted = subscribe(if matches!(start, Start::At(_)) { Start::Earliest } else { start }).await?;
+        if !is_same_log(&restarted) {
+            text::append_log_changed(first);
+            return Ok(restarted);
         }
-    };
-    Ok(Source::own(upstream, true))
+        if resumed.is_ok() {
+            return Err(Problem::busy("another engine node responded while the subscription was resuming; try again"));
+        }
+    }
+    match resumed {
+        Err(Problem { first_valid: Some(valid), .. }) => {
+            text::append_truncated(first);
+            subscribe(at(valid)).await
+        }
+        resumed => resumed,
+    }
 }
 
 impl Events {

@@ -206,6 +206,7 @@ impl EventStream for Service {
             return Err(Problem::invalid("the first request must contain a subscription").into());
         };
         let upstream = subscribe(&self.0.engine, &caller, wanted).await?;
+        let left_out = upstream.session().left_out().join(",");
         let subscriber = Subscriber { upstream, requests: requests.fuse(), next: None };
         let (sender, mut responses) = mpsc::channel(1);
         let gateway = self.0.clone();
@@ -217,7 +218,12 @@ impl EventStream for Service {
                 let _ = sender.send(Err(problem.into())).await;
             }
         });
-        Ok(Response::new(Box::pin(poll_fn(move |context| responses.poll_recv(context)))))
+        let mut response =
+            Response::<Self::SubscribeStream>::new(Box::pin(poll_fn(move |context| responses.poll_recv(context))));
+        if let Some(streams) = left_out.parse().ok().filter(|_| !left_out.is_empty()) {
+            response.metadata_mut().insert("eventstream-left-out", streams);
+        }
+        Ok(response)
     }
 }
 

@@ -88,7 +88,6 @@ struct Gateway {
     /// Permits for subscriptions. They are limited separately because one HTTP/2 connection can carry many.
     subscriptions: Arc<Semaphore>,
     responses: ResponseCounts,
-    engine_addresses: Vec<String>,
     is_stopping: watch::Receiver<bool>,
 }
 
@@ -108,7 +107,6 @@ impl Gateway {
 pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>) -> Result<(), String> {
     let in_file = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     let ServeConfig { engine, listen, status, origins, limits, .. } = config;
-    let engine_addresses = engine.addresses().map(|(address, _)| address.to_owned()).collect();
     let engine = Arc::new(Engine::new(engine).map_err(|error| in_file(&error))?);
     let tls = listen.tls.map(Tls::new).transpose().map_err(|error| in_file(&error))?.map(Arc::new);
     listener::raise_file_limit(2 * limits.connections as u64);
@@ -131,7 +129,6 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
         connection_slots: Arc::new(Semaphore::new(limits.connections)),
         subscriptions: Arc::new(Semaphore::new(limits.connections)),
         responses: ResponseCounts::default(),
-        engine_addresses,
         is_stopping: is_stopping.clone(),
     });
     let scheme = if tls.is_some() { "https" } else { "http" };

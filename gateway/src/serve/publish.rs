@@ -138,9 +138,11 @@ pub async fn event(
 pub async fn lines(
     State(gateway): State<Arc<Gateway>>,
     caller: Caller,
+    Parameters(parameters): Parameters<Vec<(String, String)>>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
+    parameters.iter().try_for_each(|(name, _)| check_not_event_key(name))?;
     let limits = gateway.limits;
     let body = UnreadBody::check(&headers, body, Limit("limits.body_bytes", limits.body_bytes))?;
     gateway.engine.authenticate(&caller).await?;
@@ -160,6 +162,29 @@ pub async fn lines(
     // Serializing these types to a `Vec` cannot fail.
     let _ = serde_json::to_writer(&mut text, &Answers { ok, events });
     Ok((status, [(CONTENT_TYPE, "application/json")], text).into_response())
+}
+
+/// Rejects a query parameter of a batch that looks like a key of an event, because the caller expects it to apply. Other
+/// parameters are ignored, such as those that a proxy adds.
+fn check_not_event_key(name: &str) -> Result<(), Problem> {
+    const KEYS: [&str; 5] = ["topic", "priority", "id", "payload", "payload_base64"];
+    let lowercase = name.to_lowercase();
+    let Some(key) = KEYS.into_iter().find(|key| is_typo_of(lowercase.as_bytes(), key.as_bytes())) else {
+        return Ok(());
+    };
+    let message = format!("`{name}` has no effect on /v1/events/lines; `{key}` belongs to each event in the body");
+    Err(Problem::invalid(format!("invalid query parameters: {message}")))
+}
+
+/// Returns whether `name` is `key`, or differs from a key of some length by one edit or one swap.
+fn is_typo_of(name: &[u8], key: &[u8]) -> bool {
+    let same = name.iter().zip(key).take_while(|(one, other)| one == other).count();
+    match (&name[same..], &key[same..]) {
+        ([], []) => true,
+        _ if key.len() < 4 => false,
+        ([a, b, name @ ..], [c, d, key @ ..]) if (a, b) == (d, c) && name == key => true,
+        (name, key) => name.get(1..) == Some(key) || key.get(1..) == Some(name) || name.get(1..) == key.get(1..),
+    }
 }
 
 /// Runs `publishing` in a separate task, with a timeout. The task continues if the caller disconnects, so that

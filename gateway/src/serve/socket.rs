@@ -119,8 +119,9 @@ async fn source(gateway: &Gateway, caller: &Caller, parameters: SocketParameters
     let upstream = gateway.engine.subscribe(caller, subscription).await?;
     let session = upstream.session();
     let stream = session.stream().map_or_else(|| wanted.stream().to_owned(), str::to_owned);
-    let greeting = json!({"subscribed": {"log": session.log().as_deref(), "stream": stream}});
-    Ok((Source::own(upstream, true), greeting.to_string()))
+    let greeting =
+        json!({"subscribed": {"log": session.log().as_deref(), "stream": stream, "left_out": session.left_out()}});
+    Ok((Source::own(upstream, false), greeting.to_string()))
 }
 
 struct Subscriber {

@@ -21,6 +21,7 @@ pub enum Source {
     Shared(Listener),
     Own {
         upstream: Box<Upstream>,
+        /// Whether to generate the ids of server-sent events.
         has_positions: bool,
         /// The status of the error that closed the subscription.
         ending: Option<StatusCode>,
@@ -48,9 +49,13 @@ impl Source {
             Self::Own { ending: Some(_), .. } => return None,
             Self::Own { upstream, has_positions, ending } => (upstream, *has_positions, ending),
         };
-        let mut blocks = Vec::new();
+        let (mut blocks, log) = (Vec::new(), upstream.session().log().filter(|_| has_positions));
+        let append = |blocks: &mut Vec<u8>, delivery| {
+            text::append(blocks, &delivery, has_positions);
+            log.iter().for_each(|log| text::append_resume_id(blocks, &delivery, log));
+        };
         match upstream.next().await {
-            Ok(delivery) => text::append(&mut blocks, &delivery, has_positions),
+            Ok(delivery) => append(&mut blocks, delivery),
             Err(problem) => {
                 text::append_problem(&mut blocks, &problem);
                 *ending = Some(problem.status);
@@ -60,7 +65,7 @@ impl Source {
         while blocks.len() < BLOCKS_BYTES
             && let Some(delivery) = upstream.ready()
         {
-            text::append(&mut blocks, &delivery, has_positions);
+            append(&mut blocks, delivery);
         }
         Some(blocks.into())
     }

@@ -1,10 +1,8 @@
 //! The status endpoint for `serve`: Prometheus metrics and readiness, on a separate address.
 
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -14,15 +12,13 @@ use axum::middleware::Next;
 use axum::response::Response;
 use axum::routing::get;
 use eventstream_text::prometheus::Family;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
 
 use super::Gateway;
 use super::listener::Server;
 
 const CONNECTIONS_MAX: usize = 128;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Response counts, indexed by the first digit of the HTTP status.
 #[derive(Default)]
@@ -61,19 +57,12 @@ pub async fn serve(address: SocketAddr, gateway: Arc<Gateway>) -> Result<SocketA
     Ok(bound)
 }
 
-/// Reports ready if any engine node accepts a TCP connection.
+/// Reports ready if any engine node responds.
 async fn readiness(State(gateway): State<Arc<Gateway>>) -> (StatusCode, String) {
-    let mut problems = String::new();
-    for address in &gateway.engine_addresses {
-        let why = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(_)) => return (StatusCode::OK, "ready\n".to_owned()),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "no response".to_owned(),
-        };
-        // Writing to a string cannot fail.
-        let _ = writeln!(problems, "cannot reach the engine at {address}: {why}");
+    match gateway.engine.probe().await {
+        Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
+        Err(problems) => (StatusCode::SERVICE_UNAVAILABLE, problems),
     }
-    (StatusCode::SERVICE_UNAVAILABLE, problems)
 }
 
 fn metrics(gateway: &Gateway) -> String {

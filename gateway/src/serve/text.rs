@@ -4,9 +4,13 @@
 //! id: 3:17                                 epoch and offset, if the caller can resume from them
 //! data: {"topic":"sensor/temp",...}
 //!
+//! id: 3:17@5f0c...                         the same id with its log, which a browser stores as its last event id
+//!
 //! event: notice
 //! data: {"dropped":5}
 //! ```
+
+use std::io::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -90,6 +94,23 @@ pub fn append_dropped(out: &mut Vec<u8>, count: u64) {
 
 pub fn append_truncated(out: &mut Vec<u8>) {
     append_notice(out, &json!({"reconnected": {"truncated": true}}));
+}
+
+pub fn append_log_changed(out: &mut Vec<u8>) {
+    append_notice(out, &json!({"reconnected": {"truncated": false, "log_changed": true}}));
+}
+
+pub fn append_left_out(out: &mut Vec<u8>, streams: &[String]) {
+    append_notice(out, &json!({"left_out": streams}));
+}
+
+/// Appends a block that adds the log to the last event's id. A block without data sets the id that a client sends when it
+/// reconnects, and dispatches no event: <https://html.spec.whatwg.org/multipage/server-sent-events.html#dispatchMessage>.
+pub fn append_resume_id(out: &mut Vec<u8>, delivery: &Delivery, log: &str) {
+    if let Delivery::Event(Event { epoch, offset: Some(offset), .. }) = delivery {
+        // Writing to a `Vec` cannot fail.
+        let _ = write!(out, "id: {epoch}:{offset}@{log}\n\n");
+    }
 }
 
 pub fn append_problem(out: &mut Vec<u8>, problem: &Problem) {

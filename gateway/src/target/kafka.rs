@@ -260,12 +260,13 @@ impl Session {
         }
         let broker_error = &self.producer.client().context().broker_error;
         let mut broker_error = broker_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_down = self.producer.client().context().is_cluster_down();
+        let fault = if is_down { Fault::UNAVAILABLE } else { Fault::Destination };
         let mut report = |item: &Arc<Item>| {
             self.records.remove(&record_id(item)).flatten().unwrap_or_else(|| {
                 self.records.insert(record_id(item), None);
                 let cause = if broker_error.is_empty() { "the brokers are not responding" } else { &broker_error };
-                Err(Fault::Destination
-                    .because(format!("topic {}: {cause}", self.names.of(&config.topic, &item.event.topic))))
+                Err(fault.because(format!("topic {}: {cause}", self.names.of(&config.topic, &item.event.topic))))
             })
         };
         let reports: Vec<Report> = items.iter().map(&mut report).collect();

@@ -2,14 +2,16 @@
 
 use std::error::Error as _;
 use std::future::IntoFuture as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::jetstream;
 use async_nats::jetstream::context::{Context, ContextBuilder, PublishError, PublishErrorKind};
 use async_nats::{ConnectOptions, Event, HeaderMap, header};
+use foldhash::HashSet;
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Failure, Fault, Response, Target, classify, documents, read_secret};
@@ -28,8 +30,37 @@ pub struct Nats {
     runtime: Runtime,
     session: Option<Context>,
     names: Names,
-    /// The server's last error. A publish without permission gets such an error instead of an ack.
-    server_error: Arc<Mutex<Option<String>>>,
+    errors: watch::Sender<ServerErrors>,
+}
+
+/// The `-ERR` messages received during a batch. A publish without permission gets one instead of an ack:
+/// <https://docs.nats.io/reference/reference-protocols/nats-protocol#ok-err>.
+#[derive(Default)]
+struct ServerErrors {
+    denied_subjects: HashSet<String>,
+    /// The latest error that is not about one subject.
+    other: Option<String>,
+}
+
+impl ServerErrors {
+    fn add(&mut self, error: String) {
+        if let Some((_, subject)) = error.split_once("Permissions Violation for Publish to \"") {
+            self.denied_subjects.extend(subject.split('"').next().map(str::to_owned));
+        } else if error.contains("Permissions Violation for Subscription") {
+            self.other = Some(format!("{error}; allow the NATS user to subscribe to _INBOX.>, where acks arrive"));
+        } else {
+            self.other = Some(error);
+        }
+    }
+
+    /// Explains why an event with this subject was not acked.
+    fn cause(&self, subject: &str) -> &str {
+        if self.denied_subjects.contains(subject) {
+            "permission denied; allow the NATS user to publish to this subject"
+        } else {
+            self.other.as_deref().unwrap_or("the server is not responding")
+        }
+    }
 }
 
 impl Nats {
@@ -37,36 +68,36 @@ impl Nats {
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("nats").enable_all().build();
         let runtime = runtime.map_err(|error| format!("cannot start a thread: {error}"))?;
         let names = Names::new(Naming::Nats);
-        Ok(Self { config: config.clone(), runtime, session: None, names, server_error: Arc::default() })
+        Ok(Self { config: config.clone(), runtime, session: None, names, errors: watch::Sender::default() })
     }
 }
 
 impl Target for Nats {
     fn send(&mut self, items: &[Arc<Item>]) -> Response {
-        let Self { config, runtime, session, names, server_error } = self;
+        let Self { config, runtime, session, names, errors } = self;
         runtime.block_on(async {
             // Discard a disconnected client. It would buffer the messages and send them later as duplicates.
             let is_connected = |session: &Context| session.client().connection_state() == State::Connected;
             let context = match session.take().filter(is_connected) {
                 Some(context) => context,
-                None => match timeout(RESPONSE_TIMEOUT, connect(config, server_error.clone())).await {
+                None => match timeout(RESPONSE_TIMEOUT, connect(config, errors.clone())).await {
                     Ok(Ok(context)) => context,
                     Ok(Err(reason)) => return Response::unavailable(reason),
                     Err(_) => return Response::unavailable("cannot connect: the server is not responding"),
                 },
             };
-            let acks = publish(&context, config, names, items).await;
+            let acks = publish(&context, config, names, items, errors.subscribe()).await;
             // If nothing was acked, drop the connection, which may be dead without the client having noticed.
             if acks.iter().any(Option::is_some) {
                 *session = Some(context);
             }
-            let server_error = server_error.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let errors = errors.send_replace(ServerErrors::default());
             let results = items.iter().zip(acks).map(|(item, ack)| {
                 if matches!(ack, Some(Ok(()))) {
                     return Ok(());
                 }
                 let subject = names.of(&config.subject, &item.event.topic);
-                let cause = server_error.as_deref().unwrap_or("the server is not responding");
+                let cause = errors.cause(subject);
                 Err(match ack {
                     Some(Err(error)) => failure(&error, subject),
                     _ => Fault::Destination.because(format!("subject {subject}: {cause}")),
@@ -99,10 +130,10 @@ pub fn options(config: &NatsTarget) -> Result<ConnectOptions, String> {
     Ok(options)
 }
 
-async fn connect(config: &NatsTarget, server_error: Arc<Mutex<Option<String>>>) -> Result<Context, String> {
+async fn connect(config: &NatsTarget, errors: watch::Sender<ServerErrors>) -> Result<Context, String> {
     let options = options(config)?.event_callback(move |event| {
         if let Event::ServerError(error) = event {
-            *server_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error.to_string());
+            errors.send_modify(|errors| errors.add(error.to_string()));
         }
         std::future::ready(())
     });
@@ -110,12 +141,13 @@ async fn connect(config: &NatsTarget, server_error: Arc<Mutex<Option<String>>>) 
     Ok(ContextBuilder::new().ack_timeout(2 * RESPONSE_TIMEOUT).max_ack_inflight(IN_FLIGHT_MAX).build(client))
 }
 
-/// Sends all events, then waits for the acks. A `None` result means that the ack timed out.
+/// Sends all events, then waits for the acks. A `None` result means that the ack timed out or was denied.
 async fn publish(
     context: &Context,
     config: &NatsTarget,
     names: &mut Names,
     items: &[Arc<Item>],
+    mut errors: watch::Receiver<ServerErrors>,
 ) -> Vec<Option<Result<(), PublishError>>> {
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let mut sent = Vec::with_capacity(items.len());
@@ -132,9 +164,18 @@ async fn publish(
         sent.push(timeout_at(deadline, ack).await);
     }
     let mut acks = Vec::with_capacity(items.len());
-    for ack in sent {
+    for (item, ack) in items.iter().zip(sent) {
+        // Do not wait for the ack of a denied subject, because the lane's other topics would wait too.
+        let is_denied = |errors: &ServerErrors| {
+            let denied = &errors.denied_subjects;
+            !denied.is_empty() && denied.contains(names.of(&config.subject, &item.event.topic))
+        };
         acks.push(match ack {
-            Ok(Ok(ack)) => timeout_at(deadline, ack.into_future()).await.ok().map(|ack| ack.map(drop)),
+            Ok(Ok(ack)) => tokio::select! {
+                biased;
+                ack = timeout_at(deadline, ack.into_future()) => ack.ok().map(|ack| ack.map(drop)),
+                _ = errors.wait_for(is_denied) => None,
+            },
             Ok(Err(error)) => Some(Err(error)),
             Err(_) => None,
         });
@@ -153,4 +194,19 @@ fn failure(error: &PublishError, subject: &str) -> Failure {
 /// Returns the message of the error's source, or of the error itself if it has none.
 fn describe(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), ToString::to_string)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The messages are from `pubPermissionViolation` and `subPermissionViolation` in nats-server's `server/client.go`.
+    #[test]
+    fn a_permission_error_applies_only_to_its_subject() {
+        let mut errors = ServerErrors::default();
+        errors.add(r#"nats: Permissions Violation for Publish to "a.b""#.to_owned());
+        assert!(errors.cause("a.b").contains("permission denied") && errors.cause("a.c").contains("not responding"));
+        errors.add(r#"nats: Permissions Violation for Subscription to "_INBOX.x.*""#.to_owned());
+        assert!(errors.cause("a.c").contains("subscribe to _INBOX.>"));
+    }
 }

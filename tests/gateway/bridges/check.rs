@@ -65,6 +65,14 @@ fn errors_that_need_no_server_are_found_and_show_no_password() {
         ("http: {url: 'http://127.0.0.1:1', headers: {authorization: \"secret\\n\"}}", "headers.authorization"),
         ("kafka: {brokers: '127.0.0.1:1', settings: {sasl.pasword: secret}}", "sasl.pasword"),
         ("kafka: {brokers: '127.0.0.1:1', settings: {acks: 1}}", "acks"),
+        ("kafka: {brokers: '127.0.0.1:1', settings: {transactional.id: a}}", "transactional.id"),
+        ("kafka: {brokers: '127.0.0.1:1', tls: {server_name: a.test}}", "server_name: not supported"),
+        ("http: {url: 'http://u:secret@127.0.0.1:1/_bulk/?a=b', format: elasticsearch}", "remove /_bulk"),
+        ("http: {url: 'http://127.0.0.1:1/loki/api/v1/push', format: loki}", "remove /loki"),
+        ("http: {url: 'http://127.0.0.1:1', headers: {Content-Encoding: gzip}}", "Content-Encoding"),
+        ("postgres: {url: 'postgresql://127.0.0.1:1/d', table: ''}", "not a table name"),
+        ("postgres: {url: 'postgresql://127.0.0.1:1/d', table: a.b.c.d}", "not a table name"),
+        ("nats: {url: 'nats://127.0.0.1:1', subject: 'a..{1}'}", "empty token"),
         ("nats: {url: 'nats://127.0.0.1:1', subject: 'a.>'}", "wildcards"),
         ("nats: {url: 'nats://127.0.0.1:1', tls: {server_name: 'a b'}}", "server_name"),
         ("postgres: {url: 'postgresql://u:secret@127.0.0.1:1/d?sslmode=disable', table: t, tls: {}}", "sslmode"),
@@ -72,4 +80,26 @@ fn errors_that_need_no_server_are_found_and_show_no_password() {
         let (code, output) = checked(target, &[]);
         assert!(code == Some(2) && output.contains(expected) && !output.contains("secret"), "{target}: {output}");
     }
+}
+
+#[test]
+fn origins_that_cannot_match_and_a_shared_port_are_errors() {
+    for (text, expected) in [
+        ("origins: ['https://*.example']", "wildcards"),
+        ("origins: ['https://a.example:443']", "default port"),
+        ("origins: ['https://A.example']", "lowercase"),
+        ("status: {address: '127.0.0.1:8090'}", "also listen.address"),
+    ] {
+        let (status, output) = check_with(&["serve"], format!("engine: {{address: '127.0.0.1:1'}}\n{text}").as_bytes());
+        assert!(status.code() == Some(2) && output.contains(expected), "{text}: {output}");
+    }
+}
+
+#[test]
+fn yaml_warnings_fail_a_strict_check() {
+    let target = "http: {url: 'http://127.0.0.1:1', headers: {a: '${token}'}}";
+    assert_eq!([checked(target, &[]).0, checked(target, &["--strict"]).0], [Some(0), Some(2)]);
+    let config = b"engine: {address: '${host}:1'}";
+    let codes = [&["serve"][..], &["serve", "--strict"]].map(|words| check_with(words, config).0.code());
+    assert_eq!(codes, [Some(0), Some(2)]);
 }

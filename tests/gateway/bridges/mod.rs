@@ -6,6 +6,7 @@ mod conformance;
 mod http;
 mod kafka;
 mod opensearch;
+mod refused;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;

@@ -15,10 +15,10 @@ use tungstenite::{Message, WebSocket};
 
 use super::{lines, wait_for_buffered};
 
-struct Socket(WebSocket<TcpStream>);
+pub struct Socket(WebSocket<TcpStream>);
 
 impl Socket {
-    fn open(gateway: &Gateway, query: &str) -> Self {
+    pub fn open(gateway: &Gateway, query: &str) -> Self {
         Self::open_as(gateway, query, None).unwrap()
     }
 
@@ -43,7 +43,7 @@ impl Socket {
         }
     }
 
-    fn next(&mut self) -> Value {
+    pub fn next(&mut self) -> Value {
         loop {
             match self.0.read().unwrap() {
                 Message::Text(text) => return serde_json::from_str(&text).unwrap(),

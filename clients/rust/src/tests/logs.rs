@@ -33,9 +33,11 @@ fn outcomes_in_one_log_do_not_apply_to_another() {
     let (old, old_handle) = (three_events(&mut subscriber), subscriber.handle().for_log("old".into()));
     old_handle.done(&[&old[0]]).unwrap();
     let new = three_events(&mut subscriber);
-    old_handle.working(&[&old[1]]).unwrap();
-    old_handle.reject(&old[2], "late").unwrap();
-    old_handle.done(&[&old[1]]).unwrap();
+    for handle in [old_handle, subscriber.handle()] {
+        handle.working(&[&old[1]]).unwrap();
+        handle.reject(&old[2], "late").unwrap();
+        handle.done(&[&old[1]]).unwrap();
+    }
     subscriber.handle().for_log("new".into()).done(&[&new[2]]).unwrap();
     engine.end();
 }

@@ -171,7 +171,10 @@ impl DeliveryAgent {
         self.opened(connection, asked, fan_out, feed);
         if let Some(client) = self.clients.get_mut(&connection) {
             let replicated = resume::is_replicated(&self.spec.streams, asked);
-            client.push_control(|out| frames::subscribed(out, sub, replicated, &starts.unwrap_or_default()));
+            let only = resume::only_stream(asked).map(|name| self.durable.describe(&self.spec.streams, name, asked));
+            client.push_control(|out| {
+                frames::subscribed(out, sub, replicated, &starts.unwrap_or_default(), only.as_ref())
+            });
         }
         Ok(())
     }

@@ -85,6 +85,14 @@ impl DurableConsumers {
         self.consumers.get(&id)?.pending.members().first().map(|member| member.key)
     }
 
+    /// Describes a subscription that reads only `stream`.
+    pub fn describe(&self, streams: &Streams, stream: &str, asked: &Subscribe) -> Joined {
+        let others = streams.of_filter(&asked.filter).into_iter().filter(|other| *other != stream);
+        let is_replicated = streams.find(stream).is_some_and(|index| streams.is_replicated(index));
+        let log = self.cluster.as_ref().filter(|_| is_replicated).and_then(Cluster::identity);
+        Joined { stream: stream.to_owned(), left_out: others.map(str::to_owned).collect(), log }
+    }
+
     /// Returns the ID of the requested consumer, if it exists.
     fn known(&self, joining: &Joining<'_>) -> Option<u32> {
         let Joining { asked, options, streams, .. } = joining;
@@ -144,9 +152,7 @@ impl DurableConsumers {
                 self.create(made(joining.kind(), joining, &view, next), now)?
             }
         };
-        let others = streams.of_filter(&asked.filter).into_iter().filter(|other| *other != view.stream);
-        let log = self.cluster.as_ref().filter(|_| streams.is_replicated(index)).and_then(Cluster::identity);
-        let joined = Joined { stream: view.stream.clone(), left_out: others.map(str::to_owned).collect(), log };
+        let joined = self.describe(streams, &view.stream, asked);
         let Some(consumer) = self.consumers.get_mut(&id) else { return Ok(joined) };
         if consumer.pending.members().is_empty() {
             let position = view.position(consumer.pending.next());

@@ -6,6 +6,8 @@ use std::time::Duration;
 use eventstream_client::wire::{self, Header};
 use eventstream_client::{Error, Priority};
 use eventstream_protocol::{HEADER_BYTES, VERSION, control};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use rustix::net::sockopt;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -18,6 +20,8 @@ use crate::serve::caller::Token;
 
 /// Timeout for checking a token at one address, including the connection.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a readiness probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum request size that an engine reads from an unauthenticated client. The engine's responses are smaller.
 const CONTROL_BYTES_MAX: usize = 4096;
 /// Idle time before TCP keepalive probes start. The probes detect a peer whose host has gone down.
@@ -70,6 +74,18 @@ impl Connector {
         }
         Err(last)
     }
+
+    /// Greets all nodes concurrently, until one responds. Connecting is not enough, because the kernel accepts
+    /// connections for a frozen process.
+    pub async fn probe(&self) -> Result<(), String> {
+        let mut probes: FuturesUnordered<_> = self.nodes.iter().map(Node::probe).collect();
+        let mut problems = String::new();
+        while let Some(probed) = probes.next().await {
+            let Err(problem) = probed else { return Ok(()) };
+            problems += &problem;
+        }
+        Err(problems)
+    }
 }
 
 impl Node {
@@ -80,6 +96,16 @@ impl Node {
             Some((connector, name)) => Ok(Box::new(connector.connect(name.clone(), stream).await?)),
             None => Ok(Box::new(stream)),
         }
+    }
+
+    async fn probe(&self) -> Result<(), String> {
+        let why = match tokio::time::timeout(PROBE_TIMEOUT, self.check(None)).await {
+            // A request for a token also shows that the engine is running.
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {PROBE_TIMEOUT:?}; it may be frozen, paused or overloaded"),
+        };
+        Err(format!("cannot reach the engine at {}: {why}\n", self.address))
     }
 
     /// Performs the greeting and authentication described in docs/protocol.md. The inner result is whether the engine

@@ -67,13 +67,20 @@ impl Engine {
     /// serve the subscription.
     pub async fn subscribe(&self, caller: &Caller, subscription: Subscription) -> Result<Upstream, Problem> {
         let mut last = Err(Problem::invalid("no engine address is configured"));
-        for node in &self.connector.nodes {
-            last = Upstream::subscribe(node, &self.attempts, &caller.token, subscription.clone()).await;
+        let nodes = &self.connector.nodes;
+        for node in nodes {
+            last =
+                Upstream::subscribe(node, &self.attempts, &caller.token, subscription.clone(), nodes.len() > 1).await;
             if !last.as_ref().is_err_and(Problem::is_unreachable) {
                 break;
             }
         }
         last
+    }
+
+    /// Checks that some node responds to a greeting. The error has one line for each node.
+    pub async fn probe(&self) -> Result<(), String> {
+        self.connector.probe().await
     }
 
     /// Closes idle connections and evicts expired tokens.

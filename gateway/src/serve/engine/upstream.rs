@@ -8,7 +8,7 @@ use std::time::Duration;
 use eventstream_client::{Delivery, Error, Session, Subscription};
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::attempts::Attempts;
 use super::connector::{Node, Stream};
@@ -19,6 +19,8 @@ use crate::serve::problem::Problem;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the engine to read the last acks and close the connection.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum time to wait for data. The idle timeout may have passed only because a slow caller delayed the next read.
+const READ_GRACE: Duration = Duration::from_millis(100);
 /// Initial size of a subscription's read buffer. It grows if the subscription is busy.
 const READ_BYTES: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -29,6 +31,7 @@ pub struct Upstream {
     output: Vec<u8>,
     sent: usize,
     buffer: Vec<u8>,
+    last_read_at: Instant,
     token: Option<Token>,
     attempts: Arc<Attempts>,
     /// A pending check of why the connection failed. It is stored here so that `next` is cancel safe.
@@ -46,13 +49,24 @@ impl Upstream {
         attempts: &Arc<Attempts>,
         token: &Option<Token>,
         subscription: Subscription,
+        can_fail_over: bool,
     ) -> Result<Self, Problem> {
-        let session = Session::new(subscription, token.as_ref().map(Token::as_str))?;
+        let session = Session::with_heartbeats(subscription, token.as_ref().map(Token::as_str), can_fail_over)?;
         let late = |_| Err(Error::Socket(format!("{}: no response within {TIMEOUT:?}", node.address)));
         let greeted = async {
             let stream = node.connect().await.map_err(|error| Error::Socket(format!("{}: {error}", node.address)))?;
             let (output, buffer, token, attempts) = (Vec::new(), vec![0; READ_BYTES], token.clone(), attempts.clone());
-            let mut upstream = Self { session, stream, output, sent: 0, buffer, token, attempts, failure: None };
+            let mut upstream = Self {
+                session,
+                stream,
+                output,
+                sent: 0,
+                buffer,
+                last_read_at: Instant::now(),
+                token,
+                attempts,
+                failure: None,
+            };
             upstream.exchange().await.map(|()| upstream)
         };
         let greeted = timeout(TIMEOUT, greeted).await.unwrap_or_else(late).map_err(Problem::from);
@@ -79,7 +93,15 @@ impl Upstream {
             if let Some(delivery) = self.session.next_delivery() {
                 return Ok(delivery);
             }
-            match self.exchange().await.map_err(Problem::from) {
+            let exchanged = match self.session.idle_timeout() {
+                Some(limit) => {
+                    timeout_at((self.last_read_at + limit).max(Instant::now() + READ_GRACE), self.exchange())
+                        .await
+                        .map_err(|_| Error::Socket(format!("the engine has sent nothing for {} s", limit.as_secs())))?
+                }
+                None => self.exchange().await,
+            };
+            match exchanged.map_err(Problem::from) {
                 Ok(()) => {}
                 // Check whether the token was revoked. The engine cannot send its reason mid-frame, or to a client that
                 // is not reading.
@@ -146,6 +168,7 @@ impl Upstream {
         if count == 0 {
             return Err(Error::Socket("the engine closed the connection".to_owned()));
         }
+        self.last_read_at = Instant::now();
         self.session.receive(&self.buffer[..count])?;
         if count == self.buffer.len() && count < READ_BYTES_MAX {
             self.buffer.resize(2 * count, 0);

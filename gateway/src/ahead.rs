@@ -1,0 +1,230 @@
+//! Reads past the events of refused topics, so that they cannot block the other topics.
+//!
+//! Events that the target refuses stay unacknowledged, and eventually fill the consumer group's `max_in_flight`. The
+//! bridge then opens a second, plain subscription to the log after the group's last event. It skips the refused topics,
+//! whose events stay in the log, and writes all others. When the group reaches those events, they are only acked.
+//!
+//! - **Thread**: the bridge's reader thread.
+//! - **Overload**: the caller limits how many events are read. Each settled event costs one bit until the group
+//!   reaches it, and a rejected one also costs its reason.
+//! - **Invariant**: a group's event is acked without being written only if this module returned that exact event and
+//!   the target stored it. Once a pass skips an event, it skips the rest of that topic, so topics stay in order.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use eventstream_client::{Delivery, Endpoint, Event, Position, Start, Subscriber, Subscription};
+use foldhash::{HashMap, HashSet};
+
+use crate::item::Item;
+use crate::lane::Refused;
+
+const POLL_TIMEOUT: Duration = Duration::from_millis(1);
+/// How long the engine may be unreachable before the subscription is closed.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
+/// Delay before a failed subscription is opened again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Size of one block of a [`PositionSet`], in 64-bit words.
+const BLOCK_WORDS: usize = 64;
+
+/// An epoch and an offset.
+type LogPosition = (u32, u64);
+
+fn position(event: &Event) -> LogPosition {
+    (event.epoch, event.offset.unwrap_or_default())
+}
+
+/// A sparse bitmap of log positions.
+#[derive(Default)]
+struct PositionSet(BTreeMap<LogPosition, [u64; BLOCK_WORDS]>);
+
+impl PositionSet {
+    /// Returns the block, the index of the word, and the bit of a position.
+    fn locate((epoch, offset): LogPosition) -> (LogPosition, usize, u64) {
+        let word = offset / 64;
+        ((epoch, word / BLOCK_WORDS as u64), (word % BLOCK_WORDS as u64) as usize, 1 << (offset % 64))
+    }
+
+    fn contains(&self, position: LogPosition) -> bool {
+        let (block, word, bit) = Self::locate(position);
+        self.0.get(&block).is_some_and(|words| words[word] & bit != 0)
+    }
+
+    fn insert(&mut self, position: LogPosition) {
+        let (block, word, bit) = Self::locate(position);
+        self.0.entry(block).or_insert([0; BLOCK_WORDS])[word] |= bit;
+    }
+
+    /// Removes a position, and returns whether it was present.
+    fn remove(&mut self, position: LogPosition) -> bool {
+        let (block, word, bit) = Self::locate(position);
+        let Some(words) = self.0.get_mut(&block).filter(|words| words[word] & bit != 0) else { return false };
+        words[word] &= !bit;
+        if words.iter().all(|word| *word == 0) {
+            self.0.remove(&block);
+        }
+        true
+    }
+}
+
+/// The state of an event that the consumer group delivers.
+pub enum Progress {
+    /// The event was not read ahead, and must be written.
+    New,
+    /// A lane holds the event, and will report its outcome.
+    Held,
+    Stored,
+    Rejected(String),
+}
+
+/// One scan of the log, starting after the group's last event.
+struct Pass {
+    subscriber: Subscriber,
+    skipped_topics: HashSet<String>,
+}
+
+/// The read-ahead state for one stream of one log.
+pub struct ReadAhead {
+    log: Option<Arc<str>>,
+    stream: String,
+    /// The highest position that the group has delivered.
+    group_position: LogPosition,
+    pass: Option<Pass>,
+    retry_at: Instant,
+    /// The events that were read ahead, and that the group has not delivered yet.
+    taken: PositionSet,
+    newest_taken: LogPosition,
+    /// The subset of `taken` that was unsettled when it was last checked.
+    held: HashMap<LogPosition, Arc<Item>>,
+    /// The subset of `taken` that the target rejected. The engine accepts a rejection only after the group's delivery.
+    rejections: HashMap<LogPosition, String>,
+}
+
+impl ReadAhead {
+    pub fn new(log: Option<Arc<str>>, stream: String) -> Self {
+        let (group_position, taken, newest_taken, held, rejections) = Default::default();
+        Self {
+            log,
+            stream,
+            group_position,
+            pass: None,
+            retry_at: Instant::now(),
+            taken,
+            newest_taken,
+            held,
+            rejections,
+        }
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.pass.is_some()
+    }
+
+    /// Records that the group has delivered an event. A second delivery, such as a replayed dead letter, is new.
+    pub fn claim(&mut self, event: &Event) -> Progress {
+        let position = position(event);
+        self.group_position = self.group_position.max(position);
+        if !self.taken.remove(position) {
+            return Progress::New;
+        }
+        let rejection = match self.held.remove(&position) {
+            Some(item) if !item.is_settled() => return Progress::Held,
+            Some(item) => item.rejection().map(str::to_owned),
+            None => self.rejections.remove(&position),
+        };
+        rejection.map_or(Progress::Stored, Progress::Rejected)
+    }
+
+    /// Records that these events from [`read`](Self::read) are being written.
+    pub fn track(&mut self, items: &[Arc<Item>]) {
+        for item in items {
+            self.taken.insert(item.position());
+            self.newest_taken = self.newest_taken.max(item.position());
+            self.held.insert(item.position(), item.clone());
+        }
+    }
+
+    /// Closes the subscription. The next pass starts at the group's position again.
+    pub fn close(&mut self) {
+        self.pass = None;
+        // Other members may have received some of the events, so the group never delivers those to this bridge.
+        if !self.taken.0.is_empty() && self.group_position >= self.newest_taken {
+            (self.taken, self.held, self.rejections) = Default::default();
+        }
+    }
+
+    /// Opens the subscription, unless it is open or has failed recently.
+    pub fn open(&mut self, endpoint: &Endpoint, filter: &str) -> Result<(), String> {
+        if self.is_open() || Instant::now() < self.retry_at {
+            return Ok(());
+        }
+        let (epoch, offset) = self.group_position;
+        let start = Start::At(Position { stream: self.stream.clone(), epoch, offset: offset + 1 });
+        let subscriber = Subscriber::connect(endpoint, Subscription::new(filter).start(start), Some(GIVE_UP_AFTER));
+        let subscriber = subscriber.map_err(|error| self.fail(&error))?;
+        self.pass = Some(Pass { subscriber, skipped_topics: HashSet::default() });
+        Ok(())
+    }
+
+    fn fail(&mut self, error: &dyn std::fmt::Display) -> String {
+        (self.pass, self.retry_at) = (None, Instant::now() + RETRY_DELAY);
+        error.to_string()
+    }
+
+    /// Reads from the socket once, and appends up to `count_max` events of topics that are not refused. Returns
+    /// whether anything arrived.
+    pub fn read(&mut self, refused: &Refused, count_max: usize, events: &mut Vec<Event>) -> Result<bool, String> {
+        self.held.retain(|position, item| {
+            let is_settled = item.is_settled();
+            self.rejections.extend(item.rejection().map(|reason| (*position, reason.to_owned())));
+            !is_settled
+        });
+        // Start a new pass if a skipped topic has recovered, because another topic may still block the group.
+        self.pass.take_if(|pass| !pass.skipped_topics.iter().all(|topic| refused.has_topic(topic)));
+        let Some(Pass { subscriber, skipped_topics }) = &mut self.pass else { return Ok(false) };
+        let mut timeout = POLL_TIMEOUT;
+        while events.len() < count_max {
+            let delivery = match subscriber.next_within(timeout) {
+                Ok(Some(delivery)) => delivery,
+                Ok(None) => break,
+                Err(error) => return Err(self.fail(&error)),
+            };
+            if !std::mem::take(&mut timeout).is_zero() && subscriber.log() != self.log {
+                return Err(self.fail(&"the engine that responded has another event log"));
+            }
+            // The group reports gaps when it reaches them.
+            let Delivery::Event(event) = delivery else { continue };
+            if position(&event) <= self.group_position || self.taken.contains(position(&event)) {
+                continue;
+            }
+            if refused.has_topic(&event.topic) {
+                skipped_topics.insert(event.topic);
+            } else {
+                // The event will be acked through the group, where this subscription's number has another meaning.
+                events.push(Event { sub: 0, ..event });
+            }
+        }
+        Ok(timeout.is_zero())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::item::tests::item;
+
+    #[test]
+    fn an_outcome_applies_only_to_the_first_delivery_of_its_own_event() {
+        let mut ahead = ReadAhead::new(None, "default".to_owned());
+        let items = [0, 4095, 4096, 4097].map(|offset| item(offset, "a", b""));
+        ahead.track(&items[..3]);
+        items[0].mark_stored();
+        items[1].mark_rejected("bad");
+        assert_eq!(ahead.read(&Refused::default(), 1, &mut Vec::new()), Ok(false));
+        let progress = items.each_ref().map(|item| ahead.claim(&item.event));
+        assert!(matches!(progress, [Progress::Stored, Progress::Rejected(_), Progress::Held, Progress::New]));
+        assert!(items.iter().all(|item| matches!(ahead.claim(&item.event), Progress::New)));
+        assert!(ahead.taken.0.is_empty() && ahead.held.is_empty() && ahead.rejections.is_empty());
+    }
+}

@@ -1,0 +1,110 @@
+//! Finds settings that can be loaded, but cannot work as written.
+//!
+//! They are errors for `--check-config`. At startup they are only warnings, because the rest of the configuration works.
+
+use super::{Config, Format, HttpTarget, ServeConfig, Target};
+
+impl Config {
+    pub fn mistakes(&self) -> Vec<String> {
+        let mut mistakes = Vec::new();
+        for bridge in &self.bridges {
+            let stream = bridge.stream.as_ref().filter(|name| name.is_empty() || name.contains([' ', '/']));
+            let stream = stream.map(|name| format!("stream: {name:?} is not a valid stream name"));
+            let target = target_mistake(&bridge.target).map(|mistake| format!("target.{mistake}"));
+            mistakes.extend(stream.into_iter().chain(target).map(|text| format!("bridge {}: {text}", bridge.name)));
+        }
+        mistakes
+    }
+}
+
+impl ServeConfig {
+    pub fn mistakes(&self) -> Vec<String> {
+        let origin = |origin: &String| {
+            let rule = origin_mistake(origin)?;
+            Some(format!("origins: `{}` can never match: {rule}", eventstream_text::yaml::shown(origin)))
+        };
+        let address = self.listen.address;
+        let is_shared = address.port() != 0 && self.status.as_ref().is_some_and(|status| status.address == address);
+        let status = is_shared.then(|| format!("status.address: {address} is also listen.address; use another port"));
+        self.origins.iter().filter_map(origin).chain(status).collect()
+    }
+}
+
+fn target_mistake(target: &Target) -> Option<String> {
+    match target {
+        Target::Http(http) => http_mistake(http),
+        Target::Kafka(kafka) => kafka.settings.contains_key("transactional.id").then(|| {
+            "kafka.settings.transactional.id: the gateway does not use transactions; remove this setting".to_owned()
+        }),
+        Target::Nats(nats) => nats.subject.has_empty_level().then(|| {
+            "nats.subject: a subject cannot have an empty token; remove the leading, trailing or doubled dot".to_owned()
+        }),
+        Target::Postgres(postgres) => (!is_table_name(&postgres.table)).then(|| {
+            let table = &postgres.table;
+            format!("postgres.table: {table:?} is not a table name, such as events, logs.events or '\"My Events\"'")
+        }),
+    }
+}
+
+fn http_mistake(http: &HttpTarget) -> Option<String> {
+    let endpoints: &[&str] = match http.format {
+        Format::Lines => &[],
+        Format::Elasticsearch => &["/_bulk"],
+        Format::Loki => &["/loki/api/v1/push", "/loki/api/v1", "/api/prom/push"],
+        Format::Victorialogs => &["/insert/jsonline"],
+    };
+    let base = http.url.split('?').next().unwrap_or_default().trim_end_matches('/');
+    if let Some(path) = endpoints.iter().find(|path| base.ends_with(*path)) {
+        return Some(format!(
+            "http.url: remove {path} from the URL, because the gateway appends the API's path itself"
+        ));
+    }
+    let is_encoding = |(name, value): (&String, &String)| {
+        name.eq_ignore_ascii_case("content-encoding") && !value.eq_ignore_ascii_case("identity")
+    };
+    let message = "http.headers: remove Content-Encoding, because the gateway does not compress requests";
+    http.headers.iter().any(is_encoding).then(|| message.to_owned())
+}
+
+/// Returns whether `to_regclass` accepts a name: up to three identifiers, separated by dots and optionally quoted.
+fn is_table_name(name: &str) -> bool {
+    // Replace each quoted section with a letter, because it may contain any character.
+    let sections: Vec<&str> = name.split('"').collect();
+    let plain = sections.iter().step_by(2).copied().collect::<Vec<_>>().join("q");
+    let is_identifier = |part: &str| part.split_whitespace().count() == 1;
+    !sections.len().is_multiple_of(2) && plain.split('.').count() <= 3 && plain.split('.').all(is_identifier)
+}
+
+/// Returns why a browser never sends this origin (RFC 6454, section 6.2).
+fn origin_mistake(origin: &str) -> Option<&'static str> {
+    let (scheme, authority) = origin.split_once("://")?;
+    let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+        Some((host, port)) => (host, Some(port)),
+        None => (authority, None),
+    };
+    let is_host_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-._[]:".contains(&byte);
+    if host.contains('*') {
+        Some("wildcards are not supported; list each origin, or use `*` alone")
+    } else if host.is_empty() || !host.bytes().all(is_host_byte) {
+        Some("write only the host, in lowercase ASCII, and optionally a port")
+    } else if port == Some(if scheme == "https" { "443" } else { "80" }) {
+        Some("browsers omit the default port, so remove it")
+    } else {
+        port.filter(|port| port.parse::<u16>().is_err()).map(|_| "the port is not a number from 0 to 65535")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unusual_but_valid_names_are_not_mistakes() {
+        for name in ["events", "db.logs.events", "\"My. Events\"", "logs.\"a\"\"b\"", "my-events"] {
+            assert!(is_table_name(name), "{name}");
+        }
+        for origin in ["*", "http://[::1]", "http://[::1]:3000", "http://a.example:443", "https://xn--a.example"] {
+            assert_eq!(origin_mistake(origin), None, "{origin}");
+        }
+    }
+}

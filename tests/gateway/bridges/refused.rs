@@ -1,0 +1,78 @@
+//! Topics that the target refuses do not block the others, however many events they have.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use eventstream_tests::bridge::web::{Reply, Server};
+use eventstream_tests::bridge::{Gateway, dead_letters, engine, group, publish_to, wait_until};
+use eventstream_tests::data_folder::DataDir;
+use serde_json::{Value, json};
+
+#[derive(Default)]
+struct Indexes {
+    missing: Vec<&'static str>,
+    stored: BTreeMap<String, Vec<u64>>,
+}
+
+impl Indexes {
+    /// Responds to a bulk request: <https://docs.opensearch.org/latest/api-reference/document-apis/bulk/>.
+    fn bulk(&mut self, body: &str) -> Reply {
+        let lines: Vec<Value> = body.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let create = |pair: &[Value]| {
+            let index = pair[0]["create"]["_index"].as_str().unwrap();
+            let (status, kind) = match pair[1]["payload"].as_str().unwrap().trim().parse() {
+                _ if self.missing.contains(&index) => (404, "index_not_found_exception"),
+                Err(_) => (400, "mapper_parsing_exception"),
+                Ok(number) => {
+                    self.stored.entry(index.to_owned()).or_default().push(number);
+                    return json!({"create": {"status": 201}});
+                }
+            };
+            json!({"create": {"status": status, "error": {"type": kind, "reason": index}}})
+        };
+        let items: Vec<Value> = lines.chunks(2).map(create).collect();
+        Reply { status: 200, body: json!({"errors": true, "items": items}).to_string() }
+    }
+}
+
+/// Sends `count` events to each of three topics, two of which are refused at first.
+fn run(options: &str, count: u64, payload_bytes: usize) {
+    let (dir, server) = (DataDir::new(), Server::new());
+    let engine = engine(&dir);
+    let target = format!("http: {{url: '{}', format: elasticsearch, index: '{{2}}'}}", server.url());
+    let indexes = Arc::new(Mutex::new(Indexes { missing: vec!["a", "b"], ..Indexes::default() }));
+    let shared = indexes.clone();
+    server.listen(move |request| shared.lock().unwrap().bulk(&request.body));
+    let event = |index: &str, text: &str, bytes: usize| {
+        (format!("orders/{index}"), [text, &" ".repeat(bytes)].concat().into_bytes())
+    };
+    publish_to(&engine, (0..count).map(|number| event("a", &number.to_string(), payload_bytes)));
+    publish_to(&engine, [event("c", "invalid", 0)]);
+    publish_to(&engine, (0..count).flat_map(|number| ["b", "c"].map(|index| event(index, &number.to_string(), 0))));
+    let gateway = Gateway::start(&engine, options, &target);
+    let stored = |index: &str| indexes.lock().unwrap().stored.get(index).cloned().unwrap_or_default();
+    for (index, missing) in [("c", vec!["a", "b"]), ("b", vec!["a"]), ("a", vec![])] {
+        indexes.lock().unwrap().missing = missing;
+        wait_until(index, || stored(index).len() as u64 >= count && gateway.metric("events_rejected_total") == 1);
+    }
+    wait_until("all acks", || group(&engine)["lag"] == 0 && gateway.metric("held_events") == 0);
+    for index in ["a", "b", "c"] {
+        assert_eq!(stored(index), Vec::from_iter(0..count), "{index} has each event once, in order");
+    }
+    assert_eq!(dead_letters(&engine).lines().count(), 1);
+    assert_eq!(
+        [gateway.metric("events_read_total"), gateway.metric("events_delivered_total")],
+        [3 * count + 1, 3 * count]
+    );
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn refused_topics_that_fill_max_in_flight_do_not_block_others() {
+    run("max_in_flight: 10\n  lanes: 2", 200, 0);
+}
+
+#[test]
+fn refused_topics_that_fill_the_byte_limit_do_not_block_others() {
+    run("batch: {bytes: 100000}\n  lanes: 1", 100, 100_000);
+}
