@@ -1,6 +1,6 @@
 //! Finds settings that can be loaded, but cannot work as written.
 //!
-//! They are errors for `--check-config`. At startup they are only warnings, because the rest of the configuration works.
+//! They are errors for `--check-config`. At startup they are only warnings, because everything else still works.
 
 use super::{Config, Format, HttpTarget, ServeConfig, Target};
 

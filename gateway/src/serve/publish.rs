@@ -164,8 +164,8 @@ pub async fn lines(
     Ok((status, [(CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-/// Rejects a query parameter of a batch that looks like a key of an event, because the caller expects it to apply. Other
-/// parameters are ignored, such as those that a proxy adds.
+/// Rejects a query parameter of a batch that looks like a key of an event, because the caller expects it to apply.
+/// Other parameters are ignored, such as those that a proxy adds.
 fn check_not_event_key(name: &str) -> Result<(), Problem> {
     const KEYS: [&str; 5] = ["topic", "priority", "id", "payload", "payload_base64"];
     let lowercase = name.to_lowercase();
