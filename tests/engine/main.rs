@@ -32,6 +32,7 @@ mod privileges;
 mod readiness;
 mod recovery;
 mod report;
+mod resources;
 mod subscriptions;
 mod supervised;
 mod tls;

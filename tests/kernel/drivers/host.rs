@@ -68,6 +68,16 @@ fn memory_that_a_control_group_keeps_off_the_nics_node_is_reported() {
 
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn default_buffers_shrink_to_fit_a_memory_limit() {
+    let wire = Wire::to("nic1");
+    let engine = limited("memory.max", "128M");
+    assert!(engine.wait_for_log("memory limit is 128 MiB", WAIT_TIMEOUT).is_some());
+    wire.send(&engine, 1_000);
+    assert_all_steered(engine, 1_000);
+}
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
 fn huge_pages_that_a_control_group_forbids_are_replaced_by_small_ones() {
     let wire = Wire::to("nic1");
     let engine = Setup::default().interface("nic1").start();
