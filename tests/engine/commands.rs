@@ -73,7 +73,7 @@ fn invalid_input_is_refused_with_its_line() {
         (&["send", "--json"][..], "{\"topic\":\"a\",\"payload\":\"x\"}\n{\"topic\":\"a\"}\n", "standard input:2:"),
         (&["send", "--json"], "{\"topic\":\"a\",\"payload\":\"x\",\"id\":\"7\"}", "32 hexadecimal digits"),
         (&["send", "a/+", "x"], "", "topic"),
-        (&["send"], "x", "name a topic"),
+        (&["send"], "x", "specify a topic"),
         (&["tail", "a#"], "", "bad_filter"),
         (&["tail", "a", "--start", "earliest"], "", "no_log"),
     ] {
@@ -122,9 +122,11 @@ fn reload_reports_its_result() {
     // broken.
     let elsewhere = path.with_file_name("asker.yaml");
     std::fs::write(&elsewhere, &config).expect("the directory is writable");
-    for (wrong, why) in
-        [("", "the file is empty"), (&*without_topics, "`topics: []` removes them"), ("udp: 5", "expected a group")]
-    {
+    for (wrong, why) in [
+        ("", "the file is empty"),
+        (&*without_topics, "to remove them all, write `topics: []`"),
+        ("udp: 5", "expected a group"),
+    ] {
         std::fs::write(&path, wrong).expect("the directory is writable");
         let out =
             Command::new(binaries::engine()).args(["reload", "--config"]).arg(&elsewhere).output().expect("starts");
@@ -143,7 +145,7 @@ fn a_timed_out_command_reports_the_cause() {
         assert!(code(&out) == 2 && text(&out.stderr).contains(wanted), "{arguments:?}: {out:?}");
     };
     engine.set_state("paused");
-    ends(&["send", "a", "x", "--timeout", "2"], "not done after 2 s: the engine at 127.0.0.1");
+    ends(&["send", "a", "x", "--timeout", "2"], "timed out after 2 s: the engine at 127.0.0.1");
     ends(&["tail", "a", "--timeout", "2"], "is paused");
     engine.set_state("running");
     assert_eq!(code(&run(&engine, &["send", "a", "x", "--timeout", "30"], "")), 0);
@@ -152,7 +154,7 @@ fn a_timed_out_command_reports_the_cause() {
     for arguments in [["send", "a", "x", "--timeout", "1"], ["tail", "a", "b", "--timeout", "1"]] {
         let out =
             Command::new(binaries::engine()).args(arguments).args(["--address", &address]).output().expect("starts");
-        assert!(code(&out) == 2 && text(&out.stderr).contains("no engine answers at"), "{arguments:?}: {out:?}");
+        assert!(code(&out) == 2 && text(&out.stderr).contains("cannot reach an engine at"), "{arguments:?}: {out:?}");
     }
 }
 

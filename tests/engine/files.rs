@@ -223,7 +223,8 @@ fn a_repeated_import_stores_nothing_twice() {
     let imported = import(&good.concat());
     assert_exits(&imported, 0, "");
     assert!(
-        text(&imported.stdout).contains("3 records imported") && text(&imported.stdout).contains("; 7 are there"),
+        text(&imported.stdout).contains("3 records imported")
+            && text(&imported.stdout).contains("; 7 were already stored"),
         "{imported:?}"
     );
     assert_eq!(count(), 10);

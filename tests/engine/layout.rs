@@ -167,7 +167,7 @@ fn an_invalid_layout_is_rejected_with_its_line_number() {
     let output = engine(&["run", "--seconds", "1"], Some("package:1 core:4 pu:1"));
     let reported = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2));
-    assert!(reported.contains("hwloc describes another machine"), "{reported}");
+    assert!(reported.contains("hwloc topology describes another machine"), "{reported}");
 }
 
 #[test]

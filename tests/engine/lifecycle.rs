@@ -264,7 +264,7 @@ fn a_detached_xdp_program_is_reattached_under_load() {
         detach_program(&link.iface);
         engine.wait_until("steering", |_| program_link(&link.iface).is_some());
     }
-    assert!(engine.wait_for_log("AF_XDP serves the interface again", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("AF_XDP is active on the interface again", WAIT_TIMEOUT).is_some());
     wait_for_datagrams(&engine, 1_000);
     load.stop();
     let ended = engine.drain();

@@ -21,13 +21,9 @@ fn with(stream: &str, place: &str) -> Setup {
 
 #[test]
 fn without_standard_output_there_is_no_status_line_and_nothing_else_is_missing() {
-    for (place, why) in [(FULL, "No space left"), (GONE, "Broken pipe"), (UNREAD, "nobody reads it")] {
+    for (place, why) in [(FULL, "No space left"), (GONE, "Broken pipe"), (UNREAD, "is not being read")] {
         let engine = with("1", place).with_status_line().launch();
-        assert!(
-            engine.wait_for_log("the engine runs on without it", WAIT_TIMEOUT).is_some(),
-            "{place}: {:?}",
-            engine.log()
-        );
+        assert!(engine.wait_for_log("continuing without it", WAIT_TIMEOUT).is_some(), "{place}: {:?}", engine.log());
         assert!(engine.log().iter().any(|line| line.contains(why)), "{place}: {:?}", engine.log());
         engine.set_state("paused");
         engine.set_state("running");

@@ -113,8 +113,11 @@ fn a_consumer_that_hangs_is_named() {
     publish(engine.tcp_port(), Priority::Medium, 20);
     let offsets: Vec<u64> = (0..20).map(|_| consumer.event().unwrap().offset).collect();
     // Detection takes a few seconds, which is longer than `top --once` observes.
-    wait_for_overview(&engine, "\"title\":\"A consumer hangs: group billing\"");
-    wait_for_overview(&engine, "1 of 1 clients acknowledge nothing; 20 events wait, 20 are with clients.");
+    wait_for_overview(&engine, "\"title\":\"A consumer is stalled: group billing\"");
+    wait_for_overview(
+        &engine,
+        "1 of 1 clients are not acknowledging events; 20 events are waiting, and 20 are in flight.",
+    );
     consumer.done(1, &offsets).unwrap();
     wait_for_overview(&engine, "\"findings\":[]");
     engine.drain().assert_balanced();
@@ -136,8 +139,8 @@ fn a_sender_that_floods_is_named() {
         std::thread::sleep(Duration::from_millis(5));
         102
     });
-    let screen = wait_for(&engine, "! One sender floods the engine: 127.0.0.3.");
-    assert!(screen.contains("2 others share the rest"), "{screen}");
+    let screen = wait_for(&engine, "! One sender is flooding the engine: 127.0.0.3.");
+    assert!(screen.contains("2 other senders share the rest"), "{screen}");
     let sent = load.end();
     let ended = engine.drain();
     ended.assert_balanced();

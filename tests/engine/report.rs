@@ -54,7 +54,7 @@ fn a_full_dedup_table_reports_its_effective_window() {
     assert_eq!(json["dedup"]["effective_window_ns"], dedup.effective_window_ns);
     assert!(text.contains(&format!("eventstream_dedup_effective_window_ns {}\n", dedup.effective_window_ns)), "{text}");
     assert!(text.contains("eventstream_links_stalled 0\n"), "{text}");
-    assert!(ledger_table(&report).contains("ids forgotten before their window"));
+    assert!(ledger_table(&report).contains("deduplication ids evicted early"));
 }
 
 #[test]

@@ -44,10 +44,10 @@ fn the_watchdog_is_fed_only_while_all_data_threads_make_progress() {
     (0..3).for_each(|_| drop(supervisor.wait_for("WATCHDOG=1")));
     let held = Held::data_thread(&engine);
     // The thread may have made progress since the last message.
-    supervisor.wait_for("standing still: data");
+    supervisor.wait_for("stalled threads: data");
     for _ in 0..3 {
         let message = supervisor.next();
-        assert!(message.contains("standing still: data") && !message.contains("WATCHDOG"), "{message}");
+        assert!(message.contains("stalled threads: data") && !message.contains("WATCHDOG"), "{message}");
     }
     drop(held);
     supervisor.wait_for("WATCHDOG=1");
@@ -89,7 +89,7 @@ fn a_supervisor_that_reads_nothing_or_is_gone_costs_nothing() {
     let supervisor = Supervisor::new();
     // Ping so often that the supervisor's socket fills up quickly.
     let engine = setup(&supervisor).environment("WATCHDOG_USEC", "2000").start();
-    assert!(engine.wait_for_log("cannot tell the supervisor", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("cannot send the status to the supervisor", WAIT_TIMEOUT).is_some());
     publish(engine.tcp_port(), Priority::Medium, 10);
     engine.drain().assert_balanced();
     drop(supervisor);

@@ -241,7 +241,7 @@ fn groups_are_rejoined_when_their_interface_returns() {
         run.engine.wait_until("the failure", |report| failures(report) == 2);
         assert!(run.engine.wait_for_log("cannot join the multicast group 239.0.0.1", WAIT_TIMEOUT).is_some());
         let top = run.engine.ask(&["top", "--once"]);
-        assert!(top.contains("Multicast groups are not joined: 2"), "{top}");
+        assert!(top.contains("Multicast groups that could not be joined: 2"), "{top}");
         add_link_b(link);
         run.engine.wait_until("the new interface", |report| failures(report) == 0);
         run.check(&cases);

@@ -255,7 +255,7 @@ pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refus
         return Err((Some(sub), Refusal::new("realtime_not_logged", message)));
     }
     if wire.take_over && wire.durable.is_none() {
-        return Err(refuse("take_over requires durable".into()));
+        return Err(refuse("take_over requires a durable subscription: set `durable`".into()));
     }
     if wire.resume.is_some() && (kept.is_some() || (from == StartFrom::Live && wire.stream.is_none())) {
         return Err(refuse("resume needs start or stream, and cannot be combined with durable or group".into()));

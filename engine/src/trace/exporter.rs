@@ -162,7 +162,7 @@ impl ExportLoop {
 
     fn post(&mut self, body: &[u8]) -> Result<ExportTraceServiceResponse, String> {
         if Instant::now() < self.not_before {
-            return Err("the engine is stopping before the collector's Retry-After has passed".to_owned());
+            return Err("the engine is shutting down before the collector's Retry-After has passed".to_owned());
         }
         let request = self.agent.post(&self.url).content_type("application/x-protobuf");
         let mut response = request.send(body).map_err(|error| error.to_string())?;

@@ -64,7 +64,7 @@ fn an_invalid_users_file_is_rejected_with_its_line_number() {
     replace(&users, "publish: [\"a\"]", "publish: [\"a#\"]");
     let reported = capture(&mut engine.command(&["reload"])).unwrap_err().to_string();
     let place = format!("{}:4:", users.file().display());
-    assert!(reported.contains(&place) && reported.contains("`#` is a level of its own"), "{reported}");
+    assert!(reported.contains(&place) && reported.contains("`#` must be an entire level"), "{reported}");
     assert!(is_allowed(&connected, "a"));
     std::fs::remove_file(users.file()).unwrap();
     let reported = capture(&mut engine.command(&["reload"])).unwrap_err().to_string();

@@ -65,9 +65,9 @@ fn a_user_is_listed_checked_and_removed() {
     for (wrong, why) in [
         (&["check", "nobody"][..], "there is no user `nobody`"),
         (&["remove", "nobody"], "there is no user `nobody`"),
-        (&["add", "press"], "there is a user `press` already"),
+        (&["add", "press"], "user `press` already exists"),
         (&["add", "a b"], "`a b` is no name"),
-        (&["add", "c", "--publish", "a#"], "`#` is a level of its own"),
+        (&["add", "c", "--publish", "a#"], "`#` must be an entire level"),
     ] {
         let (code, _, reported) = run(wrong);
         assert!(code == Some(2) && reported.contains(why), "{wrong:?}: {code:?} {reported}");

@@ -70,7 +70,7 @@ fn corruption_is_found_and_repaired_while_nodes_run_and_when_they_start() {
     let (code, text) = outcome(cluster.log_command(0, &["verify", "--stream", "replicated"]));
     assert!(code == Some(1) && text.contains("100 records") && text.contains("DAMAGE"), "{text}");
     cluster.start(0);
-    cluster.engine(0).wait_until("the cause", |status| failure(status).contains("damaged"));
+    cluster.engine(0).wait_until("the cause", |status| failure(status).contains("corrupt"));
     (1..3).for_each(|node| cluster.start(node));
     cluster.wait_for_all(&ids);
     (0..3).for_each(|node| assert_eq!(cluster.read(node).ids, ids));

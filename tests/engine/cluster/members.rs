@@ -117,6 +117,6 @@ fn a_lost_node_is_named_refused_and_replaced() {
     let left = cluster.engine(0);
     left.wait_until("no leader", |status| status["cluster"]["leader"].is_null());
     let (code, text) = run(left, &["cluster", "health"]);
-    assert!(code == Some(1) && text.contains("2 voting nodes are needed, and 1 answer (node 2:"), "{text}");
+    assert!(code == Some(1) && text.contains("2 voting nodes are needed, but only 1 responded (node 2:"), "{text}");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

@@ -142,7 +142,7 @@ fn only_the_current_leader_lists_and_deletes_subscriptions() {
     let (code, text) = at_follower(&["subscriptions", "list"]);
     assert!(code == Some(0) && text.contains("only the cluster's leader lists") && !text.contains("billing"), "{text}");
     let (code, text) = at_follower(&["subscriptions", "delete", "unknown"]);
-    assert!(code == Some(2) && text.contains("does not lead the cluster"), "{text}");
+    assert!(code == Some(2) && text.contains("is not the cluster's leader"), "{text}");
 
     transfer_leadership(&cluster);
     let (_, text) = cluster.at_leader(|leader| outcome(leader.command(&["subscriptions", "delete", "billing"])));

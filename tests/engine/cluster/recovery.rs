@@ -63,7 +63,7 @@ fn a_recovered_node_keeps_its_state_and_rejects_the_old_nodes() {
 
     cluster.start(1);
     let is_refused =
-        |status: &serde_json::Value| status["cluster"].to_string().contains("a recovery has left node 2 out");
+        |status: &serde_json::Value| status["cluster"].to_string().contains("the cluster was recovered without node 2");
     cluster.engine(1).wait_until("the refusal", is_refused);
     cluster.kill(1);
 

@@ -41,7 +41,7 @@ fn a_running_engine_lists_and_shows_the_same_as_its_files() {
     let of_topic = (0..5000).filter(|number| !kills::is_shed(*number) && number % 3 == 1).count();
     assert_eq!(lines, [5000, 5000, shed, of_topic, 0, 0, 7, 1, 1]);
     let (known, reported) = output(&mut engine.command(&["dlq", "show", "failed", "99999999"]));
-    assert!(!known && reported.contains("no letter with offset 99999999"), "{reported}");
+    assert!(!known && reported.contains("no dead letter with offset 99999999"), "{reported}");
     engine.drain().assert_balanced();
     for (question, asked) in questions.iter().zip(&asked) {
         let mut command = Command::new(binaries::engine());

@@ -246,7 +246,7 @@ fn a_replay_obeys_its_rate_limit_and_stops_on_drain() {
     let started = Instant::now();
     dead_letters.replay(ReplayOrder { per_s: Some(200), ..order(LetterFilter::default()) }).unwrap();
     let second = dead_letters.replay(order(LetterFilter::default()));
-    assert!(second.is_err_and(|why| why.contains("under way")));
+    assert!(second.is_err_and(|why| why.contains("in progress")));
     wait_for(&control, "the first replayed events", |_| dead_letters.replay_status().unwrap().processed >= 50);
     let status = dead_letters.replay_status().unwrap();
     let allowed = 200.0 * started.elapsed().as_secs_f64() + 10.0;

@@ -81,7 +81,7 @@ fn only_configured_proxies_name_the_sender_and_allow_applies_to_that_sender() {
     assert_closed(send(4, port, b"not allowed\n"));
     assert_logged(&engine, "not in the input's `allow`");
     assert_closed(send(2, port, b"<13>no header\n"));
-    assert_logged(&engine, "does not start with a valid PROXY protocol header");
+    assert_logged(&engine, "did not send a valid PROXY protocol header");
     assert_closed(send(3, port, &[PROXY_HEADER, b"not a proxy\n"].concat()));
     assert_logged(&engine, "add the proxy to the input's `proxies`");
     drop(subscriber);
@@ -117,7 +117,7 @@ fn tls_senders_need_a_certificate_and_close_notify_completes_the_last_line() {
 
     let mut anonymous = secure(send(3, port, b""), &ca, None);
     assert!(anonymous.write_all(b"no\n").and_then(|()| anonymous.read(&mut [0])).is_err());
-    assert_logged(&engine, "inputs[0].tls.client_ca_file asks for one");
+    assert_logged(&engine, "inputs[0].tls.client_ca_file requires one");
     assert_closed(send(3, port, b"<13>plain\n"));
     assert_logged(&engine, "`inputs[0].tls` is configured");
 

@@ -113,7 +113,7 @@ fn send_reports_why_it_is_waiting() {
     let mut sending = command.stderr(Stdio::piped()).spawn().unwrap();
     let mut reported = String::new();
     BufReader::new(sending.stderr.take().unwrap()).read_line(&mut reported).unwrap();
-    assert!(reported.contains("waiting: 127.0.0.1:") && reported.contains("full disk"), "{reported:?}");
+    assert!(reported.contains("waiting: 127.0.0.1:") && reported.contains("disk may be full"), "{reported:?}");
     dir.fault("");
     assert!(sending.wait().unwrap().success());
     engine.drain().assert_balanced();
@@ -135,7 +135,7 @@ fn streams_fail_independently() {
         client.write_all(&frames(sent.clone())).unwrap();
     };
     let fails = |stream: &str| vec!["event log write failed".to_owned(), format!("stream={stream}")];
-    let works = |stream: &str| vec!["event log writes work again".to_owned(), format!("stream={stream}")];
+    let works = |stream: &str| vec!["event log writes have recovered".to_owned(), format!("stream={stream}")];
     // A log message may appear slightly after its effects.
     let says = |engine: &Engine, words: Vec<String>, times: usize| {
         let count = || reported(&engine.log(), &words.iter().map(String::as_str).collect::<Vec<_>>());

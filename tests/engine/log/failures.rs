@@ -95,7 +95,7 @@ fn failing_for_a_while(policy: &str) {
             engine.wait_until("the disk error to clear", |report| report["disk_troubles"].is_null());
         }
         assert!(engine.log().iter().any(|line| line.contains("event log write failed")));
-        assert!(engine.log().iter().any(|line| line.contains("event log writes work again")));
+        assert!(engine.log().iter().any(|line| line.contains("event log writes have recovered")));
     });
     // Each abandoned segment was followed by a new one.
     let [begun, abandoned] = ["log_segments_begun", "log_segments_abandoned"].map(|name| counter(&report, name));

@@ -43,7 +43,7 @@ fn publishers_wait_on_a_full_disk_and_resume_when_space_is_freed() {
         let log = engine.log();
         let lines = |text: &str| log.iter().filter(|line| line.contains(text)).count();
         // A little space may be freed and used up again. Repeats within a minute are suppressed.
-        let (failed, resumed) = (lines("event log write failed"), lines("event log writes work again"));
+        let (failed, resumed) = (lines("event log write failed"), lines("event log writes have recovered"));
         assert!((1..=resumed + 1).contains(&failed), "retries must not repeat the log line: {log:#?}");
         // Every event acknowledged so far is already on disk.
         let acked: Vec<u64> = acknowledged.iter().flat_map(Acknowledged::ids).collect();
@@ -63,7 +63,7 @@ fn publishers_wait_on_a_full_disk_and_resume_when_space_is_freed() {
     ended.assert_balanced();
     assert_eq!(sum(&ended.report, "/events/lost") + sum(&ended.report, "/events/dead_lettered"), 0);
     assert_eq!(ended.processed(), ended.count("/events/accepted") - ended.count("/events/duplicate"));
-    assert!(ended.log.iter().any(|line| line.contains("event log writes work again")), "{:#?}", ended.log);
+    assert!(ended.log.iter().any(|line| line.contains("event log writes have recovered")), "{:#?}", ended.log);
     assert_each_once(&dir, &publishers);
     drop(mounted);
 }

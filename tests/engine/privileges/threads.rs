@@ -158,7 +158,8 @@ fn failing_to_drop_privileges_is_logged_and_not_fatal() {
         let filter: BpfProgram = filter.try_into().unwrap();
         seccompiler::apply_filter(&filter).unwrap();
         let engine = Setup::default().start();
-        let reported = engine.wait_for_log("the kernel refuses to take rights from the process", WAIT_TIMEOUT);
+        let reported =
+            engine.wait_for_log("the kernel did not allow the process to drop some privileges", WAIT_TIMEOUT);
         assert!(reported.is_some(), "{:#?}", engine.log());
         let ended = engine.drain();
         ended.assert_balanced();

@@ -58,7 +58,7 @@ fn only_root_changes_the_user() {
         return;
     };
     let (status, reported) = Setup::default().config(RUN_AS_NOBODY).wrapped_by(&start).launch().refused();
-    assert!(status.code() == Some(2) && reported.contains("cannot change to the user `nobody`"), "{reported}");
+    assert!(status.code() == Some(2) && reported.contains("cannot switch to the user `nobody`"), "{reported}");
     // Naming the current user needs no privileges.
     let config = "process: {user: daemon}\n";
     Setup::default().config(config).wrapped_by(&start).start().drain().assert_balanced();

@@ -110,7 +110,7 @@ fn corruption_is_reported_and_sets_the_exit_code() {
 fn a_locked_or_missing_directory_is_rejected() {
     let scratch = TempDir::new().unwrap();
     let nothing = run("log info", &scratch.path().join("nothing"));
-    assert!(nothing.code == 2 && nothing.err.contains("no data directory"), "{}", nothing.err);
+    assert!(nothing.code == 2 && nothing.err.contains("not a data directory"), "{}", nothing.err);
     let mut holder = super::command("log import --sync-each", scratch.path());
     let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut input = holder.stdin.take().unwrap();

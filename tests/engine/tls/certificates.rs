@@ -38,7 +38,7 @@ fn a_reload_takes_renewed_certificates_and_keeps_connections() {
     assert_eq!(publish(&connected), Ok(Status::Processed), "on the old connection");
     assert_eq!(publish(&publisher(&engine, new.trusted())), Ok(Status::Processed));
     let refused = publish(&publisher(&engine, old.trusted())).unwrap_err().to_string();
-    assert!(refused.contains("an authority that this client does not trust"), "{refused}");
+    assert!(refused.contains("a CA that this client does not trust"), "{refused}");
 
     // Each of these reloads fails with a specific error and changes nothing.
     fs::copy(old.sign("other").key, &files.key).unwrap();
@@ -53,7 +53,7 @@ fn a_reload_takes_renewed_certificates_and_keeps_connections() {
     fs::remove_file(&files.certificate).unwrap();
     let error = reload_error(&engine);
     assert!(error.contains("cannot be read"), "{error}");
-    assert!(engine.wait_for_log("the engine keeps its configuration", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("keeping the current configuration", WAIT_TIMEOUT).is_some());
     assert_eq!(publish(&publisher(&engine, new.trusted())), Ok(Status::Processed), "with the last good certificate");
     assert_eq!(publish(&connected), Ok(Status::Processed), "on the first connection");
     drop(connected);
@@ -79,14 +79,14 @@ fn clients_need_a_certificate_where_the_engine_asks_for_one() {
             other => panic!("{other:?}"),
         };
         let why = refused(authority.trusted());
-        assert!(why.contains("asks for a client certificate"), "{why}");
+        assert!(why.contains("a client certificate is required"), "{why}");
         assert!(
-            engine.wait_for_log("it has no certificate, and tls.client_ca_file asks for one", WAIT_TIMEOUT).is_some()
+            engine.wait_for_log("it sent no certificate, but tls.client_ca_file requires one", WAIT_TIMEOUT).is_some()
         );
         let why = refused(with(authority.sign_until("client", 2021)));
         assert!(why.contains("this client's certificate has expired"), "{why}");
         let why = refused(with(untrusted_ca.sign("client")));
-        assert!(why.contains("an authority that the engine does not trust"), "{why}");
+        assert!(why.contains("a CA that the engine does not trust"), "{why}");
         let ended = engine.drain();
         ended.assert_balanced();
         assert_eq!(ended.count("/events/accepted"), 1);

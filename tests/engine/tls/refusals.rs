@@ -25,7 +25,7 @@ fn a_client_without_tls_gets_an_error() {
         let plain = Publisher::new(&address(&engine)).unwrap();
         let refused = plain.publish(Message::new("tls/one", "1")).unwrap().wait_for(WAIT_TIMEOUT).expect("a response");
         let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains("tls_required") && refused.contains("clients with TLS only"), "{refused}");
+        assert!(refused.contains("tls_required") && refused.contains("requires TLS"), "{refused}");
     }
     is_served(&engine, &authority);
     let ended = engine.drain();
@@ -95,7 +95,7 @@ fn commands_accept_tls_options_and_report_tls_errors() {
     for command in [&["send", "tls/command", "1"][..], &["tail", "tls/#"]] {
         for (options, why) in [
             (&[][..], "tls_required"),
-            (&["--tls-ca", &ca][..], "asks for a client certificate"),
+            (&["--tls-ca", &ca][..], "a client certificate is required"),
             (&["--tls-ca", &certificate, "--tls-server-name", "x"][..], "the engine's certificate"),
         ] {
             let (code, reported) = run(command[0], &[options, &command[1..]].concat());

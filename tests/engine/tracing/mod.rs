@@ -90,7 +90,7 @@ fn a_collector_that_is_down_or_hangs_costs_only_the_traces() {
         publish(engine.tcp_port(), Priority::Medium, 1000);
         if behavior != Behavior::Hangs {
             engine.wait_until("lost traces", |_| counter(&engine, "traces_lost") > 0);
-            assert!(engine.wait_for_log("the collector does not take traces", WAIT_TIMEOUT).is_some());
+            assert!(engine.wait_for_log("the collector is not accepting traces", WAIT_TIMEOUT).is_some());
         }
         publish(engine.tcp_port(), Priority::Medium, 100_000);
         let began = Instant::now();

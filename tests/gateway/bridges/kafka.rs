@@ -107,7 +107,7 @@ fn kafka_has_every_event_in_order_whatever_fails() {
         } else {
             brokers.set_up(false);
             publish(&engine, part(kill));
-            wait_until("a readiness error", || gateway.readiness().contains("the target fails"));
+            wait_until("a readiness error", || gateway.readiness().contains("the target is failing"));
             brokers.set_up(true);
         }
     }

@@ -80,7 +80,7 @@ fn each_elasticsearch_document_has_its_own_outcome() {
     let gateway = Gateway::start(&engine, "ack_wait_ms: 2000", &target);
     wait_until("an attempt", || gateway.metric("failed_attempts_total") > 0);
     std::thread::sleep(Duration::from_secs(5));
-    assert!(gateway.readiness().contains("the target fails"), "{}", gateway.readiness());
+    assert!(gateway.readiness().contains("the target is failing"), "{}", gateway.readiness());
     assert_eq!(engine.ask(&["dlq", "list"]), "", "events wait");
     let mut was_busy = false;
     let server = server.answer(move |body| {

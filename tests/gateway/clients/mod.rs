@@ -62,7 +62,7 @@ fn invalid_requests_are_explained_and_publish_nothing() {
     let gateway = Gateway::start(&engine, "limits: {payload_bytes: 8, body_bytes: 300, events: 2}");
     for (path, body, status, named) in [
         ("/v1/events?topic=a/%23", "", 400, "topic: "),
-        ("/v1/events?topic=%FF", "", 400, "topic: the text is not UTF-8"),
+        ("/v1/events?topic=%FF", "", 400, "topic: the value is not UTF-8"),
         ("/v1/events", "", 400, "missing field `topic`"),
         ("/v1/events?topic=a&colour=1", "", 400, "unknown field `colour`"),
         ("/v1/events?topic=a", "123456789", 413, "limits.payload_bytes"),
@@ -75,7 +75,7 @@ fn invalid_requests_are_explained_and_publish_nothing() {
         ("/v1/events/lines", &"{\"topic\":\"a\",\"payload\":1}\n".repeat(3), 400, "line 3: there are more events"),
         ("/v1/events/lines", &" ".repeat(301), 413, "limits.body_bytes"),
         ("/v1/socket?filter=a", "", 405, "/v1/socket does not take POST"),
-        ("/v2", "", 404, "/v1/openapi.json describes"),
+        ("/v2", "", 404, "see /v1/openapi.json"),
     ] {
         let answer = gateway.post(path, body);
         let message = answer.json()["error"]["message"].as_str().unwrap_or_default().to_owned();
@@ -160,5 +160,5 @@ fn operators_see_whether_the_gateway_works() {
     }
     engine.drain().assert_balanced();
     let ready = gateway.status("/readyz");
-    assert!(ready.status == 503 && ready.body.starts_with("no engine at 127.0.0.1:"), "{ready:?}");
+    assert!(ready.status == 503 && ready.body.starts_with("cannot reach the engine at 127.0.0.1:"), "{ready:?}");
 }

@@ -85,7 +85,7 @@ fn huge_pages_that_a_control_group_forbids_are_replaced_by_small_ones() {
     engine.drain().assert_balanced();
     let engine = limited("hugetlb.2MB.max", "0");
     assert!(umems(&engine.status()).iter().all(|umem| umem["huge_pages"] == false));
-    assert!(engine.wait_for_log("hugetlb limit forbids the host's huge pages", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("hugetlb limit prevents the use of huge pages", WAIT_TIMEOUT).is_some());
     assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4]);
     wire.send(&engine, 1_000);
     assert_all_steered(engine, 1_000);

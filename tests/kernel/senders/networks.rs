@@ -68,7 +68,7 @@ fn each_port_accepts_only_its_allowed_networks() {
         reload(&engine, path, &config("all", "all"), &mut wait_for_log);
         send_all(100, 8, &mut wait_for_log);
         // The control thread logs refused senders at its next poll, and a drain does not wait for that.
-        assert!(engine.wait_for_log("may not send to the port", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
+        assert!(engine.wait_for_log("is not allowed on this port", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
         let events = 20 * COUNT + if path == ReceivePath::Socket { 2 } else { 0 };
         let ended = engine.drain();
         ended.assert_balanced();
@@ -85,7 +85,7 @@ fn each_port_accepts_only_its_allowed_networks() {
         let ports = &ended.report["ledger"]["inputs"][0]["datagrams"]["received"];
         assert_eq!(ports.as_u64(), Some(10 * COUNT));
         let named = |address: &str| {
-            let line = |line: &&String| line.contains(address) && line.contains("may not send to the port");
+            let line = |line: &&String| line.contains(address) && line.contains("is not allowed on this port");
             ended.log.iter().find(line).is_some()
         };
         assert!(named("198.18.0.70") || named("198.18.0.2") || named("fd00::"), "{:#?}", ended.log);

@@ -127,7 +127,7 @@ impl Suite<'_> {
         self.target.set(condition, true);
         self.publish(40, 0, None);
         wait_until(&format!("the report of {condition:?}"), || {
-            self.gateway.metric("held_events") == 40 && self.gateway.readiness().contains("the target fails")
+            self.gateway.metric("held_events") == 40 && self.gateway.readiness().contains("the target is failing")
         });
         assert_eq!(self.gateway.metric("events_rejected_total"), 0, "{condition:?}");
     }

@@ -70,7 +70,9 @@ fn nats_has_each_event_once_when_server_or_gateway_is_killed() {
     let start = || Gateway::start(&engine, "batch: {events: 200}\n  lanes: 2", &target);
     let mut gateway = start();
     publish(&engine, std::iter::once("0".to_owned()));
-    wait_until("a readiness error", || gateway.readiness().contains("no stream of the server takes subject orders.0"));
+    wait_until("a readiness error", || {
+        gateway.readiness().contains("no JetStream stream on the server matches subject orders.0")
+    });
     wait_until("the stream", || server.messages() > 0);
     publish(&engine, (1..events).map(|number| number.to_string()));
     for kill in 1..=kills {

@@ -69,7 +69,7 @@ let latest;
 function showFindings(findings) {
   const shown = findings.map((finding) => element('article', { class: `finding ${finding.severity}` },
     element('h3', {}, finding.title), element('p', {}, finding.detail), element('p', { class: 'remedy' }, finding.remedy)));
-  if (shown.length === 0) shown.push(element('article', { class: 'finding' }, element('h3', {}, 'No problems found')));
+  if (shown.length === 0) shown.push(element('article', { class: 'finding' }, element('h3', {}, 'Nothing is wrong')));
   // Do not re-render the all-clear message, so that screen readers do not announce it again.
   const text = shown.map((each) => each.querySelector('h3').textContent).join('\n');
   if ($('findings').dataset.text !== text || findings.length) $('findings').replaceChildren(...shown);

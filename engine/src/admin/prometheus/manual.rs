@@ -8,7 +8,7 @@ use super::table;
 use crate::metrics::{DeadLetterReason, LostReason, MalformedReason};
 
 const METRICS: &str = "| metric | type | labels | meaning |";
-const REASONS: &str = "| reason | of | meaning |";
+const REASONS: &str = "| reason | outcome | meaning |";
 
 fn metrics() -> String {
     let mut text = format!("{METRICS}\n|---|---|---|---|\n");
@@ -25,8 +25,8 @@ fn reasons() -> String {
     let malformed = MalformedReason::ALL.iter().map(|reason| ("malformed", reason.name(), reason.description()));
     let lost = LostReason::ALL.iter().map(|reason| ("lost", reason.name(), reason.description()));
     let dead = DeadLetterReason::ALL.iter().map(|reason| ("dead-lettered", reason.name(), reason.description()));
-    for (of, name, meaning) in malformed.chain(dead).chain(lost) {
-        let _ = writeln!(text, "| `{name}` | {of} | {meaning} |");
+    for (outcome, name, meaning) in malformed.chain(dead).chain(lost) {
+        let _ = writeln!(text, "| `{name}` | {outcome} | {meaning} |");
     }
     text
 }

@@ -62,7 +62,7 @@ impl de::Error for Failure {
     }
 
     fn unknown_field(_: &str, known: &'static [&'static str]) -> Self {
-        Self::custom(format!("unknown key; known here: {}", known.join(", ")))
+        Self::custom(format!("unknown key; valid keys: {}", known.join(", ")))
     }
 
     fn missing_field(key: &'static str) -> Self {

@@ -76,7 +76,7 @@ fn findings(findings: &[Finding]) -> Text<'static> {
         }
     }
     if findings.is_empty() {
-        lines.push(Line::from("✓ No problems found.").bold().green());
+        lines.push(Line::from("✓ Nothing is wrong.").bold().green());
     } else if findings.len() > FINDINGS {
         lines.push(Line::from(format!("  and {} more", findings.len() - FINDINGS)).dim());
     }
