@@ -18,7 +18,7 @@ impl fmt::Display for Plan {
             writeln!(f, "  {runner}")?;
         }
         if self.links.iter().any(|link| link.to == LOG) {
-            let cpu = self.control_cpus.first().map_or("any cpu".into(), |cpu| format!("cpu {cpu}"));
+            let cpu = self.log_cpu.map_or("any cpu".into(), |cpu| format!("cpu {cpu}"));
             writeln!(f, "  {:<16} {cpu:<8} {:<9} {DEAD_LETTER} log", LOG, IdleStrategy::Backoff.as_str())?;
         }
         writeln!(f, "  {:<16} cpu {:<4} everything else", "control", ranges(&self.control_cpus))?;

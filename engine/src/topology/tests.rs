@@ -362,6 +362,7 @@ fn the_cpu_that_the_disk_interrupts_is_left_to_the_log_writer() {
     let of_many = derive(&with_disk(machine(TWO_SOCKETS), 18), "");
     assert!(of_many.runners.iter().all(|runner| runner.cpu.is_some_and(|cpu| cpu != 18 && cpu != 19)));
     assert_eq!((of_many.log_cpu, of_many.notes.len()), (Some(18), 0));
+    assert!(of_many.to_string().contains(&format!("{:<16} cpu 18", "log")), "{of_many}");
     // A disk CPU that this process may not use is ignored.
     assert_eq!(cpus(&derive(&with_disk(Machine::flat([0, 1]), 7), "")), [Some(1)]);
     // An explicit CPU list is honored, with a note.
