@@ -3,8 +3,9 @@
 //! The wall clock may be wrong at startup and can jump by any amount, but deletion is irreversible. Segment age is
 //! therefore measured with a separate clock. It advances with the monotonic clock, never goes backward, and catches up
 //! with the wall clock at a bounded rate. At startup it is no later than the newest record, because only the wall clock
-//! could indicate how long the engine was down. As a result, a wall clock set to the wrong year deletes nothing for
-//! days, and after an outage, deletion is delayed by a fraction of the outage.
+//! could indicate how long the engine was down. As a result, a wall clock that is set far into the future makes segments
+//! age at most eight times too fast instead of deleting them at once, and after an outage, deletion is delayed by a
+//! fraction of the outage.
 //!
 //! Records carry wall clock timestamps. A record dated in the future must not block the deletion of later segments; see
 //! [`dates`].
