@@ -13,6 +13,13 @@ const SECOND_NS: i128 = 1_000_000_000;
 /// Parses a relative time (a duration before now), a UTC date, an RFC 3339 time, `@` followed by a UNIX time, or plain
 /// seconds since the UNIX epoch.
 pub fn parse(text: &str) -> Result<u64, String> {
+    // Read as seconds, such a date would be in 1970, and `dlq purge --since` would delete everything.
+    if text.len() == 8
+        && text.starts_with("20")
+        && let Ok(date) = Date::parse(text, format_description!("[year][month][day]"))
+    {
+        return Err(format!("`{text}` is ambiguous: use {date} for the date, or @{text} for seconds since 1970"));
+    }
     let time_ns = match text.strip_prefix('@') {
         Some(number) => unix_time(number),
         None => {
@@ -102,6 +109,13 @@ mod tests {
         for refused in ["@", "@-1", "@1.", "@1.-5", "@1h", "@99999999999", "5M", "24.11.2026"] {
             assert!(parse(refused).is_err(), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_date_without_hyphens_is_not_read_as_seconds() {
+        assert!(parse("20261227").unwrap_err().contains("use 2026-12-27 for the date"));
+        assert_eq!(parse("@20261227"), Ok(20_261_227_000_000_000));
+        assert_eq!(parse("20269999"), Ok(20_269_999_000_000_000));
     }
 
     #[test]
