@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use eventstream_client::{Delivery, Message, Options, Publisher, Start, Subscriber, Subscription};
 use eventstream_tests::binaries;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 
 use crate::{Client, DONE_TOGETHER, IN_FLIGHT, Job, OUTSTANDING, PAYLOAD, TOPIC, run_python, timed};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::{connect, event};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, sum};
 use eventstream_tests::subscriber::{Incoming, Subscriber};
 

@@ -18,7 +18,7 @@ use eventstream::worker::Outcome;
 use eventstream_support::NO_SHEDDING;
 use eventstream_support::testbed::{Options, Testbed};
 use eventstream_tests::acks::Reader;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::local::parse;
 use eventstream_tests::pipeline::FnHandler;
 use eventstream_tests::users::Users;

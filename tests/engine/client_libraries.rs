@@ -13,7 +13,7 @@ use eventstream_client::{
 };
 use eventstream_support::process::{capture, find_program, workspace_root};
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::data_folder::{DataDir, Logged};
+use eventstream_tests::data_directory::{DataDir, Logged};
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::flag::SetWhenDropped;
 use eventstream_tests::publisher::payload_of;

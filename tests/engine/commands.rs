@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Write as _};
 use std::process::{Command, Output, Stdio};
 
 use eventstream_tests::binaries;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::process::Command;
 
 use eventstream_support::process::{capture, find_program};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::veth::Veth;
 use eventstream_tests::{binaries, ports, skipped};
 use serde_json::Value;

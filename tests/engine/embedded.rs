@@ -14,7 +14,7 @@ use eventstream::subscribe::{Delivered, Events, Item, SubscribeError, Subscripti
 use eventstream::worker::{EventView, Handler, Outcome, WindowView};
 use eventstream_support::process::capture;
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::local::config;
 use eventstream_tests::{binaries, ports};
 

@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use eventstream::config::Config;
 use eventstream_support::process::workspace_root;
 use eventstream_tests::binaries;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::forms::{same, windows_1252};
 

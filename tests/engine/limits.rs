@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use eventstream::frame::Priority;
 use eventstream_support::process::find_program;
 use eventstream_tests::client::{event, publish};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::publisher::Publisher;
 use eventstream_tests::skipped;

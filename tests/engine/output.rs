@@ -4,7 +4,7 @@
 use std::sync::atomic::AtomicBool;
 
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::Publisher;
 

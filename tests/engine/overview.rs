@@ -12,7 +12,7 @@ use eventstream::worker::Outcome;
 use eventstream_tests::blast::Blast;
 use eventstream_tests::client::{WAIT_TIMEOUT, publish};
 use eventstream_tests::consumer::Consumer;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine as EngineProcess, Setup};
 use eventstream_tests::handler::FnHandler;
 use eventstream_tests::http;

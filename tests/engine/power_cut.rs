@@ -1,6 +1,6 @@
 //! Simulates a power cut on the data directory of an engine that has exited.
 
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 
 /// Discards a random part of what the last run wrote and did not sync. Returns the number of files that changed.
 pub fn power_cut(dir: &DataDir, seed: u64) -> usize {

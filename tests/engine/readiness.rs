@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, publish};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::http::{self, Answer};
 use eventstream_tests::users::Users;

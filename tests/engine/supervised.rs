@@ -9,7 +9,7 @@ use std::process::Command;
 use eventstream::frame::Priority;
 use eventstream_tests::binaries;
 use eventstream_tests::client::{WAIT_TIMEOUT, publish};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::held::Held;
 use eventstream_tests::supervisor::Supervisor;

@@ -4,7 +4,7 @@
 use std::process::{Command, Output};
 
 use eventstream_tests::binaries;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 
 fn eventstream(arguments: &[&str]) -> Output {

@@ -11,7 +11,7 @@ pub mod certificates;
 pub mod child;
 pub mod client;
 pub mod consumer;
-pub mod data_folder;
+pub mod data_directory;
 pub mod engine_process;
 pub mod flag;
 pub mod forms;

@@ -6,7 +6,7 @@ use std::process::Child;
 use eventstream_support::debian::Suite;
 use eventstream_support::process::{child_command, find_program};
 
-use crate::data_folder::DataDir;
+use crate::data_directory::DataDir;
 
 pub struct NatsServer {
     program: PathBuf,

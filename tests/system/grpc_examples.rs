@@ -5,7 +5,7 @@ use std::process::Command;
 
 use eventstream_support::process::workspace_root;
 use eventstream_support::python::Package;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use eventstream_tests::skipped;

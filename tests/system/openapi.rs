@@ -3,7 +3,7 @@
 use eventstream_support::process::workspace_root;
 use eventstream_support::python::Package;
 use eventstream_tests::bridge::engine;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::serve::Gateway;
 use eventstream_tests::skipped;
 

@@ -14,7 +14,7 @@ use eventstream_support::process::{capture, child_command, terminate, workspace_
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::{WAIT_TIMEOUT, publish};
 use eventstream_tests::consumer::Consumer;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::{http, ports, skipped};
 use serde_json::{Value, json};

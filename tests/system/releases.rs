@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use eventstream_support::process::{capture, workspace_root};
 use eventstream_tests::binaries::{self, Released};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::skipped;
 use eventstream_tests::users::Users;

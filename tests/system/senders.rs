@@ -13,7 +13,7 @@ use eventstream_support::debian::Suite;
 use eventstream_support::process::{capture, find_program, terminate};
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::skipped;

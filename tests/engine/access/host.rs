@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Output};
 
 use eventstream_client::Endpoint;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::veth::Veth;
 use eventstream_tests::{ports, skipped};

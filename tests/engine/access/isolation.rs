@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 
 use eventstream_client::{Message, Subscription};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::ports;
 use eventstream_tests::users::Users;

@@ -17,7 +17,7 @@ use eventstream_client::{
     Subscription,
 };
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::local;
 use eventstream_tests::users::Users;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fmt, fs};
 
 use eventstream_support::testbed::network::{self, Network};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Exited, Setup};
 use eventstream_tests::publisher::payload_of;
 use eventstream_tests::subscriber::{Incoming, Subscriber};

@@ -1,6 +1,6 @@
 //! Power cuts while events are being dead-lettered and their publishers wait for acks.
 
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::publisher::{DEAD_LETTERED, DUPLICATE, Publisher};
 use fastrand::Rng;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use eventstream::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, event};
 use eventstream_tests::consumer::{Consumer, Received};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, count};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};

@@ -11,7 +11,7 @@ use eventstream::frame::Priority;
 use eventstream_tests::acks::frame_with_ack;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::consumer::{Consumer, Delivered};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::{Publisher, payload_of};
 use fastrand::Rng;

@@ -5,7 +5,7 @@ use std::io::Write as _;
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::{connect, event};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::subscriber::{Incoming, Subscriber};
 use serde_json::{Value, json};

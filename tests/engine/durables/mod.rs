@@ -14,7 +14,7 @@ use std::io::Write as _;
 use eventstream::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 
 /// A frame limit that allows the smallest segments, which must hold two maximum-size frames.

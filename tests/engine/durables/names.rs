@@ -1,7 +1,7 @@
 //! Ownership, listing and deletion of durable subscriptions.
 
 use eventstream_tests::consumer::{Consumer, Received};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::{Value, json};
 

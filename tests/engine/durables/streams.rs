@@ -2,7 +2,7 @@
 
 use eventstream_support::process::capture;
 use eventstream_tests::consumer::Consumer;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use serde_json::{Value, json};
 

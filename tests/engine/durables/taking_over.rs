@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_support::process::child_command;
 use eventstream_tests::consumer::{Consumer, Received};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use serde_json::{Value, json};
 
 use super::{publish, start};

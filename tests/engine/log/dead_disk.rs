@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use eventstream::frame::Priority;
 use eventstream_tests::acks::{Ack, Reader, frame_with_ack};
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, sum};
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
 

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, event};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Exited, Setup, count};
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::{binaries, skipped};

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use eventstream::frame::Priority;
 use eventstream_support::process::capture;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::publisher::DURABLE;
 use eventstream_tests::skipped;

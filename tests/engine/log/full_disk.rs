@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, sum};
 use eventstream_tests::mounted::Mounted;
 use eventstream_tests::publisher::{Acknowledged, Publisher};

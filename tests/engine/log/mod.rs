@@ -18,7 +18,7 @@ use std::net::TcpStream;
 use eventstream::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::{DataDir, Logged};
+use eventstream_tests::data_directory::{DataDir, Logged};
 use eventstream_tests::publisher::{PROCESSED, Publisher};
 
 /// One topic for each logged class, and one windowed topic.

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream_tests::acks::wire_id;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, count, sum};
 use eventstream_tests::publisher::payload_of;
 use serde_json::Value;

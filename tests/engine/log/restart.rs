@@ -5,7 +5,7 @@ use std::io::Write as _;
 use eventstream::frame::Priority;
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, PROCESSED, WRITTEN, payload_of};
 

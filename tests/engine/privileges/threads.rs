@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::time::{Duration, Instant};
 
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::veth::Veth;
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};

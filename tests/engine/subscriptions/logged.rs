@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::subscriber::{Incoming, NO_OFFSET, Subscriber};
 

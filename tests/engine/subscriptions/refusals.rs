@@ -2,7 +2,7 @@
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::connect;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::subscriber::Subscriber;
 

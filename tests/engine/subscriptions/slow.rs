@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use eventstream::frame::Priority;
 use eventstream_tests::client::{connect, event};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, sum};
 use eventstream_tests::subscriber::{Incoming, Subscriber};
 

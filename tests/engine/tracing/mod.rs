@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect, publish};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_tests::bridge::{Gateway, engine, group, publish, wait_until};
 use eventstream_tests::certificates::TestCa;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};

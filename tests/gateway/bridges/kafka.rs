@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, group, publish, wait_until};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use rdkafka::message::{Headers as _, Message as _};
 
 use super::brokers::Brokers;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use eventstream_tests::bridge::web::{Reply, Server};
 use eventstream_tests::bridge::{Gateway, Load, check, dead_letters, engine, publish, wait_until};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::forms;
 use serde_json::Value;
 

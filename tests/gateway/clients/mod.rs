@@ -13,7 +13,7 @@ mod socket;
 use std::time::Duration;
 
 use eventstream_tests::bridge::engine;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use serde_json::json;

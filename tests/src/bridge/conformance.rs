@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use super::{Gateway, dead_letters, group, publish_to, wait_until};
-use crate::data_folder::DataDir;
+use crate::data_directory::DataDir;
 use crate::engine_process::{Engine, Setup};
 
 /// Topics of the suite's events: `orders/0` and so on.

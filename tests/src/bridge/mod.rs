@@ -13,7 +13,7 @@ use serde_json::Value;
 
 pub use self::process::{Gateway, check, check_with};
 use crate::chosen;
-use crate::data_folder::DataDir;
+use crate::data_directory::DataDir;
 use crate::engine_process::{Engine, Setup};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

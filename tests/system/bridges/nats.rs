@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, stream};
 use eventstream_tests::bridge::{Gateway, Load, engine, publish, wait_until};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::nats::NatsServer;
 use eventstream_tests::skipped;
 use tokio::runtime::Runtime;

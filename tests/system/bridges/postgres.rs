@@ -1,7 +1,7 @@
 //! The bridge to PostgreSQL, against a real server.
 
 use eventstream_tests::bridge::{Gateway, Load, dead_letters, engine, group, publish, wait_until};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::skipped;
 
 use super::postgres_server::Postgres;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use async_nats::jetstream::{self, stream};
 use eventstream_tests::bridge::web::Server;
 use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, publish, wait_until};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::{binaries, skipped};
 use rdkafka::ClientContext;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};

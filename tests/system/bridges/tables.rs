@@ -2,7 +2,7 @@
 
 use eventstream_tests::bridge::{Gateway, engine, publish_to, wait_until};
 use eventstream_tests::certificates::TestCa;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Engine;
 use eventstream_tests::skipped;
 

@@ -7,7 +7,7 @@ use std::fs;
 
 use eventstream_support::process::workspace_root;
 use eventstream_support::python::Package;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::skipped;
 use serde_json::Value;
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use eventstream_packaging::{Contents, ENGINE, GATEWAY, Product};
 use eventstream_support::process::{capture, terminate, tool};
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::supervisor::Supervisor;
 use eventstream_tests::{binaries, skipped};
 
