@@ -20,7 +20,7 @@ pub struct Gateway {
     port: u16,
     /// Port for metrics and readiness, if configured.
     status_port: Option<u16>,
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl Gateway {
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut ready).unwrap();
         let mut ports = ready.trim().split(',').map(|address| address.rsplit(':').next()?.parse::<u16>().ok());
         let port = ports.next().flatten().unwrap_or_else(|| panic!("not ready: {ready:?}"));
-        Self { port, status_port: ports.next().flatten(), child, _folder: dir }
+        Self { port, status_port: ports.next().flatten(), child, _directory: dir }
     }
 
     pub fn port(&self) -> u16 {

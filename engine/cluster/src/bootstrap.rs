@@ -122,7 +122,7 @@ pub fn bootstrap(
         let nodes = nodes.clone().into_iter().collect();
         let ours = Founding { protocol: PROTOCOL, node, directory, nodes, ..Founding::default() };
         match agree(&ours, listener, tls, is_wanted, report)? {
-            Agreement::Founded(founded) => {
+            Agreement::Bootstrapped(founded) => {
                 founded.write(&mut disk)?;
                 founded
             }
@@ -196,7 +196,7 @@ async fn ask(address: String, tls: Option<PeerTls>, ours: Founding) -> Result<Fo
 #[derive(Debug, PartialEq)]
 enum Agreement {
     /// The cluster was bootstrapped with these initial members, including this node.
-    Founded(Membership),
+    Bootstrapped(Membership),
     /// This node was added to an existing cluster.
     Joined(Membership),
 }
@@ -214,7 +214,7 @@ fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> Bo
     let answers = || others.values().flatten();
     let has_us = |membership: &&Membership| membership.directories.get(&node) == Some(&ours.directory);
     if let Some(founded) = answers().filter_map(|theirs| theirs.founded.as_ref()).find(has_us) {
-        return BootstrapStep::Agreed(Agreement::Founded(founded.clone()));
+        return BootstrapStep::Agreed(Agreement::Bootstrapped(founded.clone()));
     }
     if let Some(members) = answers().filter_map(|theirs| theirs.members.as_ref()).find(has_us) {
         return BootstrapStep::Agreed(Agreement::Joined(members.clone()));
@@ -253,7 +253,7 @@ fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> Bo
         }
         _ => {
             let all = others.values().flatten().chain([ours]);
-            BootstrapStep::Agreed(Agreement::Founded(Membership {
+            BootstrapStep::Agreed(Agreement::Bootstrapped(Membership {
                 cluster: random_number(),
                 directories: all.map(|theirs| (theirs.node, theirs.directory)).collect(),
                 epoch: FIRST_EPOCH,
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn lowest_node_bootstraps_once_all_nodes_respond() {
-        let BootstrapStep::Agreed(Agreement::Founded(founded)) = next(&peer_state(1), &others(1)) else {
+        let BootstrapStep::Agreed(Agreement::Bootstrapped(founded)) = next(&peer_state(1), &others(1)) else {
             panic!("expected agreement once all nodes have responded")
         };
         assert_eq!(founded.directories, [(1, 10), (2, 20), (3, 30)].into());
@@ -333,7 +333,7 @@ mod tests {
             others.insert(1, Ok(Founding { founded, members, ..peer_state(1) }));
             others
         };
-        assert_eq!(next(&peer_state(2), &knows(2)), BootstrapStep::Agreed(Agreement::Founded(founded.clone())));
+        assert_eq!(next(&peer_state(2), &knows(2)), BootstrapStep::Agreed(Agreement::Bootstrapped(founded.clone())));
         assert_eq!(next(&peer_state(5), &knows(5)), BootstrapStep::Agreed(Agreement::Joined(members.clone())));
         assert!(
             matches!(next(&peer_state(3), &knows(3)), BootstrapStep::Refused(why) if why.contains("replace 3 NEW_ID host-3:7000"))

@@ -92,8 +92,8 @@ mod tests {
         let own = format!("(process {}) is using port ", std::process::id());
         let any = |port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port);
         // No socket is bound to port 0.
-        let nobody = port_holder(PortKind::Udp, any(0));
-        assert!(nobody.contains("`ss -lunp sport = :0`"), "{nobody}");
+        let unknown = port_holder(PortKind::Udp, any(0));
+        assert!(unknown.contains("`ss -lunp sport = :0`"), "{unknown}");
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = udp.local_addr().unwrap();
         for wanted in [address, any(address.port())] {

@@ -69,14 +69,14 @@ mod tests {
 
     #[test]
     fn failure_is_reported_once_per_error_code() {
-        let troubles = DiskTroubles::default();
+        let disk_errors = DiskTroubles::default();
         let error = |file: &str, errno: Errno| StorageError::new(Path::new(file), "write", errno.into());
-        assert_eq!(troubles.failed("log", &error("1", Errno::NOSPC)), Change::Fails);
-        assert_eq!(troubles.failed("log", &error("2", Errno::NOSPC)), Change::Nothing);
-        assert!(troubles.list()[0].disk_full && troubles.list()[0].error.starts_with("2: cannot write"));
-        assert_eq!(troubles.failed("log", &error("2", Errno::IO)), Change::Fails);
-        assert_eq!(troubles.note("other", &Ok(())), Change::Nothing);
-        assert!(!troubles.list()[0].disk_full);
-        assert_eq!((troubles.note("log", &Ok(())), troubles.list()), (Change::Works, vec![]));
+        assert_eq!(disk_errors.failed("log", &error("1", Errno::NOSPC)), Change::Fails);
+        assert_eq!(disk_errors.failed("log", &error("2", Errno::NOSPC)), Change::Nothing);
+        assert!(disk_errors.list()[0].disk_full && disk_errors.list()[0].error.starts_with("2: cannot write"));
+        assert_eq!(disk_errors.failed("log", &error("2", Errno::IO)), Change::Fails);
+        assert_eq!(disk_errors.note("other", &Ok(())), Change::Nothing);
+        assert!(!disk_errors.list()[0].disk_full);
+        assert_eq!((disk_errors.note("log", &Ok(())), disk_errors.list()), (Change::Works, vec![]));
     }
 }

@@ -98,7 +98,7 @@ pub struct LetterAgent {
     writable: bool,
     /// Whether the missing reserve segment has been logged.
     lacks_reserve: bool,
-    troubles: DiskTroubles,
+    disk_errors: DiskTroubles,
 }
 
 impl LetterAgent {
@@ -121,7 +121,7 @@ impl LetterAgent {
             now: 0,
             writable: true,
             lacks_reserve: false,
-            troubles: DiskTroubles::default(),
+            disk_errors: DiskTroubles::default(),
             spec,
         };
         this.publish_held();
@@ -129,8 +129,8 @@ impl LetterAgent {
     }
 
     /// Sets the registry in which the agent records disk errors.
-    pub fn with_troubles(self, troubles: DiskTroubles) -> Self {
-        Self { troubles, ..self }
+    pub fn with_troubles(self, disk_errors: DiskTroubles) -> Self {
+        Self { disk_errors, ..self }
     }
 
     pub fn counters(&self) -> &Counters {
@@ -260,7 +260,7 @@ impl LetterAgent {
             refusing |= !letters.log().writable() && letters.is_half_full();
         }
         if let Some(error) = failure
-            && self.troubles.failed("dead letters", &error) == Change::Fails
+            && self.disk_errors.failed("dead letters", &error) == Change::Fails
         {
             tracing::error!(
                 target: LOG_TARGET, %error,
@@ -268,7 +268,7 @@ impl LetterAgent {
             );
         }
         if writable && !self.writable {
-            self.troubles.works("dead letters");
+            self.disk_errors.works("dead letters");
             tracing::info!(target: LOG_TARGET, "dead letter writes have recovered");
         }
         if let Some(consumers) = &mut self.spec.consumers {
@@ -291,7 +291,7 @@ impl LetterAgent {
         let retained = [failed.retain(now, release), shed.retain(now, |_| {})];
         for (queue, retained) in LetterQueue::ALL.into_iter().zip(retained) {
             let queue = queue.as_str();
-            let change = self.troubles.note(&format!("room for {queue} dead letters"), &retained);
+            let change = self.disk_errors.note(&format!("room for {queue} dead letters"), &retained);
             if let (Err(error), Change::Fails) = (&retained, change) {
                 tracing::warn!(
                     target: LOG_TARGET, %queue, %error,

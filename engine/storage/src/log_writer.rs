@@ -133,7 +133,7 @@ pub struct LogWriter {
     now: Nanos,
     /// Write status, indexed by stream.
     health: Vec<Health>,
-    troubles: DiskTroubles,
+    disk_errors: DiskTroubles,
     state: StateCell,
     /// How long a drain waits for a stream that cannot be written.
     drain_wait_ns: Nanos,
@@ -151,7 +151,7 @@ impl LogWriter {
         Self {
             sources: inlets.into_iter().map(source).collect(),
             health: vec![Health::Works; streams.logs().len()],
-            troubles: DiskTroubles::default(),
+            disk_errors: DiskTroubles::default(),
             retainer: Retainer::new(streams.logs().len()),
             streams,
             directory,
@@ -171,9 +171,9 @@ impl LogWriter {
         Self { readers, ..self }
     }
 
-    /// Reports disk failures to `troubles`.
-    pub fn with_troubles(self, troubles: DiskTroubles) -> Self {
-        Self { troubles, ..self }
+    /// Reports disk failures to `disk_errors`.
+    pub fn with_troubles(self, disk_errors: DiskTroubles) -> Self {
+        Self { disk_errors, ..self }
     }
 
     /// Takes retention limits from `updates`.
@@ -236,11 +236,11 @@ impl LogWriter {
             if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {
                 flushed = if is_light { log.sync(self.now) } else { log.begin_sync(self.now) };
             }
-            let (stream, trouble) = (log.stream(), || format!("event log {}", log.stream()));
+            let (stream, subject) = (log.stream(), || format!("event log {}", log.stream()));
             match flushed {
                 Err(error) if *health != Health::GivenUp => {
                     *health = Health::Fails;
-                    if self.troubles.failed(&trouble(), &error) == Change::Fails {
+                    if self.disk_errors.failed(&subject(), &error) == Change::Fails {
                         tracing::error!(
                             target: LOG_TARGET, %stream, %error,
                             "event log write failed; pausing logged classes and retrying"
@@ -249,7 +249,7 @@ impl LogWriter {
                 }
                 _ if *health != Health::Works && log.writable() => {
                     *health = Health::Works;
-                    self.troubles.works(&trouble());
+                    self.disk_errors.works(&subject());
                     tracing::info!(target: LOG_TARGET, %stream, "event log writes have recovered; resuming logged classes");
                 }
                 _ => {}
@@ -375,13 +375,13 @@ impl Agent for LogWriter {
             let taken = self.receive();
             self.flush(taken);
             let work = taken + self.abandon_if_due() + self.settle();
-            self.retainer.follow_writes(self.streams.logs_mut(), &self.troubles, self.now);
+            self.retainer.follow_writes(self.streams.logs_mut(), &self.disk_errors, self.now);
             work
         })
     }
 
     fn housekeeping(&mut self, now: Nanos) {
-        self.retainer.tick(self.streams.logs_mut(), &self.troubles, now);
+        self.retainer.tick(self.streams.logs_mut(), &self.disk_errors, now);
         let counts = self.streams.logs().iter().map(EventLog::counts);
         let sum = |of: fn(&super::log::LogCounts) -> u64| counts.clone().map(|counts| of(&counts)).sum();
         self.counters.set(Counter::LOG_RECORDS_APPENDED, sum(|counts| counts.records_appended));

@@ -112,25 +112,25 @@ impl Retainer {
     }
 
     /// Applies retention and logs the deletions, at most once a second.
-    pub fn tick(&mut self, logs: &mut [EventLog], troubles: &DiskTroubles, now: Nanos) {
+    pub fn tick(&mut self, logs: &mut [EventLog], disk_errors: &DiskTroubles, now: Nanos) {
         if now.saturating_sub(self.ticked_at) >= INTERVAL_NS {
             self.ticked_at = now;
-            self.run(logs, troubles, now);
+            self.run(logs, disk_errors, now);
             self.report(logs, now);
         }
     }
 
     /// Applies retention if a new segment was created or a quarter of `min_free_bytes` has been written. Otherwise a
     /// fast writer could exceed the limits by a whole second of events.
-    pub fn follow_writes(&mut self, logs: &mut [EventLog], troubles: &DiskTroubles, now: Nanos) {
+    pub fn follow_writes(&mut self, logs: &mut [EventLog], disk_errors: &DiskTroubles, now: Nanos) {
         let (segments, bytes) = progress(logs);
         let step_bytes = (self.min_free_bytes / 4).max(CHECK_BYTES_MIN);
         if segments != self.progress.0 || (self.min_free_bytes > 0 && bytes - self.progress.1 >= step_bytes) {
-            self.run(logs, troubles, now);
+            self.run(logs, disk_errors, now);
         }
     }
 
-    fn run(&mut self, logs: &mut [EventLog], troubles: &DiskTroubles, now: Nanos) {
+    fn run(&mut self, logs: &mut [EventLog], disk_errors: &DiskTroubles, now: Nanos) {
         if let Some(limits) = self.updates.take() {
             self.min_free_bytes = limits.min_free_bytes;
             for StreamRetention { stream, bytes, age } in limits.streams {
@@ -140,9 +140,9 @@ impl Retainer {
         let time_ns = self.time_ns(logs, now);
         for (log, deleted) in logs.iter_mut().zip(&mut self.deleted) {
             let retained = log.apply_retention(time_ns, now, |segment, limit| deleted.add(segment, limit));
-            note(troubles, &format!("retention of event log {}", log.stream()), &retained);
+            note(disk_errors, &format!("retention of event log {}", log.stream()), &retained);
         }
-        note(troubles, "retention by free space", &self.free_space(logs));
+        note(disk_errors, "retention by free space", &self.free_space(logs));
         self.progress = progress(logs);
     }
 
@@ -226,8 +226,8 @@ fn progress(logs: &[EventLog]) -> (u64, u64) {
     counts.fold((0, 0), |(segments, bytes), counts| (segments + counts.segments_begun, bytes + counts.bytes_written))
 }
 
-fn note(troubles: &DiskTroubles, what: &str, outcome: &Result<(), StorageError>) {
-    if let (Err(error), Change::Fails) = (outcome, troubles.note(what, outcome)) {
+fn note(disk_errors: &DiskTroubles, what: &str, outcome: &Result<(), StorageError>) {
+    if let (Err(error), Change::Fails) = (outcome, disk_errors.note(what, outcome)) {
         tracing::warn!(target: LOG_TARGET, %error, "retention failed; retrying every second");
     }
 }

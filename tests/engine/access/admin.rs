@@ -40,7 +40,7 @@ fn each_path_requires_its_permission() {
     assert_eq!(get_as(port, "/no/such/path", &tokens[1].1).unwrap().status, 404);
     // Browsers send the token as the Basic authentication password.
     for (password, status) in [(&*tokens[1].1, 200), ("esc_0", 401)] {
-        let basic = format!("Basic {}", BASE64.encode(format!("anybody:{password}")));
+        let basic = format!("Basic {}", BASE64.encode(format!("any-user:{password}")));
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         assert_eq!(http::get_with(stream, "/report", Some(&basic)).unwrap().status, status);
     }

@@ -52,7 +52,7 @@ fn a_user_is_listed_checked_and_removed() {
     assert_eq!(users.run(&["add", "scraper", "--certificate", "scraper.example", "--admin", "metrics"]), "");
     let listed = users.run(&["list"]);
     for part in
-        ["press (by a token)", "priority up to low; up to 5 events a second", "(by certificate scraper.example)"]
+        ["press (by a token)", "priority up to low; up to 5 events per second", "(by certificate scraper.example)"]
     {
         assert!(listed.contains(part), "{part}: {listed}");
     }
@@ -103,7 +103,7 @@ fn errors_name_the_file_line_and_rule() {
     let users = Users::new();
     for (text, why) in [
         ("users:\r\n- name: a\r\n", ":2:3: users[0].token_sha256: is missing"),
-        ("users:\n- {name: a, certificate: a, rights: all}\n", ":2:29: users[0].rights: unknown key"),
+        ("users:\n- {name: a, certificate: a, grants: all}\n", ":2:29: users[0].grants: unknown key"),
         ("", ":1:1: users: is missing"),
     ] {
         fs::write(users.file(), text).unwrap();

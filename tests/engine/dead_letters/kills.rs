@@ -307,7 +307,7 @@ fn killed_replays_neither_lose_nor_duplicate_dead_letters() {
         on_disk = one_killed(dir.path(), count, &on_disk, &mut waiting);
         ended += on_disk.ended;
     }
-    assert!(ended > 0, "no kill came between the log's record of an event and the removal of its letter");
+    assert!(ended > 0, "no kill came between the log's record of an event and the removal of its dead letter");
     waiting.extend((0..count).filter(|number| is_resent_during(*number, KILLS)));
     last_run(dir.path(), count, &on_disk, &waiting);
 }

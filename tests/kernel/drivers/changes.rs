@@ -153,7 +153,7 @@ fn packets_in_the_rings_outlast_a_pause_and_a_drain() {
 
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
-fn a_data_thread_that_stands_still_does_not_block_host_traffic() {
+fn a_data_thread_that_stalls_does_not_block_host_traffic() {
     let wire = Wire::to("nic1");
     let engine = Setup::default().interface("nic1").config(&[ONE_DATA_THREAD, FEW_FRAMES].concat()).start();
     assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4]);

@@ -17,11 +17,11 @@ use tempfile::TempDir;
 /// Script that sets up the container in new mount and network namespaces: an `eth0` link, the usual file systems, a
 /// read-only root with writable volumes, and a typical locked memory limit. The engine also gets the capability that
 /// `chroot` needs.
-const ENTER: &str = "set -e; root=$1 rights=$2; shift 2; ip link set lo up; ip link add eth0 type veth peer name peer0; \
+const ENTER: &str = "set -e; root=$1 capabilities=$2; shift 2; ip link set lo up; ip link add eth0 type veth peer name peer0; \
     ip link set eth0 up; ip link set peer0 up; \
     mount --bind $root $root; for volume in $VOLUMES; do mount -t tmpfs volume $root$volume; done; \
     mount -o remount,bind,ro $root; mount -t proc proc $root/proc; mount --rbind /sys $root/sys; mount --rbind /dev $root/dev; \
-    exec prlimit --memlock=8388608 setpriv --bounding-set=-all,+sys_chroot$rights chroot $root \"$@\"";
+    exec prlimit --memlock=8388608 setpriv --bounding-set=-all,+sys_chroot$capabilities chroot $root \"$@\"";
 
 /// An engine running in a container. Dropping it kills the process and deletes its files.
 pub struct Container {

@@ -27,7 +27,7 @@ impl Root {
     /// Unpacks a root file system. Fails if this host cannot build one.
     pub fn unpack() -> Result<Self> {
         if !rustix::process::geteuid().is_root() {
-            return Err(Error::NotPermitted("only root can install packages in a folder".into()));
+            return Err(Error::NotPermitted("only root can install packages in a directory".into()));
         }
         static ARCHIVE_LOCK: Mutex<()> = Mutex::new(());
         let archive = {

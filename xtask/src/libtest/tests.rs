@@ -7,7 +7,7 @@ test group::fails ... FAILED
 test group::is_left_out ... ignored, slow
 test group::fails_in_silence ... FAILED
 test group::passes_and_speaks ... ok
-SKIPPED: says_a_skip: no rights
+SKIPPED: says_a_skip: no privileges
 test group::says_a_skip ... ok
 test group::passes ... ok
 
@@ -67,9 +67,9 @@ test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fini
 /// Sample single-threaded output, where a test's `SKIPPED` notice follows its name on the same line.
 const ONE_THREAD: &str = "
 running 2 tests
-test group::fails ... SKIPPED: group::fails: no rights for half of it
+test group::fails ... SKIPPED: group::fails: no privileges for half of it
 FAILED
-test group::says_a_skip ... SKIPPED: says_a_skip: no rights
+test group::says_a_skip ... SKIPPED: says_a_skip: no privileges
 ok
 
 failures:
@@ -94,7 +94,7 @@ fn failed_tests_are_named_and_only_their_output_is_shown() {
     let (outcome, shown) = read(ONE_OF_EACH);
     assert_eq!((outcome.passed, outcome.failed), (2, 2));
     assert_eq!(outcome.failures, ["group::fails", "group::fails_in_silence"]);
-    assert_eq!(outcome.skipped, ["group::is_left_out: slow", "says_a_skip: no rights"]);
+    assert_eq!(outcome.skipped, ["group::is_left_out: slow", "says_a_skip: no privileges"]);
     let shown = shown.join("\n");
     for text in
         ["| a failed test's words", "|   left: 1", "| ---- group::fails stdout ----", "FAILED. 3 passed; 2 failed"]
@@ -124,7 +124,7 @@ fn a_failure_after_a_skip_notice_is_reported() {
     let (outcome, shown) = read(ONE_THREAD);
     assert_eq!((outcome.failed, outcome.failures), (1, vec!["group::fails".to_owned()]));
     assert!(shown.contains(&"| the other half's words".to_owned()), "{shown:?}");
-    assert!(outcome.skipped.contains(&"says_a_skip: no rights".to_owned()), "{:?}", outcome.skipped);
+    assert!(outcome.skipped.contains(&"says_a_skip: no privileges".to_owned()), "{:?}", outcome.skipped);
 }
 
 #[test]
@@ -139,8 +139,8 @@ fn a_missing_result_line_is_a_failure() {
 
 #[test]
 fn skip_notices_are_parsed_in_both_positions() {
-    assert_eq!(skipped("SKIPPED: a: no rights"), Some("a: no rights"));
-    assert_eq!(skipped("test a ... SKIPPED: a: no rights"), Some("a: no rights"));
+    assert_eq!(skipped("SKIPPED: a: no privileges"), Some("a: no privileges"));
+    assert_eq!(skipped("test a ... SKIPPED: a: no privileges"), Some("a: no privileges"));
     assert_eq!(skipped("test a ... ok"), None);
     assert_eq!(skipped("it says SKIPPED: b"), None);
 }

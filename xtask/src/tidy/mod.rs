@@ -1,8 +1,9 @@
-//! Project-specific lints. For source code, they check dependency cycles, the location of unsafe code, file length and
-//! forbidden strings. For the manual, they check that every configuration key is documented and that commands, links
-//! and keys are valid.
+//! Project-specific lints. For source code, they check dependency cycles, the location of unsafe code, file length,
+//! forbidden strings and vocabulary. For the manual, they check that every configuration key is documented and that
+//! commands, links and keys are valid.
 
 mod configuration;
+mod dialect;
 mod documentation;
 mod layering;
 mod source;
@@ -48,6 +49,7 @@ fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
         };
         let name = path.to_string_lossy().replace('\\', "/");
         violations.extend(source::mentions(&name, &text));
+        violations.extend(dialect::check(&name, &text));
         if name.ends_with(".rs") {
             violations.extend(source::length(&name, &text));
             violations.extend(source::unsafe_code(&name, &text));

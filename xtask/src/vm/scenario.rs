@@ -47,7 +47,7 @@ pub const SCENARIOS: &[Scenario] = &[
     latest("link", "the link goes down and up under load", &["a_link_that_goes_down"]),
     latest("queues", "the number of NIC queues changes under load", &["queues_that_come_and_go"]),
     latest("driver", "the NIC's driver is unbound and bound again", &["a_driver_that_comes_back"]),
-    latest("stall", "a data thread stalls while the interface keeps receiving", &["a_data_thread_that_stands_still"]),
+    latest("stall", "a data thread stalls while the interface keeps receiving", &["a_data_thread_that_stalls"]),
     latest("pause", "pause, resume and drain with packets in the rings", &["packets_in_the_rings"]),
     latest(
         "numa",
@@ -55,7 +55,7 @@ pub const SCENARIOS: &[Scenario] = &[
         &["memory_and_threads", "a_thread_on_another_node", "memory_that_a_control_group"],
     ),
     latest("huge-pages", "a control group forbids huge pages", &["huge_pages_that"]),
-    latest("rights", "an unprivileged user with only the capabilities that XDP needs", &["an_ordinary_user"]),
+    latest("unprivileged", "an unprivileged user with only the capabilities that XDP needs", &["an_ordinary_user"]),
     latest("host", "only packets on the host's own VLANs are steered", &["a_vlan_is_ours"]),
     latest("stamps", "the XDP program timestamps received packets", &["stamps_say"]),
     latest(

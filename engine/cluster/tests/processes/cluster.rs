@@ -202,7 +202,7 @@ impl Cluster {
     }
 
     pub fn describe(&self) -> String {
-        let of = |node| format!("node {node}: {:?}, {:?}", self.status(node), self.ask(node, "troubles"));
+        let of = |node| format!("node {node}: {:?}, {:?}", self.status(node), self.ask(node, "errors"));
         self.processes.keys().map(|node| of(*node)).collect::<Vec<_>>().join("\n")
     }
 }

@@ -139,7 +139,7 @@ fn mismatched_node_is_rejected_with_a_reason_on_both_sides() {
         cluster.start(3, &variant);
         for node in [leader, 3] {
             wait_for(reason, || {
-                let reported = cluster.ask(node, "troubles").unwrap_or_default();
+                let reported = cluster.ask(node, "errors").unwrap_or_default();
                 if reported.contains(reason) { Ok(()) } else { Err(format!("node {node} reports: {reported}")) }
             });
         }

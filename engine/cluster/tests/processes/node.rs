@@ -7,7 +7,7 @@
 //! promote 4      promotes a learner to a voter
 //! remove 3       removes a member
 //! status         responds with the numbers in `cluster::Status`
-//! troubles       lists rejected nodes and connection errors
+//! errors         lists rejected nodes and connection errors
 //! stop           shuts the process down
 //! ```
 
@@ -137,7 +137,7 @@ fn serve(stream: &TcpStream, handle: &Handle, delivered: &AtomicU64, stop: &Sync
                 let (term, committed, first) = (status.term, status.committed, status.first);
                 format!("{leader} {term} {committed} {first} {} {} {running} {delivered}", tip.index, tip.next_offset)
             }
-            ("troubles", _) => {
+            ("errors", _) => {
                 let reached = status.peers.iter().filter_map(|peer| peer.link.trouble.clone());
                 status
                     .refusals

@@ -64,7 +64,7 @@ enum Command {
     #[command(hide = true)]
     ManPages {
         /// The output directory, which must exist.
-        folder: PathBuf,
+        directory: PathBuf,
     },
     /// Shows this machine's CPUs, memory and network interface, and the thread layout that a configuration would use.
     Topology {
@@ -143,9 +143,9 @@ fn main() -> ExitCode {
             clap_complete::generate(shell, &mut Cli::command(), "eventstream", &mut std::io::stdout());
             Ok(ExitCode::SUCCESS)
         }
-        Command::ManPages { folder } => clap_mangen::generate_to(Cli::command(), &folder)
+        Command::ManPages { directory } => clap_mangen::generate_to(Cli::command(), &directory)
             .map(|()| ExitCode::SUCCESS)
-            .map_err(|error| format!("cannot write man pages to {}: {error}", folder.display())),
+            .map_err(|error| format!("cannot write man pages to {}: {error}", directory.display())),
         Command::Topology { layout, json } => topology::run(&layout, json),
         Command::Doctor(options) => doctor::run(&options),
         Command::Status { json, config } => status::run(json, config.as_deref()),

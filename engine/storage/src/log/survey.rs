@@ -136,7 +136,7 @@ impl Survey {
         this.segments.reverse();
         let Findings { cut, quarantined, missing, headers, discarded, superseded } = &mut this.findings;
         cut.reverse();
-        quarantined.sort_by_key(|damaged| damaged.range.from);
+        quarantined.sort_by_key(|corrupt| corrupt.range.from);
         missing.reverse();
         [headers, discarded, superseded].into_iter().for_each(|files| files.reverse());
         Ok(this)
@@ -187,10 +187,10 @@ impl SegmentInspector<'_> {
             return Err(StorageError::invalid(&path, "read", "its format is not supported by this version"));
         }
         let header = SegmentHeader::decode(&bytes).filter(|header| header.name == self.name);
-        let is_header_damaged = header.is_none();
+        let is_header_corrupt = header.is_none();
         // Trust the index only if the header is intact, because the file's contents may have been lost since.
         if self.trust == Trust::Indexes
-            && !is_header_damaged
+            && !is_header_corrupt
             && let Some(index) = indexed
         {
             let known = index.quarantined.iter();
@@ -205,7 +205,7 @@ impl SegmentInspector<'_> {
         let end = indexed.as_ref().map_or(length, |index| index.end);
         let (index, tail) = self.scan_records(&*file, header, (end, next_base), &path, findings)?;
         findings.cut.extend(tail.filter(|_| indexed.is_none() && next_base.is_none()));
-        if is_header_damaged {
+        if is_header_corrupt {
             // If the next segment starts at a higher offset, this one had records.
             let had_records = has_index_file || next_base.is_some_and(|next| next > self.name.base_offset);
             if index.records == 0 && !had_records {

@@ -97,7 +97,7 @@ fn every_sleeping_consumer_is_notified_of_corruption() {
     let files = std::fs::read_dir(fixture.directory.path().join("log")).unwrap().map(|entry| entry.unwrap().path());
     let segment = files.into_iter().find(|path| path.extension().is_some_and(|ending| ending == "segment")).unwrap();
     let file = std::fs::File::options().write(true).open(segment).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&file, b"damage", crate::storage::format::HEADER_BYTES as u64 + 16)
+    std::os::unix::fs::FileExt::write_all_at(&file, b"broken", crate::storage::format::HEADER_BYTES as u64 + 16)
         .unwrap();
     assert_eq!(fixture.step(), 0);
     assert!(
