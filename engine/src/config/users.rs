@@ -291,7 +291,7 @@ mod tests {
             ),
             (
                 "users:\n- {name: a, certificate: a, publish: ['a#']}\n",
-                "users[0].publish[0]: filter `a#`: `#` is a level",
+                "users[0].publish[0]: filter `a#`: `#` must be an entire level",
             ),
             ("users:\n- {name: a, certificate: a, publish: [7]}\n", "expected a topic filter, found 7"),
             (

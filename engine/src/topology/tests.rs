@@ -359,7 +359,7 @@ fn the_cpu_that_the_disk_interrupts_is_left_to_the_log_writer() {
     let with_disk = |machine: Machine, cpu| Machine { disk_cpu: Some(cpu), ..machine };
     let two = derive(&with_disk(Machine::flat([0, 1]), 1), "");
     assert_eq!((cpus(&two), two.log_cpu, &two.control_cpus), (vec![Some(0)], Some(1), &vec![1]));
-    let of_many = derive(&with_disk(machine(TWO_SOCKETS), 18), "");
+    let of_many = derive(&with_disk(machine(TWO_SOCKETS), 18), "storage: {directory: /data}");
     assert!(of_many.runners.iter().all(|runner| runner.cpu.is_some_and(|cpu| cpu != 18 && cpu != 19)));
     assert_eq!((of_many.log_cpu, of_many.notes.len()), (Some(18), 0));
     assert!(of_many.to_string().contains(&format!("{:<16} cpu 18", "log")), "{of_many}");
