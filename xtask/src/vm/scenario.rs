@@ -54,7 +54,11 @@ pub const SCENARIOS: &[Scenario] = &[
         "frames and threads on the NIC's NUMA node and on a remote node",
         &["memory_and_threads", "a_thread_on_another_node", "memory_that_a_control_group"],
     ),
-    latest("huge-pages", "a control group forbids huge pages", &["huge_pages_that"]),
+    latest(
+        "huge-pages",
+        "a control group limits memory and huge pages",
+        &["huge_pages_that", "default_buffers_shrink"],
+    ),
     latest("unprivileged", "an unprivileged user with only the capabilities that XDP needs", &["an_ordinary_user"]),
     latest("host", "only packets on the host's own VLANs are steered", &["a_vlan_is_ours"]),
     latest("stamps", "the XDP program timestamps received packets", &["stamps_say"]),
