@@ -256,9 +256,8 @@ impl Subscribing {
 
     /// Rejects an event, which becomes a dead letter.
     pub fn reject(&mut self, event: &Event, reason: &str) -> Result<(), Error> {
-        let offsets = self.offsets(&[event])?;
-        self.need("reject")?;
-        for offset in offsets {
+        for offset in self.offsets(&[event])? {
+            self.need("reject")?;
             let (name, is_sent) = (self.done.name(event, offset), self.connection.is_granted);
             self.rejected.push_back(Rejected { name, reason: reason.to_owned(), is_sent });
             if self.rejected.len() > self.in_flight_max() {
@@ -275,7 +274,7 @@ impl Subscribing {
     /// Requests more time for events. Does nothing while disconnected, because the events will be redelivered.
     pub fn working(&mut self, events: &[&Event]) -> Result<(), Error> {
         let offsets = self.offsets(events)?;
-        self.working_at(&offsets)
+        if offsets.is_empty() { Ok(()) } else { self.working_at(&offsets) }
     }
 
     pub fn working_at(&mut self, offsets: &[u64]) -> Result<(), Error> {

@@ -147,9 +147,10 @@ fn only_a_reader_of_replicated_topics_leaves_an_unavailable_node() {
 #[test]
 fn a_replayed_dead_letter_is_not_rejected_again_after_a_failover() {
     let mut state = Subscribing::new(Subscription::new("a/#").group("g")).unwrap().with_watch(Watch::SeveralAddresses);
-    reconnect(&mut state, &greeting_of("a"), &[grant(), delivered(0)].concat());
+    let joined = || control("$esc/ok", &json!({"sub": 1, "log": "cluster"}));
+    reconnect(&mut state, &greeting_of("a"), &[joined(), delivered(0)].concat());
     let Some(Delivery::Event(event)) = state.next_delivery() else { panic!("no event") };
     state.reject(&event, "down").unwrap();
-    reconnect(&mut state, &greeting_of("b"), &[grant(), heartbeat(false).repeat(2), delivered(0)].concat());
+    reconnect(&mut state, &greeting_of("b"), &[joined(), heartbeat(false).repeat(2), delivered(0)].concat());
     assert_eq!(state.next_delivery(), Some(Delivery::Event(event)));
 }
