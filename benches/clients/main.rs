@@ -14,18 +14,21 @@ mod nats;
 mod ours;
 
 use std::process::{Command, ExitCode};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use eventstream_harness::row::{Better, Row};
-use eventstream_harness::{Effort, measure_cases};
+use eventstream_harness::{Effort, Notes, crate_version, measure_cases_with_notes, program_version, timed};
 use eventstream_support::process::{capture, workspace_root};
 
 const TOPIC: &str = "orders";
 const PAYLOAD: &[u8] = &[b'x'; 64];
-/// Maximum number of unacknowledged events per publisher. Matches `eventstream send`.
-const OUTSTANDING: usize = 32_768;
-/// Maximum number of in-flight events per durable subscriber, matching `eventstream tail`. Also the window size of the
-/// Python publishers.
+/// Default limit on unacknowledged events in this project's libraries, for publishers and for subscribers.
+const DEFAULT_WINDOW: usize = 1_024;
+/// Default limit on unacknowledged messages of an async-nats publisher.
+const NATS_WINDOW: usize = 5_000;
+/// A large publisher window, which `eventstream send` uses and the manual recommends for high rates.
+const LARGE_WINDOW: usize = 32_768;
+/// Limit on unacknowledged messages of the NATS consumers and of nats-py. Matches `eventstream tail`.
 const IN_FLIGHT: u32 = 4096;
 /// Number of events that a durable Rust subscriber acknowledges per batch.
 const DONE_TOGETHER: usize = 256;
@@ -49,16 +52,18 @@ impl Job {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Client {
-    Rust,
+    /// The Rust library, with this publisher window.
+    Rust(usize),
     Command,
     Python,
 }
 
-const CASES: [(&str, Client, Job); 10] = [
-    ("rust_publish", Client::Rust, Job::Publish),
-    ("rust_publish_logged", Client::Rust, Job::PublishLogged),
-    ("rust_read", Client::Rust, Job::Read),
-    ("rust_read_durable", Client::Rust, Job::ReadDurable),
+const CASES: [(&str, Client, Job); 11] = [
+    ("rust_publish", Client::Rust(DEFAULT_WINDOW), Job::Publish),
+    ("rust_publish_logged", Client::Rust(DEFAULT_WINDOW), Job::PublishLogged),
+    ("rust_large_window", Client::Rust(LARGE_WINDOW), Job::PublishLogged),
+    ("rust_read", Client::Rust(DEFAULT_WINDOW), Job::Read),
+    ("rust_read_durable", Client::Rust(DEFAULT_WINDOW), Job::ReadDurable),
     ("send_lines", Client::Command, Job::PublishLogged),
     ("tail", Client::Command, Job::Read),
     ("tail_durable", Client::Command, Job::ReadDurable),
@@ -68,39 +73,79 @@ const CASES: [(&str, Client, Job); 10] = [
 ];
 
 fn main() -> ExitCode {
-    measure_cases(
-        "clients",
-        &CASES,
-        |case| case.0,
-        |&(name, client, job)| measure(name, client, job).into_iter().collect(),
-    )
+    measure_cases_with_notes("clients", &CASES, |case| case.0, |&(name, client, job)| measure(name, client, job))
 }
 
-fn measure(name: &str, client: Client, job: Job) -> Option<Row> {
-    let (rounds, events) = match Effort::requested() {
-        Effort::Test => (1, 5_000),
-        Effort::Quick => (2, 1_000_000),
-        Effort::Full => (7, 1_000_000),
-    };
+fn measure(name: &str, client: Client, job: Job) -> (Notes, Vec<Row>) {
     if client == Client::Python && !python_has("eventstream") {
         eventstream_tests::skipped(name, "no python3 that can import the client was found");
-        return None;
+        return Default::default();
     }
-    // Slower clients get fewer events, so that each run takes about a second.
-    let (peer, events) = if client == Client::Python { ("nats-py", events / 10) } else { ("async-nats", events) };
+    // Slower clients get fewer events, so that each run takes less than a second.
+    let is_slow = client == Client::Python || (client, job) == (Client::Rust(DEFAULT_WINDOW), Job::PublishLogged);
+    let (our_events, their_events) =
+        (if is_slow { 100_000 } else { 1_000_000 }, if client == Client::Python { 10_000 } else { 50_000 });
+    let (rounds, our_events, their_events) = match Effort::requested() {
+        Effort::Test => {
+            (1, if client == Client::Python { 500 } else { 5_000 }, if client == Client::Python { 50 } else { 500 })
+        }
+        Effort::Quick => (1, our_events, their_events),
+        Effort::Full => (5, our_events, their_events),
+    };
+    let baselines: &[(&str, usize)] = match client {
+        Client::Python => &[("nats-py", LARGE_WINDOW)],
+        _ if job.reads() || Effort::requested() == Effort::Test => &[("async-nats", LARGE_WINDOW)],
+        _ => &[("async-nats", NATS_WINDOW), ("async-nats, large window", LARGE_WINDOW)],
+    };
     let rate = |events: usize, took: Duration| events as f64 / took.as_secs_f64() / 1e3;
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let (mut ours, mut theirs) = (Vec::new(), vec![Vec::new(); baselines.len()]);
     for _ in 0..rounds {
-        ours.push(rate(events, ours::run(client, job, events)));
-        theirs.extend(nats::run(client, job, events / 10).map(|took| rate(events / 10, took)));
+        ours.push(rate(our_events, ours::run(client, job, our_events)));
+        for ((_, window), rates) in baselines.iter().zip(&mut theirs) {
+            rates.extend(nats::run(client, job, *window, their_events).map(|took| rate(their_events, took)));
+        }
     }
-    Some(Row::of_rounds((name, "throughput", "k/s"), &ours, peer, &theirs, Better::More))
+    let what = (name, "throughput", "k events/s");
+    let rows =
+        baselines.iter().zip(&theirs).map(|((peer, _), rates)| Row::of_rounds(what, &ours, peer, rates, Better::More));
+    let notes = if Effort::requested() == Effort::Test { Notes::default() } else { notes(client, job, rounds) };
+    (notes, rows.collect())
 }
 
-fn timed(work: impl FnOnce()) -> Duration {
-    let began = Instant::now();
-    work();
-    began.elapsed()
+fn notes(client: Client, job: Job, rounds: usize) -> Notes {
+    let ours = match client {
+        Client::Rust(LARGE_WINDOW) => format!("a window of {LARGE_WINDOW} events"),
+        Client::Rust(_) | Client::Python => format!("the default window of {DEFAULT_WINDOW} events"),
+        Client::Command => "the command's default settings".to_owned(),
+    };
+    let theirs = match client {
+        Client::Rust(_) | Client::Command if !job.reads() => {
+            format!("the default window of {NATS_WINDOW} messages, or a large one of {LARGE_WINDOW}")
+        }
+        _ => format!("a window of {IN_FLIGHT} messages"),
+    };
+    let storage = match job {
+        Job::Publish => "Neither server stores events on disk.",
+        _ => "The engine syncs every 5 ms, and acknowledges after the sync. JetStream acknowledges without a sync.",
+    };
+    let library = match client {
+        Client::Python => {
+            let script = "import importlib.metadata as m; print(m.version('nats-py'))";
+            format!(
+                "nats-py {}",
+                capture(python().args(["-c", script])).as_deref().map_or("(not installed)", str::trim)
+            )
+        }
+        _ => crate_version("async-nats"),
+    };
+    Notes {
+        versions: vec![program_version("nats-server", "--version"), library],
+        settings: vec![
+            format!("64-byte events. Rounds: {rounds}. {storage}"),
+            format!("Ours: {ours}."),
+            format!("NATS: {theirs}."),
+        ],
+    }
 }
 
 fn python() -> Command {
@@ -116,8 +161,9 @@ fn python_has(module: &str) -> bool {
 /// Runs the Python script and returns the time it reports, which excludes interpreter startup.
 fn run_python(library: &str, job: Job, address: &str, events: usize) -> Duration {
     let verb = if job.reads() { "read" } else { "publish" };
+    let window = if library == "nats" { IN_FLIGHT as usize } else { DEFAULT_WINDOW };
     let mut command = python();
-    command.args(["benches/clients/rates.py", library, verb, address, &events.to_string(), &IN_FLIGHT.to_string()]);
+    command.args(["benches/clients/rates.py", library, verb, address, &events.to_string(), &window.to_string()]);
     let seconds = capture(&mut command).unwrap_or_else(|error| panic!("{error}"));
     Duration::from_secs_f64(seconds.trim().parse().expect("the script prints seconds"))
 }

@@ -10,16 +10,16 @@ use eventstream_tests::nats::NatsServer;
 use futures_util::StreamExt as _;
 use tokio::runtime::Runtime;
 
-use crate::{Client, DONE_TOGETHER, IN_FLIGHT, Job, OUTSTANDING, PAYLOAD, TOPIC, python_has, run_python, timed};
+use crate::{Client, DONE_TOGETHER, IN_FLIGHT, Job, PAYLOAD, TOPIC, python_has, run_python, timed};
 
 /// Times a job against a new server. Command-line cases use async-nats. Returns `None` if the server or client is
 /// unavailable.
-pub fn run(client: Client, job: Job, events: usize) -> Option<Duration> {
+pub fn run(client: Client, job: Job, window: usize, events: usize) -> Option<Duration> {
     if client == Client::Python && !python_has("nats") {
         return None;
     }
     let (server, runtime) = (NatsServer::start().ok()?, Runtime::new().unwrap());
-    let (context, mut stream) = runtime.block_on(connect(&server, job));
+    let (context, mut stream) = runtime.block_on(connect(&server, job, window));
     if job.reads() {
         runtime.block_on(publish(&context, events));
     }
@@ -32,9 +32,9 @@ pub fn run(client: Client, job: Job, events: usize) -> Option<Duration> {
     Some(took)
 }
 
-async fn connect(server: &NatsServer, job: Job) -> (Context, Stream) {
+async fn connect(server: &NatsServer, job: Job, window: usize) -> (Context, Stream) {
     let client = ConnectOptions::new().retry_on_initial_connect().connect(server.url()).await.unwrap();
-    let context = ContextBuilder::new().max_ack_inflight(OUTSTANDING).backpressure_on_inflight(true).build(client);
+    let context = ContextBuilder::new().max_ack_inflight(window).backpressure_on_inflight(true).build(client);
     let storage = if job == Job::Publish { StorageType::Memory } else { StorageType::File };
     let config = stream::Config { name: TOPIC.into(), subjects: vec![TOPIC.into()], storage, ..Default::default() };
     let stream = context.create_stream(config).await.unwrap();

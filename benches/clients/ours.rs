@@ -10,7 +10,7 @@ use eventstream_tests::binaries;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 
-use crate::{Client, DONE_TOGETHER, IN_FLIGHT, Job, OUTSTANDING, PAYLOAD, TOPIC, run_python, timed};
+use crate::{Client, DONE_TOGETHER, Job, LARGE_WINDOW, PAYLOAD, TOPIC, run_python, timed};
 
 /// Times a job against a new engine.
 pub fn run(client: Client, job: Job, events: usize) -> Duration {
@@ -19,11 +19,11 @@ pub fn run(client: Client, job: Job, events: usize) -> Duration {
     let engine = Setup::default().config(&storage).start();
     let address = format!("127.0.0.1:{}", engine.tcp_port());
     if job.reads() {
-        publish(&address, events);
+        publish(&address, LARGE_WINDOW, events);
     }
     let took = match client {
-        Client::Rust if job.reads() => timed(|| read(&address, job, events)),
-        Client::Rust => timed(|| publish(&address, events)),
+        Client::Rust(_) if job.reads() => timed(|| read(&address, job, events)),
+        Client::Rust(window) => timed(|| publish(&address, window, events)),
         Client::Command => run_command(&address, job, events, &directory.path().with_extension("txt")),
         Client::Python => run_python("eventstream", job, &address, events),
     };
@@ -33,8 +33,8 @@ pub fn run(client: Client, job: Job, events: usize) -> Duration {
     took
 }
 
-fn publish(address: &str, events: usize) {
-    let options = Options { max_outstanding: OUTSTANDING, ..Options::default() };
+fn publish(address: &str, window: usize, events: usize) {
+    let options = Options { max_outstanding: window, ..Options::default() };
     let publisher = Publisher::with_options(address, options).unwrap();
     for _ in 0..events {
         publisher.publish(Message::new(TOPIC, PAYLOAD)).unwrap();
@@ -44,7 +44,7 @@ fn publish(address: &str, events: usize) {
 
 fn read(address: &str, job: Job, events: usize) {
     let all = Subscription::new(TOPIC).start(Start::Earliest);
-    let subscription = if job == Job::Read { all } else { all.durable("bench").max_in_flight(IN_FLIGHT) };
+    let subscription = if job == Job::Read { all } else { all.durable("bench") };
     let mut subscriber = Subscriber::new(address, subscription).unwrap();
     let mut undone = Vec::new();
     for offset in 0..events as u64 {

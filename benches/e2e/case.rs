@@ -1,353 +1,230 @@
-//! The table of benchmark cases. Each case defines a load and the receivers to compare.
+//! The table of benchmark cases. Each case defines a load, the receivers to compare and the metrics to report.
 
-use eventstream_support::load::Kind;
+use super::candidate::{Backend, Candidate, Persistence, Receiver, Server, Writes};
+use super::collector::{RSYSLOG, RSYSLOG_TUNED};
+use super::metric::{self, Metric};
 
-use super::{FULL, RunLength};
-
-/// The backend through which the engine receives events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Backend {
-    Xdp,
-    Recvmmsg,
-    Gro,
-    Tcp,
+/// The content of each datagram.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Payload {
+    /// This many frames of 64 bytes, in the engine's own protocol.
+    Frames(u32),
+    /// Another format, selected by these arguments of `blast`, with this many events per datagram.
+    Raw { arguments: &'static [&'static str], events: u32 },
 }
 
-/// Third-party servers, measured if they are installed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Server {
-    Nats,
-    Redis,
-}
-
-/// Third-party syslog collectors, measured if they are installed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Collector {
-    Rsyslog,
-    SyslogNg,
-}
-
-/// The receiver of the load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Receiver {
-    Engine(Backend),
-    /// A minimal receiver with no pipeline, identified by its mode name in the `walk` binary.
-    Walk(&'static str),
-    Server(Server),
-    Collector(Collector),
-    /// No receiver. Writes a file as fast as the disk allows.
-    Disk(Writes),
-}
-
-/// Write pattern of the disk baseline.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Writes {
-    /// Writes megabyte-sized blocks and syncs every few milliseconds.
-    Megabytes,
-    /// Writes this many records at a time and syncs after each write.
-    Synced(u32),
-    /// Like `Synced`, but also zero-fills the next segment concurrently.
-    Growing(u32),
-}
-
-/// The level of persistence that the engine applies to events received over TCP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Persistence {
-    /// Realtime events, which are not stored.
-    Nothing,
-    /// Transactional events, without an event log.
-    Claims,
-    /// Transactional events, with an event log that is synced every few milliseconds.
-    Log,
-    /// Transactional events, with an event log that is synced after every batch.
-    Synced,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub struct Candidate {
-    pub name: &'static str,
-    pub receiver: Receiver,
-    /// Number of topics in a datagram load. A TCP load always uses one topic.
-    pub topics: u32,
-    /// Whether the topics are listed in the engine's configuration. Unlisted topics are routed by priority, regardless
-    /// of their number.
-    pub has_entries: bool,
-    /// Event priorities, in the syntax of the generator's `--priorities` flag.
-    pub priorities: &'static str,
-    /// Whether the load is sent to an input port, where each datagram becomes one event regardless of its content.
-    pub is_input: bool,
-    /// Number of TCP connections.
-    pub connections: u32,
-    pub persistence: Persistence,
-    /// Maximum number of unacknowledged messages. Zero disables acks.
-    pub outstanding: u32,
-    /// Whether messages are published with the Rust client library.
-    pub by_library: bool,
-    /// Number of subscribers that receive each message of a TCP load. With subscribers, all processes share all CPUs
-    /// unless `bound` is set.
-    pub subscribers: u32,
-    /// Number of additional subscribers that never read.
-    pub stopped: u32,
-    pub bound: bool,
+/// Message sizes and rate of a TCP load.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Stream {
+    pub write_bytes: u32,
+    pub payload_bytes: u32,
+    /// The rate, or `None` to send as fast as the receiver accepts messages.
+    pub events_per_s: Option<f64>,
 }
 
 /// The kind of load to generate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Load {
-    /// Datagrams sent over the link at the maximum rate. Falls back to the fastest working generator if live frames are
-    /// unavailable. With ids, 1% of the events are duplicates.
-    Datagrams { kind: Kind, ids: bool },
-    /// Datagrams sent over the link at a fixed event rate. Each event carries its scheduled send time.
-    Timed { events_per_s: u64 },
-    /// Syslog messages sent over the link, either at the maximum rate or at the highest lossless rate.
-    Messages { without_loss: bool },
-    /// Messages sent over TCP in writes of `write_bytes`. If `events_per_s` is `None`, sends as fast as the receiver
-    /// accepts them.
-    Stream { write_bytes: u32, payload_bytes: u32, events_per_s: Option<f64> },
+    /// Datagrams sent over the link, at a fixed rate or as a flood.
+    Datagrams { payload: Payload, per_s: Option<u64> },
+    /// Datagrams sent over the link at a fixed rate. Each holds one event with its scheduled send time.
+    Timed { per_s: u64 },
+    /// Messages sent over TCP on loopback.
+    Stream(Stream),
+}
+
+/// Number of rounds, and the duration of the load in each measurement.
+#[derive(Clone, Copy, Debug)]
+pub struct RunLength {
+    pub rounds: usize,
+    pub seconds: f64,
 }
 
 /// A benchmark case. The first candidate is ours, and the others are the baselines it is compared with.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     pub name: &'static str,
+    /// A sentence that describes the load.
+    pub about: &'static str,
     pub load: Load,
-    /// Number of events per datagram. Zero for a TCP load.
-    pub events_per_datagram: u32,
     pub candidates: &'static [Candidate],
-    /// Minimum number of rounds, for noisy cases such as those that write to disk.
-    pub rounds_min: usize,
+    pub metrics: &'static [Metric],
+    pub length: RunLength,
 }
 
-const fn candidate(name: &'static str, receiver: Receiver, topics: u32) -> Candidate {
-    Candidate {
-        name,
-        receiver,
-        topics,
-        has_entries: false,
-        priorities: "0-4",
-        is_input: false,
-        connections: 0,
-        persistence: Persistence::Nothing,
-        outstanding: 0,
-        by_library: false,
-        subscribers: 0,
-        stopped: 0,
-        bound: true,
-    }
-}
+/// Run length of the comparisons with third-party collectors.
+const LONG: RunLength = RunLength { rounds: 7, seconds: 1.0 };
+const SHORT: RunLength = RunLength { rounds: 5, seconds: 0.6 };
 
-const fn over_tcp(name: &'static str, receiver: Receiver, connections: u32) -> Candidate {
-    Candidate { connections, topics: 1, ..candidate(name, receiver, 1) }
-}
-
-const fn keeping(name: &'static str, persistence: Persistence) -> Candidate {
-    Candidate { persistence, ..over_tcp(name, Receiver::Engine(Backend::Tcp), 1) }
-}
-
-/// Returns the candidates for a fan-out case, in which every subscriber receives and verifies every event.
-const fn fan(subscribers: u32) -> [Candidate; 3] {
-    let nats = Receiver::Server(Server::Nats);
-    let ours = Receiver::Engine(Backend::Tcp);
-    [
-        Candidate { subscribers, bound: false, ..over_tcp("engine", ours, 1) },
-        Candidate { subscribers, bound: false, ..over_tcp("NATS", nats, 1) },
-        Candidate { subscribers, ..over_tcp("NATS, one CPU", nats, 1) },
-    ]
-}
-
-const fn configured(name: &'static str, topics: u32) -> Candidate {
-    Candidate { has_entries: true, ..candidate(name, Receiver::Engine(Backend::Xdp), topics) }
-}
-
-const IN_KERNEL: &[Candidate] = &[
-    candidate("engine, AF_XDP", Receiver::Engine(Backend::Xdp), 1_000),
-    candidate("AF_XDP walk", Receiver::Walk("xdp"), 1_000),
-    candidate("AF_XDP bare", Receiver::Walk("bare"), 1_000),
-    candidate("engine, recvmmsg", Receiver::Engine(Backend::Recvmmsg), 1_000),
-    candidate("recvmmsg walk", Receiver::Walk("recvmmsg"), 1_000),
-];
-
-/// Candidates for load sent from a socket. GRO only coalesces datagrams that have a checksum, which frames generated in
-/// the kernel lack.
-const FROM_SOCKET: &[Candidate] = &[
-    candidate("engine, AF_XDP", Receiver::Engine(Backend::Xdp), 1_000),
-    candidate("AF_XDP walk", Receiver::Walk("xdp"), 1_000),
-    candidate("engine, recvmmsg", Receiver::Engine(Backend::Recvmmsg), 1_000),
-    candidate("engine, UDP_GRO", Receiver::Engine(Backend::Gro), 1_000),
-    candidate("recvmmsg walk", Receiver::Walk("recvmmsg"), 1_000),
-    candidate("UDP_GRO walk", Receiver::Walk("gro"), 1_000),
-];
-
-const TOPICS: &[Candidate] =
-    &[configured("100 k topics", 100_000), configured("1 topic", 1), configured("1 k topics", 1_000)];
-
-/// Compares the same datagrams received as raw input events and as single-event frames.
-const FORMATS: [Candidate; 2] = {
-    let frames = candidate("frames", Receiver::Engine(Backend::Xdp), 1);
-    let frames = Candidate { priorities: "2", ..frames };
-    [Candidate { name: "input", is_input: true, ..frames }, frames]
+/// A syslog message of typical length (96 bytes).
+const SYSLOG: Payload = Payload::Raw {
+    arguments: &[
+        "--text",
+        "<134>Oct 11 22:14:15 edge-7 sshd[2114]: Accepted publickey for deploy from 198.18.0.2 port 51000",
+    ],
+    events: 1,
 };
+const SYSLOG_INPUT: &str = "format: datagram, topic: 'syslog/{source}'";
 
-const COLLECTORS: &[Candidate] = &[
-    candidate("engine, AF_XDP", Receiver::Engine(Backend::Xdp), 1),
-    candidate("engine, recvmmsg", Receiver::Engine(Backend::Recvmmsg), 1),
-    candidate("rsyslog", Receiver::Collector(Collector::Rsyslog), 1),
-    candidate("syslog-ng", Receiver::Collector(Collector::SyslogNg), 1),
+const XDP: Candidate = Candidate::new("engine, AF_XDP", Receiver::Engine(Backend::Xdp));
+const SOCKET: Candidate = Candidate::new("engine, socket", Receiver::Engine(Backend::Socket));
+const TCP: Candidate = Candidate::new("engine", Receiver::Engine(Backend::Tcp));
+const NATS: Candidate = Candidate::new("NATS, one CPU", Receiver::Server(Server::Nats));
+const NATS_UNPINNED: Candidate = Candidate { name: "NATS, all CPUs", is_pinned: false, ..NATS };
+const LOGGING: Candidate = Candidate { persistence: Persistence::Log, ..TCP };
+const SYNCING: Candidate = Candidate { persistence: Persistence::Synced, outstanding: 1_024, ..TCP };
+const CLUSTER: Candidate = Candidate { outstanding: 1_024, ..Candidate::new("three nodes", Receiver::Cluster) };
+const DISK: Candidate = Candidate::new("disk loop", Receiver::Disk(Writes::Overlapped));
+
+const SYSLOG_TO_DISK: &[Candidate] = &[
+    Candidate { input: SYSLOG_INPUT, persistence: Persistence::Log, ..SOCKET },
+    Candidate { persistence: Persistence::Log, ..Candidate::new("rsyslog", Receiver::Collector(&RSYSLOG)) },
+    Candidate {
+        persistence: Persistence::Log,
+        ..Candidate::new("rsyslog, tuned", Receiver::Collector(&RSYSLOG_TUNED))
+    },
 ];
 
-const SERVERS: &[Candidate] = &[
-    over_tcp("engine, TCP", Receiver::Engine(Backend::Tcp), 1),
-    over_tcp("NATS", Receiver::Server(Server::Nats), 1),
-    over_tcp("Redis", Receiver::Server(Server::Redis), 1),
+const SYSLOG_DISCARDED: &[Candidate] = &[
+    Candidate { input: SYSLOG_INPUT, ..XDP },
+    Candidate { input: SYSLOG_INPUT, ..SOCKET },
+    Candidate::new("rsyslog", Receiver::Collector(&RSYSLOG)),
+    Candidate::new("rsyslog, tuned", Receiver::Collector(&RSYSLOG_TUNED)),
 ];
 
-const CONNECTIONS: &[Candidate] = &[
-    over_tcp("10 k connections", Receiver::Engine(Backend::Tcp), 10_000),
-    over_tcp("1 connection", Receiver::Engine(Backend::Tcp), 1),
-    over_tcp("100 connections", Receiver::Engine(Backend::Tcp), 100),
+const LOOPS: &[Candidate] = &[
+    XDP,
+    Candidate::new("AF_XDP loop", Receiver::Walk("xdp")),
+    Candidate::new("socket loop", Receiver::Walk("recvmmsg")),
+    Candidate::new("socket loop, UDP_GRO", Receiver::Walk("gro")),
 ];
 
-const FAN_1: [Candidate; 3] = fan(1);
-const FAN_10: [Candidate; 3] = fan(10);
-const FAN_100: [Candidate; 3] = fan(100);
-
-/// Measures how much one stalled subscriber slows down ten others.
-const STOPPED: [Candidate; 2] =
-    [Candidate { name: "one stopped", stopped: 1, ..FAN_10[0] }, Candidate { name: "all read", ..FAN_10[0] }];
-
-const KEEPING: &[Candidate] = &[
-    keeping("engine, logging", Persistence::Log),
-    keeping("engine, no log", Persistence::Claims),
-    over_tcp("pwrite, fdatasync", Receiver::Disk(Writes::Megabytes), 1),
+const FORMATS: &[Candidate] = &[
+    Candidate { name: "input", input: "format: datagram, topic: load", topics: 1, priorities: "2", ..XDP },
+    Candidate { name: "frames", topics: 1, priorities: "2", ..XDP },
 ];
 
-/// Candidates that sync every batch. Half of the outstanding messages are being written while the other half are
-/// acknowledged and replaced.
-const SYNCED: &[Candidate] = &[
-    Candidate { outstanding: 1_024, ..keeping("1,024 outstanding", Persistence::Synced) },
-    Candidate { outstanding: 1, ..keeping("1 outstanding", Persistence::Synced) },
-    over_tcp("pwrite 512, fdatasync", Receiver::Disk(Writes::Synced(512)), 1),
-    over_tcp("pwrite 512, growing", Receiver::Disk(Writes::Growing(512)), 1),
-    over_tcp("pwrite 1, fdatasync", Receiver::Disk(Writes::Synced(1)), 1),
-];
-
-const CLIENTS: &[Candidate] = &[
-    Candidate { outstanding: 1_024, by_library: true, ..keeping("Rust client", Persistence::Claims) },
-    Candidate { outstanding: 1_024, ..keeping("prepared batches", Persistence::Claims) },
+const TOPICS: &[Candidate] = &[
+    Candidate { name: "100,000 topics", topics: 100_000, lists_topics: true, ..XDP },
+    Candidate { name: "1 topic", topics: 1, lists_topics: true, ..XDP },
 ];
 
 const SPINNING: &[Candidate] = &[
-    candidate("engine, AF_XDP", Receiver::Engine(Backend::Xdp), 1_000),
-    candidate("recv()", Receiver::Walk("recv-spin"), 1_000),
-    candidate("AF_XDP loop", Receiver::Walk("xdp-spin"), 1_000),
+    Candidate { config: "layout: {idle: busy_spin}", ..XDP },
+    Candidate { name: "engine, default idle", ..XDP },
+    Candidate::new("recv loop", Receiver::Walk("recv-spin")),
+    Candidate::new("AF_XDP loop", Receiver::Walk("xdp-spin")),
 ];
 
-/// All benchmark cases. With a standard MTU, a datagram holds 23 events of 64 bytes.
+const FAN: Candidate = Candidate { subscribers: 10, ..TCP };
+/// Messages of 64 bytes, including the 18 bytes of frame header and topic.
+const SMALL: Stream = Stream { write_bytes: 64 << 10, payload_bytes: 46, events_per_s: None };
+
 pub const CASES: &[Case] = &[
-    in_kernel("xdp_23ev", 23, false, IN_KERNEL),
-    in_kernel("xdp_23ev_ids", 23, true, IN_KERNEL),
-    in_kernel("xdp_1ev", 1, false, IN_KERNEL),
-    in_kernel("topics_23ev", 23, false, TOPICS),
-    in_kernel("input_1ev", 1, false, &FORMATS),
-    messages("syslog", false),
-    messages("syslog_lossless", true),
+    collectors("syslog_disk_1k", "1,000 syslog messages/s, written to disk.", SYSLOG, Some(1_000), SYSLOG_TO_DISK),
+    collectors("syslog_disk_10k", "10,000 syslog messages/s, written to disk.", SYSLOG, Some(10_000), SYSLOG_TO_DISK),
+    collectors("syslog_disk_50k", "50,000 syslog messages/s, written to disk.", SYSLOG, Some(50_000), SYSLOG_TO_DISK),
+    collectors("syslog_100k", "100,000 syslog messages/s, not stored.", SYSLOG, Some(100_000), SYSLOG_DISCARDED),
+    collectors("syslog_flood", "A flood of syslog messages, not stored.", SYSLOG, None, SYSLOG_DISCARDED),
+    flood("xdp_1ev", "A flood with one 64-byte event per datagram, on 1,000 topics.", 1, LOOPS),
+    flood("xdp_23ev", "A flood with 23 events of 64 bytes per datagram, on 1,000 topics.", 23, LOOPS),
+    flood("input_1ev", "A flood of 64-byte datagrams, received by an input or parsed as frames.", 1, FORMATS),
+    flood("topics_23ev", "A flood with 23 events per datagram, spread evenly over configured topics.", 23, TOPICS),
     Case {
-        load: Load::Datagrams { kind: Kind::Gso, ids: false },
-        rounds_min: MANY_ROUNDS,
-        ..in_kernel("gso_23ev", 23, false, FROM_SOCKET)
+        name: "latency_100k",
+        about: "100,000 events/s, one per datagram. The kernel receives them on the sender's CPU.",
+        load: Load::Timed { per_s: 100_000 },
+        candidates: SPINNING,
+        metrics: &[metric::DELIVERED, metric::P50, metric::P99],
+        length: SHORT,
     },
-    stream("tcp_1conn", Load::Stream { write_bytes: 64 << 10, payload_bytes: 44, events_per_s: None }, SERVERS),
-    // The rate is low enough that the engine reads each write separately.
-    stream("tcp_10k", Load::Stream { write_bytes: 16 << 10, payload_bytes: 44, events_per_s: Some(2e6) }, CONNECTIONS),
-    fanned("fan_1", &FAN_1),
-    fanned("fan_10", &FAN_10),
-    fanned("fan_100", &FAN_100),
-    Case { rounds_min: 9, ..fanned("fan_stopped", &STOPPED) },
-    logged("log_64b", 46, KEEPING),
-    logged("log_1k", 1_006, KEEPING),
-    logged("log_always", 46, SYNCED),
-    stream("client_rust", Load::Stream { write_bytes: 64 << 10, payload_bytes: 46, events_per_s: None }, CLIENTS),
-    timed("latency_10k", 10_000, 1),
-    Case { rounds_min: MANY_ROUNDS, ..timed("latency_100k", 100_000, 1) },
-    // With one event per datagram, a single CPU could not send at this rate.
-    timed("latency_1m", 1_000_000, 23),
+    stream(
+        "tcp_1conn",
+        "46-byte payloads over one connection, without acks or subscribers.",
+        &[TCP, NATS, NATS_UNPINNED, Candidate::new("Redis", Receiver::Server(Server::Redis))],
+    ),
+    Case {
+        // The rate is low enough that the engine reads each write separately.
+        load: Load::Stream(Stream { write_bytes: 16 << 10, events_per_s: Some(2e6), ..SMALL }),
+        metrics: &[metric::CPU, metric::MEMORY],
+        ..stream(
+            "tcp_10k",
+            "2 million events/s, in writes of 16 KiB.",
+            &[
+                Candidate { name: "10,000 connections", connections: 10_000, ..TCP },
+                Candidate { name: "1 connection", ..TCP },
+            ],
+        )
+    },
+    stream(
+        "fan_10",
+        "46-byte payloads, each delivered to ten subscribers. Throughput counts published events.",
+        &[FAN, Candidate { subscribers: 10, ..NATS }, Candidate { subscribers: 10, ..NATS_UNPINNED }],
+    ),
+    stream(
+        "fan_stopped",
+        "Ten subscribers, with and without another one that never reads.",
+        &[Candidate { name: "one stalled", stopped: 1, ..FAN }, Candidate { name: "all reading", ..FAN }],
+    ),
+    stream("log_64b", "64-byte events, written to the event log.", &[LOGGING, DISK]),
+    Case {
+        load: Load::Stream(Stream { payload_bytes: 1_006, ..SMALL }),
+        ..stream("log_1k", "1,024-byte events, written to the event log.", &[LOGGING, DISK])
+    },
+    acknowledged(
+        "log_always",
+        "64-byte events, each acknowledged after it is synced.",
+        // The engine syncs half of the events in flight while the other half are acknowledged and replaced.
+        &[
+            SYNCING,
+            Candidate { name: "1 in flight", outstanding: 1, ..SYNCING },
+            Candidate { receiver: Receiver::Disk(Writes::Synced(512)), ..DISK },
+        ],
+    ),
+    acknowledged(
+        "cluster_1024",
+        "64-byte events, published to the leader and acknowledged after a majority has synced them.",
+        &[CLUSTER, Candidate { name: "one node, `fsync: always`", ..SYNCING }],
+    ),
+    acknowledged(
+        "cluster_single",
+        "One 64-byte event at a time, published to the leader and acknowledged after a majority has synced it.",
+        &[
+            Candidate { outstanding: 1, ..CLUSTER },
+            Candidate { name: "one node, `fsync: always`", outstanding: 1, ..SYNCING },
+        ],
+    ),
 ];
 
-/// Number of rounds for cases whose baseline is too noisy for the median of a few rounds to be meaningful.
-const MANY_ROUNDS: usize = 21;
-
-const fn in_kernel(name: &'static str, events_per_datagram: u32, ids: bool, candidates: &'static [Candidate]) -> Case {
-    let load = Load::Datagrams { kind: Kind::TestRun, ids };
-    Case { name, load, events_per_datagram, candidates, rounds_min: 0 }
+/// Builds a comparison with third-party collectors, at `per_s` datagrams per second or under a flood.
+const fn collectors(
+    name: &'static str,
+    about: &'static str,
+    payload: Payload,
+    per_s: Option<u64>,
+    candidates: &'static [Candidate],
+) -> Case {
+    use metric::{BUSY, CPU, DELIVERED, IDLE_MEMORY, KERNEL, MEMORY, PROCESS_CPU, THROUGHPUT};
+    let metrics = &[THROUGHPUT, DELIVERED, CPU, KERNEL, PROCESS_CPU, IDLE_MEMORY, MEMORY, BUSY];
+    Case { name, about, load: Load::Datagrams { payload, per_s }, candidates, metrics, length: LONG }
 }
 
-const fn messages(name: &'static str, without_loss: bool) -> Case {
-    Case { name, load: Load::Messages { without_loss }, events_per_datagram: 1, candidates: COLLECTORS, rounds_min: 0 }
+const fn flood(name: &'static str, about: &'static str, events: u32, candidates: &'static [Candidate]) -> Case {
+    let load = Load::Datagrams { payload: Payload::Frames(events), per_s: None };
+    let metrics = &[metric::THROUGHPUT, metric::DELIVERED, metric::CPU, metric::KERNEL, metric::BUSY];
+    Case { name, about, load, candidates, metrics, length: SHORT }
 }
 
-const fn stream(name: &'static str, load: Load, candidates: &'static [Candidate]) -> Case {
-    Case { name, load, events_per_datagram: 0, candidates, rounds_min: 0 }
+const fn stream(name: &'static str, about: &'static str, candidates: &'static [Candidate]) -> Case {
+    let metrics = &[metric::THROUGHPUT, metric::CPU];
+    Case { name, about, load: Load::Stream(SMALL), candidates, metrics, length: SHORT }
 }
 
-/// Builds a fan-out case with 64-byte messages.
-const fn fanned(name: &'static str, candidates: &'static [Candidate]) -> Case {
-    stream(name, Load::Stream { write_bytes: 64 << 10, payload_bytes: 46, events_per_s: None }, candidates)
-}
-
-/// Builds an event log case. Each frame is 18 bytes larger than its payload.
-const fn logged(name: &'static str, payload_bytes: u32, candidates: &'static [Candidate]) -> Case {
-    let load = Load::Stream { write_bytes: 64 << 10, payload_bytes, events_per_s: None };
-    Case { rounds_min: 7, ..stream(name, load, candidates) }
-}
-
-const fn timed(name: &'static str, events_per_s: u64, events_per_datagram: u32) -> Case {
-    Case { name, load: Load::Timed { events_per_s }, events_per_datagram, candidates: SPINNING, rounds_min: 0 }
-}
-
-impl Case {
-    /// Returns the rounds and duration for this case. Quick runs ignore `rounds_min`.
-    pub fn run_length(&self, asked: RunLength) -> RunLength {
-        let rounds = if asked.rounds < FULL.rounds { asked.rounds } else { asked.rounds.max(self.rounds_min) };
-        RunLength { rounds, ..asked }
-    }
-}
-
-/// Returns the cases whose names contain `only`.
-pub fn select(only: &str) -> Vec<&'static Case> {
-    CASES.iter().filter(|case| case.name.contains(only)).collect()
+const fn acknowledged(name: &'static str, about: &'static str, candidates: &'static [Candidate]) -> Case {
+    Case { metrics: &[metric::THROUGHPUT, metric::CPU, metric::P50, metric::P99], ..stream(name, about, candidates) }
 }
 
 #[cfg(test)]
 pub fn by_name(name: &str) -> &'static Case {
     CASES.iter().find(|case| case.name == name).expect("unknown case name")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_case_compares_the_engine_with_baselines() {
-        for case in CASES {
-            let is_stream = matches!(case.load, Load::Stream { .. });
-            let expected = if is_stream { Backend::Tcp } else { Backend::Xdp };
-            assert_eq!(case.candidates[0].receiver, Receiver::Engine(expected), "{}", case.name);
-            assert_eq!(case.events_per_datagram == 0, is_stream, "{}", case.name);
-            for candidate in case.candidates {
-                assert_eq!(candidate.connections > 0, is_stream, "{}: {}", case.name, candidate.name);
-            }
-            let mut names: Vec<_> = case.candidates.iter().map(|candidate| candidate.name).collect();
-            names.sort_unstable();
-            names.dedup();
-            assert_eq!(names.len(), case.candidates.len(), "{}", case.name);
-            assert!(names.len() > 1, "{}", case.name);
-        }
-    }
-
-    #[test]
-    fn cases_are_selected_by_a_part_of_their_names() {
-        assert_eq!(select("").len(), CASES.len());
-        assert_eq!(select("xdp_23ev").iter().map(|case| case.name).collect::<Vec<_>>(), ["xdp_23ev", "xdp_23ev_ids"]);
-        assert!(select("none").is_empty());
-    }
 }

@@ -1,15 +1,15 @@
-//! Manages the benchmark's child processes: startup, readiness, CPU time and termination.
+//! Manages the benchmark's child processes: startup, readiness and termination.
 
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{self, Receiver as Lines, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use eventstream_support::process::{shown, terminate, wait};
+use eventstream_support::process::{child_command, find_program, shown, terminate, wait};
 use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result};
+use rustix::process::Pid;
 
 const READY: &str = "READY";
 /// Startup timeout. Loading an XDP program normally takes well under a second, but the verifier is slower on a busy
@@ -17,6 +17,7 @@ const READY: &str = "READY";
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -101,18 +102,8 @@ impl Process {
         stdin.write_all(b"\n").map_err(|error| Error::of_io(&format!("`{}`", self.name), &error))
     }
 
-    /// Returns the CPU time used by the process's live threads, in seconds. Reads scheduler statistics, because
-    /// `/proc/PID/stat` has a resolution of only 10 ms.
-    pub fn cpu_seconds(&self) -> Result<f64> {
-        let path = format!("/proc/{}/task", self.child.id());
-        let threads = fs::read_dir(&path).map_err(|error| Error::of_io(&path, &error))?;
-        let mut sum = 0;
-        for thread in threads.flatten() {
-            // Skip threads that have exited since the directory was listed.
-            let Ok(text) = fs::read_to_string(thread.path().join("schedstat")) else { continue };
-            sum += cpu_ns(&text).ok_or_else(|| Error::failed(format!("cannot parse {path}/*/schedstat")))?;
-        }
-        Ok(sum as f64 / 1e9)
+    pub fn pid(&self) -> Pid {
+        Pid::from_child(&self.child)
     }
 
     /// Terminates the process and returns its remaining output.
@@ -144,15 +135,18 @@ impl Drop for Process {
     }
 }
 
-/// Parses the first field of `schedstat`, which is the CPU time in nanoseconds.
-fn cpu_ns(schedstat: &str) -> Option<u64> {
-    schedstat.split_whitespace().next()?.parse().ok()
+/// Returns a command for an installed program, pinned to `cpu` if one is given.
+pub fn pinned(program: &str, cpu: Option<usize>) -> Result<Command> {
+    let find = |name: &str| find_program(name).ok_or_else(|| Error::failed(format!("{name} is not installed")));
+    let Some(cpu) = cpu else { return Ok(child_command(find(program)?)) };
+    let mut command = child_command(find("taskset")?);
+    command.args(["-c", &cpu.to_string()]).arg(find(program)?);
+    Ok(command)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use eventstream_support::process::child_command;
 
     fn script(text: &str) -> Command {
         let mut command = child_command("sh");
@@ -161,17 +155,9 @@ mod tests {
     }
 
     #[test]
-    fn cpu_time_is_the_first_number() {
-        assert_eq!(cpu_ns("1750 25 7\n"), Some(1_750));
-        assert_eq!(cpu_ns(""), None);
-        assert_eq!(cpu_ns("a 1 2"), None);
-    }
-
-    #[test]
-    fn process_starts_reports_cpu_time_and_terminates() {
+    fn process_starts_and_terminates() {
         let text = "echo early; trap 'echo last; exit 0' TERM; echo READY now; while :; do sleep 0.02; done";
         let process = Process::start(script(text), &Stop::default()).unwrap();
-        assert!(process.cpu_seconds().unwrap() > 0.0);
         assert_eq!(process.terminate().unwrap(), ["last"]);
     }
 

@@ -1,129 +1,114 @@
-//! Starts third-party syslog collectors and counts the messages they receive.
+//! Third-party UDP collectors.
+//!
+//! To compare the engine with another collector, define a [`Collector`] here, and add a `collectors` case that uses it.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use eventstream_support::process::{self, capture, child_command, find_program};
+use eventstream_support::process;
 use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result};
 
-use super::case::Collector;
-use super::child::Process;
+use super::child::{Process, pinned};
 
-/// Socket receive buffer size to request. Both collectors use the largest size that the kernel allows.
-const BUFFER_BYTES: u32 = 8 << 20;
-/// Maximum time for a collector to drain its queues after the load stops.
+/// Maximum time for a collector to empty its socket after the load stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A third-party collector in one configuration. It is measured if it is installed.
+#[derive(Debug)]
+pub struct Collector {
+    pub program: &'static str,
+    pub version_flag: &'static str,
+    /// A description of the configuration, in Markdown.
+    pub settings: &'static str,
+    /// Writes any configuration files, and adds the arguments that run the collector in the foreground.
+    configure: fn(&mut Command, &Setup<'_>) -> std::io::Result<()>,
+    /// Counts the events that the collector stored in its directory. Called after the collector has exited.
+    pub count_stored: fn(&Path) -> std::io::Result<u64>,
+}
+
+/// Parameters for starting a collector.
+pub struct Setup<'a> {
+    pub address: SocketAddr,
+    /// An empty directory for the collector's configuration and output.
+    pub directory: &'a Path,
+    /// Whether the collector writes events to disk instead of discarding them.
+    pub stores: bool,
+}
+
+pub const RSYSLOG: Collector = Collector {
+    program: "rsyslogd",
+    version_flag: "-v",
+    settings: "`imudp` with an 8 MiB socket buffer and `omfile`, otherwise default settings; never syncs",
+    configure: |command, setup| rsyslog(command, setup, ["", "", ""]),
+    count_stored: |directory| Ok(fs::read_to_string(directory.join("messages"))?.lines().count() as u64),
+};
+
+/// A configuration for one CPU. It handles each message on the input thread, and batches its writes.
+pub const RSYSLOG_TUNED: Collector = Collector {
+    settings: "also `batchSize` 128, no main queue, and a 256 KiB output buffer that is written only when it is full",
+    configure: |command, setup| {
+        let output = r#"ioBufferSize="256k" flushOnTXEnd="off""#;
+        rsyslog(command, setup, [r#"batchSize="128""#, r#"main_queue(queue.type="Direct")"#, output])
+    },
+    ..RSYSLOG
+};
+
+fn rsyslog(command: &mut Command, setup: &Setup<'_>, [input, queue, output]: [&str; 3]) -> std::io::Result<()> {
+    let Setup { address, directory, stores } = setup;
+    let file = if *stores { directory.join("messages") } else { "/dev/null".into() };
+    let config = format!(
+        "{queue}\nmodule(load=\"imudp\" {input})\n\
+         input(type=\"imudp\" address=\"{}\" port=\"{}\" rcvbufSize=\"8m\")\n\
+         action(type=\"omfile\" file=\"{}\" {output})\n",
+        address.ip(),
+        address.port(),
+        file.display()
+    );
+    command.args(["-n", "-f"]).arg(directory.join("rsyslog.conf")).arg("-i").arg(directory.join("pid"));
+    fs::write(directory.join("rsyslog.conf"), config)
+}
 
 impl Collector {
-    fn program_name(self) -> &'static str {
-        match self {
-            Collector::Rsyslog => "rsyslogd",
-            Collector::SyslogNg => "syslog-ng",
-        }
-    }
-
-    /// Returns the path of the executable, or `None` if it is not installed.
-    pub fn program(self) -> Option<PathBuf> {
-        find_program(self.program_name())
-    }
-
-    /// Returns the collector's name and version, or a note that it is not installed.
-    pub fn described(self) -> String {
-        let name = self.program_name();
-        match self.program() {
-            None => format!("{name} not installed"),
-            Some(program) => {
-                let flag = if self == Collector::Rsyslog { "-v" } else { "--version" };
-                let output = capture(Command::new(program).arg(flag)).unwrap_or_default();
-                format!("{name} {}", version(&output))
-            }
-        }
-    }
-
-    /// Starts the collector, pinned to one CPU. It listens on `port`, parses each message and writes it to `/dev/null`.
-    pub fn start(self, cpu: usize, port: u16, directory: &Path, stop: &Stop) -> Result<Process> {
-        let missing = |name: &str| Error::failed(format!("{name} is not installed"));
-        let program = self.program().ok_or_else(|| missing(self.program_name()))?;
-        let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
-        let file = path("collector.conf");
-        fs::write(&file, self.config(port, directory)).map_err(|error| Error::of_io(&file, &error))?;
-        let mut command = child_command(find_program("taskset").ok_or_else(|| missing("taskset"))?);
-        command.args(["-c", &cpu.to_string()]).arg(program);
-        match self {
-            Collector::Rsyslog => command.args(["-n", "-f", &file, "-i", &path("collector.pid")]),
-            Collector::SyslogNg => {
-                command.args(["-F", "--no-caps", "-f", &file, "-p", &path("collector.pid")]);
-                command.args(["-R", &path("collector.persist"), "-c", &path("collector.ctl")])
-            }
-        };
+    /// Starts the collector on one CPU, and waits until it has bound its port.
+    pub fn start(&self, cpu: usize, setup: &Setup<'_>, stop: &Stop) -> Result<Process> {
+        let mut command = pinned(self.program, Some(cpu))?;
+        (self.configure)(&mut command, setup).map_err(|error| Error::of_io(self.program, &error))?;
         command.stderr(Stdio::null());
-        Process::start_when(command, || Socket::of(port).is_ok_and(|socket| socket.is_some()), stop)
-    }
-
-    fn config(self, port: u16, directory: &Path) -> String {
-        match self {
-            Collector::Rsyslog => format!(
-                "global(workDirectory=\"{}\")\nmodule(load=\"imudp\" batchSize=\"128\")\n\
-                 input(type=\"imudp\" port=\"{port}\" rcvbufSize=\"{BUFFER_BYTES}\")\n\
-                 action(type=\"omfile\" file=\"/dev/null\")\n",
-                directory.display()
-            ),
-            // The syslog-ng manual recommends several sockets for UDP. With flow control, excess messages are dropped
-            // at the socket, where the kernel counts them.
-            Collector::SyslogNg => {
-                let source = |name: &str| {
-                    format!(
-                        "network(transport(udp) port({port}) so-reuseport(yes) so-rcvbuf({BUFFER_BYTES}) \
-                         persist-name({name}));"
-                    )
-                };
-                format!(
-                    "@version: 3.35\noptions {{ threaded(yes); }};\nsource in {{ {} {} }};\n\
-                     destination out {{ file(/dev/null); }};\n\
-                     log {{ source(in); destination(out); flags(flow-control); }};\n",
-                    source("one"),
-                    source("two")
-                )
-            }
-        }
+        Process::start_when(command, || Socket::of(setup.address.port()).is_ok_and(|socket| socket.is_some()), stop)
     }
 }
 
 /// Kernel statistics, summed over the IPv4 UDP sockets bound to a port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Socket {
+struct Socket {
     waiting_bytes: u64,
-    pub dropped: u64,
+    dropped: u64,
 }
 
 impl Socket {
     /// Reads the statistics for `port`. Returns `None` if no socket is bound to it.
-    pub fn of(port: u16) -> Result<Option<Self>> {
+    fn of(port: u16) -> Result<Option<Self>> {
         const PATH: &str = "/proc/net/udp";
         let text = fs::read_to_string(PATH).map_err(|error| Error::of_io(PATH, &error))?;
         Ok(parse(&text, port))
     }
 }
 
-/// Waits until a collector has drained its queues. Returns its total CPU time and the number of dropped datagrams.
-pub fn settled(collector: &Process, port: u16, stop: &Stop) -> Result<(f64, u64)> {
+/// Waits until the sockets on `port` are empty. Returns the number of datagrams that the kernel dropped there.
+pub fn drain(port: u16, stop: &Stop) -> Result<u64> {
     let deadline = Instant::now() + DRAIN_TIMEOUT;
-    let mut before = collector.cpu_seconds()?;
-    loop {
-        process::sleep(POLL_INTERVAL, stop);
-        let (now, socket) = (collector.cpu_seconds()?, Socket::of(port)?.unwrap_or_default());
-        if socket.waiting_bytes == 0 && now - before < POLL_INTERVAL.as_secs_f64() / 50.0 {
-            return Ok((now, socket.dropped));
+    while process::sleep(POLL_INTERVAL, stop) && Instant::now() < deadline {
+        let socket = Socket::of(port)?.ok_or_else(|| Error::failed("the collector has closed its socket"))?;
+        if socket.waiting_bytes == 0 {
+            return Ok(socket.dropped);
         }
-        if stop.requested() || Instant::now() > deadline {
-            return Err(Error::failed("timed out waiting for the collector to drain its queues"));
-        }
-        before = now;
     }
+    Err(Error::failed("timed out waiting for the collector to read its socket"))
 }
 
 /// Parses lines such as `3363: 00000000:3B24 00000000:0000 07 TX:RX ... DROPS`. The drop count is decimal, and the
@@ -144,14 +129,6 @@ fn parse(table: &str, port: u16) -> Option<Socket> {
     found
 }
 
-/// Extracts the version from output such as `rsyslogd  8.2302.0 (aka 2023.02) compiled with:` or `syslog-ng 3
-/// (3.38.1)`.
-fn version(output: &str) -> &str {
-    let line = output.lines().next().unwrap_or_default();
-    let word = line.split_whitespace().map(|word| word.trim_matches(['(', ')'])).find(|word| word.contains('.'));
-    word.unwrap_or("(unknown version)")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -166,12 +143,5 @@ mod tests {
         let table = ["head\n", &line("3B24", 17, 3), &line("3B25", 1, 1), &line("3B24", 2, 4)].concat();
         assert_eq!(parse(&table, 0x3b24), Some(Socket { waiting_bytes: 19, dropped: 7 }));
         assert_eq!(parse(&table, 1), None);
-    }
-
-    #[test]
-    fn versions_are_found_in_the_first_line() {
-        assert_eq!(version("rsyslogd  8.2302.0 (aka 2023.02) compiled with:\n\tPLATFORM: x.y"), "8.2302.0");
-        assert_eq!(version("syslog-ng 3 (3.38.1)\nConfig version: 3.35"), "3.38.1");
-        assert_eq!(version(""), "(unknown version)");
     }
 }

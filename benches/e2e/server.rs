@@ -2,26 +2,19 @@
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use eventstream_support::process::{capture, child_command, find_program};
 use eventstream_support::{Error, Result};
 use serde_json::Value;
 
-use super::case::Server;
+use super::candidate::Server;
+use super::child::pinned;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Server {
-    fn program_name(self) -> &'static str {
-        match self {
-            Server::Nats => "nats-server",
-            Server::Redis => "redis-server",
-        }
-    }
-
     /// Returns the protocol name to pass to the generator.
     pub fn protocol(self) -> &'static str {
         match self {
@@ -30,36 +23,10 @@ impl Server {
         }
     }
 
-    /// Returns the path of the executable, or `None` if it is not installed.
-    pub fn program(self) -> Option<PathBuf> {
-        find_program(self.program_name())
-    }
-
-    /// Returns the server's name and version, or a note that it is not installed.
-    pub fn described(self) -> String {
-        let name = self.program_name();
-        match self.program() {
-            None => format!("{name} not installed"),
-            Some(program) => {
-                let output = capture(Command::new(program).arg("--version")).unwrap_or_default();
-                format!("{name} {}", version(&output))
-            }
-        }
-    }
-
     /// Returns the command that starts the server without persistence, pinned to `cpu` if given. `monitor` is its HTTP
     /// monitoring port.
     pub fn command(self, cpu: Option<usize>, port: u16, monitor: u16, directory: &Path) -> Result<Command> {
-        let missing = |name: &str| Error::failed(format!("{name} is not installed"));
-        let program = self.program().ok_or_else(|| missing(self.program_name()))?;
-        let mut command = match cpu {
-            Some(cpu) => {
-                let mut command = child_command(find_program("taskset").ok_or_else(|| missing("taskset"))?);
-                command.args(["-c", &cpu.to_string()]).arg(program);
-                command
-            }
-            None => child_command(program),
-        };
+        let mut command = pinned(self.program(), cpu)?;
         command.current_dir(directory).stderr(Stdio::null());
         let port = port.to_string();
         match self {
@@ -85,13 +52,13 @@ impl Server {
         };
         count.ok_or_else(|| {
             let start: String = output.chars().take(200).collect();
-            Error::failed(format!("{} did not report a message count: {start:?}", self.program_name()))
+            Error::failed(format!("{} did not report a message count: {start:?}", self.program()))
         })
     }
 }
 
 /// Sends a request and reads the response until the server closes the connection.
-pub fn query(port: u16, request: &str) -> Result<String> {
+fn query(port: u16, request: &str) -> Result<String> {
     let exchange = || {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
@@ -114,13 +81,6 @@ fn publish_calls(response: &str) -> Option<u64> {
     rest.split(',').next()?.parse().ok()
 }
 
-/// Extracts the version from output such as `nats-server: v2.9.10` or `Redis server v=7.0.15 sha=00000000:0 …`.
-fn version(output: &str) -> &str {
-    let of_word = |word: &'_ str| word.starts_with('v') && word.contains(|character: char| character.is_ascii_digit());
-    let word = output.split_whitespace().find(|word| of_word(word));
-    word.map_or("(unknown version)", |word| word.trim_start_matches("v=").trim_start_matches('v'))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -131,8 +91,5 @@ mod tests {
         assert_eq!(in_msgs("HTTP/1.0 404 Not Found\r\n\r\n"), None);
         assert_eq!(publish_calls("$9\r\n# Commandstats\r\ncmdstat_publish:calls=12,usec=3\r\n+OK\r\n"), Some(12));
         assert_eq!(publish_calls("+OK\r\n"), None);
-        assert_eq!(version("nats-server: v2.9.10\n"), "2.9.10");
-        assert_eq!(version("Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64"), "7.0.15");
-        assert_eq!(version(""), "(unknown version)");
     }
 }

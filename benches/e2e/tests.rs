@@ -1,16 +1,20 @@
-//! Smoke tests for the end-to-end benchmark. They check that every candidate receives traffic and produces result rows,
+//! Smoke tests for the end-to-end benchmarks. They check that every kind of receiver gets traffic and produces figures,
 //! and ignore performance.
+
+use std::net::SocketAddrV4;
 
 use eventstream_tests::{binaries, skipped, veth};
 
+use super::case::Load;
+use super::metric::Received;
 use super::*;
 
-/// Runs one round of a case. Returns `None` if the test must be skipped on this machine.
-fn rows(test: &str, name: &str) -> Option<(Vec<Row>, usize)> {
-    let _turn = veth::turn();
+const TINY: RunLength = RunLength { rounds: 1, seconds: 0.05 };
+
+/// Runs `work` on a link of its own, or reports that the test cannot run on this machine.
+fn on_link(test: &str, work: impl FnOnce(&Environment<'_>)) {
     if allowed_cpus().len() < 2 {
-        skipped(test, "needs two CPUs, one for the generator and one for the receiver");
-        return None;
+        return skipped(test, "needs two CPUs, one for the generator and one for the receiver");
     }
     let programs = Programs {
         eventstream: binaries::engine().to_path_buf(),
@@ -18,94 +22,109 @@ fn rows(test: &str, name: &str) -> Option<(Vec<Row>, usize)> {
         walk: binaries::walk().to_path_buf(),
         publish: binaries::publish().to_path_buf(),
     };
-    let cases = &case::select(name)[..1];
-    let run_length = RunLength { rounds: 1, seconds: 0.2 };
-    let (rows, failures, _) = match measure(&programs, cases, run_length, &Stop::default()) {
-        Ok(measured) => measured,
-        Err(Error::NotPermitted(reason)) => {
-            skipped(test, &reason);
-            return None;
+    match with_environment(&programs, &Stop::default(), work) {
+        Err(Error::NotPermitted(reason)) => skipped(test, &reason),
+        result => result.unwrap(),
+    }
+}
+
+/// Runs one round of a case, and checks that every installed candidate has a figure for each of `metrics`.
+fn check(case: &Case, metrics: &[&str]) {
+    on_link(case.name, |environment| {
+        let rows = measure(environment, case, TINY).unwrap();
+        for (metric, baseline) in
+            metrics.iter().flat_map(|metric| case.candidates[1..].iter().map(move |one| (metric, one)))
+        {
+            let row = rows.iter().find(|row| row.metric == *metric && row.baseline == baseline.name).expect(metric);
+            assert_eq!(row.against.is_some(), baseline.is_installed(), "{row:?}");
+            let mut figures = row.against.iter().map(|against| against.theirs.median).chain([row.ours.median]);
+            assert!(figures.all(|figure| figure.is_finite() && figure > 0.0), "{row:?}");
         }
-        Err(error) => panic!("{error}"),
-    };
-    assert!(failures.is_empty(), "{failures:#?}");
-    for row in &rows {
-        let against = row.against.map(|against| [against.theirs.median, against.ratio.median]);
-        let figures = against.iter().flatten().chain([&row.ours.median]).copied().collect::<Vec<_>>();
-        assert!(figures.iter().all(|figure| figure.is_finite() && *figure > 0.0), "{row:?}");
-    }
-    Some((rows, cases[0].candidates.len() - 1))
+    });
 }
 
 #[test]
-fn every_receiver_is_compared_with_the_engine() {
-    let Some((rows, others)) = rows("every_receiver_is_compared_with_the_engine", "xdp_23ev") else { return };
-    let of = |metric: &str| rows.iter().filter(|row| row.metric == metric).collect::<Vec<_>>();
-    for metric in ["throughput", "delivered", "busy", "CPU"] {
-        assert_eq!(of(metric).len(), others, "{metric}");
-    }
-    let theirs = |row: &Row| row.against.expect("built-in baselines are always available").theirs.median;
-    assert!(of("delivered").iter().all(|row| row.ours.median <= 100.0 && theirs(row) <= 100.0));
+fn a_flood_charges_every_receiver_for_the_kernel() {
+    let _turn = veth::turn();
+    check(case::by_name("xdp_23ev"), &["throughput", "delivered", "CPU", "kernel receive", "busy time"]);
 }
 
 #[test]
-fn servers_that_are_installed_are_measured_over_tcp() {
-    let Some((rows, others)) = rows("servers_that_are_installed_are_measured_over_tcp", "tcp_1conn") else { return };
-    assert_eq!(rows.len(), 4 * others);
-    for row in &rows {
-        let program = format!("{}-server", row.baseline.to_lowercase());
-        assert_eq!(row.against.is_some(), eventstream_support::process::find_program(&program).is_some(), "{row:?}");
-    }
+fn collectors_store_every_message() {
+    let _turn = veth::turn();
+    check(case::by_name("syslog_disk_1k"), &["CPU", "kernel receive", "process CPU", "idle memory", "memory"]);
 }
 
 #[test]
-fn connection_counts_are_compared_at_a_fixed_rate() {
-    let Some((rows, others)) = rows("connection_counts_are_compared_at_a_fixed_rate", "tcp_10k") else {
-        return;
-    };
-    assert_eq!(rows.len(), 3 * others, "a fixed-rate load has no throughput row");
+fn servers_are_measured_over_tcp() {
+    let _turn = veth::turn();
+    check(case::by_name("tcp_1conn"), &["throughput", "CPU"]);
+}
+
+#[test]
+fn a_cluster_acknowledges_every_event() {
+    check(case::by_name("cluster_single"), &["throughput", "CPU", "p50"]);
 }
 
 #[test]
 fn latency_is_measured_at_a_fixed_rate() {
-    let Some((rows, others)) = rows("latency_is_measured_at_a_fixed_rate", "latency_10k") else { return };
-    for metric in ["delivered", "busy", "CPU", "p50", "p99"] {
-        assert_eq!(rows.iter().filter(|row| row.metric == metric).count(), others, "{metric}");
+    let _turn = veth::turn();
+    check(
+        &Case { load: Load::Timed { per_s: 10_000 }, ..*case::by_name("latency_100k") },
+        &["delivered", "p50", "p99"],
+    );
+}
+
+#[test]
+fn two_hosts_measure_both_paths() {
+    let _turn = veth::turn();
+    on_link("two_hosts_measure_both_paths", |Environment { programs, link, cpus, stop, .. }| {
+        let port = engine::free_tcp_port().unwrap();
+        let receiver = nic::receiver::Receiver::listen(programs, &link.iface, port, None).unwrap();
+        let sender = nic::sender::Sender {
+            blast: &programs.blast,
+            iface: &link.peer,
+            destination: SocketAddrV4::new(link.engine_ip, port),
+            dst_mac: None,
+            owns_network: false,
+            cpu: cpus.generator,
+            packet_bytes: 64,
+            seconds: TINY.seconds,
+            steps: 1,
+        };
+        let report = std::thread::scope(|scope| {
+            let served = scope.spawn(|| receiver.serve(stop));
+            let report = link.in_namespace(|| sender.run(stop)).unwrap().inspect_err(|_| stop.request()).unwrap();
+            served.join().unwrap().unwrap();
+            report
+        });
+        let [xdp, socket] = &report.paths[..] else { panic!("{report}") };
+        assert!(xdp.mode.starts_with("xdp-") && socket.mode == "socket", "{report}");
+        for flood in [xdp.flood, socket.flood] {
+            assert!(
+                flood.received > 0 && flood.kernel_seconds > 0.0 && flood.cpu_seconds > flood.kernel_seconds,
+                "{report}"
+            );
+        }
+        let threaded = fs::read_to_string(format!("/sys/class/net/{}/threaded", link.iface)).unwrap();
+        assert_eq!(threaded.trim(), "0", "the setting should be restored");
+    });
+}
+
+#[test]
+fn missing_baselines_have_rows_and_missing_metrics_have_none() {
+    let round =
+        |events| vec![Round { seconds: 1.0, received: Received { events, ..Received::default() }, ..Round::default() }];
+    let rows = compare(case::by_name("tcp_1conn"), &[round(6_000_000), round(2_000_000), round(12_000_000), vec![]]);
+    let ratios: Vec<_> = rows.iter().map(|row| row.against.map(|against| against.ratio.median)).collect();
+    assert_eq!(ratios, [Some(3.0), Some(0.5), None]);
+}
+
+#[test]
+fn targets_and_summaries_name_existing_figures() {
+    for (case, metric, baseline) in eventstream_harness::pages::quoted("e2e") {
+        let case = case::by_name(case);
+        assert!(case.metrics.iter().any(|known| known.name == metric), "{}: {metric}", case.name);
+        assert!(case.candidates[1..].iter().any(|known| known.name.starts_with(baseline)), "{}: {baseline}", case.name);
     }
-}
-
-fn round(throughput: Option<f64>, cpu: f64) -> Round {
-    Round { throughput, delivered: 50.0, busy: 100.0, cpu, latency: None, records_per_sync: None }
-}
-
-#[test]
-fn less_is_better_for_costs() {
-    let case = case::by_name("topics_23ev");
-    let rounds = [(30.0, 20.0), (10.0, 60.0), (60.0, 10.0)].map(|(rate, cpu)| vec![round(Some(rate), cpu)]);
-    let rows = compare(case, &rounds);
-    assert_eq!(rows.len(), 4 * 2, "no latencies");
-    let ratio = |metric: &str, baseline: &str| {
-        let row = rows.iter().find(|row| row.metric == metric && row.baseline == baseline).unwrap();
-        row.against.unwrap().ratio.median
-    };
-    assert_eq!((ratio("throughput", "1 topic"), ratio("CPU", "1 topic")), (3.0, 3.0));
-    assert_eq!((ratio("throughput", "1 k topics"), ratio("CPU", "1 k topics")), (0.5, 0.5));
-    assert_eq!(ratio("delivered", "1 topic"), 1.0);
-}
-
-#[test]
-fn a_server_in_several_cases_is_named_once() {
-    let (all, one) = (others(&case::select("")), others(&case::select("tcp_1conn")));
-    assert_eq!(one.len(), 2, "NATS and Redis");
-    let messages = others(&case::select("syslog"));
-    assert_eq!((all.len(), messages.len()), (4, 2), "{all:?}");
-    assert!(one.iter().chain(&messages).all(|other| all.contains(other)), "{all:?}");
-}
-
-#[test]
-fn absent_baselines_are_in_every_row_and_missing_figures_in_none() {
-    let rows = compare(case::by_name("tcp_1conn"), &[vec![round(None, 20.0)], vec![], vec![round(None, 10.0)]]);
-    assert_eq!(rows.len(), 3 * 2);
-    assert!(rows.iter().all(|row| row.metric != "throughput"));
-    assert!(rows.iter().all(|row| (row.baseline == "NATS") == row.against.is_none()), "{rows:?}");
 }

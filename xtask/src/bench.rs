@@ -1,12 +1,19 @@
-//! `cargo xtask bench`: builds and runs one of the benchmarks in `benches`, along with any binaries that it needs.
+//! `cargo xtask bench`: builds and runs one of the benchmarks, along with any binaries that it needs.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::process::Command;
 
-use eventstream_support::process::{cargo, visible};
+use clap::value_parser;
+use eventstream_harness::{gateway, pages, variables};
+use eventstream_support::process::{cargo, visible, workspace_root};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
+use serde_json::{Value, json};
 
 use crate::build::{self, Tools};
 use crate::setup::{Installer, Purpose};
+
+const E2E: &[&str] = &["run", "--release", "--bin", "e2e"];
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Bench {
@@ -14,13 +21,21 @@ pub enum Bench {
     Micro(Arguments),
     /// Compare the engine's stages with a plain loop, on one thread with in-memory input. Takes about a minute.
     Core(Arguments),
-    /// Compare the whole engine with minimal receivers and kernel sockets on a veth link. Takes about twenty minutes.
+    /// Compare the whole engine with rsyslog, NATS, Redis and minimal receivers. Takes about eight minutes.
     E2e(Arguments),
-    /// Compare the client libraries and commands with the NATS JetStream clients. Takes about three minutes.
+    /// Compare the gateway with the native protocol, and its bridges with each target's own client. Takes about a
+    /// minute.
+    Gateway(Arguments),
+    /// Compare the client libraries and commands with the NATS JetStream clients. Takes about two minutes.
     Clients(Arguments),
     /// Measure how the engine scales with ten times the topics, connections, subscriptions, durable subscriptions or
     /// log size. Takes about three minutes.
     Growth(Arguments),
+    /// Measure the lossless rate and the CPU time per packet between two hosts, for AF_XDP and for the socket.
+    #[command(subcommand)]
+    Nic(Nic),
+    /// Rewrite the manual's generated text from the results in docs/results, without measuring anything.
+    Pages,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -32,34 +47,141 @@ pub struct Arguments {
     /// Run fewer and shorter rounds for a rough result.
     #[arg(long)]
     quick: bool,
-    /// Run only the cases whose names contain this text, such as spsc or topics.
-    #[arg(long, value_name = "TEXT")]
+    /// Run only the cases whose names contain one of these comma-separated texts, such as syslog,tcp.
+    #[arg(long, value_name = "TEXTS")]
     only: Option<String>,
-    /// Write the results to docs/results, which README.md links to.
-    #[arg(long, conflicts_with_all = ["quick", "only"])]
+    /// Store the results in docs/results, and update the figures in README.md and the manual. Cases that are not run
+    /// keep their results.
+    #[arg(long, conflicts_with = "quick")]
     readme: bool,
 }
 
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Nic {
+    /// Run this first, as root, on the host to measure. It waits for one sender.
+    Receive(NicLink),
+    /// Run this as root on the other host. It floods the receiver and prints the results.
+    Send {
+        #[command(flatten)]
+        link: NicLink,
+        /// The receiver's IPv4 address.
+        #[arg(long, value_name = "IP")]
+        dst: Ipv4Addr,
+        /// MAC address of the next hop, if a router is between the hosts [default: the receiver's]
+        #[arg(long, value_name = "MAC")]
+        dst_mac: Option<String>,
+        /// Confirm that you may flood this network. Required on a physical NIC.
+        #[arg(long)]
+        i_own_this_network: bool,
+        /// Size of each Ethernet frame, including its check sequence.
+        #[arg(long, value_name = "N", default_value_t = 64, value_parser = value_parser!(u16).range(64..=1518))]
+        packet_bytes: u16,
+        /// Duration of each trial.
+        #[arg(long, value_name = "S", default_value_t = 2, value_parser = value_parser!(u8).range(1..=60))]
+        seconds: u8,
+    },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct NicLink {
+    /// The interface that connects the two hosts.
+    #[arg(long, value_name = "IF")]
+    iface: String,
+    /// The receiver's port: TCP for control, and UDP for the load.
+    #[arg(long, default_value_t = 8090, value_parser = value_parser!(u16).range(1..))]
+    port: u16,
+    /// The CPU that sends or receives the packets [default: chosen automatically]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(..1024))]
+    cpu: Option<u16>,
+}
+
+impl Nic {
+    fn to_json(&self) -> Value {
+        match self {
+            Nic::Receive(NicLink { iface, port, cpu }) => json!({"iface": iface, "port": port, "cpu": cpu}),
+            Nic::Send {
+                link: NicLink { iface, port, cpu },
+                dst,
+                dst_mac,
+                i_own_this_network,
+                packet_bytes,
+                seconds,
+            } => json!({
+                "iface": iface, "port": port, "cpu": cpu, "dst": dst.to_string(), "dst_mac": dst_mac,
+                "owns_network": i_own_this_network, "packet_bytes": packet_bytes, "seconds": seconds,
+            }),
+        }
+    }
+}
+
 pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
-    let (target, tools, arguments): (&[&str], _, _) = match bench {
-        Bench::Micro(arguments) => (&["bench", "--bench", "micro"], None, arguments),
-        Bench::Core(arguments) => (&["bench", "--bench", "core"], None, arguments),
-        Bench::Clients(arguments) => (&["bench", "--bench", "clients"], Some(Tools::Blast), arguments),
-        Bench::Growth(arguments) => (&["bench", "--bench", "growth"], Some(Tools::Blast), arguments),
-        Bench::E2e(arguments) => (&["run", "--release", "--bin", "e2e"], Some(Tools::All), arguments),
+    let benchmark = |target: &[&str], tools: Option<Tools>| {
+        let mut command = cargo_with_binaries(installer, tools)?;
+        // The options after `--` are for criterion.
+        command.args(target).args(["--package", "eventstream-benches", "--", "--quiet", "--noplot"]);
+        Ok::<_, Error>(command)
     };
+    let (mut command, arguments) = match bench {
+        Bench::Micro(arguments) => (benchmark(&["bench", "--bench", "micro"], None)?, arguments),
+        Bench::Core(arguments) => (benchmark(&["bench", "--bench", "core"], None)?, arguments),
+        Bench::Clients(arguments) => (benchmark(&["bench", "--bench", "clients"], Some(Tools::Blast))?, arguments),
+        Bench::Growth(arguments) => (benchmark(&["bench", "--bench", "growth"], Some(Tools::Blast))?, arguments),
+        Bench::E2e(arguments) => (benchmark(E2E, Some(Tools::All))?, arguments),
+        Bench::Gateway(arguments) => (gateway_tests(arguments, installer)?, arguments),
+        Bench::Nic(nic) => {
+            return visible(benchmark(E2E, Some(Tools::All))?.env(variables::NIC, nic.to_json().to_string()));
+        }
+        Bench::Pages => return pages::write(&workspace_root()),
+    };
+    // The benchmark runs in another directory.
+    let json =
+        arguments.json.as_ref().map(std::path::absolute).transpose().map_err(|error| Error::of_io("--json", &error))?;
+    command.envs(json.map(|path| (variables::JSON, path)));
+    command.envs(arguments.only.as_ref().map(|only| (variables::ONLY, only)));
+    command.env(variables::EFFORT, if arguments.quick { "quick" } else { "full" });
+    command.envs(arguments.readme.then_some((variables::README, "1")));
+    visible(&mut command)
+}
+
+/// Builds the engine and `tools`, if any. Returns a cargo command whose children use those binaries.
+fn cargo_with_binaries(installer: Installer, tools: Option<Tools>) -> Result<Command> {
     installer.ensure(&[Purpose::Run])?;
     let binaries = tools.map(|tools| build::release(installer, tools, true)).transpose()?;
     let mut command = cargo();
-    // The options after `--` are for criterion.
-    command.args(target).args(["--package", "eventstream-benches", "--", "--quiet", "--noplot"]);
     command.envs(binaries.as_ref().and_then(|built| built.eventstream.parent()).map(|path| (PROGRAMS_VARIABLE, path)));
-    // The benchmark runs in another directory. `eventstream-harness` reads these variables.
-    let json =
-        arguments.json.as_ref().map(std::path::absolute).transpose().map_err(|error| Error::of_io("--json", &error))?;
-    command.envs(json.map(|path| ("EVENTSTREAM_BENCH_RESULTS", path)));
-    command.envs(arguments.only.as_ref().map(|only| ("EVENTSTREAM_BENCH_ONLY", only)));
-    command.envs(arguments.quick.then_some(("EVENTSTREAM_BENCH_QUICK", "1")));
-    command.envs(arguments.readme.then_some(("EVENTSTREAM_BENCH_README", "1")));
-    visible(&mut command)
+    Ok(command)
+}
+
+/// Builds the gateway, and returns the command that runs the tests that measure it.
+fn gateway_tests(arguments: &Arguments, installer: Installer) -> Result<Command> {
+    if arguments.json.is_some() {
+        return Err(Error::failed(
+            "`bench gateway` does not support --json; --readme writes docs/results/gateway.json",
+        ));
+    }
+    eventstream_harness::select(arguments.only.as_deref().unwrap_or_default(), &gateway::CASES, |name| name)?;
+    installer.ensure(&[Purpose::Gateway])?;
+    let mut command = cargo_with_binaries(installer, Some(Tools::Blast))?;
+    if std::env::var_os(PROGRAMS_VARIABLE).is_none() {
+        visible(cargo().args([
+            "build",
+            "--release",
+            "--package",
+            "eventstream-gateway",
+            "--bin",
+            "eventstream-gateway",
+        ]))?;
+    }
+    command.args(["test", "--release", "--no-fail-fast", "--package", "eventstream-tests"]);
+    command.args([
+        "--test",
+        "gateway",
+        "--test",
+        "system",
+        "--",
+        "rates::rates_of_",
+        "--nocapture",
+        "--test-threads=1",
+    ]);
+    Ok(command)
 }

@@ -124,16 +124,13 @@ mod tests {
     }
 
     #[test]
-    fn readme_conflicts_with_quick_and_only() {
+    fn readme_conflicts_with_quick() {
         assert!(parsed("xtask bench micro --quick --json rows.json").is_ok());
         assert!(parsed("xtask bench micro --readme").is_ok());
         assert!(parsed("xtask bench core --only 1_topic").is_ok());
         assert!(parsed("xtask bench micro --quick --readme").is_err());
         assert!(parsed("xtask bench micro --only spsc --quick").is_ok());
-        assert!(
-            parsed("xtask bench micro --only spsc --readme").is_err(),
-            "a results page must come from one complete run"
-        );
+        assert!(parsed("xtask bench micro --only spsc,pool --readme").is_ok());
         assert!(parsed("xtask bench e2e --quick --only xdp_1ev --json rows.json").is_ok());
         assert!(parsed("xtask bench e2e --quick --readme").is_err());
         assert!(parsed("xtask bench").is_err());

@@ -1,98 +1,146 @@
-//! Measurements over loopback TCP. The same generator sends the same messages to every server.
+//! Measurements over loopback TCP, and their disk baseline. The same generator sends the same messages to every server.
 //!
-//! TCP is lossless, so the server's message count must equal the number sent. The generator pauses while the busy time
-//! is sampled, so connection setup and teardown are excluded.
+//! TCP is lossless, so the server's message count must equal the number sent. The generator pauses before and after the
+//! load, so that connection setup and teardown are not measured.
 
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use eventstream_support::process::{self, child_command};
 use eventstream_support::{Error, Result};
-use serde_json::Value;
 
-use super::{Environment, RawCounts, Round, SETTLE};
-use crate::case::{Candidate, Persistence, Receiver};
+use super::{Environment, Report};
+use crate::candidate::{Candidate, Receiver, Writes};
+use crate::case::Stream;
 use crate::child::Process;
-use crate::engine::{Engine, Latency, free_tcp_port};
+use crate::engine::{Engine, free_tcp_port};
+use crate::meter::Meter;
+use crate::metric::{Latency, Received, Round};
 
 /// Extra time allowed after the load's duration, for a slow server to read its backlog.
 const OVERTIME: Duration = Duration::from_secs(30);
-
-/// Message sizes and rate of a TCP load.
-#[derive(Clone, Copy, Debug)]
-pub struct Stream {
-    pub write_bytes: u32,
-    pub payload_bytes: u32,
-    pub events_per_s: Option<f64>,
-}
-
-/// The generator's final report.
-#[derive(Clone, Copy, Debug, PartialEq)]
-struct Sent {
-    events: u64,
-    seconds: f64,
-    /// Ack latency.
-    latency: Option<Latency>,
-}
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Size of a log record without its payload: the record header, the frame header and the topic `load/000000`.
+const RECORD_OVERHEAD_BYTES: u32 = 32 + 7 + 11;
 
 impl Environment<'_> {
     pub(super) fn stream(&self, stream: &Stream, candidate: &Candidate, seconds: f64) -> Result<Round> {
-        let port = free_tcp_port()?;
-        match candidate.receiver {
-            Receiver::Engine(backend) => {
-                let engine = Engine {
-                    backend,
-                    admin: Some(free_tcp_port()?),
-                    persistence: candidate.persistence,
-                    ..self.engine(port)
-                };
-                let receiver = Process::start(engine.command()?, self.stop)?;
-                // With subscribers, the engine's sender thread also does work, which only the CPU time includes.
-                let busy = || match candidate.subscribers {
-                    0 => engine.busy_seconds(),
-                    _ => receiver.cpu_seconds(),
-                };
-                let (sent, busy_seconds) = self.send(stream, candidate, seconds, port, busy)?;
-                receiver.terminate()?;
-                let taken = engine.taken()?;
-                engine.clean_up();
-                let records_per_sync = taken.records_per_sync.filter(|_| candidate.persistence == Persistence::Synced);
-                round(stream, sent, taken.events, busy_seconds, records_per_sync)
+        let send = |port, receivers: &[Process]| self.publish(stream, candidate, seconds, port, receivers);
+        let (round, counted) = match candidate.receiver {
+            Receiver::Engine(_) => {
+                let engine = self.engine(candidate, free_tcp_port()?);
+                let receivers = [engine.start(self.stop)?];
+                let round = send(engine.port, &receivers)?;
+                terminate(receivers)?;
+                (round, engine.received()?.events)
+            }
+            Receiver::Cluster => {
+                let nodes = self.nodes(candidate)?;
+                let receivers = nodes.iter().map(|node| node.start(self.stop)).collect::<Result<Vec<_>>>()?;
+                let round = send(self.leader(&nodes)?.port, &receivers)?;
+                terminate(receivers)?;
+                (round, nodes.iter().map(|node| Ok(node.received()?.events)).sum::<Result<u64>>()?)
             }
             Receiver::Server(server) => {
-                let monitor = free_tcp_port()?;
-                let command =
-                    server.command(candidate.bound.then_some(self.cpus.receiver), port, monitor, &self.directory)?;
-                let receiver = Process::start_server(command, port, self.stop)?;
-                // These servers block when idle, so their CPU time equals their busy time.
-                let busy = || receiver.cpu_seconds();
-                let (sent, busy_seconds) = self.send(stream, candidate, seconds, port, busy)?;
-                round(stream, sent, server.messages(port, monitor)?, busy_seconds, None)
+                let (port, monitor) = (free_tcp_port()?, free_tcp_port()?);
+                let cpu = candidate.is_pinned.then_some(self.cpus.receiver);
+                let command = server.command(cpu, port, monitor, &self.directory)?;
+                let receivers = [Process::start_server(command, port, self.stop)?];
+                (send(port, &receivers)?, server.messages(port, monitor)?)
             }
-            _ => Err(Error::failed(format!("{} does not support TCP loads", candidate.name))),
+            _ => return Err(Error::failed("this receiver does not support TCP loads")),
+        };
+        if counted != round.received.events {
+            return Err(Error::failed(format!(
+                "{counted} events were received, but {} were sent",
+                round.received.events
+            )));
         }
+        Ok(round)
     }
 
-    /// Runs the generator. Returns its report and the receiver's busy time during the load.
-    fn send(
+    /// Returns the parameters of three engines that replicate the load's topic.
+    fn nodes<'a>(&'a self, candidate: &'a Candidate) -> Result<Vec<Engine<'a>>> {
+        let member = |id| Ok(format!("{{id: {id}, address: '127.0.0.1:{}'}}", free_tcp_port()?));
+        let members = (1..=3).map(member).collect::<Result<Vec<_>>>()?.join(", ");
+        let node = |id| {
+            Ok(Engine {
+                directory: self.directory.join(format!("node-{id}")),
+                cluster: format!("cluster: {{topics: ['load/#'], node: {id}, nodes: [{members}]}}"),
+                ..self.engine(candidate, free_tcp_port()?)
+            })
+        };
+        (1..=3).map(node).collect()
+    }
+
+    /// Waits until all nodes report the same leader, and returns it.
+    fn leader<'a>(&self, nodes: &'a [Engine<'a>]) -> Result<&'a Engine<'a>> {
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        while process::sleep(POLL_INTERVAL, self.stop) && Instant::now() < deadline {
+            let leader_of = |node: &Engine<'_>| Ok(node.status()?["cluster"]["leader"].as_u64());
+            if let Some(id) = leader_of(&nodes[0])?
+                && nodes[1..]
+                    .iter()
+                    .map(leader_of)
+                    .all(|leader: Result<_>| leader.is_ok_and(|leader| leader == Some(id)))
+            {
+                return Ok(&nodes[id as usize - 1]);
+            }
+        }
+        Err(Error::failed("timed out waiting for the cluster to elect a leader"))
+    }
+
+    /// Runs the generator and measures the receivers. The event count of the result is the number sent.
+    fn publish(
         &self,
         stream: &Stream,
         candidate: &Candidate,
         seconds: f64,
         port: u16,
-        busy: impl Fn() -> Result<f64>,
-    ) -> Result<(Sent, f64)> {
+        receivers: &[Process],
+    ) -> Result<Round> {
         let mut command = child_command(&self.programs.publish);
         command.args(arguments(stream, candidate, seconds, port, self.cpus.generator)).stdin(Stdio::piped());
         let mut load = Process::start(command, self.stop)?;
-        let before = busy()?;
+        let meter = Meter::start(receivers, None, self.stop)?;
         load.resume()?;
         load.wait_for("SENT", Duration::from_secs_f64(seconds) + OVERTIME, self.stop)?;
-        process::sleep(SETTLE, self.stop);
-        let busy_seconds = busy()? - before;
+        let usage = Some(meter.finish(self.stop)?);
         load.resume()?;
-        Ok((sent(&load.wait_for_exit(self.stop)?)?, busy_seconds))
+        let report = Report::of(&load.wait_for_exit(self.stop)?);
+        if let behind @ 1.. = report.count("behind_events")? {
+            return Err(Error::failed(format!(
+                "the generator could not sustain the rate: {behind} events were not sent"
+            )));
+        }
+        Ok(Round { is_paced: stream.events_per_s.is_some(), usage, ..round_of(&report, "sent_events")? })
     }
+
+    /// Measures raw write throughput on the disk that would hold the engine's log.
+    pub(super) fn disk(&self, writes: Writes, stream: &Stream, seconds: f64) -> Result<Round> {
+        let mut command = child_command(&self.programs.walk);
+        match writes {
+            Writes::Overlapped => command.arg("disk"),
+            Writes::Synced(records) => command.args(["disk-each", "--grow", "--records", &records.to_string()]),
+        };
+        let record_bytes = (RECORD_OVERHEAD_BYTES + stream.payload_bytes).next_multiple_of(8);
+        command.args(["--record-bytes", &record_bytes.to_string(), "--file"]).arg(self.directory.join("disk"));
+        let writer = Process::start(command, self.stop)?;
+        process::sleep(Duration::from_secs_f64(seconds), self.stop);
+        round_of(&Report::of(&writer.terminate()?), "events")
+    }
+}
+
+fn terminate(processes: impl IntoIterator<Item = Process>) -> Result<()> {
+    processes.into_iter().try_for_each(|process| process.terminate().map(drop))
+}
+
+/// Reads the duration, the latency and the event count under `events_key` from a report.
+fn round_of(report: &Report, events_key: &str) -> Result<Round> {
+    let latency = Latency::of_json(&report.0["latency_ns"]);
+    let received = Received { events: report.count(events_key)?, latency, ..Received::default() };
+    Ok(Round { seconds: report.number("seconds")?, received, ..Round::default() })
 }
 
 fn arguments(stream: &Stream, candidate: &Candidate, seconds: f64, port: u16, cpu: usize) -> Vec<String> {
@@ -117,94 +165,5 @@ fn arguments(stream: &Stream, candidate: &Candidate, seconds: f64, port: u16, cp
     } else {
         add("cpu", cpu.to_string());
     }
-    list.extend(candidate.by_library.then(|| "--library".to_owned()));
     list
-}
-
-/// Parses the JSON report in the generator's last output line.
-fn sent(output: &[String]) -> Result<Sent> {
-    let last = output.last().map(String::as_str).unwrap_or_default();
-    let report: Value = serde_json::from_str(last).unwrap_or_default();
-    let (events, behind) = (report["sent_events"].as_u64(), report["behind_events"].as_u64());
-    match (events, report["seconds"].as_f64(), behind) {
-        (Some(events), Some(seconds), Some(0)) => {
-            Ok(Sent { events, seconds, latency: Latency::of_json(&report["latency_ns"]) })
-        }
-        (Some(_), Some(_), Some(behind)) => Err(Error::failed(format!(
-            "the generator could not sustain the rate: {behind} scheduled events were not sent"
-        ))),
-        _ => Err(Error::failed(format!("cannot parse the generator's report: {last:?}"))),
-    }
-}
-
-fn round(stream: &Stream, sent: Sent, taken: u64, busy_seconds: f64, records_per_sync: Option<f64>) -> Result<Round> {
-    if taken != sent.events {
-        return Err(Error::failed(format!("received {taken} events, but {} were sent", sent.events)));
-    }
-    let is_paced = stream.events_per_s.is_some();
-    let Sent { events, seconds, latency } = sent;
-    Round::new(&RawCounts {
-        seconds,
-        is_paced,
-        sent: events,
-        arrived: taken,
-        events: taken,
-        busy_seconds,
-        latency,
-        records_per_sync,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::case::{Case, Load, by_name};
-
-    fn stream(case: &Case) -> Stream {
-        let Load::Stream { write_bytes, payload_bytes, events_per_s } = case.load else {
-            panic!("{} is not a TCP case", case.name)
-        };
-        Stream { write_bytes, payload_bytes, events_per_s }
-    }
-
-    #[test]
-    fn every_server_is_sent_the_same_in_its_own_protocol() {
-        let case = by_name("tcp_1conn");
-        let lists: Vec<_> =
-            case.candidates.iter().map(|candidate| arguments(&stream(case), candidate, 1.5, 5, 0)).collect();
-        assert_eq!(lists.iter().map(|list| list[0].as_str()).collect::<Vec<_>>(), ["eventstream", "nats", "redis"]);
-        assert!(lists.windows(2).all(|pair| pair[0][1..] == pair[1][1..]), "{lists:?}");
-    }
-
-    #[test]
-    fn rate_and_write_size_are_independent_of_connection_count() {
-        let case = by_name("tcp_10k");
-        let texts = case.candidates.iter().map(|one| arguments(&stream(case), one, 1.5, 5, 0).join(" "));
-        let without = |text: String| {
-            let (before, after) = text.split_once(" --connections ").expect("--connections is missing");
-            (before.to_owned(), after.split_once(' ').map(|(_, rest)| rest.to_owned()))
-        };
-        let rest: Vec<_> = texts.map(without).collect();
-        assert!(rest[0].0.contains("--rate 2000000") && rest.iter().all(|one| *one == rest[0]), "{rest:?}");
-    }
-
-    #[test]
-    fn lagging_or_lossy_load_is_an_error() {
-        let line = |behind: u64| format!(r#"{{"seconds":2.0,"sent_events":1000000,"behind_events":{behind}}}"#);
-        let all = sent(&[line(0)]).unwrap();
-        assert_eq!(all, Sent { events: 1_000_000, seconds: 2.0, latency: None });
-        assert!(sent(&[line(5)]).unwrap_err().to_string().contains('5'));
-        assert!(sent(&[]).is_err());
-        let stream = stream(by_name("tcp_1conn"));
-        let figures = round(&stream, all, 1_000_000, 1.0, None).unwrap();
-        assert_eq!((figures.throughput, figures.delivered, figures.cpu), (Some(0.5), 100.0, 1_000.0));
-        let error = round(&stream, all, 999_999, 1.0, None).unwrap_err();
-        assert!(error.to_string().contains("received 999999 events, but 1000000"), "{error}");
-        assert!(
-            round(&Stream { events_per_s: Some(5e5), ..stream }, all, 1_000_000, 1.0, None)
-                .unwrap()
-                .throughput
-                .is_none()
-        );
-    }
 }

@@ -1,27 +1,46 @@
-//! Shared by all benchmarks: the options from `cargo xtask bench`, and the results as a table, JSON and a page of the manual.
+//! Code that all benchmarks share: the options of `cargo xtask bench`, result tables, and the manual's generated text.
+//!
+//! ```text
+//!   row ─► results    the stored measurements, in docs/results/BENCHMARK.json
+//!            └► pages    renders them: table (result pages), summaries (other pages), targets
+//! ```
 #![forbid(unsafe_code)]
 
+pub mod gateway;
+pub mod pages;
 mod results;
 pub mod row;
 mod setting;
+mod summaries;
 mod table;
+mod targets;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 use std::{env, fs};
 
+use eventstream_support::process::workspace_root;
 use eventstream_support::{Error, Result};
 
+use results::Measurement;
+pub use results::Notes;
 use row::Row;
 use setting::Setting;
+pub use setting::{crate_version, program_version};
 
-/// `cargo xtask bench` passes its options in the environment, because criterion owns the command line of `micro`.
-const JSON: &str = "EVENTSTREAM_BENCH_RESULTS";
-const QUICK: &str = "EVENTSTREAM_BENCH_QUICK";
-const ONLY: &str = "EVENTSTREAM_BENCH_ONLY";
-const README: &str = "EVENTSTREAM_BENCH_README";
+/// Environment variables that carry the options of `cargo xtask bench`. Criterion and libtest own the command line.
+pub mod variables {
+    /// `quick` or `full`. Unset in a test.
+    pub const EFFORT: &str = "EVENTSTREAM_BENCH_EFFORT";
+    pub const JSON: &str = "EVENTSTREAM_BENCH_RESULTS";
+    pub const ONLY: &str = "EVENTSTREAM_BENCH_ONLY";
+    pub const README: &str = "EVENTSTREAM_BENCH_README";
+    /// The options of `bench nic`, as a JSON object.
+    pub const NIC: &str = "EVENTSTREAM_BENCH_NIC";
+}
 
-/// Location of the result pages, relative to the workspace root.
+/// Location of the results, relative to the workspace root.
 const RESULTS_DIRECTORY: &str = "docs/results";
 
 /// Amount of work that a benchmark does.
@@ -37,52 +56,71 @@ impl Effort {
     /// Returns the effort requested of this process. `cargo bench` passes `--bench`, and `cargo test` does not.
     pub fn requested() -> Self {
         let has = |name: &str| env::args().any(|argument| argument == name);
-        match (has("--bench") && !has("--test"), is_quick()) {
-            (false, _) => Self::Test,
-            (true, true) => Self::Quick,
-            (true, false) => Self::Full,
+        match env::var(variables::EFFORT).as_deref() {
+            Ok("quick") => Self::Quick,
+            Ok(_) => Self::Full,
+            Err(_) if has("--bench") && !has("--test") => Self::Full,
+            Err(_) => Self::Test,
         }
     }
 }
 
-/// Returns whether `--quick` was given.
-pub fn is_quick() -> bool {
-    env::var_os(QUICK).is_some()
+/// Returns the `--only` filter.
+pub fn only() -> String {
+    env::var(variables::ONLY).unwrap_or_default()
 }
 
-/// Returns the `--only` filter, a substring of the case names to run.
-pub fn only() -> String {
-    env::var(ONLY).unwrap_or_default()
+/// Returns whether `name` contains any of the comma-separated parts of `filter`.
+fn matches(filter: &str, name: &str) -> bool {
+    filter.is_empty() || filter.split(',').any(|part| !part.is_empty() && name.contains(part))
+}
+
+/// Returns the cases that match `filter`. Fails if there are none.
+pub fn select<'a, C>(filter: &str, cases: &'a [C], name: fn(&C) -> &str) -> Result<Vec<&'a C>> {
+    let selected: Vec<&C> = cases.iter().filter(|case| matches(filter, name(case))).collect();
+    if selected.is_empty() {
+        let names: Vec<&str> = cases.iter().map(name).collect();
+        return Err(Error::failed(format!("--only matches no case; the cases are {}", names.join(", "))));
+    }
+    Ok(selected)
 }
 
 /// One run of a benchmark.
 pub struct Run {
-    name: &'static str,
+    benchmark: &'static str,
     setting: Setting,
+    measurements: Vec<Measurement>,
 }
 
 impl Run {
     /// Records the state of the machine before the benchmark loads it.
-    pub fn start(name: &'static str) -> Self {
-        Self { name, setting: Setting::of_machine() }
+    pub fn start(benchmark: &'static str) -> Self {
+        Self { benchmark, setting: Setting::of_machine(), measurements: Vec::new() }
     }
 
-    /// Records the names and versions of the third-party programs used.
-    #[must_use]
-    pub fn beside(self, others: Vec<String>) -> Self {
-        Self { setting: self.setting.beside(others), ..self }
+    /// Adds the results of one case. A case without rows was skipped, and is ignored.
+    pub fn add(&mut self, case: &str, notes: Notes, rows: Vec<Row>) {
+        if !rows.is_empty() {
+            self.measurements.push(Measurement { case: case.to_owned(), setting: self.setting.clone(), notes, rows });
+        }
     }
 
-    /// Prints the table, and writes the JSON file if one was requested.
-    pub fn report(&self, rows: &[Row]) -> Result<()> {
-        println!("\n{}\n{}", self.setting, table::for_terminal(rows));
-        let Some(path) = env::var_os(JSON).map(PathBuf::from) else { return Ok(()) };
-        fs::write(&path, row::to_json(rows)).map_err(|error| Error::of_io(&path.to_string_lossy(), &error))
-    }
-
-    /// Replaces the benchmark's page in the manual, if that was requested.
-    pub fn publish(&self, rows: &[Row]) -> Result<()> {
-        if env::var_os(README).is_some() { results::write(self.name, &self.setting, rows) } else { Ok(()) }
+    /// Prints the results, and handles `--json` and `--readme`. Stored results of cases that are not in `all_cases` are
+    /// deleted.
+    pub fn finish(self, all_cases: &[&str]) -> Result<()> {
+        println!("\nMeasured {}.", self.setting);
+        self.measurements.iter().for_each(|measurement| print!("\n{}", table::for_terminal(measurement)));
+        if let Some(path) = env::var_os(variables::JSON).map(PathBuf::from) {
+            let rows = self.measurements.iter().flat_map(|measurement| &measurement.rows);
+            let text = format!("{:#}\n", rows.map(Row::to_json).collect::<serde_json::Value>());
+            fs::write(&path, text).map_err(|error| Error::of_io(&path.to_string_lossy(), &error))?;
+        }
+        if env::var_os(variables::README).is_none() {
+            return Ok(());
+        }
+        let root = workspace_root();
+        results::update(&root, self.benchmark, &self.measurements, all_cases)?;
+        pages::write(&root)
     }
 }
 
@@ -91,21 +129,38 @@ pub fn measure_cases<C>(
     benchmark: &'static str,
     cases: &[C],
     name: fn(&C) -> &str,
-    measure: impl FnMut(&C) -> Vec<Row>,
+    mut measure: impl FnMut(&C) -> Vec<Row>,
 ) -> ExitCode {
-    let (run, only) = (Run::start(benchmark), only());
-    let cases: Vec<&C> = cases.iter().filter(|case| name(case).contains(&only)).collect();
-    if cases.is_empty() {
-        eprintln!("--only: no case has `{only}` in its name");
-        return ExitCode::from(2);
-    }
-    let rows: Vec<Row> = cases.iter().copied().flat_map(measure).collect();
-    if Effort::requested() == Effort::Test {
-        // The test harness's summary line, which `cargo xtask verify` counts.
-        println!("\ntest result: ok. {} passed; 0 failed; 0 ignored; 0 measured; 0 filtered out", cases.len());
-        return ExitCode::SUCCESS;
-    }
-    exit_code(run.report(&rows).and_then(|()| run.publish(&rows)))
+    measure_cases_with_notes(benchmark, cases, name, |case| (Notes::default(), measure(case)))
+}
+
+/// Like [`measure_cases`], for cases that also report versions and settings.
+pub fn measure_cases_with_notes<C>(
+    benchmark: &'static str,
+    cases: &[C],
+    name: fn(&C) -> &str,
+    mut measure: impl FnMut(&C) -> (Notes, Vec<Row>),
+) -> ExitCode {
+    exit_code(select(&only(), cases, name).and_then(|selected| {
+        let mut run = Run::start(benchmark);
+        for case in &selected {
+            let (notes, rows) = measure(case);
+            run.add(name(case), notes, rows);
+        }
+        if Effort::requested() == Effort::Test {
+            // The test harness's summary line, which `cargo xtask verify` counts.
+            println!("\ntest result: ok. {} passed; 0 failed; 0 ignored; 0 measured; 0 filtered out", selected.len());
+            return Ok(());
+        }
+        run.finish(&cases.iter().map(name).collect::<Vec<_>>())
+    }))
+}
+
+/// Returns the time that `work` takes.
+pub fn timed(work: impl FnOnce()) -> Duration {
+    let began = Instant::now();
+    work();
+    began.elapsed()
 }
 
 /// Prints an error, if there is one, and returns the exit code for it.
@@ -117,4 +172,15 @@ pub fn exit_code(result: Result<()>) -> ExitCode {
         },
         |()| ExitCode::SUCCESS,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_filter_is_a_list_of_substrings() {
+        assert!(matches("", "log_1k") && matches("xdp,log", "log_1k"));
+        assert!(!matches("xdp,tcp", "log_1k") && !matches("xdp,", "log_1k"));
+    }
 }

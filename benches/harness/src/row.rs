@@ -1,6 +1,5 @@
 //! Result rows. Each row compares one of our measurements with one baseline.
 
-use eventstream_support::{Error, Result};
 use serde_json::{Value, json};
 
 /// A median with its quartiles.
@@ -17,7 +16,7 @@ pub struct Row {
     pub unit: String,
     pub ours: Measured,
     pub baseline: String,
-    /// The baseline's result, or `None` if the baseline is not installed.
+    /// The baseline's result, or `None` if the baseline is not installed or does not have this metric.
     pub against: Option<Against>,
 }
 
@@ -75,55 +74,40 @@ impl Row {
             against,
         }
     }
-}
 
-/// Serializes rows in the format that [`parse`] reads. The values of a missing baseline are null.
-pub fn to_json(rows: &[Row]) -> String {
-    let row = |row: &Row| {
-        let (theirs, ratio) = (row.against.map(|against| against.theirs), row.against.map(|against| against.ratio));
+    /// Serializes the row. The values of a missing baseline are null.
+    pub(crate) fn to_json(&self) -> Value {
+        let (theirs, ratio) = (self.against.map(|against| against.theirs), self.against.map(|against| against.ratio));
         let median = |measured: Option<Measured>| measured.map(|measured| measured.median);
         let quartiles = |measured: Option<Measured>| measured.map(|measured| measured.quartiles);
         json!({
-            "case": row.case, "metric": row.metric, "unit": row.unit,
-            "ours": row.ours.median, "ours_quartiles": row.ours.quartiles,
-            "baseline": row.baseline, "baseline_value": median(theirs), "baseline_quartiles": quartiles(theirs),
+            "case": self.case, "metric": self.metric, "unit": self.unit,
+            "ours": self.ours.median, "ours_quartiles": self.ours.quartiles,
+            "baseline": self.baseline, "baseline_value": median(theirs), "baseline_quartiles": quartiles(theirs),
             "ratio": median(ratio), "ratio_quartiles": quartiles(ratio),
         })
-    };
-    format!("{:#}\n", Value::Array(rows.iter().map(row).collect()))
-}
-
-/// Parses a JSON array of rows.
-pub fn parse(text: &str) -> Result<Vec<Row>> {
-    let rows: Value = serde_json::from_str(text)
-        .map_err(|error| Error::failed(format!("cannot parse the benchmark results: {error}")))?;
-    let rows = rows.as_array().ok_or_else(|| Error::failed("cannot parse the benchmark results: expected an array"))?;
-    if rows.is_empty() {
-        return Err(Error::failed("the benchmark wrote no results"));
     }
-    rows.iter().map(|row| of_json(row).ok_or_else(|| Error::failed(format!("invalid benchmark row: {row}")))).collect()
-}
 
-fn of_json(row: &Value) -> Option<Row> {
-    let text = |key: &str| row[key].as_str().map(str::to_owned);
-    let measured = |key: &str, quartiles: &str| {
-        let median = row[key].as_f64()?;
-        let quartiles = [row[quartiles][0].as_f64()?, row[quartiles][1].as_f64()?];
-        Some(Measured { median, quartiles })
-    };
-    let is_absent = ["baseline_value", "ratio"].iter().all(|key| row.get(key).is_some_and(Value::is_null));
-    let against = || {
-        let theirs = measured("baseline_value", "baseline_quartiles")?;
-        Some(Against { theirs, ratio: measured("ratio", "ratio_quartiles")? })
-    };
-    Some(Row {
-        case: text("case")?,
-        metric: text("metric")?,
-        unit: text("unit")?,
-        ours: measured("ours", "ours_quartiles")?,
-        baseline: text("baseline")?,
-        against: if is_absent { None } else { Some(against()?) },
-    })
+    /// Parses a serialized row. Missing quartiles default to the median.
+    pub(crate) fn of_json(row: &Value) -> Option<Self> {
+        let text = |key: &str| row[key].as_str().map(str::to_owned);
+        let measured = |key: &str, quartiles: &str| {
+            let median = row[key].as_f64()?;
+            Some(Measured { median, quartiles: [0, 1].map(|index| row[quartiles][index].as_f64().unwrap_or(median)) })
+        };
+        let against = || {
+            let theirs = measured("baseline_value", "baseline_quartiles")?;
+            Some(Against { theirs, ratio: measured("ratio", "ratio_quartiles")? })
+        };
+        Some(Row {
+            case: text("case")?,
+            metric: text("metric")?,
+            unit: text("unit")?,
+            ours: measured("ours", "ours_quartiles")?,
+            baseline: text("baseline")?,
+            against: against(),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -144,21 +128,11 @@ mod tests {
 
     #[test]
     fn rows_read_back() {
-        let with = |theirs| Row::of_rounds(("c", "m", "u"), &[4.0, 2.0], "b", theirs, Better::Less);
-        let rows = [with(&[2.0, 3.0]), with(&[])];
-        assert!(rows[0].against.is_some() && rows[1].against.is_none());
-        assert_eq!(parse(&to_json(&rows)).unwrap(), rows);
-    }
-
-    #[test]
-    fn invalid_rows_are_refused() {
-        assert!(parse("[]").is_err());
-        assert!(parse("{}").is_err());
-        let row = r#"{"case": "a_1t", "metric": "throughput", "unit": "M/s", "ours": 3.0, "ours_quartiles": [2, 4],
-            "baseline": "b", "baseline_value": 2.0, "baseline_quartiles": [1, 2.5], "ratio": 1.5, "ratio_quartiles": [1, 2]}"#;
-        let rows = parse(&format!("[{row}]")).unwrap();
-        assert_eq!(rows[0].against.unwrap().ratio, Measured { median: 1.5, quartiles: [1.0, 2.0] });
-        let error = parse(&format!("[{}]", row.replace("1.5", "null"))).unwrap_err();
-        assert!(error.to_string().contains("a_1t"), "{error}");
+        for theirs in [&[2.0, 3.0][..], &[]] {
+            let row = Row::of_rounds(("c", "m", "u"), &[4.0, 2.0], "b", theirs, Better::Less);
+            assert_eq!(row.against.is_none(), theirs.is_empty());
+            assert_eq!(Row::of_json(&row.to_json()), Some(row));
+        }
+        assert_eq!(Row::of_json(&json!({"case": "c"})), None);
     }
 }

@@ -1,12 +1,11 @@
-//! Compares publishing throughput over HTTP, gRPC and the native protocol. To print the results, run:
-//!
-//! `GATEWAY_EVENTS=1000000 cargo test --package eventstream-tests --test gateway rates -- --nocapture`
+//! Compares publishing throughput over HTTP, gRPC and the native protocol. `cargo xtask bench gateway` runs these tests
+//! with a larger load, and prints the results.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
 use eventstream_client::{Message, Publisher};
+use eventstream_harness::{Notes, gateway, timed};
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 
@@ -45,42 +44,37 @@ fn call(port: u16, requests: usize) {
     }
 }
 
-#[test]
-fn rates_of_publishing() {
-    let events: usize = std::env::var("GATEWAY_EVENTS").map_or(80_000, |text| text.parse().expect("a number"));
-    let engine = Setup::default().start();
-    let gateway = Gateway::start(&engine, "");
-    let requests = events / BATCH / CALLERS;
-    let events = requests * BATCH * CALLERS;
-    let rate = |took: Duration| events as f64 / took.as_secs_f64() / 1e3;
-
-    let begin = Instant::now();
-    let publisher = Publisher::new(&format!("127.0.0.1:{}", engine.tcp_port())).unwrap();
-    for _ in 0..events {
-        publisher.publish(Message::new(TOPIC, PAYLOAD)).unwrap();
-    }
-    publisher.flush().unwrap();
-    let frames = begin.elapsed();
-
-    let begin = Instant::now();
-    std::thread::scope(|scope| {
-        for _ in 0..CALLERS {
-            scope.spawn(|| call(gateway.port(), requests));
-        }
+/// Compares `publish`, which sends the given number of requests from each caller, with the Rust client.
+fn compare(case: &str, publish: impl Fn(&Gateway, usize)) {
+    let load = format!("{CALLERS} callers, {BATCH} events of {} bytes per request, no event log.", PAYLOAD.len());
+    let settings = vec![load, "Native protocol: the Rust client with default settings.".to_owned()];
+    gateway::measure(case, 800_000, Notes { settings, ..Notes::default() }, ["native protocol"], |events| {
+        let engine = Setup::default().start();
+        let gateway = Gateway::start(&engine, "");
+        let native = timed(|| {
+            let publisher = Publisher::new(&format!("127.0.0.1:{}", engine.tcp_port())).unwrap();
+            (0..events).for_each(|_| _ = publisher.publish(Message::new(TOPIC, PAYLOAD)).unwrap());
+            publisher.flush().unwrap();
+        });
+        let ours = timed(|| publish(&gateway, events as usize / BATCH / CALLERS));
+        let ended = engine.drain();
+        assert_eq!(ended.processed(), 2 * events);
+        ended.assert_balanced();
+        (ours, [native])
     });
-    let http = begin.elapsed();
+}
 
+#[test]
+fn rates_of_http() {
+    compare("publish_http", |gateway, requests| {
+        let port = gateway.port();
+        std::thread::scope(|scope| (0..CALLERS).for_each(|_| _ = scope.spawn(move || call(port, requests))));
+    });
+}
+
+#[test]
+fn rates_of_grpc() {
     let event = NewEvent { topic: TOPIC.to_owned(), payload: PAYLOAD.into() };
     let request = PublishRequest { events: vec![event; BATCH] };
-    let begin = Instant::now();
-    grpc::publish_often(&gateway, &request, CALLERS, requests);
-    let grpc = begin.elapsed();
-
-    println!("frames: {:.0} k events/s", rate(frames));
-    for (name, took) in [("HTTP", http), ("gRPC", grpc)] {
-        println!("{name}: {:.0} k events/s, ratio {:.2}", rate(took), frames.as_secs_f64() / took.as_secs_f64());
-    }
-    let ended = engine.drain();
-    assert_eq!(ended.processed(), 3 * events as u64);
-    ended.assert_balanced();
+    compare("publish_grpc", |gateway, requests| grpc::publish_often(gateway, &request, CALLERS, requests));
 }

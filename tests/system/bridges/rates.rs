@@ -1,8 +1,6 @@
 //! Measures bridge throughput against the target's native client. The client sends both identical messages and bare
-//! ones without key, ID and time. To print the results, run:
-//!
-//! `EVENTSTREAM_TEST_PROGRAMS=$PWD/target/release BRIDGE_EVENTS=3000000 cargo test --release --package
-//! eventstream-tests --test system rates -- --nocapture --test-threads 1`
+//! ones without key, ID and time. `cargo xtask bench gateway` runs these tests with a larger load, and prints the
+//! results.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,8 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, stream};
+use eventstream_harness::{Notes, crate_version, gateway, program_version, timed};
 use eventstream_tests::bridge::web::Server;
-use eventstream_tests::bridge::{Gateway, Load, TOPICS, engine, publish, wait_until};
+use eventstream_tests::bridge::{Gateway, TOPICS, engine, publish, wait_until};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::{binaries, skipped};
 use rdkafka::ClientContext;
@@ -62,13 +61,14 @@ fn id(number: u64) -> String {
     format!("9d27e4b0a3c8165f{number:016x}")
 }
 
-/// Prints a bridge's throughput next to that of the native client.
-fn compare(target: &str, events: u64, bridged: Duration, alone: impl Fn(Content)) {
-    for content in [Content::Same, Content::Bare] {
-        let begin = Instant::now();
-        alone(content);
-        print(&format!("{target}, {content:?}"), events, bridged, begin.elapsed());
-    }
+const CONTENTS: [Content; 2] = [Content::Same, Content::Bare];
+const CLIENTS: [&str; 2] = ["own client, same fields", "own client, bare messages"];
+
+fn notes(versions: Vec<String>) -> Notes {
+    let load = format!(
+        "Access log lines that are already in the event log, sent in {LANES} lanes. The time includes startup."
+    );
+    Notes { versions, settings: vec![load] }
 }
 
 /// Measures how long a bridge takes to deliver events that are already in the log.
@@ -86,44 +86,41 @@ fn bridged(target: &str, events: u64) -> Duration {
     took
 }
 
-fn print(target: &str, events: u64, bridged: Duration, alone: Duration) {
-    let rate = |took: Duration| events as f64 / took.as_secs_f64() / 1e3;
-    let ratio = alone.as_secs_f64() / bridged.as_secs_f64();
-    println!("{target}: bridge {:.0} k/s, client alone {:.0} k/s, ratio {ratio:.2}", rate(bridged), rate(alone));
-}
-
 #[test]
 fn rates_of_postgres() {
     let database = match Postgres::start() {
         Ok(database) => database,
         Err(reason) => return skipped("rates_of_postgres", &reason),
     };
-    let events = Load::chosen().events;
-    let columns = "(log text, stream text, epoch bigint, \"offset\" bigint, topic text, payload text, received timestamptz, PRIMARY KEY (log, stream, epoch, \"offset\"))";
-    database.ask(&format!("CREATE TABLE events {columns}; CREATE TABLE alone {columns}"));
-    let bridged = bridged(&format!("postgres: {{url: '{}', table: events}}", database.url()), events);
-    let rows = DataDir::new();
-    let file = rows.path().display().to_string();
-    database.ask(&format!("\\copy events to '{file}'"));
-    let begin = Instant::now();
-    database.ask(&format!("\\copy alone from '{file}'"));
-    print("PostgreSQL", events, bridged, begin.elapsed());
-    assert_eq!([database.count("events"), database.count("alone")], [events; 2]);
+    let version = format!("PostgreSQL {}", database.ask("SHOW server_version").trim());
+    gateway::measure("bridge_postgres", 200_000, notes(vec![version]), ["`\\copy`"], |events| {
+        let columns = "(log text, stream text, epoch bigint, \"offset\" bigint, topic text, payload text, received timestamptz, PRIMARY KEY (log, stream, epoch, \"offset\"))";
+        database.ask(&format!("CREATE TABLE events {columns}; CREATE TABLE alone {columns}"));
+        let bridged = bridged(&format!("postgres: {{url: '{}', table: events}}", database.url()), events);
+        let rows = DataDir::new();
+        let file = rows.path().display().to_string();
+        database.ask(&format!("\\copy events to '{file}'"));
+        let alone = timed(|| _ = database.ask(&format!("\\copy alone from '{file}'")));
+        assert_eq!([database.count("events"), database.count("alone")], [events; 2]);
+        database.ask("DROP TABLE events, alone");
+        (bridged, [alone])
+    });
 }
 
 #[test]
 fn rates_of_nats() {
-    let server = match nats::Server::start() {
-        Ok(server) => server,
-        Err(error) => return skipped("rates_of_nats", &error.to_string()),
-    };
-    let events = Load::chosen().events;
-    wait_until("the stream", || server.is_ready());
-    let bridged = bridged(&format!("nats: {{url: '{}'}}", server.url()), events);
-    compare("NATS JetStream", events, bridged, |content| {
-        server.runtime().block_on(nats_alone(&server, events, content))
+    if let Err(error) = nats::Server::start() {
+        return skipped("rates_of_nats", &error.to_string());
+    }
+    let versions = vec![program_version("nats-server", "--version"), crate_version("async-nats")];
+    gateway::measure("bridge_nats", 80_000, notes(versions), CLIENTS, |events| {
+        let server = nats::Server::start().unwrap();
+        wait_until("the stream", || server.is_ready());
+        let bridged = bridged(&format!("nats: {{url: '{}'}}", server.url()), events);
+        let alone = CONTENTS.map(|content| timed(|| server.runtime().block_on(nats_alone(&server, events, content))));
+        assert_eq!(server.messages(), events);
+        (bridged, alone)
     });
-    assert_eq!(server.messages(), events);
 }
 
 async fn nats_alone(server: &nats::Server, events: u64, content: Content) {
@@ -165,11 +162,12 @@ impl ProducerContext for InFlight {
 
 #[test]
 fn rates_of_kafka() {
-    let events = Load::chosen().events;
-    let cluster = MockCluster::new(1).unwrap();
-    let brokers = cluster.bootstrap_servers();
-    let bridged = bridged(&format!("kafka: {{brokers: '{brokers}'}}"), events);
-    compare("Kafka", events, bridged, |content| kafka_alone(&brokers, events, content));
+    gateway::measure("bridge_kafka", 400_000, notes(vec![crate_version("rdkafka")]), CLIENTS, |events| {
+        let cluster = MockCluster::new(1).unwrap();
+        let brokers = cluster.bootstrap_servers();
+        let bridged = bridged(&format!("kafka: {{brokers: '{brokers}'}}"), events);
+        (bridged, CONTENTS.map(|content| timed(|| kafka_alone(&brokers, events, content))))
+    });
 }
 
 fn kafka_alone(brokers: &str, events: u64, content: Content) {
@@ -196,18 +194,19 @@ fn kafka_alone(brokers: &str, events: u64, content: Content) {
 
 #[test]
 fn rates_of_http() {
-    let events = Load::chosen().events;
     let server = Server::new();
-    let url = server.url();
+    let url = &server.url();
     let lines = server.count_lines();
-    let bridged = bridged(&format!("http: {{url: '{url}/bridge'}}"), events);
-    assert_eq!(lines.swap(0, Ordering::Relaxed), events);
-    compare("HTTP", events, bridged, |content| {
-        let url = &url;
-        std::thread::scope(|scope| {
-            (0..LANES as u64).for_each(|lane| _ = scope.spawn(move || http_alone(url, lane..events, content)))
-        });
+    gateway::measure("bridge_http", 800_000, notes(Vec::new()), CLIENTS, |events| {
+        let bridged = bridged(&format!("http: {{url: '{url}/bridge'}}"), events);
         assert_eq!(lines.swap(0, Ordering::Relaxed), events);
+        let alone = |content| {
+            std::thread::scope(|scope| {
+                (0..LANES as u64).for_each(|lane| _ = scope.spawn(move || http_alone(url, lane..events, content)))
+            });
+            assert_eq!(lines.swap(0, Ordering::Relaxed), events);
+        };
+        (bridged, CONTENTS.map(|content| timed(|| alone(content))))
     });
 }
 

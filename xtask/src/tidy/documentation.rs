@@ -1,8 +1,7 @@
 //! Checks the manual, which consists of README.md, the pages under docs/ and all other Markdown files.
 //!
 //! `cargo xtask` commands in code blocks must parse, links must point to an existing file and heading, and
-//! configuration keys must exist in `configs/default.yaml`. Every page must be reachable from the README, and the
-//! README's headline numbers must appear in the benchmark results.
+//! configuration keys must exist in `configs/default.yaml`. Every page must be reachable from the README.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,8 +12,6 @@ use super::configuration;
 const README: &str = "README.md";
 const README_LINES_MAX: usize = 150;
 const README_BYTES_MAX: usize = 12 * 1024;
-/// Directory of the pages that `cargo xtask bench` generates.
-const RESULTS: &str = "docs/results/";
 
 /// Checks all pages, keyed by their paths relative to `root`, against each other and the default configuration.
 pub fn check(
@@ -42,9 +39,6 @@ pub fn check(
     found.extend(lost.map(|name| format!("{name}: not reachable by links from {README}")));
     if let Some(readme) = pages.get(README) {
         found.extend(too_long(readme));
-        let results: String =
-            pages.iter().filter(|(name, _)| name.starts_with(RESULTS)).map(|(_, text)| &**text).collect();
-        found.extend(outdated_figures(readme, &results));
     }
     found
 }
@@ -65,15 +59,6 @@ fn reached(pages: &BTreeMap<String, String>) -> BTreeSet<String> {
         }
     }
     reached
-}
-
-/// Reports bold numbers in the README that do not appear in the current benchmark results.
-fn outdated_figures(readme: &str, results: &str) -> Vec<String> {
-    let bold = readme.split("**").skip(1).step_by(2);
-    let figures = bold.filter(|text| text.parse::<f64>().is_ok());
-    let is_measured = |figure: &&str| results.split([' ', '|']).any(|word| word == *figure);
-    let outdated = figures.filter(|figure| !is_measured(figure));
-    outdated.map(|figure| format!("{README}: {figure} does not appear in the benchmark results in {RESULTS}")).collect()
 }
 
 fn too_long(readme: &str) -> Option<String> {
@@ -223,14 +208,6 @@ mod tests {
             [("docs/a.md", "[b](b.md)"), ("docs/b.md", ""), ("docs/c.md", "[d](d.md)"), ("docs/d.md", "[c](c.md)")];
         let found = violations(&[&[("README.md", "[a](docs/a.md)")], &pages[..]].concat());
         assert_eq!(found, ["c", "d"].map(|page| format!("docs/{page}.md: not reachable by links from README.md")));
-    }
-
-    #[test]
-    fn headline_figures_of_an_earlier_run_are_found() {
-        let readme = "[r](docs/results/e2e.md) | **25.6** M/s | **5.60** M/s | **events** |";
-        let found =
-            violations(&[("README.md", readme), ("docs/results/e2e.md", "| xdp | 25.6 (20.1) M/s | 15.60: 2 |")]);
-        assert_eq!(found, ["README.md: 5.60 does not appear in the benchmark results in docs/results/"]);
     }
 
     #[test]

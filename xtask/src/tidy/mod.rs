@@ -42,6 +42,9 @@ fn check(root: &Path, xtask: &clap::Command) -> Result<Vec<String>> {
     let files = files(root);
     let mut violations = layering::check(metadata()?, root, &files);
     violations.extend(crate::ebpf::check_sources(root).err());
+    for (page, _) in eventstream_harness::pages::outdated(root)? {
+        violations.push(format!("{page}: the figures differ from the stored results; run `cargo xtask bench pages`"));
+    }
     let mut pages = BTreeMap::new();
     for path in files {
         let Ok(text) = fs::read_to_string(root.join(&path)) else {

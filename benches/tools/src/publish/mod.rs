@@ -5,7 +5,6 @@
 //!   connection    a socket that writes complete batches while reading responses
 //!   fan           a publisher with subscribers that verify every message
 //!   acknowledged  a publisher that requests and waits for an ack per message
-//!   library       the same, through the client library
 //! ```
 //!
 //! One batch is encoded up front and sent repeatedly with `sendfile`, so that the sender does not become the
@@ -17,7 +16,6 @@
 mod acknowledged;
 mod connection;
 mod fan;
-mod library;
 mod protocol;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -59,7 +57,7 @@ pub struct Cli {
     pub rate: EventRate,
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub connections: u32,
-    /// Size of each write, rounded down to a whole number of messages.
+    /// Size of each write, rounded down to a whole number of messages. A write holds at least one message.
     #[arg(long, value_name = "BYTES", default_value_t = 65_536, value_parser = clap::value_parser!(u32).range(1_024..=1_048_576))]
     pub write_bytes: u32,
     #[arg(long, value_name = "TEXT", default_value = "load/000000", value_parser = parse_topic)]
@@ -70,9 +68,6 @@ pub struct Cli {
     /// ignores --rate.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=8_192))]
     pub outstanding: Option<u32>,
-    /// Publish one message at a time through the Rust client library, instead of sending a pre-encoded batch.
-    #[arg(long, requires = "outstanding")]
-    pub library: bool,
     /// Open N subscriber connections and verify every message on each. Only for `eventstream` and `nats`; uses one
     /// publishing connection and ignores --rate.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -112,9 +107,6 @@ pub fn run(cli: &Cli, mut step: impl FnMut(&str) -> Result<(), String>) -> Resul
     if let Some(outstanding) = cli.outstanding {
         if cli.protocol != Protocol::Eventstream {
             return Err("--outstanding is only supported for eventstream".to_owned());
-        }
-        if cli.library {
-            return library::run(cli, remote, outstanding, step);
         }
         return acknowledged::run(cli, remote, outstanding, step);
     }
@@ -156,13 +148,13 @@ pub fn run(cli: &Cli, mut step: impl FnMut(&str) -> Result<(), String>) -> Resul
     })
 }
 
-/// Encodes as many messages as fit in one write. Returns the bytes and the message count.
+/// Encodes as many messages as fit in one write, and at least one. Returns the bytes and the message count.
 fn batch(cli: &Cli) -> (Vec<u8>, u64) {
     let payload = vec![b'.'; usize::from(cli.payload_bytes)];
     let (mut batch, mut count) = (Vec::new(), 0);
     loop {
         let message = cli.protocol.message(count, &cli.topic, &payload);
-        if batch.len() + message.len() > cli.write_bytes as usize {
+        if count > 0 && batch.len() + message.len() > cli.write_bytes as usize {
             return (batch, count);
         }
         batch.extend(message);

@@ -18,8 +18,8 @@ fn a_batch_is_as_many_whole_messages_as_fit() {
         assert_eq!(batch.len() as u64, messages * message_bytes, "{protocol}");
         assert!(65_536 - batch.len() < message_bytes as usize, "{protocol}");
     }
-    let longest = format!("redis --port 1 --write-bytes 1024 --payload-bytes 512 --topic {}", "t".repeat(200));
-    assert_eq!(batch(&cli(&longest)).1, 1, "the longest message should fit in the smallest write");
+    let (batch, messages) = batch(&cli("eventstream --port 1 --write-bytes 1024 --payload-bytes 4096"));
+    assert_eq!((batch.len(), messages), (4_096 + 18, 1), "a message larger than --write-bytes is still sent");
 }
 
 #[test]

@@ -6,6 +6,8 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate};
@@ -19,6 +21,8 @@ const SYNC_INTERVAL: Duration = Duration::from_millis(5);
 const SEGMENT_BYTES: u64 = 128 << 20;
 /// Size of each write, similar to that of the log writer under load.
 const WRITE_BYTES: usize = 1 << 20;
+/// Maximum amount of unsynced data. Without a limit, the writer would fill the page cache and leave one long final sync.
+const UNSYNCED_BYTES_MAX: u64 = 64 << 20;
 
 /// Writes records of `record_bytes` until a signal arrives. Syncs after every `together` records if set, and
 /// periodically otherwise. The file is created first and removed afterwards. With `grows`, each pass over the file also
@@ -68,7 +72,7 @@ fn write_each(
     while !stop::is_requested() {
         if let Some(next) = next.filter(|_| written % rounds == 0) {
             let path = next.with_added_extension(written.to_string());
-            prewriters.push(std::thread::spawn(move || prewrite(&path).map(|()| path)));
+            prewriters.push(thread::spawn(move || prewrite(&path).map(|()| path)));
         }
         let before = Instant::now();
         file.write_all_at(&records, written % rounds * bytes as u64)?;
@@ -92,21 +96,40 @@ fn prewrite(path: &Path) -> io::Result<()> {
         .try_for_each(|at| file.write_all_at(&zeros, at).and_then(|()| file.sync_data()))
 }
 
+/// Writes on this thread while a second thread syncs, so that writes and syncs overlap as they do in the engine.
 fn write(file: &File, ready: impl FnOnce()) -> io::Result<(u64, f64)> {
     let chunk = vec![0x5a; WRITE_BYTES];
-    ready();
-    let (began, mut synced, mut position) = (Instant::now(), Instant::now(), 0);
-    while !stop::is_requested() {
-        if position % SEGMENT_BYTES == 0 {
+    let (written, synced, is_done) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
+    let sync = || {
+        while !is_done.load(Relaxed) {
+            let (began, position) = (Instant::now(), written.load(Relaxed));
+            file.sync_data()?;
+            synced.store(position, Relaxed);
+            thread::sleep(SYNC_INTERVAL.saturating_sub(began.elapsed()));
+        }
+        io::Result::Ok(())
+    };
+    let append = || {
+        let position = written.load(Relaxed);
+        if position - synced.load(Relaxed) >= UNSYNCED_BYTES_MAX {
+            thread::sleep(Duration::from_micros(100));
+            return Ok(());
+        }
+        if position.is_multiple_of(SEGMENT_BYTES) {
             fallocate(file, FallocateFlags::empty(), position, SEGMENT_BYTES)?;
         }
-        file.write_all_at(&chunk, position)?;
-        position += WRITE_BYTES as u64;
-        if synced.elapsed() >= SYNC_INTERVAL {
-            file.sync_data()?;
-            synced = Instant::now();
+        file.write_all_at(&chunk, position).map(|()| written.store(position + WRITE_BYTES as u64, Relaxed))
+    };
+    ready();
+    let began = Instant::now();
+    thread::scope(|scope| {
+        let (syncer, mut result) = (scope.spawn(sync), Ok(()));
+        while result.is_ok() && !stop::is_requested() && !syncer.is_finished() {
+            result = append();
         }
-    }
+        is_done.store(true, Relaxed);
+        result.and(syncer.join().expect("the sync thread panicked"))
+    })?;
     file.sync_data()?;
-    Ok((position, began.elapsed().as_secs_f64()))
+    Ok((written.into_inner(), began.elapsed().as_secs_f64()))
 }

@@ -2,18 +2,16 @@
 //!
 //! ```text
 //!   xdp       rx ring ─► walk       AF_XDP, with the engine's steering program and rings
-//!   bare      rx ring ─► count      the maximum AF_XDP receive rate
 //!   recvmmsg  socket  ─► walk       64 datagrams per call
 //!   gro       socket  ─► walk       the same, with UDP_GRO
 //!   recv-spin socket  ─► latency    one datagram per call, busy polling
 //!   xdp-spin  rx ring ─► latency    busy polling
-//!   disk      writes a file and syncs it periodically
+//!   disk      writes a file while a second thread syncs it periodically
 //!   disk-each writes a file and syncs it after every batch of records
 //! ```
 //!
-//! When no data is available, a receiver spins briefly and then blocks in `poll`. The `-spin` modes never block. Busy
-//! time
-//! excludes the time spent polling or waiting without data.
+//! When no data is available, a receiver blocks in `poll`, because spinning would take CPU time from a NAPI thread on
+//! the same CPU. The `-spin` modes never block. Busy time excludes the time spent polling or waiting without data.
 
 mod disk;
 mod latencies;
@@ -37,16 +35,10 @@ pub use walk::Seen;
 
 use crate::stop;
 
-/// Time to spin before blocking. The next batch usually follows quickly, and waking the receiver costs the sender more
-/// than spinning costs the receiver.
-const SPIN: Duration = Duration::from_micros(100);
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Way {
     /// Receive through AF_XDP and parse each datagram.
     Xdp,
-    /// Receive through AF_XDP and only count packets.
-    Bare,
     /// Receive from a UDP socket with recvmmsg.
     Recvmmsg,
     /// Receive from a UDP socket with UDP_GRO.
@@ -55,7 +47,7 @@ pub enum Way {
     RecvSpin,
     /// Busy-poll an AF_XDP socket and record latency.
     XdpSpin,
-    /// Write records to a file and sync it every 5 ms, without receiving anything.
+    /// Write records to a file while a second thread syncs it every 5 ms.
     Disk,
     /// Write records to a file, sync after every batch, and record the latency.
     DiskEach,
@@ -67,7 +59,7 @@ pub enum Way {
 pub struct Cli {
     pub way: Way,
     /// Interface to receive from, on queue 0. Only used for AF_XDP.
-    #[arg(long, value_name = "IF", required_if_eq_any([("way", "xdp"), ("way", "bare"), ("way", "xdp-spin")]))]
+    #[arg(long, value_name = "IF", required_if_eq_any([("way", "xdp"), ("way", "xdp-spin")]))]
     pub iface: Option<String>,
     #[arg(long, value_name = "PORT", default_value_t = 8082)]
     pub port: u16,
@@ -125,14 +117,13 @@ pub fn run(cli: &Cli, ready: impl FnOnce()) -> Result<Report, String> {
             disk::keep(path, cli.record_bytes, (cli.way == Way::DiskEach).then_some(cli.records), cli.grow, ready)
         }
         (Way::RecvSpin, _) => spin::receive(cli.port, ready),
-        (Way::Bare, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Count, ready),
         (Way::XdpSpin, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Age(LatencyHistogram::new()?), ready),
         (Way::Xdp, Some(iface)) => xdp::receive(iface, cli.port, xdp::Work::Walk, ready),
         (_, None) => Err("--iface: AF_XDP needs an interface".to_owned()),
     }
 }
 
-/// Tracks busy and idle time, and decides when to stop spinning and block.
+/// Tracks busy and idle time.
 #[derive(Debug, Default)]
 struct IdleTracker {
     first: Option<Instant>,
@@ -157,14 +148,13 @@ impl IdleTracker {
         }
     }
 
-    /// Records an empty poll. Returns whether the caller should stop spinning and block.
+    /// Records an empty poll.
     #[inline]
-    fn record_empty_poll(&mut self) -> bool {
+    fn record_empty_poll(&mut self) {
         let now = Instant::now();
-        let (since, until) = self.idle_period.get_or_insert((now, now));
+        let (_, until) = self.idle_period.get_or_insert((now, now));
         *until = now;
         std::hint::spin_loop();
-        now - *since >= SPIN
     }
 
     /// Extends the idle period after a blocking wait.
@@ -195,20 +185,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn receiver_spins_before_blocking() {
-        let mut tracker = IdleTracker::default();
-        assert_eq!(tracker.seconds(), 0.0);
-        let mut polls = 1;
-        while !tracker.record_empty_poll() {
-            polls += 1;
-        }
-        assert!(polls > 1, "should not block after the first empty poll");
-        tracker.found();
-        assert!(!tracker.record_empty_poll(), "receiving data should reset the spin timer");
-        assert!(tracker.seconds() >= 0.0);
-    }
-
-    #[test]
     fn idle_time_counts_only_between_datagrams() {
         let pause = |tracker: &mut IdleTracker| {
             tracker.record_empty_poll();
@@ -232,7 +208,7 @@ mod tests {
     fn af_xdp_needs_an_interface() {
         assert!(Cli::try_parse_from(["walk", "xdp"]).is_err());
         assert!(Cli::try_parse_from(["walk", "xdp-spin"]).is_err());
-        assert!(Cli::try_parse_from(["walk", "bare", "--iface", "e0"]).is_ok());
+        assert!(Cli::try_parse_from(["walk", "xdp", "--iface", "e0"]).is_ok());
         assert!(Cli::try_parse_from(["walk", "recvmmsg", "--port", "5"]).is_ok());
     }
 }

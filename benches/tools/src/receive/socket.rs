@@ -49,7 +49,8 @@ fn serve(socket: &UdpSocket, pool: &FramePool, slots: &mut [Slot]) -> io::Result
         };
         if count > 0 {
             tracker.found();
-        } else if tracker.record_empty_poll() {
+        } else {
+            tracker.record_empty_poll();
             wait_for(socket.as_fd())?;
             tracker.waited();
         }

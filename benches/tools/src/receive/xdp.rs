@@ -15,7 +15,6 @@ use crate::stop;
 /// The work to do for each packet.
 #[derive(Debug)]
 pub enum Work {
-    Count,
     Walk,
     /// Parses the packet and records its latency. This mode busy-polls instead of blocking.
     Age(LatencyHistogram),
@@ -42,8 +41,8 @@ fn serve(queue: &mut XskQueue<XskRings>, pool: &mut FramePool, work: &mut Work) 
         queue.receive(pool, &mut batch);
         if batch.is_empty() {
             queue.wake_if_asked();
-            if tracker.record_empty_poll()
-                && !matches!(work, Work::Age(_))
+            tracker.record_empty_poll();
+            if !matches!(work, Work::Age(_))
                 && let Some(file) = queue.file()
             {
                 wait_for(file)?;
@@ -55,19 +54,15 @@ fn serve(queue: &mut XskQueue<XskRings>, pool: &mut FramePool, work: &mut Work) 
         let now = if let Work::Age(_) = work { unix_now() } else { 0 };
         tracker.found();
         while let Some(received) = batch.pop_front() {
-            if let Work::Count = work {
-                seen.datagrams += 1;
-            } else {
-                pool.prefetch_positions(queue.ahead(pool, &batch, PREFETCH_AHEAD - 1));
-                match payload(pool, &received) {
-                    Some(payload) => {
-                        seen.datagram(payload);
-                        if let Work::Age(latencies) = work {
-                            latencies.record(payload, now);
-                        }
+            pool.prefetch_positions(queue.ahead(pool, &batch, PREFETCH_AHEAD - 1));
+            match payload(pool, &received) {
+                Some(payload) => {
+                    seen.datagram(payload);
+                    if let Work::Age(latencies) = work {
+                        latencies.record(payload, now);
                     }
-                    None => seen.unreadable(),
                 }
+                None => seen.unreadable(),
             }
             pool.give_back(received.slot);
         }

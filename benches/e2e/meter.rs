@@ -1,0 +1,176 @@
+//! Measures a receiver's CPU time and memory. The engine and every baseline are measured by this same code.
+//!
+//! The kernel normally receives packets in a softirq, whose time is not charged to the receiver. With threaded NAPI, a
+//! kernel thread does that work instead: the driver's poll, the XDP program, the copy into the UMEM, and the IP and UDP
+//! stack. [`Napi`] enables it, and [`Meter`] adds the thread's CPU time to that of the receiver's processes.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use eventstream_support::process;
+use eventstream_support::signals::Stop;
+use eventstream_support::{Error, Result};
+use rustix::process::Pid;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use super::child::Process;
+
+/// A receiver is idle if it uses less than a tenth of a CPU during this interval.
+const IDLE_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum time to wait for a receiver to become idle.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Older kernels truncate a thread's name to this length.
+const THREAD_NAME_BYTES: usize = 15;
+
+/// The resources that a receiver used during a load.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Usage {
+    /// User and system time of all threads.
+    pub process_seconds: f64,
+    /// CPU time of the NAPI threads. `None` on loopback, which has none.
+    pub kernel_seconds: Option<f64>,
+    /// Resident memory before the load.
+    pub idle_bytes: u64,
+    /// Peak resident memory.
+    pub peak_bytes: u64,
+}
+
+impl Usage {
+    pub fn seconds(&self) -> f64 {
+        self.process_seconds + self.kernel_seconds.unwrap_or(0.0)
+    }
+}
+
+/// Threaded NAPI on one interface. Dropping it restores the previous settings.
+pub struct Napi {
+    file: String,
+    previous: String,
+    /// The NAPI threads, each with its previous affinity.
+    threads: Vec<(Pid, CpuSet)>,
+}
+
+impl Napi {
+    /// Enables threaded NAPI and pins its threads to `cpu`. Call this after the receiver has started, because attaching
+    /// an XDP program can replace the interface's NAPI instances.
+    pub fn pin(iface: &str, cpu: usize) -> Result<Self> {
+        let file = format!("/sys/class/net/{iface}/threaded");
+        let failed =
+            |error| Error::of_io(&format!("cannot enable threaded NAPI (Linux 5.12 or later) in {file}"), &error);
+        let previous = fs::read_to_string(&file).map_err(failed)?;
+        fs::write(&file, "1").map_err(failed)?;
+        let mut napi = Self { file, previous, threads: Vec::new() };
+        let mut only = CpuSet::new();
+        only.set(cpu);
+        for thread in napi_threads(iface) {
+            let pinned = sched_getaffinity(Some(thread))
+                .and_then(|before| sched_setaffinity(Some(thread), &only).map(|()| before));
+            let what = format!("cannot pin a NAPI thread of {iface} to CPU {cpu}");
+            napi.threads.push((thread, pinned.map_err(|error| Error::of_io(&what, &error.into()))?));
+        }
+        if napi.threads.is_empty() {
+            return Err(Error::failed(format!("{iface} has no NAPI thread; on veth, run `ethtool -K {iface} gro on`")));
+        }
+        Ok(napi)
+    }
+}
+
+impl Drop for Napi {
+    fn drop(&mut self) {
+        for (thread, affinity) in &self.threads {
+            let _ = sched_setaffinity(Some(*thread), affinity);
+        }
+        let _ = fs::write(&self.file, &self.previous);
+    }
+}
+
+/// Returns the kernel threads named `napi/IFACE-ID`.
+fn napi_threads(iface: &str) -> Vec<Pid> {
+    let prefix = format!("napi/{iface}-");
+    let thread = |entry: fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let name = fs::read_to_string(entry.path().join("comm")).ok()?;
+        let name = name.trim_end();
+        (name.starts_with(&prefix) || (name.len() == THREAD_NAME_BYTES && prefix.starts_with(name))).then_some(pid)
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(thread).collect()
+}
+
+/// A measurement in progress.
+pub struct Meter {
+    processes: Vec<Pid>,
+    napi_threads: Vec<Pid>,
+    /// CPU seconds of the processes and of the NAPI threads at the start.
+    before: [f64; 2],
+    idle_bytes: u64,
+}
+
+impl Meter {
+    /// Starts measuring once the receiver's startup work is over.
+    pub fn start<'a>(
+        processes: impl IntoIterator<Item = &'a Process>,
+        napi: Option<&Napi>,
+        stop: &Stop,
+    ) -> Result<Self> {
+        let processes: Vec<Pid> = processes.into_iter().map(Process::pid).collect();
+        let napi_threads = napi.iter().flat_map(|napi| &napi.threads).map(|(thread, _)| *thread).collect();
+        let mut meter = Self { processes, napi_threads, before: [0.0; 2], idle_bytes: 0 };
+        meter.before = meter.wait_until_idle(stop)?;
+        meter.idle_bytes = meter.memory("VmRSS:")?;
+        Ok(meter)
+    }
+
+    /// Waits until the receiver has drained its queues, and returns its usage since the start.
+    pub fn finish(&self, stop: &Stop) -> Result<Usage> {
+        let [process, kernel] = self.wait_until_idle(stop)?;
+        Ok(Usage {
+            process_seconds: process - self.before[0],
+            kernel_seconds: (!self.napi_threads.is_empty()).then_some(kernel - self.before[1]),
+            idle_bytes: self.idle_bytes,
+            peak_bytes: self.memory("VmHWM:")?,
+        })
+    }
+
+    /// Returns the CPU seconds of the processes and of the NAPI threads, once the processes are idle.
+    fn wait_until_idle(&self, stop: &Stop) -> Result<[f64; 2]> {
+        let total = |pids: &[Pid]| pids.iter().map(|pid| cpu_seconds(*pid)).sum::<Result<f64>>();
+        let deadline = Instant::now() + IDLE_TIMEOUT;
+        loop {
+            let before = total(&self.processes)?;
+            if !process::sleep(IDLE_INTERVAL, stop) {
+                return Err(Error::failed("interrupted"));
+            }
+            let now = total(&self.processes)?;
+            if now - before < IDLE_INTERVAL.as_secs_f64() / 10.0 {
+                return Ok([now, total(&self.napi_threads)?]);
+            }
+            if Instant::now() > deadline {
+                return Err(Error::failed(format!("the receiver is still busy after {IDLE_TIMEOUT:?} without load")));
+            }
+        }
+    }
+
+    /// Sums a field of `/proc/PID/status` over the processes, in bytes.
+    fn memory(&self, field: &str) -> Result<u64> {
+        let bytes = |pid: &Pid| {
+            let path = format!("/proc/{}/status", pid.as_raw_nonzero());
+            let status = fs::read_to_string(&path).map_err(|error| Error::of_io(&path, &error))?;
+            let value = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
+            let kib = value.and_then(|value| value.parse::<u64>().ok());
+            kib.map(|kib| kib << 10)
+                .ok_or_else(|| Error::failed(format!("{path} has no {field} line; the receiver has exited")))
+        };
+        self.processes.iter().map(bytes).sum()
+    }
+}
+
+/// Reads a process's CPU-time clock. It has nanosecond resolution, and includes threads that have exited.
+fn cpu_seconds(pid: Pid) -> Result<f64> {
+    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: `clock` is a valid place for the result.
+    let is_found = unsafe { libc::clock_getcpuclockid(pid.as_raw_nonzero().get(), &raw mut clock) } == 0;
+    // SAFETY: `time` is a valid place for the result.
+    if !is_found || unsafe { libc::clock_gettime(clock, &raw mut time) } != 0 {
+        return Err(Error::failed(format!("cannot read the CPU time of process {}", pid.as_raw_nonzero())));
+    }
+    Ok(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
+}

@@ -1,0 +1,125 @@
+//! The outcome of one measurement, and the metrics that are computed from it.
+
+use eventstream_harness::row::Better;
+use eventstream_support::{Error, Result};
+use serde_json::Value;
+
+use super::meter::Usage;
+
+const MIB: f64 = (1 << 20) as f64;
+
+/// Latency percentiles, in microseconds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Latency {
+    pub p50: f64,
+    pub p99: f64,
+}
+
+impl Latency {
+    /// Parses a JSON object of percentiles given in nanoseconds.
+    pub fn of_json(value: &Value) -> Option<Self> {
+        let micros = |key: &str| Some(value[key].as_f64()? / 1e3);
+        Some(Latency { p50: micros("p50")?, p99: micros("p99")? })
+    }
+}
+
+/// A receiver's counts.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Received {
+    pub datagrams: u64,
+    pub events: u64,
+    /// Time in loop iterations that found work. Only this project's receivers report it.
+    pub busy_seconds: Option<f64>,
+    pub latency: Option<Latency>,
+}
+
+/// The outcome of one measurement.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Round {
+    /// Duration of the load.
+    pub seconds: f64,
+    pub is_paced: bool,
+    /// Number of datagrams sent. Zero for a TCP load.
+    pub sent_datagrams: u64,
+    pub received: Received,
+    pub usage: Option<Usage>,
+}
+
+impl Round {
+    /// Fails if the counts are impossible or give nothing to measure.
+    pub fn checked(self) -> Result<Self> {
+        let (sent, Received { datagrams, events, .. }) = (self.sent_datagrams, self.received);
+        if events == 0 || self.seconds <= 0.0 {
+            return Err(Error::failed(format!("no event was received in {:.3} s", self.seconds)));
+        }
+        if datagrams > sent {
+            return Err(Error::failed(format!("{datagrams} datagrams were received, but only {sent} were sent")));
+        }
+        if self.usage.is_some_and(|usage| usage.kernel_seconds == Some(0.0)) {
+            return Err(Error::failed("the NAPI thread did not run, so the kernel's receive work was not measured"));
+        }
+        Ok(self)
+    }
+
+    fn ns_per_event(&self, seconds: f64) -> f64 {
+        1e9 * seconds / self.received.events as f64
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Metric {
+    pub name: &'static str,
+    pub unit: &'static str,
+    pub better: Better,
+    /// Computes the value, or returns `None` if the metric does not apply.
+    pub of: fn(&Round) -> Option<f64>,
+}
+
+const fn cost(name: &'static str, unit: &'static str, of: fn(&Round) -> Option<f64>) -> Metric {
+    Metric { name, unit, better: Better::Less, of }
+}
+
+pub const THROUGHPUT: Metric = Metric {
+    name: "throughput",
+    unit: "M events/s",
+    better: Better::More,
+    of: |round| (!round.is_paced).then(|| round.received.events as f64 / round.seconds / 1e6),
+};
+pub const DELIVERED: Metric = Metric {
+    name: "delivered",
+    unit: "%",
+    better: Better::More,
+    of: |round| Some(100.0 * round.received.datagrams as f64 / round.sent_datagrams as f64),
+};
+pub const CPU: Metric = cost("CPU", "ns/event", |round| Some(round.ns_per_event(round.usage?.seconds())));
+pub const KERNEL: Metric =
+    cost("kernel receive", "ns/event", |round| Some(round.ns_per_event(round.usage?.kernel_seconds?)));
+pub const PROCESS_CPU: Metric =
+    cost("process CPU", "% of a core", |round| Some(100.0 * round.usage?.process_seconds / round.seconds));
+pub const IDLE_MEMORY: Metric = cost("idle memory", "MiB", |round| Some(round.usage?.idle_bytes as f64 / MIB));
+pub const MEMORY: Metric = cost("memory", "MiB", |round| Some(round.usage?.peak_bytes as f64 / MIB));
+pub const BUSY: Metric = cost("busy time", "ns/event", |round| Some(round.ns_per_event(round.received.busy_seconds?)));
+pub const P50: Metric = cost("p50", "µs", |round| Some(round.received.latency?.p50));
+pub const P99: Metric = cost("p99", "µs", |round| Some(round.received.latency?.p99));
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpu_time_includes_the_process_and_the_kernel() {
+        let usage = Usage { process_seconds: 1.0, kernel_seconds: Some(0.5), idle_bytes: 1 << 20, peak_bytes: 3 << 20 };
+        let received = Received { datagrams: 1_000, events: 4_000_000, busy_seconds: Some(0.25), latency: None };
+        let round = Round { seconds: 2.0, is_paced: false, sent_datagrams: 4_000, received, usage: Some(usage) };
+        let metrics = [THROUGHPUT, DELIVERED, CPU, KERNEL, PROCESS_CPU, IDLE_MEMORY, MEMORY, BUSY];
+        let round = round.checked().unwrap();
+        assert_eq!(
+            metrics.map(|metric| (metric.of)(&round)),
+            [2.0, 25.0, 375.0, 125.0, 50.0, 1.0, 3.0, 62.5].map(Some)
+        );
+        assert_eq!((THROUGHPUT.of)(&Round { is_paced: true, ..round }), None);
+        assert!(Round { received: Received::default(), ..round }.checked().is_err());
+        assert!(Round { sent_datagrams: 999, ..round }.checked().is_err());
+        assert!(Round { usage: Some(Usage { kernel_seconds: Some(0.0), ..usage }), ..round }.checked().is_err());
+    }
+}

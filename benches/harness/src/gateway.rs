@@ -1,0 +1,47 @@
+//! Runs the cases of `cargo xtask bench gateway`. They are integration tests named `rates_of_*`, because the tests
+//! already have the targets' servers and clients.
+
+use std::time::Duration;
+
+use crate::row::{Better, Row};
+use crate::{Effort, Notes, Run, matches, only};
+
+/// Number of events per case in an ordinary test run.
+const TEST_EVENTS: u64 = 40_000;
+
+/// The names of all cases.
+pub const CASES: [&str; 6] =
+    ["publish_http", "publish_grpc", "bridge_postgres", "bridge_nats", "bridge_kafka", "bridge_http"];
+
+/// Runs one case, or a single round of it in an ordinary test run.
+///
+/// `round` gets the number of events to send, which is `events` in a benchmark. It returns the time that the gateway
+/// took, and the time of each of the `baselines`.
+pub fn measure<const N: usize>(
+    case: &str,
+    events: u64,
+    notes: Notes,
+    baselines: [&str; N],
+    mut round: impl FnMut(u64) -> (Duration, [Duration; N]),
+) {
+    assert!(CASES.contains(&case), "add {case} to CASES");
+    let (rounds, events) = match Effort::requested() {
+        Effort::Test => {
+            round(TEST_EVENTS);
+            return;
+        }
+        _ if !matches(&only(), case) => return,
+        Effort::Quick => (1, events),
+        Effort::Full => (3, events),
+    };
+    let mut run = Run::start("gateway");
+    let times: Vec<_> = (0..rounds).map(|_| round(events)).collect();
+    let rate = |took: Duration| events as f64 / took.as_secs_f64() / 1e3;
+    let ours: Vec<f64> = times.iter().map(|(ours, _)| rate(*ours)).collect();
+    let row = |(index, baseline)| {
+        let theirs: Vec<f64> = times.iter().map(|(_, theirs): &(_, [_; N])| rate(theirs[index])).collect();
+        Row::of_rounds((case, "throughput", "k events/s"), &ours, baseline, &theirs, Better::More)
+    };
+    run.add(case, notes, baselines.into_iter().enumerate().map(row).collect());
+    run.finish(&CASES).unwrap_or_else(|error| panic!("{error}"));
+}

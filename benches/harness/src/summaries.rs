@@ -1,0 +1,90 @@
+//! Selects and formats the figures that the README and other manual pages quote.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+
+use super::results::{Measurement, Results};
+use super::row::{Against, Row};
+use super::table::rounded;
+
+/// One line of a summary: its label, the case as `benchmark/case`, the metric, and the start of the baselines' names.
+/// The line quotes the best of those baselines.
+pub type Line = (&'static str, &'static str, &'static str, &'static str);
+
+pub const HEADLINES: &[Line] = &[
+    ("syslog to disk, 1,000/s: CPU", "e2e/syslog_disk_1k", "process CPU", "rsyslog"),
+    ("syslog to disk, 50,000/s: CPU", "e2e/syslog_disk_50k", "process CPU", "rsyslog"),
+    ("syslog to disk, 50,000/s: memory", "e2e/syslog_disk_50k", "memory", "rsyslog"),
+    ("syslog through AF_XDP, 100,000/s: CPU with the kernel's share", "e2e/syslog_100k", "CPU", "rsyslog"),
+    ("syslog flood through AF_XDP: CPU with the kernel's share", "e2e/syslog_flood", "CPU", "rsyslog"),
+    ("UDP flood, one event per datagram: CPU with the kernel's share", "e2e/xdp_1ev", "CPU", "socket loop"),
+    ("TCP, one connection", "e2e/tcp_1conn", "throughput", "NATS"),
+    ("TCP, ten subscribers", "e2e/fan_10", "throughput", "NATS"),
+    ("event log, 64-byte events, synced every 5 ms", "e2e/log_64b", "throughput", "disk loop"),
+    ("Rust client, default window, synced before the ack", "clients/rust_publish_logged", "throughput", "async-nats"),
+    ("median latency to the handler with `busy_spin`, 100,000/s", "e2e/latency_100k", "p50", "recv loop"),
+];
+
+pub const CLUSTER: &[Line] = &[
+    ("1,024 events in flight: throughput", "e2e/cluster_1024", "throughput", ""),
+    ("1,024 events in flight: CPU of all nodes", "e2e/cluster_1024", "CPU", ""),
+    ("one event in flight: median time to the ack", "e2e/cluster_single", "p50", ""),
+];
+
+pub const HTTP: &[Line] =
+    &[("HTTP", "gateway/publish_http", "throughput", ""), ("gRPC", "gateway/publish_grpc", "throughput", "")];
+
+pub const BRIDGES: &[Line] = &[
+    ("PostgreSQL", "gateway/bridge_postgres", "throughput", ""),
+    ("NATS JetStream", "gateway/bridge_nats", "throughput", ""),
+    ("Kafka (librdkafka's mock cluster)", "gateway/bridge_kafka", "throughput", ""),
+    ("HTTP (a server that counts lines)", "gateway/bridge_http", "throughput", ""),
+];
+
+/// Formats a table of `lines`, followed by the dates, machines and versions of their measurements.
+pub fn render(lines: &[Line], results: &Results) -> String {
+    let mut text = String::from("| measurement | EventStreamCore | baseline |\n|---|---|---|\n");
+    let (mut runs, mut versions) = (BTreeSet::new(), BTreeSet::new());
+    for (label, case, metric, baselines) in lines {
+        let found = results.find(case).and_then(|case| Some((case, best(case, metric, baselines)?)));
+        let Some((Measurement { setting, notes, .. }, (row, against))) = found else {
+            let _ = writeln!(text, "| {label} | not measured | |");
+            continue;
+        };
+        let (ours, theirs, unit) = (rounded(row.ours.median), rounded(against.theirs.median), &row.unit);
+        let _ = writeln!(text, "| {label} | {ours} {unit} | {theirs} {unit} ({}) |", row.baseline);
+        runs.insert(format!("{} ({})", setting.date, setting.machine));
+        versions.extend(notes.versions.iter().cloned());
+    }
+    for (start, items) in [("\nMeasured on", runs), ("Versions:", versions)] {
+        if !items.is_empty() {
+            let _ = writeln!(text, "{start} {}.", Vec::from_iter(items).join(", "));
+        }
+    }
+    text
+}
+
+/// Returns the row with the best result among the baselines whose names start with `prefix`.
+fn best<'a>(measurement: &'a Measurement, metric: &str, prefix: &str) -> Option<(&'a Row, Against)> {
+    let rows = measurement.rows.iter().filter(|row| row.metric == metric && row.baseline.starts_with(prefix));
+    rows.filter_map(|row| Some((row, row.against?))).min_by(|(_, a), (_, b)| a.ratio.median.total_cmp(&b.ratio.median))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::results::tests::measurement;
+
+    #[test]
+    fn a_summary_quotes_the_best_configuration_of_the_baseline() {
+        let baselines: [(&str, &[f64]); 4] =
+            [("peer", &[9.0]), ("peer, tuned", &[3.0]), ("peer, missing", &[]), ("other", &[1.0])];
+        let results = Results(vec![("e2e", vec![measurement("a", "Monday", 4.0, &baselines)])]);
+        assert_eq!(
+            render(&[("A", "e2e/a", "CPU", "peer"), ("B", "e2e/b", "CPU", "peer")], &results),
+            "| measurement | EventStreamCore | baseline |\n|---|---|---|\n\
+             | A | 4.00 ns | 3.00 ns (peer, tuned) |\n| B | not measured | |\n\n\
+             Measured on Monday (Z80).\nVersions: peer 1.0.\n"
+        );
+    }
+}
