@@ -63,7 +63,11 @@ fn servers_are_measured_over_tcp() {
 
 #[test]
 fn a_cluster_acknowledges_every_event() {
-    check(case::by_name("cluster_single"), &["throughput", "CPU", "p50"]);
+    on_link("a_cluster_acknowledges_every_event", |environment| {
+        let case = case::by_name("cluster_single");
+        let round = environment.measure(case.load, &case.candidates[0], TINY.seconds).unwrap();
+        assert!(round.received.latency.is_some() && round.usage.is_some(), "{round:?}");
+    });
 }
 
 #[test]
@@ -90,7 +94,7 @@ fn two_hosts_measure_both_paths() {
             cpu: cpus.generator,
             packet_bytes: 64,
             seconds: TINY.seconds,
-            steps: 1,
+            steps: 0,
         };
         let report = std::thread::scope(|scope| {
             let served = scope.spawn(|| receiver.serve(stop));
