@@ -52,8 +52,22 @@ xdp:
   # true | false
   zero_copy: true
 
+  # Whether the data threads run the NIC's driver themselves, with its interrupts masked (preferred busy polling). The
+  # engine sets the interface's napi_defer_hard_irqs and gro_flush_timeout if they are 0, and restores them on exit.
+  # true | false
+  busy_poll: false
+
+  # Maximum number of packets that the driver handles per busy poll.
+  # 1..=1024 (packets)
+  busy_poll_budget: 64
+
+  # Whether to receive a packet in several UMEM frames if the interface's MTU exceeds one frame. With `false`, such
+  # packets go to the kernel socket, and most drivers refuse native XDP at an MTU of 9000.
+  # true | false
+  multi_buffer: true
+
   # Size of one UMEM frame. The kernel reserves 256 bytes, so 2048 holds packets of up to 1792 bytes, which is enough
-  # for an MTU of 1500. Larger packets go to the kernel socket.
+  # for an MTU of 1500. For larger packets, see multi_buffer.
   # a power of two in 2048..=4096 (bytes)
   frame_bytes: 2048
 

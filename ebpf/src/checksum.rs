@@ -3,15 +3,19 @@
 //! The sum uses native-endian words. Whether the folded sum is all ones does not depend on byte order (RFC 1071), so
 //! the program does not need to swap bytes.
 
+use crate::maps::JUMBO_PACKET_BYTES_MAX;
 use crate::packet::Packet;
 
-/// Maximum size of a UDP header and payload that can be verified. A 4096-byte UMEM frame cannot hold more, and the
-/// bound lets the verifier prove that the loop terminates.
+/// Maximum size of a UDP header and payload that can be verified in place. A 4096-byte UMEM frame cannot hold more,
+/// and the bound lets the verifier prove that the loop terminates.
 pub const VERIFIED_BYTES_MAX: usize = 4_096;
+
+/// Number of bytes of a multi-buffer packet that are copied at once, to the XDP program's stack of 512 bytes.
+const CHUNK_BYTES: usize = 128;
 
 const UDP_PROTOCOL: u16 = 17;
 
-/// Sums eight bytes as two 32-bit words. A 64-bit total cannot overflow within [`VERIFIED_BYTES_MAX`].
+/// Sums eight bytes as two 32-bit words. A 64-bit total cannot overflow within a packet.
 #[inline(always)]
 fn words(bytes: [u8; 8]) -> u64 {
     let both = u64::from_ne_bytes(bytes);
@@ -57,6 +61,30 @@ pub fn folds_to_ones<P: Packet + ?Sized>(packet: &P, position: usize, byte_count
             return false;
         };
         sum += words(bytes);
+    }
+    fold(sum) == 0xffff
+}
+
+/// Like [`folds_to_ones`], for a datagram of up to [`JUMBO_PACKET_BYTES_MAX`] in a multi-buffer packet.
+#[inline(always)]
+pub fn chunks_fold_to_ones<P: Packet + ?Sized>(packet: &P, position: usize, byte_count: usize, seed: u64) -> bool {
+    let sum_of = |chunk: &[u8; CHUNK_BYTES]| chunk.as_chunks().0.iter().fold(0, |sum, bytes| sum + words(*bytes));
+    let mut chunk = [0; CHUNK_BYTES];
+    // The last chunk comes first, while the buffer still pads it with zeros. It is never empty, which the verifier requires.
+    let last_bytes = byte_count.wrapping_sub(1) % CHUNK_BYTES + 1;
+    let whole_bytes = byte_count.wrapping_sub(last_bytes);
+    if !packet.copy_to(position + whole_bytes, &mut chunk[..last_bytes]) {
+        return false;
+    }
+    let mut sum = seed + sum_of(&chunk);
+    for round in 0..JUMBO_PACKET_BYTES_MAX as usize / CHUNK_BYTES {
+        if round * CHUNK_BYTES >= whole_bytes {
+            break;
+        }
+        if !packet.copy_to(position + round * CHUNK_BYTES, &mut chunk) {
+            return false;
+        }
+        sum += sum_of(&chunk);
     }
     fold(sum) == 0xffff
 }

@@ -2,8 +2,8 @@
 //!
 //! Runs in the XDP program, once per packet, and in userspace tests. Unless a packet is clearly for the engine, it
 //! passes to the kernel unchanged. Unrelated traffic is classified (other port, not UDP) before its lengths are
-//! checked. A packet is steered only if the engine can parse it in place: it must be one complete UDP datagram, with
-//! consistent lengths, that fits in one UMEM frame.
+//! checked. A packet is steered only if the engine can parse it: it must be one complete UDP datagram, with
+//! consistent lengths, that is not too long for the AF_XDP socket.
 //!
 //! The IPv4 header checksum is not verified. A bad one indicates a faulty sender or link, which the Ethernet checksum
 //! detects.
@@ -100,6 +100,7 @@ pub struct Datagram {
 
 impl Datagram {
     /// Locates the datagram in a steered packet, using the same parser as [`decide`].
+    #[inline(always)]
     pub fn locate<P: Packet + ?Sized>(packet: &P) -> Result<Self, Verdict> {
         let headers = Headers::read(packet)?;
         headers.check_lengths(packet)?;
@@ -329,7 +330,8 @@ impl Headers {
     /// Verifies the UDP checksum. A zero checksum means that none was computed, which IPv4 allows and IPv6 does not.
     #[inline(always)]
     fn has_valid_checksum<P: Packet + ?Sized>(&self, packet: &P) -> Result<bool, Verdict> {
-        if usize::from(self.udp_bytes) > VERIFIED_BYTES_MAX {
+        let udp_bytes = usize::from(self.udp_bytes);
+        if !P::IS_MULTI_BUFFER && udp_bytes > VERIFIED_BYTES_MAX {
             return Err(Verdict::TooLarge);
         }
         if packet.u16_be(self.udp_at + 6).ok_or(Verdict::Truncated)? == 0 {
@@ -337,7 +339,10 @@ impl Headers {
         }
         let seed =
             checksum::pseudo_header(packet, self.addresses_at, self.is_v6, self.udp_bytes).ok_or(Verdict::Truncated)?;
-        Ok(checksum::folds_to_ones(packet, self.udp_at, usize::from(self.udp_bytes), seed))
+        if P::IS_MULTI_BUFFER && (udp_bytes > VERIFIED_BYTES_MAX || packet.first_buffer_bytes() < packet.byte_count()) {
+            return Ok(checksum::chunks_fold_to_ones(packet, self.udp_at, udp_bytes, seed));
+        }
+        Ok(checksum::folds_to_ones(packet, self.udp_at, udp_bytes, seed))
     }
 }
 

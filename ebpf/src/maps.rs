@@ -26,6 +26,11 @@ use core::mem::{offset_of, size_of};
 
 /// Name of the program in the steering object.
 pub const STEER_PROGRAM: &str = "steer";
+/// Name of its variant for multi-buffer packets, which needs Linux 5.18.
+pub const STEER_FRAGS_PROGRAM: &str = "steer_frags";
+
+/// Maximum size of a multi-buffer packet that is steered: 16 KiB, less the same headroom as in a UMEM frame.
+pub const JUMBO_PACKET_BYTES_MAX: u32 = 16_384 - 256;
 
 pub const CONFIG: &str = "CONFIG";
 pub const PORTS: &str = "PORTS";
@@ -112,8 +117,8 @@ pub struct SteerConfig {
     pub mode: u32,
     /// The checksum policy: [`CHECKSUM_UNVERIFIED`], [`CHECKSUM_DROP`] or [`CHECKSUM_PASS`].
     pub verify_checksum: u32,
-    /// Maximum packet size that fits in a UMEM frame after the headroom, in bytes. A longer packet would be dropped
-    /// after the redirect (`rx_dropped`), so it passes to the kernel socket instead.
+    /// Maximum packet size that the sockets can receive, in bytes: one UMEM frame after the headroom, or at most
+    /// [`JUMBO_PACKET_BYTES_MAX`] with multi-buffer sockets. A longer packet passes to the kernel socket.
     pub frame_room: u32,
     /// Version of the network lists. If nonzero, a sender must be allowed by [`NETWORKS`]. Each update changes the
     /// version, which invalidates the program's cached results.

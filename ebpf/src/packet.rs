@@ -6,11 +6,26 @@
 
 /// A packet, starting at the Ethernet header.
 pub trait Packet {
+    /// Whether the packet may continue in further buffers, which only [`copy_to`](Self::copy_to) can read.
+    const IS_MULTI_BUFFER: bool = false;
+
     /// Returns the frame length in bytes, including any padding after the IP packet.
     fn byte_count(&self) -> usize;
 
     /// The `N` bytes at `position`, or `None` if the packet ends before them.
     fn bytes<const N: usize>(&self, position: usize) -> Option<[u8; N]>;
+
+    /// Returns the number of bytes that [`bytes`](Self::bytes) can read.
+    #[inline(always)]
+    fn first_buffer_bytes(&self) -> usize {
+        self.byte_count()
+    }
+
+    /// Fills `target` with the bytes at `position` of a multi-buffer packet. Returns `false` if the packet ends first.
+    #[inline(always)]
+    fn copy_to(&self, _position: usize, _target: &mut [u8]) -> bool {
+        false
+    }
 
     #[inline(always)]
     fn u16_be(&self, position: usize) -> Option<u16> {

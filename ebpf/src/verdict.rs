@@ -27,7 +27,7 @@ pub enum Verdict {
     OtherAddress = 11,
     /// The IP and UDP lengths disagree, are smaller than a header, or exceed the packet size.
     LengthMismatch = 12,
-    /// The packet does not fit in a UMEM frame, or is too long for checksum verification.
+    /// The packet is too long for the AF_XDP socket, or for checksum verification.
     TooLarge = 13,
     /// The packet is for the engine, but its queue has no AF_XDP socket.
     NoSocket = 14,

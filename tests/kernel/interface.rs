@@ -13,7 +13,7 @@ use eventstream_tests::engine_process::{Engine, Setup, count};
 use crate::link::{ENGINE, SENDER, ip, with_host};
 
 /// Runs a command with a sysfs that shows this thread's network namespace.
-const WITH_SYSFS: [&str; 6] = ["unshare", "--mount", "sh", "-c", "mount -t sysfs sysfs /sys && exec \"$@\"", "sh"];
+pub const WITH_SYSFS: [&str; 6] = ["unshare", "--mount", "sh", "-c", "mount -t sysfs sysfs /sys && exec \"$@\"", "sh"];
 
 fn assert_logged(engine: &Engine, text: &str) {
     assert!(engine.wait_for_log(text, WAIT_TIMEOUT).is_some(), "no `{text}` in {:#?}", engine.log());

@@ -4,6 +4,7 @@
 
 use core::arch::asm;
 
+use aya_ebpf::helpers::generated::{bpf_xdp_get_buff_len, bpf_xdp_load_bytes};
 use aya_ebpf::programs::XdpContext;
 use eventstream_steer::Packet;
 
@@ -78,6 +79,48 @@ impl Packet for XdpPacket {
         let pointer = self.pointer::<[u8; N]>(position)?;
         // SAFETY: `pointer` checked the range against the end of the packet, and the verifier enforces that check.
         Some(unsafe { *pointer })
+    }
+}
+
+/// A packet that may continue after its first buffer. The helpers that read the rest need Linux 5.18.
+pub struct MultiBufferPacket<'a> {
+    context: &'a XdpContext,
+    first: XdpPacket,
+    byte_count: usize,
+}
+
+impl<'a> MultiBufferPacket<'a> {
+    #[inline(always)]
+    pub fn new(context: &'a XdpContext) -> Self {
+        // SAFETY: the context comes from the kernel.
+        let byte_count = unsafe { bpf_xdp_get_buff_len(context.ctx) } as usize;
+        Self { context, first: XdpPacket::new(context), byte_count }
+    }
+}
+
+impl Packet for MultiBufferPacket<'_> {
+    const IS_MULTI_BUFFER: bool = true;
+
+    #[inline(always)]
+    fn byte_count(&self) -> usize {
+        self.byte_count
+    }
+
+    #[inline(always)]
+    fn bytes<const N: usize>(&self, position: usize) -> Option<[u8; N]> {
+        self.first.bytes(position)
+    }
+
+    #[inline(always)]
+    fn first_buffer_bytes(&self) -> usize {
+        self.first.byte_count()
+    }
+
+    #[inline(always)]
+    fn copy_to(&self, position: usize, target: &mut [u8]) -> bool {
+        let (to, length) = (target.as_mut_ptr().cast(), target.len() as u32);
+        // SAFETY: the helper writes at most `length` bytes to `target`, and checks the range against the packet.
+        unsafe { bpf_xdp_load_bytes(self.context.ctx, position as u32, to, length) == 0 }
     }
 }
 

@@ -185,3 +185,40 @@ fn a_steered_payload_can_be_located() {
         assert!(name.starts_with("from ") || packet[datagram.source_at..].starts_with(source), "{name}");
     }
 }
+
+/// A multi-buffer packet with only 128 bytes in its first buffer.
+struct MultiBuffer(Vec<u8>);
+
+impl Packet for MultiBuffer {
+    const IS_MULTI_BUFFER: bool = true;
+
+    fn byte_count(&self) -> usize {
+        self.0.len()
+    }
+
+    fn bytes<const N: usize>(&self, position: usize) -> Option<[u8; N]> {
+        self.0[..self.first_buffer_bytes()].bytes(position)
+    }
+
+    fn first_buffer_bytes(&self) -> usize {
+        self.0.len().min(128)
+    }
+
+    fn copy_to(&self, position: usize, target: &mut [u8]) -> bool {
+        self.0.get(position..position + target.len()).map(|bytes| target.copy_from_slice(bytes)).is_some()
+    }
+}
+
+#[test]
+fn checksums_cover_every_buffer_of_a_jumbo_packet() {
+    let mut policy = policy(false, CHECKSUM_DROP);
+    policy.0.frame_room = eventstream_steer::maps::JUMBO_PACKET_BYTES_MAX;
+    let longest = policy.0.frame_room as usize - 42;
+    for payload_bytes in (1..400).chain([8_973, longest]) {
+        let mut packet = MultiBuffer(UdpPacket::new(OWN_V4, payload_bytes).build());
+        assert_eq!(decide(&packet, &policy), Verdict::Steered, "{payload_bytes}");
+        packet.0[41 + payload_bytes] ^= 1;
+        assert_eq!(decide(&packet, &policy), Verdict::Filtered, "{payload_bytes}");
+    }
+    assert_eq!(decide(&MultiBuffer(UdpPacket::new(OWN_V4, longest + 1).build()), &policy), Verdict::TooLarge);
+}

@@ -52,7 +52,7 @@ pub struct Interface {
     pub attached: Vec<Attached>,
     /// The device's bus address, if the driver reports one.
     bus: String,
-    is_loopback: bool,
+    pub(super) is_loopback: bool,
 }
 
 impl Interface {
@@ -137,6 +137,11 @@ impl Interface {
     /// behind a synthetic NIC. An AF_XDP socket only receives from the queue that it is bound to.
     pub fn receives_through_others(&self) -> bool {
         matches!(self.driver.as_str(), "bonding" | "hv_netvsc")
+    }
+
+    /// Returns whether the interface is a software device, such as veth or a bond.
+    pub fn is_virtual(&self) -> bool {
+        matches!(self.bus.as_str(), "" | "N/A" | "tun" | "tap")
     }
 
     /// Returns whether most packets may arrive with a partial UDP checksum. Local senders leave the checksum for a real

@@ -19,11 +19,13 @@
 
 mod addresses;
 mod attach;
+mod busy_poll;
 mod device;
 mod error;
 mod ethtool;
 mod host_maps;
 mod interface;
+mod jumbo;
 mod link_status;
 mod links;
 mod load;
@@ -42,6 +44,7 @@ mod renewal;
 mod ring;
 mod rings;
 mod senders;
+mod setting;
 mod stamps;
 mod tcp_info;
 mod udp_port;
@@ -49,11 +52,13 @@ mod udp_socket;
 mod xsk;
 
 pub use addresses::{NetEvent, NetWatch};
+pub use busy_poll::missing_busy_polling;
 pub use device::{Device, Interrupt};
 pub use error::{NicError, describe, errno_name};
 pub use ethtool::{Queues, Settings};
 pub use host_maps::AddressChange;
 pub use interface::{Attached, Hook, Interface};
+pub use jumbo::{JumboLimit, PACKET_HEADROOM_BYTES};
 pub use link_status::LinkStatus;
 pub use memberships::Memberships;
 pub use multicast::{HostGroups, JoinOn, Membership, SocketHandle};

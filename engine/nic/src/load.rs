@@ -1,4 +1,4 @@
-//! Loads the steering program, with receive timestamps if the kernel supports them.
+//! Loads the steering program, with receive timestamps and multi-buffer packets if the kernel supports them.
 //!
 //!
 //! - **Thread**: control, at startup. **Out**: the loaded object, or a one-line reason why the kernel rejected it.
@@ -25,15 +25,15 @@ pub(super) struct Loaded {
     pub without_stamps: Option<String>,
 }
 
-/// Loads the object in `file`, or the built-in one, and configures its per-source rate limit. The error is a one-line
-/// message for the operator.
-pub(super) fn load(file: Option<&Path>, rate: SourceRate) -> Result<Loaded, String> {
+/// Loads the program `name` from the object in `file`, or from the built-in one, and configures its per-source rate
+/// limit. The error is a one-line message for the operator.
+pub(super) fn load(file: Option<&Path>, name: &str, rate: SourceRate) -> Result<Loaded, String> {
     raise_memory_limit();
-    let refusal = match load_with(file, rate, true) {
+    let refusal = match load_with(file, name, rate, true) {
         Ok(ebpf) => return Ok(Loaded { ebpf, without_stamps: None }),
         Err(refusal) => refusal,
     };
-    Ok(Loaded { ebpf: load_with(file, rate, false)?, without_stamps: Some(refusal) })
+    Ok(Loaded { ebpf: load_with(file, name, rate, false)?, without_stamps: Some(refusal) })
 }
 
 /// Raises `RLIMIT_MEMLOCK`. Kernels before 5.11 charge maps to this limit, and fail with EPERM if it is exceeded.
@@ -46,7 +46,7 @@ fn raise_memory_limit() {
     }
 }
 
-fn load_with(file: Option<&Path>, rate: SourceRate, stamps: bool) -> Result<Ebpf, String> {
+fn load_with(file: Option<&Path>, name: &str, rate: SourceRate, stamps: bool) -> Result<Ebpf, String> {
     let stamps = u32::from(stamps);
     let mut loader = EbpfLoader::new();
     // Object files from earlier versions lack this global.
@@ -62,14 +62,13 @@ fn load_with(file: Option<&Path>, rate: SourceRate, stamps: bool) -> Result<Ebpf
         None => loader.load(eventstream_steer::STEER_OBJECT),
     };
     let mut ebpf = loaded.map_err(|error| format!("steering program: {}", describe(&error)))?;
-    steer(&mut ebpf)?.load().map_err(|error| format!("steering program: {}", refusal(&error)))?;
+    steer(&mut ebpf, name)?.load().map_err(|error| format!("steering program: {}", refusal(&error)))?;
     Ok(ebpf)
 }
 
 /// Returns the steering program from a loaded object.
-pub(super) fn steer(ebpf: &mut Ebpf) -> Result<&mut Xdp, String> {
-    let program = ebpf.program_mut(maps::STEER_PROGRAM);
-    let program = program.ok_or_else(|| format!("steering object has no program {}", maps::STEER_PROGRAM))?;
+pub(super) fn steer<'a>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut Xdp, String> {
+    let program = ebpf.program_mut(name).ok_or_else(|| format!("steering object has no program {name}"))?;
     program.try_into().map_err(|error| format!("steering program: {}", describe(&error)))
 }
 

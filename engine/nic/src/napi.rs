@@ -6,13 +6,9 @@
 //! - **Invariant**: dropping [`NapiThreads`] restores the interface's original setting, and must happen before the
 //!   program is detached. If the engine is killed, a helper shell restores the setting.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::os::unix::fs::FileExt as _;
-use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
@@ -20,6 +16,7 @@ use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::Interface;
+use super::setting::Setting;
 
 const LOG_TARGET: &str = "eventstream::nic::napi";
 
@@ -36,11 +33,7 @@ pub struct NapiThread {
 /// The NAPI threads of an interface.
 #[derive(Debug)]
 pub struct NapiThreads {
-    /// The interface's `threaded` file in sysfs. It is kept open, because its path changes when the interface is renamed.
-    switch: File,
-    before: String,
-    /// A helper shell that restores the setting if this process is killed.
-    guard: Option<Child>,
+    threaded: Setting,
     pub pinned: Vec<NapiThread>,
     /// The PID of each thread in `pinned`.
     pids: Vec<Pid>,
@@ -60,28 +53,8 @@ impl NapiThreads {
         cpus: &[u32],
         program: Option<BorrowedFd<'_>>,
     ) -> Result<Self, String> {
-        let directory = PathBuf::from("/sys/class/net").join(&interface.name);
-        let index = fs::read_to_string(directory.join("ifindex")).unwrap_or_default();
-        if index.trim().parse() != Ok(interface.index) {
-            return Err(format!("sysfs belongs to a different network namespace than {}", interface.name));
-        }
-        let path = directory.join("threaded");
-        let failed = |error| format!("{}: {error}", path.display());
-        let switch = File::options().read(true).write(true).open(&path).map_err(failed)?;
-        let before = read_switch(&switch).map_err(failed)?;
-        let guard = guard(&switch, &before, program)
-            .inspect_err(|error| {
-                let interface = &interface.name;
-                tracing::warn!(
-                    target: LOG_TARGET, %interface, %error,
-                    "cannot start sh: if the engine is killed, the interface keeps its NAPI threads"
-                );
-            })
-            .ok();
-        // From here on, an error restores the setting on drop.
-        let mut threads =
-            Self { switch, before, guard, pinned: Vec::new(), pids: Vec::new(), next_check: Instant::now() };
-        threads.switch.write_all_at(b"1", 0).map_err(failed)?;
+        let threaded = Setting::change(interface, "threaded", "1", program)?;
+        let mut threads = Self { threaded, pinned: Vec::new(), pids: Vec::new(), next_check: Instant::now() };
         threads.pin_all(&interface.name, cpus)?;
         Ok(threads)
     }
@@ -102,11 +75,7 @@ impl NapiThreads {
 
     /// Restores the interface's original setting. Some drivers, such as veth, refuse that while the interface is down or has no XDP program.
     pub fn restore(&self) -> io::Result<()> {
-        match read_switch(&self.switch) {
-            Ok(now) if now != self.before => self.switch.write_all_at(self.before.as_bytes(), 0),
-            // Reading fails once the interface has been deleted.
-            _ => Ok(()),
-        }
+        self.threaded.restore()
     }
 
     fn pin_all(&mut self, interface: &str, cpus: &[u32]) -> Result<(), String> {
@@ -124,38 +93,6 @@ impl NapiThreads {
         (self.pinned, self.pids) = (pinned, pids);
         Ok(())
     }
-}
-
-impl Drop for NapiThreads {
-    fn drop(&mut self) {
-        if let Err(error) = self.restore() {
-            tracing::warn!(
-                target: LOG_TARGET, %error,
-                "cannot restore the interface's NAPI setting; when it is up, write {} to /sys/class/net/NAME/threaded", self.before
-            );
-        }
-        if let Some(mut guard) = self.guard.take() {
-            // This fails only if the shell has already exited.
-            let _ = guard.kill();
-            let _ = guard.wait();
-        }
-    }
-}
-
-fn read_switch(switch: &File) -> io::Result<String> {
-    let mut text = [0; 16];
-    let length = switch.read_at(&mut text, 0)?;
-    Ok(String::from_utf8_lossy(&text[..length]).trim().to_owned())
-}
-
-/// Starts a shell that restores the setting when its stdin closes, which happens however this process exits. Until
-/// then, the shell holds `program` open to keep it attached.
-fn guard(switch: &File, before: &str, program: Option<BorrowedFd<'_>>) -> io::Result<Child> {
-    const SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; echo "$1" >&2"#;
-    let mut command = Command::new("sh");
-    command.args(["-c", SCRIPT, "eventstream-napi-guard", before]).stderr(switch.try_clone()?).process_group(0);
-    let kept_open = program.map(|program| program.try_clone_to_owned()).transpose()?;
-    command.stdin(Stdio::piped()).stdout(kept_open.map_or_else(Stdio::null, Stdio::from)).spawn()
 }
 
 /// Returns the number, name and PID of each of the interface's NAPI threads. They are sorted by number, which matches

@@ -15,7 +15,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
+use rustix::net::netlink::{GENERIC, SOCK_DIAG, SocketAddrNetlink};
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType};
 
@@ -148,6 +148,12 @@ impl Request {
         self
     }
 
+    /// Appends a `struct genlmsghdr` for version 1 of a generic netlink command.
+    pub fn command(mut self, command: u8) -> Self {
+        self.0.extend_from_slice(&[command, 1, 0, 0]);
+        self
+    }
+
     pub fn attribute(mut self, kind: u16, content: &[u8]) -> Self {
         let length = (ATTRIBUTE_HEADER_BYTES + content.len()) as u16; // contents are short names and integers
         self.0.extend_from_slice(&length.to_ne_bytes());
@@ -195,6 +201,14 @@ pub(super) fn query(request: Request, each: impl FnMut(Message<'_>)) -> io::Resu
 /// Like [`query`], but for socket diagnostics (`NETLINK_SOCK_DIAG`).
 pub(super) fn query_sockets(request: Request, each: impl FnMut(Message<'_>)) -> io::Result<()> {
     exchange(Some(SOCK_DIAG), request, each).map_err(|refusal| refusal.error)
+}
+
+/// Sends a generic netlink request, and calls `each` with the type and content of every attribute in the response.
+pub(super) fn query_generic(request: Request, mut each: impl FnMut(u16, &[u8])) -> io::Result<()> {
+    let read = |message: Message<'_>| {
+        attributes(message.body.get(4..).unwrap_or_default()).for_each(|(kind, content)| each(kind, content));
+    };
+    exchange(Some(GENERIC), request, read).map_err(|refusal| refusal.error)
 }
 
 /// Sends a request that modifies state. An error includes the kernel's explanation.

@@ -118,6 +118,11 @@ pub struct XdpOptions {
     pub zero_copy: bool,
     /// Size of a UMEM frame in bytes. The kernel allows only 2048 or 4096.
     pub frame_bytes: u32,
+    /// Whether packets may span several frames if the interface's MTU requires it. The caller must then
+    /// [reassemble](super::XskQueue::keep_fragments) them.
+    pub multi_buffer: bool,
+    /// Maximum number of packets per busy poll, or `None` to use interrupts.
+    pub busy_poll_budget: Option<u16>,
     /// Number of frames in each queue's UMEM. Must be a power of two.
     pub frames: u32,
     /// Number of entries in the rx ring. Must be a power of two.
@@ -156,6 +161,8 @@ impl XdpOptions {
             attach: Attach::Auto,
             zero_copy: true,
             frame_bytes: 2048,
+            multi_buffer: false,
+            busy_poll_budget: None,
             frames: 4096,
             rx_ring: 2048,
             fill_ring: 2048,

@@ -25,6 +25,7 @@ use super::attach::{Attachment, detach_over_netlink};
 use super::error::describe;
 use super::host_maps::{AddressChange, Bitmap, HostMaps};
 use super::interface::{Attached, Hook, Interface};
+use super::jumbo::PACKET_HEADROOM_BYTES;
 use super::load::{Loaded, load, steer};
 use super::options::PortSenders;
 use super::options::{ChecksumPolicy, SteeredChannel, XdpOptions};
@@ -33,9 +34,6 @@ use super::privileges;
 use super::senders::{RefusedSources, SenderMap, SourceRefusal};
 
 const LOG_TARGET: &str = "eventstream::nic::program";
-
-/// Headroom that the kernel reserves in each frame, in bytes (linux/bpf.h).
-const XDP_PACKET_HEADROOM: u32 = 256;
 
 /// The action that the program takes for the engine's packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +88,7 @@ pub struct SteerProgram {
     // Drop order matters: first the attachment, then the program, then the maps.
     attachment: Option<Attachment>,
     ebpf: Ebpf,
+    name: &'static str,
     without_stamps: Option<String>,
     settings: SteerConfig,
     host: HostMaps,
@@ -113,7 +112,16 @@ pub struct SteerProgram {
 impl SteerProgram {
     /// Loads the program and fills the maps that do not depend on sockets. The error message is meant for the operator.
     pub fn load(options: &XdpOptions, verify_checksum: bool) -> Result<Self, String> {
-        let Loaded { mut ebpf, without_stamps } = load(options.object.as_deref(), options.source_rate)
+        Self::load_variant(options, maps::STEER_PROGRAM, verify_checksum)
+    }
+
+    /// Like [`load`](Self::load), for the variant of the program with this name.
+    pub(super) fn load_variant(
+        options: &XdpOptions,
+        name: &'static str,
+        verify_checksum: bool,
+    ) -> Result<Self, String> {
+        let Loaded { mut ebpf, without_stamps } = load(options.object.as_deref(), name, options.source_rate)
             .map_err(|refusal| privileges::explain(refusal, privileges::PROGRAM))?;
         let mut take = |name: &'static str| ebpf.take_map(name).ok_or(format!("steering object has no map {name}"));
         let text = |error: aya::maps::MapError| format!("steering map: {}", describe(&error));
@@ -132,7 +140,7 @@ impl SteerProgram {
                 ChecksumPolicy::Always => CHECKSUM_DROP,
                 _ => CHECKSUM_PASS,
             },
-            frame_room: options.frame_bytes.saturating_sub(XDP_PACKET_HEADROOM),
+            frame_room: options.frame_bytes.saturating_sub(PACKET_HEADROOM_BYTES),
             check_networks: 0,
         };
         if options.udp_address.is_loopback() {
@@ -146,6 +154,7 @@ impl SteerProgram {
         let mut program = Self {
             attachment: None,
             ebpf,
+            name,
             without_stamps,
             settings,
             host,
@@ -167,6 +176,12 @@ impl SteerProgram {
         program.set_channels(&options.channels)?;
         program.set_switch(Switch::Steer)?;
         Ok(program)
+    }
+
+    /// Steers packets of up to `packet_bytes`, for multi-buffer sockets.
+    pub(super) fn set_packet_limit(&mut self, packet_bytes: u32) -> Result<(), String> {
+        self.settings.frame_room = packet_bytes;
+        self.write_settings()
     }
 
     /// Replaces the ports whose datagrams are steered.
@@ -241,7 +256,9 @@ impl SteerProgram {
 
     /// Attaches the program to an interface. The error message is meant for the operator.
     pub(super) fn attach(&mut self, interface_index: u32, hook: Hook) -> Result<(), String> {
-        let program = steer(&mut self.ebpf)?.fd().map_err(|error| format!("steering program: {}", describe(&error)))?;
+        let program = steer(&mut self.ebpf, self.name)?
+            .fd()
+            .map_err(|error| format!("steering program: {}", describe(&error)))?;
         let attachment = Attachment::new(program.as_fd(), interface_index, hook)
             .map_err(|refusal| format!("attach {}: {refusal}", hook_name(hook)))
             .map_err(|refusal| privileges::explain(refusal, privileges::PROGRAM))?;
@@ -360,7 +377,7 @@ impl SteerProgram {
 
     /// Returns the kernel's ID for the program.
     pub fn id(&mut self) -> Option<u32> {
-        steer(&mut self.ebpf).ok()?.info().ok().map(|info| info.id())
+        steer(&mut self.ebpf, self.name).ok()?.info().ok().map(|info| info.id())
     }
 }
 
@@ -381,7 +398,7 @@ fn inspect_own_program(interface: &Interface, attached: &Attached) -> Result<(Pr
         .ok_or_else(|| format!("{} has XDP program {id}, which cannot be inspected", interface.name))?;
     let name = info.name_as_str().unwrap_or_default().to_owned();
     let named = format!("XDP program {name:?} (id {id}, {})", hook_name(attached.hook));
-    if name != maps::STEER_PROGRAM || !has_our_maps(&info) {
+    if ![maps::STEER_PROGRAM, maps::STEER_FRAGS_PROGRAM].contains(&name.as_str()) || !has_our_maps(&info) {
         return Err(format!("{} already has a third-party {named}, which was left attached", interface.name));
     }
     Ok((info, named))

@@ -9,6 +9,7 @@
 //!   accepted only if the kernel owns its slot and the packet lies within that slot.
 
 mod ahead;
+mod fragments;
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,6 +17,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 pub use self::ahead::PREFETCH_AHEAD;
+use self::fragments::Fragments;
 use super::renewal::Renewal;
 use super::rings::{Descriptor, Rings, XskStatistics};
 use eventstream_core::memory::{FramePool, Slot};
@@ -48,8 +50,8 @@ pub type Batch = VecDeque<Received>;
 pub struct Receipt {
     /// Packets added to the batch.
     pub packets: usize,
-    /// Number of packets that spanned several frames. The socket does not support them, so their frames were returned
-    /// to the pool.
+    /// Number of packets that spanned several frames and were [not kept](XskQueue::keep_fragments). Their frames were
+    /// returned to the pool.
     pub in_pieces: usize,
     /// Number of descriptors that referred to a slot not owned by the kernel, or to a range outside their slot.
     pub invalid: usize,
@@ -75,6 +77,7 @@ pub struct XskQueue<R> {
     region_address: usize,
     /// Whether the previous descriptor was part of a packet that continues in the next one.
     in_packet: bool,
+    fragments: Fragments,
     /// Whether the fill ring has free entries that the pool could not fill.
     lacks_frames: bool,
     /// Number of free slots that are withheld from the kernel.
@@ -92,6 +95,7 @@ impl<R: Rings> XskQueue<R> {
             has_seen_offer: false,
             region_address: pool.region_address(),
             in_packet: false,
+            fragments: Fragments::default(),
             lacks_frames: true,
             kept: 0,
         }
@@ -129,6 +133,7 @@ impl<R: Rings> XskQueue<R> {
             self.retired = self.statistics().unwrap_or(self.retired);
             self.rings = rings;
             pool.leave_kernel();
+            self.fragments.discard_partial(pool);
             (self.in_packet, self.has_seen_offer) = (false, false);
             self.fill(pool);
             is_new = true;
@@ -201,13 +206,13 @@ impl<R: Rings> XskQueue<R> {
             let descriptor = self.rings.descriptor(index);
             let Some(received) = Self::validate(pool, &descriptor) else {
                 receipt.invalid += 1;
-                self.in_packet = descriptor.continues;
+                self.skip_fragment(pool, descriptor.continues);
                 continue;
             };
             if descriptor.continues || self.in_packet {
-                pool.give_back(received.slot);
-                receipt.in_pieces += usize::from(!descriptor.continues);
-                self.in_packet = descriptor.continues;
+                let is_kept = self.add_fragment(pool, batch, received, descriptor.continues);
+                receipt.packets += usize::from(is_kept && !descriptor.continues);
+                receipt.in_pieces += usize::from(!is_kept && !descriptor.continues);
                 continue;
             }
             pool.prefetch_state(&received.slot);

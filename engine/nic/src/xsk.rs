@@ -15,7 +15,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -25,16 +25,15 @@ use rustix::io::Errno;
 use rustix::net::xdp::{
     SocketAddrXdp, SocketAddrXdpFlags, XDP_PGOFF_RX_RING, XDP_UMEM_PGOFF_FILL_RING, XdpUmemReg, XdpUmemRegFlags,
 };
-use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, sockopt};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, sockopt};
 
 use super::error::describe;
+use super::jumbo::PACKET_HEADROOM_BYTES;
 use super::ring::{Mapping, Ring, RxEntry};
 use super::rings::{Descriptor, Rings, XskStatistics};
 
 /// Flag in an rx entry's options: the packet continues in the next entry.
 const PACKET_CONTINUES: u32 = 1;
-/// `XDP_PACKET_HEADROOM`: bytes that the kernel leaves free before a packet.
-const PACKET_HEADROOM: u64 = 256;
 /// Size of the completion ring. The engine never transmits, but the kernel requires this ring to bind a socket.
 const COMPLETION_RING: u32 = 2;
 
@@ -67,6 +66,8 @@ pub(super) struct XskSpec {
     pub rx_ring: u32,
     pub fill_ring: u32,
     pub binding: Binding,
+    /// Whether a packet may span several frames.
+    pub is_multi_buffer: bool,
 }
 
 /// A socket shared by its agent and the control thread.
@@ -76,9 +77,16 @@ struct Socket {
     mappings: [Arc<Mapping>; 2],
     /// The socket's final statistics, saved when the control thread closed it.
     last: OnceLock<XskStatistics>,
+    /// Whether the agent runs the driver itself. The control thread sets this, and it synchronizes nothing.
+    is_busy_polling: AtomicBool,
 }
 
 impl Socket {
+    #[inline]
+    fn is_busy_polling(&self) -> bool {
+        self.is_busy_polling.load(Ordering::Relaxed)
+    }
+
     fn statistics(&self) -> io::Result<XskStatistics> {
         if let Some(last) = self.last.get() {
             return Ok(*last);
@@ -102,6 +110,14 @@ pub(super) struct XskHandle {
 impl XskHandle {
     pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.socket.descriptor.as_fd()
+    }
+
+    pub fn is_busy_polling(&self) -> bool {
+        self.socket.is_busy_polling()
+    }
+
+    pub fn set_busy_polling(&self, is_on: bool) {
+        self.socket.is_busy_polling.store(is_on, Ordering::Relaxed);
     }
 
     /// Returns whether any packet has reached the socket, even if it was then dropped.
@@ -177,11 +193,22 @@ impl XskRings {
         bind(socket.as_fd(), spec).map_err(|error| refused("bind", error))?;
         let (fill, rx) = rings;
         let mappings = [fill.mapping(), rx.mapping()];
-        let socket = Arc::new(Socket { descriptor: socket, mappings, last: OnceLock::new() });
+        let is_busy_polling = AtomicBool::new(false);
+        let socket = Arc::new(Socket { descriptor: socket, mappings, last: OnceLock::new(), is_busy_polling });
         let hold = XskHandle { socket: socket.clone(), rx: rx.view() };
         let slot_shift = memory.slot_bytes().trailing_zeros();
         let (filled, fill_consumed, first, received, rx_produced) = (0, 0, 0, 0, 0);
         Ok((Self { socket, fill, rx, filled, fill_consumed, first, received, rx_produced, slot_shift }, hold))
+    }
+
+    /// Runs the driver once, and returns the number of descriptors in the rx ring afterwards.
+    #[cold]
+    fn busy_poll(&mut self) -> u32 {
+        // This fails only if the device is down or gone, which the control thread detects separately.
+        let _ = rustix::net::recv(&self.socket.descriptor, &mut [0_u8; 0], RecvFlags::DONTWAIT);
+        // Acquire: as in `receive`.
+        self.rx_produced = self.rx.producer().load(Ordering::Acquire);
+        self.rx_produced.wrapping_sub(self.received)
     }
 
     #[inline]
@@ -207,7 +234,8 @@ fn bind(socket: BorrowedFd<'_>, spec: &XskSpec) -> io::Result<()> {
         Binding::Zerocopy => SocketAddrXdpFlags::XDP_ZEROCOPY,
         Binding::Copy => SocketAddrXdpFlags::XDP_COPY,
     };
-    let flags = mode | SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
+    let mut flags = mode | SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
+    flags.set(SocketAddrXdpFlags::XDP_USE_SG, spec.is_multi_buffer);
     let address = SocketAddrXdp::new(flags, spec.interface_index, spec.queue);
     let start = Instant::now();
     loop {
@@ -247,7 +275,8 @@ impl Rings for XskRings {
 
     #[inline]
     fn needs_wakeup(&self) -> bool {
-        self.fill.needs_wakeup()
+        // A wakeup would raise an interrupt, and the next busy poll runs the driver anyway.
+        self.fill.needs_wakeup() && !self.socket.is_busy_polling()
     }
 
     fn wake(&mut self) -> io::Result<()> {
@@ -268,6 +297,10 @@ impl Rings for XskRings {
             // Acquire: pairs with the kernel's release store, so the entries up to the index are visible.
             self.rx_produced = self.rx.producer().load(Ordering::Acquire);
             waiting = self.rx_produced.wrapping_sub(self.received);
+            // Poll before any short batch, because the agent may sleep after it while packets wait in the NIC.
+            if self.socket.is_busy_polling() && (waiting as usize) < limit {
+                waiting = self.busy_poll();
+            }
         }
         if waiting > self.rx.size() {
             // The count exceeds the ring size, so the index is invalid. Treat the ring as empty.
@@ -295,14 +328,17 @@ impl Rings for XskRings {
     #[inline]
     fn has_packets(&self) -> bool {
         // Relaxed: `receive` reloads the index before it uses any entry.
-        self.rx.producer().load(Ordering::Relaxed) != self.received
+        self.rx.producer().load(Ordering::Relaxed) != self.received || self.socket.is_busy_polling()
     }
 
     /// Guesses the next frame in the fill ring, which a driver may skip, and the current address in the next
     /// descriptor.
     #[inline]
     fn likely_next(&self) -> Option<[u64; 2]> {
-        Some([self.fill.read(self.received).wrapping_add(PACKET_HEADROOM), self.rx.read(self.received).address])
+        Some([
+            self.fill.read(self.received).wrapping_add(PACKET_HEADROOM_BYTES.into()),
+            self.rx.read(self.received).address,
+        ])
     }
 
     fn statistics(&self) -> io::Result<XskStatistics> {

@@ -168,6 +168,12 @@ pub struct Xdp {
     pub mode: XdpMode,
     /// Whether to use zero-copy mode if the driver supports it.
     pub zero_copy: bool,
+    /// Whether the data threads run the driver themselves, instead of being woken by interrupts.
+    pub busy_poll: bool,
+    /// Maximum number of packets that the driver handles per busy poll.
+    pub busy_poll_budget: u16,
+    /// Whether packets larger than a UMEM frame are received in several frames.
+    pub multi_buffer: bool,
     /// Size of a UMEM frame in bytes, including the driver's headroom.
     pub frame_bytes: u32,
     /// Number of frames in each queue's UMEM.
@@ -190,6 +196,10 @@ impl Default for Xdp {
             require: XdpRequire::Any,
             mode: XdpMode::Auto,
             zero_copy: true,
+            busy_poll: false,
+            // The kernel's own budget for a NAPI poll.
+            busy_poll_budget: 64,
+            multi_buffer: true,
             // 4096 frames of 2048 bytes make an 8 MiB UMEM. Larger UMEMs are slower because they do not stay in cache:
             // with 16384 frames and deeper rings, a queue handled 2.7 M packets/s instead of 4.0 to 4.2 M.
             frame_bytes: 2048,
@@ -211,6 +221,9 @@ impl Xdp {
             require: s.word("require", d.require),
             mode: s.word("mode", d.mode),
             zero_copy: s.boolean("zero_copy", d.zero_copy),
+            busy_poll: s.boolean("busy_poll", d.busy_poll),
+            busy_poll_budget: s.integer("busy_poll_budget", range(1, 1024, "packets"), d.busy_poll_budget),
+            multi_buffer: s.boolean("multi_buffer", d.multi_buffer),
             frame_bytes: s.integer("frame_bytes", power_of_two(2048, 4096, "bytes"), d.frame_bytes),
             frames: s.integer("frames", power_of_two(64, 1 << 20, "frames"), d.frames),
             rx_ring: s.integer("rx_ring", power_of_two(64, 65_536, "descriptors"), d.rx_ring),

@@ -67,6 +67,10 @@ fn check_ingest(config: &Config, findings: &Findings) {
             format!("too many networks in all allow lists combined: {network_count} (the limit is {NETWORKS_MAX})"),
         );
     }
+    if xdp.busy_poll && !config.layout.napi_cpus.is_empty() {
+        let message = "xdp.busy_poll runs the driver in the data threads, and cannot be combined with layout.napi_cpus";
+        findings.conflict(&["xdp.busy_poll", "layout.napi_cpus"], message);
+    }
     if xdp.rx_ring > xdp.frames {
         findings.conflict(
             &["xdp.rx_ring", "xdp.frames"],

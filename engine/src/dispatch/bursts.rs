@@ -43,7 +43,8 @@ pub struct BurstLimits {
 
 /// The dispatcher's view of one datagram source.
 struct Source {
-    pool: u8,
+    /// The indexes of the source's frame pools. They are equal unless it has a jumbo pool.
+    pools: [u8; 2],
     signals: Arc<Backpressure>,
     parked: VecDeque<Event>,
     congested: ClassSet,
@@ -114,7 +115,7 @@ pub(super) struct Bursts {
 
 impl Bursts {
     fn source(&mut self, pool: u8) -> Option<&mut Source> {
-        self.sources.iter_mut().find(|source| source.pool == pool)
+        self.sources.iter_mut().find(|source| source.pools.contains(&pool))
     }
 
     pub fn is_waiting(&self) -> bool {
@@ -125,7 +126,7 @@ impl Bursts {
     #[inline]
     pub fn blocks(&self, event: &Event) -> bool {
         self.parked_count > 0
-            && self.sources.iter().any(|source| source.pool == event.pool() && !source.parked.is_empty())
+            && self.sources.iter().any(|source| source.pools.contains(&event.pool()) && !source.parked.is_empty())
     }
 
     /// Parks an event for which [`blocks`](Self::blocks) or [`may_wait`](Self::may_wait) returned `true`.
@@ -191,7 +192,7 @@ impl Dispatcher {
     /// Enables backpressure for datagram sources, each identified by its frame pool index.
     pub fn with_backpressure(mut self, sources: Vec<(u8, Arc<Backpressure>)>, limits: BurstLimits) -> Self {
         let source = |(pool, signals)| Source {
-            pool,
+            pools: [pool; 2],
             signals,
             parked: VecDeque::with_capacity(RUN),
             congested: ClassSet::default(),
@@ -206,6 +207,13 @@ impl Dispatcher {
         self.router.bursts.sources = sources.into_iter().map(source).collect();
         self.router.bursts.limits = limits;
         self
+    }
+
+    /// Adds a second frame pool to the source of `pool`, so that the events of both stay in order.
+    pub(crate) fn add_jumbo_pool(&mut self, pool: u8, jumbo: u8) {
+        if let Some(source) = self.router.bursts.source(pool) {
+            source.pools[1] = jumbo;
+        }
     }
 
     /// Returns the gauge of parked events, which the ledger counts as queued at ingest.
@@ -243,7 +251,8 @@ impl Router {
         for source in &mut bursts.sources {
             let mut congested = ClassSet::default();
             // Ignore links that hold no events from this source, or other sources could starve it.
-            for (index, link) in links.iter().enumerate().filter(|(_, link)| link.pins(source.pool) > 0) {
+            let holds_events = |link: &Link| source.pools.iter().any(|pool| link.pins(*pool) > 0);
+            for (index, link) in links.iter().enumerate().filter(|(_, link)| holds_events(link)) {
                 let (lane, spill) = match replicated {
                     Some(route) if route.link == index => (Lane::Replicated, &route.spill),
                     _ => (Lane::Class(link.class()), &spill[link.class() as usize]),

@@ -168,7 +168,10 @@ impl<F: HandlerFactory> EngineBuilder<F> {
         let napi = sources::pin_napi(&config, nic.as_ref())?;
         let ready = nic.as_mut().map(|nic| std::mem::take(&mut nic.queues)).unwrap_or_default();
         let got = Nic { queues: ready.iter().map(|ready| ready.queue).collect(), ..wanted };
-        let plan = Plan::derive(&config, &machine, &got).map_err(refused)?;
+        let mut plan = Plan::derive(&config, &machine, &got).map_err(refused)?;
+        if nic.as_ref().is_some_and(|nic| nic.is_multi_buffer()) {
+            plan.add_jumbo_pools(&config);
+        }
         let mut context = build::Context::new(&config, &plan, clock.clone(), run_id.clone())?;
         context.access = access.clone();
         let state = context.state.clone();

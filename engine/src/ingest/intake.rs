@@ -6,6 +6,7 @@
 //!   receiving.
 //! - **Invariant**: a datagram is fully validated, and its events are counted, before the first event is published.
 
+mod jumbo;
 mod payloads;
 mod single_events;
 mod throttle;
@@ -13,6 +14,7 @@ mod throttle;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use self::jumbo::Jumbo;
 use self::payloads::Split;
 pub(super) use self::single_events::UnicastDatagram;
 pub use self::throttle::LaneOf;
@@ -69,6 +71,7 @@ pub struct Intake {
     split: Option<Split>,
     /// Holds the payloads of `split` when their own slot is needed for the first copies.
     scratch: Box<[u8]>,
+    jumbo: Option<Box<Jumbo>>,
     throttle: Option<Throttle>,
     pub(super) realtime: RealtimeSampler,
 }
@@ -79,6 +82,7 @@ impl Intake {
         let capacity = Parser::max_frames(spec.pool.slot_bytes()).max(CLAIM_EVENTS);
         Self {
             scratch: vec![0; spec.pool.slot_bytes()].into(),
+            jumbo: None,
             throttle: None,
             realtime: RealtimeSampler::default(),
             pool: spec.pool,
@@ -318,6 +322,9 @@ impl Intake {
 
     /// Returns any held slot to the pool at shutdown.
     pub(super) fn end(&mut self) {
+        if self.has_jumbo_split() {
+            self.in_jumbo_pool(Self::end);
+        }
         if let Some(slot) = self.split.take().and_then(Split::slot) {
             self.pool.give_back(slot);
         }

@@ -12,6 +12,7 @@
 //! The backend keeps running while the engine is paused or draining. The XDP program drops new packets, and the backend
 //! ingests those already steered, so the rx ring is empty and the fill ring is full when steering resumes.
 
+mod reassembly;
 mod single_events;
 
 use std::ops::Range;
@@ -174,27 +175,34 @@ impl<R: Rings> XdpBackend<R> {
     /// This also prefetches the packet at `ahead`. Parsing follows a chain of length fields, so without prefetching
     /// each frame stalls on a cache miss, which costs a third of the pipeline's time. Half of the lines are requested
     /// before parsing and half after, because a core supports only 10 to 16 outstanding requests.
+    ///
+    /// Returns `None` if the packet went back into the batch to wait for memory.
     #[inline]
-    fn ingest_packet(&self, intake: &mut Intake, received: Received, ahead: Range<usize>, arrival: Arrival) -> usize {
+    fn ingest_packet(
+        &mut self,
+        intake: &mut Intake,
+        received: Received,
+        ahead: Range<usize>,
+        arrival: Arrival,
+    ) -> Option<usize> {
         let Received { slot, offset, length } = received;
         let middle = ahead.start + (ahead.len() / 2).next_multiple_of(CACHE_LINE_BYTES);
         intake.pool.prefetch_positions(ahead.start..middle);
         let Some(found) = datagram_in(&intake.pool, &slot, offset, length) else {
-            intake.counters.add(Counter::datagram_malformed(MalformedReason::PacketHeaders), 1);
-            intake.pool.give_back(slot);
-            return 0;
+            return self.ingest_incomplete(intake, Received { slot, offset, length }, arrival);
         };
         let LocatedDatagram { payload_at, payload_bytes, peer, port, source_at, is_v6 } = found;
         let at = offset + payload_at;
         let prefetch_next = |pool: &FramePool| pool.prefetch_positions(middle..ahead.end);
-        if intake.is_for_frames(port) {
+        let events = if intake.is_for_frames(port) {
             intake.datagram_with_prefetch(slot, at, payload_bytes, arrival, peer, prefetch_next)
         } else {
             let group = group_in(intake.pool.bytes(&slot), offset + source_at, is_v6);
             let multicast = group.map(|group| Multicast { group, source: peer.address, interface: self.interface });
             let to = Destination { port, multicast: multicast.as_ref() };
             intake.payload(to, slot, at..at + payload_bytes, arrival, peer, prefetch_next)
-        }
+        };
+        Some(events)
     }
 }
 
@@ -251,7 +259,8 @@ impl<R: Rings> Backend for XdpBackend<R> {
             if self.stamps.is_due_within(PREFETCH_AHEAD) {
                 intake.pool.prefetch(ahead.start.saturating_sub(STAMP_BYTES));
             }
-            self.expects_single_events = self.ingest_packet(intake, received, ahead, arrival) == 1;
+            let Some(events) = self.ingest_packet(intake, received, ahead, arrival) else { break };
+            self.expects_single_events = events == 1;
             ingested += 1;
             if intake.is_blocked() {
                 break;
@@ -262,7 +271,8 @@ impl<R: Rings> Backend for XdpBackend<R> {
         }
         if let Some(readiness) = &mut self.readiness {
             if reads && state.takes_in() {
-                self.coalescer.after_read(intake, cycle.now, ingested, self.batch.is_empty() && ingested < BURST);
+                let is_empty = !self.queue.had_fragments() && self.batch.is_empty() && ingested < BURST;
+                self.coalescer.after_read(intake, cycle.now, ingested, is_empty);
             }
             if !cycle.busy
                 && let Some(socket) = self.queue.file()
@@ -300,6 +310,10 @@ impl<R: Rings> Backend for XdpBackend<R> {
 
     fn housekeeping(&mut self, intake: &mut Intake, _now: Nanos) {
         self.stamps.compare_clocks();
+        if let (_, Some(pool)) = intake.pools() {
+            pool.reclaim();
+            pool.publish_gauges();
+        }
         if self.batch.is_empty() && self.queue.renew(&mut intake.pool) {
             self.is_renewed = true;
             if self.readiness.is_some() {

@@ -1,16 +1,18 @@
 //! Plans the memory that is allocated at startup. Each frame pool is placed on the NUMA node of the thread that reads
 //! it.
 
+use eventstream_steer::maps::JUMBO_PACKET_BYTES_MAX;
 use serde::Serialize;
 
 use super::agents::{Role, ack_link_depth, in_path_order};
-use super::{AgentPlan, Machine, RunnerPlan};
+use super::{AgentPlan, Machine, Plan, RunnerPlan};
 use crate::acks::Ack;
 use crate::config::{Config, SOCKET_SLOT_BYTES};
 use crate::dedup::DedupTable;
 use crate::dispatch::TopicTable;
 use crate::frame::Class;
 use crate::memory::{Event, Slab};
+use crate::nic::PACKET_HEADROOM_BYTES;
 use crate::replication::BATCH_BYTES;
 use crate::storage::{feed_bytes, letter_bytes};
 use crate::subscribe::{Interest, live_link_bytes};
@@ -92,6 +94,21 @@ pub(super) fn pools(
         }
     }
     pools
+}
+
+/// Slot size of a jumbo pool, which holds the largest steered packet after the same headroom as in a UMEM frame.
+const JUMBO_SLOT_BYTES: u64 = (JUMBO_PACKET_BYTES_MAX + PACKET_HEADROOM_BYTES) as u64;
+
+impl Plan {
+    /// Adds a pool for reassembled jumbo datagrams to each AF_XDP queue, on the node of its UMEM.
+    #[doc(hidden)]
+    pub fn add_jumbo_pools(&mut self, config: &Config) {
+        let slots = u64::from(config.xdp.frames / 16).max(16);
+        let queues = self.agents().filter(|agent| matches!(agent.role, Role::Xdp { .. }));
+        let owners: Vec<_> = queues.map(|agent| format!("{} jumbo", agent.name)).collect();
+        let pool = |owner| PoolPlan { owner, slots, slot_bytes: JUMBO_SLOT_BYTES, node: self.nic_node };
+        self.pools.extend(owners.into_iter().map(pool));
+    }
 }
 
 /// Owner name of the pool for replicated events arriving at the leader. The next two name the pools for replicated

@@ -6,6 +6,7 @@
 
 mod changes;
 mod devices;
+mod features;
 mod host;
 mod wire;
 

@@ -74,7 +74,13 @@ impl Wire {
 
     /// Sends single-event datagrams through ordinary sockets, and checks that the link dropped none.
     pub fn send(&self, engine: &Engine, datagrams: u32) {
-        let load = format!("--datagram-rate {RATE} --events-per-datagram 1 --count {datagrams} --seconds 60");
+        self.send_events(engine, datagrams, 1);
+    }
+
+    /// Like `send`, with `events` events of 64 bytes in each datagram.
+    pub fn send_events(&self, engine: &Engine, datagrams: u32, events: u32) {
+        let rate = RATE / events.isqrt();
+        let load = format!("--datagram-rate {rate} --events-per-datagram {events} --count {datagrams} --seconds 60");
         let sent = Blast::datagrams(&self.0, engine.udp_port(), &load).finish();
         assert_eq!((sent.datagrams, sent.link_dropped), (u64::from(datagrams), 0));
     }

@@ -121,7 +121,7 @@ impl Emulator {
     fn command(&self, kernel: &Path, initrd: &Path) -> Command {
         // Use a private network namespace, so that the bridge is isolated and disappears when the emulator exits.
         const NETWORK: &str = "set -e; ip link set lo up; ip link add br0 type bridge mcast_snooping 0; ip link set br0 up; \
-            for tap in t0 t1; do ip tuntap add $tap mode tap multi_queue vnet_hdr; ip link set $tap txqueuelen 10000 master br0 up; \
+            for tap in t0 t1; do ip tuntap add $tap mode tap multi_queue vnet_hdr; ip link set $tap mtu 9001 txqueuelen 10000 master br0 up; \
             done; exec \"$@\"";
         let mut command = child_command("unshare");
         command.args(["--user", "--map-root-user", "--net", "sh", "-c", NETWORK, "guest"]).arg(&self.program);

@@ -53,6 +53,9 @@ pub struct Arguments {
     /// Run only this scenario
     #[arg(long, value_name = "NAME")]
     scenario: Option<String>,
+    /// Run only the kernel tests whose names contain this text
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["scenario", "shell"])]
+    test: Option<String>,
     /// Boot and open a shell in the machine, instead of running scenarios
     #[arg(long, conflicts_with_all = ["scenario", "list"])]
     shell: bool,
@@ -71,9 +74,10 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     if arguments.shell {
         return Host::prepare()?.shell(release);
     }
-    let scenarios = match &arguments.scenario {
-        Some(name) => vec![Scenario::named(name)?],
-        None => SCENARIOS.iter().filter(|scenario| scenario.runs_on(release)).collect(),
+    let scenarios = match (&arguments.scenario, &arguments.test) {
+        (Some(name), _) => vec![Scenario::named(name)?],
+        (None, Some(filter)) => vec![Scenario::of_tests(filter)],
+        (None, None) => SCENARIOS.iter().filter(|scenario| scenario.runs_on(release)).collect(),
     };
     let outcome = Host::prepare()?.run(release, &scenarios)?;
     print!("{outcome}");
@@ -96,7 +100,7 @@ pub fn check(all_kernels: bool) -> Result<Outcome> {
     };
     let [latest, older @ ..] = RELEASES;
     let mut outcome = run(latest)?;
-    // Run these guests in parallel. Each mostly uses one CPU to boot, and runs a single test.
+    // Run these guests in parallel. Each mostly uses one CPU to boot, and runs a single scenario.
     std::thread::scope(|scope| {
         let releases = if all_kernels { &older[..] } else { &older[older.len() - 1..] };
         let guests: Vec<_> = releases.iter().map(|release| scope.spawn(move || run(*release))).collect();

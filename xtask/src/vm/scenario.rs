@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use eventstream_support::process::capture;
-use eventstream_support::{Error, Result};
+use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 
 use super::kernel::Release;
 use super::stripped;
@@ -32,12 +32,12 @@ const fn latest(name: &'static str, what: &'static str, tests: &'static [&'stati
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "start",
-        what: "the engine starts and steers packets on older kernels",
-        tests: &["every_kernel_steers"],
+        what: "the engine starts on older kernels, and falls back where they lack a feature",
+        tests: &["every_kernel"],
         kernels: Kernels::Older,
     },
     latest("pktgen", "pktgen floods four zero-copy queues", &["the_kernels_generator"]),
-    latest("modes", "copy mode and generic XDP on four queues", &["without_zero_copy"]),
+    latest("modes", "copy mode, generic XDP, jumbo frames and busy polling", &["without_zero_copy", "on_every_kernel"]),
     latest(
         "devices",
         "a VLAN, a macvlan device and a bridge on top of the NIC",
@@ -79,6 +79,12 @@ impl Scenario {
         })
     }
 
+    /// Returns a scenario for the tests whose names contain `filter`. It is leaked, to live as long as the others.
+    pub fn of_tests(filter: &str) -> &'static Self {
+        let filter: &str = filter.to_owned().leak();
+        Box::leak(Box::new(latest("tests", "", vec![filter].leak())))
+    }
+
     /// Returns this scenario's line in the guest's run list: its name, followed by its command.
     pub fn command(&self) -> String {
         let tests = self.tests.join(" ");
@@ -95,11 +101,18 @@ pub struct Programs(Vec<(String, PathBuf)>);
 
 impl Programs {
     /// Builds the binaries with the same options as `cargo xtask test`, to reuse its build artifacts.
+    ///
+    /// If [`PROGRAMS_VARIABLE`] is set, uses the prebuilt binaries in that directory instead.
     pub fn build(cache: &Path) -> Result<Self> {
-        let mut command = cargo_for_tests(&["build", "--quiet"], TEST_FEATURES);
-        command.args(["--test", "kernel", "--bin", "eventstream", "--bin", "blast"]);
-        let mut found = executables(&capture(command.args(["--message-format", "json-render-diagnostics"]))?);
-        found.retain(|(name, _)| ["kernel", "eventstream", "blast"].contains(&name.as_str()));
+        const NAMES: [&str; 3] = ["kernel", "eventstream", "blast"];
+        let mut found = if let Some(prebuilt) = std::env::var_os(PROGRAMS_VARIABLE) {
+            NAMES.map(|name| (name.to_owned(), Path::new(&prebuilt).join(name))).into()
+        } else {
+            let mut command = cargo_for_tests(&["build", "--quiet"], TEST_FEATURES);
+            command.args(["--test", "kernel", "--bin", "eventstream", "--bin", "blast"]);
+            executables(&capture(command.args(["--message-format", "json-render-diagnostics"]))?)
+        };
+        found.retain(|(name, _)| NAMES.contains(&name.as_str()));
         let directory = cache.join("programs");
         std::fs::create_dir_all(&directory).map_err(|error| Error::of_io(&directory.display().to_string(), &error))?;
         let strip = |(name, path): (String, PathBuf)| Ok((name, stripped(&path, &directory)?));

@@ -17,8 +17,8 @@ use aya_ebpf::Global;
 use eventstream_steer::maps::{self, AddressKey, ChannelKey, LinkKey, SteerConfig};
 use eventstream_steer::senders::{KEY_BITS, NetworkKey, SourceRate, SourceState, admission, network_key};
 use eventstream_steer::stamp::{STAMP_BYTES, is_due, stamp};
-use eventstream_steer::{Policy, Verdict, decide};
-use eventstream_xdp::{XdpPacket, add_atomically, metadata};
+use eventstream_steer::{Packet, Policy, Verdict, decide};
+use eventstream_xdp::{MultiBufferPacket, XdpPacket, add_atomically, metadata};
 
 #[btf_map]
 static CONFIG: Array<SteerConfig, 1> = Array::new();
@@ -220,10 +220,21 @@ fn write_timestamp(context: &XdpContext) {
 
 #[xdp]
 pub fn steer(context: XdpContext) -> u32 {
+    run(&context, || XdpPacket::new(&context))
+}
+
+/// The variant for jumbo frames. Drivers pass multi-buffer packets only to a program that is marked for them.
+#[xdp(frags)]
+pub fn steer_frags(context: XdpContext) -> u32 {
+    run(&context, || MultiBufferPacket::new(&context))
+}
+
+#[inline(always)]
+fn run<P: Packet>(context: &XdpContext, packet: impl FnOnce() -> P) -> u32 {
     let queue = context.rx_queue_index();
     let row = maps::row(queue);
     count(RUNS.get_ptr_mut(row));
-    let mut verdict = decide(&XdpPacket::new(&context), &Maps);
+    let mut verdict = decide(&packet(), &Maps);
     // The result of the redirect shows whether the queue has a socket, which saves a second lookup.
     if verdict == Verdict::Steered && SOCKETS.redirect(queue, xdp_action::XDP_PASS.into()).is_err() {
         verdict = Verdict::NoSocket;
@@ -232,7 +243,7 @@ pub fn steer(context: XdpContext) -> u32 {
     match verdict {
         Verdict::Steered => {
             if STAMPS.load() != 0 && is_due(counted) {
-                write_timestamp(&context);
+                write_timestamp(context);
             }
             xdp_action::XDP_REDIRECT
         }

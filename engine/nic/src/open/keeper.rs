@@ -18,6 +18,7 @@ use eventstream_core::memory::PoolMemory;
 
 use super::{NicSetup, QueueMode, bind, hooks, mode};
 use crate::addresses::NetWatch;
+use crate::busy_poll::BusyPolling;
 use crate::interface::{Hook, Interface};
 use crate::link_status::LinkStatus;
 use crate::options::{Mode, XdpOptions};
@@ -68,7 +69,7 @@ struct Queue {
 
 /// The state that the control thread needs to restore AF_XDP on an interface.
 pub(super) struct Keeper {
-    options: XdpOptions,
+    pub options: XdpOptions,
     /// The hook to attach the program to, or `None` if AF_XDP is not usable.
     hook: Option<Hook>,
     queues: Vec<Queue>,
@@ -76,6 +77,7 @@ pub(super) struct Keeper {
     next_attempt: Instant,
     /// Steered packets that the kernel could not redirect.
     vanished: u64,
+    busy_polling: BusyPolling,
 }
 
 /// The result of checking an interface.
@@ -88,7 +90,15 @@ pub struct Kept {
 impl Keeper {
     pub fn new(options: &XdpOptions, hook: Option<Hook>) -> Self {
         let now = Instant::now();
-        Self { options: options.clone(), hook, queues: Vec::new(), next_check: now, next_attempt: now, vanished: 0 }
+        Self {
+            options: options.clone(),
+            hook,
+            queues: Vec::new(),
+            next_check: now,
+            next_attempt: now,
+            vanished: 0,
+            busy_polling: BusyPolling::Off,
+        }
     }
 
     /// Registers a queue that has a socket at startup.
@@ -101,6 +111,10 @@ impl Keeper {
 impl Queue {
     fn is_stuck(&self, now: Instant) -> bool {
         now.duration_since(self.last_heartbeat) >= STUCK_AFTER
+    }
+
+    fn served_socket(&self) -> Option<&XskHandle> {
+        if let State::Served { socket, .. } = &self.state { Some(&socket.hold) } else { None }
     }
 
     /// Closes the queue's socket. Steering to the socket must already have stopped.
@@ -130,11 +144,13 @@ impl Queue {
 impl Keeper {
     /// Closes all sockets permanently, at shutdown.
     pub fn end(&mut self) {
+        self.busy_polling = BusyPolling::Off;
         self.queues.clear();
     }
 
     /// Detaches the program and closes all sockets.
     fn release(&mut self, program: &mut SteerProgram) {
+        self.busy_polling = BusyPolling::Off;
         program.detach();
         self.queues.iter_mut().for_each(Queue::close);
     }
@@ -230,7 +246,22 @@ impl NicSetup {
         self.release_stuck_queues(now);
         self.find_vanished();
         self.serve_queues(now);
-        Kept { is_back: self.attach_again(now) }
+        let is_back = self.attach_again(now);
+        self.keep_busy_polling();
+        Kept { is_back }
+    }
+
+    /// Enables busy polling, if it is configured, for as long as the program is attached.
+    pub(super) fn keep_busy_polling(&mut self) {
+        let Keeper { options, queues, busy_polling, .. } = &mut self.keeper;
+        let is_attached = self.program.as_ref().is_some_and(SteerProgram::is_attached);
+        match options.busy_poll_budget.filter(|_| is_attached) {
+            Some(budget) => {
+                let sockets: Vec<_> = queues.iter().filter_map(Queue::served_socket).collect();
+                busy_polling.keep(&self.interface, &sockets, budget);
+            }
+            None => *busy_polling = BusyPolling::Off,
+        }
     }
 
     /// Reports queues that were added after startup. They have no agent, so they use the kernel socket.

@@ -16,12 +16,14 @@ mod keeper;
 use std::net::IpAddr;
 
 use eventstream_core::memory::{Backing, FramePool, Placement, PoolMemory, PoolSpec, Region};
+use eventstream_steer::maps::STEER_FRAGS_PROGRAM;
 
 pub use self::keeper::Kept;
 use self::keeper::{Keeper, Socket};
 use super::addresses::NetWatch;
 use super::error::NicError;
 use super::interface::{Hook, Interface};
+use super::jumbo::{JumboLimit, lacks_multi_buffer_sockets};
 use super::options::PortSenders;
 use super::options::{Attach, ChecksumPolicy, Mode, Require, XdpOptions};
 use super::privileges;
@@ -62,11 +64,18 @@ pub struct NicSetup {
     pub interface: Interface,
     /// IDs of the stale programs that were removed, left behind by killed engines.
     pub stale_removed: Vec<u32>,
+    /// The reason why the interface's jumbo frames take a slower path, and its effect.
+    pub jumbo_fallback: Option<String>,
     /// Declared after `queues` for drop order, because its handles keep their sockets open.
     keeper: Keeper,
 }
 
 impl NicSetup {
+    /// Returns whether the sockets deliver packets that span several frames.
+    pub fn is_multi_buffer(&self) -> bool {
+        self.program.is_some() && self.keeper.options.multi_buffer
+    }
+
     /// Replaces the steered ports and multicast groups.
     pub fn steer(&mut self, ports: &[u16], groups: &[IpAddr]) -> Result<(), String> {
         let Some(program) = &mut self.program else { return Ok(()) };
@@ -117,9 +126,12 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
     let mut candidates: Vec<Candidate> =
         queues.into_iter().map(|queue| Candidate { queue, ready: None, reasons: Vec::new() }).collect();
     let mut stale_removed = Vec::new();
+    // From here on, `multi_buffer` is set only if the sockets use it.
+    let (options, mut jumbo_fallback) = (&mut options.clone(), None);
     let outcome = detach_stale_programs(&interface).and_then(|removed| {
         stale_removed = removed;
-        steer(options, &interface, &watch, &mut candidates)
+        let program = load_program(options, &interface, &mut jumbo_fallback)?;
+        steer(program, options, &interface, &watch, &mut candidates)
     });
     let (program, hook) = match outcome {
         Ok((program, hook)) => (Some(program), Some(hook)),
@@ -141,33 +153,80 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
         keeper.hold(queue.queue, queue.pool.memory(), queue.rings.renewal(), Socket { hold, binding });
         queues.push(queue);
     }
-    let setup = NicSetup { program, watch, queues, modes, interface, stale_removed, keeper };
+    let jumbo_fallback = hook.and(jumbo_fallback.or_else(|| driver_fallback(options, &interface, &modes)));
+    let mut setup = NicSetup { program, watch, queues, modes, interface, stale_removed, jumbo_fallback, keeper };
     match setup.modes.iter().find(|got| !options.require.is_met_by(got.mode)) {
-        None => Ok(setup),
+        None => {
+            setup.keep_busy_polling();
+            Ok(setup)
+        }
         Some(got) => Err(NicError::Require {
             require: options.require,
             interface: got.interface.clone(),
             queue: got.queue,
             mode: got.mode,
-            reason: got.reason.clone(),
+            reason: [Some(got.reason.clone()), setup.jumbo_fallback.clone()]
+                .into_iter()
+                .flatten()
+                .collect::<Vec<_>>()
+                .join("; "),
         }),
     }
 }
 
-/// Binds as many queues as possible and attaches the program. On failure, returns a message for the operator, and the
-/// caller must drop any sockets already created.
-fn steer(
-    options: &XdpOptions,
+/// Loads the variant of the program that suits the interface's MTU, and clears `options.multi_buffer` unless the sockets
+/// need and support it. If the kernel lacks support, sets `fallback` to the reason.
+fn load_program(
+    options: &mut XdpOptions,
     interface: &Interface,
-    watch: &NetWatch,
-    candidates: &mut [Candidate],
-) -> Result<(SteerProgram, Hook), String> {
+    fallback: &mut Option<String>,
+) -> Result<SteerProgram, String> {
     let verify = match options.verify_udp_checksum {
         ChecksumPolicy::Auto => !interface.has_partial_checksums(),
         ChecksumPolicy::Always => true,
         ChecksumPolicy::Never => false,
     };
-    let mut program = SteerProgram::load(options, verify)?;
+    let is_allowed = std::mem::take(&mut options.multi_buffer);
+    let Some(packet_bytes) = interface.jumbo_packet_bytes(options.frame_bytes).filter(|_| is_allowed) else {
+        return SteerProgram::load(options, verify);
+    };
+    let cost = JumboLimit::Kernel.cost();
+    *fallback = lacks_multi_buffer_sockets().then(|| format!("{}: {cost}", JumboLimit::Kernel));
+    // Even with single-buffer sockets, this variant lets the driver run native XDP.
+    match SteerProgram::load_variant(options, STEER_FRAGS_PROGRAM, verify) {
+        Ok(mut program) => {
+            if fallback.is_none() {
+                program.set_packet_limit(packet_bytes)?;
+                options.multi_buffer = true;
+            }
+            Ok(program)
+        }
+        Err(reason) => {
+            fallback.get_or_insert(format!("cannot load the multi-buffer XDP program ({reason}): {cost}"));
+            SteerProgram::load(options, verify)
+        }
+    }
+}
+
+/// Describes the driver's limit if it has kept multi-buffer sockets from a faster mode.
+fn driver_fallback(options: &XdpOptions, interface: &Interface, modes: &[QueueMode]) -> Option<String> {
+    let limit = options.multi_buffer.then(|| JumboLimit::of(interface))??;
+    let is_slower = |queue: &QueueMode| match limit {
+        JumboLimit::Driver => queue.mode == Mode::GenericCopy && hooks(options, interface).0.contains(&Hook::Native),
+        _ => queue.mode == Mode::NativeCopy && options.zero_copy,
+    };
+    modes.iter().any(is_slower).then(|| format!("{limit}: {}", limit.cost()))
+}
+
+/// Binds as many queues as possible and attaches the program. On failure, returns a message for the operator, and the
+/// caller must drop any sockets already created.
+fn steer(
+    mut program: SteerProgram,
+    options: &XdpOptions,
+    interface: &Interface,
+    watch: &NetWatch,
+    candidates: &mut [Candidate],
+) -> Result<(SteerProgram, Hook), String> {
     program.follow(watch)?;
     let (hooks, skip_reason) = hooks(options, interface);
     candidates.iter_mut().for_each(|candidate| candidate.reasons.extend(skip_reason.map(str::to_owned)));
@@ -226,9 +285,10 @@ pub(super) fn bind(
         }
         _ => &[Binding::Copy],
     };
-    let (rx_ring, fill_ring) = (options.rx_ring, options.fill_ring);
+    let (rx_ring, fill_ring, is_multi_buffer) = (options.rx_ring, options.fill_ring, options.multi_buffer);
     bindings.iter().find_map(|binding| {
-        let spec = XskSpec { interface_index: interface.index, queue, rx_ring, fill_ring, binding: *binding };
+        let spec =
+            XskSpec { interface_index: interface.index, queue, rx_ring, fill_ring, binding: *binding, is_multi_buffer };
         match XskRings::bind(memory, &spec) {
             Ok((rings, hold)) => Some(Bound { rings, hold, binding: *binding }),
             Err(reason) => {

@@ -80,5 +80,11 @@ pub fn planned(config: &Config, machine: &Machine) -> Result<Plan, String> {
     let (nic, assumed) = Nic::wanted(config).map_err(|error| error.to_string())?;
     let mut plan = Plan::derive(config, machine, &nic).map_err(|error| error.to_string())?;
     plan.notes.extend(assumed);
+    let interface = config.xdp.interface.as_deref().and_then(|name| eventstream::nic::Interface::named(name).ok());
+    if config.xdp.multi_buffer
+        && interface.is_some_and(|found| found.jumbo_packet_bytes(config.xdp.frame_bytes).is_some())
+    {
+        plan.add_jumbo_pools(config);
+    }
     Ok(plan)
 }

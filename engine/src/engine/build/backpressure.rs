@@ -16,11 +16,13 @@ pub(crate) struct DatagramSources {
     topics: Arc<TopicTableCell>,
     /// The frame pool index and backpressure signals of each source, keyed by dispatcher name.
     by_dispatcher: HashMap<String, Vec<(u8, Arc<Backpressure>)>>,
+    /// The indexes of the frame pool and the jumbo pool of each source that has both.
+    jumbo_pools: Vec<(u8, u8)>,
 }
 
 impl DatagramSources {
     pub fn new(topics: Arc<TopicTableCell>) -> Self {
-        Self { topics, by_dispatcher: HashMap::new() }
+        Self { topics, by_dispatcher: HashMap::new(), jumbo_pools: Vec::new() }
     }
 
     /// Enables backpressure on a datagram source. TCP agents are left unchanged, because they use credits instead.
@@ -43,6 +45,7 @@ impl DatagramSources {
         let signals = Arc::<Backpressure>::default();
         context.observers.backpressure.push(signals.clone());
         self.by_dispatcher.entry(dispatcher.name.clone()).or_default().push((intake.pool.index(), signals.clone()));
+        self.jumbo_pools.extend(intake.jumbo_pool_index().map(|jumbo| (intake.pool.index(), jumbo)));
         let (topics, replicated) = (self.topics.clone(), context.replicated.clone());
         let lane_of = move |hash, shape, topic: &[u8]| {
             let class = topics.class_of(hash, shape, topic);
@@ -60,6 +63,8 @@ impl DatagramSources {
         };
         context.observers.pending.push(dispatcher.parked_gauge());
         let sources = self.by_dispatcher.remove(dispatcher.name()).unwrap_or_default();
-        dispatcher.with_backpressure(sources, limits)
+        let mut dispatcher = dispatcher.with_backpressure(sources, limits);
+        self.jumbo_pools.iter().for_each(|(pool, jumbo)| dispatcher.add_jumbo_pool(*pool, *jumbo));
+        dispatcher
     }
 }

@@ -91,6 +91,8 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
         },
         zero_copy: xdp.zero_copy,
         frame_bytes: xdp.frame_bytes,
+        multi_buffer: xdp.multi_buffer,
+        busy_poll_budget: xdp.busy_poll.then_some(xdp.busy_poll_budget),
         frames: xdp.frames,
         rx_ring: xdp.rx_ring,
         // The fill ring is large enough to hand every free frame to the kernel.
@@ -117,6 +119,12 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
             target: LOG_TARGET, %interface, ?queues, reason = %same[0].reason,
             "XDP is configured but not in use; falling back to the kernel's UDP socket, which is slower. Run `eventstream doctor`, or \
              set xdp.require: native to make this an error"
+        );
+    }
+    if let Some(reason) = &setup.jumbo_fallback {
+        tracing::warn!(
+            target: LOG_TARGET, %interface, mtu = setup.interface.mtu,
+            "jumbo frames are not fully supported: {reason}. Lower the MTU, or run `eventstream doctor`"
         );
     }
     if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {
@@ -210,6 +218,8 @@ pub(crate) struct Sources {
     xsk: Vec<XskReady>,
     udp: Vec<(UdpPorts, FramePool)>,
     tcp: Vec<TcpSource>,
+    /// The jumbo pool of each AF_XDP queue. Empty unless the sockets are multi-buffer.
+    jumbo: Vec<FramePool>,
     /// The ports of the TCP agents, if their clients use TLS.
     pub relayed: Vec<RelayedPort>,
     dispatchers: usize,
@@ -265,7 +275,14 @@ pub(crate) fn open(
         context.observers.acks.push(backend.outstanding_acks_gauge());
         tcp.push(TcpSource { backend, pool, large: large_index, credits });
     }
-    Ok(Sources { acks, xsk, udp, tcp, relayed, dispatchers: config.dispatchers as usize })
+    let owners = xsk.iter().map(|ready| format!("xdp-{} jumbo", ready.queue));
+    let mut jumbo = Vec::new();
+    for owner in owners.filter(|owner| context.plan.pools.iter().any(|pool| pool.owner == *owner)).collect::<Vec<_>>() {
+        let pool = map_pool(context, next_pool, &owner, false)?;
+        context.observers.pool(owner, &pool);
+        jumbo.push(pool);
+    }
+    Ok(Sources { acks, xsk, udp, tcp, jumbo, relayed, dispatchers: config.dispatchers as usize })
 }
 
 fn tcp_options(context: &Context<'_>, agent: u32, port: u16) -> TcpOptions {
@@ -300,7 +317,7 @@ impl Sources {
         let xsk = self.xsk.iter().map(|ready| &ready.pool);
         let udp = self.udp.iter().map(|(_, pool)| pool);
         let tcp = self.tcp.iter().flat_map(|source| [&source.pool, source.backend.large_pool()]);
-        xsk.chain(udp).chain(tcp).collect()
+        xsk.chain(udp).chain(tcp).chain(&self.jumbo).collect()
     }
 
     /// Returns the index of the dispatcher that serves the ingest agent at index `place`.
@@ -358,37 +375,42 @@ impl Sources {
         let dispatchers = context.agents(|role| role == Role::Dispatcher);
         let mut plans = context.agents(Role::is_ingest).into_iter().enumerate();
         let config = context.config;
-        let mut place = |context: &mut Context<'_>, pool, transport, max_priority, make: Make| {
-            let Some((place, plan)) = plans.next() else { return };
-            let dispatcher = Self::dispatcher_of(place, dispatchers.len());
-            // The queue has one producer for each agent that the plan assigns to this dispatcher.
-            let Some(queue) = queues[dispatcher].pop() else { return };
-            let intake = Intake::new(IntakeSpec {
-                pool,
-                queue,
-                parser: context.parser(transport, max_priority),
-                waker: context.waker(&plan.name, &dispatchers[dispatcher].name),
-            });
-            // The operator configures the priority of an input, so the listener's priority cap does not apply.
-            let parser = context.parser(transport, Priority::Critical);
-            let intake = intake.with_inputs(InputReader::new(context.inputs.clone(), ports.udp, parser));
-            let intake = datagram_sources.connect(context, &plan, &dispatchers[dispatcher], intake);
-            let agent = make(context, &plan, intake);
-            agents.insert(plan.name, agent);
-        };
+        let mut place =
+            |context: &mut Context<'_>, pool, jumbo: Option<FramePool>, transport, max_priority, make: Make| {
+                let Some((place, plan)) = plans.next() else { return };
+                let dispatcher = Self::dispatcher_of(place, dispatchers.len());
+                // The queue has one producer for each agent that the plan assigns to this dispatcher.
+                let Some(queue) = queues[dispatcher].pop() else { return };
+                let intake = Intake::new(IntakeSpec {
+                    pool,
+                    queue,
+                    parser: context.parser(transport, max_priority),
+                    waker: context.waker(&plan.name, &dispatchers[dispatcher].name),
+                });
+                let intake = jumbo.into_iter().fold(intake, Intake::with_jumbo_pool);
+                // The operator configures the priority of an input, so the listener's priority cap does not apply.
+                let parser = context.parser(transport, Priority::Critical);
+                let intake = intake.with_inputs(InputReader::new(context.inputs.clone(), ports.udp, parser));
+                let intake = datagram_sources.connect(context, &plan, &dispatchers[dispatcher], intake);
+                let agent = make(context, &plan, intake);
+                agents.insert(plan.name, agent);
+            };
+        let mut jumbo_pools = self.jumbo.into_iter();
         for ready in self.xsk {
             let backend =
                 XdpBackend::new(ready.rings, context.clock.clone()).on_interface(config.xdp.interface.as_deref());
             let coalesces = context.coalescing_ns(&format!("xdp-{}", ready.queue)) > 0;
             let backend = if coalesces { backend.coalescing(config.xdp.rx_ring) } else { backend };
-            place(context, ready.pool, Transport::Udp, config.xdp.max_priority, boxed(backend));
+            let jumbo = jumbo_pools.next();
+            let backend = if jumbo.is_some() { backend.reassembling() } else { backend };
+            place(context, ready.pool, jumbo, Transport::Udp, config.xdp.max_priority, boxed(backend));
         }
         for (backend, pool) in self.udp {
-            place(context, pool, Transport::Udp, config.udp.max_priority, boxed(backend));
+            place(context, pool, None, Transport::Udp, config.udp.max_priority, boxed(backend));
         }
         for source in self.tcp {
             context.observers.pool("tcp large", source.backend.large_pool());
-            place(context, source.pool, Transport::Tcp, config.tcp.max_priority, boxed(source.backend));
+            place(context, source.pool, None, Transport::Tcp, config.tcp.max_priority, boxed(source.backend));
         }
         ports
     }

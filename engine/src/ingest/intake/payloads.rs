@@ -154,6 +154,9 @@ impl Intake {
     /// Resumes splitting payloads that were waiting for free slots.
     #[cold]
     pub(super) fn resume_split(&mut self) -> usize {
+        if self.has_jumbo_split() {
+            return self.in_jumbo_pool(Self::resume_split).unwrap_or(0);
+        }
         let events = self.split.take().map_or(0, |split| self.split_payloads(split));
         // The next datagram may belong to another input, which must not be throttled by this input's congestion.
         self.take_congested_lane();

@@ -1,5 +1,7 @@
 //! Tests of the AF_XDP backend with fake rings.
 
+mod jumbo;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 

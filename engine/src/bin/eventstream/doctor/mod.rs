@@ -61,7 +61,10 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     let plan = planned(&config, &machine);
     let mut checks = vec![chosen];
     checks.extend(host::checks(&config, &plan, service));
-    checks.extend(nic::checks(&config, &machine));
+    let is_root = service.is_none_or(|service| service.user() == "root")
+        && config.process.user.is_none()
+        && rustix::process::geteuid().is_root();
+    checks.extend(nic::checks(&config, &machine, is_root));
     checks.extend(disk::checks(&config));
     checks.extend(cluster::check(&config));
     checks.extend(layout(&config, &plan));

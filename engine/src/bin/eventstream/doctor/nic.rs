@@ -1,19 +1,22 @@
-//! Checks the XDP interface: link state, MTU, queues and receive settings.
+//! Checks the XDP interface: link state, MTU, busy polling, queues and receive settings.
 
-use eventstream::config::Config;
-use eventstream::nic::{Hook, Interface, Interrupt, Queues, Settings, program_in_the_way};
+use eventstream::config::{Config, Xdp, XdpMode};
+use eventstream::nic::{
+    Hook, Interface, Interrupt, JumboLimit, PACKET_HEADROOM_BYTES, Queues, Settings, missing_busy_polling,
+    program_in_the_way,
+};
 use eventstream::topology::Machine;
 
-use super::check::Check;
+use super::check::{Check, Level};
 use super::usable_cpus;
 
-/// Headroom that the kernel reserves in each UMEM frame, in bytes. `HEADER_BYTES` is the size of an Ethernet header.
-const HEADROOM_BYTES: u32 = 256;
-const HEADER_BYTES: u32 = 14;
+/// Largest MTU whose packets fit in a UMEM frame of 4096 bytes.
+const SINGLE_FRAME_MTU_MAX: u32 = 3826;
 /// Minimum recommended ring size. A smaller ring fills in under a millisecond at one million packets per second.
 const RING_MIN: u32 = 1024;
 
-pub fn checks(config: &Config, machine: &Machine) -> Vec<Check> {
+/// Runs the checks. `is_root` is whether the engine will run as root.
+pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
     let Some(name) = &config.xdp.interface else { return Vec::new() };
     let interface = match Interface::named(name) {
         Ok(interface) => interface,
@@ -30,7 +33,8 @@ pub fn checks(config: &Config, machine: &Machine) -> Vec<Check> {
         link(&interface),
         program(&interface),
         members(&interface),
-        mtu(&interface, config.xdp.frame_bytes),
+        mtu(&interface, &config.xdp, JumboLimit::of(&interface)),
+        config.xdp.busy_poll.then(|| busy_polling(&interface, is_root)),
         settings.queues.and_then(|queues| self::queues(name, queues, cpus)),
         flow_hash(name, &settings),
         ring(name, &settings),
@@ -39,7 +43,7 @@ pub fn checks(config: &Config, machine: &Machine) -> Vec<Check> {
         interrupts(&interface.interrupts(), interface.numa_node, machine),
     ];
     let mut checks: Vec<Check> = found.into_iter().flatten().collect();
-    if checks.is_empty() {
+    if checks.iter().all(|check| check.level == Level::Ok) {
         let (driver, count) = (&interface.driver, interface.queue_count);
         checks
             .push(Check::ok("nic", format!("{name} ({driver}) is configured correctly, with {count} receive queues")));
@@ -75,14 +79,47 @@ fn members(interface: &Interface) -> Option<Check> {
     })
 }
 
-fn mtu(interface: &Interface, frame_bytes: u32) -> Option<Check> {
-    let (name, mtu, capacity) = (&interface.name, interface.mtu, frame_bytes - HEADROOM_BYTES);
-    (mtu + HEADER_BYTES > capacity).then(|| {
-        let found =
-            format!("{name} has an MTU of {mtu}, but a UMEM frame only holds packets of up to {capacity} bytes");
-        Check::advice("nic mtu", found, "larger packets use the slower kernel UDP socket")
-            .with_fix(format!("ip link set dev {name} mtu 1500 # or set xdp.frame_bytes: 4096"))
-    })
+fn mtu(interface: &Interface, xdp: &Xdp, limit: Option<JumboLimit>) -> Option<Check> {
+    let packet_bytes = interface.jumbo_packet_bytes(xdp.frame_bytes)?;
+    let (name, mtu, capacity) = (&interface.name, interface.mtu, xdp.frame_bytes - PACKET_HEADROOM_BYTES);
+    let found = format!("{name} has an MTU of {mtu}, and a UMEM frame holds packets of up to {capacity} bytes");
+    let advice = |found: String, costs: &str, alternative: &str| {
+        let fix = format!("ip link set dev {name} mtu 1500{alternative}");
+        Some(Check::advice("nic mtu", found, costs).with_fix(fix))
+    };
+    let applies = |limit: &JumboLimit| match limit {
+        JumboLimit::Kernel => true,
+        JumboLimit::Driver => xdp.mode != XdpMode::Generic && mtu > SINGLE_FRAME_MTU_MAX,
+        JumboLimit::ZeroCopy => xdp.mode != XdpMode::Generic && xdp.zero_copy,
+    };
+    let fits_a_frame = mtu <= SINGLE_FRAME_MTU_MAX;
+    let larger_frames = if fits_a_frame { " # or set xdp.frame_bytes: 4096" } else { "" };
+    match limit.filter(applies) {
+        _ if !xdp.multi_buffer => advice(found, JumboLimit::Kernel.cost(), " # or set xdp.multi_buffer: true"),
+        Some(limit) => advice(format!("{found}; {limit}"), limit.cost(), larger_frames),
+        None if fits_a_frame => advice(found, "larger packets are copied to reassemble them", larger_frames),
+        None => Some(Check::ok("nic mtu", format!("{found}; multi-buffer AF_XDP receives up to {packet_bytes} bytes"))),
+    }
+}
+
+fn busy_polling(interface: &Interface, is_root: bool) -> Check {
+    const CHECK: &str = "nic busy poll";
+    const COSTS: &str = "xdp.busy_poll has no effect, and the engine uses interrupts";
+    let name = &interface.name;
+    match missing_busy_polling().map_or_else(|| interface.missing_busy_poll_settings(), Err) {
+        Err(reason) => Check::problem(CHECK, reason, COSTS).with_fix("set xdp.busy_poll: false"),
+        Ok(missing) if !is_root && !missing.is_empty() => {
+            let command = |(file, value): &(&str, &str)| format!("echo {value} > /sys/class/net/{name}/{file}");
+            let found = format!("{name} does not defer interrupts, and only root can change that");
+            Check::problem(CHECK, found, COSTS).with_fix(missing.iter().map(command).collect::<Vec<_>>().join("; "))
+        }
+        Ok(_) if interface.is_virtual() => {
+            let found = format!("{name} ({}) is a software device without interrupts", interface.driver);
+            Check::advice(CHECK, found, "busy polling saves nothing, and may be unavailable")
+                .with_fix("set xdp.busy_poll: false")
+        }
+        Ok(_) => Check::ok(CHECK, format!("the kernel supports busy polling, and {name} can defer its interrupts")),
+    }
 }
 
 fn queues(name: &str, queues: Queues, cpus: u32) -> Option<Check> {

@@ -1,0 +1,131 @@
+//! Detects whether an interface needs multi-buffer XDP for its MTU, and whether the kernel and the driver support it.
+//!
+//! - **Thread**: control, at startup.
+//!
+//! Support has three parts (Documentation/networking/af_xdp.rst). Linux 5.18 added XDP programs that accept
+//! multi-buffer packets, without which most drivers reject native XDP at a jumbo MTU. Linux 6.6 added AF_XDP sockets
+//! that receive a packet in several frames. Zero-copy mode also needs support from the driver.
+
+use std::fmt;
+
+use eventstream_steer::maps::JUMBO_PACKET_BYTES_MAX;
+use rustix::io::Errno;
+use rustix::net::xdp::{SocketAddrXdp, SocketAddrXdpFlags};
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+
+use super::interface::Interface;
+use super::netlink::{self, Request, u16_at, u32_at};
+
+/// `XDP_PACKET_HEADROOM`: bytes that the kernel leaves free before a packet.
+pub const PACKET_HEADROOM_BYTES: u32 = 256;
+const ETHERNET_HEADER_BYTES: u32 = 14;
+const TWO_VLAN_TAGS_BYTES: u32 = 8;
+
+// linux/netdev.h
+const NETDEV_CMD_DEV_GET: u8 = 1;
+const NETDEV_A_DEV_IFINDEX: u16 = 1;
+const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
+const NETDEV_A_DEV_XDP_ZC_MAX_SEGS: u16 = 4;
+const NETDEV_XDP_ACT_BASIC: u64 = 1;
+const NETDEV_XDP_ACT_RX_SG: u64 = 1 << 5;
+
+/// A missing part of multi-buffer support.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JumboLimit {
+    /// AF_XDP sockets receive only packets that fit in one frame.
+    Kernel,
+    /// The driver has native XDP, but only for single-buffer packets.
+    Driver,
+    /// The driver has zero-copy mode, but only for packets that fit in one frame.
+    ZeroCopy,
+}
+
+impl JumboLimit {
+    /// Returns the most severe limit on an interface. A limit that cannot be queried is not reported.
+    pub fn of(interface: &Interface) -> Option<Self> {
+        if lacks_multi_buffer_sockets() {
+            return Some(Self::Kernel);
+        }
+        let (features, zero_copy_frames) = driver_features(interface.index)?;
+        if features & (NETDEV_XDP_ACT_BASIC | NETDEV_XDP_ACT_RX_SG) == NETDEV_XDP_ACT_BASIC {
+            return Some(Self::Driver);
+        }
+        (zero_copy_frames == Some(1)).then_some(Self::ZeroCopy)
+    }
+
+    /// Describes the effect of the limit.
+    pub const fn cost(self) -> &'static str {
+        match self {
+            Self::Kernel => "packets larger than a UMEM frame use the slower kernel UDP socket",
+            Self::Driver => "above an MTU of about 3000, only the slower generic XDP is available",
+            Self::ZeroCopy => "the kernel copies every packet",
+        }
+    }
+}
+
+impl fmt::Display for JumboLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Kernel => "the kernel has no multi-buffer AF_XDP, which needs Linux 6.6",
+            Self::Driver => "the driver has no multi-buffer XDP",
+            Self::ZeroCopy => "the driver has no multi-buffer support in zero-copy mode",
+        })
+    }
+}
+
+impl Interface {
+    /// Returns the size of the largest packet to steer, if the MTU exceeds a UMEM frame of `frame_bytes`.
+    ///
+    /// The size follows the MTU, because generic XDP also sees longer packets that hold several datagrams (GSO). Loopback
+    /// is excluded because its MTU does not rule those out.
+    pub fn jumbo_packet_bytes(&self, frame_bytes: u32) -> Option<u32> {
+        let untagged_bytes = self.mtu.saturating_add(ETHERNET_HEADER_BYTES);
+        let is_jumbo = untagged_bytes > frame_bytes.saturating_sub(PACKET_HEADROOM_BYTES) && !self.is_loopback;
+        is_jumbo.then(|| untagged_bytes.saturating_add(TWO_VLAN_TAGS_BYTES).min(JUMBO_PACKET_BYTES_MAX))
+    }
+}
+
+/// Probes for `XDP_USE_SG`. The kernel rejects unknown flags before it looks up the interface, and index 0 does not exist.
+pub(super) fn lacks_multi_buffer_sockets() -> bool {
+    let address = SocketAddrXdp::new(SocketAddrXdpFlags::XDP_USE_SG, 0, 0);
+    rustix::net::socket_with(AddressFamily::XDP, SocketType::RAW, SocketFlags::CLOEXEC, None)
+        .is_ok_and(|socket| rustix::net::bind(&socket, &address) == Err(Errno::INVAL))
+}
+
+/// Returns the driver's XDP features, and its maximum number of frames per packet if it has zero-copy mode.
+fn driver_features(interface_index: u32) -> Option<(u64, Option<u32>)> {
+    let (mut family, mut features, mut zero_copy_frames) = (None, None, None);
+    let request = Request::new(libc::GENL_ID_CTRL as u16, 0).command(libc::CTRL_CMD_GETFAMILY as u8);
+    netlink::query_generic(request.attribute(libc::CTRL_ATTR_FAMILY_NAME as u16, b"netdev\0"), |kind, content| {
+        if kind == libc::CTRL_ATTR_FAMILY_ID as u16 {
+            family = u16_at(content, 0);
+        }
+    })
+    .ok()?;
+    let request = Request::new(family?, 0).command(NETDEV_CMD_DEV_GET);
+    let request = request.attribute(NETDEV_A_DEV_IFINDEX, &interface_index.to_ne_bytes());
+    netlink::query_generic(request, |kind, content| match kind {
+        NETDEV_A_DEV_XDP_FEATURES => features = content.first_chunk().copied().map(u64::from_ne_bytes),
+        NETDEV_A_DEV_XDP_ZC_MAX_SEGS => zero_copy_frames = u32_at(content, 0),
+        _ => {}
+    })
+    .ok()?;
+    Some((features?, zero_copy_frames))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_mtu_beyond_one_frame_needs_multi_buffer_packets() {
+        let mut interface = Interface::named("lo").unwrap();
+        assert_eq!(interface.jumbo_packet_bytes(2048), None);
+        interface.is_loopback = false;
+        let sizes = [(1778, 2048), (1779, 2048), (3826, 4096), (9001, 4096), (65_535, 2048)].map(|(mtu, frame)| {
+            interface.mtu = mtu;
+            interface.jumbo_packet_bytes(frame)
+        });
+        assert_eq!(sizes, [None, Some(1801), None, Some(9023), Some(JUMBO_PACKET_BYTES_MAX)]);
+    }
+}

@@ -1,0 +1,51 @@
+//! A second frame pool, for datagrams that do not fit in a slot of the intake's own.
+//!
+//! - **Invariant**: the pools are exchanged only within [`Intake::in_jumbo_pool`], so the code that parses and publishes
+//!   datagrams needs to know of only one.
+
+use super::Intake;
+use crate::frame::Parser;
+use crate::memory::FramePool;
+
+pub(super) struct Jumbo {
+    pool: FramePool,
+    /// Whether the intake's unfinished split belongs to this pool.
+    holds_split: bool,
+}
+
+impl Intake {
+    /// Adds the pool for jumbo datagrams, and enlarges the buffers that must hold one.
+    pub(crate) fn with_jumbo_pool(mut self, pool: FramePool) -> Self {
+        let capacity = Parser::max_frames(pool.slot_bytes());
+        self.frames.reserve(capacity);
+        self.pending.reserve(capacity);
+        self.scratch = vec![0; pool.slot_bytes()].into();
+        self.jumbo = Some(Box::new(Jumbo { pool, holds_split: false }));
+        self
+    }
+
+    /// Returns the intake's own pool and its jumbo pool.
+    pub(in crate::ingest) fn pools(&mut self) -> (&mut FramePool, Option<&mut FramePool>) {
+        (&mut self.pool, self.jumbo.as_mut().map(|jumbo| &mut jumbo.pool))
+    }
+
+    pub(crate) fn jumbo_pool_index(&self) -> Option<u8> {
+        self.jumbo.as_ref().map(|jumbo| jumbo.pool.index())
+    }
+
+    /// Calls `ingest` with the jumbo pool in place of [`pool`](Self::pool). Returns `None` if there is no jumbo pool.
+    pub(in crate::ingest) fn in_jumbo_pool<T>(&mut self, ingest: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        let mut jumbo = self.jumbo.take()?;
+        std::mem::swap(&mut self.pool, &mut jumbo.pool);
+        let result = ingest(self);
+        std::mem::swap(&mut self.pool, &mut jumbo.pool);
+        jumbo.holds_split = self.split.is_some();
+        self.jumbo = Some(jumbo);
+        Some(result)
+    }
+
+    /// Returns whether the unfinished split must be resumed in the jumbo pool.
+    pub(super) fn has_jumbo_split(&self) -> bool {
+        self.jumbo.as_ref().is_some_and(|jumbo| jumbo.holds_split)
+    }
+}

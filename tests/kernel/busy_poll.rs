@@ -1,0 +1,75 @@
+//! Tests how busy polling changes and restores an interface's settings. The tests in `drivers` check the polling itself.
+
+use std::net::UdpSocket;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use eventstream::frame::Priority;
+use eventstream_support::process::capture;
+use eventstream_tests::client::{WAIT_TIMEOUT, event};
+use eventstream_tests::engine_process::{Engine, Setup, count};
+
+use crate::interface::WITH_SYSFS;
+use crate::link::{ENGINE, Link, with_host};
+
+/// Runs a shell script in the interface's directory in sysfs.
+fn in_sysfs(script: &str) -> String {
+    let script = format!("cd /sys/class/net/{ENGINE} && {script}");
+    capture(Command::new(WITH_SYSFS[0]).args(&WITH_SYSFS[1..]).args(["sh", "-c", &script])).unwrap()
+}
+
+fn wait_for_settings(expected: [&str; 2]) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        let found = in_sysfs("cat napi_defer_hard_irqs gro_flush_timeout");
+        if found.lines().eq(expected) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "expected {expected:?}, found {found:?}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+fn start(mode: &str) -> Engine {
+    let setup = Setup::default().interface(ENGINE).listen("udp_address: '::'").wrapped_by(&WITH_SYSFS);
+    setup.config(&format!("xdp: {{busy_poll: true, mode: {mode}}}\n")).start()
+}
+
+/// Sends a datagram, and waits until the engine has consumed `total` datagrams.
+fn send(link: &Link, engine: &Engine, total: u64) {
+    let to = ("198.18.0.1", engine.udp_port());
+    link.at_sender(move || {
+        UdpSocket::bind("0.0.0.0:0").unwrap().send_to(&event(Priority::High, "t", b""), to).unwrap()
+    });
+    engine.wait_until("the datagram", |report| count(report, "/datagrams/consumed") == total);
+}
+
+#[test]
+fn busy_polling_restores_the_interface_and_keeps_the_operators_settings() {
+    with_host("busy_polling_restores_the_interface_and_keeps_the_operators_settings", 1, |_link| {
+        let engine = start("native");
+        wait_for_settings(["2", "200000"]);
+        engine.drain().assert_balanced();
+        wait_for_settings(["0", "0"]);
+
+        in_sysfs("echo 50000 > gro_flush_timeout");
+        let engine = start("native");
+        wait_for_settings(["2", "50000"]);
+        engine.kill();
+        wait_for_settings(["0", "50000"]);
+    });
+}
+
+/// In generic mode, veth has no NAPI instance to poll.
+#[test]
+fn busy_polling_without_a_driver_to_poll_falls_back_with_one_warning() {
+    with_host("busy_polling_without_a_driver_to_poll_falls_back_with_one_warning", 2, |link| {
+        let engine = start("generic");
+        send(&link, &engine, 1);
+        assert!(engine.wait_for_log("cannot busy-poll", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
+        wait_for_settings(["0", "0"]);
+        send(&link, &engine, 2);
+        assert_eq!(engine.log().concat().matches("cannot busy-poll").count(), 1);
+        engine.drain().assert_balanced();
+    });
+}
