@@ -72,6 +72,10 @@ fn interface_problems_are_found_and_fixed_by_the_suggested_command() {
         assert_eq!(findings.finding(check), None, "after {fix}");
         assert_eq!(findings.code, Some(i32::from(findings.reported["problems"] != 0)));
     }
+    sh(&format!("ip link set dev {name} mtu 9001"));
+    let findings = Findings::on(name);
+    assert_eq!(findings.finding("nic mtu"), None);
+    assert!(findings.reported.to_string().contains("multi-buffer AF_XDP receives up to 9023 bytes"));
     assert_eq!(Findings::on("no-such-nic").finding("nic").unwrap().0, "problem");
 }
 

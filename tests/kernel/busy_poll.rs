@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
 use eventstream_support::process::capture;
+use eventstream_tests::binaries;
 use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Engine, Setup, count};
 
@@ -71,5 +72,25 @@ fn busy_polling_without_a_driver_to_poll_falls_back_with_one_warning() {
         send(&link, &engine, 2);
         assert_eq!(engine.log().concat().matches("cannot busy-poll").count(), 1);
         engine.drain().assert_balanced();
+    });
+}
+
+#[test]
+fn doctor_prints_the_busy_polling_settings_that_only_root_can_make() {
+    with_host("doctor_prints_the_busy_polling_settings_that_only_root_can_make", 1, |_link| {
+        let config = tempfile::NamedTempFile::new().unwrap();
+        let yaml = format!("xdp: {{interface: {ENGINE}, busy_poll: true}}\nprocess: {{user: nobody}}\n");
+        std::fs::write(&config, yaml).unwrap();
+        let check = || {
+            let mut doctor = Command::new(WITH_SYSFS[0]);
+            doctor.args(&WITH_SYSFS[1..]).arg(binaries::engine()).args(["doctor", "--json", "--config"]);
+            let output = doctor.arg(config.path()).output().unwrap();
+            let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+            report["checks"].as_array().unwrap().iter().find(|check| check["check"] == "nic busy poll").unwrap().clone()
+        };
+        let found = check();
+        assert_eq!(found["level"], "problem", "{found}");
+        in_sysfs(found["fix"].as_str().unwrap());
+        assert!(check()["found"].as_str().unwrap().contains("software device"));
     });
 }

@@ -75,10 +75,18 @@ fn bytes(committed: &[u8], file_name: &str) -> Vec<u8> {
     }
 }
 
+/// Opens an object. The multi-buffer program is left out, because verifying it would double the time to load.
+fn open(bytes: &[u8]) -> OpenObject {
+    let mut object = ObjectBuilder::default().open_memory(bytes).expect("an object");
+    for mut program in object.progs_mut().filter(|program| program.name() == maps::STEER_FRAGS_PROGRAM) {
+        program.set_autoload(false);
+    }
+    object
+}
+
 fn load(committed: &[u8], file_name: &str) -> Object {
-    ObjectBuilder::default()
-        .open_memory(&bytes(committed, file_name))
-        .and_then(OpenObject::load)
+    open(&bytes(committed, file_name))
+        .load()
         .unwrap_or_else(|error| panic!("the kernel refuses {file_name}: {error:?}"))
 }
 
@@ -158,7 +166,7 @@ impl Steer {
 
     pub fn load_with_stamps() -> Self {
         let bytes = bytes(STEER_OBJECT, "steer.bpf.o");
-        let mut object = ObjectBuilder::default().open_memory(&bytes).expect("an object");
+        let mut object = open(&bytes);
         set_global(&mut object, &bytes, maps::STAMPS, &1_u32.to_ne_bytes());
         Self(object.load().expect("a program with stamps"))
     }
@@ -166,7 +174,7 @@ impl Steer {
     /// Loads the program with a per-source rate limit, and capacity for `sources` addresses.
     pub fn load_with_rate(rate: SourceRate, sources: u32) -> Self {
         let bytes = bytes(STEER_OBJECT, "steer.bpf.o");
-        let mut object = ObjectBuilder::default().open_memory(&bytes).expect("an object");
+        let mut object = open(&bytes);
         set_global(&mut object, &bytes, maps::SOURCE_INTERVAL_NS, &rate.interval_ns.to_ne_bytes());
         set_global(&mut object, &bytes, maps::SOURCE_BURST_NS, &rate.burst_ns.to_ne_bytes());
         let mut map = object.maps_mut().find(|map| map.name() == maps::SOURCES).expect("the map of sources");

@@ -165,11 +165,10 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
             interface: got.interface.clone(),
             queue: got.queue,
             mode: got.mode,
-            reason: [Some(got.reason.clone()), setup.jumbo_fallback.clone()]
-                .into_iter()
-                .flatten()
-                .collect::<Vec<_>>()
-                .join("; "),
+            reason: match &setup.jumbo_fallback {
+                Some(fallback) => format!("{}; at an MTU of {}, {fallback}", got.reason, setup.interface.mtu),
+                None => got.reason.clone(),
+            },
         }),
     }
 }
