@@ -35,6 +35,10 @@ impl JumboMtu {
 
 impl Drop for JumboMtu {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            // The driver's counters show packets that it dropped before the XDP program saw them.
+            let _ = Command::new("ethtool").args(["-S", "nic1"]).status();
+        }
         for nic in ["nic0", "nic1"] {
             let _ = Command::new("ip").args(["link", "set", nic, "mtu", "1500"]).status();
         }

@@ -6,6 +6,8 @@ mount -t proc proc /proc; mount -t sysfs sysfs /sys; mount -t devtmpfs dev /dev;
 mkdir -p /dev/shm /dev/hugepages /run/netns; mount -t tmpfs shm /dev/shm; mount -t hugetlbfs huge /dev/hugepages
 mount -t bpf bpf /sys/fs/bpf; mount -t cgroup2 cgroup /sys/fs/cgroup
 for module in $(cat /modules/order); do insmod "/modules/$module.ko" || echo "cannot load $module"; done
+# The default, fq_codel, drops packets that a slow emulated NIC keeps waiting.
+echo pfifo_fast > /proc/sys/net/core/default_qdisc
 ip link set lo up
 for path in /sys/class/net/*; do
     case $(cat "$path/address") in
