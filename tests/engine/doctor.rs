@@ -93,7 +93,7 @@ fn missing_privileges_used_ports_and_low_disk_space_are_problems() {
     let before = fs::read_dir(dir.path().parent().unwrap()).unwrap().count();
     let findings = Findings::of(doctor().arg("--config").arg(&config));
     assert_eq!(findings.code, Some(1));
-    let own = format!("(process {}) has port {taken}", std::process::id());
+    let own = format!("(process {}) is using port {taken}", std::process::id());
     assert!(findings.reported.to_string().contains(&own), "{:#}", findings.reported);
     assert_eq!(findings.finding("ports").unwrap().0, "problem");
     let (level, fix) = findings.finding("disk space").unwrap();

@@ -201,7 +201,7 @@ fn command_output_is_valid_input_for_other_commands() {
     // Without `--text`, such a line is rejected, and text that happens to be valid base64 causes a warning.
     assert_exits(&run(&["log", "import", "--directory", &third], &exported), 2, "--text");
     let open = br#"{"class": "batch", "topic": "a", "payload": "open"}"#;
-    assert_exits(&run(&["log", "import", "--directory", &third], open), 0, "line 1: a payload is read as base64");
+    assert_exits(&run(&["log", "import", "--directory", &third], open), 0, "line 1: the payload was decoded as base64");
 }
 
 #[test]

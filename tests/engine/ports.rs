@@ -15,7 +15,7 @@ const DATAGRAMS: u64 = 100;
 fn a_second_engine_on_the_same_port_fails_and_names_the_owner() {
     const SHARED: &str = "udp: {sockets: 2}\ntcp: {agents: 2}\n";
     let first = Setup::default().config(SHARED).start();
-    let holder = format!("eventstream (process {}) has port ", first.pid().as_raw_nonzero());
+    let holder = format!("eventstream (process {}) is using port ", first.pid().as_raw_nonzero());
     for (port, setup) in [
         (first.udp_port(), Setup::default().udp_port(first.udp_port())),
         (first.tcp_port(), Setup::default().tcp_port(first.tcp_port())),

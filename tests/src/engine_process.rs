@@ -348,9 +348,9 @@ impl Exited {
         assert_eq!(ledger["imbalances"], serde_json::json!([]), "{:#}", self.report);
         assert_eq!(ledger["balanced"], true, "{ledger:#}");
         assert_eq!(self.status.code(), Some(0), "{:#?}", self.log);
-        let defects: Vec<_> =
-            self.log.iter().filter(|line| line.contains("defect") || line.contains("panic")).collect();
-        assert!(defects.is_empty(), "{defects:#?}");
+        let bugs: Vec<_> =
+            self.log.iter().filter(|line| line.contains("This is a bug") || line.contains("panic")).collect();
+        assert!(bugs.is_empty(), "{bugs:#?}");
     }
 
     pub fn processed(&self) -> u64 {

@@ -66,7 +66,7 @@ fn a_user_is_listed_checked_and_removed() {
         (&["check", "nobody"][..], "there is no user `nobody`"),
         (&["remove", "nobody"], "there is no user `nobody`"),
         (&["add", "press"], "user `press` already exists"),
-        (&["add", "a b"], "`a b` is no name"),
+        (&["add", "a b"], "`a b` is not a valid name"),
         (&["add", "c", "--publish", "a#"], "`#` must be an entire level"),
     ] {
         let (code, _, reported) = run(wrong);

@@ -65,7 +65,7 @@ fn log_commands_do_not_import_into_the_replicated_stream() {
     for (arguments, code, words) in [
         (&["import", "--stream", "replicated"][..], 2, "stream replicated is replicated and cannot be imported into"),
         (&["import", "--stream", "other"], 0, "is not replicated"),
-        (&["export"], 0, "leaving out: other, replicated"),
+        (&["export"], 0, "skipping: other, replicated"),
     ] {
         let (ended, text) = outcome(cluster.log_command(0, arguments));
         assert!(ended == Some(code) && text.contains(words), "{arguments:?}: {ended:?}, {text}");

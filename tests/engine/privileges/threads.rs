@@ -163,7 +163,7 @@ fn failing_to_drop_privileges_is_logged_and_not_fatal() {
         assert!(reported.is_some(), "{:#?}", engine.log());
         let ended = engine.drain();
         ended.assert_balanced();
-        assert_eq!(ended.log.iter().filter(|line| line.contains("refuses")).count(), 1, "{:#?}", ended.log);
+        assert_eq!(ended.log.iter().filter(|line| line.contains("did not allow")).count(), 1, "{:#?}", ended.log);
     };
     std::thread::spawn(run).join().unwrap();
 }

@@ -23,7 +23,7 @@ fn an_export_names_the_streams_that_it_leaves_out_or_has_them_all() {
     assert_eq!(feed("log import", &first, lines(3).as_bytes()).code, 0);
     assert_eq!(feed("log import --stream orders", &first, lines(2).as_bytes()).code, 0);
     let default = run("log export", &first);
-    assert!(default.out.lines().count() == 3 && default.err.contains("leaving out: orders"), "{}", default.err);
+    assert!(default.out.lines().count() == 3 && default.err.contains("skipping: orders"), "{}", default.err);
     assert_eq!(run("log export --stream default", &first).err, "");
     assert_eq!(run("log export --all-streams --limit 4", &first).out.lines().count(), 4);
     assert!(run("log export --stream orders --topic a/*", &first).err.contains("not a wildcard"));

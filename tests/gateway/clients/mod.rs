@@ -70,11 +70,16 @@ fn invalid_requests_are_explained_and_publish_nothing() {
             "/v1/events/lines",
             "{\"topic\":\"a\",\"payload\":1}\n{\"topic\":\"a\"}\n",
             400,
-            "line 2: an event has either",
+            "line 2: an event must have either",
         ),
-        ("/v1/events/lines", &"{\"topic\":\"a\",\"payload\":1}\n".repeat(3), 400, "line 3: there are more events"),
+        (
+            "/v1/events/lines",
+            &"{\"topic\":\"a\",\"payload\":1}\n".repeat(3),
+            400,
+            "line 3: the number of events exceeds",
+        ),
         ("/v1/events/lines", &" ".repeat(301), 413, "limits.body_bytes"),
-        ("/v1/socket?filter=a", "", 405, "/v1/socket does not take POST"),
+        ("/v1/socket?filter=a", "", 405, "/v1/socket does not support POST"),
         ("/v2", "", 404, "see /v1/openapi.json"),
     ] {
         let answer = gateway.post(path, body);

@@ -281,7 +281,7 @@ mod tests {
         let config = Config::default();
         let few = open_files(&config, 1024);
         assert_eq!(few.level, Level::Advice);
-        assert!(few.costs.unwrap().starts_with("896 TCP clients"));
+        assert!(few.costs.unwrap().starts_with("only 896 TCP clients"));
         assert_eq!(open_files(&config, 1 << 30).level, Level::Ok);
     }
 }
