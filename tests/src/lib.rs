@@ -6,7 +6,6 @@ pub mod acks;
 pub mod binaries;
 pub mod blast;
 pub mod bridge;
-pub mod browser;
 pub mod certificates;
 pub mod child;
 pub mod client;
@@ -30,7 +29,7 @@ pub mod supervisor;
 pub mod users;
 pub mod veth;
 
-pub use eventstream_support::skipped;
+pub use eventstream_support::{browser, skipped};
 
 /// Returns the workload size from the environment variable `name`, or `otherwise` if it is not set.
 pub fn chosen(name: &str, otherwise: u64) -> u64 {

@@ -6,7 +6,7 @@ use eventstream_support::{Error, Result};
 
 use crate::setup::{Installer, Purpose};
 use crate::verification::orderings;
-use crate::{bench, blast, checks, cluster, ebpf, package, run, tidy, vm};
+use crate::{bench, blast, checks, cluster, ebpf, package, run, screenshots, tidy, vm};
 
 /// Sets up, runs, benchmarks and tests EventStreamCore.
 #[derive(Debug, Parser)]
@@ -65,6 +65,8 @@ enum Command {
     Ci,
     MutateOrderings(orderings::Arguments),
     Vm(vm::Arguments),
+    /// Regenerate the manual's screenshots of `eventstream top` and the web page.
+    Screenshots,
     /// Check the project's own rules for source, layering and documentation.
     Tidy,
 }
@@ -94,6 +96,7 @@ impl Cli {
             }
             Command::MutateOrderings(arguments) => orderings::run(&arguments),
             Command::Vm(arguments) => vm::run(&arguments, installer),
+            Command::Screenshots => screenshots::run(installer),
             Command::Tidy => tidy::run(&Cli::command()),
         }
     }

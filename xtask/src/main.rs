@@ -14,6 +14,7 @@ mod libtest;
 mod outcome;
 mod package;
 mod run;
+mod screenshots;
 mod setup;
 mod tidy;
 mod verification;

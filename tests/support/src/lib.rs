@@ -3,6 +3,7 @@
 //! This crate must not depend on the engine or on a C library: `cargo xtask` builds it before it installs anything.
 #![forbid(unsafe_code)]
 
+pub mod browser;
 pub mod cpus;
 pub mod debian;
 mod error;

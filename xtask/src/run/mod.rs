@@ -4,7 +4,7 @@
 //! Without the privileges for a testbed, it falls back to UDP sockets on loopback. On exit, including after a signal,
 //! it stops the load, then the engine, and then removes the testbed.
 
-mod engine;
+pub mod engine;
 mod phase;
 mod report;
 mod screen;

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use eventstream_support::debian::Suite;
-use eventstream_support::process::child_command;
+use crate::debian::Suite;
+use crate::process::child_command;
 
 /// Returns the directory that contains the browser, or the reason why it is unavailable.
 fn dir() -> Result<&'static Path, &'static str> {
