@@ -40,6 +40,13 @@ mod counting {
             unsafe { System.alloc(layout) }
         }
 
+        // The default implementation writes the zeros, which would make demand-paged memory resident.
+        unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+            count();
+            // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc_zeroed`.
+            unsafe { System.alloc_zeroed(layout) }
+        }
+
         unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
             count();
             // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`, and `pointer` was allocated by
