@@ -88,7 +88,7 @@ impl ClusterOptions {
     /// Runs the command, using `ask` to send requests to the engine. Returns false if the cluster is unhealthy, its
     /// logs differ, or it was not recovered.
     pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<bool, String> {
-        let local_trouble = || {
+        let local_problem = || {
             let status = ask(&Request::Status, self.config.as_deref()).ok()?;
             Some(status["cluster"]["trouble"]["message"].as_str()?.to_owned())
         };
@@ -107,7 +107,7 @@ impl ClusterOptions {
                 Ok(seconds) => {
                     let ms = seconds.as_f64().unwrap_or_default() * 1e3;
                     print(&format!("healthy: a majority has logged an entry in {ms:.1} ms\n"))?;
-                    local_trouble().map_or(Ok(()), |trouble| print(&format!("warning: {trouble}\n")))?;
+                    local_problem().map_or(Ok(()), |trouble| print(&format!("warning: {trouble}\n")))?;
                     Ok(true)
                 }
                 // Fetch the cause from the engine. If the engine is unreachable, the command fails instead.

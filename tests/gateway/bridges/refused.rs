@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use eventstream_tests::bridge::web::{Reply, Server};
 use eventstream_tests::bridge::{Gateway, dead_letters, engine, group, publish_to, wait_until};
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use serde_json::{Value, json};
 
 #[derive(Default)]

@@ -3,7 +3,7 @@
 use std::io::BufRead as _;
 
 use eventstream_tests::bridge::engine;
-use eventstream_tests::data_folder::DataDir;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::serve::Gateway;
 use rustix::process::{Signal, kill_process};
