@@ -20,7 +20,7 @@ use crate::metric::{Latency, Received, Round};
 /// Extra time allowed after the load's duration, for a slow server to read its backlog.
 const OVERTIME: Duration = Duration::from_secs(30);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Size of a log record without its payload: the record header, the frame header and the topic `load/000000`.
 const RECORD_OVERHEAD_BYTES: u32 = 32 + 7 + 11;
 
