@@ -199,15 +199,6 @@ fn fuzzed_packets_to_any_port_are_events_or_malformed() {
     let to = |port: u16, payload: &[u8]| {
         let mut packet = packet(payload);
         packet[36..38].copy_from_slice(&port.to_be_bytes());
-        if random.usize(..8) == 0 {
-            let at = random.usize(12..42);
-            packet[at] = random.u8(..);
-        }
-        if random.usize(..4) == 0 {
-            let [high, low] = (packet.len() as u16 - 34).to_be_bytes();
-            let (source, group) = ([random.u8(..); 16], [[0xfd, 0xff][random.usize(..2)]; 16]);
-            packet.splice(12..34, [&[0x86, 0xdd, 0x60, 0, 0, 0, high, low, 17, 64][..], &source, &group].concat());
-        }
         packet
     };
     let generated = [0xbe9b_e955_u32, 1, 1_700_000_000, 5].map(u32::to_be_bytes).concat();
@@ -370,6 +361,15 @@ fn the_path_for_single_events_agrees_with_the_general_path() {
         packet[28..30].copy_from_slice(&random.u16(..2_000).to_be_bytes());
         let port = [8082, 8082, 8082, 1, 1, 1, 2, 3, 4, 5, 6][random.usize(..11)];
         packet[36..38].copy_from_slice(&u16::to_be_bytes(port));
+        if random.usize(..8) == 0 {
+            let at = random.usize(12..42);
+            packet[at] = random.u8(..);
+        }
+        if random.usize(..4) == 0 {
+            let [high, low] = (packet.len() as u16 - 34).to_be_bytes();
+            let (source, group) = ([random.u8(..); 16], [[0xfd, 0xff][random.usize(..2)]; 16]);
+            packet.splice(12..34, [&[0x86, 0xdd, 0x60, 0, 0, 0, high, low, 17, 64][..], &source, &group].concat());
+        }
         packet
     };
     let packets: Vec<_> = (0..3_000).map(|_| make()).collect();
