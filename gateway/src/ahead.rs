@@ -78,7 +78,7 @@ pub enum Progress {
     Rejected(String),
 }
 
-/// One scan of the log, starting after the group's last event.
+/// One scan of the log, starting after the last event that the consumer group delivered.
 struct Pass {
     subscriber: Subscriber,
     skipped_topics: HashSet<String>,
@@ -97,7 +97,8 @@ pub struct ReadAhead {
     newest_taken: LogPosition,
     /// The subset of `taken` that was unsettled when it was last checked.
     held: HashMap<LogPosition, Arc<Item>>,
-    /// The subset of `taken` that the target rejected. The engine accepts a rejection only after the group's delivery.
+    /// The subset of `taken` that the target rejected. The engine accepts a rejection only after it has delivered the
+    /// event to the group.
     rejections: HashMap<LogPosition, String>,
 }
 
@@ -121,7 +122,8 @@ impl ReadAhead {
         self.pass.is_some()
     }
 
-    /// Records that the group has delivered an event. A second delivery, such as a replayed dead letter, is new.
+    /// Records that the group has delivered an event. A second delivery of the same event, such as a replayed dead
+    /// letter, is treated as a new event.
     pub fn claim(&mut self, event: &Event) -> Progress {
         let position = position(event);
         self.group_position = self.group_position.max(position);
@@ -172,8 +174,8 @@ impl ReadAhead {
         error.to_string()
     }
 
-    /// Reads from the socket once, and appends up to `count_max` events of topics that are not refused. Returns
-    /// whether anything arrived.
+    /// Reads from the socket once, and appends up to `count_max` events, skipping refused topics. Returns whether any
+    /// data arrived.
     pub fn read(&mut self, refused: &Refused, count_max: usize, events: &mut Vec<Event>) -> Result<bool, String> {
         self.held.retain(|position, item| {
             let is_settled = item.is_settled();

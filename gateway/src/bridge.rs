@@ -1,7 +1,5 @@
 //! Runs a bridge: one reader thread, one writer thread per lane, and a keeper thread that extends ack deadlines.
 //!
-//!
-//!
 //! - **Ordering**: all events of a topic go through the same lane, one batch at a time.
 //! - **Overload**: if the target is down or slow, its events wait, and the engine stops delivering at `max_in_flight`.
 //!   The keeper requests more time before `ack_wait_ms` expires, so that the engine does not redeliver the events to
@@ -35,10 +33,10 @@ const IDLE_POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// Lower bound on a bridge's limit for held payload bytes. It keeps one blocked topic from immediately stalling the
 /// others when batches are small.
 const HELD_BYTES_MIN: usize = 8 << 20;
-/// A bridge stops reading ahead when it holds this multiple of its limits in refused events. Each topic that is refused
+/// A bridge stops reading ahead once its refused events reach this multiple of its limits. Each newly refused topic
 /// adds the events that were read before the refusal.
 const REFUSED_FACTOR_MAX: usize = 8;
-/// Lower bound on that limit for the number of events.
+/// Lower bound on the number of refused events at which a bridge stops reading ahead.
 const REFUSED_COUNT_MIN: usize = 65_536;
 /// Maximum number of ack deadlines that the keeper extends at once, so that the requests fit in the socket buffer.
 const EXTEND_BATCH_MAX: usize = 512;
@@ -235,7 +233,8 @@ impl BridgeRunner {
         Ok(())
     }
 
-    /// Reads events of other topics while refused events take up most of a limit. Returns whether there may be more.
+    /// Reads ahead on other topics while refused events use up most of the bridge's event or byte limit. Returns
+    /// whether more events may be available.
     fn read_ahead(&self, ahead: &mut ReadAhead, events: &mut Vec<Event>) -> bool {
         let refused = Refused::of(&self.status.lanes);
         let (count, count_max) = (self.status.unsettled() as usize, self.config.in_flight());

@@ -1,7 +1,5 @@
 //! A lane, the queue between a bridge's reader thread and one of its writer threads.
 //!
-//!
-//!
 //! - **Threads**: the reader pushes events, the lane's writer takes them in batches, and the keeper scans for events
 //!   that need more time.
 //! - **Overload**: a lane is unbounded, because the engine limits unacknowledged events to `max_in_flight` and the
@@ -27,7 +25,7 @@ pub struct Batch {
     pub wait: Duration,
 }
 
-/// The events that a bridge holds because the target refuses them, although it may accept other topics.
+/// Events that a bridge is holding because the target refuses their topics. The target may still accept other topics.
 #[derive(Default)]
 pub struct Refused {
     pub count: usize,

@@ -78,7 +78,7 @@ impl Status {
         self.read.load(Ordering::Relaxed).saturating_sub(settled.iter().sum())
     }
 
-    /// Counts a dead letter, and logs it with a rate limit.
+    /// Counts a dead letter and logs it. The log messages are rate-limited.
     pub fn note_rejected(&self, item: &Item, reason: &str) {
         let total = self.rejected.fetch_add(1, Ordering::Relaxed) + 1;
         if self.rejection_log.allows() {
@@ -94,8 +94,8 @@ impl Status {
         }
     }
 
-    /// Records or clears a lane's target error. Logs the first failure, further failures with a rate limit, and the
-    /// recovery.
+    /// Records or clears a lane's target error. Logs the first failure and the recovery. Messages about further
+    /// failures are rate-limited.
     pub fn note(&self, lane: usize, error: Option<&str>) {
         let mut lane_errors = self.lane_errors.lock().unwrap_or_else(PoisonError::into_inner);
         match error {

@@ -112,8 +112,8 @@ impl Connection {
         }
     }
 
-    /// Makes closing the socket discard unsent bytes, so that they cannot arrive long after they were resent on another
-    /// connection.
+    /// Configures the socket to discard unsent bytes on close, so that they cannot arrive long after being resent on
+    /// another connection.
     pub fn discard_unsent(&self) {
         let socket = match self {
             Self::Tcp(stream) => stream,

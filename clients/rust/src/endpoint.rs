@@ -41,8 +41,8 @@ impl Endpoint {
         }
     }
 
-    /// Sets the token printed by `eventstream user add`. The token is ignored if the engine does not require
-    /// authentication.
+    /// Sets the authentication token, as printed by `eventstream user add`. The token is ignored if the engine does not
+    /// require authentication.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(Token::Text(Secret(token.into())));
         self

@@ -1,7 +1,8 @@
-//! Remembers which log each event of a durable or group subscription came from.
+//! Tracks which log each event of a durable or group subscription came from.
 //!
-//! A reconnect can reach another log, where the same offsets refer to different events. Logs are therefore numbered
-//! from 1 in the order in which they were seen, and each event carries the number of its log in `sub`.
+//! After a reconnect, the subscription may be reading a different log, where the same offsets refer to different
+//! events. Logs are therefore numbered from 1 in the order in which they were seen, and each event carries its log
+//! number in `sub`.
 
 use std::sync::Arc;
 

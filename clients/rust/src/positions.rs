@@ -90,7 +90,7 @@ impl Positions {
         payload
     }
 
-    /// Handles a `truncated` error. Returns whether to resubscribe at `first_valid`.
+    /// Handles a `truncated` error. Returns whether the client should resubscribe at `first_valid`.
     pub fn truncate(&mut self, first_valid: (u32, u64)) -> bool {
         let untagged = self.current.first_mut().filter(|_| !self.is_tagged);
         let Some(next) = untagged.and_then(|(_, progress)| progress.next.as_mut()) else { return false };
@@ -98,8 +98,8 @@ impl Positions {
         true
     }
 
-    /// Handles the response that accepts the subscription. Returns `Some` if events may have been missed, with `true`
-    /// if the log was truncated.
+    /// Handles the engine's acceptance of the subscription. Returns `Some(is_truncated)` if events may have been
+    /// missed, where `is_truncated` indicates whether the log was truncated.
     pub fn granted(&mut self, response: &Map<String, Value>) -> Option<bool> {
         if self.is_tagged {
             let before = std::mem::take(&mut self.current);

@@ -74,7 +74,7 @@ impl Session {
         &self.0.streams().1
     }
 
-    /// Returns how long the engine may send nothing before it counts as dead, or `None` if there is no limit yet.
+    /// Returns the idle timeout after which the engine is considered dead, or `None` if no timeout applies yet.
     pub fn idle_timeout(&self) -> Option<Duration> {
         self.0.heartbeats().idle_timeout()
     }

@@ -147,8 +147,8 @@ impl Subscribing {
         if is_subscribe_deferred { Ok(()) } else { self.subscribe() }
     }
 
-    /// Returns whether to request a takeover. Only the first connection does, or two clients could take the
-    /// subscription from each other forever.
+    /// Returns whether to request a takeover. Only the first connection requests one; otherwise two clients could keep
+    /// taking the subscription from each other.
     fn takes_over(&self) -> bool {
         self.request.takes_over && !self.was_granted
     }
@@ -190,8 +190,8 @@ impl Subscribing {
 
     /// Returns whether the pending acks should be sent now.
     ///
-    /// The engine delivers more events only as it receives acks. To avoid a stall, acks are sent once there are as many
-    /// of them as unacknowledged events.
+    /// The engine delivers more events only as it receives acks. To avoid a stall, acks are sent once the number of
+    /// pending acks reaches the number of unacknowledged events.
     pub fn should_flush_acks(&self) -> bool {
         let Connection { done, unacked_count, .. } = &self.connection;
         done.len() >= ACK_BATCH_MAX.min(*unacked_count)

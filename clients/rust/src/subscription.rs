@@ -178,7 +178,8 @@ impl Subscription {
         (self.start != Start::Live || self.stream.is_some()) && !self.is_kept_by_engine()
     }
 
-    /// Returns the stream that the user specified, if any. A logged subscription resumes there on an older engine.
+    /// Returns the stream that the user specified, if any. With an older engine, a logged subscription resumes in this
+    /// stream.
     pub(crate) fn logged_stream(&self) -> Option<&str> {
         match (&self.start, &self.stream) {
             (Start::At(position), _) => Some(&position.stream),

@@ -56,12 +56,12 @@ pub struct Event {
     /// Time at which the engine received the event, in nanoseconds. The engine reads its clock once per batch, so the
     /// value is slightly early for the last events in a batch.
     pub received_time_ns: u64,
-    /// The subscription's number. On a durable or group subscription, it changes when a reconnect reaches another log,
-    /// so that a late ack cannot apply to a different event.
+    /// The subscription number. For a durable or group subscription, the number changes when the client reconnects to a
+    /// different log, so that a late ack cannot apply to the wrong event.
     pub sub: u32,
 }
 
-/// A range of offsets, from `start` inclusive to `end` exclusive, that is no longer in the log.
+/// A range of offsets (`start..end`) that is no longer in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
     pub stream: String,

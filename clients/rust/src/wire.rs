@@ -15,7 +15,7 @@ pub use eventstream_protocol::{FLAG_ACK, FLAG_ID, FLAG_TIME};
 
 const FLAG_RESERVED: u8 = FLAGS_RESERVED & !FLAG_DELIVERY;
 
-/// The largest frame that an engine can be configured for.
+/// Upper bound on an engine's configurable frame size limit, in bytes.
 pub const FRAME_BYTES_MAX: usize = eventstream_protocol::FRAME_BYTES_MAX as usize;
 /// Maximum size of a received frame. A delivered frame is 28 bytes larger than the published one.
 const RECEIVED_BYTES_MAX: usize = FRAME_BYTES_MAX + 1024;

@@ -125,7 +125,7 @@ pub struct ControlSocket {
 }
 
 impl ControlSocket {
-    /// Binds the first usable path in `paths`, without evaluating the rest. A stale socket file is replaced.
+    /// Binds the first usable path in `paths`. Later paths are not evaluated. A stale socket file is replaced.
     pub fn bind(paths: impl IntoIterator<Item = PathBuf>) -> Result<Self, String> {
         let mut refused = Vec::new();
         for path in paths {

@@ -93,8 +93,8 @@ struct Lines {
 }
 
 impl Lines {
-    /// Adds a line for `letter` if `matching` is `Some`, including the payload if it is `Some(true)`. Returns false if
-    /// the client has disconnected.
+    /// Adds a line for `letter` if `matching` is `Some`. The line includes the payload if `matching` is `Some(true)`.
+    /// Returns false if the client has disconnected.
     fn add(&mut self, matching: Option<bool>, queue: LetterQueue, letter: &RecordView<'_>) -> Result<bool, String> {
         self.unmatched_bytes += letter.frame.len();
         if let Some(with_payload) = matching {

@@ -1,4 +1,5 @@
-//! `eventstream cluster verify`: makes every node read its log in steps, and reports corruption and differences.
+//! `eventstream cluster verify`: has every node read its log incrementally, and reports corruption and differences
+//! between nodes.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use crate::replication::{ClusterNodeReport, ClusterOverview, NodeRead, VerifySte
 struct Results {
     /// The last entry that every node must have.
     until: u64,
-    /// The reason why the node that runs the command may not know the current members.
+    /// The reason why the local node's member list may be out of date.
     trouble: Option<String>,
     lost: Vec<(u64, String)>,
     /// The first and last entry that each node has read intact.

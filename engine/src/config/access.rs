@@ -20,7 +20,8 @@ pub struct Access {
     /// client has full access.
     #[serde(serialize_with = "super::path")]
     pub users_file: Option<PathBuf>,
-    /// Whether unauthenticated clients have full access. With `None`, they do only if there is no users file.
+    /// Whether unauthenticated clients have full access. If `None`, they have full access only when there is no users
+    /// file.
     pub allow_anonymous: Option<bool>,
     /// Time allowed for a client to authenticate.
     #[serde(rename = "auth_timeout_ms", serialize_with = "millis")]

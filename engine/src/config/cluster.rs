@@ -26,8 +26,8 @@ pub struct Cluster {
     pub topics: Vec<TopicFilter>,
     /// This host's id in `nodes`.
     pub node: Option<u64>,
-    /// Initial members of the cluster, which must be the same on every node. After bootstrap, an entry overrides the
-    /// address that its node joined with.
+    /// Initial members of the cluster. The list must be the same on every node. After bootstrap, an entry overrides the
+    /// address that the node had when it joined.
     pub nodes: Vec<ClusterNode>,
     /// Address to listen on for other nodes. Defaults to the address in this host's entry in `nodes`.
     pub listen: Option<SocketAddr>,

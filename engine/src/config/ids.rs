@@ -29,8 +29,8 @@ pub enum InputId {
 /// Options for an [`InputId`]. In the configuration file, they are keys under `id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct IdOptions {
-    /// Which senders share an id space. `None` acts as [`IdScope::Topic`], with a warning if the topic contains
-    /// `{source}`.
+    /// Which senders share an id space. If `None`, [`IdScope::Topic`] is used, and a warning is issued if the topic
+    /// contains `{source}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scope: Option<IdScope>,
     /// Encoding of the sequence number in the id field.

@@ -1,4 +1,4 @@
-//! Layout settings: which agents share a thread, and which CPU each thread runs on.
+//! Layout settings, which assign agents to threads and threads to CPUs.
 
 use std::collections::HashSet;
 use std::time::Duration;

@@ -32,8 +32,8 @@ fn halve<T: Copy + Ord + From<u8> + Into<u64> + std::ops::Div<Output = T>>(size:
 }
 
 impl Config {
-    /// Halves the buffer sizes that the file does not set, `halvings` times, and adds a warning that lists them. A size
-    /// stays large enough for the rest of the configuration.
+    /// Halves each buffer size that is not set in the file `halvings` times, and adds a warning that lists the affected
+    /// keys. No size is reduced below the minimum that the rest of the configuration requires.
     #[doc(hidden)]
     pub fn shrink_default_buffers(&mut self, halvings: u32, limit_bytes: u64) {
         // No rule relates topics to these sizes, and the list can be very long to clone.

@@ -117,7 +117,7 @@ pub struct Config {
     pub workers: Workers,
     /// Retry policy of the transactional and batch workers.
     pub retry: Retry,
-    /// Memory for events that are copied out because their worker holds its full share of a frame pool.
+    /// Memory for copies of events, used when a worker has reached its quota of frame pool slots.
     pub spill: Spill,
     /// Deduplication by event id.
     pub dedup: Dedup,

@@ -183,7 +183,8 @@ pub struct Admin {
     pub address: IpAddr,
     /// TCP port of the HTTP server. 0 selects any free port.
     pub port: u16,
-    /// Host names to accept in addition to `localhost` and IP addresses, when the port is on loopback and has no users.
+    /// Host names to accept in addition to `localhost` and IP addresses. Applies when the port is bound to loopback and
+    /// no users are configured.
     pub hosts: Vec<String>,
     /// TLS settings. If a certificate is set, the port only accepts TLS connections.
     pub tls: Tls,

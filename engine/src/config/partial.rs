@@ -10,7 +10,8 @@ use super::{Config, ConfigErrors, reader, with_text};
 use crate::text::yaml;
 
 impl Config {
-    /// Loads a file for a command that only needs the first of `keys` that is set. Each key is a (section, key) pair.
+    /// Loads a file for a command that needs only one setting: the first entry of `keys` that is set. Each entry is a
+    /// (section, key) pair.
     ///
     /// If the file has unrelated errors, returns them along with a configuration in which all other keys have their
     /// defaults. Fails if an error could affect the key, so that a misspelled `control.socket` does not send a command

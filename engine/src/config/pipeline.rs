@@ -122,8 +122,8 @@ impl Retry {
     }
 }
 
-/// Spill pool settings. Each class has a spill pool, into which events are copied when their worker already holds its
-/// full share of a frame pool.
+/// Spill pool settings. Each class has a spill pool, into which events are copied when their worker has reached its
+/// quota of frame pool slots.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Spill {
     /// Size of each class's spill pool in bytes. Must hold at least two frames of `limits.frame_bytes`.
@@ -153,7 +153,7 @@ pub struct Dedup {
     pub capacity: u32,
     /// Classes whose events are deduplicated. Individual topics can override this.
     pub classes: Vec<Class>,
-    /// Scope of client-supplied ids. `None` acts as global, with a warning if users are configured.
+    /// Scope of client-supplied ids. If `None`, the scope is global, and a warning is issued if users are configured.
     pub scope: Option<DedupScope>,
 }
 
@@ -219,7 +219,7 @@ fn read_classes(s: &mut Section<'_, '_>) -> Option<Vec<Class>> {
 pub struct GapTracking {
     /// Whether gaps are tracked. Requires ids made of an 8-byte producer number and an 8-byte sequence number.
     pub enabled: bool,
-    /// Maximum number of producers tracked at once. A new producer that finds no free entry evicts an older one.
+    /// Maximum number of producers tracked at once. If no entry is free, an older producer is evicted.
     pub producers: u32,
 }
 
@@ -243,9 +243,11 @@ impl GapTracking {
 /// failed events.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Dlq {
-    /// Memory for failed events in bytes, used without `storage.directory`. When it is full, the oldest are evicted.
+    /// Memory limit for failed events in bytes, used when `storage.directory` is not set. At the limit, the oldest
+    /// events are evicted.
     pub failed_memory_bytes: u64,
-    /// Memory for shed events in bytes, used without `storage.directory`. When it is full, the oldest are evicted.
+    /// Memory limit for shed events in bytes, used when `storage.directory` is not set. At the limit, the oldest events
+    /// are evicted.
     pub shed_memory_bytes: u64,
     /// Disk space for failed events in bytes, used instead of `failed_memory_bytes` when `storage.directory` is set.
     pub failed_disk_bytes: u64,

@@ -75,7 +75,7 @@ impl Item<'_, '_> {
         number.map_err(|message| self.error(message)).ok()
     }
 
-    /// Reads the item as text, and records its position.
+    /// Reads the item as a string, and records its position.
     pub fn text(&self) -> Option<&str> {
         let Value::Text(text) = self.value else {
             self.error(format!("expected text, found {} (quote it to use it as text)", self.value));
@@ -261,7 +261,7 @@ impl<'p, 'a> Section<'p, 'a> {
         )
     }
 
-    /// Reads text that may be `null`, and validates it with `parse`.
+    /// Reads a string that may be `null`, and validates it with `parse`.
     pub fn optional_text<T>(
         &mut self,
         key: &'static str,

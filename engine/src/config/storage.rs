@@ -100,8 +100,9 @@ impl Storage {
         self.streams.iter().map(|stream| (&*stream.name, &stream.policy)).chain([(DEFAULT_STREAM, &self.policy)])
     }
 
-    /// Returns a copy with the retention settings from `new`, which a reload can apply. If `new` has a different data
-    /// directory or none, nothing changes, because its limits must not delete events in this directory.
+    /// Returns a copy with the retention settings from `new`, which can be changed by a reload. If `new` has a
+    /// different data directory or no data directory, the copy is unchanged, because the new limits must not delete
+    /// events in the current directory.
     pub(crate) fn with_retention_of(&self, new: &Self) -> Self {
         let mut this = self.clone();
         if new.directory != self.directory {

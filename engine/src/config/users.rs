@@ -43,8 +43,8 @@ pub struct User {
     /// suffix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub durable_names: Vec<String>,
-    /// Maximum number of durable subscriptions and consumer groups that the user may create. With `None`, the user may
-    /// hold no more than the number that remain free.
+    /// Maximum number of durable subscriptions and consumer groups that the user may create. If `None`, the user may
+    /// not own more than the number that are still available.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_durable_names: Option<u32>,
     /// Maximum priority of the user's events. Higher priorities are lowered to it.

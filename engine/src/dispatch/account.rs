@@ -13,7 +13,7 @@ pub struct SourceAccount {
     pub pool: u8,
     /// The source's pool for large frames.
     pub large: Option<u8>,
-    /// A class counts as full once its events hold this many credits.
+    /// Credit quota per class. A class is considered full once its events hold this many credits.
     pub class_credits: u64,
     pub feedback: Arc<Feedback>,
 }

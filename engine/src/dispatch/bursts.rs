@@ -1,13 +1,13 @@
 //! Backpressure on datagram sources, which lets a burst wait in the socket buffer or rx ring instead of being
 //! dead-lettered.
 //!
-//! - **Thread**: the dispatcher's.
+//! - **Thread**: the dispatcher thread.
 //! - **Output**: each source's [`Backpressure`] signals.
 //! - **Overload**: while a link is at least half full, the source stops reading the input sockets that feed it. An
 //!   event that does not fit is *parked* here, and the dispatcher stops reading from its source until the event has
 //!   been dispatched. Events are not parked if the worker is stalled or the source is overloaded.
 //! - **Invariant**: a parked event still counts as being in the ingest queue, and later events from the same source to
-//!   the same link never overtake it. At most one run of events is parked per source.
+//!   the same link never overtake it. At most one batch of events is parked per source.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,14 +36,14 @@ const OVERLOAD_END_NS: Nanos = 1_000_000_000;
 pub struct BurstLimits {
     /// Maximum time for which parked events may block events of other classes or priorities.
     pub blocking_ns: Nanos,
-    /// Time into a graceful shutdown after which backpressure is disabled. Otherwise, datagrams still in the kernel
-    /// when the shutdown times out would be lost without being counted.
+    /// Delay from the start of a graceful shutdown until backpressure is disabled. Without this limit, datagrams still
+    /// in the kernel when the shutdown times out would be lost without being counted.
     pub drain_ns: Nanos,
 }
 
 /// The dispatcher's view of one datagram source.
 struct Source {
-    /// The indexes of the source's frame pools. They are equal unless it has a jumbo pool.
+    /// The indexes of the source's frame pools. Both are the same unless the source has a jumbo pool.
     pools: [u8; 2],
     signals: Arc<Backpressure>,
     parked: VecDeque<Event>,
@@ -145,8 +145,8 @@ impl Bursts {
         !source.is_overloaded
     }
 
-    /// Extends the overload of a shed event's source. Shed events never reach the links, so the links cannot reveal the
-    /// overload.
+    /// Extends the overload period of the source whose event was shed. Shed events never reach the links, so the
+    /// overload cannot be detected there.
     pub fn note_shed(&mut self, event: &Event, now: Nanos) {
         if let Some(source) = self.source(event.pool()) {
             source.overloaded_at = now;

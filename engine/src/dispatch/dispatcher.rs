@@ -41,8 +41,8 @@ use crate::storage::{DeadLetterSender, Sent};
 /// Maximum number of events per duty cycle. This is at least what a source produces in one cycle (64 datagrams of 23
 /// events), so the ingest queue does not keep growing when they share a core.
 const BURST: usize = 2048;
-/// Polling interval while a source is under backpressure. Workers on other threads do not wake the dispatcher when they
-/// free capacity.
+/// Polling interval while a source is under backpressure. Workers on other threads do not wake the dispatcher when
+/// capacity becomes available.
 const WAIT_POLL_NS: Nanos = 1_000_000;
 
 /// The inputs for constructing a [`Dispatcher`].
@@ -73,7 +73,7 @@ pub struct Dispatcher {
     /// modify it.
     table: Arc<TopicTable>,
     pub(super) router: Router,
-    /// Destinations of the events in the current run.
+    /// Destinations of the events in the current batch.
     destinations: Destinations,
     sampler: Option<Sampler>,
     stalled_links: Arc<AtomicU64>,
@@ -99,7 +99,7 @@ pub(super) struct Router {
     /// Maximum number of slots that one worker may pin, indexed by class and pool. Each worker gets a fixed share of
     /// its class's quota, so a stalled worker cannot starve the others.
     pub(super) pin_limits: [Box<[u32]>; 3],
-    /// Number of events that have returned their credit, indexed by pool.
+    /// Number of events whose credit has been returned, indexed by pool.
     pub(super) settled: Box<[u64]>,
     /// The route for events on replicated topics.
     pub(super) replicated: Option<Replicated>,
@@ -242,8 +242,8 @@ impl Router {
         self.publish_congestion();
     }
 
-    /// Pushes a run of events to their workers, one worker at a time so that the ring's state stays in registers. Each
-    /// event is read in place and copied once.
+    /// Pushes a batch of events to their workers, one worker at a time so that the ring's state stays in registers.
+    /// Each event is read in place and copied once.
     fn dispatch(&mut self, mut events: Picks<'_, Event>, destinations: &Destinations, now: Nanos) {
         while let Some(first) = events.first_index() {
             let at = destinations.get(first).link;
@@ -327,8 +327,8 @@ impl Router {
         None
     }
 
-    /// Checks the link's capacity and pin limit. Returns the event to push, which may be a spill copy, or returns the
-    /// original as an error if there is no capacity.
+    /// Checks the link's capacity and pin limit. Returns the event to push, which may be a copy in the spill pool. If
+    /// there is no capacity, returns `Err` with the original event.
     #[inline]
     fn admit(&mut self, event: Event, class: Class, link: usize, now: Nanos) -> Result<Event, Event> {
         let slot = self.frames.slot(&event);
@@ -358,8 +358,8 @@ impl Router {
         Ok(event)
     }
 
-    /// Copies an event to the spill pool because the worker has reached its pin limit. Returns the original if it can
-    /// stay in its slot, or returns it as an error if there is no capacity.
+    /// Copies an event to the spill pool because the worker has reached its pin limit. Returns the original event if it
+    /// can stay in its slot, or `Err` with the original event if there is no capacity.
     #[cold]
     fn copy_out(&mut self, event: Event, class: Class, at: usize) -> Result<Event, Event> {
         let link = &self.links[at];

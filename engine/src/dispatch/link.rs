@@ -67,7 +67,7 @@ pub struct Link {
     last_consumed: u64,
     last_progress_ns: Nanos,
     stalled: bool,
-    /// Time since the worker last completed an event. Unlike stall detection, this includes time spent waiting for the
+    /// Time since the worker last completed an event. Unlike the stall timer, this includes time spent waiting for the
     /// event log.
     idle_ns: Nanos,
     refreshed_ns: Nanos,
@@ -216,8 +216,8 @@ impl Link {
         count
     }
 
-    /// Reads the worker's progress and retires the events that it has consumed. Calls `settle` with each pool and its
-    /// number of returned credits.
+    /// Reads the worker's progress and retires the events that it has consumed. Calls `settle` for each pool with the
+    /// number of credits returned.
     #[inline]
     pub fn refresh(&mut self, now: Nanos, settle: impl FnMut(u8, u64)) {
         let consumed = self.spec.producer.refresh();
@@ -322,8 +322,8 @@ mod tests {
             self.link.publish();
         }
 
-        /// Passes a run of events to `push_picks`, given as (pool, event count) per slot. Returns the number that the
-        /// link accepted.
+        /// Passes a batch of events to `push_picks`. Each slot is given as a (pool, event count) pair. Returns the
+        /// number of events that the link accepted.
         fn offer(&mut self, slots: &[(usize, u32)], pin_limit: u32) -> u64 {
             let (mut producer, mut queue) = spsc::ring(RUN);
             for &(pool, count) in slots {

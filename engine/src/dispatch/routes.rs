@@ -1,10 +1,10 @@
 //! Selects each event's class and worker, using the topic table or, for unconfigured topics, the event's priority.
 //!
-//! - **Thread**: the dispatcher's.
+//! - **Thread**: the dispatcher thread.
 //! - **Invariant**: for a given table, all events with the same topic and class go to the same worker.
 //!
-//! A whole run of events is routed before any is moved. The read-only loop keeps the table pointers in registers and
-//! lets the lookups overlap.
+//! A whole batch of events is routed before any event is moved. The read-only loop keeps the table pointers in
+//! registers and lets the lookups overlap.
 
 use super::link::Link;
 use super::topic_table::{Record, TopicTable};
@@ -14,7 +14,7 @@ use crate::memory::{Event, Frames};
 use crate::queue::picks::Picks;
 use crate::queue::spsc::Peek;
 
-/// Maximum number of events that are routed together as one run.
+/// Maximum number of events that are routed in one batch.
 pub(super) const RUN: usize = Picks::<Event>::MAX;
 
 /// The destination of an event.
@@ -26,7 +26,7 @@ pub(super) struct Destination {
     pub word: u32,
 }
 
-/// The destinations of a run of events, indexed by position in the run.
+/// The destinations of a batch of events, indexed by position in the batch.
 pub(super) struct Destinations {
     links: [u16; RUN],
     pub words: [u32; RUN],
@@ -41,7 +41,7 @@ impl Destinations {
         Destination { link: self.links[index].into(), word: self.words[index] }
     }
 
-    /// Returns a bitmask of the events that go to `link`. Bits past the end of the run are unspecified.
+    /// Returns a bitmask of the events that go to `link`. Bits past the end of the batch are unspecified.
     #[inline(always)]
     pub fn indices_of(&self, link: u32) -> u64 {
         // The comparison is auto-vectorized, and `black_box` stops the compiler from unpacking the results again. The
@@ -103,7 +103,7 @@ impl Routes {
         }
     }
 
-    /// Fills `destinations` for the first [`RUN`] of the [contiguous](Peek::contiguous) events.
+    /// Fills `destinations` for up to [`RUN`] [contiguous](Peek::contiguous) events.
     #[inline(never)]
     pub fn of_run(&self, table: &TopicTable, events: &Peek<'_, Event>, destinations: &mut Destinations) {
         if table.is_empty() {

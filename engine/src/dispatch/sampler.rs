@@ -1,7 +1,7 @@
 //! Samples events so that operators can see which topics and senders make up the traffic.
 //!
-//! - **Thread**: the dispatcher's.
-//! - **Input**: every run of events, before it is dispatched.
+//! - **Thread**: the dispatcher thread.
+//! - **Input**: every batch of events, before it is dispatched.
 //! - **Output**: a ring to the control thread.
 //! - **Overload**: samples are dropped while the ring is full, which temporarily reduces accuracy.
 //! - **Invariant**: one in every [`interval`](Sampler::interval) events is sampled, regardless of its source, and
@@ -22,7 +22,7 @@ const RING: usize = 1024;
 /// Maximum number of topic bytes stored in a sample.
 const TOPIC_BYTES: usize = 64;
 
-/// A sampled event, which represents `events` events.
+/// A sampled event. The `events` field is the number of events that the sample represents.
 #[derive(Clone, Copy, Debug)]
 pub struct TrafficSample {
     pub events: u64,
@@ -53,13 +53,13 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// Creates a sampler, and returns it with the consumer for the control thread.
+    /// Creates a sampler, and returns it together with the consumer that the control thread reads.
     pub fn new(frames: Frames) -> (Self, spsc::Consumer<TrafficSample>) {
         let (ring, samples) = spsc::ring(RING);
         (Self { ring, frames, interval: 1, before_next: 0, passed: 0, taken: 0, period_ends: 0 }, samples)
     }
 
-    /// Counts a run of events and samples any that are due.
+    /// Counts a batch of events and takes any samples that are due.
     #[inline(always)]
     pub(super) fn look(&mut self, run: &Peek<'_, Event>) {
         let count = run.count_left();

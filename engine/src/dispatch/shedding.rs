@@ -1,4 +1,4 @@
-//! Load shedding: which events each overload state sends to the dead letter queue instead of a worker.
+//! Load shedding rules, which determine the events that are dead-lettered in each overload state.
 
 use crate::frame::Priority;
 use crate::memory::Event;

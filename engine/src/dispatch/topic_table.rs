@@ -151,8 +151,8 @@ impl TopicTable {
         Slab::<Bucket>::bytes(Self::bucket_count(len))
     }
 
-    /// Returns a bucket count with four times the capacity needed. About one record in thirty then overflows its first
-    /// bucket, which costs a mispredicted branch and a cache line.
+    /// Returns the number of buckets for a load factor of 25 %. At that load, about one record in thirty overflows its
+    /// first bucket, which costs a mispredicted branch and an extra cache line.
     const fn bucket_count(len: usize) -> usize {
         if len < 4 { 8 } else { 2 * len }
     }
@@ -206,8 +206,8 @@ impl TopicTable {
         self.buckets[self.place(hash)].pick(hash)
     }
 
-    /// Returns the first record with this hash, which is almost always the topic's. For hash zero this may be an empty
-    /// record, which matches no name.
+    /// Returns the first record with this hash, which almost always belongs to the topic being looked up. If the hash
+    /// is zero, the result may be an empty record, which matches no name.
     #[inline(always)]
     pub(super) fn first_with(&self, hash: u32) -> Option<&Record> {
         let mut at = self.place(hash);

@@ -44,8 +44,9 @@ impl WindowProfiles {
         self.0.iter().position(|profile| profile.get() == limits).map(flag)
     }
 
-    /// Assigns a profile to each of the `wanted` limits, and returns their topic word bits. Active limits keep their
-    /// profile. At most [`COUNT`](Self::COUNT) distinct limits are assigned, which configuration validation enforces.
+    /// Assigns a profile to each set of limits in `wanted`, and returns their topic word bits. Limits that are already
+    /// active keep their profile. Configuration validation ensures that there are at most [`COUNT`](Self::COUNT)
+    /// distinct sets.
     pub(super) fn assign(&self, wanted: impl Iterator<Item = WindowLimits>) -> HashMap<WindowLimits, u32> {
         let mut missing: Vec<WindowLimits> = Vec::new();
         let mut assigned = HashMap::new();

@@ -1,27 +1,30 @@
-//! Wakeup coalescing for datagram sources, in the manner of a NIC's interrupt moderation.
+//! Wakeup coalescing for datagram sources, similar to a NIC's interrupt moderation.
 //!
-//! A wakeup costs far more than a datagram. While a socket or rx ring is busy, its backend therefore stops watching it
-//! and reads it on a timer. Each source decides for itself, so a quiet source is never delayed by a busy one.
+//! A wakeup costs far more than processing a datagram. While a socket or rx ring is busy, its backend therefore reads
+//! it on a timer instead of waiting for readiness. Coalescing is enabled per source, so a quiet source is never delayed
+//! by a busy one.
 //!
-//! - **Thread**: the ingest agent's.
-//! - **Overload**: a read that does not empty the source is followed by another at once.
-//! - **Invariant**: the delay is at most `layout.coalesce_us`, and short enough for the kernel's buffer.
+//! - **Thread**: the ingest agent's thread.
+//! - **Overload**: if a read does not empty the source, the next read follows immediately.
+//! - **Invariant**: the delay is at most `layout.coalesce_us`, and is short enough to avoid overflowing the kernel's
+//!   buffer.
 
 use super::Intake;
 use crate::frame::{Class, FrameView, ParsedFrame, Shape};
 use crate::runtime::clock::Nanos;
 
-/// Minimum number of datagrams that a delay must be expected to collect.
+/// Minimum expected batch size for a delay to be worthwhile, in datagrams.
 const BATCH_MIN: u64 = 4;
-/// Number of datagrams at which a longer delay saves little, and they no longer fit in the L2 cache.
+/// Maximum batch size to wait for, in datagrams. Larger batches save little, and do not fit in the L2 cache.
 const BATCH_MAX: u64 = 256;
 /// Minimum delay. This is the kernel's default timer slack.
 const DELAY_MIN_NS: Nanos = 50_000;
 /// Minimum time over which the arrival rate is measured.
 const WINDOW_NS: Nanos = 4_000_000;
-/// Time after a realtime event during which its source is not delayed.
+/// How long coalescing stays disabled for a source after it delivers a realtime event.
 const REALTIME_HOLD_NS: Nanos = 60_000_000_000;
-/// Maximum number of events per window whose class is looked up. This covers all events up to 128,000 per second.
+/// Maximum number of class lookups per measurement window. At up to 128,000 events per second, every event is looked
+/// up.
 const SAMPLES_PER_WINDOW: usize = 512;
 /// Socket buffer space that the kernel charges for a datagram of up to 1,500 bytes.
 const DATAGRAM_BUFFER_BYTES: usize = 2304;
@@ -29,7 +32,7 @@ const DATAGRAM_BUFFER_BYTES: usize = 2304;
 /// A function that returns an event's class, given its topic hash, shape and topic.
 pub(crate) type ClassOf = Box<dyn Fn(u32, Shape, &[u8]) -> Class + Send>;
 
-/// Decides when one socket or rx ring is read next.
+/// Schedules the next read of one socket or rx ring.
 #[derive(Debug, Default)]
 pub(super) struct Coalescer {
     /// Number of datagrams that the kernel can queue.
@@ -60,19 +63,19 @@ impl Coalescer {
         Self { capacity, fill_ns: capacity * 250, ..Self::default() }
     }
 
-    /// Returns whether the source should be left unread for now.
+    /// Returns whether the next read from the source should be delayed.
     #[inline]
     pub fn holds_back(&self, now: Nanos) -> bool {
         now < self.next_read_ns
     }
 
-    /// Returns the time of the next read while wakeups are coalesced. The source need not be watched until then.
+    /// Returns the time of the next read while wakeups are coalesced. The source does not need to be polled until then.
     #[inline]
     pub fn deadline(&self) -> Option<Nanos> {
         (self.delay_ns > 0).then_some(self.next_read_ns)
     }
 
-    /// Returns to reading each datagram when it arrives.
+    /// Stops coalescing, so that each datagram is read as soon as it arrives.
     pub fn stop(&mut self) {
         (self.delay_ns, self.next_read_ns) = (0, 0);
     }
@@ -82,7 +85,7 @@ impl Coalescer {
         intake.realtime.samples_left = self.samples_left;
     }
 
-    /// Records a read of `count` datagrams. `is_empty` means that the source has no more.
+    /// Records a read of `count` datagrams. `is_empty` is whether the read emptied the source.
     #[inline]
     pub fn after_read(&mut self, intake: &mut Intake, now: Nanos, count: usize, is_empty: bool) {
         let sampler = &mut intake.realtime;
@@ -115,7 +118,7 @@ impl Coalescer {
     }
 }
 
-/// Looks up the class of some incoming events, to find the sources of realtime events.
+/// Samples the classes of incoming events to detect sources that deliver realtime events.
 #[derive(Default)]
 pub(super) struct RealtimeSampler {
     /// Maximum delay, or zero if the agent does not coalesce wakeups.
@@ -126,7 +129,7 @@ pub(super) struct RealtimeSampler {
 }
 
 impl RealtimeSampler {
-    /// Looks up a class once on the agent's thread, because a thread's first lookup allocates.
+    /// Performs an initial class lookup on the agent's thread, because the first lookup on a thread allocates.
     pub fn start(&self) {
         self.class_of.iter().for_each(|class_of| _ = class_of(0, Shape::default(), b""));
     }

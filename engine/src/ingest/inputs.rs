@@ -1,7 +1,6 @@
 //! The ingest agents' view of the configured inputs: which ports belong to an input, and how their payloads become
 //! events.
 //!
-//!
 //! - **Threads**: the control thread publishes tables through an [`InputCell`]. Each ingest agent has its own
 //!   [`InputReader`].
 //! - **Invariant**: for each input, datagrams = parsed + malformed.
@@ -98,7 +97,7 @@ impl InputEntry {
         *self.totals.sequence.lock().unwrap_or_else(PoisonError::into_inner) += counts;
     }
 
-    /// Counts events received over TCP, and flags them for deduplication if the input has ids.
+    /// Counts events received over TCP, and flags them for deduplication if the input assigns ids.
     pub(crate) fn note_events(&self, frames: &mut [ParsedFrame]) {
         // Release: as in `add`.
         self.totals.events.fetch_add(frames.len() as u64, Ordering::Release);
@@ -310,8 +309,8 @@ impl InputReader {
         self.unknown.note(peer, bytes, now);
     }
 
-    /// Turns a datagram of `length` bytes into a frame by writing a header at the end of `headroom`, and counts it.
-    /// Returns `None` unless the port belongs to an input whose events are whole datagrams without ids.
+    /// Converts a datagram of `length` bytes to a frame by writing a header at the end of `headroom`, and counts the
+    /// datagram. Returns `None` unless the port's input produces one event per datagram and assigns no ids.
     #[inline(always)]
     pub(super) fn single_event(
         &mut self,

@@ -1,6 +1,5 @@
 //! Turns the bytes in a slot into events in the dispatcher's queue. All backends use this module.
 //!
-//!
 //! - **Thread**: the ingest agent's. **In**: filled slots. **Out**: events, in the order received.
 //! - **Overload**: if a chunk of events does not fit in the queue, the remaining events wait here and the backend stops
 //!   receiving.
@@ -237,7 +236,7 @@ impl Intake {
         self.accept(slot, 0, Arrival { consumed_ns: arrival_ns, waited_ns: 0 }, peer)
     }
 
-    /// Publishes the validated `frames` as events, and returns their number. The frames' offsets are relative to
+    /// Publishes the validated `frames` as events, and returns the number of events. Frame offsets are relative to
     /// `offset` in the slot.
     #[inline]
     fn accept(&mut self, slot: Slot, offset: usize, arrival: Arrival, peer: Peer) -> usize {
@@ -284,7 +283,7 @@ impl Intake {
         publish(pool, queue, counters, pending, Part { open, bytes, frames, connection, now });
     }
 
-    /// Publishes as many deferred events as fit in the queue, and returns their number.
+    /// Publishes as many deferred events as fit in the queue, and returns the number published.
     #[inline]
     pub fn push_pending(&mut self) -> usize {
         if self.is_blocked() { self.push_pending_slow() } else { 0 }

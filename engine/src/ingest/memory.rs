@@ -1,6 +1,5 @@
 //! An in-memory ingest backend, for tests that step the whole pipeline on one thread.
 //!
-//!
 //! - **Thread**: the agent's. **In**: datagrams passed to a [`MemorySender`] on any thread. **Out**: events, through
 //!   the [`Intake`].
 //! - **Overload**: datagrams wait in an unbounded queue, since the test controls both ends. Unlike the other backends,

@@ -1,6 +1,5 @@
 //! Turns datagrams from pktgen, the kernel's packet generator, into events.
 //!
-//!
 //! - **Thread**: the ingest agent's. **In**: a datagram that is not a valid frame. **Out**: the same bytes, with a
 //!   frame header in front.
 //! - **Invariant**: a valid frame cannot be mistaken for pktgen, because the magic number exceeds the maximum frame
@@ -52,7 +51,7 @@ impl Default for Sequences {
 
 impl Sequences {
     /// Returns how many sequence numbers were skipped since the flow's previous datagram. A repeated number
-    /// (`clone_skb`, `burst`) is not a gap, and a lower number starts a new run.
+    /// (`clone_skb`, `burst`) is not a gap, and a lower number starts a new sequence.
     pub fn missing_before(&mut self, peer: Peer, payload: &[u8]) -> u64 {
         let Some((_, [sequence, ..])) = payload.as_chunks::<4>().0.split_first() else { return 0 };
         let sequence = u32::from_be_bytes(*sequence);

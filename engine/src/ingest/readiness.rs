@@ -1,12 +1,12 @@
-//! A switch between a socket and the runner that waits for it.
+//! Enables or disables a socket's readiness notifications to its runner.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::event::epoll;
 
-/// An epoll set that contains only one socket, and that the runner waits on instead of the socket. It is disabled while
-/// the backend leaves datagrams unread, because they would otherwise keep waking the runner.
+/// An epoll set that wraps a single socket. The runner waits on the set instead of the socket. Notifications are
+/// disabled while the backend leaves datagrams unread, because those datagrams would otherwise keep waking the runner.
 pub(super) struct Readiness {
     set: OwnedFd,
     is_watching: bool,

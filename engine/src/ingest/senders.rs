@@ -1,7 +1,6 @@
 //! Sender limits for datagrams received through kernel sockets. The XDP program applies the same rules to AF_XDP
 //! traffic.
 //!
-//!
 //! - **Threads**: the control thread publishes the allowed networks in [`SenderRules`]. Each UDP socket caches its own
 //!   in a [`Gate`].
 //! - **Invariant**: a datagram that is refused here is counted only as refused.
@@ -80,7 +79,7 @@ impl SenderRules {
         refused.into_iter().map(|(why, peer)| (why, peer.socket_address().ip())).collect()
     }
 
-    /// Reports the sender that `gate` refused last, unless another thread holds the lock.
+    /// Reports the sender most recently refused by `gate`, unless another thread holds the lock.
     pub(super) fn report_refused(&self, gate: &mut Gate) {
         if let Some(refused) = gate.refused
             && let Ok(mut samples) = self.refused.try_lock()

@@ -1,6 +1,5 @@
 //! The ingest backend for a kernel UDP socket.
 //!
-//!
 //! - **Thread**: the socket's ingest agent.
 //! - **In**: batches of datagrams, which the kernel writes directly into slots of the agent's pool. With `UDP_GRO`, a
 //!   slot may hold several coalesced datagrams. **Out**: events, through the [`Intake`].

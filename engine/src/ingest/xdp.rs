@@ -1,6 +1,5 @@
 //! The AF_XDP ingest backend. There is one per NIC queue.
 //!
-//!
 //! - **Thread**: the queue's ingest agent.
 //! - **In**: frames that the steering program redirected to the queue's socket. **Out**: events, through the
 //!   [`Intake`], that point into the UMEM.
@@ -114,7 +113,7 @@ impl<R: Rings> XdpBackend<R> {
         self.readiness = self.queue.file().and_then(|socket| Readiness::new(socket).ok());
     }
 
-    /// Refills, then receives. Refilling first gives the kernel frames as early as possible.
+    /// Refills the fill ring, then receives packets. Refilling first gives the kernel free frames as early as possible.
     #[inline]
     fn refill_and_receive(&mut self, intake: &mut Intake, now: Nanos) {
         if self.queue.fill(&mut intake.pool) > 0 && self.queue.wake_if_asked() {
@@ -169,14 +168,14 @@ impl<R: Rings> XdpBackend<R> {
         Some(waited.clamp(1, u64::from(u32::MAX)) as u32)
     }
 
-    /// Turns a packet into events, and returns their number. The XDP program has already checked the headers, but they are parsed again to locate
-    /// the payload, and because frame contents are untrusted.
+    /// Converts a packet to events, and returns the number of events. The XDP program has already checked the headers,
+    /// but they are parsed again to locate the payload, and because frame contents are untrusted.
     ///
     /// This also prefetches the packet at `ahead`. Parsing follows a chain of length fields, so without prefetching
-    /// each frame stalls on a cache miss, which costs a third of the pipeline's time. Half of the lines are requested
-    /// before parsing and half after, because a core supports only 10 to 16 outstanding requests.
+    /// each frame stalls on a cache miss, which costs a third of the pipeline's time. Half of the cache lines are
+    /// requested before parsing and half after, because a core supports only 10 to 16 outstanding requests.
     ///
-    /// Returns `None` if the packet went back into the batch to wait for memory.
+    /// Returns `None` if the packet was put back in the batch to wait for memory.
     #[inline]
     fn ingest_packet(
         &mut self,

@@ -97,7 +97,7 @@ pub struct InputStream {
 }
 
 impl InputStream {
-    /// Returns the sum that must equal `received_bytes`.
+    /// Returns the total number of bytes accounted for, which must equal `received_bytes`.
     pub(crate) fn accounted_bytes(&self) -> u64 {
         self.event_bytes + self.framing_bytes + self.refused_bytes + self.buffered_bytes
     }

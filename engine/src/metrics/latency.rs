@@ -9,13 +9,13 @@ use super::{Histogram, LatencySummary};
 pub enum Span {
     /// Time in the AF_XDP ring, from the XDP program to the ingest agent. Recorded for packets that have a timestamp.
     RxToConsumed,
-    /// Time from the ingest agent until the dispatcher publishes the event to its worker. Recorded for the first event
-    /// of each burst.
+    /// Time from ingestion until the dispatcher publishes the event to its worker. Recorded for the first event of each
+    /// burst.
     ConsumedToDispatched,
-    /// Time from the ingest agent until a worker starts the burst that contains the event.
+    /// Time from ingestion until a worker starts the burst that contains the event.
     ConsumedToHandler,
-    /// Time from the XDP program until a worker starts the burst that contains the event. Recorded for packets that
-    /// have a timestamp.
+    /// Time from arrival at the XDP program until a worker starts the burst that contains the event. Recorded for
+    /// packets that have a timestamp.
     RxToHandler,
     /// Time from the frame's send timestamp, by the sender's clock, until a worker starts the event's burst. Events
     /// from the same slot in one burst share one value.
@@ -36,13 +36,14 @@ pub struct Latencies {
     pub rx_to_handler: LatencySummary,
     /// The starting point of `rx_to_handler`.
     pub rx_is: Rx,
-    /// Time from the XDP program until the ingest agent takes the packet off the AF_XDP ring. Sampled.
+    /// Time from arrival at the XDP program until the ingest agent takes the packet off the AF_XDP ring. Only a sample
+    /// of packets is measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rx_to_consumed: Option<LatencySummary>,
-    /// Time from the ingest agent until the dispatcher publishes the event to its worker. Sampled once per burst.
+    /// Time from ingestion until the dispatcher publishes the event to its worker. Sampled once per burst.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumed_to_dispatched: Option<LatencySummary>,
-    /// Time from the ingest agent until a worker starts the burst that contains the event.
+    /// Time from ingestion until a worker starts the burst that contains the event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumed_to_handler: Option<LatencySummary>,
     /// Time from the frame's send timestamp, by the sender's clock, until a worker starts the event's burst. Sampled.

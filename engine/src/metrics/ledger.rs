@@ -75,9 +75,9 @@ pub struct Datagrams {
     pub socket_dropped: u64,
     /// The part of `socket_dropped` that was dropped while the engine was paused or draining. Not added to any total.
     pub socket_refused: u64,
-    /// Like [`source_refused`](Self::source_refused), but for datagrams read from kernel sockets. Neither this count
-    /// nor the socket equivalent of [`source_over_rate`](Self::source_over_rate) is included in `socket_received` or
-    /// `socket_dropped`.
+    /// Like [`source_refused`](Self::source_refused), but for datagrams read from kernel sockets. This count and
+    /// `socket_source_over_rate` (see [`source_over_rate`](Self::source_over_rate)) are not included in
+    /// `socket_received` or `socket_dropped`.
     pub socket_source_refused: u64,
     /// Datagrams read from kernel sockets and dropped because their sender exceeded `udp.rate_per_source`.
     pub socket_source_over_rate: u64,
@@ -213,9 +213,9 @@ pub struct Stages {
     pub dispatched: Processed,
     pub dispatcher_dead_lettered: u64,
     pub dispatcher_lost: u64,
-    /// Events from cluster nodes that are waiting for the worker for replicated topics.
+    /// Events from cluster nodes that are waiting for the replication worker.
     pub waiting_from_nodes: u64,
-    /// Events from cluster nodes that completed before reaching that worker.
+    /// Events from cluster nodes that completed before reaching the replication worker.
     pub node_events_ended: u64,
     pub node_events_admitted: u64,
     pub worker_queues: Processed,

@@ -1,7 +1,6 @@
 //! The admission agent. On the leader, it receives the events that nodes forward, drops duplicates, and passes the rest
 //! to the replication worker.
 //!
-//!
 //! - **Thread**: the replication runner.
 //! - **Input**: batches from every node, including this one; responses to id claims; acks from the worker.
 //! - **Output**: events for the worker, and one response per batch.
@@ -35,11 +34,10 @@ use crate::runtime::waker::Waker;
 
 const LOG_TARGET: &str = "eventstream::cluster::admission";
 
-/// Maximum number of open batches. Allows for two maximum-size batches that hold a slot each, plus some that are
-/// waiting for claims.
+/// Maximum number of open batches. This allows for two maximum-size batches that each occupy a slot, plus several
+/// batches that are waiting for claims.
 const OPEN_MAX: usize = 32;
-/// Delay before retrying the claim for an event whose first copy is still in flight, or retrying when there was no
-/// capacity.
+/// Delay before a retry, used when the first copy of a claimed event is still in flight or when there was no capacity.
 const RETRY_NS: Nanos = 1_000_000;
 
 /// The parameters for creating an [`Admission`] agent.
@@ -61,7 +59,7 @@ pub struct AdmissionSpec {
     pub waker: Waker,
 }
 
-/// A batch that has not been responded to yet.
+/// A batch whose response has not been sent yet.
 struct OpenBatch {
     /// The forwarded request, or `None` once the batch has been returned to its node.
     forwarded: Option<Forwarded>,
@@ -104,7 +102,7 @@ pub struct Admission {
     /// The open batches, in order. The front batch has the number `first`.
     open: VecDeque<OpenBatch>,
     first: u64,
-    /// The batch number and event index of each event at the worker, indexed by ordinal.
+    /// The batch number and event index of each event that the worker is processing, indexed by ordinal.
     places: Vec<(u64, u32)>,
     free: Vec<u32>,
     claims: Answers<ClaimRequest, Vec<Claim>>,
@@ -254,7 +252,7 @@ impl Admission {
         count
     }
 
-    /// Returns a batch to the node that sent it. Events that are already at the worker still complete there.
+    /// Returns a batch to the node that sent it. Events that have already reached the worker are still processed.
     fn return_batch(&mut self, at: usize) {
         let Some(batch) = self.open.get_mut(at) else { return };
         let claimed =

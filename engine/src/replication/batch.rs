@@ -11,7 +11,7 @@ pub const BATCH_BYTES: usize = 128 << 10;
 /// event. This status is sent only to nodes that report how long their events waited, and never to clients.
 pub const EXPIRED: AckStatus = AckStatus { status: 0, reason: 1 };
 
-/// Appends a frame, given as the bytes after its length field.
+/// Appends a frame. The argument excludes the frame's length field.
 pub fn push_frame(batch: &mut Vec<u8>, body: &[u8]) {
     batch.extend_from_slice(&(body.len() as u32).to_be_bytes());
     batch.extend_from_slice(body);

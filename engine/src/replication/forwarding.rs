@@ -1,7 +1,6 @@
 //! The forwarding agent. It sends the events of replicated topics to the cluster's leader, and acknowledges them to
 //! publishers when the leader responds.
 //!
-//!
 //! - **Thread**: the replication runner.
 //! - **Input**: one ring from each dispatcher, and the leader's responses.
 //! - **Output**: batches for the leader, and acks.
@@ -35,13 +34,13 @@ use crate::storage::{DeadLetterSender, Sent};
 
 /// Maximum number of events read from one ring per duty cycle.
 const BURST: usize = 1024;
-/// Maximum number of outstanding batches at which partial batches are still sent. Beyond this, events wait until they
-/// fill a batch.
+/// Maximum number of outstanding batches for which partial batches are still sent. Above this limit, only full batches
+/// are sent.
 const SMALL_BATCHES: usize = 8;
 /// Delay before resubmitting a batch when the node's queue was full or the node had not started.
 const RETRY_NS: Nanos = 1_000_000;
-/// Maximum age difference between the events in a batch. All events in a batch are treated as being as old as the
-/// first.
+/// Maximum age difference between the events in a batch. Every event in a batch is assigned the arrival time of the
+/// first event.
 const BATCH_SPAN_NS: Nanos = 100_000_000;
 /// The explanation stored in the dead letter of an expired event.
 const EXPIRED_TEXT: &str = "waited too long for the cluster's leader to check its id; it may be in the stream already";
@@ -251,8 +250,8 @@ impl Forwarding {
         self.held_events -= events as u64;
     }
 
-    /// During a drain, requests a leadership transfer. After `drain_wait_ns`, gives up on the events that have no
-    /// response.
+    /// During a drain, requests a leadership transfer. Events that have no response after `drain_wait_ns` are
+    /// abandoned.
     fn drain(&mut self) {
         if self.spec.state.get() != State::Draining {
             return;
@@ -292,7 +291,8 @@ impl Forwarding {
         count
     }
 
-    /// Dead-letters as many events of `batch` as fit, starting at index `from`. Returns their number.
+    /// Dead-letters as many events from `batch` as fit, starting at index `from`. Returns the number of events
+    /// dead-lettered.
     fn dead_letter_from(&mut self, batch: &mut ClosedBatch, from: usize) -> usize {
         let count = self.spec.dead_letters.fits(batch.requests.len() - from, self.now);
         let slot = if count > 0 { self.spec.pool.acquire() } else { None };

@@ -1,7 +1,6 @@
 //! Determines whether this node can serve the replicated stream, and if not, why. `/readyz`, `top`, `doctor`, `cluster
 //! status`, the metrics and client heartbeats all report this result.
 //!
-//!
 //! - **Threads**: the replication runner tracks progress during housekeeping, without locks. Any thread may read the
 //!   result.
 
@@ -82,7 +81,8 @@ impl NodeLink {
         self.has_leader() && !self.health().is_stalled.load(Ordering::Relaxed)
     }
 
-    /// Records why the node has not started: `Ok` with what it is waiting for, or `Err` with the error that stopped it.
+    /// Records why the node has not started. `Ok` describes the condition that it is waiting for, and `Err` contains
+    /// the startup error.
     pub fn note_startup(&self, state: Result<String, String>) {
         *self.health().startup() = Some(state);
     }

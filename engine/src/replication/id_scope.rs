@@ -17,8 +17,8 @@ use crate::storage::EventRecords;
 #[derive(Clone)]
 pub struct IdScope {
     scope: Scope,
-    /// The topic pattern of each input that had ids at startup, and the pattern's literal parts around the sender's
-    /// address.
+    /// The topic pattern of each input that assigned ids at startup, with the literal parts before and after the
+    /// sender's address.
     inputs: Arc<[(TopicPattern, Vec<String>)]>,
 }
 

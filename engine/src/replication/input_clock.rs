@@ -7,12 +7,13 @@
 
 use crate::runtime::clock::Nanos;
 
-/// A longer gap between two duty cycles means that the process was frozen, since a runner blocks for at most 100 ms.
+/// Threshold for detecting a frozen process from the gap between two duty cycles. A runner normally blocks for at most
+/// 100 ms.
 const FROZEN_NS: Nanos = 500_000_000;
 /// Time allowed for reading the events that queued up during a stall.
 const DRAIN_NS: Nanos = 250_000_000;
-/// Replaces `DRAIN_NS` while the buffer stays full even though a leader is acknowledging batches. This keeps sustained
-/// backpressure from aging events without bound.
+/// Used instead of `DRAIN_NS` while the buffer stays full even though a leader is acknowledging batches. This keeps the
+/// estimated event age bounded under sustained backpressure.
 const BUSY_DRAIN_NS: Nanos = 1_000_000_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

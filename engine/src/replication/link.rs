@@ -145,8 +145,8 @@ impl PipelineState {
         self.term.store(term, Ordering::Relaxed);
     }
 
-    /// Returns whether admission is closed: the engine is draining and none of its own events is waiting for a leader.
-    /// Other nodes then keep their events for the next leader.
+    /// Returns whether admission is closed, which happens when the engine is draining and none of its own events is
+    /// waiting for a leader. Other nodes then keep their events for the next leader.
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }

@@ -1,6 +1,5 @@
 //! Operator commands for the cluster, which can be run through any node.
 //!
-//!
 //! - **Thread**: the caller's. A call blocks for up to [`LEADER_TIMEOUT`], plus the time for one more response.
 
 use std::thread::sleep;
@@ -31,8 +30,8 @@ pub struct ClusterNodeReport {
     /// The member as seen by the queried node.
     #[serde(flatten)]
     pub member: ClusterMember,
-    /// `leader`, `candidate`, `follower`, `learner` or `recovering`. If the node did not respond or is out of service,
-    /// this is absent and the following fields are unset.
+    /// The node's role: `leader`, `candidate`, `follower`, `learner` or `recovering`. If the node did not respond or is
+    /// out of service, the role is absent and the following fields are unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
     pub term: u64,

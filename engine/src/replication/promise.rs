@@ -24,8 +24,8 @@ impl<K, T> Answers<K, T> {
     }
 }
 
-/// Sends a single reply. If it is dropped instead, it sends `None`, which means that the node has stopped or did not
-/// accept the request.
+/// The sender for a single reply. If it is dropped without replying, it sends `None`, which means that the node has
+/// stopped or did not accept the request.
 pub struct Promise<K, T> {
     sender: Sender<(K, Option<T>)>,
     key: Option<K>,

@@ -1,6 +1,5 @@
 //! The proposer agent. It submits the replication worker's records to raft, and reports their outcomes to the worker.
 //!
-//!
 //! - **Thread**: the replication runner.
 //! - **Input**: batches of records, and the node's responses.
 //! - **Output**: raft entries, and an outcome for each record, in order.

@@ -1,7 +1,6 @@
 //! One step of `cluster verify`: every node reads the same range of entries from its disk, and the checksums are
 //! compared.
 //!
-//!
 //! - **Thread**: the caller's, which blocks until the nodes respond. Each step covers a bounded number of bytes, so the
 //!   command runs many steps.
 
@@ -23,9 +22,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct VerifyStep {
     /// The result of each node that took part in this step.
     pub nodes: Vec<(u64, NodeRead)>,
-    /// The entry at which the next step begins. `None` after the last one.
+    /// The entry at which the next step begins, or `None` after the last step.
     pub next: Option<u64>,
-    /// The entries that no node had intact, each with the node that has marked it as lost.
+    /// The entries with no intact copy on any node, each paired with the node that marked it as lost.
     #[serde(default)]
     pub lost: Vec<(u64, String)>,
 }
@@ -91,8 +90,8 @@ impl NodeLink {
     }
 }
 
-/// Returns the next range of entries that each node stores either completely or not at all. `kept` lists each node with
-/// its first and last entry.
+/// Returns the next range of entries such that each node stores either all of the range or none of it. `kept` lists the
+/// first and last entry of each node.
 fn next_range(kept: &[(u64, u64, u64)], from: u64, until: u64) -> Option<(u64, u64)> {
     let left = || kept.iter().filter(|(_, oldest, applied)| *applied >= from.max(*oldest));
     let first = left().map(|(_, oldest, _)| from.max(*oldest)).min().filter(|first| *first <= until)?;

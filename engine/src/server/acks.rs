@@ -1,6 +1,5 @@
 //! Reads acks from the agents that complete events, and writes them to the clients' sockets.
 //!
-//!
 //! - **Thread**: the TCP agent's runner.
 //! - **Input**: [`Ack`]s, in the order in which the events completed.
 //! - **Output**: `$esc/ack` frames.
@@ -9,7 +8,6 @@
 //!   agent reads no more frames that request an ack. It also stops reading from a client that does not read its acks,
 //!   and closes the connection after `tcp.ack_wait_ms`.
 //! - **Invariant**: requested = sent + undeliverable + outstanding.
-//!
 //!
 //! Acks are queued in a linked list per connection, and are encoded only when the socket is writable. Connections
 //! therefore need no send buffer. After a partial write, the frame is encoded again and the remainder is sent.
@@ -173,7 +171,7 @@ impl Acks {
         self.outstanding.clone()
     }
 
-    /// Returns how many more acks all connections together may request.
+    /// Returns the number of additional acks that may be requested across all connections.
     pub(super) fn room(&self) -> u64 {
         self.entries.len() as u64 - self.in_flight - self.queued
     }
@@ -193,7 +191,7 @@ impl Acks {
         self.cluster_link = self.links.len().checked_sub(1);
     }
 
-    /// Returns the replicated topics, with the number of acks that their frames may still request.
+    /// Returns the replicated topics, and the number of additional acks that may be requested for them.
     pub(super) fn cluster_room<'t>(&self, topics: Option<&'t Topics>) -> Option<(&'t Topics, u64)> {
         topics.map(|topics| (topics, self.cluster_share().saturating_sub(self.in_cluster)))
     }

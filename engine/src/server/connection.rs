@@ -1,6 +1,5 @@
 //! The state of one client connection: its socket, its partially received frame, and its pending responses.
 //!
-//!
 //! - **Thread**: the TCP agent's runner.
 //! - **Input**: readiness events from epoll.
 //! - **Output**: reads and writes on the socket.
@@ -73,8 +72,8 @@ pub(super) struct Connection {
     pub(super) hangup: bool,
     pub(super) position: u64,
     pub(super) partial: ReassemblyBuffer,
-    /// The length that `partial` must reach before parsing can continue. Does not exceed its current length if it holds
-    /// complete frames that are waiting for credit.
+    /// The length that `partial` must reach before parsing can continue. If `partial` holds complete frames that are
+    /// waiting for credit, this value is at most its current length.
     pub(super) needed: usize,
     /// Total size of the first frame in `partial`, according to its length field.
     pub(super) whole: usize,
@@ -84,7 +83,7 @@ pub(super) struct Connection {
     pub(super) is_large_replicated: bool,
     /// The deadline for obtaining a large slot.
     pub(super) large_deadline: Option<Nanos>,
-    /// The full destination that the connection's next frame is waiting for.
+    /// The lane that the connection's next frame is waiting for, because that lane is full.
     pub(super) waits_for: Option<Lane>,
     /// Whether a partial frame could not be buffered for lack of reassembly memory. Its bytes are still in the socket.
     pub(super) waits_for_reassembly_memory: bool,
@@ -101,7 +100,8 @@ pub(super) struct Connection {
     pub(super) last_active: Nanos,
     /// Typical frame size in bytes, used to convert credit into a read size.
     pub(super) frame_bytes: u32,
-    /// During a drain, the number of bytes left to read of those that were in the socket when the drain started.
+    /// During a drain, the number of bytes left to read. Only bytes that were in the socket when the drain started are
+    /// counted.
     pub(super) drain_left: Option<usize>,
     /// Whether the connection exceeded the connection limit and was never served.
     pub(super) refused: bool,
@@ -257,7 +257,7 @@ impl Connection {
         self.large.is_some() || !self.partial.is_empty()
     }
 
-    /// Returns whether the deadline for more data of a large frame has passed.
+    /// Returns whether the read deadline for a large frame has passed.
     pub(super) fn is_large_late(&self, now: Nanos) -> bool {
         self.large.as_ref().is_some_and(|large| now >= large.deadline)
     }

@@ -1,6 +1,5 @@
 //! Parses the control requests of clients and encodes the responses.
 //!
-//!
 //! - **Thread**: the TCP agent's runner. Control frames are off the data path, so handling them may allocate.
 //! - **Input**: the topic and payload of a frame whose topic starts with `$esc/`.
 //! - **Output**: one response per request.
@@ -31,7 +30,6 @@ const DETAIL_BYTES_MAX: usize = 200;
 pub(super) const PAYLOAD_BYTES_MAX: usize = 4096;
 
 /// The protocol features that the engine advertises. The first release supported only `ack` and `subscribe`.
-///
 ///
 /// - `announce`: a client may send another `$esc/hello` whose `features` lists the optional notices that it supports.
 /// - `reject`, `working`: the requests with these names.

@@ -42,10 +42,10 @@ const LARGE_RETRY_NS: Nanos = 1_000_000;
 /// Interval between checks of the connections' deadlines.
 const SWEEP_RETRY_NS: Nanos = 10_000_000;
 /// Interval for retrying connections that hit a user's rate limit or a full request queue at the delivery agent. The
-/// delay costs no throughput: the user's allowance accumulates meanwhile, and the delivery agent has more work queued
-/// than that.
+/// delay costs no throughput, because the user's allowance accumulates in the meantime, and the delivery agent has
+/// enough queued work to stay busy.
 const RETRY_NS: Nanos = 1_000_000;
-/// Amount of free reassembly memory that is required to resume a connection that ran out of it.
+/// Free reassembly memory required to resume a connection that ran out of reassembly memory, in bytes.
 const REASSEMBLY_RETRY_BYTES: usize = 64 << 10;
 
 impl TcpBackend {
@@ -91,8 +91,8 @@ impl TcpBackend {
         (outcome, bytes)
     }
 
-    /// Serves the connections that are waiting for capacity while any remains, then the ready connections, each at most
-    /// once. Returns the number that made progress.
+    /// Serves the connections that are waiting for capacity until capacity runs out, and then the ready connections.
+    /// Each connection is served at most once. Returns the number of connections that made progress.
     fn serve_ready(&mut self, intake: &mut Intake) -> usize {
         let (mut served, mut bytes) = (0, 0);
         self.reader.large_queued = ClassSet::default();
@@ -135,8 +135,9 @@ impl TcpBackend {
         served
     }
 
-    /// Returns the class and deadline of the next connection to get a large slot: the longest waiter that can take a
-    /// slot now or has timed out. The deadline is `None` if that connection has closed or no longer needs a slot.
+    /// Returns the class and deadline of the next connection in line for a large slot. This is the longest-waiting
+    /// connection that either can take a slot now or has timed out. The deadline is `None` if that connection has
+    /// closed or no longer needs a slot.
     fn next_for_large(&mut self) -> Option<(Class, Option<Nanos>)> {
         let mut next: Option<(Class, Option<Nanos>)> = None;
         for class in Class::ALL {

@@ -1,6 +1,5 @@
 //! Authentication and authorization of TCP clients, if access control is enabled.
 //!
-//!
 //! - **Thread**: the TCP agent's runner.
 //! - **Input**: authentication requests, and the frames that a scan finds.
 //! - **Output**: the frames that the client is allowed to publish.
@@ -8,7 +7,6 @@
 //!   limit applies backpressure in the same way as a full class: the connections are read later, and nothing is lost.
 //! - **Invariant**: every event is either accepted or refused. A refused event is still acknowledged if it requested an
 //!   ack.
-//!
 //!
 //! Permissions are looked up when a client authenticates. Each event's topic is then compared with the previous topic
 //! or, if it differs, with the user's filters. This neither allocates nor locks. Without access control, connections
@@ -46,7 +44,7 @@ const AUTH_FAILED: &str = "auth_failed";
 /// A refused event that requested an ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RefusedRequest {
-    /// The event's index among the frames in its scan that request an ack.
+    /// The event's index among the ack-requesting frames of the same scan.
     pub(super) place: u64,
     pub(super) id: [u8; 16],
 }
@@ -406,7 +404,7 @@ impl TcpBackend {
         self.unauthenticated.push_back((index, number));
     }
 
-    /// Returns the number of the connection at `index`, if it has not authenticated.
+    /// Returns the connection number at `index`, if that connection has not authenticated.
     fn unauthenticated_at(&mut self, index: u32) -> Option<u32> {
         let connection = self.connections.get_mut(index)?;
         connection.gate.as_ref().is_some_and(|gate| gate.is_unauthenticated()).then_some(connection.number)

@@ -1,11 +1,9 @@
 //! Passes connections to a TCP agent from another thread, which accepts them and relays them over socket pairs.
 //!
-//!
 //! - **Threads**: the relay thread and the TCP agent's runner.
 //! - **Input**: one end of a socket pair per client.
 //! - **Output**: connections that the agent serves like those that it accepts itself.
 //! - **Overload**: connections wait in a bounded channel. When it is full, the relay closes new connections.
-//!
 //!
 //! An eventfd replaces the listening socket in the agent's epoll set, so ports that are not relayed have no extra cost.
 

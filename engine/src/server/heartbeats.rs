@@ -1,7 +1,6 @@
 //! Sends heartbeats to clients that announced `heartbeat`, so that they can distinguish an idle engine from an
 //! unreachable one.
 //!
-//!
 //! - **Thread**: the TCP agent's runner. Heartbeats continue while the engine is paused or applies backpressure.
 //! - **Overload**: heartbeats are never queued. One is skipped if other output is pending, since that also shows that
 //!   the engine is alive.

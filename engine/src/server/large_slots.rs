@@ -1,6 +1,5 @@
 //! The pool of large slots, for frames that do not fit in a regular slot. It tracks which class uses each slot.
 //!
-//!
 //! - **Thread**: the TCP agent's runner.
 //! - **Input**: a call to [`LargeSlots::take`] once a large frame's header has arrived.
 //! - **Output**: a slot, which the caller fills and then publishes or returns.

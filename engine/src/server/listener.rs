@@ -1,6 +1,5 @@
 //! Binds the listening socket and accepts a bounded number of connections per duty cycle.
 //!
-//!
 //! - **Thread**: the TCP agent's runner.
 //! - **Input**: connections from the kernel's accept queue.
 //! - **Output**: non-blocking sockets.

@@ -1,6 +1,5 @@
 //! The scheduling lists, which hold the connections that are ready and those that are waiting for a resource.
 //!
-//!
 //! - **Thread**: the TCP agent's runner. The lists allocate only when a connection is accepted.
 //! - **Invariant**: each slab index is on a given list at most once, even after the index is reused. The index of a
 //!   closed connection is skipped when it is popped.

@@ -1,7 +1,6 @@
 //! The TCP server, which serves thousands of client connections on one thread. [`tls`] terminates TLS in front of it,
 //! and [`access`] authenticates its clients.
 //!
-//!
 //! - **Thread**: the TCP agent's runner.
 //! - **Input**: byte streams, polled with a dedicated edge-triggered epoll set.
 //! - **Output**: events, passed to the [`Intake`]. They point into the slots that the kernel wrote the bytes to.
@@ -18,7 +17,6 @@
 //!   share.
 //! - **Invariant**: `frames found = accepted + control + refused + malformed`. A frame counts as found once it is
 //!   complete, or when its stream is refused or closes in the middle of it. A frame that was never read is not counted.
-//!
 //!
 //! [`listener`] accepts connections, and [`slab`] and [`connection`] hold their state. [`duty`] schedules connections
 //! using [`lists`], [`reader`] serves one connection, and [`scan`] finds the frames in its bytes. [`reassembly`]
@@ -110,8 +108,8 @@ pub struct Credits {
 }
 
 impl Credits {
-    /// Returns the number of credits at which a class counts as full. This exceeds what can arrive between two checks,
-    /// so a class with a healthy handler is rarely full.
+    /// Returns the credit count at which a class is considered full. The count exceeds the number of events that can
+    /// arrive between two checks, so a class with a healthy handler is rarely full.
     pub const fn of_a_class(&self) -> u64 {
         at_least_one(self.limit / 4)
     }
@@ -382,7 +380,8 @@ impl TcpBackend {
         CYCLE_ACCEPTS
     }
 
-    /// Adds a socket to the epoll set. The caller inserts the connection next. Returns the socket if there is no capacity for it.
+    /// Adds a socket to the epoll set. The caller must then insert the connection. If there is no capacity, the socket
+    /// is returned to the caller.
     fn register(&mut self, Accepted { socket, origin }: Accepted) -> Result<Box<Connection>, OwnedFd> {
         let Some(key) = self.connections.next_key() else { return Err(socket) };
         let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;

@@ -1,6 +1,5 @@
 //! Serves one connection: reads from its socket into the agent's open slot, and publishes complete frames as events.
 //!
-//!
 //! - **Thread**: the TCP agent's runner.
 //! - **Input**: a connection that may be readable.
 //! - **Output**: events for the [`Intake`], responses to the client, and the connection's next step.
@@ -35,8 +34,8 @@ use crate::replication::Topics;
 use crate::runtime::clock::Nanos;
 use crate::subscribe::SubscriptionLink;
 
-/// Maximum age of an open slot. An event's arrival time is stored as a `u32` offset in nanoseconds from that of its
-/// slot.
+/// Maximum age of an open slot. An event's arrival time is stored as a `u32` offset from the slot's arrival time, in
+/// nanoseconds.
 const SLOT_AGE_NS: Nanos = 1_000_000_000;
 /// A slot is closed when less than `1 / SMALLEST_READ_PART` of it is free, because a smaller read is not worth a system
 /// call.
@@ -262,7 +261,8 @@ impl Reader {
         self.flush(c, intake);
     }
 
-    /// Returns what the connection must wait for if its pending acks block reading, or `None` if it may be read.
+    /// Returns the condition that the connection must wait for if its pending acks block reading, or `None` if reading
+    /// may continue.
     fn held_by_acks(&mut self, c: &mut Connection, intake: &mut Intake) -> Option<Outcome> {
         if c.acks.has_queued() {
             self.flush(c, intake);

@@ -1,7 +1,6 @@
 //! Reassembly buffers, which hold a connection's bytes between two reads: either a partial frame, or complete frames
 //! that are waiting for credit.
 //!
-//!
 //! - **Thread**: the TCP agent's runner.
 //! - **Input**: the unprocessed tail of a read.
 //! - **Output**: the bytes that precede the next read.

@@ -1,6 +1,5 @@
 //! Scans the bytes of a stream for frames to publish, requests to respond to, and fatal errors.
 //!
-//!
 //! - **Thread**: the TCP agent's runner.
 //! - **Input**: the bytes of one connection, starting at a frame boundary.
 //! - **Output**: the positions of the frames, responses in the connection's buffer, and the number of bytes consumed.
@@ -33,7 +32,7 @@ pub(super) enum Stop {
     Incomplete { needed: usize, whole: usize },
     /// There is no credit for more frames.
     NoCredit,
-    /// The next frame's class, or the cluster, has used up its share of slots, credits or acks.
+    /// The next frame's class, or the cluster, has used up its quota of slots, credits or acks.
     LaneFull(Lane),
     /// The next frame requests an acknowledgement, and too many are outstanding.
     NoAckRoom,
@@ -278,7 +277,7 @@ fn announce(link: &SubscriptionLink, connection: &Connection) {
     }
 }
 
-/// Handles a control request. Returns the reason if the scan must stop at it.
+/// Handles a control request. Returns a stop reason if the scan cannot continue past this request.
 #[cold]
 fn control(
     view: &FrameView<'_>,

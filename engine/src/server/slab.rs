@@ -1,6 +1,5 @@
 //! A slab of a TCP agent's connections, which can be looked up by epoll key or by the connection number in events.
 //!
-//!
 //! - **Thread**: the TCP agent's runner. The slab allocates only when a connection is accepted, up to a fixed number of
 //!   entries.
 //! - **Invariant**: a key never refers to two connections. A reused entry has a new generation, so a late readiness
@@ -146,8 +145,8 @@ impl Slab {
         Some(connection)
     }
 
-    /// Returns the index and connection that an ack belongs to. If the connection has closed, returns `None` and counts
-    /// the ack as no longer outstanding.
+    /// Returns the connection that an ack belongs to, and its index. If the connection has closed, returns `None` and
+    /// decrements its count of outstanding acks.
     pub(super) fn find_for_ack(&mut self, number: u32) -> Option<(u32, &mut Connection)> {
         let index = self.numbering.index(number);
         let entry = self.entries.get_mut(index as usize)?;

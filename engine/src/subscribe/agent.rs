@@ -1,6 +1,5 @@
 //! The delivery agent, which reads events from the workers and the log and writes them to subscribers.
 //!
-//!
 //! - **Thread**: a dedicated runner, separate from the data threads, because it may block on the disk and because
 //!   sending costs more than all earlier stages together. It never blocks on a subscriber.
 //! - **Input**: batches of live events from the workers of classes that are not logged, log records, and client

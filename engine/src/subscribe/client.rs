@@ -1,6 +1,5 @@
 //! The delivery agent's state for one subscriber connection: its output buffer and its subscriptions.
 //!
-//!
 //! - **Overload**: data that the socket does not accept is buffered here. Callers enforce the limit, and count the
 //!   frames that they drop.
 //! - **Invariant**: only complete frames are appended, and the write lock is held while a frame is partially written.
@@ -26,11 +25,11 @@ const KEPT_BYTES: usize = 64 << 10;
 pub enum LogFeed {
     /// The subscription does not include any logged class.
     None,
-    /// From the shared tail reader, as the events become durable.
+    /// Events come from the shared tail reader as they become durable.
     Tail,
-    /// From its own reader, until it has caught up.
+    /// Events come from the subscription's own reader until it has caught up.
     Cursor,
-    /// From a durable subscription or consumer group.
+    /// Events come from a durable subscription or consumer group.
     Durable,
 }
 
@@ -50,7 +49,7 @@ pub struct Sub {
     pub unreported_unknown: u64,
 }
 
-/// Marks where a run of one subscription's frames ends in the output stream.
+/// Marks the end of a sequence of one subscription's frames in the output stream.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     end: u64,
@@ -83,7 +82,8 @@ pub struct Client {
     out: Vec<u8>,
     /// Number of bytes at the start of `out` that have been sent.
     sent: usize,
-    /// Total number of bytes appended since the connection opened. `sent_total` counts those sent.
+    /// Total number of bytes appended since the connection opened. `sent_total` is the corresponding number of bytes
+    /// sent.
     appended_total: u64,
     sent_total: u64,
     marks: VecDeque<Mark>,

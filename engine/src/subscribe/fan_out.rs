@@ -131,8 +131,8 @@ impl FanOuts {
         }
     }
 
-    /// Encodes a live event for every matching fan-out. Returns whether any fan-out has reached [`RENDERED_MAX`] and
-    /// should be sent.
+    /// Encodes a live event for every matching fan-out. Returns whether any fan-out's buffer has reached
+    /// [`RENDERED_MAX`] and should be sent.
     #[inline]
     pub fn render_live(&mut self, class: Class, made: &Made<'_>) -> bool {
         self.render(made.topic(), class, false, |kind, out| made.copy_for(kind.sub, out))

@@ -114,8 +114,8 @@ pub fn ok(out: &mut Vec<u8>, sub: u32) {
     control(out, control::OK.as_bytes(), &Ok { sub });
 }
 
-/// Appends the response that accepts a non-durable subscription. `replicated` is whether all its topics are in the
-/// cluster's stream. `only` describes the stream of a subscription that reads just one.
+/// Appends the response that accepts a non-durable subscription. `replicated` is whether all of its topics are in the
+/// replicated stream. If the subscription reads a single stream, `only` describes that stream.
 pub fn subscribed(
     out: &mut Vec<u8>,
     sub: u32,

@@ -4,7 +4,6 @@
 //! The prefix is the whole topic if the filter has no wildcard, and otherwise the levels before the first wildcard.
 //! There are no false negatives. Occasional false positives are removed by the delivery agent's exact match.
 //!
-//!
 //! - **Threads**: one writer and any number of readers. A query needs one lookup for the topic, plus one for each depth
 //!   at which some filter has its first wildcard, regardless of the number of subscriptions.
 //! - **Invariant**: an event that completes after a subscription has been confirmed is never missed.

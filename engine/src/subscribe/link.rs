@@ -27,7 +27,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub enum Message {
-    /// Precedes a connection's first request. Carries a duplicate of its socket and the socket's write lock.
+    /// Announces a new connection, before its first request. Carries a duplicate of the socket and its write lock.
     Opened {
         connection: ConnectionKey,
         socket: OwnedFd,

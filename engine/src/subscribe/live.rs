@@ -1,7 +1,6 @@
 //! The queue of live events from a worker to the delivery agent. It carries batches of the frames that may have
 //! subscribers.
 //!
-//!
 //! - **Threads**: a worker owns the [`LiveProducer`], and the delivery agent owns the [`LiveConsumer`].
 //! - **Input**: events that completed successfully and are not logged.
 //! - **Output**: copies of those events, in order. Copying lets the original slot be released, so that no subscriber
@@ -25,7 +24,7 @@ use crate::runtime::waker::Waker;
 const BATCHES: usize = 8;
 /// Minimum capacity of a batch, in bytes.
 const BATCH_BYTES_MIN: usize = 256 << 10;
-/// With more than this many batches in flight, a batch is sent only when it is full.
+/// Number of in-flight batches above which only full batches are sent.
 const EARLY_MAX: u64 = BATCHES as u64 / 2;
 
 /// Returns the memory that one live link uses, in bytes.

@@ -1,7 +1,6 @@
 //! Counts, per topic, the live events that were dropped because the queue to the delivery agent was full. The counts
 //! are used to notify the affected subscribers.
 //!
-//!
 //! - **Threads**: a worker does the counting, and sends the counts with its next batch, ahead of that batch's events.
 //! - **Overload**: all memory is preallocated. Events whose topics do not fit share a single count.
 

@@ -5,7 +5,6 @@
 //! starts in the past or resumes after a crash therefore reads records in the same way as any other. There is no
 //! switchover at which a record could be missed or duplicated.
 //!
-//!
 //! - **Thread**: the delivery agent's runner, which may block on the disk.
 //! - **Invariant**: a cursor joins the tail only at the offset that the tail reads next.
 
@@ -81,7 +80,7 @@ impl Streams {
         self
     }
 
-    /// Adds the replicated stream in first place, because its topics take precedence over those of other streams.
+    /// Adds the replicated stream as the first stream, because its topics take precedence over those of other streams.
     pub fn with_replicated(mut self, replicated: Option<(Arc<View>, Vec<TopicFilter>)>) -> Self {
         if let Some((view, topics)) = replicated {
             let stream = Self::new([view]).0.into_iter().map(|stream| Stream {
@@ -178,7 +177,7 @@ impl Streams {
         self.0.iter_mut().for_each(|stream| stream.tail = None);
     }
 
-    /// Records that everything read from the tails so far has been sent.
+    /// Marks all records read from the tails so far as sent.
     pub fn mark(&mut self) {
         self.0.iter_mut().for_each(Stream::mark);
     }
@@ -326,8 +325,9 @@ impl Cursor {
         Ok((if is_done { Got::CaughtUp } else { Got::On }, count))
     }
 
-    /// Returns whether the cursor is ahead of some stream's tail, which can happen if that tail was opened in the
-    /// meantime. The cursor must then wait for the tail before joining it, or it would receive records twice.
+    /// Returns whether the cursor is ahead of any stream's tail reader, which can happen if that reader was opened in
+    /// the meantime. The cursor must then wait for the tail reader to catch up before joining, or the subscription
+    /// would receive records twice.
     pub fn is_ahead(&self, streams: &Streams) -> bool {
         self.readers.iter().zip(&streams.0).any(|(reader, stream)| match (reader, &stream.tail) {
             (Some(reader), Some(tail)) => reader.offset() > tail.offset(),
@@ -376,7 +376,8 @@ mod tests {
         (got, rendered.frames)
     }
 
-    /// The log grows between two cursors catching up. The first opens the tail, and the second is then ahead of it.
+    /// Two cursors catch up, and the log grows in between. The first cursor opens the tail reader, so the second cursor
+    /// is ahead of the tail.
     #[test]
     fn a_cursor_ahead_of_the_tail_does_not_join_it_yet() {
         let scratch = tempfile::tempdir().unwrap();

@@ -1,7 +1,6 @@
 //! Determines where a subscription starts in each stream: at the position that its client resumes from, or else at its
 //! `start`.
 //!
-//!
 //! - **Thread**: the delivery agent's runner.
 //! - **Invariant**: a lagging node never moves a subscriber backwards in the replicated stream. It refuses with
 //!   `not_leader` instead, which makes every client retry.

@@ -30,7 +30,7 @@ impl WriteLock {
         Self { origin, ..Self::default() }
     }
 
-    /// Returns the client's TCP connection, if the socket that is written to is a relay.
+    /// Returns the client's TCP connection, if output goes through a relay socket.
     pub(crate) const fn origin(&self) -> Option<&TcpOrigin> {
         self.origin.as_ref()
     }

@@ -81,7 +81,7 @@ fn spins(runner: &RunnerPlan) -> bool {
     runner.idle == IdleStrategy::BusySpin
 }
 
-/// Returns the configuration key to blame for a runner's setting.
+/// Returns the configuration key to report in errors about a runner's setting.
 fn key_of(config: &Config, runner: &RunnerPlan, key: &str) -> String {
     let listed = config.layout.runners.iter().position(|listed| listed.name == runner.name);
     match listed {

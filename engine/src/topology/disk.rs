@@ -1,4 +1,4 @@
-//! Finds the CPU that handles interrupts for the data directory's disk.
+//! Finds the CPU that handles IRQs for the data disk.
 //!
 //! A disk with one queue per CPU, such as NVMe, interrupts the CPU that submitted the request. A single-queue disk,
 //! which is common in virtual machines, always interrupts the same CPU. Those interrupts take time from any data thread

@@ -1,4 +1,4 @@
-//! Calculates a configuration's peak disk usage, and limits that fit a given disk. Used by both the engine and
+//! Calculates a configuration's peak disk usage, and suggests limits that fit a given disk. Used by both the engine and
 //! `eventstream doctor`.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -57,7 +57,8 @@ pub fn headroom_bytes(storage: &Storage) -> u64 {
     storage.policies().count() as u64 * (storage.segment_bytes + storage.buffer_bytes)
 }
 
-/// Returns the peak size of the data directory without the headroom, if each stream retains `retained(policy)` bytes.
+/// Returns the peak size of the data directory, excluding headroom, assuming that each stream retains
+/// `retained(policy)` bytes.
 fn stored_bytes(config: &Config, retained: impl Fn(&StreamPolicy) -> u64) -> u64 {
     let Config { storage, dlq, cluster, .. } = config;
     let indexed = |bytes| bytes + index_bytes(bytes, storage.segment_bytes);
@@ -133,7 +134,7 @@ pub fn fitted(config: &Config, available_bytes: u64) -> Option<Config> {
     Some(capped(&config, low * MIB)).filter(|config| config.validate().is_ok())
 }
 
-/// Returns the configuration with no stream's `retention_bytes` above `cap_bytes`.
+/// Returns a copy of the configuration with each stream's `retention_bytes` capped at `cap_bytes`.
 fn capped(config: &Config, cap_bytes: u64) -> Config {
     let mut config = config.clone();
     let is_replicated = config.cluster.is_on();

@@ -72,8 +72,6 @@ fn core_count(config: &Config, machine: &Machine, cpus: &[u32]) -> usize {
 
 /// Places agents for every mode except `explicit`.
 ///
-///
-///
 /// - `shared` uses one thread, or one per listed CPU.
 /// - `dedicated` uses one thread per agent.
 /// - `auto` uses one thread per agent if there are enough cores, and otherwise groups agents by stage.

@@ -96,7 +96,7 @@ pub(super) fn pools(
     pools
 }
 
-/// Slot size of a jumbo pool, which holds the largest steered packet after the same headroom as in a UMEM frame.
+/// Slot size of a jumbo pool. A slot fits the largest steered packet, plus the same headroom as a UMEM frame.
 const JUMBO_SLOT_BYTES: u64 = (JUMBO_PACKET_BYTES_MAX + PACKET_HEADROOM_BYTES) as u64;
 
 impl Plan {
@@ -111,8 +111,8 @@ impl Plan {
     }
 }
 
-/// Owner name of the pool for replicated events arriving at the leader. The next two name the pools for replicated
-/// events that are dead-lettered and retried.
+/// Owner name of the pool for replicated events arriving at the leader. The next two constants name the dead letter
+/// pool and the retry pool for replicated events.
 pub(crate) const ADMISSION: &str = "cluster admission";
 pub(crate) const FORWARDING: &str = "cluster forwarding";
 pub(crate) const CLUSTER_RETRY: &str = "cluster retry";

@@ -1,7 +1,5 @@
 //! Exports traces to a collector using OTLP over HTTP.
 //!
-//!
-//!
 //! - **Thread**: a dedicated thread, kept off the data threads' CPUs.
 //! - **Input**: one ring per worker.
 //! - **Output**: at most one request per second.

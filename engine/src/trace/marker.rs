@@ -1,7 +1,5 @@
 //! Samples the events on a link for tracing.
 //!
-//!
-//!
 //! - **Thread**: the dispatcher's thread.
 //! - **Input**: the sequence number up to which the dispatcher has pushed events.
 //! - **Output**: marks for the worker that consumes the link.

@@ -1,7 +1,5 @@
 //! Records the timing and outcome of marked events at a worker.
 //!
-//!
-//!
 //! - **Thread**: the worker's thread.
 //! - **Input**: marks from each dispatcher.
 //! - **Output**: traces for the exporter.

@@ -54,7 +54,7 @@ pub(super) struct Acks {
     sender: AckSender,
     /// Waiting duplicates, each with the status to use if the original succeeds.
     waiting: VecDeque<(Original, AckRequest, AckStatus)>,
-    /// The ack status of a successful event. If streams have different statuses, this is the weaker one.
+    /// The ack status of a successful event. If streams have different statuses, the weakest status is used.
     done: AckStatus,
     /// Per-topic success statuses, if they differ between streams.
     answers: Option<StreamAnswers>,

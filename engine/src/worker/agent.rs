@@ -165,7 +165,7 @@ impl<H: Handler> Worker<H> {
         retries + windows + self.logged.as_ref().map_or(0, Logged::len)
     }
 
-    /// Marks the events that are not handled now, because their topic is waiting for a retry or uses windows.
+    /// Marks the events that must be deferred, because their topic is waiting for a retry or uses windows.
     #[inline(never)]
     fn set_aside(&mut self, ring: usize, count: usize) {
         let WorkerSpec { rings, retries, windows, .. } = &self.spec;
@@ -240,8 +240,8 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Acknowledges the burst's duplicates and, if `all_succeeded` is set, its other events. Otherwise, those events
-    /// are acknowledged as they complete.
+    /// Acknowledges the burst's duplicates. If `all_succeeded` is set, the other events are acknowledged too; otherwise
+    /// they are acknowledged individually as they complete.
     #[cold]
     fn acknowledge_burst(&mut self, ring: usize, count: usize, all_succeeded: bool) {
         let WorkerSpec { rings, frames, claimer, .. } = &self.spec;

@@ -68,8 +68,8 @@ impl<T> Backlog<T> {
         self.deadlines.first_ns()
     }
 
-    /// Adds an item after all others with the same key, or returns it if the backlog is full. An item that waits behind
-    /// another becomes due when that one completes.
+    /// Adds an item after all others with the same key. If the backlog is full, the item is returned to the caller. An
+    /// item that is queued behind another becomes due when the earlier item completes.
     pub(super) fn push(&mut self, key: Option<u32>, item: T, due_ns: Nanos) -> Result<(), T> {
         let Some(place) = self.free.pop() else { return Err(item) };
         self.waiting[place as usize] = Some(item);
@@ -166,7 +166,8 @@ mod tests {
         proptest::collection::vec(prop_oneof![push, attempt], 0..150)
     }
 
-    /// A model item: its number, its key and, unless it waits behind another item, its deadline and scheduling step.
+    /// An item in the reference model: its number, key, deadline and scheduling step. An item that is queued behind
+    /// another has no deadline or step.
     type Modelled = (u32, Option<u32>, Option<(Nanos, usize)>);
 
     proptest! {

@@ -31,8 +31,8 @@ pub(super) struct Burst {
     /// Each duplicate's event index and the state of its original. Not sorted, and only filled if acks may be
     /// requested.
     pub(super) originals: Vec<(u32, Original)>,
-    /// Indices of events whose original is in the dead letter queue. A replayed event is itself that original. Only
-    /// filled if acks may be requested.
+    /// Indices of events whose original is in the dead letter queue. For a replayed event, the original is the event
+    /// itself. Only filled if acks may be requested.
     pub(super) dead_lettered: Vec<u32>,
     /// Whether any verdict is neither `Done` nor `Duplicate`.
     pub(super) has_failures: bool,

@@ -144,7 +144,7 @@ impl Windows {
         topic_word::strict_key(word).is_some_and(|_| self.waiting.has_key(key_of(word)))
     }
 
-    /// Returns the event's open window if the event does not fit in it.
+    /// Returns the open window for the event's topic, if the event would exceed that window's limits.
     pub(super) fn outgrown_by(&self, event: &Event) -> Option<u32> {
         let window = self.open.find(key_of(event.topic()))?;
         let Window { bytes, limits, .. } = self.windows[window as usize];
@@ -318,8 +318,8 @@ impl Windows {
         }
     }
 
-    /// Removes the next event with a final outcome from an ending window, or returns `None` if there is none. The
-    /// search starts after `kept`, which advances past the events that remain.
+    /// Removes the next event with a final outcome from a window that is completing, or returns `None` if there is
+    /// none. The search starts after `kept`, which is advanced past the events that remain.
     pub(super) fn take_ended(
         &mut self,
         window: u32,

@@ -1,6 +1,7 @@
-//! Finds settings that can be loaded, but cannot work as written.
+//! Detects settings that parse correctly but cannot work.
 //!
-//! They are errors for `--check-config`. At startup they are only warnings, because everything else still works.
+//! `--check-config` reports them as errors. At startup they are only warnings, because the rest of the configuration
+//! still works.
 
 use super::{Config, Format, HttpTarget, ServeConfig, Target};
 
@@ -75,7 +76,7 @@ fn is_table_name(name: &str) -> bool {
     !sections.len().is_multiple_of(2) && plain.split('.').count() <= 3 && plain.split('.').all(is_identifier)
 }
 
-/// Returns why a browser never sends this origin (RFC 6454, section 6.2).
+/// Returns an error message if a browser could never send this origin (RFC 6454, section 6.2).
 fn origin_mistake(origin: &str) -> Option<&'static str> {
     let (scheme, authority) = origin.split_once("://")?;
     let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {

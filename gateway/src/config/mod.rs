@@ -181,7 +181,7 @@ impl Bridge {
         Batch { events, bytes, wait: Duration::from_millis(wait_ms) }
     }
 
-    /// Checks the name of the group, which is the bridge's name by default.
+    /// Validates the consumer group name, which defaults to the bridge's name.
     pub fn check_group(&self) -> Result<(), String> {
         let name = self.group();
         let is_allowed = |character: char| character.is_ascii_alphanumeric() || "_.-".contains(character);

@@ -7,13 +7,14 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Time allowed for all lanes to notice a target failure, before one lane may use the others' credit.
+/// Grace period for all lanes to detect a target failure. A lane may use the other lanes' credit only after this
+/// period.
 pub const GRACE: Duration = Duration::from_millis(500);
-/// Another lane's credit counts only if its last success was at most this long before the first rejection.
+/// Maximum time between another lane's last success and the first rejection for that lane's credit to count.
 const RECENT: Duration = Duration::from_secs(10);
 /// Maximum credit per lane, in stored events.
 const CREDIT_MAX: usize = 2048;
-/// Maximum number of consecutive dead letters without any event being stored.
+/// Maximum number of consecutive events that may be dead-lettered while no event is stored.
 const UNEXPLAINED_MAX: usize = 10;
 
 pub struct Evidence {
@@ -83,7 +84,7 @@ impl Evidence {
         true
     }
 
-    /// Returns whether the bridge has so few rejected events that they need no credit.
+    /// Returns whether the bridge has few enough rejected events to dead-letter them without credit.
     pub fn are_few(&self) -> bool {
         let state = self.lock();
         state.unexplained + state.lanes.iter().map(|account| account.suspects).sum::<usize>() <= UNEXPLAINED_MAX

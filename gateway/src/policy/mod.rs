@@ -30,11 +30,11 @@ use crate::target::{Failure, Fault, Response, Target};
 /// Initial and maximum retry delay. The delay doubles after each retry.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
 /// Number of consecutive rejections after which a lane pauses. The limit doubles with each retry, so that valid events
-/// after a long run of invalid ones are eventually reached.
+/// after a long series of invalid ones are eventually reached.
 const STREAK_MAX: usize = 16;
 /// Approximate size of the fields that a target adds to an event's topic and payload.
 const OVERHEAD_BYTES: usize = 256;
-/// Lifetime of a size limit that was only inferred from a broken connection.
+/// Lifetime of a size limit that was inferred from a broken connection rather than reported by the target.
 const GUESS_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Receives the final outcome of each event.
@@ -132,13 +132,14 @@ impl<O: Outcomes> Policy<O> {
         })
     }
 
-    /// Returns whether events are held although the target is available, so that it may accept other topics.
+    /// Returns whether the target is available but refuses the held events, in which case it may still accept other
+    /// topics.
     pub fn is_refusing_topics(&self) -> bool {
         let is_unavailable = self.is_paused && self.hold_reason.is_some();
         !is_unavailable && self.hold_reason().is_some()
     }
 
-    /// Sends new events, after the held ones if their retry is due at `now`.
+    /// Sends new events. If a retry is due at `now`, the held events are sent first.
     pub fn deliver(&mut self, items: &[Arc<Item>], now: Instant) {
         let is_due = self.retry_at.take_if(|retry_at| *retry_at <= now).is_some();
         if is_due {
@@ -350,8 +351,8 @@ impl<O: Outcomes> Policy<O> {
         }
     }
 
-    /// Resends up to two rejected events, and returns whether the target stored one. The oldest may really be invalid,
-    /// so the others are also tried in rotation.
+    /// Resends up to two rejected events, and returns whether the target stored one of them. The oldest event may be
+    /// genuinely invalid, so the others are also tried in rotation.
     fn retest(&mut self) -> bool {
         let mut suspects = std::mem::take(&mut self.suspects);
         self.retest_count += 1;
@@ -393,8 +394,8 @@ impl<O: Outcomes> Policy<O> {
         }
     }
 
-    /// Returns whether the rejections are a few invalid events on a quiet bridge, where there is no other traffic to
-    /// prove that the target works.
+    /// Returns whether the rejections appear to be a few invalid events on a low-traffic bridge, where no other events
+    /// can prove that the target works.
     fn are_isolated(&mut self, since: Instant) -> bool {
         if since.elapsed() < evidence::GRACE || !self.evidence.are_few() || !self.may_send() {
             return false;

@@ -80,7 +80,7 @@ impl Connection {
         }
     }
 
-    /// Deducts a ping or pong, which may arrive between the fragments of a message.
+    /// Deducts the size of a ping or pong frame, which may arrive between the fragments of a message.
     pub fn end_control_frame(&self, payload_bytes: usize) {
         if let Some(mut unfinished) = self.unfinished() {
             unfinished.bytes = unfinished.bytes.saturating_sub(CONTROL_HEAD_BYTES + payload_bytes);

@@ -1,7 +1,7 @@
 //! Subscriptions over server-sent events: `GET /v1/events?filter=...`.
 //!
-//! The id of a logged event is its position. A second id after each event adds the identity of the log. A browser sends
-//! the last id when it reconnects, and resumes after that event if the log is the same.
+//! The id of a logged event is its position. Each event is followed by a second id that also identifies the log. A
+//! browser sends the last id when it reconnects, and resumes after that event if the log is the same.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -91,7 +91,7 @@ pub async fn subscribe(
 /// The last event that a reconnecting caller has received.
 struct LastEvent<'a> {
     position: (u32, u64),
-    /// The identity of the event's log. Without it, the position is applied to any log.
+    /// The identity of the event's log. If `None`, the position is used regardless of the current log.
     log: Option<&'a str>,
 }
 

@@ -389,7 +389,7 @@ impl Subscriber {
         }
     }
 
-    /// Returns a response with `first` and the deliveries that are ready after it.
+    /// Builds a response from `first` and any later deliveries that are already available.
     fn response(&mut self, first: Delivery) -> SubscribeResponse {
         let (mut response, mut bytes) = (SubscribeResponse::default(), 0);
         let mut delivery = Some(first);

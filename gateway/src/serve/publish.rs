@@ -164,8 +164,8 @@ pub async fn lines(
     Ok((status, [(CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-/// Rejects a query parameter of a batch that looks like a key of an event, because the caller expects it to apply.
-/// Other parameters are ignored, such as those that a proxy adds.
+/// Rejects a batch request's query parameter if its name looks like an event field, because the caller would expect it
+/// to take effect. Other parameters, such as those added by a proxy, are ignored.
 fn check_not_event_key(name: &str) -> Result<(), Problem> {
     const KEYS: [&str; 5] = ["topic", "priority", "id", "payload", "payload_base64"];
     let lowercase = name.to_lowercase();
@@ -176,7 +176,8 @@ fn check_not_event_key(name: &str) -> Result<(), Problem> {
     Err(Problem::invalid(format!("invalid query parameters: {message}")))
 }
 
-/// Returns whether `name` is `key`, or differs from a key of some length by one edit or one swap.
+/// Returns whether `name` equals `key` or is a likely typo of it. For keys of at least four bytes, one edit or one
+/// transposition counts as a typo.
 fn is_typo_of(name: &[u8], key: &[u8]) -> bool {
     let same = name.iter().zip(key).take_while(|(one, other)| one == other).count();
     match (&name[same..], &key[same..]) {

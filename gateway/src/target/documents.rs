@@ -142,7 +142,7 @@ impl<'a> Lines<'a> {
         serde_json::to_writer(&mut self.body, value).map_err(|error| error.to_string())
     }
 
-    /// Appends a string field without escaping. The text must satisfy [`is_plain`].
+    /// Appends a string field without escaping. The string must satisfy [`is_plain`].
     #[inline]
     fn plain_field(&mut self, before: &str, text: &[u8]) {
         [before.as_bytes(), b"\"", text, b"\""].iter().for_each(|part| self.body.extend_from_slice(part));

@@ -21,7 +21,8 @@ use crate::template::{Names, Naming};
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of characters of a response body to quote in an error message.
 const QUOTED_CHARS_MAX: usize = 200;
-/// A body up to this size is written at once, so an early response is read even if the server closes the connection.
+/// Maximum body size that is sent in a single write. An early response to such a request can be read even if the server
+/// closes the connection.
 const SINGLE_WRITE_BYTES: usize = 16 << 10;
 
 pub struct Http {
@@ -138,7 +139,8 @@ fn token(config: &HttpTarget) -> Result<Option<HeaderValue>, String> {
     value.map(Some).map_err(|_| format!("{}: the token must be a single line of printable characters", path.display()))
 }
 
-/// Returns the proxy that the environment sets for the scheme. ureq by itself would use any of the variables for any scheme.
+/// Returns the proxy that the environment variables specify for the URL's scheme. By default, ureq would use any proxy
+/// variable regardless of the scheme.
 fn proxy(is_https: bool, variable: impl Fn(&str) -> Option<String>) -> Option<Proxy> {
     let set = |name: &str| variable(name).or_else(|| variable(&name.to_uppercase())).filter(|value| !value.is_empty());
     let proxy =
@@ -152,7 +154,7 @@ fn proxy(is_https: bool, variable: impl Fn(&str) -> Option<String>) -> Option<Pr
     exceptions.split(',').fold(builder, |builder, host| builder.no_proxy(host.trim())).build().ok()
 }
 
-/// Resolves every name to the host and port of one URI.
+/// A resolver that maps every host name to the host and port of a fixed URI.
 #[derive(Debug)]
 struct FixedAddress(Uri);
 

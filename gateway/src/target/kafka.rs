@@ -69,7 +69,7 @@ impl Reports {
         self.received.lock().unwrap_or_else(PoisonError::into_inner).is_cluster_down
     }
 
-    /// Waits for `count` reports, and takes those that arrive in time.
+    /// Waits for `count` reports, and returns those that arrive before the timeout.
     fn take(&self, count: usize, timeout: Duration) -> Vec<(usize, Report)> {
         let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
         received.awaited = count;
@@ -121,7 +121,7 @@ fn describe(error: KafkaError) -> String {
 }
 
 impl Kafka {
-    /// Checks the names and values of the settings. Reads no secret, and does not connect.
+    /// Validates the names and values of the settings, without reading secrets or connecting.
     pub fn new(config: &Arc<KafkaTarget>) -> Result<Self, String> {
         settings(config).create_native_config().map_err(describe)?;
         Ok(Self { config: config.clone(), session: None })

@@ -33,7 +33,7 @@ pub enum Fault {
     Disconnected,
     /// At least one event of the request is invalid.
     Content,
-    /// Either an event or the configuration is wrong.
+    /// The cause is ambiguous: either an event is invalid or the configuration is wrong.
     Unclear,
     /// This particular event is invalid.
     Event,

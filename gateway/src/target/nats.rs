@@ -38,7 +38,7 @@ pub struct Nats {
 #[derive(Default)]
 struct ServerErrors {
     denied_subjects: HashSet<String>,
-    /// The latest error that is not about one subject.
+    /// The most recent error that is not specific to a subject.
     other: Option<String>,
 }
 

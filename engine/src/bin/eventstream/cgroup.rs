@@ -1,4 +1,4 @@
-//! Reads a cgroup's memory and CPU limits, for both cgroup v1 and v2, and fits the defaults to them.
+//! Reads a cgroup's memory and CPU limits (v1 or v2), and adjusts the default settings to fit them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -81,7 +81,8 @@ pub fn fit_memory_limit(config: &mut Config) {
     config.shrink_default_buffers(halvings, limit_bytes);
 }
 
-/// Returns how often the default buffer sizes must be halved, or `None` if the configuration has no valid plan.
+/// Returns the number of times that the default buffer sizes must be halved, or `None` if the configuration has no
+/// valid plan.
 fn halvings_for(config: &Config, limit_bytes: u64) -> Option<u32> {
     const HALVINGS_MAX: u32 = 3;
     // The rest is for socket buffers and the page cache, which count against the limit too.

@@ -42,7 +42,7 @@ struct State {
 
 enum Entry {
     Text(Vec<u8>),
-    /// A placeholder for this many lines that were dropped because the queue was full.
+    /// A placeholder for lines that were dropped because the queue was full. Contains the number of lines.
     Dropped(u64),
     /// Restricts the writer thread to these CPUs, away from the data threads.
     Confine(Vec<u32>),

@@ -109,9 +109,9 @@ fn parse_position(text: &str) -> Option<Position> {
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const OUTPUT_BYTES: usize = 64 << 10;
-/// Maximum number of unacknowledged events for a durable subscription. With the engine's default of 1024, each side
-/// spends half its time waiting for the other. Consumer groups keep the default, because their members share the
-/// events.
+/// Maximum number of unacknowledged events for a durable subscription. With the engine's default of 1024, the client
+/// and the engine each spend half their time waiting for the other. Consumer groups keep the default, because their
+/// members share the events.
 const IN_FLIGHT_MAX: u32 = 4096;
 
 /// A batch of deliveries, with the index of their subscription.

@@ -346,8 +346,8 @@ fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
     Ok(Verdict::Whole)
 }
 
-/// Space for the removal records that a purge writes, in bytes. A removal record is much smaller than the largest dead
-/// letter.
+/// Space for the removal records that a purge writes, in bytes. A removal record is much smaller than a maximum-size
+/// dead letter.
 const PURGE_BYTES: u64 = 128 << 20;
 
 fn open(queue: LetterQueue, queue_dir: &Path) -> Result<Letters, String> {

@@ -31,8 +31,8 @@ pub(super) struct Unfinished {
     stored: Stored,
 }
 
-/// Counts, by content hash, the stored records that have not yet been seen in the input. Each record is hashed both
-/// with and without its timestamp, because a line may omit the timestamp.
+/// The number of stored records that have not yet been seen in the input, keyed by content hash. Each record is hashed
+/// both with and without its timestamp, because a line may omit the timestamp.
 #[derive(Default)]
 pub(super) struct Stored {
     hasher: RandomState,
@@ -79,7 +79,7 @@ impl Unfinished {
         replaced.map_err(|error| format!("{}: {error}", self.path.display()))
     }
 
-    /// Deletes the record of the attempts, so that importing the same input again appends it again.
+    /// Deletes the attempt history, so that a later import of the same input appends all of its records again.
     pub fn finished(self) -> Result<(), String> {
         fs::remove_file(&self.path).map_err(|error| format!("{}: {error}", self.path.display()))
     }

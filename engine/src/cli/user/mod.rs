@@ -80,8 +80,8 @@ pub struct NewUser {
     /// name can use it. May be given several times.
     #[arg(long, value_name = "NAME", value_parser = |name: &str| check_durable_name(name).map(|()| name.to_owned()))]
     durable_name: Vec<String>,
-    /// Maximum number of durable subscriptions and consumer groups that the user may create. Default: no more than the
-    /// number that remain free.
+    /// Maximum number of durable subscriptions and consumer groups that the user may create. By default, the user may
+    /// not own more than the number that are still available.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=65_536))]
     max_durable_names: Option<u32>,
     /// Maximum priority of the user's events: batch, low, medium, high or critical. Higher priorities are lowered to

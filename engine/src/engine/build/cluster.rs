@@ -143,7 +143,7 @@ impl Clustering {
         self.pools.iter().flatten().chain(&self.spill)
     }
 
-    /// Creates the rings that carry acks back to admission from the agents that complete events on the leader.
+    /// Creates the ack rings from the agents that complete events on the leader back to the admission agent.
     pub fn connect_acks(&mut self, acks: &mut AckRings) {
         let mut link = || {
             let (ring, consumer) = spsc::ring(IN_FLIGHT_MAX as usize);

@@ -8,8 +8,8 @@ use crate::topology::disk_budget::{DiskSpace, headroom_bytes, needed_bytes};
 
 const LOG_TARGET: &str = "eventstream::engine::logging";
 
-/// Applies retention before anything is written, if the disk is nearly full. Otherwise this is left to the log writer, so that a start
-/// after a crash reads the log only once.
+/// Applies retention before anything is written, if the disk is nearly full. Otherwise, retention is left to the log
+/// writer, so that crash recovery reads the log only once.
 pub(super) fn retain_if_low(config: &Config, directory: &DataDirectory) -> Result<(), EngineError> {
     let (storage, disk) = (&config.storage, disk::for_process().map_err(EngineError)?);
     if disk.free_bytes(directory.path()).is_some_and(|free| free < headroom_bytes(storage))

@@ -1,6 +1,5 @@
 //! Binds the ports of the configured inputs at startup, and updates them on reload.
 //!
-//!
 //! - **Thread**: the thread that builds the engine, then the control thread.
 //! - **Output**: sockets for the ingest agents, and the input table that they read.
 //! - **Invariant**: a change is applied completely or not at all, and never affects the ports of other inputs.

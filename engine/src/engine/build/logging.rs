@@ -215,7 +215,7 @@ impl Logging {
         self.readers.insert(LogReaders::new(waker)).clone()
     }
 
-    /// Creates the channel that dead-letters events that a consumer group failed to process. `sender` wakes the
+    /// Creates the channel for dead-lettering events that a consumer group failed to process. `sender` wakes the
     /// delivery agent.
     pub fn consumer_letters(&mut self, sender: Waker) -> ConsumerLetters {
         let (letters, inlet) = consumer_letters(self.waker.clone(), sender);
@@ -502,10 +502,10 @@ fn remove_replayed(streams: &Streams, queues: &mut Queues<'_>) -> Result<u64, St
     Ok(count)
 }
 
-/// Returns how long a worker may hold back records that no client waits for.
+/// Returns how long a worker may buffer records that no client is waiting for.
 ///
-/// A record becomes durable and visible to subscribers only at the next sync, so holding it back until then adds no
-/// latency. The upper limit bounds what a crash of the process loses in addition.
+/// A record becomes durable and visible to subscribers only at the next sync, so buffering it until then adds no
+/// latency. The delay is capped to limit the additional data loss if the process crashes.
 fn linger_ns(storage: &crate::config::Storage, coalescing_ns: u64) -> u64 {
     const LINGER_MAX_NS: u64 = 5_000_000;
     let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);

@@ -152,7 +152,8 @@ impl<'a> Context<'a> {
         })
     }
 
-    /// Returns when memory becomes resident. Layouts that are tuned for latency take their page faults at startup.
+    /// Returns the paging policy, which determines when memory becomes resident. Layouts that are tuned for latency
+    /// take their page faults at startup.
     pub fn paging(&self) -> Paging {
         let spins = self.plan.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin);
         if spins || self.config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }

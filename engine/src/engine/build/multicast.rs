@@ -1,6 +1,5 @@
 //! Joins the configured multicast groups, and keeps them joined when interfaces, routes or the configuration change.
 //!
-//!
 //! - **Thread**: the thread that builds the engine, then the control thread.
 //! - **Output**: one socket per channel. The first UDP agent reads all of them.
 //! - **Invariant**: a channel that a reload leaves unchanged keeps its socket and loses no packets.
@@ -99,8 +98,8 @@ struct Member {
     interface: String,
 }
 
-/// The channels of a new configuration. Added channels are joined, but no agent reads them yet. Dropping this value
-/// leaves their groups.
+/// The multicast channels of a new configuration. Added channels have been joined, but no agent reads them yet. If this
+/// value is dropped, the engine leaves those groups.
 pub(super) struct PreparedChannels {
     owners: BTreeMap<Key, String>,
     added: Vec<(Key, UdpSocket, Member)>,

@@ -62,7 +62,7 @@ pub(crate) fn bind_input(config: &Config, input: &Input, port: u16, count: usize
     Ok(sockets)
 }
 
-/// Prevents a socket that is bound to a multicast address from also receiving the datagrams of the group's dedicated
+/// Prevents a socket bound to a multicast address from also receiving datagrams intended for the group's dedicated
 /// socket.
 fn leave_group_to_its_socket(socket: &UdpSocket) -> Result<(), String> {
     socket.ignore_other_groups().map_err(|error| format!("cannot set multicast options: {}", nic::describe(&error)))

@@ -2,13 +2,14 @@
 //! and a dwell time.
 //!
 //! The controller escalates as soon as any input reaches its `enter` threshold. It de-escalates after the dwell time,
-//! once all inputs are at or below their `leave` thresholds and there is capacity for the shed events too. The last
-//! condition is needed because load shedding keeps the queues short at any load. A state that an operator sets remains
-//! until the operator clears it.
+//! once all inputs are at or below their `leave` thresholds and there is also capacity for the events being shed. The
+//! last condition is needed because load shedding keeps the queues short at any load. A state that an operator sets
+//! remains until the operator clears it.
 //!
 //! A burst raises queue depth, pool usage and latency just as sustained overload does. These three inputs therefore
-//! cause immediate escalation only if no more datagrams can be buffered. They never cause it while datagrams are being
-//! buffered, and otherwise cause it after the burst time. A stalled worker never causes escalation.
+//! cause immediate escalation only if no more datagrams can be buffered. While datagrams are being buffered, they are
+//! ignored. In all other cases, the controller escalates once the burst time has elapsed. A stalled worker never causes
+//! escalation.
 
 use crate::config::{Control, Threshold, Thresholds};
 use crate::queue::Backlog;
@@ -38,7 +39,7 @@ pub struct Transition {
     pub cause: String,
 }
 
-/// Number of dwell times after which the controller de-escalates even though the estimated demand is too high.
+/// Number of dwell periods after which the controller de-escalates even if the estimated demand is still too high.
 const TRY_AFTER_DWELLS: Nanos = 60;
 
 /// The overload state machine. Owned by the control thread.
@@ -52,7 +53,8 @@ pub struct Controller {
     since_ns: Nanos,
     by_operator: bool,
     burst_ns: Nanos,
-    /// The time since which an `enter` threshold of a more severe state has been exceeded with no datagrams buffered.
+    /// Start of the current period in which a more severe state's `enter` threshold has been exceeded while no
+    /// datagrams were buffered.
     exceeded_since: Option<Nanos>,
 }
 
@@ -125,7 +127,8 @@ impl Controller {
         self.evaluate_backlog(inputs, Backlog::Overloaded, now)
     }
 
-    /// Returns the inputs that count towards escalation: only the loss rate during a burst, and none during a stall.
+    /// Returns the inputs that count towards escalation. Only the loss rate counts during a burst, and no input counts
+    /// during a stall.
     fn discount_burst(&mut self, inputs: &Inputs, backlog: Backlog, now: Nanos) -> Inputs {
         let is_exceeded = entered(inputs, &self.emergency).is_some()
             || (self.state == State::Running && entered(inputs, &self.dropping).is_some());

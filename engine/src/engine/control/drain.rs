@@ -148,7 +148,8 @@ impl ControlPlane {
     }
 }
 
-/// Detaches from the interface. Resets threaded NAPI first: without the program a veth has no NAPI contexts, and ignores the setting.
+/// Detaches from the interface. Threaded NAPI is reset first, because a veth device without an XDP program has no NAPI
+/// contexts and would ignore the setting.
 fn detach(guarded: &mut ControlState) {
     guarded.napi = None;
     if let Some(program) = program(guarded) {

@@ -1,6 +1,5 @@
 //! Counts and logs the sequence gaps and resets of inputs.
 //!
-//!
 //! - **Thread**: the control thread.
 //! - **Overload**: each feed logs each kind of problem at most once every ten seconds, with the total since the
 //!   previous message.

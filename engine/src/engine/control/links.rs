@@ -1,6 +1,5 @@
 //! Monitors the state of the configured receive interfaces, and logs each change.
 //!
-//!
 //! - **Thread**: the control thread.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,6 @@
 //! Detects a stalled event log: workers are blocked on it, but no records are appended. A hung disk causes this without
 //! reporting an error.
 //!
-//!
 //! - **Thread**: the control thread.
 
 use crate::runtime::clock::Nanos;

@@ -1,6 +1,5 @@
 //! The control plane: reports, state changes, reloads and graceful shutdown ([`drain`]).
 //!
-//!
 //! - **Threads**: the control thread, the admin interface and applications that embed the engine. Data threads never
 //!   run this code, so its lock cannot delay an event.
 

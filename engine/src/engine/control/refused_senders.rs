@@ -1,6 +1,5 @@
 //! Logs the senders whose datagrams are dropped because of `udp.allow` or `udp.rate_per_source`.
 //!
-//!
 //! - **Thread**: the control thread.
 //! - **Overload**: logs each sender at most once per minute, and at most ten senders per minute. The ledger still
 //!   counts every datagram.

@@ -1,6 +1,5 @@
 //! Applies the reloadable settings of a new configuration.
 //!
-//!
 //! - **Invariant**: all validation happens before any change is applied.
 
 use std::time::SystemTime;

@@ -1,7 +1,6 @@
 //! Runs tasks on the control thread on behalf of other threads. Only the control thread keeps the privileges that these
 //! tasks need; see [`threads`](crate::runtime::threads).
 //!
-//!
 //! - **Invariant**: each task runs exactly once: on the control thread, or on the calling thread if the control thread
 //!   has exited.
 

@@ -30,7 +30,7 @@ impl<T> Default for LogLimiter<T> {
 }
 
 impl<T: Hash + Eq> LogLimiter<T> {
-    /// Returns whether `what` may be logged now, and if so records it.
+    /// Returns whether `what` may be logged now, and if so marks it as logged.
     pub fn is_due(&mut self, what: T) -> bool {
         let now = Instant::now();
         self.0.retain(|_, logged| now.duration_since(*logged) < SENDER_INTERVAL);

@@ -1,4 +1,4 @@
-//! Finds the messages in the bytes that an input receives.
+//! Splits the data that an input receives into messages.
 
 pub(crate) mod datagram;
 pub(crate) mod stream;

@@ -1,6 +1,5 @@
 //! Finds the input for a multicast datagram when several inputs may share its port.
 //!
-//!
 //! - **Threads**: the control thread builds the tables. Ingest agents search them without allocating.
 
 use std::net::{IpAddr, SocketAddr};
@@ -38,7 +37,7 @@ impl Multicast {
     }
 }
 
-/// The port that a datagram was sent to, and its group unless it is unicast or broadcast.
+/// A datagram's destination port and, for multicast, its group.
 #[derive(Clone, Copy, Debug)]
 pub struct Destination<'a> {
     pub port: u16,
@@ -101,7 +100,7 @@ mod tests {
     use crate::config::Config;
     use crate::frame::{Limits, Parser, Priority, Transport};
 
-    /// Returns inputs on one port, each given by its topic and its group.
+    /// Returns inputs that share one port, built from (topic, group) pairs.
     fn inputs(all: &[(&str, &str)]) -> Vec<Input> {
         let input = |(topic, group): &(&str, &str)| {
             format!("{{udp_port: 7, format: lines, topic: {topic}, multicast_groups: [{group}]}}")

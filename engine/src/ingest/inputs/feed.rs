@@ -4,7 +4,6 @@
 //! address. Resets are detected per path, because at the stream level a lagging path looks like a reset. A reset starts
 //! a new *session* of the stream.
 //!
-//!
 //! - **Threads**: all ingest agents that receive the feed share its state through atomics.
 //! - **Out**: [`Note`]s, which the control thread [reviews](Feed::review). A feed without gaps produces none.
 //! - **Overload**: memory is fixed. If the sender table or the note queue is full, messages are counted as untracked.
@@ -42,14 +41,15 @@ const REORDER_MAX: u64 = 1024;
 const LAG_MAX: u64 = 1 << 16;
 /// Maximum size of a gap. A larger step forward is a reset.
 const GAP_MAX: u64 = 1 << 24;
-/// Maximum width of a tracked sequence number. Wider numbers are reduced, so that a position has spare bits for
-/// wrap-arounds and the session.
+/// Maximum width of a tracked sequence number, in bits. Wider numbers are reduced to this width, so that a position has
+/// spare bits for the wrap-around count and the session number.
 const MODULUS_BITS_MAX: u32 = 40;
 const MODULUS_DIGITS_MAX: u32 = 12;
 /// Number of sequence numbers per word of `Feed::seen`. The other half of the word is a tag that identifies them.
 const WORD_NUMBERS: u64 = 32;
 
-/// An unwrapped sequence number in the low 48 bits, and its session number in the high bits. Zero means none.
+/// An unwrapped sequence number in the low 48 bits, and its session number in the high bits. Zero means that no
+/// position is set.
 type Position = u64;
 const SESSION_SHIFT: u32 = 48;
 
@@ -61,7 +61,8 @@ const fn offset(position: Position) -> u64 {
     position & ((1 << SESSION_SHIFT) - 1)
 }
 
-/// Returns the base of the session after that of `position`. Its offset is zero, so it is not a valid position yet.
+/// Returns the base position of the session that follows the one containing `position`. The result has an offset of
+/// zero, so it is not yet a valid position.
 const fn next_session(position: Position) -> u64 {
     (session(position).wrapping_add(1) as u64) << SESSION_SHIFT
 }
@@ -82,8 +83,8 @@ struct Stream {
 struct Path {
     first: AtomicU64,
     highest: AtomicU64,
-    /// Hashes of the first payloads of the session, or zero. They detect a reset after a session that was too short to
-    /// cause a large step backward.
+    /// Hashes of the session's first payloads, or zero if unset. They are used to detect a reset when the session was
+    /// too short for the sequence number to jump far backward.
     fingerprints: [AtomicU32; 8],
 }
 
@@ -117,9 +118,9 @@ enum Step {
     Start,
     Reset,
     Ahead(Position),
-    /// A copy or a late message, possibly of the previous session.
+    /// A duplicate or late message, possibly from the previous session.
     Behind(Position),
-    /// A message of the previous session on a path that has already left it.
+    /// A message from the previous session, received on a path that has already moved to the new session.
     Straggler(Position),
 }
 
@@ -149,11 +150,13 @@ struct Note {
 #[derive(Debug)]
 pub(crate) struct Feed {
     format: SequenceFormat,
-    /// Whether the id field may turn out not to be a sequence number. Nothing is reported until a session is sequential.
+    /// Whether the id field is only assumed to be a sequence number. If so, nothing is reported until a session
+    /// contains consecutive numbers.
     is_guessed: bool,
     is_per_sender: bool,
     modulus: u64,
-    /// Random, so that senders cannot choose table entries, and sessions differ from those of an earlier run.
+    /// A random value that prevents senders from choosing table entries, and distinguishes these sessions from those of
+    /// an earlier run.
     nonce: u64,
     streams: Table<Stream>,
     paths: Table<Path>,
@@ -205,8 +208,10 @@ impl Feed {
         })
     }
 
-    /// Records a message whose id is `field`. `input_key` identifies its input. Returns a value that copies of the message share, but
-    /// that differs when its number is reused after a reset or a wrap-around; `None` if the message is untracked.
+    /// Records a message whose id is `field`. `input_key` identifies the input that received it.
+    ///
+    /// Returns a value that is the same for all duplicates of the message, but differs when the sequence number is
+    /// reused after a reset or wrap-around. Returns `None` if the message is untracked.
     #[inline]
     pub(super) fn observe(&self, input_key: u64, address: &[u8; 16], field: &[u8], payload: &[u8]) -> Option<u64> {
         let tracked = self.parse(field).and_then(|number| self.track(input_key, address, number, payload));
@@ -283,7 +288,7 @@ impl Feed {
         Some(xxh3_64_with_seed(&position.to_le_bytes(), self.nonce.wrapping_add(index as u64)))
     }
 
-    /// Returns the position of a number that is nearest to `reference`, as in the serial number arithmetic of RFC 1982.
+    /// Unwraps a sequence number to the position nearest `reference`, using serial number arithmetic (RFC 1982).
     fn nearest(&self, reference: Position, reduced: u64) -> Position {
         let ahead = (reduced + self.modulus - offset(reference) % self.modulus) % self.modulus;
         reference.wrapping_add(ahead).wrapping_sub(if ahead > self.modulus / 2 { self.modulus } else { 0 })
@@ -333,7 +338,8 @@ impl Feed {
         }
     }
 
-    /// Returns whether a message shows that its path's sender has started over, instead of being late or a copy.
+    /// Returns whether a message indicates that its sender has restarted the sequence, as opposed to being late or a
+    /// duplicate.
     fn is_restart(&self, path: &Path, position: Position, payload: &[u8]) -> bool {
         let back = path.highest.load(Relaxed).saturating_sub(position);
         if back == 0 {
@@ -349,7 +355,7 @@ impl Feed {
         }
     }
 
-    /// Marks a position as seen. Returns false only if it certainly was seen before.
+    /// Marks a position as seen. Returns false only if the position is known to have been seen before.
     fn mark_seen(&self, stream: usize, position: Position, highest: Position) -> bool {
         let block = position / WORD_NUMBERS;
         let word = &self.seen[stream * self.words_per_stream + (block as usize & (self.words_per_stream - 1))];

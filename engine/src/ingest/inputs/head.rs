@@ -58,7 +58,7 @@ impl Head {
         self.topic.len() > 1
     }
 
-    /// Returns the bytes that identify a payload, or `None` if it is too short to have the field.
+    /// Returns a payload's id field, or `None` if the payload is too short to contain it.
     fn id_field<'p>(&self, payload: &'p [u8]) -> Option<&'p [u8]> {
         match self.id? {
             InputId::Payload => Some(payload),
@@ -156,8 +156,8 @@ impl Sources {
     /// Number of cache entries (14 KiB). Senders that map to the same entry evict each other.
     const COUNT: usize = 256;
 
-    /// Hashes an address, given as a little-endian number. The last three bytes differ between the hosts of a network
-    /// even if addresses are assigned in steps.
+    /// Hashes an address, given as a little-endian integer. Hosts on one network differ in the last three bytes, even
+    /// if their addresses are not consecutive.
     #[inline]
     pub fn hash(address: u128) -> usize {
         let number = ((address >> 96) as u32).swap_bytes();

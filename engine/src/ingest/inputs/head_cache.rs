@@ -1,7 +1,7 @@
-//! Ready-made frame headers for the most recent senders of inputs.
+//! A cache of prebuilt frame headers for recent senders to input ports.
 //!
-//! The headers of one sender's datagrams differ only in their length, unless the input has ids. Copying a cached header
-//! replaces formatting, validating and hashing the topic.
+//! Unless the input assigns ids, the headers for one sender's datagrams differ only in the length field. Copying a
+//! cached header avoids formatting, validating and hashing the topic.
 
 use super::{Head, Sources};
 use crate::frame::{LENGTH_BYTES, ParsedFrame, Parser};
@@ -34,7 +34,7 @@ impl Default for HeadCache {
     }
 }
 
-/// The inputs for building a header that is not cached.
+/// The parameters for building a header on a cache miss.
 pub(super) struct Template<'a> {
     pub input: usize,
     pub head: &'a Head,

@@ -1,7 +1,7 @@
-//! A second frame pool, for datagrams that do not fit in a slot of the intake's own.
+//! A second frame pool for datagrams that are too large for the intake's normal slots.
 //!
-//! - **Invariant**: the pools are exchanged only within [`Intake::in_jumbo_pool`], so the code that parses and publishes
-//!   datagrams needs to know of only one.
+//! - **Invariant**: the pools are swapped only within [`Intake::in_jumbo_pool`], so the code that parses and publishes
+//!   datagrams only ever deals with one pool.
 
 use super::Intake;
 use crate::frame::Parser;

@@ -1,6 +1,5 @@
 //! Turns the payloads of inputs (plain datagrams and lines) into events.
 //!
-//!
 //! - **Overload**: if payloads must be copied and no slot is free, the remainder waits here and the backend stops
 //!   receiving.
 //! - **Invariant**: a datagram counts as parsed if it produced at least one event. An empty datagram is malformed.
@@ -22,7 +21,7 @@ use crate::runtime::clock::Nanos;
 
 /// Progress in splitting one slot's payloads into events.
 pub(super) struct Split {
-    /// `None` once the payloads have moved to the intake's scratch buffer.
+    /// The slot that contains the payloads, or `None` once they have moved to the intake's scratch buffer.
     slot: Option<Slot>,
     /// Position in the slot after the last payload.
     end: usize,
@@ -183,8 +182,8 @@ impl Intake {
         events
     }
 
-    /// Moves the payloads to the scratch buffer and returns their slot. Without this, a pool whose slots all hold unsplit datagrams
-    /// would deadlock.
+    /// Moves the payloads to the scratch buffer and returns their slot. This prevents a deadlock when every slot in the
+    /// pool holds an unsplit datagram.
     #[cold]
     fn vacate(&mut self, split: &mut Split) -> Option<Slot> {
         let slot = split.slot.take()?;
@@ -192,7 +191,7 @@ impl Intake {
         Some(slot)
     }
 
-    /// Fills one slot. Returns the number of events, and whether no payload is left.
+    /// Copies payloads into one slot. Returns the number of events, and whether all payloads have been copied.
     fn copy_payloads(&mut self, split: &mut Split, mut target: Slot) -> (usize, bool) {
         let Split { slot, payloads, index, arrival, peer, is_parsed, .. } = split;
         let Some(inputs) = &mut self.inputs else { return (0, true) };

@@ -1,7 +1,8 @@
-//! The fast path for datagrams that each become exactly one event, as in most floods.
+//! The fast path for datagrams that each produce exactly one event, which is typical of floods.
 //!
-//! The general path claims queue cells, publishes them and updates counters once per datagram. This one does all that
-//! once per burst. It handles only valid datagrams while nothing is congested, and leaves the rest to the general path.
+//! The general path claims queue cells, publishes them and updates counters once per datagram. The fast path does this
+//! once per burst. It handles only valid datagrams, and only while there is no congestion. All other datagrams take the
+//! general path.
 
 use super::{Intake, miscount};
 use crate::frame::{FLAG_ACK, ParsedFrame, Parser};
@@ -16,12 +17,13 @@ pub(in crate::ingest) struct UnicastDatagram {
     pub at: usize,
     pub length: usize,
     pub port: u16,
-    /// The bytes of the sender's address as a little-endian number. The compiler would copy an array byte by byte.
+    /// The sender's address as a little-endian integer. An array would be slower, because the compiler would copy it
+    /// byte by byte.
     pub address: u128,
     pub source_port: u16,
 }
 
-/// An unfinished burst of events. Dropping it publishes and counts them.
+/// A burst of events under construction. The events are published and counted when this value is dropped.
 pub(in crate::ingest) struct SingleEvents<'a> {
     pub pool: &'a mut FramePool,
     counters: &'a mut Counters,
@@ -56,8 +58,8 @@ impl Intake {
 }
 
 impl SingleEvents<'_> {
-    /// Makes an event of the datagram that `locate` finds in `slot`. If the datagram needs the general path, returns the
-    /// slot unchanged.
+    /// Creates an event from the datagram that `locate` finds in `slot`. If the datagram needs the general path,
+    /// returns the slot unchanged.
     #[inline(always)]
     pub fn push(&mut self, mut slot: Slot, locate: impl FnOnce(&[u8]) -> Option<UnicastDatagram>) -> Result<(), Slot> {
         let bytes = self.pool.bytes_mut(&mut slot);

@@ -19,7 +19,8 @@ pub type LaneOf = Box<dyn Fn(u32, Shape, &[u8]) -> Lane + Send>;
 pub(super) struct Throttle {
     signals: Arc<Backpressure>,
     lane_of: LaneOf,
-    /// Set only for an RX ring, which must limit its read-ahead. A socket's buffer is separate from the pool.
+    /// The queue depth, used to limit read-ahead from an RX ring. `None` for a socket, whose buffer is separate from
+    /// the pool.
     queue_depth: Option<mpsc::Depth<Event>>,
     /// The lane of the last input datagram, if any lane was congested at that time.
     last_lane: Option<Lane>,
@@ -57,7 +58,7 @@ impl Intake {
         self
     }
 
-    /// Looks up a lane once on the agent's thread, because a thread's first lookup allocates.
+    /// Performs an initial lane lookup on the agent's thread, because the first lookup on a thread allocates.
     pub(in crate::ingest) fn start(&self) {
         self.realtime.start();
         if let Some(throttle) = &self.throttle {

@@ -1,6 +1,5 @@
 //! The sockets of one UDP agent: one for the native protocol, one per input port, and one per multicast channel.
 //!
-//!
 //! - **Thread**: the agent's. The control thread adds and removes sockets with [`UdpChange`] and [`GroupChange`].
 //! - **Overload**: the same as for a single socket. Inputs are read round-robin.
 //! - **Invariant**: a socket is drained before it is closed.
@@ -24,14 +23,14 @@ use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::Nanos;
 
-/// Maximum number of readable sockets that one poll reports. With more, epoll reports them in turn.
+/// Maximum number of readable sockets returned by one poll. If more are readable, epoll returns them round-robin.
 const EVENTS_MAX: usize = 64;
 
 /// A change to an agent's input sockets, requested by the control thread.
 pub enum UdpChange {
     /// Starts reading from this socket.
     Add(UdpSocket),
-    /// Drains and closes the socket of this port.
+    /// Drains and closes the socket for this port.
     Remove(u16),
 }
 
@@ -39,7 +38,7 @@ pub enum UdpChange {
 pub enum GroupChange {
     /// Starts reading this channel from the socket.
     Add(UdpSocket, Multicast),
-    /// Reads the socket of this port and channel until it is empty, and closes it.
+    /// Drains and closes the socket for this port and channel.
     Remove(u16, Multicast),
 }
 
@@ -64,7 +63,7 @@ pub struct UdpPorts {
     changes: Changes<UdpChange>,
     group_changes: Changes<GroupChange>,
     state: State,
-    /// Round-robin cursor for reading the sockets' drop counts.
+    /// Round-robin cursor for polling the sockets' drop counters.
     counted: usize,
     /// The sender limits, if any are set.
     senders: Option<Arc<SenderRules>>,

@@ -59,7 +59,7 @@ impl<R: Rings> XdpBackend<R> {
     }
 }
 
-/// Counts a packet as malformed, and returns its number of events.
+/// Counts a packet as malformed, and returns the number of events that it produced.
 fn reject(intake: &mut Intake, slot: Slot) -> usize {
     intake.counters.add(Counter::datagram_malformed(MalformedReason::PacketHeaders), 1);
     intake.pool.give_back(slot);

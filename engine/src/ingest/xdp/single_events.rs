@@ -15,7 +15,8 @@ const PROTOCOL_UDP: u8 = 17;
 const V4_MAPPED: u128 = 0xffff << 80;
 
 impl<R: Rings> XdpBackend<R> {
-    /// Ingests packets from the front of the batch until one needs the general path. Returns their number.
+    /// Ingests packets from the front of the batch until a packet needs the general path. Returns the number of packets
+    /// ingested.
     #[inline(never)]
     pub(super) fn ingest_single_events(&mut self, intake: &mut Intake) -> usize {
         let limit = self.batch.len().min(self.stamps.packets_until_due());

@@ -315,7 +315,8 @@ fn the_kernels_counters_are_totals() {
     assert_eq!(found.map(|counter| bench.count(counter)), [5, 6, 5]);
 }
 
-/// Ingests `packets` in bursts of `burst`. Returns the events with their senders, the counters and the inputs' totals.
+/// Ingests `packets` in bursts of `burst`. Returns the events and their senders, the counters, and the per-input
+/// totals.
 fn outcome(packets: &[Vec<u8>], burst: usize) -> impl PartialEq + std::fmt::Debug + use<> {
     let long = "t".repeat(80);
     let inputs = format!(

@@ -36,7 +36,7 @@ pub use token::{Token, hash_of};
 
 const LOG_TARGET: &str = "eventstream::access";
 
-/// Minimum interval between log messages about refused clients, and between those about refused events.
+/// Minimum interval between log messages about refused clients. The same interval applies separately to refused events.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The credential that a client has presented.

@@ -31,8 +31,8 @@ impl Rate {
         u64::try_from(left).unwrap_or(u64::MAX)
     }
 
-    /// Consumes `count` units. If that exceeds the allowance, nothing is available until the deficit has been
-    /// recovered.
+    /// Consumes `count` units. If `count` exceeds the allowance, no units are available until the deficit has been
+    /// repaid.
     pub fn take(&self, count: u64, now: Nanos) {
         let ns = (u128::from(count) * u128::from(SECOND_NS)).div_ceil(u128::from(self.per_s.max(1)));
         let ns = u64::try_from(ns).unwrap_or(u64::MAX);

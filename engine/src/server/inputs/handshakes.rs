@@ -1,7 +1,6 @@
 //! Reads the PROXY header and performs the TLS handshake for an input's connection, then returns the connection to the
 //! agent that accepted it.
 //!
-//!
 //! - **Thread**: `tcp-inputs`, which runs on the CPUs that the data threads do not use. It is started when the first
 //!   input needs it, and also decrypts the inputs' TLS connections.
 //! - **Overload**: TLS handshakes have the same limits as on the client port. There is no timeout for a PROXY header,

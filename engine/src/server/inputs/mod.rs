@@ -123,8 +123,8 @@ impl TcpBackend {
         }
     }
 
-    /// Closes the matching listeners. Accepts their backlog first, because those senders are already connected and may
-    /// have sent messages.
+    /// Closes the matching listeners. Connections in their backlog are accepted first, because those senders are
+    /// already connected and may have sent messages.
     #[cold]
     pub(super) fn close_listeners(&mut self, is_closed: impl Fn(&LineListener) -> bool, intake: &mut Intake) {
         for index in 0..self.line_listeners.len() {
@@ -145,7 +145,7 @@ impl TcpBackend {
         next.map(|(accepted, entry)| off_data_path(|| self.start_input(accepted, entry, intake))).is_some()
     }
 
-    /// Checks a new connection, and either starts to read it or passes it to the handshake thread.
+    /// Checks a new connection, and either starts reading from it or passes it to the handshake thread.
     fn start_input(
         &mut self,
         (accepted, address): (Accepted, Option<SocketAddr>),
@@ -169,7 +169,7 @@ impl TcpBackend {
         }
     }
 
-    /// Admits the connections that have finished their handshakes. Returns their number.
+    /// Admits the connections that have finished their handshakes. Returns the number of connections.
     pub(super) fn empty_inbox(&mut self, intake: &mut Intake) -> usize {
         let now = self.now;
         let deadline = self.drain_deadline.map(|end| end.min(end - self.drain_wait_ns + DRAIN_HANDSHAKES_NS));

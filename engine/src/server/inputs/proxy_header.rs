@@ -11,7 +11,7 @@ const V2_FIXED_BYTES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Header {
-    /// The header has at least this many more bytes.
+    /// The header is incomplete. Contains the minimum number of additional bytes needed.
     Incomplete(usize),
     /// The header is complete. Holds the sender's address, or `None` if the proxy did not supply one or opened the
     /// connection itself for a health check.

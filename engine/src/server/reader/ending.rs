@@ -48,7 +48,7 @@ impl Reader {
         Step::Go
     }
 
-    /// Waits until the outstanding acknowledgements are sent, then writes the final error and closes.
+    /// Waits until the outstanding acknowledgements are sent, then writes the final error and closes the connection.
     pub(super) fn finish(&mut self, c: &mut Connection, intake: &mut Intake) -> Step {
         self.flush(c, intake);
         if c.acks.is_outstanding() {

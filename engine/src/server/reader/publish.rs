@@ -39,8 +39,8 @@ impl Reader {
         scan(&intake.pool.spare_mut(open)[..length], c, context)
     }
 
-    /// Publishes the frames that a scan found in the open slot. Returns the number of bytes sealed. That is 0 if there
-    /// were no events, so that the next read overwrites the bytes.
+    /// Publishes the frames that a scan found in the open slot. Returns the number of bytes sealed. If there were no
+    /// events, no bytes are sealed, so the next read overwrites them.
     pub(super) fn publish(&mut self, c: &mut Connection, intake: &mut Intake, scan: &Scan, now: Nanos) -> usize {
         let Scan { consumed, ack_requests, cluster_ack_requests, .. } = *scan;
         self.acks.add_to_cluster(cluster_ack_requests);
@@ -91,8 +91,8 @@ impl Reader {
         intake.counters.add(Counter::EVENTS_ACCEPTED, events.wrapping_add(miscount()));
     }
 
-    /// Copies the remainder of a read to the reassembly buffer. It starts `offset` bytes after the sealed part of the
-    /// slot.
+    /// Copies the remainder of a read to the reassembly buffer. The remainder starts `offset` bytes after the sealed
+    /// part of the slot.
     pub(super) fn buffer_tail(&mut self, c: &mut Connection, intake: &mut Intake, offset: usize, length: usize) {
         let Some(open) = self.open.as_mut() else { return };
         let tail = &intake.pool.spare_mut(open)[offset..offset + length];
@@ -100,7 +100,7 @@ impl Reader {
         intake.counters.add(Counter::REASSEMBLY_COPIED_BYTES, length as u64);
     }
 
-    /// Records on the connection why a scan stopped, and returns the next step.
+    /// Stores the scan's stop reason in the connection, and returns the next step.
     pub(super) fn stopped(&mut self, c: &mut Connection, intake: &mut Intake, stop: Stop) -> Step {
         (c.needed, c.whole) = match stop {
             Stop::Incomplete { needed, whole } => (needed, whole),
@@ -162,8 +162,8 @@ impl Reader {
         self.stopped(c, intake, scan.stop)
     }
 
-    /// Consumes only the peeked bytes that can be published immediately, because there is no reassembly memory. The
-    /// rest stays in the socket until more data arrives or memory is freed.
+    /// Consumes only the peeked bytes that can be published immediately. Used when no reassembly memory is available.
+    /// The remaining bytes stay in the socket until more data arrives or memory is freed.
     pub(super) fn publish_peeked(
         &mut self,
         c: &mut Connection,

@@ -1,18 +1,16 @@
 //! A buddy allocator for the blocks of a region. It only tracks which blocks are free, and never touches the memory. It
 //! hands out extents of 2^order adjacent blocks, each aligned to its length.
 //!
-//!
 //! - **Thread**: its owner's. It does not allocate after [`Buddy::new`].
 //! - **Overload**: returns `None` if no extent of the requested length is free. [`Buddy::has`] checks this in constant
 //!   time.
 //! - **Invariant**: each tree node holds the length of the longest free extent below it. Two free halves merge into one
 //!   extent.
 //!
-//!
 //! Extents are allocated from the fullest subtree that fits, so that small extents stay together and large ones are not
 //! fragmented.
 
-/// A run of adjacent blocks. The type is move-only, because it owns the blocks.
+/// A range of adjacent blocks. The type is move-only, because it owns the blocks.
 #[must_use = "dropping an extent leaks its blocks"]
 #[derive(Debug)]
 pub(super) struct Extent {
@@ -39,8 +37,8 @@ pub(super) fn order_of(blocks: usize) -> u8 {
 
 #[derive(Debug)]
 pub(super) struct Buddy {
-    /// A binary tree with its root at index 1 and one leaf per block. Each node holds the order of the longest free
-    /// extent below it plus one, or zero if there is none. Nodes below an allocated extent are not updated.
+    /// A binary tree with its root at index 1 and one leaf per block. Each node stores `order + 1` for the longest free
+    /// extent in its subtree, or zero if there is none. Nodes below an allocated extent are not updated.
     longest: Box<[u8]>,
     /// The order of the root. The tree has 2^order leaves.
     order: u8,

@@ -1,6 +1,5 @@
 //! Accepts TLS clients on a port, performs their handshakes, and passes the successful ones to the TCP agent.
 //!
-//!
 //! - **Overload**: pending handshakes are limited in number, duration and memory. At the limit, a new client evicts the
 //!   oldest pending handshake, so that stalled clients cannot lock others out.
 
@@ -70,8 +69,8 @@ pub struct Port<S> {
 pub(super) struct UnfinishedHandshakes(Mutex<VecDeque<oneshot::Sender<()>>>);
 
 impl UnfinishedHandshakes {
-    /// Adds a handshake, and evicts the oldest one if the limit is reached. The receiver completes when this one is evicted; drop it
-    /// when the handshake is done.
+    /// Adds a handshake, and evicts the oldest one if the limit is reached. The returned receiver resolves if the new
+    /// handshake is evicted. Drop the receiver when the handshake is done.
     pub(super) fn add(&self, shared: &TlsContext) -> oneshot::Receiver<()> {
         let limit = shared.settings.load().max_handshakes;
         let mut handshakes = self.0.lock().unwrap_or_else(PoisonError::into_inner);

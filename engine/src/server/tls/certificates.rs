@@ -43,7 +43,7 @@ pub struct Negotiated {
 }
 
 impl Settings {
-    /// Returns whether a new handshake with these results would succeed.
+    /// Returns whether these settings would accept a new handshake with the same negotiated parameters.
     pub fn accepts(&self, Negotiated { version, chain }: &Negotiated) -> bool {
         let is_trusted = |verifier: &Arc<dyn ClientCertVerifier>| {
             chain

@@ -1,6 +1,5 @@
 //! The client side of a TLS relay: the TCP socket and its TLS state.
 //!
-//!
 //! - **Invariant**: an idle client holds no buffers except the small ones inside rustls.
 
 use std::io::{self, ErrorKind, IoSlice, Write};
@@ -34,7 +33,7 @@ pub struct Client {
     taken: usize,
     /// During a drain, the number of bytes that remain to be read.
     left: Option<usize>,
-    /// Whether the client has closed its side, or a drain has read everything it needs to.
+    /// Whether the client has closed its side of the connection, or a drain has read all remaining data.
     pub is_closed: bool,
     pub has_sent_close_notify: bool,
 }
@@ -157,8 +156,8 @@ impl Client {
         self.tls.peer_certificates()?.first().map(|certificate| names_in(certificate).into())
     }
 
-    /// Sends the reason for a refusal and closes the connection. The reason is `plain`, or the alert that rustls has
-    /// queued if `plain` is empty.
+    /// Sends the refusal reason and closes the connection. Sends `plain` if it is not empty, and otherwise the alert
+    /// that rustls has queued.
     pub async fn refuse(mut self, plain: &[u8]) {
         match plain {
             [] => _ = self.send(),

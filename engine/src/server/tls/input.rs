@@ -42,7 +42,8 @@ impl InputTls {
         self.relays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Performs the handshake, gives the connection to the server that `to` returns, and relays it until it closes.
+    /// Performs the handshake, passes the connection to the server that `to` returns, and relays data until the
+    /// connection closes.
     pub async fn serve<S: Server>(&self, socket: TcpStream, address: SocketAddr, to: impl FnOnce(RelayHandle) -> S) {
         let (stage, watched) = watch::channel(Stage::Serving);
         let relay = Arc::new(RelayState { stage, negotiated: OnceLock::new(), is_closed_normally: false.into() });

@@ -179,7 +179,8 @@ impl TlsThreads {
     }
 }
 
-/// Starts a thread on `cpus` that runs `task`, and whatever is spawned on the returned runtime, until `task` completes.
+/// Starts a thread on `cpus` that runs `task` to completion. Tasks spawned on the returned runtime run on the same
+/// thread until then.
 pub(crate) fn spawn_thread(
     name: &str,
     cpus: &[u32],

@@ -1,10 +1,8 @@
 //! Relays data in both directions between a TLS client and its TCP agent, until both sides have closed.
 //!
-//!
 //! - **Input**: TLS records from the client, and plaintext from the agent.
 //! - **Output**: plaintext for the agent, and TLS records for the client.
 //! - **Overload**: each direction reads more only after the previous data has been written.
-//!
 //!
 //! This module drives rustls directly, because the usual async adapters keep a buffer per direction for every idle
 //! client, and read only 4 KiB at a time.
@@ -35,7 +33,7 @@ thread_local! {
 enum Wait {
     ForClient,
     ForEngine,
-    /// There is more to do after yielding to other clients.
+    /// The relay has more work, and continues after yielding to other clients.
     ForTurn,
     /// This direction has closed.
     Over,

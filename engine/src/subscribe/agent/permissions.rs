@@ -39,8 +39,8 @@ pub(super) fn check_permissions(client: &Client, filter: &TopicFilter, name: Opt
 }
 
 impl DeliveryAgent {
-    /// Updates a client's permissions. If they no longer cover one of its subscriptions, disconnects the client. It
-    /// gets the reason when it subscribes again.
+    /// Updates a client's permissions, and disconnects the client if they no longer cover one of its subscriptions. The
+    /// client receives the reason when it subscribes again.
     pub(super) fn identify(&mut self, connection: ConnectionKey, identity: Arc<dyn Permissions>) {
         let Some(client) = self.clients.get_mut(&connection) else { return };
         client.identity = Some(identity);
@@ -67,8 +67,8 @@ impl DeliveryAgent {
         self.list(connection);
     }
 
-    /// Removes details from a mismatch error, so that a restricted user cannot see the filter that other clients chose
-    /// for a name.
+    /// Removes details from a mismatch error, so that a restricted user cannot see the filter of another client's
+    /// durable subscription or group.
     pub(super) fn redact(&self, connection: ConnectionKey, refusal: Refusal) -> Refusal {
         let is_limited = self
             .clients

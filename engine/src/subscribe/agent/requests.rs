@@ -24,8 +24,8 @@ use crate::nic::since_last_ack;
 const NO_FAN_OUT: Place = Place::MAX;
 /// A client is disconnected when its buffered output, including responses, exceeds this multiple of the backlog limit.
 const RESPONSE_BACKLOG_FACTOR: usize = 2;
-/// A client that has sent no TCP ACK for this long is considered dead if another client requests its durable
-/// subscription.
+/// Time without a TCP ACK after which a client is considered dead. This is checked when another client requests the
+/// same durable subscription.
 const DEAD_AFTER: Duration = Duration::from_secs(45);
 /// Interval between keepalive probes. They make an idle client send ACKs, so that silence indicates a dead client.
 const PROBE_EVERY: Duration = Duration::from_secs(15);
@@ -36,7 +36,7 @@ const PROBES_MAX: u32 = 60;
 const CYCLE_REQUESTS: usize = 256;
 
 impl DeliveryAgent {
-    /// Handles the pending requests and returns their number.
+    /// Handles the pending requests, and returns the number of requests handled.
     pub(super) fn take_requests(&mut self) -> usize {
         let mut count = 0;
         while count < CYCLE_REQUESTS {
@@ -292,7 +292,7 @@ impl DeliveryAgent {
         }
     }
 
-    /// Returns those of `classes` whose events come directly from the workers instead of from the log.
+    /// Filters `classes` to the classes whose events come directly from the workers instead of from the log.
     pub(super) fn live_classes(&self, classes: [bool; 3]) -> impl Iterator<Item = crate::frame::Class> + use<> {
         let has_log = !self.spec.streams.is_empty();
         let logged = self.spec.logged;

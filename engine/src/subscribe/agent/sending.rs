@@ -152,7 +152,7 @@ impl DeliveryAgent {
         self.disk_retry_at = self.now + DISK_RETRY_NS;
     }
 
-    /// Records that reads succeed again, after a cycle that read records without an error.
+    /// Marks the disk as recovered. Called after a cycle that read records without an error.
     #[cold]
     pub(super) fn disk_works(&mut self) {
         self.disk_fails = false;
@@ -320,7 +320,7 @@ impl DeliveryAgent {
     }
 }
 
-/// Applies a slow subscriber's policy: drops the events, and disconnects it if it requested that.
+/// Applies the slow-subscriber policy. Drops the events, and also disconnects the subscriber if it chose that policy.
 #[cold]
 fn drop_live(client: &mut Client, sub: u32, frames: u64, counters: &mut Counters) {
     counters.add(Counter::SUBSCRIPTION_DROPPED_SLOW, frames);

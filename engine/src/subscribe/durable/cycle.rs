@@ -8,7 +8,7 @@ use crate::runtime::clock::Nanos;
 use crate::storage::{ConsumerLetters, StorageError};
 use crate::subscribe::reading::Streams;
 
-/// A request to read for a consumer that has capacity for new records.
+/// A read request for a consumer that has capacity for new records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ReadRequest {
     stream: usize,

@@ -21,7 +21,7 @@ use crate::subscribe::reading::{body, origin};
 pub(super) const CYCLE_RECORDS: u64 = 4_096;
 /// Maximum number of redeliveries per cycle. Each may need a separate read.
 const CYCLE_REDELIVERIES: usize = 256;
-/// A reader scans forward to a record that is at most this many records ahead, instead of seeking.
+/// Maximum distance, in records, that a reader scans forward instead of seeking.
 const NEAR_RECORDS: u64 = 256;
 
 /// The delivery agent's state that durable consumers use during a cycle.
@@ -76,7 +76,7 @@ pub(super) fn fetch<'r>(
 }
 
 impl Consumer {
-    /// Updates which members' sockets can accept more data.
+    /// Refreshes the writable state of each member's socket.
     pub fn check_sockets(&mut self, context: &DeliveryContext<'_>) {
         for member in self.pending.members_mut() {
             let client = context.clients.get(&member.key.0);
@@ -90,7 +90,7 @@ impl Consumer {
         self.pending.set_next(offset);
     }
 
-    /// Returns the offset to read from next, or `None` if the consumer has no reader of its own or no capacity.
+    /// Returns the next offset to read, or `None` if the consumer has no dedicated reader or no capacity.
     pub fn wanted_offset(&self) -> Option<u64> {
         self.reader.as_ref().filter(|_| self.pending.may_read()).map(Reader::offset)
     }

@@ -98,8 +98,8 @@ pub struct DurableConsumers {
     has_more: bool,
 }
 
-/// The key of a consumer: its kind, whether the cluster stores it, and its name. A host may have a local consumer of
-/// the same name from before its topics were replicated.
+/// The key of a consumer: its kind, whether it is replicated, and its name. A host may still have a local consumer with
+/// the same name, created before its topics were replicated.
 type Name = (NameKind, bool, Arc<str>);
 
 fn name_of(consumer: &Consumer) -> Name {
@@ -141,8 +141,8 @@ pub(super) fn unreadable(error: &StorageError) -> Refusal {
 }
 
 impl DurableConsumers {
-    /// Restores the consumers that an earlier run saved. If log recovery truncated a consumer's position, it continues
-    /// at the first valid one.
+    /// Restores the consumers saved by an earlier run. If log recovery truncated a consumer's position, the consumer
+    /// resumes at the first valid position.
     pub fn new(spec: DurableSpec, streams: &Streams, now: Nanos) -> Self {
         let DurableSpec { store, saved, letters, names_max, cluster } = spec;
         let mut this = Self {
@@ -191,8 +191,8 @@ impl DurableConsumers {
         }
     }
 
-    /// Creates a consumer and saves it immediately. Otherwise, after a crash, it could start later than the client
-    /// requested.
+    /// Creates a consumer and saves it immediately, so that a crash cannot move its start position past the one that
+    /// the client requested.
     fn create(&mut self, consumer: Consumer, now: Nanos) -> Result<u32, Refusal> {
         let (is_shared, new) = (consumer.is_shared, saved(&consumer));
         self.have_owners_changed |= !is_shared && consumer.owner.is_some();

@@ -1,6 +1,5 @@
 //! Tracks a consumer's unacknowledged (*open*) records, and assigns records to its members.
 //!
-//!
 //! - **Thread**: the delivery agent's runner. This module uses no clock or disk; the caller supplies times and offsets.
 //! - **Input**: the offsets of records as they are read, members joining and leaving, and their acks.
 //! - **Output**: the member that receives each record.
@@ -19,7 +18,7 @@ use crate::runtime::clock::Nanos;
 use in_order::InOrder;
 pub use member::{Key, Member};
 
-/// Maximum number of records to read ahead while their members are busy with earlier records of the same topics.
+/// Maximum number of records to read ahead while members are still processing earlier records of the same topics.
 const HELD_MAX: usize = 8_192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +44,7 @@ struct OpenRecord {
     state: State,
     /// Number of times that the record was sent.
     deliveries: u8,
-    /// Number of failed deliveries, plus the one in progress.
+    /// Number of delivery attempts, including the one in progress.
     attempts: u8,
     /// The member that last held the record.
     last: Option<Key>,
@@ -124,8 +123,8 @@ impl PendingDeliveries {
         self.open.first().map_or(self.next, |(offset, _)| offset)
     }
 
-    /// Returns the unacknowledged records before `next`, each with its number of attempts. That number is 0 only if the
-    /// record was never sent.
+    /// Returns the unacknowledged records before `next`, each with its attempt count. The count is 0 only if the record
+    /// was never sent.
     pub fn undone(&self) -> impl Iterator<Item = (u64, u8)> {
         self.open.range(0).map(|(offset, open)| (offset, open.attempts.max(open.deliveries.min(1))))
     }
@@ -188,8 +187,8 @@ impl PendingDeliveries {
         }
     }
 
-    /// Acknowledges a delivered record. Any member may do so. Returns `false` if the record is not open or was never
-    /// delivered.
+    /// Acknowledges a delivered record. The ack may come from any member. Returns `false` if the record is not open or
+    /// was never delivered.
     pub fn done(&mut self, key: Key, offset: u64) -> bool {
         let Some(open) = self.open.get(offset).copied().filter(|open| open.deliveries > 0) else { return false };
         self.open.remove(offset);
@@ -198,7 +197,8 @@ impl PendingDeliveries {
         true
     }
 
-    /// Records that a member has responded to one of its records, which implies that it has seen all earlier ones.
+    /// Notes that a member has responded to one of its records, which implies that the member has seen all earlier
+    /// deliveries.
     fn note_seen(&mut self, key: Key, state: State) {
         if let State::Given { to, turn, .. } = state
             && let Some(member) = self.members.iter_mut().find(|member| member.key == key && key == to)
@@ -288,8 +288,8 @@ impl PendingDeliveries {
         lost.into_iter().for_each(|offset| _ = self.end(offset));
     }
 
-    /// Returns whether a member may receive records. A member that has timed out receives none while others are
-    /// healthy, until it acknowledges something.
+    /// Returns whether a member may receive records. While other members are healthy, a member that has timed out
+    /// receives no records until it sends an ack.
     fn may_get(&self, index: usize) -> bool {
         !self.members[index].is_late || !self.others_acknowledge(index)
     }
@@ -346,8 +346,8 @@ impl PendingDeliveries {
         (0..self.members.len()).max_by_key(weight).unwrap_or_default()
     }
 
-    /// Returns the next member with capacity, in round-robin order. Returns `last`, the record's previous holder, only
-    /// if no other member has capacity.
+    /// Returns the next member with capacity, in round-robin order. The record's previous holder, `last`, is chosen
+    /// only if no other member has capacity.
     fn member_in_turn(&self, last: Option<Key>) -> Option<usize> {
         let count = self.members.len();
         let in_turn = (0..count).map(|step| (self.next_member + step) % count);

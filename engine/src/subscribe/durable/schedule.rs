@@ -1,7 +1,6 @@
 //! Tracks which consumers a duty cycle has to visit. All others sleep until a request, a record or a timer wakes them,
 //! so idle consumers cost nothing.
 //!
-//!
 //! - **Invariant**: any change to a consumer between cycles wakes it. A consumer is on the awake list if and only if
 //!   its `is_awake` is set.
 

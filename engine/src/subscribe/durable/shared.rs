@@ -1,7 +1,6 @@
 //! Consumers of the replicated stream. The cluster's leader serves them, and stores their positions in the cluster's
 //! log.
 //!
-//!
 //! - **Invariant**: a node serves these consumers only after it has loaded the positions that all earlier leaders
 //!   saved. A node that loses leadership disconnects the members and saves nothing more.
 
@@ -22,8 +21,8 @@ use crate::subscribe::reading::Streams;
 
 /// Interval between checks of whether this node is the leader.
 const LEADER_CHECK_NS: Nanos = 100_000_000;
-/// Maximum number of unacknowledged records that are saved individually. With more, only the first is saved, and a new
-/// leader redelivers everything after it.
+/// Maximum number of unacknowledged records that are saved individually. Above this limit, only the first record is
+/// saved, and a new leader redelivers all later records.
 const UNDONE_MAX: usize = 100;
 /// The error code for a member that is connected to a node that is not the leader.
 pub const NOT_LEADER: &str = "not_leader";
@@ -31,7 +30,7 @@ pub const NOT_LEADER: &str = "not_leader";
 /// Encoded positions, each with its consumer's key.
 pub type Positions = Vec<(String, Vec<u8>)>;
 
-/// A pending save. Calling it waits for the result, for at most the given time.
+/// A pending save. Calling the closure waits for the result, up to the given timeout.
 pub type Saving = Box<dyn FnOnce(Duration) -> io::Result<()> + Send>;
 
 /// A request from another node's delivery agent, and the function that sends the response.
@@ -46,8 +45,8 @@ pub trait SharedPositions: Send {
     /// Returns all positions, and the term in which they may be changed. Returns `None` if this node is not a confirmed
     /// leader.
     fn load(&self) -> Option<(u64, Positions)>;
-    /// Saves positions, and returns once they would survive the loss of this node. An empty position deletes the
-    /// consumer.
+    /// Saves positions, and returns once they are replicated and would survive the loss of this node. An empty position
+    /// deletes the consumer.
     fn save(&self, term: u64, changed: Positions) -> io::Result<()>;
     /// Starts saving positions, without waiting for other nodes.
     fn begin_save(&self, term: u64, changed: Positions) -> io::Result<Saving> {

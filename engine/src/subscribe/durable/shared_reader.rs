@@ -3,7 +3,6 @@
 //! A consumer with its own reader checks every record against its filter, so 1,000 consumers would read each record
 //! 1,000 times. A consumer that is attached to a shared reader costs nothing until a record matches it.
 //!
-//!
 //! - **Overload**: a consumer that has no capacity detaches, and uses its own reader until it reaches a shared reader's
 //!   offset again.
 //! - **Invariant**: an attached consumer has no reader of its own, and has received all its records before the shared

@@ -229,8 +229,9 @@ fn parse(bytes: &[u8]) -> (Vec<Saved>, bool) {
     (saved, is_intact)
 }
 
-/// Merges the consumers from the `added` file that `saved` does not have. Returns the number of corrupt lines. A
-/// corrupt last line is not counted: a crash can tear it, and its subscriber has had no response yet.
+/// Adds the consumers from the `added` file that are missing from `saved`. Returns the number of corrupt lines. A
+/// corrupt last line is not counted, because it may be a torn write from a crash, and its subscriber never received a
+/// response.
 fn merge_added(saved: &mut Vec<Saved>, bytes: &[u8]) -> usize {
     let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     let lines: Vec<Option<Saved>> = lines.map(decode).collect();

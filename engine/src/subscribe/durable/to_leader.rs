@@ -3,7 +3,6 @@
 //! A dead letter stays on the node that was the leader when the event failed. That node finds the record in its copy of
 //! the replicated stream, and requests that the current leader reopen it for the group.
 //!
-//!
 //! - **Thread**: the delivery agent's runner, which polls for requests and responses and never blocks on another node.
 //! - **Invariant**: a dead letter leaves its queue only after a majority has saved the group's position with the record
 //!   reopened.
@@ -22,7 +21,8 @@ const RETRY_NS: Nanos = 100_000_000;
 /// Maximum number of offsets per request. This keeps a request far below the size limit for messages between nodes.
 const REQUEST_OFFSETS_MAX: usize = 16_384;
 
-/// A request for the leader to redeliver one of several identical records to a group.
+/// A request for the leader to redeliver a record to a group. If several records are identical, only one is
+/// redelivered.
 #[derive(Serialize, Deserialize)]
 struct Reopen {
     group: String,

@@ -56,8 +56,8 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Reacquires the claims of replayed dead letters that failed in the handler. Shed events hold no claim. Other
-    /// copies in the burst then wait for the replayed event.
+    /// Reacquires the claims of replayed dead letters that failed in the handler. Shed events hold no claim. Duplicates
+    /// in the same burst then wait for the replayed event.
     #[cold]
     fn retake(&mut self, ring: usize, now: Nanos) {
         let Self { spec: WorkerSpec { rings, frames, claimer: Some(claimer), .. }, burst, .. } = self else { return };

@@ -88,7 +88,8 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Records `count` successful events. If `count` is more than one, they have no claims or ack requests.
+    /// Records `count` successful events. If `count` is greater than one, the events must have no claims or ack
+    /// requests.
     pub(super) fn record_success(
         &mut self,
         count: u32,

@@ -133,7 +133,8 @@ impl<H: Handler> Worker<H> {
         count
     }
 
-    /// Returns events that were not logged here to the nodes that forwarded them, which resend them to the next leader.
+    /// Returns events that could not be logged on this node to the nodes that forwarded them. Those nodes resend the
+    /// events to the next leader.
     #[cold]
     fn returned(&mut self, ended: Unsettled) {
         self.counters.add(Counter::EVENTS_RETURNED, ended.count.into());

@@ -186,7 +186,8 @@ mod tests {
     use crate::runtime::agent::{Agent, Blocking, Cycle};
     use crate::worker::{RetryPolicy, Windows, WindowsSpec};
 
-    /// Returns a table and the word of its topic, which has windows of up to three events or one microsecond.
+    /// Returns a topic table and the topic word of its only topic. The topic's windows close after three events or one
+    /// microsecond.
     fn windowed_topic() -> (Arc<TopicTableCell>, u32) {
         let limits = Limits { frame_bytes: 1 << 20, topic_bytes: 255 };
         let parser = Parser::new(limits, Transport::Tcp, Priority::Critical, 42);

@@ -1,12 +1,8 @@
 //! Authenticates callers before their requests use any resources, without getting the gateway locked out of the engine.
 //!
-//!
-//!
 //! After `access.max_auth_failures` invalid tokens, an engine refuses all tokens from that address for a minute. The
 //! engine sees every caller as the gateway's address, so the gateway keeps its failure count below the default limit of
 //! 100:
-//!
-//!
 //!
 //! - Requests with the same token share one check, and the result is cached.
 //! - Unknown tokens have a failure budget, of which each network may use only a part. A check in flight counts against
@@ -90,7 +86,7 @@ enum Step {
     Done(Verdict),
     /// Wait for the check of this token.
     Await(watch::Receiver<Option<Verdict>>),
-    /// The budget is taken up by checks in flight. Wait for one of them, then try again.
+    /// Checks in flight have used up the budget. The caller must wait for one of them to finish, and then retry.
     Queue(watch::Receiver<Option<Verdict>>),
 }
 

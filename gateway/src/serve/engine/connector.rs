@@ -75,8 +75,8 @@ impl Connector {
         Err(last)
     }
 
-    /// Greets all nodes concurrently, until one responds. Connecting is not enough, because the kernel accepts
-    /// connections for a frozen process.
+    /// Sends a greeting to all nodes concurrently, and waits for the first response. A successful connection is not
+    /// enough, because the kernel accepts connections even for a frozen process.
     pub async fn probe(&self) -> Result<(), String> {
         let mut probes: FuturesUnordered<_> = self.nodes.iter().map(Node::probe).collect();
         let mut problems = String::new();

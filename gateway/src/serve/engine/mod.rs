@@ -63,7 +63,7 @@ impl Engine {
         Ok(Submission { attempts: self.attempts.clone(), token: caller.token.clone(), submitted })
     }
 
-    /// Subscribes over a dedicated connection. Tries each cluster node in turn, because possibly only one of them can
+    /// Subscribes over a dedicated connection. Tries each cluster node in turn, because only one node may be able to
     /// serve the subscription.
     pub async fn subscribe(&self, caller: &Caller, subscription: Subscription) -> Result<Upstream, Problem> {
         let mut last = Err(Problem::invalid("no engine address is configured"));

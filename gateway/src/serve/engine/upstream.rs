@@ -19,7 +19,7 @@ use crate::serve::problem::Problem;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the engine to read the last acks and close the connection.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum time to wait for data. The idle timeout may have passed only because a slow caller delayed the next read.
+/// Minimum time to wait for data. This prevents a false idle timeout when a slow caller has delayed the next read.
 const READ_GRACE: Duration = Duration::from_millis(100);
 /// Initial size of a subscription's read buffer. It grows if the subscription is busy.
 const READ_BYTES: usize = 4 << 10;

@@ -202,7 +202,8 @@ impl Table {
     }
 }
 
-/// Returns whether a unique key differs between events, and is equal for two copies of one event.
+/// Returns whether a unique key can deduplicate events, meaning that it differs between distinct events and is equal
+/// for duplicates.
 fn deduplicates(key: &[String]) -> bool {
     // NULLs are never equal, and a column that the gateway does not fill may get a new default each time.
     let is_stable =

@@ -92,7 +92,8 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// Checks that the configured limits fit on the disk, then checks `storage.min_free_bytes` against limits that do fit.
+/// Checks that the configured size limits fit on the disk, then validates `storage.min_free_bytes` against a set of
+/// limits that fits.
 fn space(config: &Config, disk: DiskSpace) -> Vec<Check> {
     let needed_bytes = needed_bytes(config);
     let found = format!(

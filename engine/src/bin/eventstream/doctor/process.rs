@@ -1,5 +1,5 @@
-//! Selects the process to check (the systemd service or this shell), and assumes its user and capabilities so that the
-//! kernel evaluates its access.
+//! Selects the process to check (the systemd service or this shell), and switches to its user and capabilities, so that
+//! the kernel performs the access checks.
 
 use std::ffi::CString;
 use std::os::unix::fs::MetadataExt as _;

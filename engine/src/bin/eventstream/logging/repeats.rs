@@ -33,8 +33,8 @@ struct Held {
 }
 
 impl Repeats {
-    /// Returns whether `line` may be written now, and holds it back if not. `text` identifies the message, without its
-    /// timestamp.
+    /// Returns whether `line` may be written now. If not, the line is suppressed until it is due. `text` is the message
+    /// without its timestamp, and identifies duplicates.
     pub fn admits(&mut self, text: &str, line: &str, now: Instant) -> bool {
         let key = self.hasher.hash_one(text);
         if let Some(recent) = self.recent.get_mut(&key) {
@@ -49,8 +49,8 @@ impl Repeats {
         true
     }
 
-    /// Returns the held lines that are now due, in order, each with its number of omitted duplicates. Call this once
-    /// per second.
+    /// Returns the suppressed lines that are now due, in order. Each is paired with the number of duplicates omitted.
+    /// Call this once per second.
     pub fn due(&mut self, now: Instant) -> Vec<(String, u64)> {
         let mut due = Vec::new();
         self.recent.retain(|_, recent| {

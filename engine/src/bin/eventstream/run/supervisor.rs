@@ -133,7 +133,7 @@ impl Threads {
         stalled
     }
 
-    /// Returns whether the watchdog has gone unfed for at least `time`. Returns true only once per stall.
+    /// Returns whether at least `time` has passed since the watchdog was last fed. Returns true only once per stall.
     fn stalled_for(&mut self, time: Duration) -> bool {
         self.fed_at.elapsed() >= time && !std::mem::replace(&mut self.is_logged, true)
     }

@@ -85,8 +85,8 @@ fn contents(dir: &Path, named: &mut Vec<RequiredPath>) {
     }
 }
 
-/// Returns the paths that the process cannot use without its capabilities. For root, this includes paths to be written
-/// that belong to another user, because the engine gives new files the owner of their directory.
+/// Returns the paths that the process cannot access without its capabilities. For root, this includes output paths
+/// owned by another user, because the engine changes the owner of each new file to match its directory.
 pub fn needing_capabilities(named: Vec<RequiredPath>) -> Vec<RequiredPath> {
     let is_root = rustix::process::geteuid().is_root();
     let is_beyond = move |named: &RequiredPath| {

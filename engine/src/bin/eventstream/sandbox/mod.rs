@@ -35,8 +35,8 @@ use rustix::thread::{
 
 /// Capabilities needed to bind ports below 1024 and to exceed the host's receive buffer limit.
 const FOR_PORTS: CapabilitySet = CapabilitySet::NET_BIND_SERVICE.union(CapabilitySet::NET_ADMIN);
-/// Capabilities needed for AF_XDP sockets, their memory, and the XDP program's maps. Loading the program needs more,
-/// but happens only once.
+/// Capabilities needed for AF_XDP sockets, their memory, and the XDP program's maps. Loading the program requires
+/// additional capabilities, but happens only once.
 const FOR_XDP: CapabilitySet =
     CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RAW).union(CapabilitySet::IPC_LOCK).union(CapabilitySet::BPF);
 /// Capabilities needed to use files that belong to another user.

@@ -34,7 +34,7 @@ pub(super) struct Sending<'o> {
     failed: u64,
     /// Number of input lines that were skipped.
     skipped: u64,
-    /// Whether the client has failed events because it could not connect.
+    /// Whether events have failed because the client could not connect.
     has_given_up: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A connection's byte buffer, which holds memory only while it has bytes.
+//! A connection's byte buffer. It releases its memory when it is empty.
 
 use std::cell::RefCell;
 
@@ -7,7 +7,7 @@ use crate::ingest::inputs::HEAD_BYTES_MAX;
 use crate::memory::off_data_path;
 
 const BUFFER_BYTES: usize = LINE_BYTES_MAX + 4 * HEAD_BYTES_MAX;
-/// Free buffers that each thread keeps for reuse.
+/// Number of free buffers that each thread keeps for reuse.
 const SPARE_BUFFERS: usize = 64;
 
 thread_local! {

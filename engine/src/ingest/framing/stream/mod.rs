@@ -1,8 +1,9 @@
-//! Reads a connection of a TCP input, and turns its messages into frames. The server then treats it like any other
-//! client.
+//! Reads from a TCP input's connection and converts its messages to frames, so that the server can treat it like any
+//! other client.
 //!
-//!
-//! - **Thread**: the ingest agent's. **In**: bytes from a socket. **Out**: one frame for each message.
+//! - **Thread**: the ingest agent's thread.
+//! - **Input**: bytes from a socket.
+//! - **Output**: one frame for each message.
 //! - **Overload**: the buffers have a fixed size. When they are full, the socket is not read.
 //! - **Invariant**: every byte that is read is counted in [`StreamTotals`], regardless of how the connection closes.
 
@@ -28,7 +29,7 @@ use crate::frame::ParsedFrame;
 use crate::ingest::inputs::{HEAD_BYTES_MAX, InputEntry, Sources};
 use crate::memory::Peer;
 
-/// Maximum length of a message. With its frame header, it fits in a slot.
+/// Maximum message length in bytes, chosen so that a message and its frame header fit in one slot.
 pub const LINE_BYTES_MAX: usize = 65_000;
 
 thread_local! {
@@ -63,9 +64,9 @@ pub(crate) struct Lines {
     /// Whether the last `receive` emptied the socket.
     is_socket_empty: bool,
     has_received: bool,
-    /// After [`Self::stop`], the number of bytes that may still be read.
+    /// Number of bytes that may still be read after [`Self::stop`] has been called.
     left_bytes: Option<usize>,
-    /// Number and payload size of the messages that have become frames, but not yet events.
+    /// Count and total payload size of the messages that have been encoded as frames but not yet published as events.
     pending_count: u64,
     pending_bytes: u64,
     /// This connection's share of the input's `buffered_bytes`.
@@ -111,7 +112,7 @@ impl Lines {
         }
     }
 
-    /// Ends the stream after the bytes that have arrived so far.
+    /// Stops reading once the bytes that have already arrived are consumed.
     pub(crate) fn stop(&mut self, socket: &OwnedFd) {
         match &self.relay {
             Some(relay) => relay.stop(),
@@ -146,7 +147,7 @@ impl Lines {
         }
     }
 
-    /// Returns whether another `receive` may return something before new bytes arrive.
+    /// Returns whether another call to `receive` may return data even if no new bytes arrive.
     pub(crate) fn has_more(&self) -> bool {
         !self.is_socket_empty || !self.needs_bytes || self.end != End::Open || !self.frames.filled().is_empty()
     }
@@ -203,7 +204,7 @@ impl Lines {
         self.totals().connections_interrupted.fetch_add(self.has_received.into(), Relaxed);
     }
 
-    /// Turns the messages that were read into frames, until the frame buffer is full.
+    /// Encodes buffered messages as frames until the frame buffer is full.
     fn encode(&mut self) {
         let mut framing_bytes = 0;
         self.needs_bytes = loop {
@@ -234,7 +235,7 @@ impl Lines {
         self.report_buffered();
     }
 
-    /// Discards bytes that were read. With a reason, they count as one refused message.
+    /// Discards buffered bytes. If a reason is given, they are counted as one refused message.
     #[cold]
     fn refuse(&mut self, bytes: usize, reason: Option<Refusal>) {
         self.read.consume(bytes);
@@ -245,7 +246,7 @@ impl Lines {
         }
     }
 
-    /// Appends the frame of a message. Returns false if the buffer is full.
+    /// Encodes a message as a frame and appends it to the buffer. Returns false if the buffer is full.
     fn write(&mut self, payload: Range<usize>) -> bool {
         let Self { entry, peer, read, frames, .. } = self;
         let (message, spare) = (&read.filled()[payload], frames.spare());

@@ -1,9 +1,10 @@
-//! Finds the messages in a byte stream. It does no I/O and holds no bytes.
+//! Splits a byte stream into messages, without doing any I/O or buffering.
 //!
-//! A message ends with a newline or a NUL, or follows its length (octet counting, RFC 6587). With `framing: auto`, the first message
-//! of a connection decides between newline and NUL, and a length is accepted before any message that starts with a syslog priority.
+//! A message is either terminated by a newline or NUL, or prefixed with its length (octet counting, RFC 6587). With
+//! `framing: auto`, the delimiter is detected from the connection's first message, and a length prefix is accepted
+//! before any message that starts with a syslog priority.
 //!
-//! **Invariant**: every byte is returned exactly once, as part of a message, as framing, or as refused.
+//! **Invariant**: every byte is returned exactly once, as message data, framing or refused data.
 
 use std::ops::Range;
 
@@ -13,10 +14,10 @@ use super::LINE_BYTES_MAX;
 use crate::config::Framing;
 
 const COUNT_DIGITS_MAX: usize = 9;
-/// A message with CR LF is at most this long, so a delimiter must have appeared by then.
+/// Maximum length of a message including its CR LF. A delimiter must appear within this many bytes.
 const DELIMITED_BYTES_MAX: usize = LINE_BYTES_MAX + 2;
 
-/// First bytes of protocols that wrap a stream. Their handshakes must not become events.
+/// Signatures of protocols that wrap a stream. Their handshakes must not be published as events.
 const PREAMBLES: [(&[u8], Refusal); 5] = [
     (b"\x16\x03", Refusal::UnexpectedTls),
     (b"\r\n\r\n\0\r\nQUIT\n", Refusal::UnexpectedProxy),
@@ -54,7 +55,7 @@ pub(super) enum End {
 pub(super) enum Part {
     /// A message, which may be empty. The other bytes before `next` are framing.
     Message { payload: Range<usize>, next: usize },
-    /// Bytes to discard. Only the first part of a refused message has a reason.
+    /// Bytes to discard. If a refused message is returned in several parts, only the first part has a reason.
     Refused { bytes: usize, reason: Option<Refusal> },
     /// The stream cannot be read any further.
     Fatal(Refusal),
@@ -62,12 +63,12 @@ pub(super) enum Part {
     Incomplete,
 }
 
-/// Progress of `auto` in choosing a delimiter.
+/// State of delimiter detection with `framing: auto`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Detection {
     /// No delimited message has been seen.
     Undecided,
-    /// The first line was a syslog message. Further lines may belong to it, and end with a NUL.
+    /// The first line was a syslog message. It may be the start of a multi-line message that is terminated by a NUL.
     AfterSyslogLine,
     Decided(u8),
 }
@@ -210,7 +211,7 @@ impl Splitter {
         Part::Message { payload: 0..length, next }
     }
 
-    /// Discards as much of an oversized message as has arrived.
+    /// Discards the part of an oversized message that has arrived so far.
     fn refuse(&mut self, bytes: &[u8], skip: Skip, reason: Option<Refusal>) -> Part {
         let count;
         (count, self.skip) = match skip {

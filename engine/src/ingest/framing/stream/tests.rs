@@ -14,9 +14,9 @@ use crate::metrics::{InputFlow, InputStream};
 enum Ending {
     Close,
     Reset,
-    /// The engine stops reading: a drain, an idle timeout or a reload.
+    /// The engine stops reading because of a drain, an idle timeout or a reload.
     Stop,
-    /// The engine closes the connection without reading to its end.
+    /// The engine closes the connection without reading the remaining data.
     Abandon,
 }
 

@@ -1,6 +1,5 @@
 //! Decides which skipped sequence numbers are missing: those that no path has delivered within the grace period.
 //!
-//!
 //! - **Thread**: control. **In**: a feed's notes. **Out**: a [`Review`].
 //! - **Overload**: gaps that cannot be tracked are counted as untracked. The count of missing messages is then a lower
 //!   bound.
@@ -15,9 +14,9 @@ use super::{Feed, NOTES_MAX, Note, NoteKind, Position, REORDER_MAX, next_session
 use crate::metrics::InputSequence;
 use crate::runtime::clock::Nanos;
 
-/// Time in which a late message, or its copy on another path, still fills a gap.
+/// Grace period during which a gap can still be filled by a late message or by a duplicate on another path.
 pub(super) const GRACE_NS: Nanos = 1_000_000_000;
-/// A sender that is silent for one to two of these periods may be evicted.
+/// Interval between eviction sweeps. A sender may be evicted after being idle for one to two intervals.
 pub(super) const SWEEP_NS: Nanos = 60_000_000_000;
 const OPEN_GAPS_MAX: usize = 1 << 16;
 
@@ -62,7 +61,7 @@ impl OpenGaps {
         Self { notes, open: BTreeMap::new(), early_fills: Vec::new(), next_sweep: 0 }
     }
 
-    /// Removes and returns the gap that contains a position, with its start.
+    /// Removes the gap that contains a position, and returns `(start, gap)`.
     fn take_gap(&mut self, stream: usize, position: Position) -> Option<(Position, OpenGap)> {
         let (key, _) =
             self.open.range((stream, 0)..=(stream, position)).next_back().filter(|(_, gap)| position < gap.end)?;
@@ -81,8 +80,8 @@ impl OpenGaps {
         true
     }
 
-    /// Discards a long gap directly before the last message of a session. That message was a stray, far ahead of the
-    /// sequence.
+    /// Discards a long gap that directly precedes the last message of a session. Such a message is an outlier far ahead
+    /// of the real sequence.
     fn forget_stray(&mut self, reset: &Note) {
         if let Some((start, gap)) = self.take_gap(reset.stream, reset.highest - 1)
             && gap.end - start <= REORDER_MAX
@@ -93,7 +92,8 @@ impl OpenGaps {
 }
 
 impl Feed {
-    /// Processes the notes since the last call. With `is_final`, no further messages will arrive, so all open gaps are reported.
+    /// Processes the notes received since the last call. If `is_final` is true, no further messages will arrive, so all
+    /// open gaps are reported.
     pub(crate) fn review(&self, now: Nanos, is_final: bool) -> Review {
         let gaps = &mut *self.gaps.lock().unwrap_or_else(PoisonError::into_inner);
         let mut review = Review::default();

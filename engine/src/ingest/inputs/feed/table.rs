@@ -1,6 +1,7 @@
-//! A hash table of fixed size that ingest agents fill without locks, and from which the control thread evicts idle entries.
+//! A fixed-size hash table. Ingest agents insert entries without locks, and the control thread evicts idle entries.
 //!
-//! Values consist of atomics and are valid in their default state, so claiming an entry publishes nothing and Relaxed is enough.
+//! Values consist of atomics and are valid in their default state, so claiming an entry publishes no data and `Relaxed`
+//! ordering is sufficient.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -26,7 +27,8 @@ impl<T: Default> Table<T> {
         Self(std::iter::repeat_with(Entry::default).take(capacity).collect())
     }
 
-    /// Finds or claims the entry for a hash, and returns its index and value. Returns `None` if all its candidates are taken.
+    /// Finds or claims the entry for a hash, and returns its index and value. Returns `None` if all candidate entries
+    /// are occupied.
     #[inline]
     pub fn entry(&self, hash: u64) -> Option<(usize, &T)> {
         let key = hash.max(VACANT + 1);

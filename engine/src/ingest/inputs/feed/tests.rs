@@ -11,7 +11,7 @@ use crate::metrics::InputSequence;
 const A: u64 = 1;
 const B: u64 = 2;
 
-/// A feed, and the ids that deduplication would remember.
+/// A feed, together with a simulated deduplication table.
 struct Receiver {
     feed: Feed,
     bytes: usize,
@@ -30,14 +30,14 @@ impl Receiver {
         self.feed.observe(input, &address, &number.to_be_bytes()[8 - self.bytes..], payload.as_bytes())
     }
 
-    /// Sends numbers over one path. Returns how many were not duplicates.
+    /// Sends sequence numbers over one path. Returns the number of messages that were not duplicates.
     fn send(&mut self, input: u64, payload: &str, numbers: impl IntoIterator<Item = u64>) -> usize {
         let ids: Vec<u64> =
             numbers.into_iter().map(|number| self.observe(input, 1, number, payload).unwrap()).collect();
         ids.into_iter().filter(|id| self.ids.insert(*id)).count()
     }
 
-    /// Returns the numbers of gaps, missing messages and resets.
+    /// Returns the counts of gaps, missing messages and resets.
     fn finish(&self) -> [u64; 3] {
         let InputSequence { gaps, missing, resets, untracked } = self.feed.review(0, true).counts;
         assert_eq!(untracked, 0);
@@ -187,7 +187,7 @@ fn paths_on_different_threads_agree_on_ids_and_gaps() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Two lossy paths with any skew within a session, across resets.
+    /// Simulates two lossy paths across resets, with arbitrary skew within each session.
     #[test]
     fn two_paths_deliver_each_message_once_and_miss_only_what_both_lost(
         sessions in proptest::collection::vec(proptest::collection::vec((0..5_u8, 0..5_u8), 3..200), 1..4),

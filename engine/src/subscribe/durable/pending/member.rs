@@ -22,7 +22,7 @@ pub struct Member {
     pub out: Rendered,
     /// The offsets of the records that the member holds, keyed by delivery sequence number.
     pub(super) held: InOrder<u64, u64>,
-    /// The member's acks show that it has seen every delivery with a lower sequence number than this.
+    /// Sequence number below which the member is known, from its acks, to have seen every delivery.
     pub(super) seen: u64,
     /// Whether the member has acknowledged anything since it joined or last timed out.
     pub(super) acknowledges: bool,
@@ -50,8 +50,8 @@ impl Member {
         self.is_open && self.held.len() < self.max_in_flight as usize
     }
 
-    /// Returns the sequence number of the record that the member is presumably processing: the oldest one after its
-    /// latest ack.
+    /// Returns the sequence number of the record that the member is presumably processing. This is the oldest record
+    /// delivered after the most recently acknowledged one.
     pub(super) fn working_on(&self) -> Option<u64> {
         self.held.range(self.seen).next().map(|(turn, _)| turn)
     }

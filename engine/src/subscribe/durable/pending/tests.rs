@@ -234,7 +234,8 @@ impl Fixture {
         }
     }
 
-    /// Has a random member acknowledge some of its records, and the oldest delivered one, which it may no longer hold.
+    /// Makes a random member acknowledge some of its records. The member also acknowledges the oldest delivered record,
+    /// which it may no longer hold.
     fn done(&mut self) {
         let Some(key) = self.any_member() else { return };
         let mut done: Vec<u64> = self.held_by(key).into_iter().map(|(_, offset)| offset).collect();
