@@ -22,13 +22,13 @@ use eventstream_support::process::{capture, workspace_root};
 
 const TOPIC: &str = "orders";
 const PAYLOAD: &[u8] = &[b'x'; 64];
-/// Default limit on unacknowledged events in this project's libraries, for publishers and for subscribers.
+/// Default limit on unacknowledged events for publishers and subscribers in this project's client libraries.
 const DEFAULT_WINDOW: usize = 1_024;
 /// Default limit on unacknowledged messages of an async-nats publisher.
 const NATS_WINDOW: usize = 5_000;
 /// A large publisher window, which `eventstream send` uses and the manual recommends for high rates.
 const LARGE_WINDOW: usize = 32_768;
-/// Limit on unacknowledged messages of the NATS consumers and of nats-py. Matches `eventstream tail`.
+/// Limit on unacknowledged messages for the NATS consumers and nats-py. Matches `eventstream tail`.
 const IN_FLIGHT: u32 = 4096;
 /// Number of events that a durable Rust subscriber acknowledges per batch.
 const DONE_TOGETHER: usize = 256;
@@ -52,7 +52,7 @@ impl Job {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Client {
-    /// The Rust library, with this publisher window.
+    /// The Rust library, with the given publisher window.
     Rust(usize),
     Command,
     Python,

@@ -119,7 +119,7 @@ impl Plain {
         first
     }
 
-    /// Queues a packet's payload as one event, whose topic hash is that of the sender's address.
+    /// Queues a packet's payload as one event, using the hash of the sender's address as the topic hash.
     fn ingest_payload(&mut self, slot: usize) {
         let position = self.claim_cells(slot);
         let hash = self.hasher.hash_one(&self.memory[slot * SLOT_BYTES + SOURCE_AT..][..4]);

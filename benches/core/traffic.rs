@@ -29,14 +29,14 @@ pub struct Traffic {
     pub packing: Packing,
 }
 
-/// The way in which events are put into datagrams.
+/// How events are packed into datagrams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packing {
     /// As many frames as fit.
     Full,
     /// One frame.
     Single,
-    /// One payload without a frame, sent to an input. Each sender has its own topic.
+    /// One unframed payload per datagram, sent to an input. Each sender has its own topic.
     Input,
 }
 
@@ -68,7 +68,7 @@ impl Traffic {
         headers
     }
 
-    /// Writes a packet of random topics and priorities.
+    /// Writes a packet whose events have random topics and priorities.
     pub fn write_packet(&self, packet: &mut [u8], random: &mut Rng) {
         let mut bytes = self.headers(9).to_vec();
         for _ in 0..self.events_in_packet() {

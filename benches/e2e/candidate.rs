@@ -48,8 +48,8 @@ pub enum Receiver {
 pub enum Writes {
     /// Writes 1 MiB blocks while a second thread syncs every 5 ms.
     Overlapped,
-    /// Writes this many records at a time and syncs after each write, while a second thread zero-fills the next
-    /// segment.
+    /// Writes the given number of records at a time and syncs after each write, while a second thread zero-fills the
+    /// next segment.
     Synced(u32),
 }
 
@@ -68,11 +68,11 @@ pub struct Candidate {
     pub name: &'static str,
     pub receiver: Receiver,
     pub persistence: Persistence,
-    /// Keys of the engine's input on the load's port. If empty, the port receives frames.
+    /// Configuration keys for the engine input that receives the load. If empty, the port receives frames instead.
     pub input: &'static str,
     /// Additional YAML for the engine.
     pub config: &'static str,
-    /// Number of topics in a load of frames over UDP. A TCP load always uses one topic.
+    /// Number of topics when frames are sent over UDP. A TCP load always uses one topic.
     pub topics: u32,
     /// Whether the topics are listed in the engine's configuration. Unlisted topics are routed by priority.
     pub lists_topics: bool,

@@ -7,9 +7,9 @@ use super::metric::{self, Metric};
 /// The content of each datagram.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Payload {
-    /// This many frames of 64 bytes, in the engine's own protocol.
+    /// The given number of 64-byte frames, in the engine's native protocol.
     Frames(u32),
-    /// Another format, selected by these arguments of `blast`, with this many events per datagram.
+    /// A non-native format, described by its `blast` arguments and the number of events per datagram.
     Raw { arguments: &'static [&'static str], events: u32 },
 }
 
@@ -27,7 +27,7 @@ pub struct Stream {
 pub enum Load {
     /// Datagrams sent over the link, at a fixed rate or as a flood.
     Datagrams { payload: Payload, per_s: Option<u64> },
-    /// Datagrams sent over the link at a fixed rate. Each holds one event with its scheduled send time.
+    /// Datagrams sent over the link at a fixed rate. Each contains one event, stamped with its scheduled send time.
     Timed { per_s: u64 },
     /// Messages sent over TCP on loopback.
     Stream(Stream),
@@ -196,7 +196,8 @@ pub const CASES: &[Case] = &[
     ),
 ];
 
-/// Builds a comparison with third-party collectors, at `per_s` datagrams per second or under a flood.
+/// Builds a case that compares the engine with third-party collectors, either at `per_s` datagrams per second or at the
+/// maximum rate.
 const fn collectors(
     name: &'static str,
     about: &'static str,

@@ -18,7 +18,7 @@ use super::child::{Process, pinned};
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A third-party collector in one configuration. It is measured if it is installed.
+/// One configuration of a third-party collector. It is skipped if the collector is not installed.
 #[derive(Debug)]
 pub struct Collector {
     pub program: &'static str,

@@ -96,8 +96,8 @@ impl Engine<'_> {
     }
 }
 
-/// Extracts the counts from a report. Fails if the ledger does not balance, or if the engine did less than the
-/// candidate describes.
+/// Extracts the counts from a report. Fails if the ledger does not balance, or if the engine skipped work that the
+/// candidate requires.
 fn received(report: &Value, backend: Backend, persistence: Persistence) -> Result<Received> {
     if !is_balanced(report) {
         return Err(Error::failed(format!("the ledger does not balance: {}", report["ledger"]["imbalances"])));

@@ -53,7 +53,7 @@ pub struct Programs {
     pub publish: PathBuf,
 }
 
-/// The CPUs of the load generator and of the receiver.
+/// The CPUs assigned to the load generator and the receiver.
 #[derive(Clone, Copy, Debug)]
 pub struct Cpus {
     generator: usize,

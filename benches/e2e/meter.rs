@@ -99,13 +99,13 @@ fn napi_threads(iface: &str) -> Vec<Pid> {
 pub struct Meter {
     processes: Vec<Pid>,
     napi_threads: Vec<Pid>,
-    /// CPU seconds of the processes and of the NAPI threads at the start.
+    /// CPU time of the processes and the NAPI threads when the measurement started, in seconds.
     before: [f64; 2],
     idle_bytes: u64,
 }
 
 impl Meter {
-    /// Starts measuring once the receiver's startup work is over.
+    /// Starts measuring once the receiver has finished starting up.
     pub fn start<'a>(
         processes: impl IntoIterator<Item = &'a Process>,
         napi: Option<&Napi>,
@@ -130,7 +130,7 @@ impl Meter {
         })
     }
 
-    /// Returns the CPU seconds of the processes and of the NAPI threads, once the processes are idle.
+    /// Waits until the processes are idle, then returns the CPU time of the processes and the NAPI threads, in seconds.
     fn wait_until_idle(&self, stop: &Stop) -> Result<[f64; 2]> {
         let total = |pids: &[Pid]| pids.iter().map(|pid| cpu_seconds(*pid)).sum::<Result<f64>>();
         let deadline = Instant::now() + IDLE_TIMEOUT;

@@ -28,7 +28,7 @@ impl Latency {
 pub struct Received {
     pub datagrams: u64,
     pub events: u64,
-    /// Time in loop iterations that found work. Only this project's receivers report it.
+    /// Time spent in non-idle loop iterations. Only this project's receivers report it.
     pub busy_seconds: Option<f64>,
     pub latency: Option<Latency>,
 }
@@ -46,7 +46,7 @@ pub struct Round {
 }
 
 impl Round {
-    /// Fails if the counts are impossible or give nothing to measure.
+    /// Fails if the counts are inconsistent or there is nothing to measure.
     pub fn checked(self) -> Result<Self> {
         let (sent, Received { datagrams, events, .. }) = (self.sent_datagrams, self.received);
         if events == 0 || self.seconds <= 0.0 {

@@ -11,7 +11,7 @@ use super::*;
 
 const TINY: RunLength = RunLength { rounds: 1, seconds: 0.05 };
 
-/// Runs `work` on a link of its own, or reports that the test cannot run on this machine.
+/// Runs `work` on a dedicated link, or reports that the test cannot run on this machine.
 fn on_link(test: &str, work: impl FnOnce(&Environment<'_>)) {
     if allowed_cpus().len() < 2 {
         return skipped(test, "needs two CPUs, one for the generator and one for the receiver");

@@ -21,7 +21,7 @@ pub trait Sender: Send {
 
 /// The consumer side of a queue.
 pub trait Receiver {
-    /// Dequeues up to `limit` descriptors, passes each to `see`, and returns their number.
+    /// Dequeues up to `limit` descriptors and passes each to `see`. Returns the number dequeued.
     fn receive(&mut self, limit: u32, see: impl FnMut(&Descriptor)) -> u32;
 }
 

@@ -1,4 +1,4 @@
-//! Turns the model-checking features into the cfgs that the source uses.
+//! Maps the model-checking Cargo features to the `cfg` flags used in the source.
 
 fn main() {
     let is_enabled = |feature: &str| std::env::var_os(format!("CARGO_FEATURE_{feature}")).is_some();

@@ -28,8 +28,8 @@ use tree::Tree;
 pub struct Contents {
     pub product: &'static Product,
     pub program: PathBuf,
-    /// The binary that generates the man pages and completions. This is `program`, unless that is too old to generate
-    /// them.
+    /// The binary that generates the man pages and completions. This is the same as `program`, unless `program` is too
+    /// old to generate them.
     pub documented_by: PathBuf,
     pub version: String,
 }

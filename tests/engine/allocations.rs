@@ -32,7 +32,8 @@ const WINDOW: u64 = 1500;
 /// Time without progress after which a test fails.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the allocations so far. The counter is process-wide, so each test here runs in a process of its own.
+/// Returns the number of allocations so far. The counter is process-wide, so each test in this module runs in its own
+/// process.
 fn allocations() -> u64 {
     data_path_allocations().expect("the counting allocator")
 }

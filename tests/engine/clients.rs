@@ -88,7 +88,7 @@ fn malformed_inputs() -> Vec<Malformed> {
     ]
 }
 
-/// Publishes valid events on a separate connection while `meanwhile` runs. Returns their number.
+/// Publishes valid events on a separate connection while `meanwhile` runs. Returns the number of events published.
 fn while_events_flow(engine: &Engine, meanwhile: impl FnOnce()) -> u64 {
     let port = engine.tcp_port();
     let stop = AtomicBool::new(false);

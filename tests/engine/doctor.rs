@@ -29,7 +29,7 @@ impl Findings {
         Self::of(doctor().args(["--iface", interface]))
     }
 
-    /// Returns the level and suggested fix of a check's first finding, and asserts that it states an impact.
+    /// Returns the level and suggested fix of a check's first finding. Asserts that the finding describes its impact.
     fn finding(&self, check: &str) -> Option<(&str, &str)> {
         let checks = self.reported["checks"].as_array().unwrap();
         let found = checks.iter().find(|found| found["check"] == check && found["level"] != "ok")?;

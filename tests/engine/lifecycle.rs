@@ -88,8 +88,8 @@ fn assert_handled(ended: &Exited) {
     assert_eq!(taken * 23, ended.processed() + ended.count("/events/duplicate"));
 }
 
-/// Attaches an XDP program over netlink, so that it outlives its process. A killed engine does this on kernels without
-/// XDP links.
+/// Attaches an XDP program over netlink, so that it outlives its process. This simulates a killed engine on a kernel
+/// without XDP links.
 fn leave_a_program(iface: &str) {
     let index = std::fs::read_to_string(format!("/sys/class/net/{iface}/ifindex")).expect("the interface exists");
     let object = ObjectBuilder::default().open_memory(eventstream_steer::STEER_OBJECT).and_then(|open| open.load());
@@ -232,7 +232,7 @@ fn queues_that_come_later_are_named_and_lose_nothing() {
     engine.drain().assert_balanced();
 }
 
-/// The XDP program's link on the interface, as the kernel lists it.
+/// Returns the XDP program's link on the interface, as reported by the kernel.
 fn program_link(iface: &str) -> Option<libbpf_rs::query::LinkInfo> {
     let index: u32 =
         std::fs::read_to_string(format!("/sys/class/net/{iface}/ifindex")).unwrap().trim().parse().unwrap();

@@ -1,5 +1,5 @@
-//! A missing host resource causes only a log message and the loss of that feature. Covers file descriptors, IPv6 and
-//! large receive buffers.
+//! Tests that a missing host resource only disables the affected feature and logs a message. Covers file descriptors,
+//! IPv6 and large receive buffers.
 
 use std::net::{TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -5,9 +5,9 @@ use eventstream_tests::engine_process::{Engine, Exited, Setup, sum};
 use eventstream_tests::skipped;
 use eventstream_tests::veth::{self, Veth};
 
-/// A tenth of the rate that one busy CPU sustains in a debug build. A queue holds half a second of this load.
+/// A tenth of the rate that one busy CPU sustains in a debug build. A queue can buffer half a second of this load.
 const PACE: &str = "--rate 100k --seconds 4";
-/// One event in a hundred is sent twice, in the class that deduplicates.
+/// Load arguments that send 1% of the events twice, in the class that uses deduplication.
 const REPEATED: &str = "--ids --duplicates 0.01 --priorities 1-2";
 
 /// Starts an engine with AF_XDP on both queues. Reports a skip and returns `None` if that is not permitted.

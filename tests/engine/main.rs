@@ -1,4 +1,5 @@
-//! The engine as a real process, with real clients, disks and packets. Tests with XDP need root.
+//! Integration tests that run the engine as a process, with real clients, disks and packets. Tests that use XDP require
+//! root.
 
 mod access;
 mod acks;

@@ -13,7 +13,7 @@ const FULL: &str = "exec 9>/dev/full";
 const GONE: &str = "f=$(mktemp -u); mkfifo $f; (exec 8<$f) & exec 9>$f; wait; rm $f";
 const UNREAD: &str = "f=$(mktemp -u); mkfifo $f; exec 9<>$f; rm $f; head -c 65536 /dev/zero >&9";
 
-/// Returns a setup that redirects the descriptor `stream` to the output that `place` opens.
+/// Returns a setup that redirects the descriptor `stream` to the output opened by the shell snippet `place`.
 fn with(stream: &str, place: &str) -> Setup {
     let script = format!("{place}; exec \"$@\" {stream}>&9 9>&-");
     Setup::default().wrapped_by(&["sh", "-c", &script, "sh"])

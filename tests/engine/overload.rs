@@ -154,7 +154,7 @@ fn check(report: &Report, seen: &Seen, ordinary: &Sent, streamed: &Sent, critica
     assert!(shed > ordinary.events / 4, "not an overload: {events:#?}");
 }
 
-/// Alternates between twice and a tenth of the handlers' capacity, until `until`.
+/// Alternates the load between 200% and 10% of the handlers' capacity until the deadline `until`.
 fn swing(to: SocketAddr, until: Instant) -> u64 {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut datagram = Vec::new();

@@ -1,4 +1,5 @@
-//! An engine's sockets can share a port, but another engine cannot join them. Each datagram is handled once.
+//! Tests that an engine's sockets can share a port, that another engine cannot bind it, and that each datagram is
+//! handled once.
 
 use std::net::{Ipv4Addr, UdpSocket};
 

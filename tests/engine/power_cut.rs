@@ -2,7 +2,7 @@
 
 use eventstream_tests::data_directory::DataDir;
 
-/// Discards a random part of what the last run wrote and did not sync. Returns the number of files that changed.
+/// Discards a random part of the last run's unsynced writes. Returns the number of files that changed.
 pub fn power_cut(dir: &DataDir, seed: u64) -> usize {
     if !dir.journal().exists() {
         return 0; // the engine had not written anything yet

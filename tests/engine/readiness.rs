@@ -1,4 +1,4 @@
-//! `/livez`, and the reasons that `/readyz` gives for not being ready.
+//! Tests for `/livez`, and for the reasons that `/readyz` reports when the engine is not ready.
 
 use std::time::{Duration, Instant};
 

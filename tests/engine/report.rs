@@ -1,5 +1,5 @@
-//! Report fields other than the ledger, with an in-process engine: the effective deduplication window, latencies, and
-//! datagrams refused during a pause.
+//! Tests the report fields other than the ledger, using an in-process engine. Covers the effective deduplication
+//! window, latencies, and datagrams refused during a pause.
 
 use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};

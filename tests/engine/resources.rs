@@ -1,4 +1,4 @@
-//! The engine's use of memory and wakeups follows its load.
+//! Tests that the engine's memory use and wakeup rate scale with its load.
 
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};

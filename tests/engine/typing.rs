@@ -15,7 +15,7 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).expect("text")
 }
 
-/// Returns what a command prints on a terminal.
+/// Runs a command on a terminal and returns its output.
 fn on_terminal(arguments: &[&str]) -> String {
     let mut python = Command::new("python3");
     python.args(["-c", "import pty, sys; pty.spawn(sys.argv[1:])"]).arg(binaries::engine()).args(arguments);

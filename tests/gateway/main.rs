@@ -1,4 +1,4 @@
-//! The gateway between a real engine and its clients and targets.
+//! Integration tests for the gateway, with a real engine, clients and targets.
 
 mod bridges;
 mod clients;

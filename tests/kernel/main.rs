@@ -1,4 +1,4 @@
-//! The XDP programs and AF_XDP sockets in the real kernel. These tests need root.
+//! Tests the XDP programs and AF_XDP sockets against the real kernel. These tests require root.
 
 mod afxdp;
 mod busy_poll;

@@ -62,7 +62,7 @@ fn send(link: &Link, from: &'static str, to: (&str, u16), payload: Vec<u8>) {
     });
 }
 
-/// Returns the configuration of inputs on [`PORT`], each given by its topic and further keys.
+/// Returns the configuration for inputs on [`PORT`]. Each input is specified by its topic and any additional keys.
 fn inputs(all: &[(&str, &str)]) -> String {
     let input =
         |(topic, keys): &(&str, &str)| format!("  - {{udp_port: {PORT}, format: datagram, topic: {topic}, {keys}}}\n");
@@ -85,8 +85,8 @@ impl<'a> Run<'a> {
         Self { link, engine, subscriber, expected_count: 0 }
     }
 
-    /// Sends a whole and a fragmented datagram for each sender and destination, and checks their topic. An empty topic
-    /// means that they must not arrive.
+    /// Sends one unfragmented and one fragmented datagram for each sender and destination, and checks the topic on
+    /// which they arrive. An empty topic means that they must not arrive.
     fn check(&mut self, cases: &[(&'static str, &str, &str)]) {
         let mut expected = Vec::new();
         for (from, to, topic) in cases {

@@ -1,4 +1,4 @@
-//! The engine's stages in this process. These tests need no privileges.
+//! In-process tests of the engine's pipeline stages. They require no privileges.
 
 mod handlers;
 mod order;

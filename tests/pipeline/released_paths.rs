@@ -1,4 +1,4 @@
-//! Every public path of release 5ce5b31. This file compiles only while they all exist.
+//! Imports every public path from release 5ce5b31, so that removing any of them causes a compile error.
 #![allow(unused_imports, deprecated)]
 
 mod eventstream {

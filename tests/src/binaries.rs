@@ -1,8 +1,8 @@
-//! The binaries under test.
+//! Locates the binaries under test.
 //!
-//! Cargo tells a test only about the binaries of its own package. `cargo xtask` builds them beforehand and names their directory
-//! in [`PROGRAMS_VARIABLE`]. Under plain `cargo test`, the first test that needs a binary asks cargo to build it, so that no
-//! test runs against a stale one.
+//! Cargo only gives a test the paths of its own package's binaries. `cargo xtask` builds the binaries in advance and
+//! passes their directory in [`PROGRAMS_VARIABLE`]. Under plain `cargo test`, the first test that needs a binary runs
+//! cargo to build it, so that no test uses a stale binary.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -68,19 +68,19 @@ fn build(kind: &str, name: &str) -> PathBuf {
     directory
 }
 
-/// Returns `<target>/<profile>` of the running test, whose executable is in `deps` below it.
+/// Returns the running test's `<target>/<profile>` directory. The test executable is in its `deps` subdirectory.
 fn profile_directory() -> PathBuf {
     let test = std::env::current_exe().expect("the test binary has a path");
     test.parent().and_then(Path::parent).expect("an executable in target/profile/deps").to_path_buf()
 }
 
-/// The sources of the first release, from this repository's history, and the engine built from them.
+/// The first release's sources, extracted from this repository's history, and the engine built from them.
 pub struct Released {
     pub sources: PathBuf,
     pub engine: PathBuf,
 }
 
-/// Builds the first release. Fails if the repository's history does not have it.
+/// Builds the first release. Fails if its commit is not in the repository's history.
 pub fn released() -> Result<Released, String> {
     const NAME: &str = "eventstream-released";
     let profile = profile_directory();

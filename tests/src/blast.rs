@@ -1,4 +1,4 @@
-//! The load generator as a child process, which is killed on drop.
+//! Runs the load generator as a child process. The process is killed on drop.
 
 use std::io::Read as _;
 use std::process::{Child, Stdio};
@@ -17,7 +17,7 @@ pub struct Blast {
     arguments: String,
 }
 
-/// The load generator's own counts of what it sent.
+/// The traffic counts reported by the load generator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sent {
     pub datagrams: u64,

@@ -1,4 +1,4 @@
-//! Runs a test again in a child process, for tests that kill it, or that count something process-wide.
+//! Reruns a test in a child process. Used by tests that kill the process or read process-wide counters.
 
 use std::io::{self, Write as _};
 use std::process::Command;
@@ -25,9 +25,9 @@ pub fn sibling(name: &str) -> [String; 3] {
     ["--exact".into(), format!("{module}::{name}"), "--nocapture".into()]
 }
 
-/// Returns true in a process that runs only the calling test.
+/// Returns `true` if this process is running only the calling test.
 ///
-/// Otherwise it runs the test in such a process, panics if it fails there, and returns false.
+/// Otherwise, reruns the test in its own process and returns `false`. Panics if the test fails in that process.
 pub fn is_isolated() -> bool {
     if std::env::var_os(ISOLATED).is_some() {
         return true;

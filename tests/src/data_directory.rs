@@ -50,7 +50,7 @@ impl DataDir {
         format!("journal={},control={}", self.journal().display(), self.control().display())
     }
 
-    /// Returns the path of the journal that the last run kept of its writes and syncs.
+    /// Returns the path of the last run's journal of writes and syncs.
     pub fn journal(&self) -> PathBuf {
         self.root.path().join(format!("journal-{}", self.runs))
     }

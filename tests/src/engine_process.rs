@@ -105,7 +105,7 @@ impl Setup {
         self
     }
 
-    /// Appends whole configuration sections, other than those that the harness writes.
+    /// Appends complete configuration sections. They must not be sections that the harness writes itself.
     pub fn config(mut self, yaml: &str) -> Self {
         self.config.push_str(yaml);
         self
@@ -227,7 +227,7 @@ impl Engine {
         process::capture(&mut self.command(arguments)).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Replaces the configuration that the test gave, for a reload.
+    /// Replaces the test-supplied configuration in preparation for a reload.
     pub fn rewrite_config(&self, yaml: &str) {
         let path = self.dir.path().join("config.yaml");
         let text = fs::read_to_string(&path).expect("the configuration is readable");
@@ -268,7 +268,7 @@ impl Engine {
         queues.iter().map(|queue| (text(queue, "mode"), text(queue, "reason"))).collect()
     }
 
-    /// Waits for `text` to appear on stderr, and returns when it appeared.
+    /// Waits for `text` to appear on stderr, and returns the time at which it appeared.
     pub fn wait_for_log(&self, text: &str, within: Duration) -> Option<Instant> {
         self.log.wait_for(text, within).map(|(_, at)| at)
     }

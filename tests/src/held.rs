@@ -8,7 +8,7 @@ use crate::engine_process::Engine;
 pub struct Held(libc::pid_t);
 
 impl Held {
-    /// Stops the only data thread of an engine whose layout is `shared` on one CPU.
+    /// Suspends the engine's only data thread. The engine must use the `shared` layout on one CPU.
     #[allow(unsafe_code)]
     pub fn data_thread(engine: &Engine) -> Self {
         let tasks = fs::read_dir(format!("/proc/{}/task", engine.pid().as_raw_nonzero())).unwrap().flatten();

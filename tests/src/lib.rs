@@ -1,5 +1,6 @@
-//! Fixtures for the integration tests and the benchmarks: a pipeline stepped by hand, and the engine, the gateway, their clients
-//! and their load as real processes. Helpers that do not need the engine are in `eventstream-support`.
+//! Fixtures for the integration tests and benchmarks. They include a manually stepped pipeline, and run the engine, the
+//! gateway, clients and load generators as real processes. Helpers that do not need the engine are in
+//! `eventstream-support`.
 #![deny(unsafe_code)]
 
 pub mod acks;

@@ -1,4 +1,4 @@
-//! A NATS server with JetStream, on loopback. Where none is installed, Debian's is unpacked.
+//! A NATS server with JetStream on loopback. If NATS is not installed, the Debian package is unpacked and used instead.
 
 use std::path::{Path, PathBuf};
 use std::process::Child;

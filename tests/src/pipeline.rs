@@ -383,7 +383,7 @@ impl Pipeline {
         }
     }
 
-    /// Sends a datagram of `events` events, all of them well-formed, to a source.
+    /// Sends a datagram with `events` well-formed events to a source.
     pub fn send(&mut self, source: usize, datagram: &[u8], events: u64, from: Option<SocketAddr>) {
         self.senders[source].send(datagram, from);
         self.sent_datagrams += 1;

@@ -1,4 +1,4 @@
-//! Ports for servers that start later, or more than once.
+//! Allocates ports for servers that start later or are restarted.
 
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;

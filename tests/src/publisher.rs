@@ -20,7 +20,8 @@ pub const DUPLICATE: u8 = 0x80;
 
 /// Maximum number of unacknowledged events.
 const WINDOW: usize = 256;
-/// One in this many events repeats an acknowledged event, and must be acked as a duplicate.
+/// Average interval, in events, at which an acknowledged event is resent. The resent event must be acked as a
+/// duplicate.
 const REPEATS_ONE_IN: usize = 100;
 /// Number of recent events from which repeats are drawn. Older IDs may have left the deduplication window.
 const REPEATS_OF: usize = 5000;

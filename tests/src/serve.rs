@@ -56,7 +56,7 @@ impl Gateway {
         Self::start_at(&format!("127.0.0.1:{}", engine.tcp_port()), engine_keys, listen_keys, config)
     }
 
-    /// Like [`start_with`](Self::start_with), for these engine addresses.
+    /// Like [`start_with`](Self::start_with), but connects to the given engine addresses.
     pub fn start_at(addresses: &str, engine_keys: &str, listen_keys: &str, config: &str) -> Self {
         let dir = TempDir::new().unwrap();
         let file = dir.path().join("serve.yaml");
@@ -125,7 +125,7 @@ impl Gateway {
         (head, reader)
     }
 
-    /// Returns once the engine has accepted the subscription.
+    /// Subscribes, and waits until the engine has accepted the subscription.
     pub fn subscribe(&self, path: &str, headers: &[(&str, &str)]) -> Subscriber {
         let (head, mut reader) = self.get(path, headers);
         assert!(head.contains(" 200 ") && head.contains("text/event-stream"), "{head}");
@@ -152,7 +152,7 @@ impl Drop for Gateway {
 impl Iterator for Subscriber {
     type Item = Sent;
 
-    /// Returns `None` once the gateway has closed the subscription.
+    /// Returns the next event, or `None` once the gateway has closed the subscription.
     fn next(&mut self) -> Option<Sent> {
         let mut id = None;
         loop {

@@ -88,7 +88,7 @@ impl Subscriber {
         }
     }
 
-    /// Marks offsets as done, by subscription, in one write.
+    /// Acknowledges the given offsets for each subscription, in a single write.
     pub fn done(&mut self, offsets: &BTreeMap<u32, Vec<u64>>) {
         let mut frames = Vec::new();
         for (sub, offsets) in offsets {

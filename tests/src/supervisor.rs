@@ -13,7 +13,7 @@ use crate::client::WAIT_TIMEOUT;
 pub struct Supervisor {
     socket: UnixDatagram,
     path: PathBuf,
-    /// Contains the socket, unless the caller chose its path.
+    /// The temporary directory that contains the socket. `None` if the caller chose the path.
     _directory: Option<TempDir>,
 }
 

@@ -37,7 +37,7 @@ impl Users {
         command
     }
 
-    /// Adds a user with the command's options; returns the token.
+    /// Adds a user with the given command-line options, and returns the user's token.
     pub fn add(&self, name: &str, options: &[&str]) -> String {
         self.run(&[&["add", name], options].concat()).trim_end().to_owned()
     }

@@ -1,15 +1,17 @@
-//! A veth link for one test at a time.
+//! A veth link that only one test can use at a time.
 //!
-//! The link is removed when the test finishes or panics. Declare its users after it, so that they are dropped first.
+//! The link is removed when the test finishes or panics. Declare values that use the link after it, so that they are
+//! dropped first.
 
 use std::fs::File;
 use std::ops::Deref;
 
 use eventstream_support::testbed::{Options, Testbed};
 
-/// Waits until no other test floods a link or relies on a pace. The turn lasts until the file is dropped.
+/// Waits for exclusive access among tests that flood a link or depend on a steady send rate. The lock is held until the
+/// returned file is dropped.
 ///
-/// It locks the directory of the test binaries, because nextest runs each test in a process of its own.
+/// This locks the test binaries' directory, because nextest runs each test in its own process.
 pub fn turn() -> File {
     let binary = std::env::current_exe().expect("the test binary exists");
     let directory =

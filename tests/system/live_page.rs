@@ -1,4 +1,4 @@
-//! The gateway's page that shows a topic live, in a real browser.
+//! Tests the gateway's live topic page in a real browser.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};

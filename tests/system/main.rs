@@ -1,6 +1,6 @@
-//! Tests with third-party software: servers, a browser, Debian packages, and the first release.
+//! Tests that use external software: servers, a browser, Debian packages, and the first release.
 //!
-//! They download what the host lacks, so only `cargo xtask verify system` runs them.
+//! They download any software that is missing from the host, so only `cargo xtask verify system` runs them.
 
 mod admin_page;
 mod bridges;

@@ -58,7 +58,8 @@ fn forward(link: &Veth, port: u16, options: &str) -> String {
     format!("action(type=\"omfwd\" target=\"{}\" port=\"{port}\" {options})\n", link.engine_ip)
 }
 
-/// Starts rsyslog with these actions, and gives it the numbered messages. The caller stops it once they have arrived.
+/// Starts rsyslog with the given actions, and sends it the numbered messages. The caller must stop rsyslog once the
+/// messages have arrived.
 fn relay(programs: &Programs, link: &Veth, dir: &Path, actions: &str) -> Child {
     let modules = programs.libraries().join("rsyslog");
     let socket = dir.join("log");

@@ -47,7 +47,7 @@ pub struct Arguments {
     /// Run fewer and shorter rounds for a rough result.
     #[arg(long)]
     quick: bool,
-    /// Run only the cases whose names contain one of these comma-separated texts, such as syslog,tcp.
+    /// Run only the cases whose names contain one of these comma-separated strings, such as syslog,tcp.
     #[arg(long, value_name = "TEXTS")]
     only: Option<String>,
     /// Store the results in docs/results, and update the figures in README.md and the manual. Cases that are not run

@@ -1,4 +1,4 @@
-//! The receiving side of `bench nic`. It runs an engine and measures it, as the sender requests.
+//! The receiving side of `bench nic`. It runs and measures an engine under the sender's control.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,9 +19,9 @@ use crate::{Cpus, Programs, TempDirectory};
 pub struct Receiver<'a> {
     programs: &'a Programs,
     iface: &'a str,
-    /// The TCP port of the control connection, and the UDP port of the load.
+    /// Port number for both the TCP control connection and the UDP load.
     port: u16,
-    /// The CPU of the engine's data thread and of the NAPI threads.
+    /// The CPU that runs the engine's data thread and the NAPI threads.
     cpu: usize,
     mac: String,
     listener: TcpListener,

@@ -17,14 +17,15 @@ pub const STEPS: u32 = 8;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the Ethernet, IPv4 and UDP headers and the frame check sequence.
 const OVERHEAD_BYTES: u64 = 14 + 20 + 8 + 4;
-/// Number of half-second waits for the link. Many drivers reset it when an XDP program is attached or detached.
+/// Number of times to wait for the link to come up, half a second each. Many drivers reset the link when an XDP program
+/// is attached or detached.
 const LINK_ATTEMPTS: u32 = 60;
 
 pub struct Sender<'a> {
     pub blast: &'a Path,
     pub iface: &'a str,
     pub destination: SocketAddrV4,
-    /// MAC address of the next hop, if that is not the receiver.
+    /// MAC address of the next hop, if the receiver is not directly connected.
     pub dst_mac: Option<&'a str>,
     pub owns_network: bool,
     pub cpu: usize,
@@ -166,12 +167,12 @@ fn request(control: &mut Control<'_>, name: &str) -> Result<Value> {
     }
 }
 
-/// Returns a string from the other host, without control characters.
+/// Returns a string received from the other host, with control characters removed.
 fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().replace(char::is_control, " ")
 }
 
-/// Bisects the rates below that of `flood`, as in RFC 2544. Returns the fastest trial that lost nothing.
+/// Bisects the rates below the `flood` rate, as in RFC 2544. Returns the fastest trial without packet loss.
 fn search(flood: Trial, steps: u32, mut trial: impl FnMut(f64) -> Result<Trial>) -> Result<Option<Trial>> {
     if flood.is_lossless() {
         return Ok(Some(flood));

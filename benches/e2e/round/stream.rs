@@ -91,7 +91,7 @@ impl Environment<'_> {
         Err(Error::failed("timed out waiting for the cluster to elect a leader"))
     }
 
-    /// Runs the generator and measures the receivers. The event count of the result is the number sent.
+    /// Runs the generator and measures the receivers. The result's event count is the number of events sent.
     fn publish(
         &self,
         stream: &Stream,

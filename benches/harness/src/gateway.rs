@@ -1,5 +1,5 @@
-//! Runs the cases of `cargo xtask bench gateway`. They are integration tests named `rates_of_*`, because the tests
-//! already have the targets' servers and clients.
+//! Runs the cases of `cargo xtask bench gateway`. They are written as integration tests named `rates_of_*`, so that
+//! they can reuse the tests' servers and clients for each target.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ pub const CASES: [&str; 6] =
 
 /// Runs one case, or a single round of it in an ordinary test run.
 ///
-/// `round` gets the number of events to send, which is `events` in a benchmark. It returns the time that the gateway
-/// took, and the time of each of the `baselines`.
+/// `round` is called with the number of events to send, which is `events` in a benchmark run. It returns the time taken
+/// by the gateway and by each of the `baselines`.
 pub fn measure<const N: usize>(
     case: &str,
     events: u64,

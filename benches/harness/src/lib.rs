@@ -53,7 +53,7 @@ pub enum Effort {
 }
 
 impl Effort {
-    /// Returns the effort requested of this process. `cargo bench` passes `--bench`, and `cargo test` does not.
+    /// Returns the effort level for this run. `cargo bench` passes `--bench`, and `cargo test` does not.
     pub fn requested() -> Self {
         let has = |name: &str| env::args().any(|argument| argument == name);
         match env::var(variables::EFFORT).as_deref() {
@@ -163,7 +163,7 @@ pub fn timed(work: impl FnOnce()) -> Duration {
     began.elapsed()
 }
 
-/// Prints an error, if there is one, and returns the exit code for it.
+/// Prints the error, if any, and returns the corresponding exit code.
 pub fn exit_code(result: Result<()>) -> ExitCode {
     result.map_or_else(
         |error| {

@@ -19,7 +19,7 @@ pub fn write(root: &Path) -> Result<()> {
     outdated(root)?.into_iter().try_for_each(write)
 }
 
-/// Returns the path and the correct text of every page that differs from the stored results.
+/// Returns the path and up-to-date contents of every page that does not match the stored results.
 pub fn outdated(root: &Path) -> Result<Vec<(String, String)>> {
     let results = Results::read(root)?;
     let read = |page: &str| fs::read_to_string(root.join(page)).unwrap_or_default();
@@ -41,8 +41,8 @@ pub fn outdated(root: &Path) -> Result<Vec<(String, String)>> {
     Ok(pages)
 }
 
-/// Returns the case, the metric and the start of the baseline's name for every figure of `benchmark` that a summary or a
-/// target quotes.
+/// Returns the case, metric and baseline name prefix of every `benchmark` result that is quoted in a summary or a
+/// target.
 pub fn quoted(benchmark: &str) -> Vec<(&'static str, &'static str, &'static str)> {
     let lines = [summaries::HEADLINES, summaries::BRIDGES, summaries::CLUSTER, summaries::HTTP].concat();
     let summarized = lines.into_iter().map(|(_, case, metric, baseline)| (case, metric, baseline));

@@ -89,7 +89,7 @@ fn read(root: &Path, benchmark: &str) -> Result<Vec<Measurement>> {
     cases.iter().map(parse).collect()
 }
 
-/// Replaces the stored measurements of the cases in `new`, and keeps those of the other cases in `all_cases`.
+/// Replaces the stored measurements for the cases in `new`. Measurements for other cases in `all_cases` are kept.
 pub fn update(root: &Path, benchmark: &str, new: &[Measurement], all_cases: &[&str]) -> Result<()> {
     let old = read(root, benchmark)?;
     let latest = |case: &&str| new.iter().chain(&old).find(|measurement| measurement.case == *case);
@@ -104,7 +104,7 @@ pub mod tests {
     use super::*;
     use crate::row::Better;
 
-    /// Returns a measurement of the metric `CPU`, given our value and each baseline's values.
+    /// Builds a measurement of the `CPU` metric from our value and each baseline's values.
     pub fn measurement(case: &str, date: &str, ours: f64, baselines: &[(&str, &[f64])]) -> Measurement {
         let row =
             |(name, theirs): &(&str, &[f64])| Row::of_rounds((case, "CPU", "ns"), &[ours], name, theirs, Better::Less);

@@ -49,7 +49,7 @@ fn commit() -> String {
     format!("{}{}", head.trim(), if changed { " with uncommitted changes" } else { "" })
 }
 
-/// Returns the name and version of an installed program, which it prints when run with `flag`.
+/// Runs an installed program with `flag`, and returns its name and version.
 pub fn program_version(program: &str, flag: &str) -> String {
     match capture(tool(program).arg(flag)) {
         Ok(output) => format!("{program} {}", version(&output).unwrap_or("(unknown version)")),
@@ -64,7 +64,7 @@ pub fn crate_version(name: &str) -> String {
     format!("{name} {}", entry.and_then(version).unwrap_or("(unknown version)"))
 }
 
-/// Returns the first dotted number in `text`.
+/// Returns the first version number in `text`.
 fn version(text: &str) -> Option<&str> {
     let numbers = text.split(|character: char| !character.is_ascii_digit() && character != '.');
     numbers.map(|number| number.trim_matches('.')).find(|number| number.contains('.'))

@@ -7,8 +7,8 @@ use super::results::{Measurement, Results};
 use super::row::{Against, Row};
 use super::table::rounded;
 
-/// One line of a summary: its label, the case as `benchmark/case`, the metric, and the start of the baselines' names.
-/// The line quotes the best of those baselines.
+/// One line of a summary: the label, the case as `benchmark/case`, the metric, and a baseline name prefix. The line
+/// shows the best of the matching baselines.
 pub type Line = (&'static str, &'static str, &'static str, &'static str);
 
 pub const HEADLINES: &[Line] = &[

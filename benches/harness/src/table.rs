@@ -67,7 +67,7 @@ fn lines(measurement: &Measurement) -> impl Iterator<Item = &[Row]> {
     measurement.rows.chunk_by(|a, b| a.case == b.case && a.metric == b.metric)
 }
 
-/// Returns the row's metric, prefixed with its own name if the row is a variant of the case.
+/// Returns the row's label: the metric name, prefixed with the variant name if the row is a variant of the case.
 fn label(measurement: &Measurement, row: &Row) -> String {
     if row.case == measurement.case { row.metric.clone() } else { format!("{}: {}", row.case, row.metric) }
 }

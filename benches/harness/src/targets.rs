@@ -62,7 +62,7 @@ pub fn render(targets: &[Target], results: &Results) -> String {
     text
 }
 
-/// Returns the measured value or multiple, and whether it meets the target.
+/// Returns the measured value or ratio, and whether it meets the target.
 fn evaluate((case, metric, limit): &Target, results: &Results) -> Option<(f64, bool)> {
     let rows = || results.find(case).into_iter().flat_map(|case| &case.rows).filter(|row| row.metric == *metric);
     let multiple = |baseline: &str| {

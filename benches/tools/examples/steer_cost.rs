@@ -2,22 +2,17 @@
 //! and reports the mean.
 //!
 //! The socket map is empty, so only the steering decision and its counters are measured. Without a socket, a packet
-//! goes through
-//! every check and is then passed to the kernel. Run as root:
+//! goes through every check and is then passed to the kernel. Run as root:
 //!
 //! ```text
 //! cargo run --release --package eventstream-tools --example steer_cost
 //! ```
 //!
 //! The cost of network filters and per-source rate limits depends on the number of sources, because each source has its
-//! own entry
-//! in memory. It is measured as the difference between runs with and without the rules, on the same packets. The
-//! entries for 100
-//! sources stay in cache, so the program runs many times per source. The entries for 100,000 sources do not, so it runs
-//! once per
-//! source, in an order that defeats prefetching. Each of those runs starts with a system call, which evicts more of the
-//! cache
-//! than a burst from a NIC would.
+//! own entry in memory. It is measured as the difference between runs with and without the rules, on the same packets.
+//! The entries for 100 sources stay in cache, so the program runs many times per source. The entries for 100,000
+//! sources do not, so it runs once per source, in an order that defeats prefetching. Each of those runs starts with a
+//! system call, which evicts more of the cache than a burst from a NIC would.
 //!
 //! To compare two builds, set `EVENTSTREAM_STEER_OBJECT` to an object file to use instead of the built-in program.
 

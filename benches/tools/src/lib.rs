@@ -7,12 +7,10 @@
 //! ```
 //!
 //! Tests also use [`mix::Stamper`] directly. It fills datagrams with events whose topic, priority and id are derived
-//! from
-//! their sequence number, and reports what it wrote.
+//! from their sequence number, and reports what it wrote.
 //!
 //! Two modules are independent of `blast`: [`receive`] has minimal receivers that serve as baselines, and [`publish`]
-//! sends
-//! the same messages over TCP to different servers.
+//! sends the same messages over TCP to different servers.
 //!
 //! Unsafe code is limited to the system calls in `send`, `link` and `stop`.
 

@@ -29,9 +29,9 @@ const NEW_IDENTITY_FILE: &str = "identity.new";
 #[non_exhaustive]
 pub enum RecoveryError {
     Open(OpenError),
-    /// The node with this id has received nothing from its cluster.
+    /// The given node has never received any data from its cluster.
     Empty(u64),
-    /// The node with this id was removed from its cluster.
+    /// The given node has been removed from its cluster.
     Removed(u64),
 }
 

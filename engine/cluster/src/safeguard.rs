@@ -32,7 +32,7 @@ pub enum Safeguard {
     ClaimsApart,
     /// A node drops its claims when it loses leadership.
     ClaimsEndWithTerm,
-    /// A forwarded batch has a term even if none of its claims is new.
+    /// A forwarded batch is tied to a term even if none of its claims is new.
     BatchesHaveTerms,
     /// An event is checked for duplicates as of its arrival, however long it has waited since.
     WaitingCounts,

@@ -68,7 +68,7 @@ fn make() -> TempDir {
     make_among(&[(9, true)], &[])
 }
 
-/// Creates the directory of node 9. `members` lists each member's id and whether it is a voter.
+/// Creates the data directory for node 9. `members` lists each member's id and whether it is a voter.
 fn make_among(members: &[(u64, bool)], removed: &[u64]) -> TempDir {
     let directory = TempDir::new().unwrap();
     let member = |&(node, votes)| (node, Member { votes, address: "127.0.0.1:7000".into(), directory: 5 });

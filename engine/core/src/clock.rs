@@ -25,7 +25,7 @@ const COMPARISON_SLACK: Nanos = 4;
 /// Number of clock readings to take. The fastest reading is used.
 const TRIES: usize = 5;
 
-/// TSC drift is reported when it exceeds one part in this many.
+/// TSC drift is reported when it exceeds the elapsed time divided by this value.
 const DRIFT_REPORT_RATIO: Nanos = 500;
 
 /// A clock that can be cloned for each agent. Tests use [`Clock::manual`] to control time.
@@ -202,8 +202,8 @@ impl Pacer {
         Self { checked_ns: clock.now(), clock, to_kernel, has_reported: false }
     }
 
-    /// Corrects the drift since the previous call. The first time the drift is too large to be calibration error,
-    /// returns the drift in nanoseconds per second.
+    /// Corrects the drift since the previous call. Returns the drift in nanoseconds per second the first time that it
+    /// is too large to be a calibration error.
     pub fn look(&mut self) -> Option<i64> {
         let Source::Counter { correction, .. } = &self.clock.source else { return None };
         let to_kernel = self.clock.to_kernel()?;

@@ -39,7 +39,7 @@ impl Stage {
     }
 }
 
-/// Returns whether a fault is waiting to be injected at `stage`.
+/// Returns whether a fault is armed for `stage`.
 #[cfg(not(feature = "fault-injection"))]
 #[inline(always)]
 pub const fn is_armed(_stage: Stage) -> bool {

@@ -85,7 +85,7 @@ fn pool(slots: usize) -> (FramePool, Frames) {
     (pool, frames)
 }
 
-/// Each slot's events go to three threads. The owner writes the next round number into whichever slot has been
+/// Each slot's events are distributed to three threads. The owner writes the next round number into each slot that is
 /// returned.
 #[test]
 fn three_releasers_return_slots_to_an_owner_that_reuses_them() {

@@ -24,7 +24,7 @@ use rustix::net::{RecvFlags, SocketFlags};
 use super::links::Links;
 use super::netlink::{self, Message, Request, attributes, messages, u32_at};
 
-/// Bytes of `struct ifaddrmsg` before its attributes.
+/// Size of `struct ifaddrmsg`, which precedes the attributes.
 const ADDRESS_HEADER_BYTES: usize = 8;
 /// Flags of addresses that may belong to another host, because duplicate address detection is pending or has failed.
 /// The kernel sends another notification once the address is usable.
@@ -100,7 +100,7 @@ impl NetWatch {
         self.addresses.0.iter().map(|own| own.address).collect()
     }
 
-    /// The host's IPv4 addresses, and the broadcast addresses of their subnets.
+    /// Returns the host's IPv4 addresses and their subnets' broadcast addresses.
     pub(super) fn local_sources(&self) -> BTreeSet<Ipv4Addr> {
         let mut sources = BTreeSet::new();
         for own in &self.addresses.0 {
@@ -205,7 +205,7 @@ impl Addresses {
     }
 }
 
-/// Returns the index of the interface that has an address.
+/// Returns the index of the interface to which the given address is assigned.
 pub(super) fn interface_with(address: IpAddr) -> io::Result<u32> {
     let mut found = None;
     netlink::query(Request::new(libc::RTM_GETADDR, libc::NLM_F_DUMP).all_addresses(), |message| {

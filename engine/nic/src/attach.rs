@@ -37,13 +37,13 @@ struct LinkArguments {
     flags: u32,
 }
 
-/// A program that is attached until this is dropped.
+/// An attached XDP program, which is detached on drop.
 pub(super) struct Attachment {
     interface_index: u32,
     hook: Hook,
     program: OwnedFd,
-    /// `None` on kernels without XDP links (before 5.9). The program is then attached over netlink, and stays attached
-    /// if the process is killed.
+    /// The BPF link, or `None` on kernels without XDP links (before 5.9). In that case the program is attached over
+    /// netlink, and stays attached if the process is killed.
     link: Option<OwnedFd>,
 }
 

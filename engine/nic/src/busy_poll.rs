@@ -38,15 +38,15 @@ const SO_BUSY_POLL_BUDGET: c_int = 70;
 pub(super) enum BusyPolling {
     #[default]
     Off,
-    /// The sockets poll. Holds the settings that the engine had to change.
+    /// Busy polling is enabled. Contains the interface settings that the engine changed.
     On { _settings: Vec<Setting> },
-    /// Busy polling does not work, and the warning has been logged.
+    /// Busy polling is unavailable, and a warning has been logged.
     Unavailable,
 }
 
 impl BusyPolling {
-    /// Enables busy polling on any of `sockets` that does not poll yet. If that fails or has no effect, returns them all to
-    /// interrupts.
+    /// Enables busy polling on all `sockets` that do not use it yet. If that fails or has no effect, switches all of
+    /// them back to interrupts.
     pub fn keep(&mut self, interface: &Interface, sockets: &[&XskHandle], budget: u16) {
         if !matches!(self, Self::Unavailable)
             && let Err(reason) = self.enable(interface, sockets, budget)
@@ -84,8 +84,8 @@ impl BusyPolling {
 }
 
 impl Interface {
-    /// Returns the name and recommended value of each setting that busy polling needs and that is zero. The engine keeps
-    /// any value that the operator has set.
+    /// Returns the name and recommended value of each busy polling setting that is currently zero. The engine keeps any
+    /// value that the operator has set.
     pub fn missing_busy_poll_settings(&self) -> Result<Vec<(&'static str, &'static str)>, String> {
         let mut missing = Vec::new();
         for (name, value) in BUSY_POLL_SETTINGS {
@@ -97,7 +97,8 @@ impl Interface {
     }
 }
 
-/// Returns the reason if the kernel lacks preferred busy polling. This needs no privileges.
+/// Returns the reason why the kernel does not support preferred busy polling, or `None` if it does. Requires no
+/// privileges.
 pub fn missing_busy_polling() -> Option<String> {
     set_option(UnixDatagram::unbound().ok()?.as_fd(), SO_PREFER_BUSY_POLL, 0).err()
 }
@@ -115,7 +116,7 @@ fn set_option(socket: BorrowedFd<'_>, option: c_int, value: c_int) -> Result<(),
     })
 }
 
-/// Returns the ID of the NAPI instance that a socket polls, which is zero if there is none.
+/// Returns the ID of the NAPI instance that a socket polls, or zero if there is none.
 fn napi_id(socket: BorrowedFd<'_>) -> Option<u32> {
     let (mut id, mut bytes) = (0_u32, size_of::<u32>() as libc::socklen_t);
     let (descriptor, pointer) = (socket.as_raw_fd(), (&raw mut id).cast());

@@ -16,7 +16,8 @@ pub struct Interrupt {
     pub name: String,
     /// The receive queue, if the name identifies one.
     pub queue: Option<u32>,
-    /// The CPUs that may handle the interrupt, as a list such as `0-3,8`. `effective` lists those that actually do.
+    /// The CPUs that may handle the interrupt, as a list such as `0-3,8`. `effective` lists the CPUs that actually
+    /// handle it.
     pub allowed: String,
     pub effective: String,
     /// Number of times the interrupt has fired since boot.

@@ -26,12 +26,12 @@ pub struct AddressChange {
 pub(super) struct HostMaps {
     addresses: Set<AddressKey>,
     groups: BTreeSet<AddressKey>,
-    /// `None` for object files from earlier versions, which do not check MAC addresses or VLANs.
+    /// The MAC address and VLAN maps. `None` for older object files, which do not check MAC addresses or VLANs.
     links: Option<(Array<MapData, u64>, Set<LinkKey>)>,
     own_mac: u64,
-    /// `None` for object files from earlier versions, which leave all channels to the kernel.
+    /// The multicast channel map. `None` for older object files, which pass all channels to the kernel.
     channels: Option<Set<[u8; size_of::<ChannelKey>()]>>,
-    /// `None` for object files from earlier versions, which do not check source addresses.
+    /// The local source address maps. `None` for older object files, which do not check source addresses.
     local_sources: Option<(Bitmap, Set<[u8; 4]>)>,
 }
 
@@ -47,7 +47,7 @@ impl Bitmap {
         Ok(Self { map: Array::try_from(map)?, words: BTreeMap::new() })
     }
 
-    /// Sets exactly these bits, each given as the index of its word and its mask.
+    /// Sets the given bits and clears all others. Each bit is specified as a word index and a mask.
     pub fn replace(&mut self, bits: impl Iterator<Item = (u32, u64)>) -> Result<(), MapError> {
         let mut wanted: BTreeMap<u32, u64> = self.words.keys().map(|word| (*word, 0)).collect();
         bits.for_each(|(word, bit)| *wanted.entry(word).or_default() |= bit);
@@ -107,7 +107,7 @@ impl HostMaps {
         map.replace(&wanted).map_err(|error| format!("channel map: {}", describe(&error)))
     }
 
-    /// Replaces the source addresses whose packets are left to the kernel because they are the host's own.
+    /// Replaces the set of local source addresses. Packets from these addresses are passed to the kernel.
     pub fn set_local_sources(&mut self, addresses: &BTreeSet<Ipv4Addr>) -> Result<AddressChange, String> {
         let failed = |error: MapError| format!("map of local addresses: {}", describe(&error));
         let Some((filter, sources)) = &mut self.local_sources else { return Ok(AddressChange::default()) };

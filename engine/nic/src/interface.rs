@@ -13,7 +13,7 @@ use super::device::{Device, Interrupt};
 use super::ethtool::{self, Settings, text};
 use super::netlink::{self, Request, attributes, u16_at, u32_at};
 
-/// Bytes of `struct ifinfomsg` before its attributes.
+/// Size of `struct ifinfomsg`, which precedes the attributes.
 const LINK_HEADER_BYTES: usize = 16;
 
 // Nested in IFLA_XDP (linux/if_link.h).

@@ -32,16 +32,17 @@ const NETDEV_XDP_ACT_RX_SG: u64 = 1 << 5;
 /// A missing part of multi-buffer support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JumboLimit {
-    /// AF_XDP sockets receive only packets that fit in one frame.
+    /// The kernel's AF_XDP sockets can only receive packets that fit in one frame.
     Kernel,
-    /// The driver has native XDP, but only for single-buffer packets.
+    /// The driver supports native XDP only for single-buffer packets.
     Driver,
-    /// The driver has zero-copy mode, but only for packets that fit in one frame.
+    /// The driver supports zero-copy mode only for packets that fit in one frame.
     ZeroCopy,
 }
 
 impl JumboLimit {
-    /// Returns the most severe limit on an interface. A limit that cannot be queried is not reported.
+    /// Returns the most restrictive limitation that applies to an interface. Limitations that cannot be queried are
+    /// ignored.
     pub fn of(interface: &Interface) -> Option<Self> {
         if lacks_multi_buffer_sockets() {
             return Some(Self::Kernel);
@@ -74,10 +75,10 @@ impl fmt::Display for JumboLimit {
 }
 
 impl Interface {
-    /// Returns the size of the largest packet to steer, if the MTU exceeds a UMEM frame of `frame_bytes`.
+    /// Returns the size of the largest packet to steer, if the MTU exceeds the UMEM frame size `frame_bytes`.
     ///
-    /// The size follows the MTU, because generic XDP also sees longer packets that hold several datagrams (GSO). Loopback
-    /// is excluded because its MTU does not rule those out.
+    /// The size is derived from the MTU, because generic XDP also sees longer packets that contain several datagrams
+    /// (GSO). Loopback is excluded because such packets can fit within its MTU.
     pub fn jumbo_packet_bytes(&self, frame_bytes: u32) -> Option<u32> {
         let untagged_bytes = self.mtu.saturating_add(ETHERNET_HEADER_BYTES);
         let is_jumbo = untagged_bytes > frame_bytes.saturating_sub(PACKET_HEADROOM_BYTES) && !self.is_loopback;
@@ -92,7 +93,7 @@ pub(super) fn lacks_multi_buffer_sockets() -> bool {
         .is_ok_and(|socket| rustix::net::bind(&socket, &address) == Err(Errno::INVAL))
 }
 
-/// Returns the driver's XDP features, and its maximum number of frames per packet if it has zero-copy mode.
+/// Returns the driver's XDP features and, if it supports zero-copy mode, its maximum number of frames per packet.
 fn driver_features(interface_index: u32) -> Option<(u64, Option<u32>)> {
     let (mut family, mut features, mut zero_copy_frames) = (None, None, None);
     let request = Request::new(libc::GENL_ID_CTRL as u16, 0).command(libc::CTRL_CMD_GETFAMILY as u8);

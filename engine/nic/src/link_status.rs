@@ -7,7 +7,7 @@ use std::io;
 use super::ethtool::text;
 use super::netlink::{self, Message, Request, attributes, u32_at};
 
-/// Bytes of `struct ifinfomsg` before its attributes.
+/// Size of `struct ifinfomsg`, which precedes the attributes.
 const LINK_HEADER_BYTES: usize = 16;
 /// From linux/if_link.h.
 const IFLA_CARRIER_DOWN_COUNT: u16 = 48;
@@ -20,7 +20,7 @@ pub struct LinkStatus {
     /// Whether the interface is administratively up.
     pub is_up: bool,
     pub has_carrier: bool,
-    /// Number of times the interface has lost its carrier. This reveals a loss between two queries.
+    /// Number of times the interface has lost its carrier. Used to detect a carrier loss between two queries.
     pub carrier_losses: u32,
 }
 

@@ -17,7 +17,7 @@ use eventstream_steer::maps::{self, LinkKey, VlanTags};
 
 use super::netlink::{Message, attributes, u16_at, u32_at};
 
-/// Bytes of `struct ifinfomsg` before its attributes.
+/// Size of `struct ifinfomsg`, which precedes the attributes.
 const LINK_HEADER_BYTES: usize = 16;
 
 // Nested in IFLA_INFO_DATA of a VLAN device (linux/if_link.h).
@@ -71,7 +71,7 @@ impl Links {
         self.0.get(&interface)?.mac
     }
 
-    /// Returns the map keys of all links that receive packets through the interface, and of their VLANs.
+    /// Returns the map keys for all links that receive packets through the interface, and for their VLANs.
     pub fn on(&self, interface: u32) -> BTreeSet<LinkKey> {
         let mut above = BTreeMap::<u32, Vec<u32>>::new();
         for (index, link) in self.0.iter().filter(|(_, link)| link.is_up && link.lower != 0) {
@@ -165,7 +165,7 @@ mod tests {
         attribute(kind, &value.to_ne_bytes())
     }
 
-    /// A link with MAC address 02:00:00:00:00:`last`.
+    /// Builds the message body for a link whose MAC address is 02:00:00:00:00:`last`.
     fn body(index: u32, flags: u32, last: u8, more: &[Vec<u8>]) -> Vec<u8> {
         let header = [&[0; 4][..], &index.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 4]].concat();
         [header, attribute(libc::IFLA_ADDRESS, &[2, 0, 0, 0, 0, last]), more.concat()].concat()

@@ -23,7 +23,7 @@ use super::netlink::{self, Request, attributes, u32_at};
 use super::options::Channel;
 use super::udp_socket::{UdpSocket, UdpSocketOptions, ignore_other_groups, refusal, set_int, set_option};
 
-/// Bytes of `struct rtmsg` before its attributes.
+/// Size of `struct rtmsg`, which precedes the attributes.
 const ROUTE_HEADER_BYTES: usize = 12;
 
 /// Selects the interface on which a group is joined.
@@ -79,7 +79,8 @@ impl SocketHandle {
     }
 }
 
-/// The membership of a channel's socket. Dropping it leaves the group at once; datagrams in the socket's buffer can still be read.
+/// A channel socket's group membership. Dropping it leaves the group immediately, but datagrams that are already
+/// buffered can still be read.
 #[derive(Debug)]
 pub struct Membership {
     socket: SocketHandle,
@@ -113,10 +114,10 @@ impl UdpSocket {
         SocketHandle(Arc::downgrade(&self.fd))
     }
 
-    /// Opens the socket of a channel, and joins its group. The error message is meant for the operator.
+    /// Opens a channel's socket and joins its group. The error message is meant for the operator.
     ///
-    /// `unicast` lists the engine's other sockets on the port. They allow sharing only during this call, so that no
-    /// other process can bind the port.
+    /// `unicast` lists the engine's other sockets on the port. Port sharing is enabled on them only during this call,
+    /// so that no other process can bind the port.
     pub fn join_channel(
         channel: Channel,
         interface_index: u32,
@@ -198,10 +199,10 @@ impl From<IpAddr> for SocketAddress {
     }
 }
 
-/// The groups that the host's interfaces have joined.
+/// The multicast groups that the host's interfaces have joined.
 ///
-/// An interface loses its groups when it is unregistered, for example by a move to another namespace. Sockets are not notified, and the
-/// interface may return with the same index, so these lists are the only sign.
+/// An interface loses its groups when it is unregistered, for example by a move to another namespace. Sockets are not
+/// notified, and the interface may return with the same index, so these lists are the only way to detect the loss.
 pub struct HostGroups {
     v4: Option<BTreeSet<(u32, IpAddr)>>,
     v6: Option<BTreeSet<(u32, IpAddr)>>,

@@ -82,12 +82,12 @@ pub struct PortSenders {
     pub networks: Option<Vec<(IpAddr, u8)>>,
 }
 
-/// The datagrams to one multicast group and port.
+/// A multicast channel, identified by its group and port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Channel {
     pub port: u16,
     pub group: IpAddr,
-    /// The only sender, for source-specific multicast.
+    /// The source address for source-specific multicast.
     pub source: Option<IpAddr>,
 }
 
@@ -102,7 +102,7 @@ impl std::fmt::Display for Channel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SteeredChannel {
     pub channel: Channel,
-    /// Whether the channel is also steered from the host's VLANs on the interface.
+    /// Whether to also steer the channel's packets that arrive on the interface's VLANs.
     pub includes_vlans: bool,
 }
 
@@ -132,7 +132,7 @@ pub struct XdpOptions {
     /// NUMA node for the UMEMs, or `None` for the interface's node.
     pub memory_node: Option<u32>,
     pub verify_udp_checksum: ChecksumPolicy,
-    /// Groups that are steered on every port, from every source.
+    /// Multicast groups that are steered regardless of port and source.
     pub multicast_groups: Vec<IpAddr>,
     /// Groups that are steered on one port each.
     pub channels: Vec<SteeredChannel>,

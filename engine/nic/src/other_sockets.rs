@@ -51,7 +51,7 @@ impl OtherSockets {
         (self.ports, self.next_check) = (ports.to_vec(), None);
     }
 
-    /// Returns the host addresses whose datagrams belong to the engine.
+    /// Returns the host addresses on which the engine may steer datagrams.
     pub fn ours(&mut self, host: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let is_due = self.next_check.is_none_or(|due| due <= Instant::now());
         if is_due && !is_specific(self.listen) {

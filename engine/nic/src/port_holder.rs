@@ -14,7 +14,7 @@ pub enum PortKind {
 const ADDRESS: usize = 1;
 const INODE: usize = 9;
 
-/// Returns text for an error message that names the process using an address, or explains how to find it.
+/// Returns an error message fragment that names the process using an address, or explains how to find that process.
 pub fn port_holder(kind: PortKind, wanted: SocketAddr) -> String {
     holder_of(kind, wanted).unwrap_or_else(|| unnamed(kind, wanted.port()))
 }

@@ -100,7 +100,7 @@ pub struct SteerProgram {
     /// The senders passed to the last `admit`.
     admitted: Vec<PortSenders>,
     others: OtherSockets,
-    /// Number of addresses that did not fit in the last update, so that the warning is not repeated.
+    /// Number of addresses that did not fit in the map at the last update. Used to avoid repeating the warning.
     without_room: usize,
     config: Array<MapData, [u32; 4]>,
     sockets: XskMap<MapData>,
@@ -115,7 +115,7 @@ impl SteerProgram {
         Self::load_variant(options, maps::STEER_PROGRAM, verify_checksum)
     }
 
-    /// Like [`load`](Self::load), for the variant of the program with this name.
+    /// Like [`load`](Self::load), but loads the named variant of the program.
     pub(super) fn load_variant(
         options: &XdpOptions,
         name: &'static str,
@@ -178,7 +178,7 @@ impl SteerProgram {
         Ok(program)
     }
 
-    /// Steers packets of up to `packet_bytes`, for multi-buffer sockets.
+    /// Sets the maximum size of a steered packet to `packet_bytes`. Used with multi-buffer sockets.
     pub(super) fn set_packet_limit(&mut self, packet_bytes: u32) -> Result<(), String> {
         self.settings.frame_room = packet_bytes;
         self.write_settings()
@@ -192,7 +192,7 @@ impl SteerProgram {
         Ok(())
     }
 
-    /// Allows these senders in addition to the previous ones, and returns the previous list.
+    /// Adds the given senders to the allow list, and returns the previous list.
     pub(super) fn admit(&mut self, senders: &[PortSenders]) -> Result<Vec<PortSenders>, String> {
         let has_lists = self.senders.begin(senders)?;
         // Enable the check only after all ports have entries, and disable it before they are removed.
@@ -208,7 +208,7 @@ impl SteerProgram {
         self.refused_sources.take()
     }
 
-    /// Removes the senders that the last [`admit`](Self::admit) did not include.
+    /// Removes all senders that were not included in the last call to [`admit`](Self::admit).
     pub(super) fn refuse_others(&mut self) -> Result<(), String> {
         self.senders.finish()?;
         self.bump_list_version(self.settings.check_networks != 0)
@@ -344,8 +344,8 @@ impl SteerProgram {
         self.host.set_addresses(own)
     }
 
-    /// Returns a queue's cumulative packet counters. Verdicts are read before runs, so under traffic the runs may
-    /// exceed the verdicts, but never the reverse.
+    /// Returns a queue's cumulative packet counters. The verdict counters are read before the run counter, so under
+    /// traffic the run count may exceed the sum of the verdicts, but is never lower.
     pub fn verdicts(&self, queue: u32) -> Result<QueueVerdicts, String> {
         let failed = |error| format!("steering counters: {}", describe(&error));
         let row = maps::row(queue);
@@ -360,7 +360,8 @@ impl SteerProgram {
         Ok(found)
     }
 
-    /// Returns the sum over all queues that have ever received a packet, whether or not the interface has them now.
+    /// Returns the packet counters summed over all queues that have ever received a packet, including queues that no
+    /// longer exist.
     pub fn total_verdicts(&self) -> Result<QueueVerdicts, String> {
         let mut total = QueueVerdicts::default();
         for row in 0..maps::ROW_COUNT as u32 {
@@ -429,7 +430,8 @@ pub(super) fn detach_stale_programs(interface: &Interface) -> Result<Vec<u32>, S
     Ok(removed)
 }
 
-/// Returns whether a program has the steering program's maps. Its name, `steer`, is not enough to identify it.
+/// Returns whether a program has the same maps as the steering program. The name `steer` alone is not enough to
+/// identify it.
 fn has_our_maps(info: &ProgramInfo) -> bool {
     let ids = info.map_ids().ok().flatten().unwrap_or_default();
     let names: BTreeSet<String> =

@@ -146,7 +146,7 @@ impl<R: Rings> XskQueue<R> {
         VecDeque::with_capacity(BURST)
     }
 
-    /// Refills the fill ring with free slots, and returns their number.
+    /// Refills the fill ring with free slots. Returns the number of slots added.
     ///
     /// # Panics
     ///
@@ -236,7 +236,8 @@ impl<R: Rings> XskQueue<R> {
         Some(Received { slot, offset: offset as usize, length: descriptor.length as usize })
     }
 
-    /// Wakes the kernel if it requested a wakeup, and returns whether it did. Otherwise this costs a single load.
+    /// Wakes the kernel if it requested a wakeup, and returns whether a wakeup was sent. If none was requested, this
+    /// costs a single load.
     #[inline]
     pub fn wake_if_asked(&mut self) -> bool {
         let asked = self.rings.needs_wakeup();
@@ -247,8 +248,8 @@ impl<R: Rings> XskQueue<R> {
         asked
     }
 
-    /// Returns whether the fill ring is short of frames that other threads must release. If so, poll again without
-    /// waiting for packets.
+    /// Returns whether the fill ring is waiting for other threads to release frames. If so, the caller should poll
+    /// again without waiting for packets.
     #[inline]
     pub fn lacks_frames(&self) -> bool {
         self.lacks_frames

@@ -57,7 +57,7 @@ pub trait Rings: Send {
     /// Wakes up the kernel. This makes a system call.
     fn wake(&mut self) -> io::Result<()>;
 
-    /// Takes up to `limit` descriptors from the rx ring and returns their number. They can be read with
+    /// Takes up to `limit` descriptors from the rx ring, and returns the number taken. They can be read with
     /// [`descriptor`](Self::descriptor) until the next call.
     fn receive(&mut self, limit: usize) -> usize;
 
@@ -74,12 +74,12 @@ pub trait Rings: Send {
         None
     }
 
-    /// Whether [`receive`](Self::receive) may find a descriptor.
+    /// Returns whether [`receive`](Self::receive) may find a descriptor.
     fn has_packets(&self) -> bool {
         true
     }
 
-    /// Returns two guesses at the address of the next packet, for prefetching while the rx ring is empty.
+    /// Returns two likely addresses for the next packet. They are used for prefetching while the rx ring is empty.
     fn likely_next(&self) -> Option<[u64; 2]> {
         None
     }

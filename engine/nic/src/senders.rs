@@ -36,7 +36,7 @@ pub enum SourceRefusal {
 type Entries = BTreeMap<(u32, NetworkKey), u32>;
 
 pub(super) struct SenderMap {
-    /// `None` for object files from earlier versions, which allow all senders.
+    /// The allowed networks map. `None` for older object files, which allow all senders.
     map: Option<LpmTrie<MapData, NetworkKey, u32>>,
     installed: Entries,
     wanted: Entries,
@@ -48,8 +48,8 @@ impl SenderMap {
         Ok(Self { map, installed: Entries::new(), wanted: Entries::new() })
     }
 
-    /// Allows these senders in addition to the previous ones, until [`finish`](Self::finish) is called. Returns whether
-    /// the program must check senders.
+    /// Starts an update by adding the given senders. The previous senders remain allowed until [`finish`](Self::finish)
+    /// is called. Returns whether the program must check senders.
     pub fn begin(&mut self, senders: &[PortSenders]) -> Result<bool, String> {
         // If every port is open to all senders, the program skips the lookup.
         let has_lists = senders.iter().any(|port| port.networks.is_some());
@@ -73,7 +73,7 @@ impl SenderMap {
         Ok(has_lists)
     }
 
-    /// Removes the entries that the last call to `begin` did not include.
+    /// Removes all entries that were not included in the last call to `begin`.
     pub fn finish(&mut self) -> Result<(), String> {
         let Some(map) = &mut self.map else { return Ok(()) };
         let gone: Vec<_> = self.installed.keys().filter(|entry| !self.wanted.contains_key(entry)).copied().collect();
@@ -87,7 +87,7 @@ impl SenderMap {
 
 /// The source addresses that the program rejected most recently.
 pub(super) struct RefusedSources {
-    /// `None` for object files from earlier versions.
+    /// The map of rejected sources. `None` for older object files.
     map: Option<PerCpuArray<MapData, AddressKey>>,
 }
 

@@ -87,8 +87,8 @@ impl StampReader {
         self.skip_count as usize <= packets
     }
 
-    /// Returns how long a packet had waited at `now`, if the bytes `before` it hold a valid timestamp. `former` is the
-    /// arrival time of the previous packet in the same frame.
+    /// Returns how long a packet had waited as of `now`, or `None` if there is no valid timestamp in `before`, the
+    /// bytes that precede the packet. `former` is the arrival time of the previous packet in the same frame.
     #[inline]
     pub fn waited(&mut self, before: &[u8; STAMP_BYTES], former: Nanos, now: Nanos) -> Option<Nanos> {
         let waited = stamped_time(before).and_then(|stamped| self.validate(stamped, former, now));

@@ -55,7 +55,7 @@ pub struct UdpSocketOptions {
 /// A bound, non-blocking UDP socket.
 #[derive(Debug)]
 pub struct UdpSocket {
-    /// The only strong reference; see [`UdpSocket::handle`].
+    /// The socket's file descriptor. This is the only strong reference to it; see [`UdpSocket::handle`].
     pub(super) fd: Arc<OwnedFd>,
     local: SocketAddr,
     gro: bool,
@@ -196,7 +196,8 @@ fn lacks_ipv6(error: &io::Error) -> bool {
     [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(Errno::raw_os_error).map(Some).contains(&error.raw_os_error())
 }
 
-/// Makes a socket receive only the multicast groups that it has joined itself. By default it gets all that the host has joined.
+/// Makes a socket receive only the multicast groups that it has joined itself. By default, it receives every group that
+/// the host has joined.
 pub(super) fn ignore_other_groups(fd: BorrowedFd<'_>, is_ipv6: bool) -> io::Result<()> {
     let v4 = set_int(fd, libc::SOL_IP, libc::IP_MULTICAST_ALL, 0);
     let v6 = if is_ipv6 { set_int(fd, libc::SOL_IPV6, libc::IPV6_MULTICAST_ALL, 0) } else { Ok(()) };
@@ -255,7 +256,7 @@ struct Control([u8; CONTROL_BYTES]);
 pub struct Message {
     /// Length of the message as sent. It exceeds the slot size if the message was truncated.
     pub bytes: usize,
-    /// Size of each coalesced datagram, of which the last may be shorter. Zero if the message is a single datagram.
+    /// Size of each coalesced datagram. The last one may be shorter. Zero if the message is a single datagram.
     pub segment_bytes: usize,
     pub truncated: bool,
     pub peer: Peer,
@@ -309,7 +310,7 @@ impl Messages {
         self.headers.len()
     }
 
-    /// Receives messages into `slots`, in order, and returns their number. Never blocks, and returns
+    /// Receives messages into `slots`, in order, and returns the number received. Never blocks, and returns
     /// [`io::ErrorKind::WouldBlock`] if no message is available.
     #[inline]
     pub fn receive(&mut self, socket: &UdpSocket, pool: &FramePool, slots: &mut [Slot]) -> io::Result<usize> {

@@ -77,7 +77,7 @@ struct Socket {
     mappings: [Arc<Mapping>; 2],
     /// The socket's final statistics, saved when the control thread closed it.
     last: OnceLock<XskStatistics>,
-    /// Whether the agent runs the driver itself. The control thread sets this, and it synchronizes nothing.
+    /// Whether the agent busy-polls the driver. Set by the control thread, and not used to synchronize other data.
     is_busy_polling: AtomicBool,
 }
 
@@ -166,7 +166,7 @@ pub struct XskRings {
     filled: u32,
     /// Cached consumer index of the fill ring.
     fill_consumed: u32,
-    /// Index of the first descriptor of the last `receive`. The batch ends at `received`.
+    /// Index of the first descriptor in the last `receive` batch. The batch ends at `received`.
     first: u32,
     received: u32,
     /// Cached producer index of the rx ring.
@@ -201,7 +201,7 @@ impl XskRings {
         Ok((Self { socket, fill, rx, filled, fill_consumed, first, received, rx_produced, slot_shift }, hold))
     }
 
-    /// Runs the driver once, and returns the number of descriptors in the rx ring afterwards.
+    /// Polls the driver once, then returns the number of descriptors in the rx ring.
     #[cold]
     fn busy_poll(&mut self) -> u32 {
         // This fails only if the device is down or gone, which the control thread detects separately.
@@ -331,8 +331,8 @@ impl Rings for XskRings {
         self.rx.producer().load(Ordering::Relaxed) != self.received || self.socket.is_busy_polling()
     }
 
-    /// Guesses the next frame in the fill ring, which a driver may skip, and the current address in the next
-    /// descriptor.
+    /// Returns two guesses: the next frame in the fill ring, which a driver may skip, and the address currently stored
+    /// in the next descriptor.
     #[inline]
     fn likely_next(&self) -> Option<[u64; 2]> {
         Some([

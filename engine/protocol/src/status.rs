@@ -22,7 +22,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// All statuses, in the order of their codes.
+    /// All statuses, ordered by code.
     pub const ALL: [Self; 5] = [Self::Durable, Self::Written, Self::Processed, Self::DeadLettered, Self::Lost];
 
     /// Returns the status with this code, or `None` if the code is unknown.

@@ -51,7 +51,7 @@ pub struct ReturnedLetter {
 /// The outcome of replaying a dead letter to its consumer group.
 #[derive(Debug)]
 pub enum Returned {
-    /// The group has durably added the record to its unacknowledged records.
+    /// The group has durably stored the record as unacknowledged.
     Taken(u32),
     /// The group does not exist, or the record is no longer in the event log.
     Refused(ReturnedLetter),
@@ -83,7 +83,7 @@ pub struct ConsumerLetterReceiver {
     returned: Sender<ReturnedLetter>,
     answers: Receiver<Answer>,
     waker: Waker,
-    /// A dead letter to retry, because the queue was full.
+    /// A dead letter that did not fit in the queue and must be retried.
     next: Option<ConsumerLetter>,
     /// Queue offsets and tickets of the dead letters that are not yet durable.
     unsynced: VecDeque<(u64, Ticket)>,

@@ -32,11 +32,11 @@ pub struct DeadLetter {
     pub(super) reason: DeadLetterReason,
     /// The handler's rejection message, or a detail that qualifies `reason`.
     pub(super) rejection: Option<&'static str>,
-    /// The token of the event's claim, if the claim is to be settled once the dead letter is on disk.
+    /// The event's claim token. Set if the claim must be settled once the dead letter is on disk.
     pub(super) token: Option<ClaimToken>,
 }
 
-/// The result of sending an event to the dead letter queue, including who must settle its claim.
+/// The result of sending an event to the dead letter queue. It determines who must settle the event's claim.
 #[must_use = "the event must be acknowledged and its claim settled"]
 #[derive(Debug)]
 pub enum Sent {
@@ -124,8 +124,8 @@ impl DeadLetterSender {
         self.disk.as_ref().is_some_and(Refusing::get)
     }
 
-    /// Returns how many of `count` events can be started such that the link could take all of them if they failed. An
-    /// in-memory queue drains immediately, so it imposes no limit.
+    /// Returns how many of `count` events can be started without overflowing the link if they all fail. An in-memory
+    /// queue drains immediately, so it imposes no limit.
     #[inline]
     pub fn fits(&mut self, count: usize, now: Nanos) -> usize {
         if self.disk.is_none() || count == 0 { count } else { self.fits_link(count, now) }
@@ -148,8 +148,8 @@ impl DeadLetterSender {
         self.rejection = Some(text);
     }
 
-    /// Marks the next event passed to [`send`](Self::send) as having found the cluster's link full because there is no
-    /// leader.
+    /// Records that the next event passed to [`send`](Self::send) is being dead-lettered because the cluster has no
+    /// leader and its link is full.
     pub fn explain_no_quorum(&mut self) {
         self.rejection = Some(NO_QUORUM);
     }
@@ -190,8 +190,7 @@ impl DeadLetterSender {
         }
     }
 
-    /// Returns whether the next event that is not [shed](DeadLetterReason::is_shed) can be sent without finding the
-    /// link full.
+    /// Returns whether the link has capacity for another event that is not [shed](DeadLetterReason::is_shed).
     pub fn has_room(&mut self) -> bool {
         self.link.room(1) > 0 || self.is_refused()
     }

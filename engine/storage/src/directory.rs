@@ -27,7 +27,7 @@ use super::format::LetterQueue;
 /// The process that holds the lock on a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// A human-readable name: the engine or a command.
+    /// A human-readable name for the process, which is either the engine or a CLI command.
     pub program: String,
     pub pid: u32,
     /// Start time, in nanoseconds since the UNIX epoch.

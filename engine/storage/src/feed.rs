@@ -31,9 +31,10 @@ const FRAMES_PER_BATCH_MIN: usize = 2;
 /// Maximum number of frames per worker that may await an outcome. This is more than a second of events at disk speed,
 /// so a larger limit would only delay acknowledgements.
 pub const OUTSTANDING_MAX: usize = 1 << 18;
-/// Size at which a batch stops lingering, because a wakeup of the writer is cheap compared with writing it.
+/// Batch size above which a batch is handed over without delay, because waking the writer is cheap compared with
+/// writing that much data.
 const LINGER_BYTES: usize = 128 << 10;
-/// Interval at which a worker polls for the outcomes of a batch that lingered.
+/// Interval at which a worker polls for the outcomes of a delayed batch.
 const OUTCOME_POLL_NS: Nanos = 20_000_000;
 
 /// A buffer of consecutive records that have not been assigned offsets yet.
@@ -44,7 +45,7 @@ pub struct Batch {
     replayed: Vec<(usize, u32)>,
     /// Byte position of the first record whose body has not been checksummed.
     checksummed: usize,
-    /// Time for which the worker held the batch back.
+    /// How long the worker delayed the batch, in nanoseconds.
     pub(crate) lingered_ns: Nanos,
 }
 
@@ -139,7 +140,7 @@ pub struct LogProducer {
     polls: Arc<AtomicBool>,
 }
 
-/// The progress of the current batch towards its handover.
+/// The handover state of the current batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Linger {
     NotStarted,
@@ -306,7 +307,7 @@ impl LogProducer {
         }
     }
 
-    /// Like [`publish`](Self::publish), but lets a small batch linger unless a client waits for an outcome.
+    /// Like [`publish`](Self::publish), but delays a small batch unless a client is waiting for an outcome.
     #[inline]
     pub fn publish_when_due(&mut self, now: Nanos, is_awaited: bool) {
         if self.linger_ns == 0 || self.current.bytes.is_empty() {
@@ -352,7 +353,7 @@ impl LogProducer {
 }
 
 impl LogConsumer {
-    /// Wakes the worker after outcomes have been published, unless it polls for them.
+    /// Wakes the worker after outcomes have been published, unless the worker is polling for them.
     pub(crate) fn wake_worker(&self) {
         if let Some(waker) = self.waker.as_ref().filter(|_| !self.polls.load(Ordering::Relaxed)) {
             waker.wake();

@@ -96,7 +96,7 @@ pub struct LetterAgent {
     retained_at: Nanos,
     now: Nanos,
     writable: bool,
-    /// Whether the missing reserve segment has been logged.
+    /// Whether a warning about the missing reserve segment has been logged.
     lacks_reserve: bool,
     disk_errors: DiskTroubles,
 }

@@ -41,7 +41,7 @@ pub struct LetterControl {
 /// The dead letter agent's receiver for commands.
 pub struct LetterCommands(pub(super) Receiver<LetterCommand>);
 
-/// Statistics for the dead letters held in one queue for one reason.
+/// Statistics for the dead letters in one queue that share a reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct HeldFor {
     pub queue: &'static str,

@@ -34,8 +34,8 @@ use super::streams::Streams;
 
 const LOG_TARGET: &str = "eventstream::storage::log_writer";
 
-/// Maximum number of records per sync for which the writer syncs on its own thread. Using the sync thread costs two more
-/// wakeups, and at this rate the workers' batches absorb a slow sync.
+/// Maximum number of records per sync up to which the writer syncs inline. Using the sync thread costs two more
+/// wakeups, and at this rate the workers' batches can absorb a slow sync.
 const LIGHT_RECORDS: usize = 64;
 
 /// The result of appending a worker's frames.
@@ -140,7 +140,7 @@ pub struct LogWriter {
     /// The deadline at which a drain abandons streams that cannot be written.
     give_up_at: Option<Nanos>,
     readers: Option<LogReaders>,
-    /// The longest time that a worker held back any of the records received in this duty cycle.
+    /// The longest time for which a worker delayed any record received in this duty cycle.
     lingered_ns: Nanos,
 }
 

@@ -98,8 +98,8 @@ pub struct ReplayStatus {
     pub duplicate: u64,
     /// Number of replayed events that were dead-lettered again.
     pub dead_lettered: u64,
-    /// Number of dead letters left in the queue, because they could not be delivered or another copy of the event
-    /// exists.
+    /// Number of dead letters left in the queue because they could not be delivered, or because another copy of the
+    /// event exists.
     pub kept: u64,
     /// Number of dead letters returned to their consumer groups.
     #[serde(default)]
@@ -310,7 +310,7 @@ impl Replayer {
         work
     }
 
-    /// Processes the acks of completed events, and returns their number.
+    /// Processes the acks of completed events. Returns the number of acks processed.
     fn process_acks(&mut self) -> usize {
         let mut count = 0;
         for link in 0..self.source.acks.len() {
@@ -499,7 +499,7 @@ fn log_failure(queue: LetterQueue, error: Option<StorageError>) {
     }
 }
 
-/// Returns the dead letter that `letter` replaces, if that is in the other queue.
+/// Returns the dead letter that `letter` replaces, if the replaced one is in the other queue.
 pub fn of_other_queue(letter: &RecordView<'_>, queue: LetterQueue) -> Option<Reference> {
     letter.reference.filter(|was| was.queue != queue)
 }

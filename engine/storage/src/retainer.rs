@@ -89,7 +89,7 @@ pub(crate) struct Retainer {
     deleted: Vec<Deleted>,
     /// Rate limiters for the size limit warning, indexed by stream.
     size_warnings: Vec<Throttle>,
-    /// How far free space was still below `min_free_bytes` when nothing was left to delete.
+    /// The amount by which free space remained below `min_free_bytes` after all eligible segments were deleted.
     shortfall_bytes: u64,
     free_space_warning: Throttle,
     shortfall_warning: Throttle,
@@ -248,14 +248,14 @@ impl Throttle {
     }
 }
 
-/// The deleted segments of one stream, which held the offsets `from..until`.
+/// The segments deleted from one stream. They contained the offsets `from..until`.
 #[derive(Clone, Copy, Default)]
 struct Deleted {
     segments: usize,
     bytes: u64,
     from: u64,
     until: u64,
-    /// Time of the newest record that the size limit deleted.
+    /// Timestamp of the newest record that was deleted because of the size limit.
     by_size_ns: Option<u64>,
     is_for_free_space: bool,
 }

@@ -19,12 +19,12 @@ pub struct StreamSpec {
     pub options: LogOptions,
 }
 
-/// The streams to open. The engine converts its `storage` section into this.
+/// The streams to open. The engine builds this from the `storage` section of its configuration.
 #[derive(Clone, Debug)]
 pub struct StreamSpecs {
     /// The named streams, in the order in which their filters are tried.
     pub named: Vec<StreamSpec>,
-    /// Options of the stream for all other topics.
+    /// Options for the default stream, which stores all other topics.
     pub default: LogOptions,
 }
 

@@ -1,11 +1,11 @@
-//! HTTP header values and URLs, for the engine's trace exporter and the gateway's bridges.
+//! Helpers for HTTP header values and URLs, used by the engine's trace exporter and the gateway's bridges.
 
 use std::time::{Duration, SystemTime};
 
 /// Maximum delay that a server can request, so that one bad header cannot stall a client for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// Parses a `Retry-After` header, which holds seconds or a date (RFC 9110, section 10.2.3).
+/// Parses a `Retry-After` header, which contains either a number of seconds or a date (RFC 9110, section 10.2.3).
 pub fn retry_after(value: &str) -> Option<Duration> {
     let value = value.trim();
     let until_date =

@@ -120,7 +120,7 @@ pub struct Line<'l> {
     pub bytes: &'l [u8],
     /// Whether the line exceeded the maximum length and was truncated.
     pub is_cut: bool,
-    /// Whether the line ends with a line feed. Only the last line or a truncated line does not.
+    /// Whether the line ends with a line feed. This is `false` only for the last line or a truncated line.
     pub has_end: bool,
 }
 
@@ -156,8 +156,8 @@ impl Line<'_> {
 }
 
 impl<'r> Lines<'r> {
-    /// Creates a line reader. `encoding` applies if the input has no byte-order mark. With neither, the bytes are
-    /// passed through unchanged.
+    /// Creates a line reader. `encoding` is used if the input has no byte-order mark. If there is neither a mark nor an
+    /// encoding, the bytes are passed through unchanged.
     pub fn new(mut input: impl BufRead + 'r, encoding: Option<Encoding>) -> io::Result<Self> {
         let mut head = Vec::new();
         let mut start = start_of(&head);

@@ -1,4 +1,4 @@
-//! Detects the `*` wildcard of other messaging systems in topics and topic filters.
+//! Detects attempts to use `*`, the wildcard in other messaging systems, in topics and topic filters.
 
 use crate::yaml::shown;
 

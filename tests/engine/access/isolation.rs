@@ -1,4 +1,4 @@
-//! Users cannot suppress each other's events, or take each other's durable names.
+//! Tests that users cannot suppress each other's events or take over each other's durable subscriptions.
 
 use std::io::{Read as _, Write as _};
 use std::net::UdpSocket;

@@ -1,4 +1,4 @@
-//! `eventstream user`, and the file that it edits.
+//! Tests for `eventstream user` and the users file that it edits.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};

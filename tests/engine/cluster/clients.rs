@@ -1,4 +1,4 @@
-//! The Rust client with the addresses of all nodes, while nodes freeze, lag or lose their leader.
+//! Tests the Rust client's failover between nodes that freeze, lag or lose their leader.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::nodes::Cluster;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the addresses of all three nodes, starting with this one.
+/// Returns the addresses of all three nodes, starting with the given node.
 fn addresses(cluster: &Cluster, first: usize) -> String {
     let address = |node: usize| format!("127.0.0.1:{}", cluster.engine(node % 3).tcp_port());
     (first..first + 3).map(address).collect::<Vec<_>>().join(",")

@@ -1,4 +1,4 @@
-//! A node's disk flips bits, loses the end of the log, or fills up.
+//! Tests disk faults on a node: bit flips, a truncated log, and a full disk.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -21,7 +21,7 @@ use super::recovery::publish;
 /// Ids that occur nowhere else in a segment.
 const FIRST: u64 = 0x1234_5678_0000;
 
-/// Opens the segment with an event's id, and returns the id's position.
+/// Opens the segment that contains an event's id, and returns the id's position in the file.
 fn find(cluster: &Cluster, node: usize, id: u64) -> (File, u64) {
     let mut paths: Vec<_> =
         fs::read_dir(cluster.directory(node).join("cluster")).unwrap().flatten().map(|file| file.path()).collect();
@@ -213,7 +213,7 @@ fn a_node_with_a_truncated_log_does_not_vote_until_repaired() {
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }
 
-/// Moves a directory's files to a small disk that is mounted over it.
+/// Mounts a small file system over a directory, and moves the directory's files onto it.
 fn small_disk_over(path: PathBuf) -> Result<Mounted, String> {
     let read = |file: fs::DirEntry| (file.path(), fs::read(file.path()).unwrap());
     let files: Vec<_> = fs::read_dir(&path).unwrap().flatten().map(read).collect();

@@ -71,7 +71,7 @@ fn listed(cluster: &Cluster) -> Vec<Value> {
     serde_json::from_str(&text).expect("a list")
 }
 
-/// Waits until the leader lists the group with zero in this field.
+/// Waits until the leader reports zero for the given field of the group.
 fn wait_for_zero(cluster: &Cluster, field: &str) {
     let until = Instant::now() + WAIT_TIMEOUT;
     while listed(cluster)[0][field] != 0 {

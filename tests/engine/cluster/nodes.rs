@@ -1,4 +1,4 @@
-//! Engines on loopback that replicate the topics below `orders`.
+//! A cluster of engines on loopback that replicates the topics under `orders`.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -29,7 +29,7 @@ pub struct Cluster {
     more: &'static str,
 }
 
-/// All events of the replicated stream, as a subscriber gets them.
+/// All events in the replicated stream, as received by a subscriber.
 #[derive(PartialEq, Eq)]
 pub struct Stream {
     /// Event IDs in offset order. The offsets are contiguous.
@@ -161,7 +161,7 @@ impl Cluster {
         command
     }
 
-    /// The data directory of a node. Its configuration has the same path, with the extension `yaml`.
+    /// Returns a node's data directory. The node's configuration file has the same path, with a `yaml` extension.
     pub fn directory(&self, node: usize) -> std::path::PathBuf {
         self.dirs[node].path()
     }
@@ -233,7 +233,7 @@ impl Cluster {
         }
     }
 
-    /// Transfers the leadership to `node`, through the first node.
+    /// Transfers leadership to `node` by sending the request to the first node.
     pub fn transfer_leadership_to(&self, node: usize) {
         let id = (node + 1).to_string();
         let (_, text) = outcome(self.engine(0).command(&["cluster", "transfer-leader", &id]));

@@ -28,7 +28,7 @@ use super::nodes::{Cluster, MANY_IDS};
 use super::recovery::publish;
 use super::senders::Senders;
 
-/// Events that a local publisher sends before it waits for their acks.
+/// Number of events that a local publisher sends before waiting for their acks.
 const BURST: usize = 64;
 /// Replicated datagrams per second. They are sent in bursts, `DATAGRAM_PAUSE` apart.
 const DATAGRAMS: u64 = 4000;

@@ -11,7 +11,7 @@ use eventstream_tests::publisher::{Acknowledged, Publisher};
 /// Maximum time to wait for the next ack.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One publisher per port, each starting at its own port. All send the same events.
+/// A group of publishers that all send the same events. There is one per port, and each connects to its own port first.
 pub struct Senders {
     stop: Arc<AtomicBool>,
     running: Vec<(Acknowledged, JoinHandle<Publisher>)>,
@@ -61,7 +61,7 @@ impl Senders {
         }
     }
 
-    /// Stops the publishers and returns the IDs of all events, which have all been acknowledged.
+    /// Stops the publishers and returns the IDs of all events sent. Every one of these events has been acknowledged.
     pub fn finish(self) -> Vec<u64> {
         self.stop.store(true, Ordering::Relaxed);
         self.wait()

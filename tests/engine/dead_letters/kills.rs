@@ -24,17 +24,17 @@ pub(super) const fn is_shed(number: u64) -> bool {
     number % 7 == 2 && number % 200 != 13
 }
 
-/// Returns whether the event fails again on replay. One in a hundred does, and half of those are also resent.
+/// Returns whether the event fails again on replay. This applies to 1% of the events, half of which are also resent.
 const fn fails_again(number: u64) -> bool {
     matches!(number % 200, 13 | 107)
 }
 
-/// Returns whether the event is resent before the first replay. One in twenty is.
+/// Returns whether the event is resent before the first replay. This applies to 5% of the events.
 const fn is_resent_before(number: u64) -> bool {
     number % 20 == 3
 }
 
-/// Returns whether the event is resent during replay number `run`. One in twenty is, spread over all runs.
+/// Returns whether the event is resent during replay number `run`. Across all runs, this applies to 5% of the events.
 const fn is_resent_during(number: u64, run: u64) -> bool {
     number % 20 == 13 && number / 20 % (KILLS + 1) == run
 }
@@ -115,7 +115,7 @@ pub(super) fn shed(engine: &Engine, numbers: &[u64]) {
     control.set_state(State::Running).unwrap();
 }
 
-/// Dead-letters `count` events, some as shed and the rest as rejected, and checks the acks.
+/// Dead-letters `count` events by shedding some and rejecting the rest, then checks the acks.
 pub(super) fn fill_both(dir: &Path, count: u64) {
     let engine = start(dir, all);
     let (to_shed, to_fail): (Vec<u64>, Vec<u64>) = (0..count).partition(|number| is_shed(*number));
@@ -150,8 +150,8 @@ fn resend_before(dir: &Path, count: u64) {
     assert_eq!((report.ledger.dlq.received, report.ledger.dlq.held), (0, count));
 }
 
-/// Checks the acks of events that were resent during a replay. Each either reports the outcome of its ID or is the copy
-/// that gets processed.
+/// Checks the acks of events that were resent during a replay. Each resent event is either processed or acked with the
+/// original event's outcome.
 fn check_during(acks: &[Ack], before: &OnDisk, after: &OnDisk) {
     for ack in acks {
         let (number, acked) = (number_of(ack), (ack.status, ack.reason));
@@ -209,7 +209,7 @@ pub(super) struct ChildEngine {
 }
 
 impl ChildEngine {
-    /// Runs the calling test again in a child. `disk` configures its fault injection.
+    /// Reruns the calling test in a child process. `disk` configures the child's disk fault injection.
     pub(super) fn start(dir: &Path, disk: Option<&str>) -> Self {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(child::this_test())

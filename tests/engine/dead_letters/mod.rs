@@ -1,5 +1,5 @@
-//! Dead letters on disk: restarts, filters, purging, and replays with repeated failures and crashes. `DEAD_LETTERS`
-//! sets their number.
+//! Tests for on-disk dead letters: restarts, filters, purging, and replays with repeated failures and crashes.
+//! `DEAD_LETTERS` sets the number of dead letters.
 
 mod commands;
 mod cuts;

@@ -22,7 +22,7 @@ fn group(more: &Value) -> Value {
     asked
 }
 
-/// Each hung member costs only the one event that it was working on, because this test allows a single delivery.
+/// This test allows only one delivery attempt, so each hung member loses just the event that it was processing.
 #[test]
 fn events_that_wait_behind_a_hung_member_reach_the_others_uncounted() {
     const EVENTS: u32 = 200;

@@ -120,7 +120,7 @@ struct Kills {
     memory: Memory,
     /// The position on disk after the last kill.
     kept: (u64, HashSet<u64>),
-    /// Offsets delivered before the last kill. `seen_last` counts the deliveries in the final [`POSITIONS_AGE`].
+    /// Offsets delivered before the last kill. `seen_last` counts the deliveries within [`POSITIONS_AGE`] of the kill.
     seen: HashSet<u64>,
     seen_last: usize,
     again_after_kills: usize,

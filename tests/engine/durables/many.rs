@@ -1,4 +1,4 @@
-//! Many durable subscriptions on one stream, and many requests for them.
+//! Tests with many durable subscriptions on one stream, and with many subscription requests.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;

@@ -16,7 +16,8 @@ use eventstream_tests::veth::Veth;
 
 const LINE: &[u8] = b"web.requests.count:1|c\n";
 
-/// Uses short rings, which overflow before any socket buffer does, and thresholds that any backlog exceeds.
+/// A configuration with short rings that overflow before any socket buffer does, and with thresholds low enough for any
+/// backlog to exceed.
 const CONFIG: &str = "
 listen: {udp_port: 0, tcp_port: 0}
 admin: {enabled: false}
@@ -29,7 +30,8 @@ control:
   emergency: {worker_latency_ms: {enter: 4, leave: 3}}
 ";
 
-/// Starts an engine whose handlers, except the realtime one, take 50 ms per event while the returned flag is set.
+/// Starts an engine in which all handlers except the realtime handler take 50 ms per event while the returned flag is
+/// set.
 fn start(more: &str) -> (Engine, Arc<AtomicBool>) {
     let is_slow = Arc::new(AtomicBool::new(true));
     let flag = is_slow.clone();

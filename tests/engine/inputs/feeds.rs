@@ -1,4 +1,5 @@
-//! Inputs with ids: A/B feeds deliver every message once, senders can have their own ids, and gaps and resets are reported.
+//! Tests for inputs with event ids. A/B feeds deliver every message once, ids can be scoped per sender, and gaps and
+//! resets are reported.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;

@@ -77,7 +77,7 @@ fn each_format_gives_its_events_their_topic() {
     assert_eq!((ended.count("/events/accepted"), ended.processed()), (count, count));
 }
 
-/// Memory stays bounded and every datagram is counted, for all lengths up to the maximum and very many senders.
+/// Memory use stays bounded and every datagram is counted, for any datagram length and a very large number of senders.
 #[test]
 fn any_length_and_a_hundred_thousand_senders() {
     const SENDERS: u32 = 100_000;

@@ -16,7 +16,7 @@ use super::{TOPICS, config, times_logged};
 const LOST: u8 = 5;
 /// Ack reason code for an event that was lost because the log could not store it.
 const LOG_DISK: u8 = 6;
-/// Few enough events that the engine can accept them without writing, and ack them all at once.
+/// An event count small enough that the engine can accept all events without writing, and ack them all at once.
 const EVENTS: u64 = 600;
 
 fn frames(ids: std::ops::Range<u64>) -> Vec<u8> {

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 const DISK_MIB: u64 = 16;
 const EVENTS_PER_MIB: u64 = 32;
 
-/// A data directory that is a small file system of its own.
+/// A data directory on its own small file system.
 struct SmallDisk {
     _mounted: Mounted,
     dir: DataDir,
@@ -39,7 +39,7 @@ impl SmallDisk {
         Setup::default().config(&self.yaml()).start()
     }
 
-    /// Lets the engine fill the disk, kills it, and takes the last free blocks.
+    /// Lets the engine fill the disk, kills the engine, and then uses up the remaining free blocks.
     fn fill(&self, engine: Engine) {
         send(&engine, DISK_MIB);
         engine.wait_until("a full disk", is_full);
@@ -67,7 +67,7 @@ impl SmallDisk {
         findings["checks"].as_array().unwrap().iter().find(|found| found["check"] == check).expect(check).clone()
     }
 
-    /// Sets the keys that `doctor` suggests for a check, which must then be satisfied.
+    /// Applies the settings that `doctor` suggests for a check, and asserts that the check then passes.
     fn follow_doctor(&mut self, check: &str) {
         let finding = self.doctor(check);
         let fix = finding["fix"].as_str().unwrap_or_else(|| panic!("{finding}"));

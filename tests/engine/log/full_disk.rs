@@ -14,7 +14,7 @@ use eventstream_tests::skipped;
 use super::{Realtime, TOPICS, assert_each_once, config, times_logged};
 
 const DISK_BYTES: usize = 48 << 20;
-/// Initial free space, in bytes. It is less than the test publishes.
+/// Initial free space, in bytes. The test publishes more data than this.
 const FREE_BYTES: u64 = 6 << 20;
 const EVENTS_EACH: u64 = 15_000;
 

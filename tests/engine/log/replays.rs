@@ -39,7 +39,7 @@ fn fill(engine: &Engine) {
     engine.set_state("running");
 }
 
-/// Injects faults that the replay survives, then a final one that stalls it.
+/// Injects several faults that the replay survives, followed by one that stalls the replay.
 fn fail(engine: &Engine, dir: &mut DataDir) {
     let processed = |status: &Value| count(status, "/events/processed/transactional");
     let wait_for_progress = || {

@@ -1,4 +1,4 @@
-//! Operations for which the control thread keeps capabilities after startup.
+//! Tests the operations that require the control thread to keep its capabilities after startup.
 
 use std::fs;
 use std::process::Command;

@@ -14,7 +14,7 @@ use eventstream_tests::veth::Veth;
 const NOBODY: u32 = 65534;
 
 /// Returns a wrapper that starts the engine through the shell prefix `words`, in which `$dir` is the configuration
-/// directory. Reports a skip and returns `None` without root.
+/// directory. If not running as root, reports the test as skipped and returns `None`.
 fn as_root(test: &str, words: &str) -> Option<[String; 4]> {
     if !rustix::process::geteuid().is_root() || eventstream_support::process::find_program("setpriv").is_none() {
         skipped(test, "it takes root and setpriv");
@@ -25,7 +25,7 @@ fn as_root(test: &str, words: &str) -> Option<[String; 4]> {
     Some(["sh".to_owned(), "-c".to_owned(), script, "start".to_owned()])
 }
 
-/// Publishes `events` events of `bytes` bytes each, and waits until the engine has them.
+/// Publishes `events` events of `bytes` bytes each, and waits until the engine has received them.
 fn publish(engine: &Engine, events: usize, bytes: usize) {
     let publisher = Publisher::new(&format!("127.0.0.1:{}", engine.tcp_port())).unwrap();
     let payload = vec![7; bytes];

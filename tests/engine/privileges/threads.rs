@@ -1,4 +1,4 @@
-//! The capabilities of every thread, as the kernel shows them.
+//! Tests each thread's capabilities, as reported by the kernel.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! `process.user`: root starts the engine, which then switches to another user.
+//! Tests for `process.user`, which makes an engine started as root switch to another user.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -11,7 +11,8 @@ use super::{NOBODY, as_root, publish};
 
 const RUN_AS_NOBODY: &str = "process: {user: nobody}\n";
 
-/// Gives `nobody` the directory that holds the configuration, the control socket and the report.
+/// Shell command that makes `nobody` the owner of the directory with the configuration, the control socket and the
+/// report.
 const CHOWN_DIRECTORY: &str = "chown -R nobody \"$dir\"; exec";
 
 #[test]

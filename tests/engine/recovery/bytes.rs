@@ -1,4 +1,4 @@
-//! A torn tail and a flipped bit at every byte of a segment's last records.
+//! Tests recovery from a torn tail or a flipped bit at every byte position in a segment's last records.
 
 use std::ops::Range;
 use std::path::Path;
@@ -30,7 +30,7 @@ fn payload(offset: u64) -> Vec<u8> {
     vec![offset as u8 + 1; 5 + 9 * offset as usize]
 }
 
-/// A segment as a killed engine leaves it, padded with zeros, and the byte range of each record.
+/// A zero-padded segment as left behind by a killed engine, and the byte range of each record.
 struct Written {
     name: String,
     bytes: Vec<u8>,

@@ -11,8 +11,8 @@ use super::{line, run};
 
 const RECORDS: u64 = 3000;
 
-/// Imports a random number of records, kills the process and simulates a power cut. Returns the numbers of records
-/// reported durable and found afterwards.
+/// Imports a random number of records, kills the process and simulates a power cut. Returns the number of records
+/// reported as durable and the number found afterwards.
 fn after_cut(seed: u64, faults: &str) -> (u64, u64) {
     let scratch = TempDir::new().unwrap();
     let (data, journal) = (scratch.path().join("data"), scratch.path().join("journal"));

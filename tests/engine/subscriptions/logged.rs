@@ -1,4 +1,5 @@
-//! Subscriptions with a log: from any position through to live events, without gaps or duplicates.
+//! Tests that subscriptions can read the log from any position and then switch to live events, without gaps or
+//! duplicates.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ fn start(dir: &DataDir, storage: &str) -> Engine {
     Setup::default().config(&format!("limits: {{frame_bytes: 65536}}\n{}", dir.storage(storage))).start()
 }
 
-/// Returns the number of events for the switch from the log to live delivery. Set `LIVE_EVENTS` for a longer run.
+/// Returns the number of events to publish while switching from the log to live delivery. Set `LIVE_EVENTS` for a
+/// longer run.
 fn events() -> u64 {
     std::env::var("LIVE_EVENTS").map_or(200_000, |text| text.parse().expect("LIVE_EVENTS is a number"))
 }

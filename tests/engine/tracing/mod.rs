@@ -1,5 +1,5 @@
-//! OpenTelemetry tracing of individual events through the stages. A collector that is down or hangs causes only the
-//! loss of spans.
+//! Tests OpenTelemetry tracing of individual events through the pipeline. If the collector is down or hangs, only spans
+//! are lost.
 
 mod collector;
 

@@ -20,7 +20,7 @@ const BROKERS: i32 = 3;
 const PARTITIONS: i32 = 2;
 /// Environment variable that is set in the child process that runs the cluster.
 const CHILD: &str = "EVENTSTREAM_TEST_CHILD";
-/// The child prints this and its addresses at its start, and after each command.
+/// Prefix of the line with the broker addresses. The child process prints this line at startup and after each command.
 const READY: &str = "brokers at ";
 
 #[derive(Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub struct Brokers {
 }
 
 impl Brokers {
-    /// Runs the calling test again in a child, where this call serves and does not return.
+    /// Reruns the calling test in a child process. In the child, this call runs the cluster and never returns.
     pub fn start(topics: u64) -> Self {
         if std::env::var_os(CHILD).is_some() {
             serve(topics);
@@ -66,7 +66,7 @@ impl Brokers {
         await_ready(&mut self.output);
     }
 
-    /// Returns a consumer of the first `topics` topics, from their start.
+    /// Returns a consumer that reads the first `topics` topics from the beginning.
     pub fn consumer(&self, topics: u64) -> BaseConsumer {
         let mut settings = ClientConfig::new();
         settings

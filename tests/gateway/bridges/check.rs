@@ -1,4 +1,4 @@
-//! `--check-config`.
+//! Tests for the gateway's `--check-config` flag.
 
 use eventstream_tests::bridge::check_with;
 use eventstream_tests::certificates::TestCa;

@@ -1,4 +1,4 @@
-//! HTTP behavior that the conformance suite's mocks do not show.
+//! Tests HTTP behavior that the conformance suite's mocks do not cover.
 
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -20,7 +20,8 @@ fn listen(mut serve: impl FnMut(TcpStream) -> Option<()> + Send + 'static) -> u1
     port
 }
 
-/// Serves one request. `status` gets the head in lower case and the length of the body, which is not read after a 413.
+/// Serves one request. `status` is called with the lowercased request head and the body length. The body is not read if
+/// the status is 413.
 fn respond(stream: impl Read + Write, status: impl FnOnce(&str, u64) -> &'static str) -> Option<()> {
     let (mut reader, mut head) = (BufReader::new(stream), String::new());
     while !head.ends_with("\r\n\r\n") {

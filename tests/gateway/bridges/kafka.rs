@@ -1,4 +1,4 @@
-//! Kafka, with brokers that are taken down.
+//! Tests the Kafka bridge during broker outages.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

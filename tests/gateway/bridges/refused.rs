@@ -1,4 +1,4 @@
-//! Topics that the target refuses do not block the others, however many events they have.
+//! Tests that topics rejected by the target do not block other topics, regardless of how many events they have.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -35,7 +35,7 @@ impl Indexes {
     }
 }
 
-/// Sends `count` events to each of three topics, two of which are refused at first.
+/// Sends `count` events to each of three topics. The target initially rejects two of the topics.
 fn run(options: &str, count: u64, payload_bytes: usize) {
     let (dir, server) = (DataDir::new(), Server::new());
     let engine = engine(&dir);

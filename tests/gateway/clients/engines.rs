@@ -1,4 +1,4 @@
-//! Subscriptions when the engine has another log, has several streams, or is frozen.
+//! Tests subscriptions against an engine that has a different log, has several streams, or is frozen.
 
 use std::io::BufRead as _;
 

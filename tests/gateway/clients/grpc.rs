@@ -269,7 +269,8 @@ struct ReflectionAnswer {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Services {
-    /// The services. `NewEvent` can decode them, because the name is field 1, like an event's topic.
+    /// The listed services. They can be decoded as `NewEvent`, because a service name and an event's topic are both
+    /// field 1.
     #[prost(message, repeated, tag = "1")]
     names: Vec<NewEvent>,
 }

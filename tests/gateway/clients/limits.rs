@@ -1,4 +1,4 @@
-//! Bodies are refused before they are read, and decompressed within the limits.
+//! Tests that request bodies are rejected before they are read, and that decompression respects the size limits.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use eventstream_tests::users::Users;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-/// Sends a request that announces `length` bytes, and `body`.
+/// Sends a request that declares a body of `length` bytes, followed by `body`.
 pub fn begin(gateway: &Gateway, path: &str, headers: &str, length: usize, body: &[u8]) -> TcpStream {
     let mut client = connect(gateway.port());
     client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();

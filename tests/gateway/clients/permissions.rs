@@ -1,4 +1,4 @@
-//! Clients have the permissions of their own tokens. The gateway has none of its own.
+//! Tests that each client has the permissions of its own token. The gateway itself has no permissions.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

@@ -44,7 +44,8 @@ fn call(port: u16, requests: usize) {
     }
 }
 
-/// Compares `publish`, which sends the given number of requests from each caller, with the Rust client.
+/// Compares the throughput of `publish` with that of the Rust client. `publish` sends the given number of requests from
+/// each caller.
 fn compare(case: &str, publish: impl Fn(&Gateway, usize)) {
     let load = format!("{CALLERS} callers, {BATCH} events of {} bytes per request, no event log.", PAYLOAD.len());
     let settings = vec![load, "Native protocol: the Rust client with default settings.".to_owned()];

@@ -14,7 +14,8 @@ fn kernel_version() -> (u32, u32) {
     (numbers.next().unwrap(), numbers.next().unwrap())
 }
 
-/// Checks that exactly one log line contains `text` if `reason` is set, and that it gives the reason. Otherwise, none may.
+/// If `reason` is set, checks that exactly one log line contains `text` and includes the reason. Otherwise, checks that
+/// no line contains `text`.
 fn assert_warning(engine: &Engine, text: &str, reason: Option<&str>) {
     let log = engine.log();
     let lines: Vec<_> = log.iter().filter(|line| line.contains(text)).collect();

@@ -11,8 +11,8 @@ use super::{INPUT, ReceivePath, SENDER, for_each_path, ingest_counts, ip, sender
 /// Number of datagrams per round from each address to each port.
 const COUNT: u64 = 50;
 const ADDRESSES: [&str; 4] = ["198.18.0.2", "198.18.0.70", "fd00::2", "fd00::70"];
-/// `LOW` contains the first address of each family, and `HIGH` the second. Both include loopback, for the probe after a
-/// reload.
+/// Two allow lists. `LOW` contains the first address of each family, and `HIGH` the second. Both include loopback,
+/// which is needed for the probe after a reload.
 const LOW: &str = "[198.18.0.0/26, 'fd00::/122', 127.0.0.1]";
 const HIGH: &str = "[198.18.0.64/26, 'fd00::70', 127.0.0.1]";
 

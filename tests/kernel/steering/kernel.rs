@@ -75,7 +75,7 @@ fn bytes(committed: &[u8], file_name: &str) -> Vec<u8> {
     }
 }
 
-/// Opens an object. The multi-buffer program is left out, because verifying it would double the time to load.
+/// Opens an object file. The multi-buffer program is skipped, because verifying it would double the load time.
 fn open(bytes: &[u8]) -> OpenObject {
     let mut object = ObjectBuilder::default().open_memory(bytes).expect("an object");
     for mut program in object.progs_mut().filter(|program| program.name() == maps::STEER_FRAGS_PROGRAM) {

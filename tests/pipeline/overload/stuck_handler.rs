@@ -1,4 +1,4 @@
-//! A batch handler that never returns, in a whole engine with threads and sockets.
+//! Tests a batch handler that never returns, using a complete engine with threads and sockets.
 
 use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};

@@ -1,4 +1,4 @@
-//! When a window closes, and how much it can hold.
+//! Tests the conditions that close a window, and the limits on its size.
 
 use eventstream::frame::{Class, FrameHeader, Priority};
 use eventstream::worker::Outcome;
@@ -55,7 +55,7 @@ fn only_a_single_event_may_exceed_the_window_byte_limit() {
     assert_eq!(closed(&pipeline), [0, 4, 0, 0, 1]);
 }
 
-/// A slot of window memory has 2048 bytes here.
+/// In this test, each slot of window memory is 2048 bytes.
 #[test]
 fn an_event_larger_than_a_slot_is_a_window_of_its_own_in_order() {
     let spec = PipelineSpec { source_slot_bytes: 8192, ..spec(vec![windowed("a", 100)]) };

@@ -1,5 +1,5 @@
-//! Seeded random runs. However windows close and whatever handlers return, events stay in order, each completes once,
-//! and no window exceeds its limits.
+//! Seeded random tests. Regardless of how windows close and what handlers return, events stay in order, each event
+//! completes once, and no window exceeds its limits.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

@@ -9,10 +9,11 @@ use crate::engine_process::{Engine, Setup};
 
 /// Topics of the suite's events: `orders/0` and so on.
 pub const TOPICS: usize = 4;
-/// The target must reject a payload of [`POISON_BYTES`], and accept those up to this size.
+/// The largest payload that the target must accept. It must reject a payload of [`POISON_BYTES`].
 pub const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 pub const POISON_BYTES: usize = 70_000;
-/// A target that limits requests should do so at this size. The oversized batch has about three times as much in each lane.
+/// The request size limit to configure on targets that have one. The oversized batch is about three times this size per
+/// lane.
 pub const REQUEST_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,22 +22,22 @@ pub enum Condition {
     Down,
     /// The target is overloaded or full.
     Throttled,
-    /// Something that an operator must fix makes every write fail.
+    /// Every write fails because of a misconfiguration that an operator must fix.
     Misconfigured,
-    /// Requests are limited in size. A target whose limit is always in force, or that has none, ignores this.
+    /// The request size is limited. Targets with a permanent limit or no limit ignore this.
     SmallRequests,
 }
 
 pub trait Target {
-    /// Returns the YAML of the bridge's `target`.
+    /// Returns the bridge's `target` section, as YAML.
     fn config(&self) -> String;
 
     fn set(&mut self, condition: Condition, is_on: bool);
 
-    /// Returns the stored payloads with all copies, in the order of their arrival within each topic.
+    /// Returns the stored payloads, including duplicates, in arrival order within each topic.
     fn stored(&mut self) -> Vec<String>;
 
-    /// Returns false if the target may reorder events that it has rejected once, or has no order.
+    /// Returns `false` if the target is unordered, or may reorder events that it has previously rejected.
     fn keeps_order(&self) -> bool {
         true
     }
@@ -46,11 +47,11 @@ struct Suite<'a> {
     target: &'a mut dyn Target,
     engine: Engine,
     gateway: Gateway,
-    /// Valid events so far. Each payload starts with its number.
+    /// Number of valid events so far. Each payload starts with the event's number.
     event_count: usize,
-    /// Events that the current engine process has received.
+    /// Number of events that the current engine process has received.
     published_count: u64,
-    /// Events that may overtake each other, because the gateway tries later ones while the target rejects earlier ones.
+    /// Events that may be reordered, because the gateway tries later events while the target is rejecting earlier ones.
     unordered: Range<usize>,
 }
 
@@ -122,7 +123,8 @@ impl Suite<'_> {
         publish_to(&self.engine, events);
     }
 
-    /// Publishes while the target fails. The events must wait, and the gateway must report it.
+    /// Publishes while the target is failing. Checks that the events are held back and that the gateway reports the
+    /// failure.
     fn fail(&mut self, condition: Condition) {
         self.target.set(condition, true);
         self.publish(40, 0, None);

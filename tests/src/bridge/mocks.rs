@@ -1,4 +1,4 @@
-//! Mocks of the HTTP targets, which respond as the documentation and source cited below describe.
+//! Mock HTTP targets. Their responses follow the documentation and source code cited below.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -16,7 +16,7 @@ type Handler = fn(&mut State, &str) -> (u16, String);
 struct State {
     condition: Option<Condition>,
     payloads: Vec<String>,
-    /// The keys by which the target deduplicates.
+    /// The deduplication keys that the target has seen.
     keys: HashSet<String>,
 }
 
@@ -47,7 +47,7 @@ impl Mock {
         Self { options: options.to_owned(), relay, state }
     }
 
-    /// A server that stores all of a request or none of it, with the statuses of RFC 9110.
+    /// Mocks a server that stores each request atomically and responds with RFC 9110 status codes.
     pub fn lines() -> Self {
         Self::start("format: lines", |state, body| {
             let payloads: Vec<String> = parsed(body).iter().map(payload).collect();
@@ -65,8 +65,9 @@ impl Mock {
         })
     }
 
-    /// <https://grafana.com/docs/loki/latest/operations/request-validation-rate-limits/>, and `pkg/distributor/distributor.go`: a push
-    /// with an invalid line stores the others.
+    /// Mocks Loki, which stores the valid lines of a push even if one line is invalid. See
+    /// <https://grafana.com/docs/loki/latest/operations/request-validation-rate-limits/> and
+    /// `pkg/distributor/distributor.go`.
     pub fn loki() -> Self {
         Self::start("format: loki", |state, body| {
             if state.condition == Some(Condition::Misconfigured) {
@@ -92,7 +93,8 @@ impl Mock {
         })
     }
 
-    /// `app/vlinsert/insertutil/line_reader.go`: a long line is skipped, and the status is 200. The other errors are a reverse proxy's.
+    /// Mocks VictoriaLogs, which skips an overlong line and still responds with 200. See
+    /// `app/vlinsert/insertutil/line_reader.go`. The other errors simulate a reverse proxy.
     pub fn victorialogs() -> Self {
         Self::start(&format!("format: victorialogs, max_line_bytes: {PAYLOAD_BYTES_MAX}"), |state, body| {
             if state.condition == Some(Condition::Misconfigured) {
@@ -106,7 +108,8 @@ impl Mock {
         })
     }
 
-    /// <https://docs.opensearch.org/latest/api-reference/document-apis/bulk/>: the status is 200, and each document has its own.
+    /// Mocks the bulk API, which responds with 200 and a separate status for each document. See
+    /// <https://docs.opensearch.org/latest/api-reference/document-apis/bulk/>.
     pub fn elasticsearch() -> Self {
         Self::start("format: elasticsearch", |state, body| {
             if body.is_empty() || body.len() > REQUEST_BYTES_MAX {

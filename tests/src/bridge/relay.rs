@@ -1,4 +1,4 @@
-//! A TCP relay on loopback that a test can cut, to take a server away without restarting it.
+//! A TCP relay on loopback. Tests can cut it to simulate a server outage without restarting the server.
 
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
@@ -33,7 +33,7 @@ impl Relay {
         relay
     }
 
-    /// While the relay is cut, it closes all connections, old and new.
+    /// Cuts or restores the relay. While it is cut, existing and new connections are closed.
     pub fn set_cut(&self, is_cut: bool) {
         let old = std::mem::replace(&mut *self.sockets.lock().unwrap(), (!is_cut).then(Vec::new));
         old.into_iter().flatten().for_each(|socket| drop(socket.shutdown(Shutdown::Both)));

@@ -1,4 +1,4 @@
-//! Chooses the CPUs of an engine and its load.
+//! Selects the CPUs for an engine and its load generator.
 
 use std::fs;
 use std::path::Path;

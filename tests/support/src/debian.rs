@@ -11,7 +11,7 @@ use crate::{Error, Result};
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 const HOST_STATUS: &str = "/var/lib/dpkg/status";
-/// Marks a directory whose download has finished.
+/// Name of the marker file that indicates a completed download.
 const COMPLETE: &str = "complete";
 
 /// One Debian suite, such as `bookworm`. Holds a lock, so that parallel tests download each package once.
@@ -108,9 +108,9 @@ impl Suite {
         self.unpack(package, || capture(&mut self.apt("apt-get", &["--quiet", "download", package])))
     }
 
-    /// Unpacks packages, and those of their dependencies that the host lacks. Returns the directory.
+    /// Unpacks packages and any dependencies that are missing from the host. Returns the directory.
     ///
-    /// The packages are unpacked even if the host has them installed, in whatever version.
+    /// The named packages are unpacked even if some version of them is installed on the host.
     pub fn programs(&self, name: &str, packages: &[&str]) -> Result<PathBuf> {
         self.unpack(name, || {
             let host = fs::read(HOST_STATUS).map_err(|error| Error::of_io(HOST_STATUS, &error))?;
@@ -120,7 +120,7 @@ impl Suite {
         })
     }
 
-    /// Extracts the archives that `download` fetches into the directory `name`, unless an earlier run did.
+    /// Extracts the archives fetched by `download` into the directory `name`, unless an earlier run already did so.
     fn unpack(&self, name: &str, download: impl FnOnce() -> Result<String>) -> Result<PathBuf> {
         let unpacked = self.directory.join("unpacked").join(name);
         if unpacked.join(COMPLETE).exists() {

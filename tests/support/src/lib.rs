@@ -1,6 +1,7 @@
-//! Processes, test networks, load and Debian packages, for the tests, the benchmarks and `cargo xtask`.
+//! Process, network, load and Debian package helpers for the tests, the benchmarks and `cargo xtask`.
 //!
-//! This crate must not depend on the engine or on a C library: `cargo xtask` builds it before it installs anything.
+//! This crate must not depend on the engine or on a C library, because `cargo xtask` builds it before installing
+//! anything.
 #![forbid(unsafe_code)]
 
 pub mod browser;
@@ -23,7 +24,8 @@ pub const UDP_PORT: u16 = 8082;
 /// The engine's default TCP port.
 pub const TCP_PORT: u16 = 8081;
 
-/// Environment variable that names a directory with the binaries under test. If it is set, nothing builds them again.
+/// Environment variable that points to a directory with the binaries under test. If it is set, the binaries are not
+/// rebuilt.
 pub const PROGRAMS_VARIABLE: &str = "EVENTSTREAM_TEST_PROGRAMS";
 
 /// Thresholds for the `control` section that turn load shedding off, however busy the machine is.
@@ -31,10 +33,10 @@ pub const NO_SHEDDING: &str = "dropping: {queue_depth_percent: off, pool_used_pe
     loss_per_million: off}, emergency: {queue_depth_percent: off, pool_used_percent: off, worker_latency_ms: off, \
     loss_per_million: off}";
 
-/// Start of the line by which a test reports that it cannot run here.
+/// Prefix of the line that a test prints when it cannot run on this machine.
 pub const SKIPPED: &str = "SKIPPED: ";
 
-/// Reports that `test` cannot run here. The test then returns, and `cargo xtask` counts it as skipped.
+/// Reports that `test` cannot run on this machine. The test should then return, and `cargo xtask` counts it as skipped.
 pub fn skipped(test: &str, reason: &str) {
     // Not `println!`: the test harness hides the output of tests that pass.
     writeln!(io::stdout(), "{SKIPPED}{test}: {reason}").expect("standard output is writable");

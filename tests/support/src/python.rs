@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::process::{capture, target_directory, tool};
 use crate::{Error, Result};
 
-/// A pinned package with its dependencies, in a directory of its own.
+/// A pinned package and its dependencies, installed in a dedicated directory.
 #[derive(Clone, Debug)]
 pub struct Package(PathBuf);
 

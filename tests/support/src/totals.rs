@@ -1,4 +1,4 @@
-//! Sums of an engine's JSON report, for comparing it with what was sent.
+//! Totals computed from an engine's JSON report, for comparison with the traffic sent.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! NATS with JetStream: a real server, which is killed.
+//! Tests the NATS JetStream bridge against a real server, including server crashes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

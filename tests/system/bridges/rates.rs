@@ -1,6 +1,6 @@
-//! Measures bridge throughput against the target's native client. The client sends both identical messages and bare
-//! ones without key, ID and time. `cargo xtask bench gateway` runs these tests with a larger load, and prints the
-//! results.
+//! Measures bridge throughput against the target's native client. The client is measured both with the same messages as
+//! the bridge and with bare messages that have no key, ID or time. `cargo xtask bench gateway` runs these tests with a
+//! larger load, and prints the results.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Tables and connection settings with which PostgreSQL could lose, change or block events. All cases share one server.
+//! Tests table definitions and connection settings that could make PostgreSQL lose, change or block events. All cases
+//! share one server.
 
 use eventstream_tests::bridge::{Gateway, engine, publish_to, wait_until};
 use eventstream_tests::certificates::TestCa;

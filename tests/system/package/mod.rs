@@ -1,4 +1,5 @@
-//! The Debian packages, in a fresh Debian system: installed, started by its unit's command line, upgraded, removed and purged.
+//! Tests the Debian packages in a fresh Debian system. Covers installation, startup with the unit's command line,
+//! upgrade, removal and purge.
 
 mod policy;
 mod root;
@@ -27,7 +28,7 @@ fn package(program: &Path, version: &str, dir: &DataDir) -> PathBuf {
     eventstream_packaging::build(&contents, dir.path().parent().unwrap()).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Checks the installed unit with `systemd-analyze`.
+/// Verifies the installed unit with `systemd-analyze`.
 fn assert_unit_is_sound(root: &Root, product: &Product) {
     // systemd-analyze supports `--root` only since release 250.
     if !capture(tool("systemd-analyze").arg("--help")).is_ok_and(|help| help.contains("--recursive-errors")) {

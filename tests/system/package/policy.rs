@@ -17,7 +17,7 @@ pub fn assert_follows_policy(package: &Path, product: &Product) {
     assert!(maintainer.contains('@') && maintainer.trim_end().ends_with('>'), "{maintainer}");
 }
 
-/// A wheel can include only files below its project's directory, so the Python client has a copy.
+/// A wheel can only include files from its own project directory, so the Python client has its own copy of the license.
 #[test]
 fn the_python_client_has_the_projects_license() {
     let read = |path: &str| fs::read_to_string(workspace_root().join(path)).unwrap();

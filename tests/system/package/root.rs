@@ -12,7 +12,7 @@ use eventstream_support::process::{capture, child_command, target_directory, too
 use eventstream_support::{Error, Result};
 use tempfile::TempDir;
 
-/// The packages that ours depend on, in this version or in the engine's first release.
+/// The dependencies of our packages, in both the current version and the first release.
 const DEPENDENCIES: &str = "adduser,libelf1,libhwloc15,libssl3";
 
 /// Script that sets up new mount and network namespaces with a container's usual file systems, loopback, and the link
@@ -60,7 +60,7 @@ impl Root {
         reported
     }
 
-    /// Installs a package, or upgrades to it, as an administrator does.
+    /// Installs or upgrades a package as an administrator would.
     pub fn install(&self, package: &Path) {
         fs::copy(package, self.path("tmp/package.deb")).unwrap();
         // Skip fsync, for speed.

@@ -20,7 +20,7 @@ use steps::Step;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Filter {
-    /// Run only the tests whose names contain this text.
+    /// Run only the tests whose names contain this string.
     filter: Option<String>,
 }
 

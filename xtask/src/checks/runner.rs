@@ -26,7 +26,7 @@ pub struct Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Runs the tests. The binaries that they start must be built already.
+    /// Runs the tests. Any binaries that the tests spawn must already be built.
     pub fn run(&self) -> Result<Outcome> {
         if capture(cargo().args(["nextest", "--version"])).is_err() {
             return self.run_with_cargo();

@@ -7,7 +7,7 @@ use crate::outcome::Outcome;
 
 const LIST: &str = ".ci/allowed-skips.txt";
 
-/// Turns the skips of `step` that are not on the list into failures.
+/// Turns each skip in `step` into a failure unless it is on the allowlist.
 pub fn enforce(step: &str, outcome: &mut Outcome) {
     // A missing list allows nothing.
     let list = std::fs::read_to_string(workspace_root().join(LIST)).unwrap_or_default();

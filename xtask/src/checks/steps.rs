@@ -115,7 +115,7 @@ fn tidy(_: &Context) -> Result<Outcome> {
     checked(Command::new(xtask).arg("tidy"))
 }
 
-/// Builds the binaries that tests start, and the test `targets`.
+/// Builds the test `targets` and the binaries that the tests spawn.
 fn build(context: &Context, targets: &[&str]) -> Result<()> {
     checked(cargo_for_tests(&["build"], context.features).arg("--bins").args(targets)).map(drop)
 }

@@ -23,8 +23,8 @@ impl PhaseResult {
         if self.sent.seconds > 0.0 { ended as f64 / self.sent.seconds } else { 0.0 }
     }
 
-    /// Returns the number of datagrams sent that no counter accounts for. Negative if the engine saw more than the
-    /// generators reported.
+    /// Returns the number of sent datagrams that are not accounted for by any counter. The result is negative if the
+    /// engine saw more than the generators reported.
     pub fn unattributed_datagrams(&self) -> i64 {
         let known = self.sent.link_dropped
             + self.engine.parsed

@@ -1,6 +1,7 @@
-//! Shows one status line among the other output of a run.
+//! Shows a single status line alongside a run's other output.
 //!
-//! On a terminal, each status line overwrites the last. In a file or pipe, only every tenth is kept.
+//! On a terminal, each status line overwrites the previous one. In a file or pipe, only every tenth status line is
+//! printed.
 
 use std::io::{self, IsTerminal as _, Write as _};
 

@@ -1,6 +1,7 @@
-//! Rejects unusual words for which the field has a standard term, in prose and inside identifiers.
+//! Rejects nonstandard words in prose and identifiers where an established technical term exists.
 //!
-//! Only words with no ordinary use in this project are listed. Others, such as "answer" or "room", are left to review.
+//! Only words with no ordinary use in this project are listed. Others, such as "answer" or "room", are left to code
+//! review.
 
 use super::code;
 
@@ -28,7 +29,8 @@ const REJECTED: &[(&[&str], &str)] = &[
     (&["trouble", "troubles"], "error or fault"),
 ];
 
-/// Released names, which cannot change. They are allowed in code and in quotes, but not as words in a sentence.
+/// Names that have been released and cannot change. They are allowed in code and in quotes, but not as words in a
+/// sentence.
 const RELEASED: &[&str] = &[
     // The library.
     "ClusterTrouble",

@@ -32,7 +32,7 @@ pub struct Arguments {
     /// Time limit in seconds, excluding the build. Orderings that have not been tested by then count as failures.
     #[arg(long, default_value_t = 900)]
     budget: u64,
-    /// Test only the call sites whose location contains this text, such as `mpsc.rs` or `pool.rs:61`.
+    /// Test only the call sites whose location contains this string, such as `mpsc.rs` or `pool.rs:61`.
     #[arg(long, default_value = "")]
     only: String,
 }

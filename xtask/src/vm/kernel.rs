@@ -37,7 +37,7 @@ const MODULES: [&str; 11] = [
     "xsk_diag",
 ];
 
-/// A kernel image and those of [`MODULES`] that are not built in, in load order.
+/// A kernel image, and the [`MODULES`] that are not built into it, in load order.
 pub struct Kernel {
     pub image: PathBuf,
     pub modules: Vec<(String, Vec<u8>)>,

@@ -22,7 +22,7 @@ const BOOTS_MAX: u32 = 3;
 const MEMORY_MIB: u32 = 1_536;
 const READY: &str = "GUEST-READY";
 
-/// The way that the guest's console is connected.
+/// How the guest's console is connected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Console {
     /// The output is captured, and there is no input.

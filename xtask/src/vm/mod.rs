@@ -8,8 +8,7 @@
 //! ```
 //!
 //! Scenarios are ordinary tests that are skipped on kernels without the required features. The guest provides all of
-//! them:
-//! zero-copy, multiple queues, two NUMA nodes, latency timestamps and `pktgen`.
+//! them: zero-copy, multiple queues, two NUMA nodes, latency timestamps and `pktgen`.
 
 mod image;
 mod kernel;
@@ -53,7 +52,7 @@ pub struct Arguments {
     /// Run only this scenario
     #[arg(long, value_name = "NAME")]
     scenario: Option<String>,
-    /// Run only the kernel tests whose names contain this text
+    /// Run only the kernel tests whose names contain this string
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["scenario", "shell"])]
     test: Option<String>,
     /// Boot and open a shell in the machine, instead of running scenarios

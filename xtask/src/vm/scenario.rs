@@ -79,7 +79,8 @@ impl Scenario {
         })
     }
 
-    /// Returns a scenario for the tests whose names contain `filter`. It is leaked, to live as long as the others.
+    /// Returns a scenario for the tests whose names contain `filter`. The scenario is leaked to give it the same
+    /// `'static` lifetime as the predefined ones.
     pub fn of_tests(filter: &str) -> &'static Self {
         let filter: &str = filter.to_owned().leak();
         Box::leak(Box::new(latest("tests", "", vec![filter].leak())))

@@ -80,8 +80,8 @@ impl Default for Mix {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MixError {
     Events(usize),
-    /// The frame is too small. Holds the requested size and the minimum size for the header, id, timestamp, topic and
-    /// sequence number.
+    /// The frame is too small. Contains the requested size, and the minimum size needed for the header, id, timestamp,
+    /// topic and sequence number.
     FrameBytes(usize, usize),
     DatagramBytes(usize),
     Topics(u32),

@@ -8,10 +8,10 @@
 //! ```
 //!
 //! One batch is encoded up front and sent repeatedly with `sendfile`, so that the sender does not become the
-//! bottleneck. With
-//! several connections, the batches are sent round-robin.
+//! bottleneck. With several connections, the batches are sent round-robin.
 //!
-//! The sender is single-threaded and blocks when the server stops reading. The run fails if that lasts for [`STALL_TIMEOUT`].
+//! The sender is single-threaded and blocks when the server stops reading. The run fails if that lasts for
+//! [`STALL_TIMEOUT`].
 
 mod acknowledged;
 mod connection;

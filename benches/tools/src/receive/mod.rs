@@ -134,7 +134,7 @@ struct IdleTracker {
 }
 
 impl IdleTracker {
-    /// Records a successful poll. Reads the clock only the first time, because an idle period stops at its last empty
+    /// Records a successful poll. Only the first call reads the clock, because an idle period ends at its last empty
     /// poll, whose time is already recorded.
     #[inline]
     fn found(&mut self) {

@@ -13,7 +13,7 @@ use crate::pace::Schedule;
 use crate::report::Outcome;
 use crate::stop;
 
-/// The way that a batch is passed to the kernel.
+/// How a batch is passed to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     /// One buffer, which the kernel splits into datagrams.

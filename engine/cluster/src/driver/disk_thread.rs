@@ -16,7 +16,7 @@ use crate::log::Job;
 /// Handle to the disk thread. Dropping it waits for the current job, after which nothing writes to the directory.
 pub struct DiskThread {
     jobs: Option<Sender<Job>>,
-    /// The number and result of each completed job.
+    /// Receives the job number and result of each completed job.
     pub done: Receiver<(u64, io::Result<()>)>,
     pub times: Arc<WriteTimes>,
     thread: Option<JoinHandle<()>>,

@@ -26,7 +26,8 @@ pub(super) struct State {
     pub unrepaired: BTreeMap<u64, String>,
     /// Offsets for which no node has an intact copy, keyed by segment number.
     pub lost: BTreeMap<u64, Vec<Range<u64>>>,
-    /// Set while the log is closed. Holds the cause and, once the directory has been scanned, the log's files.
+    /// The cause of the current outage, and the log's files once the directory has been scanned. Set only while the log
+    /// is closed.
     pub outage: Option<(String, Option<Arc<Archive>>)>,
 }
 

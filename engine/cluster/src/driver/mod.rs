@@ -105,7 +105,7 @@ pub enum Request {
     Keep { term: u64, name: String, position: Vec<u8>, answer: Answer<Proposed> },
     /// See [`Node::positions`].
     Kept { answer: Answer<Option<Kept>> },
-    /// Returns the files that contain applied entries, and whether the same state has been reported through
+    /// Returns the files that contain applied entries, and whether that state has already been reported through
     /// [`Applied`].
     Archive { answer: Answer<(Archive, bool)> },
     /// See [`Node::hand_over`].
@@ -357,7 +357,8 @@ fn open_and_run<R: Records + Clone>(
     Ok(())
 }
 
-/// Adds the settings that nodes must agree on in order to remember the same event ids and accept each other's entries.
+/// Adds the settings that must match on all nodes, so that they deduplicate identically and accept each other's
+/// entries.
 fn with_settings_of_node(mut settings: BTreeMap<String, String>, options: &NodeOptions) -> BTreeMap<String, String> {
     let window = Duration::from_nanos(options.log.window_ns);
     settings.extend([

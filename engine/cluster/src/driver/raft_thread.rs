@@ -34,7 +34,7 @@ pub struct RaftThread<R> {
     pub transport: Transport,
     pub inbox: Receiver<Incoming>,
     pub requests: Receiver<Request>,
-    /// Carries no messages. The sender is dropped to request shutdown.
+    /// Shutdown signal. No messages are sent; the sender is dropped to request shutdown.
     pub stop: Receiver<()>,
     pub applied: Applied,
     /// The tip last reported to `applied`, and the value of [`Log::changes`](crate::Log::changes) at that time.

@@ -81,7 +81,7 @@ impl Repairer {
         self.stop.try_recv() == Err(TryRecvError::Disconnected)
     }
 
-    /// Returns the files of the open log, and whether readers see the same ones.
+    /// Returns the open log's files, and whether readers currently see the same files.
     fn open_archive(&self) -> Option<(Archive, bool)> {
         let (answer, answered) = bounded(1);
         let answer = Box::new(move |archive| drop(answer.send(archive)));

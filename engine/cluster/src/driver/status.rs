@@ -10,9 +10,9 @@ use crate::transport::{PeerStatus, Peers, Transport};
 pub const CATCHING_UP: &str = "the end of this node's replicated log is missing or corrupt, so the node does not vote \
     until it has fetched those entries from a leader. Start all other nodes; if they can never form a majority, run \
     `eventstream cluster recover`";
-/// The role that such a node reports to operators.
+/// The role reported to operators by a node that has lost the end of its log.
 pub const RECOVERING_ROLE: &str = "recovering";
-/// Prefix of the error with which a node responds to operators while its log is closed.
+/// Prefix of the error returned for operator requests while the node's log is closed.
 pub const OUT_OF_SERVICE: &str = "out of service: ";
 
 /// The state of a node as of its last tick. It is available without a leader or a quorum, and after the node has
@@ -82,7 +82,7 @@ impl Status {
         }
     }
 
-    /// The status of a node whose log could not be opened.
+    /// Returns the status for a node whose log could not be opened.
     pub(super) fn unopened(identity: &Identity, members: Members, failure: String) -> Self {
         Self {
             at: Instant::now(),

@@ -60,7 +60,7 @@ impl Stamp {
     }
 }
 
-/// Returns the original payload checksum of an entry that [is lost](Head::is_lost). The context holds it.
+/// Returns the original payload checksum of a [lost](Head::is_lost) entry, which is stored in the entry's context.
 pub(crate) fn lost_checksum(entry: &Entry) -> Option<u32> {
     Fields(entry.context.get(Stamp::BYTES..)?).u32()
 }

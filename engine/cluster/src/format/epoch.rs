@@ -7,8 +7,8 @@
 /// The stream's epoch until the first recovery of a lost cluster.
 pub const FIRST_EPOCH: u32 = 1;
 
-/// Number of terms per epoch, enough for one election per millisecond for thirty years. A power of ten keeps terms
-/// readable for operators.
+/// Number of terms per epoch, enough for one election per millisecond for thirty years. A power of ten keeps term
+/// numbers easy to read.
 const TERMS: u64 = 1_000_000_000_000;
 
 /// Returns the epoch that `term` belongs to.

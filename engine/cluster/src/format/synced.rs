@@ -8,15 +8,15 @@ use super::fields::{put_u64, seal, unseal};
 /// Name of the file that records the last synced position. It is overwritten after each log sync but is not synced
 /// itself, because a stale or torn copy only weakens the check.
 pub const SYNCED_FILE: &str = "synced";
-/// Name of an empty marker file that exists from the loss of entries until the node has caught up. The node does not
-/// vote while it exists.
+/// Name of an empty marker file that is created when entries are lost and removed once the node has caught up. The node
+/// does not vote while the file exists.
 pub const CATCHING_UP_FILE: &str = "catching-up";
 
-/// The position up to which the log has been synced. The pair of segment and index never decreases, because replacing
+/// The position up to which the log has been synced. The `(segment, index)` pair never decreases, because replacing
 /// entries starts a new segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Synced {
-    /// The number of the last segment, or of the base if there is no segment.
+    /// The last segment's number, or the base number if the log has no segments.
     pub segment: u64,
     pub index: u64,
     pub next_offset: u64,

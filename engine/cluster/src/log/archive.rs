@@ -36,7 +36,7 @@ pub struct Corruption {
     /// Indexes of the corrupt entries. Empty if the corruption is in the segment header.
     pub entries: Range<u64>,
     pub offsets: Range<u64>,
-    /// Whether this is an entry that has been [marked as lost](Head::is_lost), and needs no further repair.
+    /// Whether the entry has been [marked as lost](Head::is_lost) and needs no further repair.
     pub is_lost: bool,
     /// The log's tip before the corrupt entries, if the check could determine it.
     before: Option<Tip>,
@@ -175,8 +175,8 @@ impl Archive {
         Ok(repairs)
     }
 
-    /// Like [`repair`](Self::repair), but marks the entries that no node has intact as lost, so that the log can be
-    /// opened and replicated. These entries are returned as successful repairs with `is_lost` set.
+    /// Like [`repair`](Self::repair), but marks an entry as lost if no node has an intact copy, so that the log can be
+    /// opened and replicated. Such entries are returned as successful repairs with `is_lost` set.
     pub fn repair_or_mark_lost(&self, disk: &mut dyn Disk, number: u64, fetch: Fetch<'_>) -> io::Result<Repairs> {
         let mut repairs = Vec::new();
         loop {

@@ -16,7 +16,7 @@ const CHECKS: usize = 3;
 pub enum MetadataFile {
     Identity,
     Vote,
-    /// The index file with the state before the first segment.
+    /// The index file that stores the state before the first segment.
     OldestIndex,
 }
 

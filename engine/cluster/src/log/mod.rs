@@ -87,8 +87,8 @@ pub struct Log {
     /// The error from the last failed attempt to read an entry from disk.
     unreadable: RefCell<Option<OpenError>>,
     vote: Vote,
-    /// Set while the node is catching up after losing entries. Holds the last term in which it may have acknowledged
-    /// them.
+    /// The last term in which this node may have acknowledged entries that it has since lost. Set only while the node
+    /// is catching up.
     lost_in_term: Option<u64>,
     /// The state that raft starts with.
     start: State,

@@ -163,7 +163,7 @@ impl Log {
         Ok(log.plan.into_job(0).perform(disk)?)
     }
 
-    /// Returns the surveyed log, with no entries in memory and no writes planned.
+    /// Builds the log from a survey, with no entries in memory and no writes planned.
     fn load(survey: &Survey, reader: Box<dyn Disk>, options: LogOptions, seed: u64) -> Result<Self, OpenError> {
         let (identity, mut vote) = (read_identity(&*reader)?, read_vote(&*reader)?);
         // A node must never lead in a term from an epoch earlier than its cluster's.

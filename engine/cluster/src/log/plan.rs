@@ -43,7 +43,7 @@ impl Job {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     operations: Vec<Operation>,
-    /// The segment with writes that no planned sync covers yet.
+    /// The segment with writes that are not yet covered by a planned sync.
     unsynced: Option<Arc<str>>,
     /// The pending header of a segment created by this plan.
     header: Option<(Arc<str>, Vec<u8>)>,

@@ -15,7 +15,8 @@ pub(super) enum Strictness {
     /// Corruption of committed entries is an error.
     #[default]
     Strict,
-    /// Corruption is skipped, so that the result describes the log as it should be. Used for repairs and inspection.
+    /// Corruption is skipped, so that the result describes the log as if it were intact. Used for repairs and
+    /// inspection.
     Tolerant,
 }
 
@@ -40,7 +41,7 @@ pub(super) struct Survey {
     pub unfinished: Vec<String>,
     /// Files that have been superseded.
     pub obsolete: Vec<String>,
-    /// Whether entries after the last intact one were once durable.
+    /// Whether durable entries are missing after the last intact entry.
     pub has_lost_tail: bool,
     pub recorded: Synced,
     /// The state after all intact entries, committed or not. Computed only in tolerant mode.

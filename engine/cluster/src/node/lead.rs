@@ -85,12 +85,12 @@ pub(super) struct Lead {
     admits: bool,
     /// The log time at the start of the term.
     began_ns: u64,
-    /// The first reading of this node's clock in the term.
+    /// This node's first clock reading in the term.
     began_clock_ns: Option<u64>,
     claims: HashSet<EventId, RandomState>,
     open: VecDeque<PendingProposal>,
     uncommitted_bytes: usize,
-    /// Index of the entry that records on disk that the last membership change is committed.
+    /// Index of the entry that durably records the commit of the last membership change.
     pub confirmation: u64,
 }
 
@@ -131,7 +131,7 @@ impl Lead {
 }
 
 impl<R: Records> Node<R> {
-    /// Drops the claims and pending proposals of a term in which this node is no longer the leader.
+    /// Drops the claims and pending proposals if this node is no longer the leader of their term.
     pub(super) fn follow_role(&mut self) {
         let term = self.leads().then(|| self.term());
         if self.lead.term == term {
@@ -158,8 +158,8 @@ impl<R: Records> Node<R> {
         self.lead.began_clock_ns.get_or_insert(self.now_ns);
     }
 
-    /// Claims the right to append an event with this id. A stale clock reading is harmless here: ids are just
-    /// remembered for longer.
+    /// Claims the right to append an event with this id. A stale clock reading is harmless here, because it only causes
+    /// ids to be retained for longer.
     pub fn claim(&mut self, id: &EventId, age: Age) -> Claim {
         let Some(term) = self.lead.term.filter(|_| self.lead.admits) else { return Claim::NotLeading };
         match self.ids.look_up(id, self.lead.log_time_ns(self.now_ns), age) {

@@ -37,7 +37,7 @@ use lead::Lead;
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
     pub log: LogOptions,
-    /// Maximum number of event ids to remember. If more ids arrive within the deduplication window, the window shrinks.
+    /// Maximum number of event ids to retain. If more ids arrive within the deduplication window, the window shrinks.
     pub ids_max: usize,
     /// Number of [`Node::tick`] calls without a leader before an election starts. Each node randomly waits up to twice
     /// this long. Use about 50: with fewer ticks, nodes often start elections simultaneously.
@@ -268,8 +268,8 @@ impl<R: Records> Node<R> {
         self.raft.mut_store().delete_old(time_ns.saturating_add(idle_ns));
     }
 
-    /// Returns whether the node must neither vote nor campaign. A node that has lost entries could help elect a leader
-    /// that lacks them.
+    /// Returns whether the node must neither vote nor campaign. A node that has lost entries could otherwise help elect
+    /// a leader that is missing those entries.
     fn abstains(&self) -> bool {
         self.log().is_catching_up() && is_enabled(Safeguard::LostTailForbidsVoting)
     }

@@ -50,7 +50,7 @@ fn the_only_voter_sends_nothing_before_its_vote_is_durable() {
     assert!(without(Some(Safeguard::LeadFollowsVote), sends_early));
 }
 
-/// Returns an empty entry, or one that removes the given member.
+/// Returns an entry that removes the given member, or an empty entry if no member is given.
 fn entry(index: u64, removed: Option<u64>) -> Entry {
     let mut entry = Entry::new();
     (entry.index, entry.term) = (index, 1);

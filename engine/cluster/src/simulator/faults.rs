@@ -13,7 +13,7 @@ pub enum Fault {
     Kill,
     PowerCut,
     PowerCutEverywhere,
-    /// The node is suspended for a while without being aware of it.
+    /// The node is suspended for a while and is not notified.
     Pause,
     /// All of a node's links fail in both directions.
     Isolate,
@@ -26,9 +26,9 @@ pub enum Fault {
     DiskHangs,
     DiskIsFull,
     SyncFails,
-    /// The newer copy of the vote is corrupted while the machine is off.
+    /// The newer copy of the vote is corrupted while the machine is powered off.
     VoteFlips,
-    /// A bit flips in a file other than the vote while the machine is off.
+    /// A bit flips in any file except the vote file while the machine is powered off.
     FileFlips,
     /// The last segment loses synced entries while the machine is off.
     TailIsLost,

@@ -21,7 +21,7 @@ pub struct Feeds {
 
 /// A batch that no leader has acknowledged yet.
 struct BufferedBatch {
-    /// The machine that buffers the batch, and that machine's start count.
+    /// The machine that buffers the batch, and the number of times that machine has started.
     sender: (usize, u64),
     events: Vec<EventId>,
     arrived: u64,

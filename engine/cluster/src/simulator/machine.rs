@@ -24,7 +24,7 @@ pub struct Machine {
     pub hangs_until: u64,
     pub is_full_until: u64,
     pub job: Option<Job>,
-    /// The log's tip after the current job. `durable` is the tip after the previous job.
+    /// The log's tip once the current job completes. `durable` is the tip after the previous job.
     pub job_covers: Tip,
     pub durable: Tip,
     /// Whether corruption has been injected into the disk.

@@ -51,7 +51,7 @@ impl World<'_> {
         2 * left.clone().filter(is_flipped).count() < left.count()
     }
 
-    /// Returns the id of a machine that has never been a member, creating one if necessary.
+    /// Returns the id of a machine that has never been a member. Creates the machine if necessary.
     fn new_member(&mut self) -> u64 {
         let unused = self.machines.iter().find(|machine| !machine.was_member && !machine.is_lost);
         unused.map(|machine| machine.id).unwrap_or_else(|| self.add_machine(&State::default()))

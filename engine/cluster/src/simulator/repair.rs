@@ -1,4 +1,4 @@
-//! Simulates the driver's repair of a log that fails to open, using entries from the other machines.
+//! Simulates how the driver repairs a log that fails to open, using entries from the other machines.
 
 use super::world::World;
 use crate::log::{Archive, Unavailable};

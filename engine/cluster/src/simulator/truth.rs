@@ -1,5 +1,5 @@
-//! The reference model of the committed log, built from the first node to apply each entry, and the invariants checked
-//! against it.
+//! The reference model of the committed log, and the invariants that are checked against it. Each entry is added to the
+//! model when the first node applies it.
 
 use std::collections::BTreeMap;
 

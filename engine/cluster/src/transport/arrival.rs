@@ -1,4 +1,4 @@
-//! Conveys the arrival time of forwarded events to the leader. Only durations are sent, because the nodes' clocks have
+//! Reports the arrival time of forwarded events to the leader. Only durations are sent, because the nodes' clocks have
 //! no common origin.
 
 use std::time::{Duration, Instant};
@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use super::wire::Waited;
 use crate::ids::Age;
 
-/// Two nodes' clocks are assumed to drift apart by at most one part in this many. NTP slews a clock by at most half
-/// that rate.
+/// Assumed bound on the clock drift between two nodes, expressed as a divisor of the elapsed time. NTP slews a clock by
+/// at most half that rate.
 const DRIFT_DIVISOR: u64 = 1000;
 
 /// The time at which events arrived in the cluster, on this node's clock.

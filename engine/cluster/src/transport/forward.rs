@@ -30,7 +30,7 @@ use super::{Arrival, TransportState};
 
 /// Maximum number of unacknowledged batches. The application on the leader decides how many it handles at a time.
 const UNACKNOWLEDGED_MAX: usize = 256;
-/// Maximum number of batches queued in addition to the unacknowledged ones.
+/// Capacity of the queue of unsent batches. Unacknowledged batches are counted separately.
 const QUEUE: usize = 256;
 
 type Answers = Pin<Box<dyn Stream<Item = Result<ForwardAnswer, Status>> + Send>>;
@@ -73,9 +73,9 @@ impl Forwarder {
 struct Unacknowledged {
     /// Sequence number of the first batch within the current call.
     first: u64,
-    /// The batches. `None` marks a batch that was acknowledged before an older one.
+    /// Pending batches. `None` marks a batch that was acknowledged out of order.
     batches: VecDeque<Option<PendingBatch>>,
-    /// Number of these batches already sent in the current call.
+    /// Number of pending batches already sent in the current call.
     sent: usize,
 }
 

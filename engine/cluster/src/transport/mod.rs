@@ -59,13 +59,13 @@ use wire::{Hello, Membership};
 
 /// Allowance for message overhead in addition to its entries or snapshot, in bytes.
 const ENVELOPE_BYTES: usize = 64 << 10;
-/// Maximum number of rejected nodes to remember. Unauthenticated clients could claim any number of ids.
+/// Maximum number of rejected nodes to track. Unauthenticated clients could claim any number of ids.
 const REFUSALS_MAX: usize = 16;
 /// Keepalive interval. A dead connection is detected after this interval plus the keepalive timeout, whereas TCP would
 /// retry for minutes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long shutdown waits for running tasks.
+/// Maximum time to wait for running tasks during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A raft message received from another node.

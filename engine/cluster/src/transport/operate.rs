@@ -75,7 +75,7 @@ impl Operator {
         asked.into_iter().map(wait).collect()
     }
 
-    /// Overrides the addresses that members had when they joined.
+    /// Overrides the addresses that were recorded when the members joined.
     pub fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
         self.shared.addresses.store(Arc::new(addresses));
     }

@@ -14,7 +14,7 @@ use super::wire::Hello;
 use super::{Incoming, TransportState};
 use crate::format::{Member, Members};
 
-/// A non-member is forgotten after it has been silent for this long.
+/// Idle time after which a peer that is not a member is evicted.
 const NON_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Peer {
@@ -55,7 +55,7 @@ impl Peers {
         Self { runtime, shared, random: Rng::with_seed(seed), members: Members::new(), peers: BTreeMap::new() }
     }
 
-    /// Connects to new members, and disconnects from former members that have gone silent. Call this periodically.
+    /// Connects to new members, and disconnects from idle former members. Call this periodically.
     pub fn follow(&mut self, members: &Members, leader: Option<u64>) {
         self.shared.leader.send_if_modified(|known| std::mem::replace(known, leader) != leader);
         let (mut members, addresses) = (members.clone(), self.shared.addresses.load());

@@ -28,7 +28,7 @@ fn hello(node: u64, address: String) -> Hello {
     Hello { protocol: PROTOCOL, cluster: 7, epoch: 1, node, directory: node, address, settings: BTreeMap::new() }
 }
 
-/// Starts two nodes that have each other as members.
+/// Starts two nodes that list each other as members.
 fn pair(tls: [Option<PeerTls>; 2], change: impl FnOnce(&mut Hello)) -> [Node; 2] {
     let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let addresses = [0, 1].map(|at: usize| listeners[at].local_addr().unwrap().to_string());

@@ -45,7 +45,7 @@ impl AckStatus {
 
     /// A majority of the cluster has synced the event to disk.
     pub const REPLICATED: Self = Self { status: Status::Durable as u8, reason: 1 };
-    /// The event is in the dead letter queue because no majority of the cluster confirmed it. A leader that had already
+    /// The event is in the dead letter queue because it was not confirmed by a quorum. A leader that had already
     /// received the event may still commit it.
     pub const NO_QUORUM: Self = Self { status: Self::DEAD_LETTERED, reason: 9 };
     /// The event was not logged because this node lost leadership. Used only between agents, and never sent to a
@@ -81,13 +81,13 @@ impl AckStatus {
     pub const FIRST_FORGOTTEN: Self = Self { status: STATUS_DUPLICATE | Self::LOST, reason: Self::FORGOTTEN };
 }
 
-/// The connection number of events replayed from the dead letter queue. Each replayed event requests an ack.
+/// The connection number reserved for events replayed from the dead letter queue. Each replayed event requests an ack.
 pub const REPLAY: u32 = u32::MAX;
-/// The connection number of replayed dead letters that were originally shed. Shed events hold no claim on their id, so
-/// any dead-lettered claim on that id belongs to a different dead letter.
+/// The connection number reserved for replayed dead letters that were originally shed. Shed events hold no claim on
+/// their id, so any dead-lettered claim on that id belongs to a different dead letter.
 pub const REPLAY_UNCLAIMED: u32 = u32::MAX - 1;
 
-/// The connection number of events forwarded by cluster nodes. These events are not replays.
+/// The connection number reserved for events forwarded by cluster nodes. These events are not replays.
 pub const FORWARDED: u32 = u32::MAX - 2;
 
 /// Whether the event was replayed from the dead letter queue.

@@ -76,7 +76,7 @@ impl AckSender {
         self.links.iter_mut().chain(&mut self.replay).chain(&mut self.forwarded)
     }
 
-    /// A sender for an engine without connections.
+    /// Creates a sender for an engine that accepts no connections.
     pub fn none() -> Self {
         Self::new(Vec::new(), AcksWanted::default())
     }

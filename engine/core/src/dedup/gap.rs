@@ -261,7 +261,7 @@ mod tests {
     }
 
     proptest! {
-        /// Within the window, the counts match a reference model that stores every sequence number.
+        /// Checks that the counts within the window match a reference model that stores every sequence number.
         #[test]
         fn agrees_with_a_set(events in prop::collection::vec((0u64..4, 1_000u64..1_400), 1..600)) {
             let mut table = GapTable::new(8);

@@ -89,7 +89,7 @@ impl Word {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(super) enum State {
-    /// The cell has never been used, or its owner is writing it.
+    /// The cell has never been used, or its owner is currently writing to it.
     Free = 0,
     Pending = 1,
     Done = 2,

@@ -128,7 +128,7 @@ impl Ring {
         None
     }
 
-    /// Records the eviction of an entry and of the `behind` entries that were only reachable through it.
+    /// Records the eviction of an entry, along with the `behind` chained entries that were only reachable through it.
     #[inline(always)]
     fn evict(&mut self, table: &DedupTable, found: Meta, behind: u64, now_ns: u64) {
         let early = !table.expired(found, now_ns);

@@ -10,7 +10,7 @@ use super::layout::{Meta, State, Word};
 pub struct DedupConfig {
     /// Maximum number of ids in the table, divided evenly among the claimers.
     pub capacity: usize,
-    /// How long an id is remembered after it is claimed, in nanoseconds.
+    /// How long an id is retained after it is claimed, in nanoseconds.
     pub window_ns: u64,
     /// Number of threads that claim ids.
     pub claimers: usize,
@@ -122,8 +122,8 @@ pub struct DedupStats {
     pub unremembered: u64,
     /// Number of times a cell was skipped because it was pending or linked to a pending entry.
     pub pending_passed_over: u64,
-    /// How long ids are actually remembered, in nanoseconds. Shorter than the configured window while the table is
-    /// full.
+    /// How long ids are actually retained, in nanoseconds. This is shorter than the configured window while the table
+    /// is full.
     pub effective_window_ns: u64,
     pub memory_bytes: u64,
 }

@@ -10,7 +10,7 @@
 use super::word_at;
 use crate::fold::fold;
 
-/// The lowest ordinary byte, repeated eight times.
+/// The lowest non-special byte value, repeated eight times.
 const LOWEST: u64 = u64::from_ne_bytes([b','; 8]);
 const HIGHS: u64 = 0x8080_8080_8080_8080;
 
@@ -78,16 +78,16 @@ impl TopicHash {
     }
 }
 
-/// For a topic shorter than a word, replaces the bytes that precede it in `last` with ordinary bytes.
+/// Replaces the bytes that precede the topic in `last` with non-special bytes. Used for topics shorter than a word.
 #[inline(always)]
 fn without_before(last: u64, length: usize) -> u64 {
     let before = u64::MAX >> (8 * length);
     (last & !before) | (LOWEST & before)
 }
 
-/// Returns a word that has a byte's high bit set if and only if some byte is outside the ASCII range `,` to DEL. If all
-/// bytes are in range, subtracting `,` never borrows and each result is below 0x80. Otherwise, the first byte below `,`
-/// wraps around.
+/// Returns a word in which at least one byte has its high bit set if and only if the input has a byte outside the ASCII
+/// range `,` to DEL. If all bytes are in range, subtracting `,` never borrows and each result is below 0x80. Otherwise,
+/// the first byte below `,` wraps around.
 #[inline(always)]
 const fn suspicious(word: u64) -> u64 {
     word | word.wrapping_sub(LOWEST)

@@ -2,8 +2,8 @@
 //!
 //! Slot tokens and events cannot be duplicated, but they can be dropped, forgotten or held forever. Each contains a
 //! [`SlotReference`], which must be consumed when the value is released. Dropping a reference panics immediately. A
-//! forgotten reference is detected when the pool is dropped and no thread can release it any more. Release builds use
-//! the zero-sized types in `leak_checker/off.rs` instead.
+//! forgotten reference is detected once the pool has been dropped and no thread can release the reference. Release
+//! builds use the zero-sized types in `leak_checker/off.rs` instead.
 //!
 //! This state is only used for reports, and does not synchronize any other memory access.
 

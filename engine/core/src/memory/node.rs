@@ -17,7 +17,7 @@ use super::paging::{HUGE_PAGE_BYTES, Paging};
 
 /// Extra free memory required on a node, because other processes may allocate between the check and the mapping.
 const MARGIN_BYTES: u64 = 64 << 20;
-/// Size of a node mask in bits, which is the most nodes that a kernel can be built for.
+/// Size of a node mask, in bits. This is the maximum number of NUMA nodes that Linux supports.
 const NODE_BITS: usize = 1024;
 /// Number of pages queried per `move_pages` call.
 const PAGES_PER_CALL: usize = 512;
@@ -39,7 +39,8 @@ pub enum Policy {
 pub struct Placement {
     pub node: Option<u32>,
     pub policy: Policy,
-    /// Number of pages on each node. Empty if none is resident yet, or if the kernel does not report it.
+    /// Number of pages on each node. Empty if no pages are resident yet, or if the kernel does not report their
+    /// placement.
     pub pages: BTreeMap<u32, u64>,
 }
 
@@ -66,7 +67,8 @@ impl std::fmt::Display for Placement {
     }
 }
 
-/// Maps `bytes` on a NUMA node. `map` is passed whether to try huge pages, and returns the mapping and its address.
+/// Maps `bytes` bytes on a NUMA node. `map` takes a flag that selects huge pages, and returns the mapping and its
+/// address.
 pub fn on_node<T, E>(
     node: Option<u32>,
     bytes: usize,
@@ -175,7 +177,7 @@ impl ThreadPolicy {
         Ok(before)
     }
 
-    /// Applies this thread's policy to the future pages of a mapping.
+    /// Applies this thread's policy to a mapping, for pages that are faulted in later.
     fn copy_to(address: usize, bytes: usize) -> io::Result<()> {
         let policy = std::mem::ManuallyDrop::new(Self::current()?);
         let (nodes, flags) = (policy.nodes.as_ptr(), 0_usize);

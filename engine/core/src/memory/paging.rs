@@ -15,7 +15,7 @@ use rustix::param::page_size;
 /// Size of the smallest huge page on x86-64 and most arm64 systems, in bytes.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The time at which memory becomes resident.
+/// Controls when memory becomes resident.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Paging {
     /// At allocation. This is the default.

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// The address and port of the sender of a slot's data.
+/// The address and port from which a slot's data was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// The IPv6 address, or the IPv4-mapped form of an IPv4 address.

@@ -278,7 +278,7 @@ impl FramePool {
         self.free.push(slot.index); // never reallocates: the capacity is the number of slots
     }
 
-    /// Moves all released slots from the return stack to the free list, and returns how many there were.
+    /// Moves all released slots from the return stack to the free list. Returns the number of slots reclaimed.
     #[inline]
     pub fn reclaim(&mut self) -> usize {
         if self.shared.returned.load(Ordering::Relaxed) == NONE {
@@ -377,8 +377,8 @@ impl FramePool {
         self.shared.states.get(position >> self.shared.slot_shift).into_iter().for_each(prefetch);
     }
 
-    /// Seals a filled slot and returns a maker for its `events` events. If `events` is zero, the slot is freed
-    /// immediately.
+    /// Seals a filled slot and returns an `EventMaker` for the given number of events. If `events` is zero, the slot is
+    /// freed immediately.
     #[inline]
     pub fn seal(&mut self, slot: Slot, events: u32, arrival_ns: Nanos, peer: Peer) -> EventMaker<'_> {
         self.check(slot.pool);
@@ -417,7 +417,8 @@ impl FramePool {
         unsafe { self.shared.region.slice_mut(start, self.slot_bytes() - open.sealed as usize) }
     }
 
-    /// Seals the next `bytes` of an open slot, and returns a maker for the `events` events that they contain.
+    /// Seals the next `bytes` bytes of an open slot, and returns an `EventMaker` for the given number of events in that
+    /// range.
     #[inline]
     pub fn seal_part(&mut self, open: &mut OpenSlot, bytes: usize, events: u32) -> EventMaker<'_> {
         self.check(open.pool);

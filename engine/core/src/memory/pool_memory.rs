@@ -27,7 +27,7 @@ impl FramePool {
         PoolMemory(self.shared())
     }
 
-    /// Reclaims all slots owned by the kernel, and returns how many there were. Call this only after closing every
+    /// Reclaims all slots owned by the kernel, and returns the number reclaimed. Call this only after closing every
     /// socket that could write to them.
     pub fn leave_kernel(&mut self) -> usize {
         let slot_bytes = self.slot_bytes() as u64;

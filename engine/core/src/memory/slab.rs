@@ -18,7 +18,7 @@ const HUGE_FROM_BYTES: usize = 1 << 20;
 pub struct Slab<T> {
     start: NonNull<T>,
     len: usize,
-    /// The allocation that contains the elements, unless they have no size.
+    /// The backing allocation, or `None` if its size would be zero.
     allocation: Option<(NonNull<u8>, Layout)>,
 }
 

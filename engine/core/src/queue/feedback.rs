@@ -64,7 +64,7 @@ impl ClassSet {
 pub struct Progress {
     /// Number of events that the dispatcher has processed.
     pub dispatched: u64,
-    /// Number of dispatched events that no longer hold a credit.
+    /// Number of dispatched events whose credits have been returned.
     pub settled: u64,
     /// Classes that have used up their quota of the source's slots or credits. The source should stop accepting their
     /// events.

@@ -147,14 +147,14 @@ impl<T: Send> Consumer<T> {
         value
     }
 
-    /// Passes up to `limit` published values from all rings to `each`, and returns how many there were.
+    /// Passes up to `limit` published values from all rings to `each`. Returns the number of values taken.
     #[inline]
     pub fn take_each(&mut self, limit: usize, each: impl FnMut(Taken<'_, T>)) -> usize {
         self.take_runs(limit, TURN, |_| {}, each)
     }
 
-    /// Like [`take_each`](Self::take_each), but works in runs of up to `length` values from one ring. Each value is
-    /// first passed to `show`, one run ahead if enough values are available.
+    /// Like [`take_each`](Self::take_each), but takes batches of up to `length` values from one ring. Each value is
+    /// first passed to `show`, which runs one batch ahead if enough values are available.
     #[inline]
     pub fn take_runs(
         &mut self,
@@ -174,8 +174,8 @@ impl<T: Send> Consumer<T> {
         })
     }
 
-    /// Calls `take` on each non-empty ring in turn, with the number of values that it may consume. Stops after `limit`
-    /// values or when all rings are empty, and returns the number consumed.
+    /// Calls `take` on each non-empty ring in turn, passing the maximum number of values to consume. Stops after
+    /// `limit` values or when all rings are empty, and returns the number consumed.
     #[inline]
     pub fn take_turns(&mut self, limit: usize, mut take: impl FnMut(&mut spsc::Consumer<T>, usize)) -> usize {
         let (mut taken, mut empty) = (0, 0);

@@ -189,8 +189,8 @@ impl<T: Send> Producer<T> {
         count
     }
 
-    /// Pushes values until the ring holds `limit` according to the cached consumer index, or until it would wrap
-    /// around. Returns the number pushed. Never consumes a value from the iterator without storing it.
+    /// Pushes values until the ring contains `limit` values according to the cached consumer index, or until it would
+    /// wrap around. Returns the number pushed. Never consumes a value from the iterator without storing it.
     #[inline(always)]
     pub fn push_contiguous(&mut self, limit: u64, values: impl Iterator<Item = T>) -> usize {
         let room = limit.min(self.capacity).saturating_sub(self.occupied());
@@ -326,8 +326,8 @@ impl<T: Send> Consumer<T> {
         value
     }
 
-    /// Passes the next `count` values to `each`, limited to those that [`available`](Self::available) last found. Reads
-    /// at most two contiguous slices, which only pays off for larger batches.
+    /// Passes the next `count` values to `each`, up to the number last reported by [`available`](Self::available).
+    /// Reads at most two contiguous slices, which only pays off for larger batches.
     #[inline]
     pub fn take_each(&mut self, count: usize, mut each: impl FnMut(T)) {
         let count = (self.cached_producer - self.next).min(count as u64) as usize;

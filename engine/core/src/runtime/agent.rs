@@ -36,8 +36,8 @@ pub trait Agent: Send {
     /// Performs a bounded batch of work and returns the amount done. Zero means that the agent is idle.
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize;
 
-    /// Returns whether this agent brings events into the runner. After a source produces events, the runner steps all
-    /// downstream agents before the next source, so that the data is still in the cache.
+    /// Returns whether this agent is an event source. After a source produces events, the runner steps all downstream
+    /// agents before the next source, so that the data is still in the cache.
     fn is_source(&self) -> bool {
         false
     }
@@ -71,8 +71,8 @@ pub trait Agent: Send {
         false
     }
 
-    /// Called on a source after its runner has blocked. `ready` has a bit for each readable
-    /// [descriptor](Self::descriptors), so the source can treat the others as just polled.
+    /// Called on a source when its runner wakes up. `ready` has a bit set for each readable
+    /// [descriptor](Self::descriptors), so the source can treat its other descriptors as already polled.
     fn woken(&mut self, _now: Nanos, _ready: u32) {}
 
     /// Returns whether the agent opens files at run time, in which case its thread must keep the privileges to do so.

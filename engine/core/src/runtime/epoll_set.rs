@@ -1,4 +1,4 @@
-//! The descriptors that a runner blocks on.
+//! The set of file descriptors that an idle runner waits on.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -17,7 +17,7 @@ const PRECISE_BELOW: Duration = Duration::from_millis(2);
 /// An epoll set with a runner's waker and its agents' descriptors.
 pub(super) struct EpollSet(OwnedFd);
 
-/// The descriptors that ended a wait. Each is identified by its agent's index and its own.
+/// The descriptors that were ready when a wait returned. Each is identified by an agent index and a descriptor index.
 pub(super) struct Ready {
     events: [epoll::Event; EVENTS_MAX],
     count: usize,
@@ -43,7 +43,8 @@ impl EpollSet {
         Ok(Self(set))
     }
 
-    /// Blocks until a descriptor is ready or `timeout` expires. Returns `None` if others may be ready too.
+    /// Blocks until a descriptor is ready or `timeout` expires. Returns `None` if the set of ready descriptors may be
+    /// incomplete.
     pub fn wait(&self, timeout: Duration) -> Option<Ready> {
         let mut events = [epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) }; _];
         let is_precise = timeout < PRECISE_BELOW;
@@ -59,7 +60,7 @@ impl EpollSet {
 }
 
 impl Ready {
-    /// Returns a bit for each ready descriptor of an agent.
+    /// Returns a bitmask of an agent's ready descriptors.
     pub fn of(&self, agent: usize) -> u32 {
         let tokens = self.events[..self.count].iter().map(|event| event.data.u64());
         tokens.filter(|token| token >> u32::BITS == agent as u64).fold(0, |bits, token| bits | token as u32)

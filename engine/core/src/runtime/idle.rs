@@ -7,7 +7,7 @@ pub enum IdleStrategy {
     BusySpin,
     /// Yields to other threads on the same core, but never sleeps.
     Yield,
-    /// Blocks until there is work. Spins first while that has recently avoided blocking.
+    /// Blocks until there is work. Spins briefly first if recent spins have found work.
     Backoff,
 }
 

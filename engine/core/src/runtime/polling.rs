@@ -7,8 +7,8 @@ use crate::clock::Nanos;
 
 /// Interval between socket polls while the runner is idle.
 const POLL_NS: Nanos = 3_000;
-/// Interval between socket polls while the sockets are quiet. This bounds the delay for their first bytes, unless
-/// packets keep the runner busy, in which case the agent's own interval applies.
+/// Interval between socket polls while the sockets are quiet. This bounds the latency of the first bytes to arrive. If
+/// packets keep the runner busy, the agent's own interval applies instead.
 const POLL_QUIET_NS: Nanos = 20_000;
 /// Time without work after which an input counts as quiet.
 const QUIET_NS: Nanos = 1_000_000_000;
@@ -22,7 +22,7 @@ pub(super) struct Polling {
     /// Start time of the last round that found work or polled the sockets.
     last_ns: Nanos,
     sockets_quiet_ns: Nanos,
-    /// Time at which the non-source agents count as quiet. Work from other threads or timers pushes it back.
+    /// Time at which the non-source agents are considered quiet. Work from other threads or timers postpones it.
     stages_quiet_ns: Nanos,
 }
 

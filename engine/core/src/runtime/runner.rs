@@ -25,8 +25,8 @@ const LOG_TARGET: &str = "eventstream::runtime::runner";
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
 /// Maximum time that a runner blocks, which bounds the age of an idle engine's gauges.
 const BLOCK_MAX_NS: Nanos = 100_000_000;
-/// Housekeeping interval of a runner that is woken for only one round of work at a time. Its caches are cold after each
-/// wakeup, so housekeeping would cost as much as the work.
+/// Housekeeping interval for a lightly loaded runner, which does only one round of work per wakeup. Its caches are cold
+/// after each wakeup, so housekeeping would cost as much as the work.
 const LIGHT_HOUSEKEEPING_NS: Nanos = 10_000_000;
 
 /// The configuration and agents of a runner.
@@ -319,7 +319,7 @@ impl Runner {
         }
     }
 
-    /// Blocks, and serves wakeups for as long as each brings only one round of work.
+    /// Blocks, and keeps handling wakeups as long as each one needs only a single round of work.
     #[cold]
     fn block(&mut self) {
         let mut now = self.spec.clock.now();

@@ -1,8 +1,8 @@
-//! Adaptive spinning: decides whether an idle `Backoff` runner spins for a while or blocks at once.
+//! Adaptive spinning, which decides whether an idle `Backoff` runner spins for a while or blocks immediately.
 //!
 //! Spinning saves a sleep and a wakeup if work arrives soon, and wastes CPU time otherwise. Two rules keep its cost
-//! proportional to the load. A spin lasts at most a few times as long as the work before it. After spins that found no
-//! work, the runner skips exponentially more of them, until one succeeds again.
+//! proportional to the load. First, a spin lasts at most a few times as long as the preceding work. Second, after
+//! unsuccessful spins the runner backs off exponentially, skipping spins until one finds work again.
 
 use crate::clock::Nanos;
 
@@ -12,7 +12,8 @@ const SPIN_MIN_NS: Nanos = 10_000;
 const SPIN_MAX_NS: Nanos = 250_000;
 /// Additional spin time per nanosecond of preceding work.
 const SPIN_PER_WORK: u64 = 4;
-/// At least one in 2^6 idle periods starts with a spin, so that a change in the traffic is noticed.
+/// Maximum backoff exponent. At least one in 2^6 idle periods starts with a spin, so that changes in traffic are
+/// detected.
 const BACKOFF_MAX: u32 = 6;
 
 /// The spin state of one runner.
@@ -22,7 +23,7 @@ pub(super) struct Spin {
     until_ns: Option<Nanos>,
     /// Number of consecutive spins that found no work, up to [`BACKOFF_MAX`].
     misses: u32,
-    /// Number of idle periods that will not start with a spin.
+    /// Number of upcoming idle periods in which to skip spinning.
     skips: u32,
 }
 
@@ -47,8 +48,8 @@ impl Spin {
         self.skips = self.skips.saturating_sub(1);
     }
 
-    /// Records the length of a sleep. If spinning already fails, a sleep that no spin could have avoided shows that
-    /// trying again is useless.
+    /// Records the duration of a sleep. Skips the next spin if the backoff is at its maximum and the sleep was much
+    /// longer than any spin, because that spin would most likely fail too.
     pub fn note_sleep(&mut self, slept_ns: Nanos) {
         if self.misses == BACKOFF_MAX && slept_ns > 2 * SPIN_MAX_NS {
             self.skips = self.skips.max(1);
@@ -70,7 +71,8 @@ impl Spin {
 mod tests {
     use super::*;
 
-    /// Simulates 1,000 idle periods of `gap_ns`. Returns the time spent spinning and the number of times blocked.
+    /// Simulates 1,000 idle periods of `gap_ns` each. Returns the time spent spinning and the number of times the
+    /// runner blocked.
     fn simulate(spin: &mut Spin, worked_ns: Nanos, gap_ns: Nanos) -> (Nanos, usize) {
         let (mut spun_ns, mut blocked) = (0, 0);
         for _ in 0..1_000 {

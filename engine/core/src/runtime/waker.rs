@@ -95,7 +95,7 @@ impl Waker {
         let _ = rustix::io::read(&self.0.descriptor, &mut count);
     }
 
-    /// Like [`unpark`](Self::unpark), for a runner that waits for edges and so need not read the eventfd.
+    /// Like [`unpark`](Self::unpark), but does not read the eventfd. Use this if the runner's wait is edge-triggered.
     pub(super) fn resume(&self) {
         self.0.parked.clear();
     }

@@ -35,8 +35,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// Interval between attempts to attach the program after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// A socket is considered broken if this many packets were steered to it and none has arrived, in two consecutive
-/// checks.
+/// Number of lost packets after which a socket is considered broken. Two consecutive checks must find that this many
+/// packets were steered to the socket and none arrived.
 const VANISHED_PACKETS: u64 = 32;
 
 const GONE: &str = "the interface is gone";
@@ -188,7 +188,7 @@ impl Keeper {
 }
 
 impl NicSetup {
-    /// Returns the number of steered packets that the kernel could not deliver to a socket.
+    /// Returns the number of steered packets that the kernel failed to deliver to a socket.
     pub fn vanished(&self) -> u64 {
         self.keeper.vanished
     }

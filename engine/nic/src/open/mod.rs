@@ -62,11 +62,11 @@ pub struct NicSetup {
     pub queues: Vec<XskReady>,
     pub modes: Vec<QueueMode>,
     pub interface: Interface,
-    /// IDs of the stale programs that were removed, left behind by killed engines.
+    /// IDs of the stale XDP programs that were removed. Such programs are left behind when an engine is killed.
     pub stale_removed: Vec<u32>,
-    /// The reason why the interface's jumbo frames take a slower path, and its effect.
+    /// The reason why the interface's jumbo frames take a slower path, and a description of the impact.
     pub jumbo_fallback: Option<String>,
-    /// Declared after `queues` for drop order, because its handles keep their sockets open.
+    /// The interface monitor. Declared after `queues` for drop order, because its handles keep their sockets open.
     keeper: Keeper,
 }
 
@@ -173,8 +173,8 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
     }
 }
 
-/// Loads the variant of the program that suits the interface's MTU, and clears `options.multi_buffer` unless the sockets
-/// need and support it. If the kernel lacks support, sets `fallback` to the reason.
+/// Loads the program variant that matches the interface's MTU. Clears `options.multi_buffer` unless multi-buffer
+/// sockets are both needed and supported. If the kernel does not support them, sets `fallback` to the reason.
 fn load_program(
     options: &mut XdpOptions,
     interface: &Interface,
@@ -207,7 +207,7 @@ fn load_program(
     }
 }
 
-/// Describes the driver's limit if it has kept multi-buffer sockets from a faster mode.
+/// Describes the driver limitation that forced multi-buffer sockets into a slower mode, if there is one.
 fn driver_fallback(options: &XdpOptions, interface: &Interface, modes: &[QueueMode]) -> Option<String> {
     let limit = options.multi_buffer.then(|| JumboLimit::of(interface))??;
     let is_slower = |queue: &QueueMode| match limit {

@@ -26,12 +26,12 @@ struct Head {
 #[derive(Default)]
 pub(super) struct Fragments {
     is_enabled: bool,
-    /// The frames of the packet whose last frame has not been received. A packet may straddle two batches.
+    /// The frames received so far for an incomplete packet. A packet may span two batches.
     partial: Vec<Received>,
     /// Whether the current packet is being discarded.
     is_broken: bool,
     heads: VecDeque<Head>,
-    /// The other frames of the packets in `heads`, in order.
+    /// The remaining frames of each packet in `heads`, in order.
     tails: VecDeque<Received>,
     has_arrivals: bool,
 }
@@ -100,13 +100,13 @@ impl<R: Rings> XskQueue<R> {
         std::mem::take(&mut self.fragments.has_arrivals)
     }
 
-    /// Returns whether the next packet of the batch stands for a multi-buffer packet.
+    /// Returns whether the next entry in the batch is a placeholder for a multi-buffer packet.
     pub fn is_placeholder(&self, packet: &Received) -> bool {
         self.fragments.heads.front().is_some_and(|head| head.slot_index == packet.slot.index())
     }
 
-    /// Copies the packet of a [placeholder](Self::is_placeholder) to `target`, and returns its frames to the pool. Returns
-    /// the packet's length, or `None` if it does not fit.
+    /// Copies the packet that a [placeholder](Self::is_placeholder) represents to `target`, and returns its frames to
+    /// the pool. Returns the packet's length, or `None` if it does not fit.
     pub fn reassemble(&mut self, pool: &mut FramePool, placeholder: Received, target: &mut [u8]) -> Option<usize> {
         let Fragments { heads, tails, .. } = &mut self.fragments;
         let (length, tail_count) = heads.pop_front().map_or((0, 0), |head| (head.length, head.tail_count));

@@ -23,11 +23,11 @@ pub(super) enum Change {
         old_length: u64,
         new_length: u64,
     },
-    /// A sync that covers the file's changes among the first `covers` entries.
+    /// A successful sync. It covers the changes to this file in the first `covers` journal entries.
     Synced {
         covers: u64,
     },
-    /// A failed sync. No later sync covers the changes that it would have covered.
+    /// A failed sync. The changes that were pending at the time are not covered by any later sync.
     SyncFailed {
         covers: u64,
     },

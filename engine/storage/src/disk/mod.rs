@@ -65,7 +65,7 @@ pub trait DiskFile: Send + Sync {
     fn truncate(&self, length: u64) -> io::Result<()>;
     /// Allocates space and extends the file to `length` bytes. The new part reads as zeros.
     fn preallocate(&self, length: u64) -> io::Result<()>;
-    /// Overwrites a range that already reads as zeros with zeros, and returns once they are on disk.
+    /// Writes zeros over a range that already reads as zeros, and waits until they are on disk.
     fn write_zeros(&self, position: u64, bytes: u64) -> io::Result<()>;
     fn length(&self) -> io::Result<u64>;
 }

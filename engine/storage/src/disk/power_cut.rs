@@ -99,7 +99,7 @@ fn files(entries: &[Entry]) -> BTreeMap<PathBuf, FileState<'_>> {
 enum Surviving {
     All,
     Nothing,
-    /// All changes before the one at this index, and part of that change.
+    /// The changes before this index survive, along with part of the change at this index.
     Until(usize),
     Sectors,
 }

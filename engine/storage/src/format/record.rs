@@ -211,7 +211,8 @@ fn push_head(out: &mut Vec<u8>, bytes: usize, [class, kind, reason, flags]: [u8;
     out.extend_from_slice(&head);
 }
 
-/// Computes the part of the checksum that does not depend on the record's offset, and stores it where [`place`] finds it.
+/// Computes the part of the checksum that does not depend on the record's offset, and stores it in the record for
+/// [`place`] to complete.
 pub(crate) fn checksum_body(record: &mut [u8]) {
     let sum = crc32c_append(0, &record[RECORD_BYTES_MIN..]);
     record[4..PREFIX_BYTES].copy_from_slice(&sum.to_be_bytes());

@@ -229,7 +229,8 @@ impl Letters {
         self.held.live.contains(position.offset) && self.epoch_of(position.offset) == position.epoch
     }
 
-    /// Returns the epoch of a held dead letter: that of its segment, or the current epoch if it is not written yet.
+    /// Returns a held dead letter's epoch. This is its segment's epoch, or the current epoch if it has not been written
+    /// yet.
     fn epoch_of(&self, offset: u64) -> u32 {
         let segments = self.log.view().segments();
         let has = |segment: &&Arc<Segment>| (segment.base_offset()..segment.next_offset()).contains(&offset);

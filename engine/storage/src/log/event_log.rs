@@ -29,7 +29,7 @@ const BACKOFF_MAX: Nanos = 1_000_000_000;
 /// The result of opening and, if necessary, recovering a log.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Recovery {
-    /// Whether the log was closed cleanly, or otherwise cannot have lost any record that a reader had seen.
+    /// Whether no record that a reader has seen can have been lost, for example because the log was closed cleanly.
     pub clean: bool,
     pub epoch: u32,
     pub next_offset: u64,
@@ -54,7 +54,7 @@ pub struct EventLog {
     pub(super) view: Arc<View>,
     pub(super) counts: LogCounts,
     pub(super) pending: Pending,
-    /// Topics of the records in the active segment and of those that are not written yet.
+    /// Topics of the records that are in the active segment or not yet written.
     pub(super) topics: TopicSet,
     pub(super) active: Option<Active>,
     pub(super) salt: u32,
@@ -76,7 +76,7 @@ pub struct EventLog {
     /// Segments that are no longer visible to readers, but whose files have not been deleted yet.
     pub(super) pending_removals: VecDeque<SegmentName>,
     pub(super) dates: SegmentDates,
-    /// Set while the current epoch is not on disk yet. No record is written before it is.
+    /// Set until the current epoch has been stored on disk. No records are written before then.
     pub(super) pending_epoch: Option<PendingEpoch>,
 }
 
@@ -198,7 +198,7 @@ impl EventLog {
         self.failures == 0
     }
 
-    /// Returns whether the log should keep a reserve segment but there is too little free space for it.
+    /// Returns whether the log needs a reserve segment but does not have enough free space to create one.
     pub(crate) fn lacks_reserve(&self) -> bool {
         self.files.lacks_reserve
     }

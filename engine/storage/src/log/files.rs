@@ -98,7 +98,8 @@ impl Files {
         is_too_full
     }
 
-    /// Creates the reserve, unless it exists. Too little free space is not an error, because no record has failed to be written.
+    /// Creates the reserve file if it does not exist. Insufficient free space is not an error, because no record write
+    /// has failed.
     pub fn reserve(&mut self) -> Result<(), StorageError> {
         if !self.keeps_reserve {
             return Ok(());

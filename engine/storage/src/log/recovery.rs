@@ -16,7 +16,7 @@ use super::index::Index;
 use super::options::LogOptions;
 use super::survey::{Findings, Survey};
 
-/// The cleanup that has to wait until a new epoch is on disk.
+/// Cleanup that is deferred until a new epoch is on disk.
 #[derive(Default)]
 pub(super) struct PendingEpoch {
     /// Indexes of the segments that have no index file.
@@ -103,7 +103,7 @@ impl EventLog {
         Ok(())
     }
 
-    /// Returns the indexes that a pending epoch has to write, except those of segments that retention has deleted meanwhile.
+    /// Returns the indexes that must be written for a pending epoch. Skips segments that retention has since deleted.
     fn unindexed(&self) -> impl Iterator<Item = &Index> {
         let oldest = self.view.segments().first().map_or(0, |segment| segment.header.name.number);
         let indexes = self.pending_epoch.iter().flat_map(|epoch| &epoch.unindexed);

@@ -124,8 +124,9 @@ impl EventLog {
         Some(segments.split_last()?.1.first()?.index()?.last_time_ns)
     }
 
-    /// Deletes a stream's only segment if it was written with a larger `segment_bytes`, and either exceeds `retention_bytes` or
-    /// `is_space_short`. A disk that is smaller than one segment could never be freed otherwise. Only for a log without readers.
+    /// Deletes a stream's only segment if it was written with a larger `segment_bytes`, and either it exceeds
+    /// `retention_bytes` or `is_space_short` is set. Otherwise, space could never be freed on a disk that is smaller
+    /// than one segment. The log must have no readers.
     pub(crate) fn remove_oversized(
         &mut self,
         is_space_short: bool,

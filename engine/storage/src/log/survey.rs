@@ -89,7 +89,7 @@ impl fmt::Display for Findings {
     }
 }
 
-/// How much of the existing metadata a scan trusts.
+/// How much of the existing metadata a scan relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
     /// Segments with an index file are not scanned.

@@ -35,7 +35,7 @@ impl Replayer {
         }
     }
 
-    /// Processes the consumer groups' responses, and returns their number.
+    /// Processes the consumer groups' responses. Returns the number of responses processed.
     pub(super) fn process_group_responses(&mut self, consumers: Option<&ConsumerLetterReceiver>) -> usize {
         let mut count = 0;
         while let Some(answer) = consumers.and_then(ConsumerLetterReceiver::take_answer) {

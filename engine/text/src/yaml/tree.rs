@@ -51,7 +51,7 @@ pub enum Value<'a> {
     /// Any other number, as written in the document.
     Number(&'a str),
     Text(Text<'a>),
-    /// A string that refers to an unset environment variable, whose name this holds.
+    /// A string that refers to an unset environment variable. Contains the variable's name.
     Unset(Box<str>),
     List(Vec<Node<'a>>),
     /// A mapping. It is a boxed slice to save memory, because a topic table can have a million small mappings.

@@ -31,7 +31,7 @@ pub fn deserialize<T: DeserializeOwned>(text: &str, lookup: Lookup<'_>) -> Resul
 
 #[derive(Debug)]
 struct Failure {
-    /// Position and path, set by the innermost value that was being read.
+    /// The error's position and key path, taken from the innermost value that was being read.
     place: Option<(Position, String)>,
     message: String,
 }
@@ -117,7 +117,7 @@ impl<'r> Reader<'r> {
         Ok((key, value))
     }
 
-    /// Returns any scalar as text, so that `007` and `true` can be strings without quotes.
+    /// Returns any scalar as a string, so that values such as `007` and `true` do not need quotes.
     fn scalar(&self, expected: &str) -> Result<&'r str, Failure> {
         match &self.node.value {
             Value::Text(text) => Ok(text),

@@ -1,4 +1,4 @@
-//! The senders and subscribers of a run. They record what they see in a shared [`History`].
+//! The senders and subscribers in a chaos run. They record their observations in a shared [`History`].
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -34,7 +34,7 @@ impl State {
         self.history.lock().unwrap()
     }
 
-    /// Calls `send` with new payloads until the run stops sending.
+    /// Calls `send` with new payloads until the senders are stopped.
     fn send_each(&self, sender: &str, mut send: impl FnMut(String, &[u8])) {
         for number in (0..).take_while(|_| !self.stops_sending.load(Relaxed)) {
             let name = format!("{sender}/{number}");
@@ -89,7 +89,7 @@ impl Clients {
         self.python.write_all(b"\n").unwrap();
     }
 
-    /// Returns whether every sender has stopped, and has all its acknowledgements.
+    /// Returns whether every sender has stopped and received all of its acknowledgements.
     pub fn have_finished_sending(&self) -> bool {
         self.state.sender_count.load(Relaxed) == 0
     }
@@ -120,7 +120,7 @@ fn publish(state: &State, node: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Sends a feed with ids to every node, and datagrams without ids to one.
+/// Sends a feed with ids to every node, and datagrams without ids to a single node.
 fn send_datagrams(state: &State, node: usize) -> Result<(), Error> {
     // One socket for each node, so that a node that is cut off does not fill the send buffer of the others.
     let sockets = [(); NODES].map(|()| UdpSocket::bind("0.0.0.0:0").unwrap());

@@ -19,7 +19,7 @@ pub struct History {
     pub readers: BTreeMap<String, Records>,
     /// Deliveries to the members of one consumer group.
     pub group: Records,
-    /// Errors, gaps and other notices that clients got.
+    /// Errors, gaps and other notifications received by clients.
     pub errors: Vec<String>,
 }
 

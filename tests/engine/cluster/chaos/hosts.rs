@@ -1,4 +1,4 @@
-//! Three nodes, each with its own network namespace and disk, and the faults that can happen to them.
+//! Three nodes, each with its own network namespace and disk, and the faults that can be injected into them.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -14,7 +14,8 @@ use crate::cluster::nodes::ELECTION_TIMEOUT;
 
 pub const NODES: usize = 3;
 pub const CLIENT_PORT: u16 = 8081;
-/// Inputs: datagrams whose payload is their id, datagrams without an id, and lines over TCP without an id.
+/// Ports of the three inputs: datagrams whose payload is their id, datagrams without an id, and TCP lines without an
+/// id.
 pub const FEED_PORT: u16 = 30_001;
 pub const DATAGRAM_PORT: u16 = 30_002;
 pub const LINES_PORT: u16 = 30_003;

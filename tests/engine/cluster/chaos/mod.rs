@@ -1,7 +1,8 @@
-//! Random faults on a cluster of real processes, under mixed traffic from the shipped clients.
+//! Injects random faults into a cluster of real processes, under mixed traffic from the official clients.
 //!
-//! A seed chooses the faults, their nodes and their durations. Timing is real, so a failure may need several runs to recur.
-//! `CHAOS_SEED` is the first seed, `CHAOS_SEEDS` their number, and `CHAOS_ROUNDS` the rounds of faults for each.
+//! A seed selects the faults, the affected nodes and the durations. The tests run in real time, so reproducing a
+//! failure may take several runs. `CHAOS_SEED` sets the first seed, `CHAOS_SEEDS` the number of seeds, and
+//! `CHAOS_ROUNDS` the number of fault rounds per seed.
 
 mod clients;
 mod history;
@@ -24,7 +25,8 @@ use self::hosts::{CLIENT_PORT, Fault, Host, NODES};
 use super::nodes::outcome;
 
 const FAULTS: [Fault; 5] = [Fault::Kill, Fault::Freeze, Fault::Cut, Fault::FullDisk, Fault::BitFlip];
-/// Odd seeds use the short deduplication window, which some of their outages exceed.
+/// Deduplication windows, in milliseconds. Odd seeds use the short window, so that some outages last longer than the
+/// window.
 const WINDOWS_MS: [u64; 2] = [600_000, 2_000];
 /// Time in which the cluster and its clients must recover from the last fault.
 const RECOVERY_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(2);
@@ -53,7 +55,8 @@ fn a_node_that_does_not_deduplicate_is_detected() {
     }
 }
 
-/// Runs one seed. `first_feed_id` is the `id` of the first node's feed. Returns the reason if this machine cannot run it.
+/// Runs one seed. `first_feed_id` is the `id` setting of the first node's feed. If this machine cannot run the test,
+/// returns the reason.
 fn run(seed: u64, rounds: u64, first_feed_id: &str) -> Result<History, String> {
     let network = match Network::create(NODES + 1) {
         Err(Error::NotPermitted(reason)) => return Err(reason),

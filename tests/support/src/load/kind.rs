@@ -1,6 +1,6 @@
 //! Kinds of load, and the parameters of one load.
 
-/// The path by which the senders reach the engine.
+/// The network path from the senders to the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Path {
     /// The veth link, from the senders' namespace.
@@ -50,7 +50,8 @@ impl Kind {
 pub enum Rate {
     Max,
     EventsPerS(u64),
-    /// A fraction of the rate reached by the first load of the latest phase marked `measures`.
+    /// A fraction of the measured rate. That rate comes from the first load of the most recent phase that has
+    /// `measures` set.
     OfMeasured(f64),
 }
 

@@ -167,7 +167,7 @@ pub fn merged(defaults: Vec<String>, own: &[String]) -> Vec<String> {
     list
 }
 
-/// Returns `--name` of an argument `--name=value`.
+/// Returns the `--name` part of a `--name=value` argument.
 pub fn key(argument: &str) -> &str {
     argument.split('=').next().unwrap_or(argument)
 }

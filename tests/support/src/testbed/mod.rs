@@ -80,7 +80,7 @@ pub struct Link {
     pub peer_mac: String,
     pub engine_ip: Ipv4Addr,
     pub peer_ip: Ipv4Addr,
-    /// Reachable only when the testbed was built with IPv6.
+    /// The engine's IPv6 address. It is reachable only if the testbed was created with IPv6.
     pub engine_ip6: Ipv6Addr,
     pub peer_ip6: Ipv6Addr,
 }
@@ -224,7 +224,7 @@ impl Link {
         command
     }
 
-    /// Runs `work` on a thread that is in the senders' namespace: sockets it opens stay there.
+    /// Runs `work` on a thread in the senders' namespace. Sockets that it opens remain in that namespace.
     pub fn in_namespace<R: Send>(&self, work: impl FnOnce() -> R + Send) -> Result<R> {
         in_namespace(&self.namespace, work)
     }
@@ -325,7 +325,7 @@ fn remove(link: &Link) -> bool {
     !device.exists() && !namespace.exists()
 }
 
-/// Runs `work` on a thread that is in a network namespace: sockets it opens stay there.
+/// Runs `work` on a thread in the given network namespace. Sockets that it opens remain in that namespace.
 pub fn in_namespace<R: Send>(name: &str, work: impl FnOnce() -> R + Send) -> Result<R> {
     let path = PathBuf::from("/run/netns").join(name);
     let enter = || -> io::Result<R> {

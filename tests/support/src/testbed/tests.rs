@@ -104,8 +104,8 @@ fn two_testbeds_stand_side_by_side_and_leave_nothing() {
     assert!(built[0].is_gone() && built[1].is_gone());
 }
 
-/// Creation fails at the link with privileges, and at the namespace without them. In both cases it must return and
-/// clean up.
+/// Creation fails at the link step if the test has privileges, and at the namespace step otherwise. In both cases it
+/// must return and clean up.
 #[test]
 fn a_failed_testbed_leaves_nothing_behind() {
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);

@@ -252,7 +252,7 @@ impl DedupTable {
         self.cell(word.cell())
     }
 
-    /// Returns whether the entry may still be live. If it is not, neither is any entry chained to it.
+    /// Returns whether the entry may still be live. If this returns `false`, no entry chained to it is live either.
     #[inline]
     pub(super) fn may_be_live(&self, word: Word) -> bool {
         if word.is_empty() {

@@ -187,7 +187,7 @@ impl EventSlot {
         !self.is_none() && self.pool() == pool
     }
 
-    /// Returns whether backpressure can be applied to the source of the slot's events.
+    /// Returns whether the source of the slot's events supports backpressure.
     #[inline]
     pub fn is_reliable(&self) -> bool {
         self.reliable
@@ -204,7 +204,7 @@ pub struct SlotCounter {
 }
 
 impl SlotCounter {
-    /// Starts at slot `first`, and allows up to `most` more slots.
+    /// Creates a counter that starts at slot `first` and allows up to `most` more slots.
     #[inline(always)]
     pub fn new(first: EventSlot, most: u32) -> Self {
         Self { first, place: first.place, left: most.into() }

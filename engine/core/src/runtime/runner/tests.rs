@@ -84,8 +84,8 @@ impl Agent for Scripted {
     }
 }
 
-/// Runs 1001 rounds, in which `works` finds work in the second round. Returns the number of socket polls, and the
-/// number of rounds followed by ring checks.
+/// Runs 1001 rounds. The agent selected by `works` finds work in the second round. Returns the number of socket polls,
+/// and the number of rounds followed by ring checks.
 fn polls_and_watches(idle: IdleStrategy, parts: &[Part], works: Option<Part>) -> (u64, u64) {
     let (tally, time, shutdown) = (Arc::<Tally>::default(), Arc::<AtomicU64>::default(), Shutdown::default());
     let agents = parts.iter().map(|&part| -> Box<dyn Agent> {

@@ -20,7 +20,7 @@ use super::super::index::Index;
 pub struct SegmentDates(HashMap<u64, (u64, u64)>);
 
 impl SegmentDates {
-    /// Returns a segment's date. `behind_ns` is a time at which the segment was no longer being written.
+    /// Returns a segment's date. `behind_ns` is a time by which the last write to the segment had finished.
     fn date(&mut self, index: &Index, behind_ns: u64, (time_ns, wall_ns): (u64, u64)) -> u64 {
         if index.last_time_ns <= wall_ns {
             return index.last_time_ns;
