@@ -202,9 +202,9 @@ impl BridgeRunner {
                     bridge = self.config.name,
                     from = current_log.as_deref(),
                     to = subscriber.log().as_deref(),
-                    "the engine has another event log, because it is a different node or its data directory was \
-                     replaced; the bridge resumes from the group's position in that log, or from `start` if there \
-                     is none"
+                    "the engine has a different event log, because it is another node or its data directory was \
+                     replaced; the bridge resumes from the group's position in that log, or from `start` if the \
+                     group has no position"
                 );
                 (current_log, stream) = (subscriber.log(), stream_of(subscriber));
                 ahead = ReadAhead::new(current_log.clone(), stream.clone());
@@ -256,7 +256,11 @@ impl BridgeRunner {
         let read =
             ahead.open(&self.endpoint, &self.config.filter).and_then(|()| ahead.read(&refused, capacity, events));
         read.unwrap_or_else(|error| {
-            tracing::warn!(bridge = self.config.name, error, "cannot read past the refused topics; other topics wait");
+            tracing::warn!(
+                bridge = self.config.name,
+                error,
+                "cannot read ahead past the refused topics; other topics are delayed"
+            );
             false
         })
     }
@@ -266,8 +270,8 @@ impl BridgeRunner {
         tracing::warn!(
             bridge = self.config.name,
             at_most = events,
-            "events were deleted from the engine's log before they were read; the count includes topics outside the \
-             filter; increase the log's retention"
+            "events were deleted from the engine's log before they were read; increase the log's retention. The \
+             count includes topics outside the filter"
         );
     }
 

@@ -171,12 +171,9 @@ fn metrics(statuses: &[Arc<Status>]) -> String {
         ("events_delivered_total", "counter", "Events that the target has confirmed.", |s| {
             s.delivered.load(Ordering::Relaxed)
         }),
-        (
-            "events_rejected_total",
-            "counter",
-            "Events that the target rejected, and that became dead letters in the engine.",
-            |s| s.rejected.load(Ordering::Relaxed),
-        ),
+        ("events_rejected_total", "counter", "Events rejected by the target and dead-lettered in the engine.", |s| {
+            s.rejected.load(Ordering::Relaxed)
+        }),
         (
             "events_missed_total",
             "counter",

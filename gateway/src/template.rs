@@ -26,11 +26,15 @@ impl TryFrom<String> for Template {
         let mut parts = Vec::new();
         let mut rest = text.as_str();
         while let Some((before, after)) = rest.split_once('{') {
-            let (name, behind) = after.split_once('}').ok_or_else(|| format!("`{text}` has a {{ without its }}"))?;
+            let (name, behind) =
+                after.split_once('}').ok_or_else(|| format!("`{text}` has a {{ without a matching }}"))?;
             let level = || name.parse().ok().filter(|level| *level > 0).map(Part::Level);
             let part = if name == "topic" { Some(Part::Topic) } else { level() };
-            let part =
-                part.ok_or_else(|| format!("`{{{name}}}` in `{text}`: use {{topic}}, or {{1}} for its first level"))?;
+            let part = part.ok_or_else(|| {
+                format!(
+                    "unknown placeholder `{{{name}}}` in `{text}`; use {{topic}}, or {{1}} for the first topic level"
+                )
+            })?;
             parts.extend([Part::Text(before.to_owned()), part]);
             rest = behind;
         }
@@ -234,7 +238,7 @@ mod tests {
 
     #[test]
     fn unknown_placeholders_are_reported() {
-        for (text, named) in [("a{host}", "{host}"), ("{0}", "{0}"), ("logs-{2", "without its }")] {
+        for (text, named) in [("a{host}", "{host}"), ("{0}", "{0}"), ("logs-{2", "without a matching }")] {
             let refused = template(text).unwrap_err();
             assert!(refused.contains(named) && refused.contains(text), "{refused}");
         }

@@ -191,5 +191,5 @@ fn long_commands_show_their_progress_on_a_terminal() {
     let mut terminal = Command::new("python3");
     terminal.args(["-c", "import pty, sys; sys.exit(pty.spawn(sys.argv[1:]))", "sh", "-c", &import]);
     let shown = text(&terminal.output().expect("python3 is installed").stdout);
-    assert!(shown.contains("1 records imported in ") && shown.contains("offsets 0 up to"), "{shown:?}");
+    assert!(shown.contains("1 records imported in ") && shown.contains("offsets 0 to 1 (exclusive)"), "{shown:?}");
 }

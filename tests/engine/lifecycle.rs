@@ -112,7 +112,9 @@ fn after_a_kill_the_same_command_works_again() {
     leave_a_program(&link.iface);
     // The second engine must get the queues despite the ongoing load and the leftover program.
     let engine = start(TEST, &link).expect("as before");
-    assert!(engine.wait_for_log("replaced XDP programs that a killed run had left attached", WAIT_TIMEOUT).is_some());
+    assert!(
+        engine.wait_for_log("replaced XDP programs left attached by an engine that was killed", WAIT_TIMEOUT).is_some()
+    );
     unheeded.stop();
     let before = Before::now(&engine, &link);
     let load = load(&engine, &link, 10);
@@ -152,7 +154,7 @@ fn a_deleted_interface_is_logged_and_tcp_keeps_working() {
     wait_for_datagrams(&engine, 1_000);
     capture(Command::new("ip").args(["link", "delete", &link.iface])).unwrap();
     let deleted = Instant::now();
-    let logged_at = engine.wait_for_log("the interface is gone", WAIT_TIMEOUT).expect("the log message");
+    let logged_at = engine.wait_for_log("the interface has disappeared", WAIT_TIMEOUT).expect("the log message");
     assert!(logged_at.saturating_duration_since(deleted) <= Duration::from_secs(2));
     drop(load); // the peer interface is gone too
     let modes = engine.modes();
@@ -183,7 +185,7 @@ fn an_interface_that_comes_back_from_a_container_is_steered_again() {
     let first = first.stop();
     let ip = |arguments: &[&str]| capture(Command::new("ip").args(arguments)).unwrap();
     ip(&["link", "set", &link.iface, "netns", &link.namespace]);
-    assert!(engine.wait_for_log("the interface is gone", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("the interface has disappeared", WAIT_TIMEOUT).is_some());
     let there: Value =
         serde_json::from_str(&ip(&["-netns", &link.namespace, "-json", "link", "show", &link.iface])).unwrap();
     assert!(there[0]["xdp"].is_null(), "the program stays behind in the container: {there}");

@@ -424,7 +424,7 @@ fn a_stale_program_is_replaced_and_a_third_party_one_is_kept() {
         receiver.step_until("events after replacing the stale program", |r| r.received.len() == 30);
 
         let second = nic::open(&options).unwrap();
-        assert!(second.modes[0].reason.contains("an engine that is running"), "{:?}", second.modes);
+        assert!(second.modes[0].reason.contains("a running engine"), "{:?}", second.modes);
         drop(second);
         drop(receiver);
 

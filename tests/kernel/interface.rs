@@ -112,7 +112,7 @@ fn threaded_napi_is_restored_after_a_rename() {
         rename(old, new);
         assert_logged(&engine, "no longer exists under this name");
         up(new);
-        assert_logged(&engine, "the interface is gone");
+        assert_logged(&engine, "the interface has disappeared");
         assert!(!is_threaded(new), "after the engine has released the interface");
         rename(new, old);
         up(old);

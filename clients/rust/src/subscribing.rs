@@ -454,7 +454,7 @@ impl Subscribing {
             wire::GAP => {
                 let stream = payload.get("stream").and_then(Value::as_str).unwrap_or_default().to_owned();
                 let epoch = u32::try_from(number("epoch")?)
-                    .map_err(|_| Error::Protocol("received an epoch above 2^32".into()))?;
+                    .map_err(|_| Error::Protocol("received an out-of-range epoch (above 2^32)".into()))?;
                 let (start, end) = (number("from")?, number("to")?);
                 let gap = Gap { stream, epoch, start, end, count: number("count")? };
                 if self.request.is_logged() {

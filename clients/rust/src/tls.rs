@@ -105,8 +105,9 @@ impl Tls {
             let system = rustls_native_certs::load_native_certs();
             roots.add_parsable_certificates(system.certs);
             return match roots.is_empty() {
-                true => Err("no trusted CAs were found on this system: pass the file with the engine's CA certificate"
-                    .to_owned()),
+                true => {
+                    Err("no trusted CAs were found on this system: specify the engine's CA certificate file".to_owned())
+                }
                 false => Ok(roots),
             };
         };

@@ -65,13 +65,13 @@ pub(crate) struct Frame {
 /// Checks that a topic is valid for publishing. The engine's configuration may impose a lower length limit.
 pub fn check_topic(topic: &str) -> Result<(), Error> {
     let message = if topic.is_empty() || topic.len() > usize::from(u16::MAX) {
-        format!("a topic must have 1 to 65535 bytes, not {}", topic.len())
+        format!("a topic must be 1 to 65535 bytes long, not {}", topic.len())
     } else if topic.contains('\0') {
         "a topic must not contain a NUL".into()
     } else if topic.starts_with(control::PREFIX) {
         format!("topics that start with {} are reserved for the protocol", control::PREFIX)
     } else if topic.contains(['+', '#']) && topic.split('/').any(|level| level == "+" || level == "#") {
-        "a topic must not have `+` or `#` as a level; those are for filters".into()
+        "a topic must not have `+` or `#` as a level; wildcards are only allowed in filters".into()
     } else {
         return Ok(());
     };
@@ -83,7 +83,9 @@ pub fn encode(out: &mut Vec<u8>, header: &Header, topic: &str, payload: &[u8]) -
     let optional = header.id.map_or(0, |id| id.len()) + header.sent_time_ns.map_or(0, |_| 8);
     let length = HEADER_BYTES + optional + topic.len() + payload.len();
     if length > FRAME_BYTES_MAX {
-        let message = format!("a frame may have at most {FRAME_BYTES_MAX} bytes, not {length}; split the payload");
+        let message = format!(
+            "the frame size limit is {FRAME_BYTES_MAX} bytes, but this frame is {length} bytes; split the payload"
+        );
         return Err(Error::Usage(message));
     }
     append(out, header, topic, payload, length);

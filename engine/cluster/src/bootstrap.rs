@@ -224,9 +224,9 @@ fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> Bo
         let address = ours.nodes.get(&node).map_or("HOST:PORT", String::as_str);
         return if memberships.any(|membership| membership.directories.contains_key(&node)) {
             BootstrapStep::Refused(format!(
-                "node {node} is already a member of the cluster with another data directory, which has been lost \
-                 or replaced. Give this host an id that has never been used, start it, and run `eventstream \
-                 cluster replace {node} NEW_ID {address}` on another node"
+                "node {node} is already a member of the cluster, but its original data directory has been lost or \
+                 replaced. Give this host an id that has never been used, start it, and run `eventstream cluster \
+                 replace {node} NEW_ID {address}` on another node"
             ))
         } else {
             BootstrapStep::Wait(format!(

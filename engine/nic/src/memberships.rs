@@ -81,7 +81,7 @@ fn add(socket: &OwnedFd, group: IpAddr, interface_index: u32) -> rustix::io::Res
 
 fn reason(group: &IpAddr, error: &io::Error) -> String {
     let is_forbidden = group.is_ipv4() && error.raw_os_error() == Some(Errno::NOBUFS.raw_os_error());
-    let limit = if is_forbidden { "; net.ipv4.igmp_max_memberships allows none" } else { "" };
+    let limit = if is_forbidden { "; net.ipv4.igmp_max_memberships does not allow any memberships" } else { "" };
     format!("{}{limit}", describe(error))
 }
 

@@ -81,7 +81,7 @@ impl OtherSockets {
             let ports = &self.ports;
             tracing::info!(
                 target: LOG_TARGET, addresses = ?left, ?ports,
-                "addresses left to the kernel because other sockets have bound the UDP port on them"
+                "not steering some addresses, because other sockets are bound to the UDP port on them"
             );
             self.left = left;
         }

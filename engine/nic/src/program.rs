@@ -232,7 +232,7 @@ impl SteerProgram {
         if self.host.set_channels(channels)?.without_room > 0 {
             tracing::warn!(
                 target: LOG_TARGET, channels = channels.len(),
-                "the XDP program cannot hold all multicast groups; the kernel socket receives the rest"
+                "too many multicast groups for the XDP program; the remaining groups use the kernel socket"
             );
         }
         Ok(())
@@ -328,7 +328,7 @@ impl SteerProgram {
                 target: LOG_TARGET,
                 ?addresses,
                 ?links,
-                "the XDP program cannot hold all addresses; the kernel socket receives the rest"
+                "too many addresses for the XDP program; the remaining addresses use the kernel socket"
             );
         }
         self.without_room = without_room;
@@ -420,7 +420,7 @@ pub(super) fn detach_stale_programs(interface: &Interface) -> Result<Vec<u32>, S
         detach_over_netlink(interface.index, attached.hook, fd.as_fd()).map_err(|error| {
             // Netlink cannot detach a BPF link. Links close with their process, so the owner is still running.
             if error.raw_os_error() == Some(libc::EBUSY) {
-                format!("{}: {named} belongs to an engine that is running", interface.name)
+                format!("{}: {named} belongs to a running engine", interface.name)
             } else {
                 format!("{}: stale {named} cannot be detached: {}", interface.name, describe(&error))
             }

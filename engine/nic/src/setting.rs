@@ -52,7 +52,8 @@ impl Setting {
             .inspect_err(|error| {
                 tracing::warn!(
                     target: LOG_TARGET, interface = %interface.name, %error,
-                    "cannot start sh: if the engine is killed, the interface keeps its `{name}` setting"
+                    "cannot start sh; the interface's `{name}` setting will not be restored if the engine is \
+                     killed"
                 );
             })
             .ok();

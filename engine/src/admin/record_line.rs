@@ -149,8 +149,8 @@ impl Line {
             (None, Some(text)) => ("payload_base64", text),
             _ => {
                 return Err(
-                    "exactly one of payload and payload_base64 is required, in base64; use --text to read payload \
-                     as text"
+                    "exactly one of payload and payload_base64 is required, and its value must be base64; use \
+                     --text to read payload as text"
                         .to_owned(),
                 );
             }

@@ -106,7 +106,7 @@ impl ClusterOptions {
             ClusterCommand::Health => match ask(ClusterRequest::Probe) {
                 Ok(seconds) => {
                     let ms = seconds.as_f64().unwrap_or_default() * 1e3;
-                    print(&format!("healthy: a majority has logged an entry in {ms:.1} ms\n"))?;
+                    print(&format!("healthy: a majority of nodes logged an entry in {ms:.1} ms\n"))?;
                     local_problem().map_or(Ok(()), |trouble| print(&format!("warning: {trouble}\n")))?;
                     Ok(true)
                 }
@@ -230,7 +230,8 @@ fn table(overview: &ClusterOverview) -> String {
     let trouble = overview.trouble.as_ref().map_or_else(String::new, |why| format!("{why}\n"));
     let voters = overview.nodes.iter().filter(|node| node.member.votes).count();
     let warning = if voters == 2 {
-        "the cluster has only two voters, so replicated topics stop if either fails. Add a third node\n"
+        "the cluster has only two voters, so replicated topics become unavailable if either fails. Add a third \
+         node\n"
     } else {
         ""
     };

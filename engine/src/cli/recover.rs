@@ -82,7 +82,7 @@ fn describe(node: u64, Tip { index, term, next_offset, .. }: Tip, corruption: &[
          {next_offset}"
     );
     for part in corruption.iter().filter(|part| !part.entries.is_empty()) {
-        text += &format!("\ncorrupt on this node, and lost in a recovery: {part}");
+        text += &format!("\ncorrupt on this node, and would be lost in a recovery: {part}");
     }
     text
 }

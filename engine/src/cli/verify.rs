@@ -99,9 +99,12 @@ impl Results {
                     read if read.map_or(node.applied_entry, |(_, last)| *last) < self.until => {
                         is_equal = false;
                         let last = read.map_or(node.applied_entry, |(_, last)| *last);
-                        format!("was compared only up to entry {last} of {}: it lags or was removed", self.until)
+                        format!(
+                            "was compared only up to entry {last} of {}: the node is lagging or was removed",
+                            self.until
+                        )
                     }
-                    Some((first, last)) => format!("has read entries {first} to {last} intact"),
+                    Some((first, last)) => format!("has read entries {first} to {last} and found no corruption"),
                     None => "has no entries to read".to_owned(),
                 }
             } else if remembered.is_some() && node.checksum == remembered {
@@ -126,7 +129,8 @@ impl Results {
         if let Some(difference) = &self.difference {
             // The majority is not necessarily right, because it may have elected a leader that had lost entries.
             text += difference;
-            text += "the logs differ although no disk is corrupt: keep all data directories, and compare them with `eventstream log export`\n";
+            text += "the logs differ although no corruption was found: keep all data directories, and compare them \
+                with `eventstream log export`\n";
         } else if is_equal {
             let ids: Vec<String> = nodes.iter().map(|node| node.member.node.to_string()).collect();
             text += &format!("the logs are equal on node {}\n", ids.join(", "));

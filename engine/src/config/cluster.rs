@@ -109,7 +109,9 @@ impl Cluster {
                 || "the name of a stream".to_owned(),
                 |value| match value {
                     Value::Text(name) => check_name(name).map(|()| Box::from(name.as_ref())),
-                    other => Err(format!("expected the name of a stream, found {other} (quote it to use it as text)")),
+                    other => {
+                        Err(format!("expected the name of a stream, found {other} (quote it to use it as a string)"))
+                    }
                 },
             ),
             retention_bytes: s.integer("retention_bytes", range(2 << 20, 1 << 50, "bytes"), d.retention_bytes),

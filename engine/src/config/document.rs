@@ -24,7 +24,7 @@ pub(super) fn parse(text: &str) -> Result<Node<'_>, ConfigError> {
         return Err(ConfigError {
             at: Some(Position::START),
             key: String::new(),
-            message: format!("the file has {} bytes, but the limit is {TEXT_BYTES_MAX}", text.len()),
+            message: format!("the file is {} bytes, but the limit is {TEXT_BYTES_MAX}", text.len()),
         });
     }
     yaml::parse(text, options()).map_err(|yaml::Error { at, key, message }| ConfigError { at: Some(at), key, message })

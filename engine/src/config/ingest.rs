@@ -244,7 +244,7 @@ pub(super) fn interface_name(name: &str) -> Result<String, String> {
         Ok(name.to_owned())
     } else {
         let bound = format!("1..={INTERFACE_BYTES_MAX} bytes without `/`, `:` or whitespace");
-        Err(format!("value `{}` is not the name of an interface: {bound}", shown(name)))
+        Err(format!("value `{}` is not a valid interface name: {bound}", shown(name)))
     }
 }
 

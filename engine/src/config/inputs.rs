@@ -191,7 +191,7 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
         || "text".to_owned(),
         |value| match value {
             Value::Text(text) => TopicPattern::parse(text).map(Some),
-            other => Err(format!("expected a topic, found {other} (quote it to use it as text)")),
+            other => Err(format!("expected a topic, found {other} (quote it to use it as a string)")),
         },
     );
     if !s.has("topic") {

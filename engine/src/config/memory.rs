@@ -46,7 +46,8 @@ impl Config {
         self.topics = topics;
         if !lowered.is_empty() {
             self.places.warnings.push(format!(
-                "the cgroup's memory limit is {} MiB, so these defaults are lower: {}. Set a key to override its size",
+                "the cgroup's memory limit is {} MiB, so these defaults were reduced: {}. Set a key explicitly to \
+                 override its default",
                 limit_bytes / MIB,
                 lowered.join(", ")
             ));

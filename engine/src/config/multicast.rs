@@ -73,7 +73,7 @@ pub(super) fn read_sources(s: &mut Section<'_, '_>, groups: &[IpAddr]) -> Vec<Ip
         match ip_address(item.text()?).map(|source| source.to_canonical()) {
             Err(message) => item.error(message),
             Ok(source) if source.is_multicast() || source.is_unspecified() => {
-                item.error(format!("value {source} is not the address of a sender"));
+                item.error(format!("value {source} is not a valid sender address"));
             }
             Ok(source) if sources.contains(&source) => item.error(format!("{source} is listed twice")),
             Ok(source) if !has_family(groups, &source) => {
@@ -87,7 +87,7 @@ pub(super) fn read_sources(s: &mut Section<'_, '_>, groups: &[IpAddr]) -> Vec<Ip
     if let Some(group) = groups.iter().find(|group| !sources.is_empty() && !has_family(&sources, group)) {
         s.error(KEY, format!("has no source of the same IP version as the group {group}"));
     } else if count > CHANNELS_MAX {
-        s.error(KEY, format!("{count} pairs of group and source exceed the limit of {CHANNELS_MAX} per input"));
+        s.error(KEY, format!("{count} (group, source) pairs exceed the limit of {CHANNELS_MAX} per input"));
     }
     sources
 }
@@ -154,8 +154,8 @@ mod tests {
             (&["name: a", "name: b"], "need different multicast_groups"),
             (&["multicast_interface: a"], "without multicast_groups"),
             (&["multicast_sources: [10.0.0.1]"], "multicast_groups has no group"),
-            (&[&format!("{group}, multicast_interface: a/b")], "not the name of an interface"),
-            (&[&from("239.0.0.1")], "not the address of a sender"),
+            (&[&format!("{group}, multicast_interface: a/b")], "not a valid interface name"),
+            (&[&from("239.0.0.1")], "not a valid sender address"),
             (&[&from("10.0.0.1, 10.0.0.1")], "listed twice"),
             (&["multicast_groups: [232.0.0.1, 'ff3e::1'], multicast_sources: [10.0.0.1]"], "the group ff3e::1"),
             (&[&many], "289 pairs"),

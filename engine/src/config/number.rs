@@ -24,7 +24,7 @@ pub(super) fn integer(value: &Value<'_>, limit: Limit) -> Result<u64, String> {
                 && text.contains(|c: char| c.is_ascii_digit())
                 && text.trim().parse::<f64>().is_ok() =>
         {
-            Err(format!("value `{text}` is quoted, which makes it text: remove the quotes; allowed: {limit}"))
+            Err(format!("value `{text}` is quoted, which makes it a string: remove the quotes; allowed: {limit}"))
         }
         other => {
             let without_separators = digits_of(other).map(|digits| format!(": write {digits}")).unwrap_or_default();

@@ -92,9 +92,12 @@ impl Control {
 
 fn socket_path(path: &str) -> Result<PathBuf, String> {
     if path.len() > SOCKET_PATH_BYTES_MAX {
-        Err(format!("the path has {} bytes, but a socket path can have at most {SOCKET_PATH_BYTES_MAX}", path.len()))
+        Err(format!(
+            "the path is {} bytes long, but a socket path can have at most {SOCKET_PATH_BYTES_MAX} bytes",
+            path.len()
+        ))
     } else if !path.starts_with('/') || path.ends_with('/') || path.contains('\0') {
-        Err(format!("value `{}` is not the absolute path of a file", shown(path)))
+        Err(format!("value `{}` is not an absolute file path", shown(path)))
     } else {
         Ok(PathBuf::from(path))
     }

@@ -78,7 +78,7 @@ impl Item<'_, '_> {
     /// Reads the item as a string, and records its position.
     pub fn text(&self) -> Option<&str> {
         let Value::Text(text) = self.value else {
-            self.error(format!("expected text, found {} (quote it to use it as text)", self.value));
+            self.error(format!("expected a string, found {} (quote it to use it as a string)", self.value));
             return None;
         };
         self.place();
@@ -275,7 +275,7 @@ impl<'p, 'a> Section<'p, 'a> {
             |value| match value {
                 Value::Null => Ok(None),
                 Value::Text(text) => parse(text).map(Some),
-                other => Err(format!("expected null or {what}, found {other} (quote it to use it as text)")),
+                other => Err(format!("expected null or {what}, found {other} (quote it to use it as a string)")),
             },
         )
     }

@@ -110,8 +110,8 @@ fn check_tcp_shares(config: &Config, findings: &Findings) {
         findings.conflict(
             &["tcp.agents", "queues.spsc_depth"],
             format!(
-                "a ring of {depth} events is too small: half of it must hold at least {CREDITS_MIN} events for \
-                 each of the {} TCP agents",
+                "a ring of {depth} events is too small: half of the ring must fit at least {CREDITS_MIN} events \
+                 for each of the {} TCP agents",
                 tcp.agents
             ),
         );

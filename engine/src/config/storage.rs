@@ -153,7 +153,7 @@ fn read_stream(s: &mut Section<'_, '_>, policy: &StreamPolicy) -> Option<Stream>
         || "text".to_owned(),
         |value| match value {
             Value::Text(name) => check_name(name).map(|()| Some(Box::from(name.as_ref()))),
-            other => Err(format!("expected the name of a stream, found {other} (quote it to use it as text)")),
+            other => Err(format!("expected the name of a stream, found {other} (quote it to use it as a string)")),
         },
     );
     if !s.has("name") {
@@ -192,6 +192,6 @@ fn directory(path: &str) -> Result<PathBuf, String> {
     if path.starts_with('/') && !path.contains('\0') && path.len() > 1 {
         Ok(PathBuf::from(path))
     } else {
-        Err(format!("value `{}` is not the absolute path of a directory", shown(path)))
+        Err(format!("value `{}` is not an absolute directory path", shown(path)))
     }
 }

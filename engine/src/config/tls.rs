@@ -78,6 +78,6 @@ pub(super) fn file(path: &str) -> Result<PathBuf, String> {
     if path.starts_with('/') && !path.ends_with('/') && !path.contains('\0') {
         Ok(PathBuf::from(path))
     } else {
-        Err(format!("value `{}` is not the absolute path of a file", shown(path)))
+        Err(format!("value `{}` is not an absolute file path", shown(path)))
     }
 }

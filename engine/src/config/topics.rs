@@ -61,7 +61,7 @@ fn read_topic(s: &mut Section<'_, '_>, topic_bytes: u16, batch: &Batch) -> Optio
         || "text".to_owned(),
         |value| match value {
             Value::Text(name) => check_name(name, topic_bytes).map(|()| Some(Box::from(name.as_ref()))),
-            other => Err(format!("expected the name of a topic, found {other} (quote it to use it as text)")),
+            other => Err(format!("expected the name of a topic, found {other} (quote it to use it as a string)")),
         },
     );
     if !s.has("name") {

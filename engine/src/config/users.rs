@@ -158,7 +158,7 @@ fn read_user(s: &mut Section<'_, '_>, at: Position) -> Option<User> {
     let token_sha256 = s.optional_text("token_sha256", "64 hexadecimal digits", token_hash);
     let certificate = s.optional_text("certificate", "a name in the user's certificate", |name| match name.len() {
         1..=CERTIFICATE_BYTES_MAX => Ok(Box::<str>::from(name)),
-        length => Err(format!("the name has {length} bytes, but must have 1..={CERTIFICATE_BYTES_MAX}")),
+        length => Err(format!("the name is {length} bytes long, but the allowed range is 1..={CERTIFICATE_BYTES_MAX}")),
     });
     if !s.has("token_sha256") && !s.has("certificate") {
         s.error("token_sha256", "is missing; each user needs token_sha256, certificate or both");
@@ -211,7 +211,7 @@ pub(crate) fn check_durable_name(pattern: &str) -> Result<(), String> {
         return Ok(());
     }
     let rule = format!("use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, optionally followed by `*`");
-    Err(format!("`{}` is not a durable name: {rule}", shown(pattern)))
+    Err(format!("`{}` is not a valid durable subscription name: {rule}", shown(pattern)))
 }
 
 fn durable_names(s: &mut Section<'_, '_>) -> Vec<String> {
@@ -246,7 +246,7 @@ fn token_hash(text: &str) -> Result<TokenHash, String> {
 fn filters(s: &mut Section<'_, '_>, key: &'static str) -> Vec<TopicFilter> {
     let read = s.list(key, FILTERS_MAX, "topic filters", |item| {
         let Value::Text(text) = item.value else {
-            item.error(format!("expected a topic filter, found {} (quote it to use it as text)", item.value));
+            item.error(format!("expected a topic filter, found {} (quote it to use it as a string)", item.value));
             return None;
         };
         let filter = TopicFilter::parse(text);
@@ -300,7 +300,7 @@ mod tests {
             ),
             (
                 "users:\n- {name: a, certificate: a, durable_names: ['a*b']}\n",
-                "durable_names[0]: `a*b` is not a durable name",
+                "durable_names[0]: `a*b` is not a valid durable subscription name",
             ),
             ("users:\n- {name: a, certificate: a, pubish: []}\n", "users[0].pubish: unknown key; valid keys: name,"),
             (

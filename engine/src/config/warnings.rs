@@ -43,8 +43,9 @@ impl Config {
         }
         if self.cluster.is_on() && self.cluster.nodes.len() == 2 {
             let place = self.places.of("cluster.nodes");
-            warnings
-                .push(format!("{place} has two nodes, so replicated topics stop if either fails. Add a third node"));
+            warnings.push(format!(
+                "{place} has two nodes, so replicated topics become unavailable if either fails. Add a third node"
+            ));
         }
         warnings
     }

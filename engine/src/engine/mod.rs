@@ -151,8 +151,7 @@ impl<F: HandlerFactory> EngineBuilder<F> {
         let machine = Machine::discover().with_disk_of(config.storage.directory.as_deref());
         if !machine.is_this_system {
             return Err(EngineError(
-                "the hwloc topology describes another machine, not this host; only `eventstream topology` can use \
-                 such a topology"
+                "the hwloc topology describes another machine, so it can only be used with `eventstream topology`"
                     .into(),
             ));
         }

@@ -43,7 +43,8 @@ const RETRY_NS: Nanos = 1_000_000;
 /// first event.
 const BATCH_SPAN_NS: Nanos = 100_000_000;
 /// The explanation stored in the dead letter of an expired event.
-const EXPIRED_TEXT: &str = "waited too long for the cluster's leader to check its id; it may be in the stream already";
+const EXPIRED_TEXT: &str =
+    "timed out waiting for the cluster's leader to check the event's id; the event may already be in the stream";
 
 /// The parameters for creating a [`Forwarding`] agent.
 pub struct ForwardingSpec {

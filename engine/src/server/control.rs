@@ -210,7 +210,7 @@ fn describe(reason: MalformedReason) -> &'static str {
         MalformedReason::TopicNul => "the topic contains a NUL",
         MalformedReason::TopicWildcard => "a published topic has `+` or `#` as a level",
         MalformedReason::ReservedFlag => "a reserved flag is set",
-        MalformedReason::MissingField => "the frame is too short for a field that its flags announce",
+        MalformedReason::MissingField => "the frame is too short for a field indicated by its flags",
         MalformedReason::ReservedTopic => "the topic is reserved, but not defined by the protocol",
         MalformedReason::StreamTruncated => "the stream ended inside a frame",
         MalformedReason::ControlPayload => "the payload is not valid for its topic",

@@ -424,7 +424,12 @@ impl TcpBackend {
                 };
                 follow(connection, self.reader.subscriptions.as_ref());
                 if connection.gate.as_ref().is_some_and(|gate| gate.is_unauthenticated() && gate.was_known) {
-                    self.reader.refuse_unauthenticated(connection, intake, self.now, "its user has been removed");
+                    self.reader.refuse_unauthenticated(
+                        connection,
+                        intake,
+                        self.now,
+                        "the client's user has been removed",
+                    );
                     self.lists.push(List::Ready, index);
                 }
             }

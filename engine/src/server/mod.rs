@@ -442,8 +442,8 @@ impl TcpBackend {
                 target: LOG_TARGET,
                 connections = self.connections.len(),
                 descriptor_limit = descriptors::limit(),
-                "refusing TCP clients: the last file descriptors are reserved for the event log and operators; raise the limit \
-                 (ulimit -n, LimitNOFILE) to serve more"
+                "refusing TCP clients: the last file descriptors are reserved for the event log and operators; \
+                 raise the limit (ulimit -n, LimitNOFILE) to serve more clients"
             );
         });
     }
@@ -453,10 +453,9 @@ impl TcpBackend {
         let message = match &self.access {
             // Do not reveal the engine's load to unauthenticated clients.
             Some(_) => "the engine is not accepting more connections".to_owned(),
-            None => format!(
-                "{} connections are open, which is the limit set by tcp.max_connections",
-                self.connections.len()
-            ),
+            None => {
+                format!("the limit of {} connections (tcp.max_connections) has been reached", self.connections.len())
+            }
         };
         Fault { code: "too_many_connections", message, at_byte: 0 }
     }

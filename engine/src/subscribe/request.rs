@@ -282,8 +282,8 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('.') {
         return Err(format!(
-            "a name must have 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, and must not start with a \
-             dot"
+            "a name must consist of 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, and must not start \
+             with a dot"
         ));
     }
     if !is_group && (wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some() || wire.key.is_some()) {

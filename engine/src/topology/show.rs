@@ -36,7 +36,7 @@ impl fmt::Display for Plan {
         for note in &self.notes {
             writeln!(f, "note: {note}")?;
         }
-        write!(f, "memory {} MiB in all", self.memory_bytes().div_ceil(1 << 20))
+        write!(f, "memory {} MiB in total", self.memory_bytes().div_ceil(1 << 20))
     }
 }
 
@@ -135,7 +135,7 @@ impl fmt::Display for Machine {
         let counts =
             counts.map(|(count, what)| format!("{count} {what}{}", if count == 1 { "" } else { "s" })).join(", ");
         let (cpus, usable) = (self.cpus.len(), ranges(&self.usable()));
-        writeln!(f, "{kind}: {counts}, {cpus} CPUs, of which {usable} are used unless others are named")?;
+        writeln!(f, "{kind}: {counts}, {cpus} CPUs, of which {usable} are used by default")?;
         for package in packages {
             let on = |core: u32| self.cpus.iter().filter(move |cpu| cpu.core == core && cpu.package == package);
             let siblings = |core: &u32| on(*core).map(|cpu| cpu.number.to_string()).collect::<Vec<String>>().join("+");
@@ -143,7 +143,7 @@ impl fmt::Display for Machine {
             writeln!(f, "  package {package}: cores {}", cores.join(" "))?;
         }
         if let Some(cpu) = self.disk_cpu {
-            writeln!(f, "  the disk of the data directory interrupts cpu {cpu}")?;
+            writeln!(f, "  IRQs for the data disk are handled on CPU {cpu}")?;
         }
         for node in &self.nodes {
             let memory = if node.memory_bytes == 0 { "no memory".to_owned() } else { size(node.memory_bytes) };

@@ -368,5 +368,5 @@ fn the_cpu_that_the_disk_interrupts_is_left_to_the_log_writer() {
     // An explicit CPU list is honored, with a note.
     let listed = derive(&with_disk(Machine::flat([0, 1]), 1), "layout: {cpus: [1]}");
     assert_eq!((cpus(&listed), listed.log_cpu), (vec![Some(1)], Some(0)));
-    assert!(listed.notes.iter().any(|note| note.contains("CPU 1, which handles the interrupts")), "{:?}", listed.notes);
+    assert!(listed.notes.iter().any(|note| note.contains("CPU 1, which handles IRQs")), "{:?}", listed.notes);
 }

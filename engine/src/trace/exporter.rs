@@ -53,7 +53,8 @@ impl Exporter {
         let (shutdown, shutdown_signal) = mpsc::channel();
         let run = move || {
             if let Err(error) = confine(&cpus) {
-                tracing::warn!(%error, "cannot keep the trace exporter thread off the data threads' CPUs; latency may increase");
+                tracing::warn!(%error, "cannot exclude the trace exporter thread from the data threads' CPUs; \
+                    latency may increase");
             }
             threads::begin(ThreadWork::Files);
             let agent = agent(url.starts_with("https:"), provider);
@@ -160,7 +161,7 @@ impl ExportLoop {
 
     fn post(&mut self, body: &[u8]) -> Result<ExportTraceServiceResponse, String> {
         if Instant::now() < self.not_before {
-            return Err("the engine is shutting down before the collector's Retry-After has passed".to_owned());
+            return Err("the engine is shutting down before the collector's Retry-After delay has elapsed".to_owned());
         }
         let request = self.agent.post(&self.url).content_type("application/x-protobuf");
         let mut response = request.send(body).map_err(|error| error.to_string())?;

@@ -39,7 +39,7 @@ impl Deadlines {
     }
 
     pub(super) fn insert(&mut self, number: u32, due_ns: Nanos) {
-        debug_assert!(self.heap.len() < self.heap.capacity(), "more deadlines than items");
+        debug_assert!(self.heap.len() < self.heap.capacity(), "there are more deadlines than items");
         self.heap.push(Entry { due_ns, sequence: self.next_sequence, number });
         self.next_sequence += 1;
         let last = self.heap.len() - 1;

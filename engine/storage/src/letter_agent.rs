@@ -264,7 +264,7 @@ impl LetterAgent {
         {
             tracing::error!(
                 target: LOG_TARGET, %error,
-                "dead letter write failed; buffering dead letters in memory until the buffer is full, and retrying"
+                "dead letter write failed; retrying, and buffering dead letters in memory until the buffer is full"
             );
         }
         if writable && !self.writable {

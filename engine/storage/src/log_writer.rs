@@ -282,7 +282,8 @@ impl LogWriter {
                 let stream = log.stream();
                 tracing::error!(
                     target: LOG_TARGET, %stream,
-                    "event log writes still fail at the end of the drain; events that are not on disk are lost"
+                    "event log writes were still failing at the end of the drain; events that are not on disk are \
+                     lost"
                 );
             }
         }

@@ -100,7 +100,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     encoding.decode_without_bom_handling_and_without_replacement(bytes).ok_or_else(|| NotText {
         before: String::new(),
         message: format!(
-            "the text starts as {}, but contains bytes that are invalid in that encoding",
+            "the input was detected as {}, but contains bytes that are invalid in that encoding",
             encoding.name()
         ),
     })
@@ -143,7 +143,7 @@ impl Line<'_> {
 
     /// Returns an error if the line was truncated.
     pub fn check_length(&self) -> Result<(), String> {
-        if self.is_cut { Err(format!("the line has more than {} bytes", self.bytes.len())) } else { Ok(()) }
+        if self.is_cut { Err(format!("the line is longer than {} bytes", self.bytes.len())) } else { Ok(()) }
     }
 
     /// Returns an error if the line was truncated or is not valid UTF-8.

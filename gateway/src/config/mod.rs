@@ -304,7 +304,7 @@ mod tests {
         for (from, to, named) in [
             ("lanes: 2", "lanes: 0", "bridge a: lanes: value 0 is outside 1..=64"),
             ("lanes: 2", "lane: 2", "lane"),
-            ("http://127", "127", "neither http:// nor https://"),
+            ("http://127", "127", "must start with http:// or https://"),
             ("http: {url: 'http://127.0.0.1:1'}", "postgres: {url: 'x=', table: a}", "invalid database address"),
             ("http: {url: 'http://127.0.0.1:1'}", "http: {url: 'http://a', index: 'a-{host}'}", "{host}"),
             ("8081'}", "8081', tls: {key_file: k}}", "engine.tls: certificate_file and key_file must be set together"),
@@ -357,7 +357,7 @@ mod tests {
             ("postgres: {url: 'postgresql://u:geheim@h/d', table: }", "postgres.table: expected text"),
             ("postgres: postgresql://u:geheim@h/d", "expected a group of keys"),
             ("postgres: {url: 'postgresql://u:geheim@h/d, table: a}", "invalid YAML"),
-            ("http: {url: 'u:geheim@h'}", "neither http://"),
+            ("http: {url: 'u:geheim@h'}", "must start with http://"),
             ("http: {url: 'http://h', timeout_ms: geheim}", "write a duration"),
             ("http: {url: 'http://h', format: geheim}", "expected one of lines"),
             ("http: {url: 'http://h', headers: Bearer geheim}", "expected a group of keys"),

@@ -117,7 +117,7 @@ impl HttpTarget {
     /// Returns the address of the format's endpoint. Errors do not quote the URL, which may contain a password.
     pub fn uri(&self) -> Result<Uri, String> {
         if !self.url.starts_with("http://") && !self.url.starts_with("https://") {
-            return Err("url: the value starts with neither http:// nor https://".to_owned());
+            return Err("url: the value must start with http:// or https://".to_owned());
         }
         let (base, query) = self.url.split_once('?').unwrap_or((&self.url, ""));
         let endpoint = |path: &str| {
@@ -152,11 +152,11 @@ impl HttpTarget {
                 .parse()
                 .map_err(|_| "headers: a header name may only contain letters, digits and symbols such as `-`")?;
             if [CONTENT_LENGTH, TRANSFER_ENCODING].contains(&parsed) {
-                return Err(format!("headers.{name}: this header depends on the batch; remove it"));
+                return Err(format!("headers.{name}: this header is set automatically for each batch; remove it"));
             }
             headers.append(
                 parsed,
-                value.parse().map_err(|_| format!("headers.{name}: the value has a control character"))?,
+                value.parse().map_err(|_| format!("headers.{name}: the value contains a control character"))?,
             );
         }
         Ok(headers)
@@ -182,7 +182,7 @@ impl HttpTarget {
             }
             (Format::Loki, _) if self.labels.is_empty() => Err("labels: Loki needs at least one label".to_owned()),
             (Format::Loki, Some(name)) => Err(format!(
-                "labels: {name:?} is invalid: use letters, digits and `_`, and start with neither a digit nor `__`"
+                "labels: {name:?} is invalid: use letters, digits and `_`, and do not start with a digit or `__`"
             )),
             _ => Ok(()),
         }

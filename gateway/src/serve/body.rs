@@ -64,7 +64,7 @@ impl Limit {
         // Gzip makes incompressible data a little longer.
         let overhead = if encoding == Encoding::Gzip { most / 64 + 1024 } else { 0 };
         if bytes > (most + overhead) as u64 {
-            return Err(Problem::too_large(format!("the body exceeds the {most} bytes of {name}")));
+            return Err(Problem::too_large(format!("the body exceeds the limit of {most} bytes ({name})")));
         }
         Ok(())
     }

@@ -58,8 +58,8 @@ impl Memory {
 
 fn exhausted() -> Problem {
     Problem::busy(
-        "not enough memory for this request: other requests have used up limits.buffered_bytes, or the half of it \
-     that one token may use",
+        "not enough memory for this request: other requests have used up limits.buffered_bytes, or this token's \
+         quota (half of that limit)",
     )
 }
 

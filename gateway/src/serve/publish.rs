@@ -172,7 +172,7 @@ fn check_not_event_key(name: &str) -> Result<(), Problem> {
     let Some(key) = KEYS.into_iter().find(|key| is_typo_of(lowercase.as_bytes(), key.as_bytes())) else {
         return Ok(());
     };
-    let message = format!("`{name}` has no effect on /v1/events/lines; `{key}` belongs to each event in the body");
+    let message = format!("`{name}` has no effect on /v1/events/lines; set `{key}` on each event in the body instead");
     Err(Problem::invalid(format!("invalid query parameters: {message}")))
 }
 

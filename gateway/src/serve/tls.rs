@@ -36,15 +36,19 @@ impl Tls {
                 current.acceptor = acceptor;
                 let left = expires.duration_since(SystemTime::now()).unwrap_or_default();
                 let days = left.as_secs() / 86_400;
-                current.logged = (left < EXPIRES_SOON)
-                    .then(|| format!("listen.tls.certificate_file expires in {days} days, and clients will refuse it: replace the file"));
+                current.logged = (left < EXPIRES_SOON).then(|| {
+                    format!(
+                        "listen.tls.certificate_file expires in {days} days, after which clients will reject it: \
+                     replace the file"
+                    )
+                });
                 if let Some(warning) = current.logged.as_ref().filter(|_| current.logged != logged) {
                     tracing::warn!("{warning}");
                 }
             }
             Err(error) => {
                 if logged.as_ref() != Some(&error) {
-                    tracing::error!(%error, "cannot use the certificate files; the last good certificate stays in use");
+                    tracing::error!(%error, "cannot use the certificate files; keeping the last valid certificate");
                 }
                 current.logged = Some(error);
             }

@@ -236,7 +236,7 @@ impl Session {
                 continue;
             }
             let given = if blocked.contains(&item.event.topic) {
-                Err(Fault::Destination.because("an earlier event of the topic has failed"))
+                Err(Fault::Destination.because("an earlier event on the same topic failed"))
             } else {
                 self.give(item, config)
             };

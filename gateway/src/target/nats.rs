@@ -47,7 +47,7 @@ impl ServerErrors {
         if let Some((_, subject)) = error.split_once("Permissions Violation for Publish to \"") {
             self.denied_subjects.extend(subject.split('"').next().map(str::to_owned));
         } else if error.contains("Permissions Violation for Subscription") {
-            self.other = Some(format!("{error}; allow the NATS user to subscribe to _INBOX.>, where acks arrive"));
+            self.other = Some(format!("{error}; allow the NATS user to subscribe to _INBOX.>, which is used for acks"));
         } else {
             self.other = Some(error);
         }

@@ -63,7 +63,7 @@ fn log_commands_do_not_import_into_the_replicated_stream() {
     let mut cluster = Cluster::of(1);
     cluster.drain_one(0).assert_balanced();
     for (arguments, code, words) in [
-        (&["import", "--stream", "replicated"][..], 2, "stream replicated is replicated and cannot be imported into"),
+        (&["import", "--stream", "replicated"][..], 2, "stream replicated is replicated and does not support imports"),
         (&["import", "--stream", "other"], 0, "is not replicated"),
         (&["export"], 0, "skipping: other, replicated"),
     ] {

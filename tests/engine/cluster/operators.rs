@@ -43,7 +43,7 @@ fn a_removal_that_loses_the_majority_needs_force_and_the_node_then_reports_the_c
     let lost = cluster.engine(2);
     lost.wait_until("the refusal", |status| status["cluster"]["trouble"]["reason"] == "failed");
     for text in [lost.ask(&["cluster", "status"]), http::get(lost.http_port(), "/readyz").unwrap().body] {
-        assert!(text.contains("another data directory"), "{text}");
+        assert!(text.contains("original data directory"), "{text}");
     }
 }
 

@@ -69,7 +69,12 @@ fn a_drain_with_a_failed_disk_reports_losses_and_resends_are_accepted() {
     assert_eq!(ended.report["ledger"]["imbalances"], serde_json::json!([]), "{:#}", ended.report);
     assert_eq!((ended.status.code(), ended.count("/acks/undeliverable")), (Some(3), 0), "{:#?}", ended.log);
     assert_eq!(reported(&ended.log, &["events were lost", &format!("events={EVENTS}")]), 1, "{:#?}", ended.log);
-    assert_eq!(reported(&ended.log, &["event log writes still fail at the end of the drain"]), 1, "{:#?}", ended.log);
+    assert_eq!(
+        reported(&ended.log, &["event log writes were still failing at the end of the drain"]),
+        1,
+        "{:#?}",
+        ended.log
+    );
     let logged = times_logged(&dir.read().0);
     assert!((0..EVENTS).all(|id| logged.contains_key(&id)) && logged.len() as u64 == EVENTS, "{}", logged.len());
 

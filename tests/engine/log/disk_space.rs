@@ -120,7 +120,7 @@ fn the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it() {
     disk.config["storage"]["retention_bytes"] = json!(2 << 20);
     engine.rewrite_config(&disk.yaml());
     assert_eq!(engine.ask(&["reload"]).trim(), "configuration reloaded");
-    assert!(engine.wait_for_log("that retention_age_ms would have kept", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("before they reached retention_age_ms", WAIT_TIMEOUT).is_some());
     engine.wait_until("recovery without any new event", |report| !is_full(report));
     finish(engine, 1);
 }
@@ -154,7 +154,11 @@ fn retention_follows_free_space_across_streams() {
     assert_eq!(disk.doctor("disk space")["level"], "ok");
     let ended = finish(disk.start(), 2 * DISK_MIB);
     assert_no_write_failed(&ended);
-    assert!(ended.log.iter().any(|line| line.contains("storage.min_free_bytes deleted events")), "{:#?}", ended.log);
+    assert!(
+        ended.log.iter().any(|line| line.contains("deleted early to maintain storage.min_free_bytes")),
+        "{:#?}",
+        ended.log
+    );
     let min_free_bytes = disk.config["storage"]["min_free_bytes"].as_u64().unwrap();
     let free_bytes = disk.free_bytes();
     assert!(free_bytes.abs_diff(min_free_bytes) < 3 << 20, "{free_bytes} free for {min_free_bytes}");

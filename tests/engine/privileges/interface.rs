@@ -36,7 +36,7 @@ fn an_interface_that_returns_gets_napi_threads_and_is_given_back() {
     assert!(is_threaded());
     let ip = |arguments: &[&str]| capture(Command::new("ip").args(arguments)).unwrap();
     ip(&["link", "set", &link.iface, "netns", &link.namespace]);
-    assert!(engine.wait_for_log("the interface is gone", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
+    assert!(engine.wait_for_log("the interface has disappeared", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
     ip(&["-netns", &link.namespace, "link", "set", &link.iface, "netns", &std::process::id().to_string()]);
     ip(&["link", "set", &link.iface, "up"]);
     let is_in_place = |report: &Value| {

@@ -48,7 +48,7 @@ fn exported_records_import_unchanged() {
     let (first, second) = (scratch.path().join("1"), scratch.path().join("2"));
     let imported = feed("log import", &first, lines(50).as_bytes());
     assert_eq!((imported.code, imported.err.as_str()), (0, ""));
-    assert!(imported.out.contains("50 records imported, offsets 0 up to, not including, 50"), "{}", imported.out);
+    assert!(imported.out.contains("50 records imported, offsets 0 to 50 (exclusive)"), "{}", imported.out);
     let exported = run("log export", &first);
     assert_eq!((exported.code, exported.out.lines().count()), (0, 50));
     assert!(exported.out.lines().nth(7).unwrap().contains(r#""topic":"a/1""#), "{}", exported.out);
@@ -97,7 +97,7 @@ fn corruption_is_reported_and_sets_the_exit_code() {
     let exported = run("log export", scratch.path());
     assert_eq!((exported.code, exported.out.lines().count()), (1, 20));
     assert_eq!(exported.out.lines().nth(11), Some(r#"{"gap":{"from":11,"until":12}}"#));
-    assert!(exported.err.contains("offsets 11 up to, not including, 12 cannot be read"), "{}", exported.err);
+    assert!(exported.err.contains("offsets 11 to 12 (exclusive) cannot be read"), "{}", exported.err);
     // The read-only commands did not modify the segment.
     assert_eq!(std::fs::read(&segment).unwrap(), bytes);
     // Truncate the segment.

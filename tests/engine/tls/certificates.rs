@@ -81,7 +81,9 @@ fn clients_need_a_certificate_where_the_engine_asks_for_one() {
         let why = refused(authority.trusted());
         assert!(why.contains("a client certificate is required"), "{why}");
         assert!(
-            engine.wait_for_log("it sent no certificate, but tls.client_ca_file requires one", WAIT_TIMEOUT).is_some()
+            engine
+                .wait_for_log("the client sent no certificate, but tls.client_ca_file requires one", WAIT_TIMEOUT)
+                .is_some()
         );
         let why = refused(with(authority.sign_until("client", 2021)));
         assert!(why.contains("this client's certificate has expired"), "{why}");

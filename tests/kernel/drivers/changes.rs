@@ -182,7 +182,7 @@ fn a_driver_that_comes_back_is_served_again() {
     let device = fs::read_link("/sys/class/net/nic1/device").unwrap();
     let device = device.file_name().unwrap().to_str().unwrap();
     fs::write("/sys/bus/virtio/drivers/virtio_net/unbind", device).unwrap();
-    assert!(engine.wait_for_log("the interface is gone", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("the interface has disappeared", WAIT_TIMEOUT).is_some());
     fs::write("/sys/bus/virtio/drivers/virtio_net/bind", device).unwrap();
     let has_address =
         |path: &std::path::Path| fs::read_to_string(path.join("address")).is_ok_and(|text| text.trim() == ENGINE_MAC);

@@ -217,7 +217,7 @@ mod tests {
     fn without_permission_to_install_the_error_has_the_command() {
         let error = Installer::FORBIDDEN.ensure(&[Purpose::NeverMet]).unwrap_err();
         assert_eq!(error.exit_code(), 2);
-        assert!(error.to_string().contains("no-such-package          stands for a missing tool"), "{error}");
+        assert!(error.to_string().contains("no-such-package          placeholder for a missing tool"), "{error}");
         let missing = missing(&[Purpose::NeverMet]);
         assert!(instructions(Distribution::Fedora, &missing).ends_with("dnf install -y no-such-package"));
         assert!(instructions(Distribution::Unknown, &missing).ends_with("Debian packages no-such-package"));

@@ -187,7 +187,7 @@ pub const NEEDS: &[Need] = &[
         Purpose::NeverMet,
         ["no-such-package", "no-such-package", "no-such-package"],
         Program("no-such-program"),
-        "stands for a missing tool",
+        "placeholder for a missing tool",
     ),
     check(
         Style,

@@ -65,7 +65,8 @@ fn too_long(readme: &str) -> Option<String> {
     let (lines, bytes) = (readme.lines().count(), readme.len());
     (lines > README_LINES_MAX || bytes > README_BYTES_MAX).then(|| {
         format!(
-            "{README}: {lines} lines and {bytes} bytes, at most {README_LINES_MAX} and {README_BYTES_MAX} are allowed"
+            "{README}: {lines} lines and {bytes} bytes; the limits are {README_LINES_MAX} lines and \
+             {README_BYTES_MAX} bytes"
         )
     })
 }

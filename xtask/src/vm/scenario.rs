@@ -32,7 +32,7 @@ const fn latest(name: &'static str, what: &'static str, tests: &'static [&'stati
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "start",
-        what: "the engine starts on older kernels, and falls back where they lack a feature",
+        what: "the engine starts on older kernels, and falls back when a feature is missing",
         tests: &["every_kernel"],
         kernels: Kernels::Older,
     },

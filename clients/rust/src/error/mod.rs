@@ -91,7 +91,7 @@ fn advice(code: &str) -> &'static str {
     match code {
         "auth_failed" => "check the token, or create a new one with `eventstream user add` on the engine's host",
         "auth_required" => "set a token or a client certificate",
-        "bad_filter" => "correct the filter: `+` must be a whole topic level, and `#` must come last",
+        "bad_filter" => "correct the filter: `+` must be an entire topic level, and `#` must come last",
         "bad_request" => "the engine does not understand the request: use compatible client and engine versions",
         "durable_in_use" => {
             "another connection is using this durable subscription: close it, or use a consumer group to share the \
@@ -108,7 +108,7 @@ fn advice(code: &str) -> &'static str {
         "not_allowed" => "narrow the subscription, or have the permission added to the engine's users file",
         "realtime_not_logged" => "realtime events are not logged: remove that class, or use a live subscription",
         "taken_over" => "another client has taken over the subscription; use a consumer group to share the work",
-        "too_many_subscriptions" => "close subscriptions that are not needed",
+        "too_many_subscriptions" => "close unused subscriptions",
         "truncated" => "the position is no longer in the log: resume from `first_valid` or from the earliest event",
         "unsupported" => "this engine does not support subscriptions: upgrade the engine",
         _ => "see the engine's log",

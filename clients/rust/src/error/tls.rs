@@ -21,8 +21,8 @@ pub(crate) fn failure(error: rustls::Error) -> Failure {
 fn engine_is_refused(error: &CertificateError) -> String {
     match error {
         CertificateError::UnknownIssuer => {
-            "the engine's certificate is signed by a CA that this client does not trust: pass the file with that \
-             CA's certificate"
+            "the engine's certificate is signed by a CA that this client does not trust: specify that CA's \
+             certificate file"
                 .to_owned()
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
@@ -49,7 +49,7 @@ fn client_is_refused(alert: AlertDescription) -> String {
         AlertDescription::CertificateRequired => "a client certificate is required: provide one with its key",
         AlertDescription::CertificateExpired => "this client's certificate has expired",
         AlertDescription::UnknownCA => "this client's certificate is signed by a CA that the engine does not trust",
-        AlertDescription::ProtocolVersion => "client and engine have no TLS version in common",
+        AlertDescription::ProtocolVersion => "the client and the engine have no TLS version in common",
         _ => {
             return format!(
                 "the engine refused the connection (TLS alert {alert:?}); see the engine's log for the reason"

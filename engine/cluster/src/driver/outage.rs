@@ -160,7 +160,8 @@ impl<R: Records + Clone> Outage<'_, R> {
         };
         let failed = trim().err().map_or_else(String::new, |error| format!(" (retention failed: {error})"));
         format!(
-            "the node rejoins once {} bytes are free: free some space, or lower cluster.retention_bytes and reload{failed}",
+            "the node will rejoin once {} bytes are free: free up disk space, or lower cluster.retention_bytes \
+             and reload{failed}",
             options.segment_bytes + SPARE_BYTES
         )
     }

@@ -230,15 +230,15 @@ impl Repairer {
             let Some((_, response)) = self.operator.ask(&[*node], Some(what)).pop() else { continue };
             let why = match response.map(|state| state.read) {
                 Err(Objection::Later(why) | Objection::Refused(why)) => why,
-                Ok(None) => "it runs an older version, which cannot send entries for a repair".into(),
+                Ok(None) => "the peer runs an older version that does not support log repair".into(),
                 // Retention has already deleted the entry on that node.
                 Ok(Some(read)) if read.first > first => continue,
-                Ok(Some(read)) if read.last < first => "it has not applied the entry yet".into(),
+                Ok(Some(read)) if read.last < first => "the peer has not applied the entry yet".into(),
                 // That node's copy is also corrupt.
                 Ok(Some(read)) if read.entries.is_empty() => continue,
                 Ok(Some(read)) => match read.entries.iter().map(Entry::parse_from_carllerche_bytes).collect() {
                     Ok(entries) => return Ok(entries),
-                    Err(error) => format!("it sent an invalid entry: {error}"),
+                    Err(error) => format!("the peer sent an invalid entry: {error}"),
                 },
             };
             reasons.push(format!("node {node}: {why}"));

@@ -144,7 +144,7 @@ async fn call(shared: &Arc<TransportState>, node: u64) -> Result<(mpsc::Sender<F
     let mut answers = called.into_inner();
     match answers.message().await.map_err(|status| status.to_string())?.and_then(|answer| answer.content) {
         Some(Answered::Hello(theirs)) => shared.check(node, &theirs)?,
-        _ => return Err("its response has no Hello message".into()),
+        _ => return Err("the leader's response has no Hello message".into()),
     }
     Ok((frames, Box::pin(answers)))
 }

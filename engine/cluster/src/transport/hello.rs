@@ -43,8 +43,8 @@ pub fn rejection_reason(ours: &Hello, theirs: &Hello, members: &Members) -> Opti
     }
     if members.get(&them).is_some_and(|member| member.directory != theirs.directory) {
         return Some(format!(
-            "node {them} has a different data directory than the member with this id: a node that has lost its \
-             disk must rejoin with an id that has never been used"
+            "node {them} is not using the data directory that it joined the cluster with: a node that has lost \
+             its disk must rejoin with an id that has never been used"
         ));
     }
     differences(ours, theirs)
@@ -113,7 +113,7 @@ mod tests {
         assert!(refusal(|theirs| theirs.protocol = 9).contains("uses protocol 9, but node 1 uses protocol 1"));
         assert!(refusal(|theirs| theirs.cluster = 8).contains("cluster 0000000000000008"));
         assert!(refusal(|theirs| theirs.epoch = 2).contains("epoch 2 and"));
-        assert!(refusal(|theirs| theirs.directory = 21).contains("a different data directory"));
+        assert!(refusal(|theirs| theirs.directory = 21).contains("is not using the data directory"));
         assert!(refusal(|theirs| theirs.node = 1).contains("two nodes have the same id"));
         let settings = refusal(|theirs| {
             theirs.settings.insert("window".into(), "30 s".into());

@@ -143,7 +143,7 @@ impl Caller {
         let called = PeerClient::new(channel).raft(ReceiverStream::new(outgoing)).await;
         let mut answers = called.map_err(|status| self.explain(&status))?.into_inner();
         let theirs = answers.message().await.map_err(|status| self.explain(&status))?;
-        let theirs = theirs.ok_or("its response has no Hello message")?;
+        let theirs = theirs.ok_or("the peer's response has no Hello message")?;
         self.shared.check(self.node, &theirs)?;
         Ok((frames, answers))
     }
@@ -182,7 +182,7 @@ async fn wait_for_close(mut answers: Streaming<Hello>) -> String {
     loop {
         match answers.message().await {
             Ok(Some(_)) => {}
-            Ok(None) => return "it closed the connection".into(),
+            Ok(None) => return "the peer closed the connection".into(),
             Err(status) => return format!("the connection was lost: {}", status.message()),
         }
     }

@@ -120,7 +120,7 @@ pub async fn take(
         let _ = program.send(forwarded).await;
         notify();
     }
-    call.end(Status::cancelled("the call has closed"));
+    call.end(Status::cancelled("the call has ended"));
 }
 
 #[cfg(test)]

@@ -132,7 +132,7 @@ fn mismatched_node_is_rejected_with_a_reason_on_both_sides() {
         (Variant { topics: "b", ..Variant::default() }, "topics is b on node 3 and a on node"),
         (Variant { protocol: 99, ..Variant::default() }, "node 3 uses protocol 99"),
         // Simulates a node that lost its disk and restarts with a new directory but its old id.
-        (Variant { directory: 33, ..Variant::default() }, "node 3 has a different data directory"),
+        (Variant { directory: 33, ..Variant::default() }, "node 3 is not using the data directory"),
     ];
     for (variant, reason) in variants {
         cluster.make_directory(3, &variant);

@@ -52,11 +52,11 @@ impl ClaimToken {
     #[inline]
     pub(super) fn new(cell: u32, lap: u32) -> Self {
         // The word's "present" bit makes it non-zero.
-        Self(NonZeroU64::new(Word::new(cell, lap, Word::probe(0)).0).expect("a word for a cell is not zero"))
+        Self(NonZeroU64::new(Word::new(cell, lap, Word::probe(0)).0).expect("a cell's word must be nonzero"))
     }
 
     pub(super) fn unremembered() -> Self {
-        Self(NonZeroU64::new(Self::UNREMEMBERED).expect("one bit is set"))
+        Self(NonZeroU64::new(Self::UNREMEMBERED).expect("exactly one bit must be set"))
     }
 
     pub(super) fn word(&self) -> Word {

@@ -158,7 +158,7 @@ pub const BYTES_BEFORE_COPY: usize = Peer::BYTES + LENGTH_BYTES;
 
 /// Creates the events of one slot. Ensures that there is one event per reference, and that each lies within the sealed
 /// bytes.
-#[must_use = "a reference without an event leaks the frame"]
+#[must_use = "dropping a reference without creating an event leaks the frame"]
 pub struct EventMaker<'a> {
     shared: &'a PoolShared,
     /// The [`place`](Event::place) value of the slot's first byte.

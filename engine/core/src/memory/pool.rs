@@ -423,7 +423,7 @@ impl FramePool {
     pub fn seal_part(&mut self, open: &mut OpenSlot, bytes: usize, events: u32) -> EventMaker<'_> {
         self.check(open.pool);
         let sealed = open.sealed as usize + bytes;
-        assert!(sealed <= self.slot_bytes(), "sealed past the slot's end");
+        assert!(sealed <= self.slot_bytes(), "cannot seal past the end of the slot");
         open.sealed = sealed as u32;
         self.shared.states[open.index as usize].references.fetch_add(events, Ordering::Relaxed);
         self.shared.leak_checker().added(open.index, events);
@@ -502,7 +502,7 @@ impl FramePool {
 
     #[inline]
     fn check(&self, pool: u8) {
-        assert!(pool == self.shared.index, "slot of pool {pool} given to pool {}", self.shared.index);
+        assert!(pool == self.shared.index, "a slot from pool {pool} was returned to pool {}", self.shared.index);
     }
 }
 

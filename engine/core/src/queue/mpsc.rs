@@ -93,7 +93,7 @@ impl<T: Send> Claim<'_, T> {
     /// Panics if the claim is already full.
     #[inline]
     pub fn write(&mut self, value: T) {
-        assert!(self.left > 0, "wrote past the claim");
+        assert!(self.left > 0, "wrote past the end of the claimed range");
         self.left -= 1;
         // `claim` has already checked the capacity, and nothing else can push in the meantime.
         self.ring.push_below(u64::MAX, || value, |_| {});

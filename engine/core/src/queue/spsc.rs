@@ -306,7 +306,7 @@ impl<T: Send> Consumer<T> {
     #[inline]
     pub fn peek(&self, indices: Range<usize>) -> Peek<'_, T> {
         let (start, end) = (self.next + indices.start as u64, self.next + indices.end as u64);
-        assert!(end <= self.cached_producer, "peeked past what is available");
+        assert!(end <= self.cached_producer, "peeked past the available items");
         Peek { cells: self.ring.cells.view(self.origin), next: start, end }
     }
 

@@ -283,7 +283,7 @@ impl Runner {
                 Err(error) => {
                     tracing::warn!(
                         target: LOG_TARGET, runner = %self.spec.name, %error,
-                        "cannot watch new descriptors; the thread may see their events up to 100 ms late"
+                        "cannot poll new file descriptors; the thread may handle their events up to 100 ms late"
                     )
                 }
             }

@@ -39,7 +39,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// packets were steered to the socket and none arrived.
 const VANISHED_PACKETS: u64 = 32;
 
-const GONE: &str = "the interface is gone";
+const GONE: &str = "the interface has disappeared";
 
 /// The control thread's view of a queue's socket.
 pub(super) struct Socket {
@@ -273,7 +273,7 @@ impl NicSetup {
         }
         tracing::warn!(
             target: LOG_TARGET, interface = %found.name, queues = ?new,
-            "new receive queues: the kernel socket serves them until the engine is restarted"
+            "new receive queues detected; their traffic uses the kernel socket until the engine is restarted"
         );
         let reason = "the queue was added after the engine started";
         self.modes.extend(new.into_iter().map(|queue| QueueMode {
@@ -357,7 +357,7 @@ impl NicSetup {
             }
             match std::mem::replace(&mut queue.state, State::Unbound) {
                 State::Unbound if number >= interface.queue_count => {
-                    let reason = format!("the interface has only {} receive queues now", interface.queue_count);
+                    let reason = format!("the interface now has only {} receive queues", interface.queue_count);
                     set_mode_with_reason(modes, number, Mode::Socket, &reason);
                 }
                 State::Unbound => {
@@ -408,7 +408,7 @@ impl NicSetup {
                 } else {
                     tracing::warn!(
                         target: LOG_TARGET, interface = %name, %reason,
-                        "cannot attach the steering program: using the kernel socket, and will retry"
+                        "cannot attach the steering program; using the kernel socket until a retry succeeds"
                     );
                     keeper.next_attempt = now + RETRY_INTERVAL;
                 }

@@ -97,7 +97,7 @@ fn identify(access: &AccessControl, peer: &Peer, request: &Request) -> Result<Ar
     let Some(header) = request.headers().get(AUTHORIZATION) else {
         let credential = peer.certificate_names.clone().map_or(Credential::Nothing, Credential::Certificate);
         return access.identify(&credential).ok_or_else(|| {
-            access.refused(peer.address, "the admin port request has no token");
+            access.refused(peer.address, "the request to the admin port has no token");
             Denied::UnknownToken
         });
     };

@@ -46,7 +46,7 @@ pub(super) fn of(overview: &Overview, report: &Report) -> Vec<Finding> {
         problem(
             what.to_owned(),
             detail,
-            "Free up space on the disk that holds storage.directory. The engine resumes automatically.",
+            "Free up space on the disk that contains storage.directory. The engine resumes automatically.",
         )
     }));
     found.extend(overview.cluster.iter().flat_map(cluster::findings));
@@ -165,7 +165,8 @@ fn refused_sources(overview: &Overview) -> Vec<Finding> {
             ),
             SOURCE_OVER_RATE => (
                 "Senders are exceeding udp.rate_per_source",
-                "Check why they send so much, or raise the limit. For bursts, raise udp.burst_per_source.",
+                "Check why these senders are sending so much traffic, or raise the limit. For bursts, raise \
+                 udp.burst_per_source.",
             ),
             _ => return None,
         };
@@ -184,7 +185,7 @@ fn network_losses(overview: &Overview) -> Option<Finding> {
     let busiest =
         busiest.map(|thread| format!(" The busiest thread, {}, is {:.0} % busy.", thread.name, thread.busy_percent));
     let detail = format!(
-        "{} datagrams/s are being dropped as {}.{}",
+        "{} datagrams/s are being dropped (reason: {}).{}",
         short(worst.per_s),
         worst.reason,
         busiest.unwrap_or_default()
@@ -263,7 +264,7 @@ fn rejected(overview: &Overview) -> Vec<Finding> {
         found.push(warning(
             "Malformed data is arriving".into(),
             detail,
-            "Check what the senders are sending. The reasons in the ledger identify the failed check.",
+            "Check what the senders are sending. The ledger shows which validation failed.",
         ));
     }
     let by_handlers = ["rejected", "retries_exhausted", "handler_panic", "retry_overflow"];

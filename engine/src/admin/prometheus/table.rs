@@ -260,18 +260,13 @@ const METRICS: &[Metric] = &[
             per_feed(all, out, |sequence| sequence.missing);
         },
     ),
-    counter(
-        "input_sequence_resets",
-        &["input"],
-        "Number of times that the sequence numbers of an input's feed were reset.",
-        |all, out| {
-            per_feed(all, out, |sequence| sequence.resets);
-        },
-    ),
+    counter("input_sequence_resets", &["input"], "Number of sequence number resets in an input's feed.", |all, out| {
+        per_feed(all, out, |sequence| sequence.resets);
+    }),
     counter(
         "input_sequence_untracked",
         &["input"],
-        "Messages and gaps in a feed whose sequence numbers could not be tracked.",
+        "Feed messages and gaps for which sequence tracking was not possible.",
         |all, out| {
             per_feed(all, out, |sequence| sequence.untracked);
         },
@@ -324,7 +319,7 @@ const METRICS: &[Metric] = &[
     gauge(
         "links_stalled",
         &[],
-        "Worker queues that hold events but have made no progress for `workers.stall_ms`.",
+        "Non-empty worker queues that have made no progress for `workers.stall_ms`.",
         |all, out| {
             out.add(&[], all.report.stalled_links);
         },
@@ -446,22 +441,21 @@ const METRICS: &[Metric] = &[
     ),
     summary(
         "consumed_to_handler_ns",
-        "Latency from the ingest agent until a worker starts the burst that contains the event.",
+        "Latency from the ingest agent until a worker starts processing the event's batch.",
         |all, out| {
             quantiles(all.report.latency_ns.consumed_to_handler, out);
         },
     ),
     summary(
         "rx_to_handler_ns",
-        "Latency from the point given by `eventstream_rx_is` until a worker starts the burst that contains the \
-         event.",
+        "Latency from the point given by `eventstream_rx_is` until a worker starts processing the event's batch.",
         |all, out| {
             quantiles(Some(all.report.latency_ns.rx_to_handler), out);
         },
     ),
     summary(
         "send_to_handler_ns",
-        "Latency from the frame's send timestamp until a worker starts the burst that contains the event.",
+        "Latency from the frame's send timestamp until a worker starts processing the event's batch.",
         |all, out| {
             quantiles(all.report.latency_ns.send_to_handler, out);
         },

@@ -204,8 +204,10 @@ impl<S: AsFd> Writer<S> {
     fn report_dropped_lines(&mut self) -> io::Result<()> {
         if self.missing > 0 {
             let end = if self.is_torn { "\n" } else { "" };
-            let notice =
-                format!("eventstream: {} lines are missing here because the output was not read in time", self.missing);
+            let notice = format!(
+                "eventstream: {} lines were dropped here because the output was not read in time",
+                self.missing
+            );
             let notice = format!("{end}{}", (self.note)(&notice));
             self.write(notice.as_bytes())?;
             self.missing = 0;
@@ -283,7 +285,7 @@ mod tests {
             written.iter().enumerate().all(|(number, text)| *text == line(number).trim_end()),
             "lines must stay in order"
         );
-        assert!(notice.contains(&format!(" {} lines are missing here", printed - written.len())), "{notice}");
+        assert!(notice.contains(&format!(" {} lines were dropped here", printed - written.len())), "{notice}");
         assert_eq!(last, "last");
     }
 
@@ -316,7 +318,7 @@ mod tests {
         output.flush(TIMEOUT).unwrap();
         output.print_now_or_never("five\n".into()).unwrap();
         let lines = read_until(reader, "five\n");
-        assert!(lines[0].contains(" 3 lines are missing here"), "{lines:?}");
+        assert!(lines[0].contains(" 3 lines were dropped here"), "{lines:?}");
         assert_eq!(lines[1..], ["four", "five"]);
     }
 }

@@ -334,9 +334,10 @@ fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
                 flush(&mut letters)?;
                 removed = letters.remove(position, false, unix_now());
             }
-            purged += u64::from(
-                removed.map_err(|_| "no space to record the removal; purge fewer dead letters at a time".to_owned())?,
-            );
+            purged +=
+                u64::from(removed.map_err(|_| {
+                    "not enough space to record the purge; purge fewer dead letters at a time".to_owned()
+                })?);
             progress.set(purged);
         }
         letters.close(kernel_now()).map_err(|error| error.to_string())

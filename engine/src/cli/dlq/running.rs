@@ -103,7 +103,8 @@ pub(super) fn replay(
     let ReplayStatus { replayed, processed, duplicate, dead_lettered, kept, returned, .. } = status;
     let to_groups = if returned > 0 { format!("; {returned} returned to their groups") } else { String::new() };
     println!(
-        "{replayed} letters replayed: {processed} processed, {duplicate} duplicates, {dead_lettered} failed again; {kept} kept{to_groups}"
+        "{replayed} letters replayed: {processed} processed, {duplicate} duplicates, {dead_lettered} failed \
+         again; {kept} kept{to_groups}"
     );
     Ok(Verdict::Whole)
 }

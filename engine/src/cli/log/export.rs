@@ -152,7 +152,7 @@ impl Export {
     }
 
     fn report_gap(&self, stream: &str, Gap { from, until }: Gap, out: &mut impl Write) -> Result<(), String> {
-        eprintln!("eventstream: stream {stream}: offsets {from} up to, not including, {until} cannot be read");
+        eprintln!("eventstream: stream {stream}: offsets {from} to {until} (exclusive) cannot be read");
         match self.format {
             Format::Frames => Ok(()),
             Format::Json => printed(writeln!(out, "{}", serde_json::json!({"gap": {"from": from, "until": until}}))),

@@ -162,7 +162,7 @@ impl Sinks<'_> {
             } else {
                 format!(" into stream {stream}")
             };
-            println!("{count} records imported{place}, offsets {first} up to, not including, {end}{skipped}");
+            println!("{count} records imported{place}, offsets {first} to {end} (exclusive){skipped}");
         }
         for Sink { log, attempts, .. } in self.open.into_values() {
             if result.is_ok() {
@@ -218,7 +218,7 @@ impl Sink {
         }
         if *stream == *Cluster::default().stream {
             return Err(format!(
-                "{}: stream {stream} is replicated and cannot be imported into; publish the events to a running \
+                "{}: stream {stream} is replicated and does not support imports; publish the events to a running \
                  node with `eventstream send`",
                 directory.path().display()
             ));

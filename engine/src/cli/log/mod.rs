@@ -112,7 +112,7 @@ impl Summary {
         let Self { name, epoch, segments, records, bytes, first_offset, next_offset, .. } = self;
         writeln!(out, "{name}")?;
         writeln!(out, "  {records} records in {segments} segments, {bytes} bytes")?;
-        writeln!(out, "  offsets {first_offset} up to, not including, {next_offset}; epoch {epoch}")?;
+        writeln!(out, "  offsets {first_offset} to {next_offset} (exclusive); epoch {epoch}")?;
         writeln!(out, "  times {} to {}", time::shown(self.first_time_ns), time::shown(self.last_time_ns))?;
         if !self.closed {
             writeln!(out, "  not closed cleanly; the engine will recover it at the next start")?;

@@ -46,7 +46,8 @@ impl Replicated {
         self.check(last, last, &mut known)?;
         if known < self.view.end_offset() {
             eprintln!(
-                "eventstream: this node's disk does not record whether the events from offset {known} on were committed"
+                "eventstream: cannot determine from this node's disk whether the events from offset {known} \
+                 onward were committed"
             );
         }
         Ok(())

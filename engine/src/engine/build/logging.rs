@@ -76,7 +76,8 @@ impl Logging {
             |error| {
                 tracing::warn!(
                     target: LOG_TARGET, %error,
-                    "the event log has no identity; `eventstream-gateway` cannot bridge it until the cause is fixed and the engine restarts"
+                    "the event log has no identity; `eventstream-gateway` cannot bridge this log until you fix \
+                     the cause and restart the engine"
                 );
                 None
             },
@@ -316,7 +317,7 @@ impl Logging {
                 let stream = log.stream();
                 tracing::warn!(
                     target: LOG_TARGET, %stream, %error,
-                    "cannot start a sync thread; event log writes wait for each sync"
+                    "cannot start a sync thread; event log writes will block during each sync"
                 );
             }
         }

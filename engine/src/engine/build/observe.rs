@@ -146,7 +146,7 @@ impl Observers {
         if lost.len() > LOGGED_SLOTS_MAX {
             tracing::warn!(
                 target: LOG_TARGET, slots = lost.len() - LOGGED_SLOTS_MAX,
-                "more frame slots are still in use"
+                "additional frame slots are still in use"
             );
         }
         if is_drained { lost.len() } else { 0 }

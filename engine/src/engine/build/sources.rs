@@ -109,7 +109,7 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
     if !setup.stale_removed.is_empty() {
         tracing::warn!(
             target: LOG_TARGET, %interface, programs = ?setup.stale_removed,
-            "replaced XDP programs that a killed run had left attached"
+            "replaced XDP programs left attached by an engine that was killed"
         );
     }
     let fallbacks: Vec<_> = setup.modes.iter().filter(|queue| queue.mode == Mode::Socket).collect();

@@ -19,7 +19,7 @@ pub(crate) fn spawn(shared: Arc<ControlPlane>, tasks: Receiver<ControlTask>) -> 
         if let Err(error) = topology::confine(shared.control_cpus()) {
             tracing::warn!(
                 target: LOG_TARGET, %error,
-                "cannot keep the control thread off the data threads' CPUs; latency may suffer"
+                "cannot exclude the control thread from the data threads' CPUs; latency may increase"
             );
         }
         threads::begin(ThreadWork::Control);
@@ -29,8 +29,8 @@ pub(crate) fn spawn(shared: Arc<ControlPlane>, tasks: Receiver<ControlTask>) -> 
                 tracing::warn!(
                     target: LOG_TARGET,
                     lost_ns_per_s,
-                    "the CPU's time-stamp counter is drifting from the kernel clock; it is corrected \
-                     periodically, but event timestamps may be off by this much"
+                    "the CPU's time-stamp counter is drifting from the kernel clock; the drift is corrected \
+                     periodically, but event timestamps may be off by the amount shown"
                 );
             }
             shared.evaluate(shared.clock().now());

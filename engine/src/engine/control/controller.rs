@@ -178,7 +178,7 @@ impl Controller {
         let cause = match limit {
             0 => String::new(),
             _ if fits => format!(", demand_percent {demand} within {limit}"),
-            _ => format!(", demand_percent {demand} above {limit}, tried anyway after a long dwell"),
+            _ => format!(", demand_percent {demand} above {limit}, tried anyway after a long time in this state"),
         };
         self.change(to, now, format!("all inputs at or below their leave thresholds{cause}"))
     }

@@ -45,7 +45,7 @@ impl ControlPlane {
         if let Some(Err(error)) = nic.program.as_mut().map(|program| program.follow(&nic.watch)) {
             tracing::error!(
                 target: LOG_TARGET, %error,
-                "cannot update the host's addresses in the XDP program; it still steers by the old addresses"
+                "cannot update the host's addresses in the XDP program; steering still uses the old addresses"
             );
         }
         let restore_napi = || {

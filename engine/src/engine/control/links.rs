@@ -76,7 +76,7 @@ fn log_change(interface: &str, before: Option<&Option<LinkStatus>>, now: Option<
         "down" => tracing::warn!(target: LOG_TARGET, %interface, "the interface is down"),
         "no_carrier" => tracing::warn!(
             target: LOG_TARGET, %interface,
-            "the interface has no carrier and receives nothing; check the cable and the switch port"
+            "the interface has no carrier and cannot receive packets; check the cable and the switch port"
         ),
         _ => tracing::warn!(target: LOG_TARGET, %interface, "the interface no longer exists under this name"),
     }

@@ -201,7 +201,7 @@ impl AccessControl {
     pub fn authenticate(&self, token: &str, from: Option<IpAddr>) -> Result<(Credential, Arc<Identity>), Denied> {
         let limit = self.directory.load().max_failures;
         if lock(&self.failures).are_too_many(from, limit, Instant::now()) {
-            lock(&self.failures).log_refusal(from, "too many failed authentication attempts from its address");
+            lock(&self.failures).log_refusal(from, "too many failed authentication attempts from the client's address");
             self.count_failure();
             return Err(Denied::TooManyFailures);
         }

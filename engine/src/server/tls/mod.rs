@@ -193,7 +193,7 @@ pub(crate) fn spawn_thread(
         if let Err(error) = confine(&cpus) {
             tracing::warn!(
                 target: LOG_TARGET, %error,
-                "cannot keep a TLS thread off the data threads' CPUs; latency may suffer"
+                "cannot exclude a TLS thread from the data threads' CPUs; latency may increase"
             );
         }
         threads::begin(ThreadWork::Data);

@@ -66,8 +66,9 @@ impl RefusalLog {
             Refused::NoDescriptors => tracing::warn!(
                 target: LOG_TARGET,
                 since_last_message = more,
-                "refusing TLS clients: the last file descriptors are reserved for the event log and operators. Each TLS client takes three; \
-                 raise the limit (ulimit -n, LimitNOFILE) to serve more"
+                "refusing TLS clients: the last file descriptors are reserved for the event log and operators. \
+                 Each TLS client uses three descriptors; raise the limit (ulimit -n, LimitNOFILE) to serve more \
+                 clients"
             ),
             refused => {
                 let reason = reason(refused, section);
@@ -84,38 +85,47 @@ fn reason(refused: &Refused, section: &str) -> String {
     match refused {
         Refused::TooSlow => {
             format!(
-                "its TLS handshake took longer than {section}.handshake_timeout_ms, or was evicted by newer handshakes"
+                "the client's TLS handshake took longer than {section}.handshake_timeout_ms, or was evicted by \
+                 newer handshakes"
             )
         }
         Refused::Busy => "too many clients connected at once, or the engine is draining".to_owned(),
-        Refused::Proxy => "it sent a PROXY protocol header, which only an input's `proxies` may send".to_owned(),
-        Refused::NoData | Refused::Gone => "it closed the connection during the TLS handshake".to_owned(),
+        Refused::Proxy => {
+            "the client sent a PROXY protocol header, which is only accepted from an input's `proxies`".to_owned()
+        }
+        Refused::NoData | Refused::Gone => "the client closed the connection during the TLS handshake".to_owned(),
         Refused::Handshake(Error::NoCertificatesPresented) => {
-            format!("it sent no certificate, but {section}.client_ca_file requires one")
+            format!("the client sent no certificate, but {section}.client_ca_file requires one")
         }
         Refused::Handshake(Error::InvalidCertificate(error)) => match error {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "its certificate has expired".to_owned()
+                "the client's certificate has expired".to_owned()
             }
             CertificateError::UnknownIssuer => {
-                format!("its certificate was not issued by a CA in {section}.client_ca_file")
+                format!("the client's certificate was not issued by a CA in {section}.client_ca_file")
             }
             CertificateError::Other(error) if error.to_string().contains("UnsupportedCertVersion") => {
-                "its certificate is X.509 version 1; reissue it with an extension, such as subjectAltName".to_owned()
+                "the client's certificate is X.509 version 1; reissue it with an extension, such as subjectAltName"
+                    .to_owned()
             }
-            error => format!("its certificate was rejected: {error}"),
+            error => format!("the client's certificate was rejected: {error}"),
         },
         Refused::Handshake(Error::AlertReceived(alert)) => match alert {
             AlertDescription::UnknownCA => {
                 format!(
-                    "it does not trust the CA that issued {section}.cert_file: configure the client with that \
-                     CA's certificate"
+                    "the client does not trust the CA that issued {section}.cert_file: configure the client with \
+                     that CA's certificate"
                 )
             }
-            alert => format!("it rejected the certificate in {section}.cert_file, or aborted the handshake: {alert:?}"),
+            alert => format!(
+                "the client rejected the certificate in {section}.cert_file, or aborted the handshake: {alert:?}"
+            ),
         },
         Refused::Handshake(Error::PeerIncompatible(why)) => {
-            format!("it has no TLS version or cipher in common with the engine ({why:?}); see {section}.min_version")
+            format!(
+                "the client has no TLS version or cipher in common with the engine ({why:?}); see \
+             {section}.min_version"
+            )
         }
         Refused::Handshake(error) => format!("the TLS handshake failed: {error}"),
         Refused::Plain | Refused::NoDescriptors => String::new(),

@@ -137,7 +137,8 @@ impl DeliveryAgent {
         let limit = self.spec.limits.subs_per_connection;
         if client.subs.len() >= limit {
             let message = format!(
-                "this connection has {limit} subscriptions, which is the limit set by subscriptions.per_connection"
+                "the limit of {limit} subscriptions on this connection (subscriptions.per_connection) has been \
+                 reached"
             );
             return Err(Refusal::new("too_many_subscriptions", message));
         }
@@ -149,8 +150,8 @@ impl DeliveryAgent {
         let classes = asked.classes.unwrap_or(default);
         let has_log = !self.spec.streams.is_empty();
         if !is_live && !has_log {
-            let message = "this engine has no event log (storage.directory is not set), so subscriptions must start live \
-                 and cannot name a stream";
+            let message = "this engine has no event log (storage.directory is not set), so subscriptions must start \
+                live and cannot specify a stream";
             return Err(Refusal::new("no_log", message));
         }
         let follows = has_log && wants_logged(classes);

@@ -156,7 +156,7 @@ impl DeliveryAgent {
     #[cold]
     pub(super) fn disk_works(&mut self) {
         self.disk_fails = false;
-        tracing::info!("event log reads work again; resuming subscribers");
+        tracing::info!("event log reads have recovered; resuming subscribers");
     }
 
     /// Sends each fan-out's encoded events to its members.

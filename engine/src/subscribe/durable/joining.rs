@@ -59,7 +59,7 @@ impl Joining<'_> {
             let code = if options.is_group { "group_mismatch" } else { "durable_mismatch" };
             let message = format!(
                 "{} `{}` already exists with a different filter, key, stream or set of classes: its filter is \
-                 `{}`, its stream `{}`",
+                 `{}` and its stream is `{}`",
                 consumer.kind.as_str(),
                 consumer.name,
                 consumer.filter,
@@ -142,8 +142,8 @@ impl DurableConsumers {
                     counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1);
                     let most = self.names_max;
                     let message = format!(
-                        "there are {most} durable subscriptions and groups, which is the limit set by \
-                         subscriptions.names; delete an unused one"
+                        "the limit of {most} durable subscriptions and groups (subscriptions.names) has been \
+                         reached; delete an unused one"
                     );
                     return Err(Refusal::new("too_many_names", message));
                 }

@@ -131,8 +131,9 @@ pub struct Listed {
 
 pub(super) fn truncated(Truncated { first_valid }: Truncated) -> Refusal {
     let Position { epoch, offset } = first_valid;
-    let message =
-        format!("the event log no longer has this position; the first valid one is epoch {epoch}, offset {offset}");
+    let message = format!(
+        "this position is no longer in the event log; the first valid position is epoch {epoch}, offset {offset}"
+    );
     Refusal { code: "truncated", message, first_valid: Some(first_valid) }
 }
 
@@ -168,7 +169,8 @@ impl DurableConsumers {
             match restored(saved, streams) {
                 Ok(consumer) => _ = this.insert(consumer, now),
                 Err(name) => {
-                    tracing::error!(%name, "a saved subscription has no valid filter; dropping its position, so that it starts over")
+                    tracing::error!(%name, "a saved subscription has no valid filter; discarding its position, so \
+                        the subscription will start over")
                 }
             }
         }
@@ -299,13 +301,13 @@ impl DurableConsumers {
                 self.save_due = is_saving.then_some(now + SAVE_AFTER_NS);
                 self.confirm_returned();
                 if (was_saving || !is_saving) && std::mem::take(&mut self.is_failing) {
-                    tracing::info!("writes of subscription positions are succeeding again");
+                    tracing::info!("subscription position writes have recovered");
                 }
             }
             Err(error) => {
                 if !std::mem::replace(&mut self.is_failing, true) {
-                    tracing::error!(%error, "writes of subscription positions are failing; retrying. More events would be redelivered \
-                     after a crash");
+                    tracing::error!(%error, "subscription position writes are failing; retrying. Until they recover, \
+                        a crash will cause more events to be redelivered");
                 }
                 self.save_due = Some(now + SAVE_RETRY_NS);
             }
@@ -374,18 +376,18 @@ impl DurableConsumers {
             [] if self.cluster.as_ref().is_some_and(|cluster| !cluster.serves()) => {
                 return Err(format!(
                     "this node has no durable subscription or group named {name}, and is not the cluster's \
-                     leader: delete those of replicated topics on the leader"
+                     leader: subscriptions to replicated topics must be deleted on the leader"
                 ));
             }
             [] => return Err(format!("there is no durable subscription or group named {name}")),
             [kind] => kind,
             _ => {
                 return Err(format!(
-                    "{name} is the name of a durable subscription and of a group; choose one with --kind"
+                    "both a durable subscription and a group are named {name}; choose one with --kind"
                 ));
             }
         };
-        let gone = || format!("{name} is already deleted");
+        let gone = || format!("{name} has already been deleted");
         let id = find(kind).copied().ok_or_else(gone)?;
         let members = self.consumers.get(&id).map_or(0, |consumer| consumer.pending.members().len());
         if members > 0 {

@@ -27,7 +27,7 @@ impl DurableConsumers {
             } else if let Some(view) = streams.replicated_view(topic(&letter)) {
                 // Never replay this as a new event, because every group would then receive it.
                 let offsets = find(&letter, view, None, view.end_offset()).unwrap_or_else(|error| {
-                    tracing::warn!(%error, group = %letter.group, "cannot find the record of a dead letter");
+                    tracing::warn!(%error, group = %letter.group, "cannot find a dead letter's log record");
                     Vec::new()
                 });
                 self.to_leader.push(letter, offsets, now);
@@ -61,7 +61,8 @@ impl DurableConsumers {
                 }
                 Ok(None) => false,
                 Err(error) => {
-                    tracing::warn!(%error, group = %letter.group, "cannot find the record of a dead letter; it is not replayed to its group and stays in the queue");
+                    tracing::warn!(%error, group = %letter.group, "cannot find a dead letter's log record; the dead \
+                        letter is not replayed to its group and stays in the queue");
                     false
                 }
             }

@@ -34,7 +34,7 @@ pub fn value_hint(text: &str, at: Position, message: &str) -> String {
 /// Detects characters that are typical of text pasted from a web page or word processor.
 fn pasted(line: &str) -> Option<String> {
     if line.starts_with("```") {
-        return Some("leave out the code fence".to_owned());
+        return Some("remove the code fence".to_owned());
     }
     syntax_of(line).chars().find_map(|c| {
         let (what, fix) = match c {

@@ -38,7 +38,9 @@ fn describe(error: &ParserError, text: &str) -> Error {
                 "anchors and aliases are not supported; write the value out".to_owned()
             }
             BudgetBreach::Depth { depth } => format!("nested deeper than the {} levels allowed", depth - 1),
-            BudgetBreach::Documents { .. } => "a second YAML document begins here; a file may hold only one".to_owned(),
+            BudgetBreach::Documents { .. } => {
+                "a second YAML document begins here; a file may contain only one".to_owned()
+            }
             other => format!("too large for a configuration: {other:?}"),
         },
         // The parser's messages for these two errors would quote the file.

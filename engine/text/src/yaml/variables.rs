@@ -34,8 +34,8 @@ pub fn expand(document: &mut Node<'_>, lookup: Lookup<'_>) -> Vec<Error> {
             Err(name) => Value::Unset(name.into()),
         };
         if has_literal {
-            let message = "`${` is taken literally here: only ${UPPER_CASE} names are expanded, without defaults. \
-                           Write `$${` if you mean it literally";
+            let message = "`${` is taken literally here: only ${UPPER_CASE} names are expanded, and default values \
+                are not supported. Write `$${` for a literal `${`";
             warnings.push(Error { at: node.at, key: String::new(), message: message.to_owned() });
         }
     });

@@ -169,7 +169,7 @@ impl Attempts {
             return match state.pending.values().find(|pending| counts(pending.budget)) {
                 Some(other) => Step::Queue(other.verdict.clone()),
                 None => {
-                    let message = "too many wrong tokens; try again in a minute";
+                    let message = "too many invalid tokens; try again in a minute";
                     Step::Done(Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_attempts", message)))
                 }
             };

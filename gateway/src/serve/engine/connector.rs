@@ -120,7 +120,7 @@ impl Node {
         if let Some(token) = token.filter(|_| has_users) {
             let auth = json!({"token": token.as_str()}).to_string();
             if auth.len() > CONTROL_BYTES_MAX {
-                return refused("auth_failed", "the token is longer than any that the engine accepts");
+                return refused("auth_failed", "the token exceeds the maximum length that the engine accepts");
             }
             response = request(&mut stream, control::AUTH, &auth).await?;
         }
@@ -144,8 +144,7 @@ async fn request(stream: &mut Box<dyn Stream>, topic: &str, payload: &str) -> io
     wire::encode(&mut frame, &header, topic, payload.as_bytes()).map_err(io::Error::other)?;
     stream.write_all(&frame).await?;
     stream.flush().await?;
-    let not_an_engine =
-        || io::Error::other("the server did not respond like an engine; check engine.address and engine.tls");
+    let not_an_engine = || io::Error::other("unexpected response from the server; check engine.address and engine.tls");
     let length = stream.read_u32().await? as usize;
     if !(HEADER_BYTES..=CONTROL_BYTES_MAX).contains(&length) {
         return Err(not_an_engine());

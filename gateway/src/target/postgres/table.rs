@@ -166,7 +166,7 @@ impl Table {
             let Some(kind) = Type::from_oid(row.get(1)).filter(|kind| allowed.contains(kind)) else {
                 let wanted: Vec<&str> = allowed.iter().map(Type::name).collect();
                 let (wanted, is) = (wanted.join(", "), row.get::<_, &str>(2));
-                return Err(format!("column {name} of table {table} is of type {is}; it must be one of {wanted}"));
+                return Err(format!("column {name} of table {table} has type {is}; it must be one of {wanted}"));
             };
             columns.push(Column { name, source, kind });
         }

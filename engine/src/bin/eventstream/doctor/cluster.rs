@@ -27,7 +27,7 @@ pub fn check(config: &Config) -> Option<Check> {
         (None, Some(member)) => {
             let cause = member.trouble.as_deref().unwrap_or("not connected");
             let found = format!("node {} at {}: {cause}", member.node, member.address);
-            Check::advice(CHECK, found, "the cluster can tolerate one fewer node failure").with_fix(fix)
+            Check::advice(CHECK, found, "the cluster's fault tolerance is reduced by one node").with_fix(fix)
         }
         (None, None) => {
             Check::ok(CHECK, format!("node {} is a {} and is connected to all members", cluster.node, cluster.role))

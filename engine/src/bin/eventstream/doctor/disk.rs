@@ -97,7 +97,7 @@ fn size(bytes: u64) -> String {
 fn space(config: &Config, disk: DiskSpace) -> Vec<Check> {
     let needed_bytes = needed_bytes(config);
     let found = format!(
-        "events, dead letters and reserves need up to {}, and the disk has {} available",
+        "events, dead letters and reserved space need up to {}, and the disk has {} available",
         size(needed_bytes),
         size(disk.available_bytes)
     );
@@ -154,7 +154,9 @@ fn free_space(config: &Config, disk: DiskSpace) -> Option<Check> {
     }
     let found = match min_free_bytes {
         0 => "retention does not take free disk space into account".to_owned(),
-        bytes if bytes < headroom_bytes => format!("{kept}, but the log can grow by {} at once", size(headroom_bytes)),
+        bytes if bytes < headroom_bytes => {
+            format!("{kept}, but the log can grow by {} in a single step", size(headroom_bytes))
+        }
         _ => return Some(Check::ok(NAME, kept)),
     };
     let costs = "if other files fill the disk, new events are blocked instead of replacing the oldest ones";

@@ -202,7 +202,7 @@ fn memory(needed: u64, meminfo: &str, limit: Option<u64>) -> Option<Check> {
     let available = line.trim().trim_end_matches(" kB").parse::<u64>().ok()? * 1024;
     let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
     let mut found =
-        format!("the engine needs up to {} MiB, {} MiB are available", mebibytes(needed), mebibytes(available));
+        format!("the engine needs up to {} MiB, and {} MiB are available", mebibytes(needed), mebibytes(available));
     let mut fix =
         "eventstream run --check-config # shows memory use; lower xdp.frames, udp.slots or tcp.slots".to_owned();
     if let Some(limit) = limit {

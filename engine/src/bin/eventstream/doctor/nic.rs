@@ -82,7 +82,7 @@ fn members(interface: &Interface) -> Option<Check> {
 fn mtu(interface: &Interface, xdp: &Xdp, limit: Option<JumboLimit>) -> Option<Check> {
     let packet_bytes = interface.jumbo_packet_bytes(xdp.frame_bytes)?;
     let (name, mtu, capacity) = (&interface.name, interface.mtu, xdp.frame_bytes - PACKET_HEADROOM_BYTES);
-    let found = format!("{name} has an MTU of {mtu}, and a UMEM frame holds packets of up to {capacity} bytes");
+    let found = format!("{name} has an MTU of {mtu}, and a UMEM frame fits packets of up to {capacity} bytes");
     let advice = |found: String, costs: &str, alternative: &str| {
         let fix = format!("ip link set dev {name} mtu 1500{alternative}");
         Some(Check::advice("nic mtu", found, costs).with_fix(fix))
@@ -97,7 +97,7 @@ fn mtu(interface: &Interface, xdp: &Xdp, limit: Option<JumboLimit>) -> Option<Ch
     match limit.filter(applies) {
         _ if !xdp.multi_buffer => advice(found, JumboLimit::Kernel.cost(), " # or set xdp.multi_buffer: true"),
         Some(limit) => advice(format!("{found}; {limit}"), limit.cost(), larger_frames),
-        None if fits_a_frame => advice(found, "larger packets are copied to reassemble them", larger_frames),
+        None if fits_a_frame => advice(found, "larger packets must be copied for reassembly", larger_frames),
         None => Some(Check::ok("nic mtu", format!("{found}; multi-buffer AF_XDP receives up to {packet_bytes} bytes"))),
     }
 }
@@ -115,7 +115,7 @@ fn busy_polling(interface: &Interface, is_root: bool) -> Check {
         }
         Ok(_) if interface.is_virtual() => {
             let found = format!("{name} ({}) is a software device without interrupts", interface.driver);
-            Check::advice(CHECK, found, "busy polling saves nothing, and may be unavailable")
+            Check::advice(CHECK, found, "busy polling has no benefit, and may be unavailable")
                 .with_fix("set xdp.busy_poll: false")
         }
         Ok(_) => Check::ok(CHECK, format!("the kernel supports busy polling, and {name} can defer its interrupts")),
@@ -196,7 +196,7 @@ fn interrupts(interrupts: &[Interrupt], node: Option<u32>, machine: &Machine) ->
         (found, "every packet crosses between NUMA nodes")
     } else if placed.len() > 1 && near.len() > 1 && placed.iter().all(|(_, cpu)| *cpu == first) {
         let found = format!("the interrupts of all {} receive queues are handled by CPU {first}", placed.len());
-        (found, "one CPU does the kernel's work for all queues")
+        (found, "a single CPU handles kernel packet processing for all queues")
     } else {
         return None;
     };

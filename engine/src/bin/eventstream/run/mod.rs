@@ -165,7 +165,7 @@ async fn serve(
     // This applies to this thread and the runtime's threads. The control thread sets its own affinity.
     let cpus = &control.plan().control_cpus;
     if let Err(error) = topology::confine(cpus) {
-        tracing::warn!(%error, "cannot keep the control plane off the data threads' CPUs; latency may suffer");
+        tracing::warn!(%error, "cannot exclude the control plane from the data threads' CPUs; latency may increase");
     }
     [&log.output, screen].into_iter().for_each(|output| output.confine(cpus));
     let (reload, requests) = tokio::sync::mpsc::channel(1);
@@ -193,7 +193,8 @@ async fn serve(
     }
     threads::begin(ThreadWork::Files);
     if let Some(refused) = privileges.refused() {
-        tracing::warn!(%refused, "the kernel did not allow the process to drop some privileges; it keeps them");
+        tracing::warn!(%refused, "the kernel did not allow the process to drop some privileges; continuing with \
+            those privileges");
     }
     // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.
     control.admit_clients();

@@ -78,8 +78,8 @@ impl SendOptions {
             }
             if !has_warned && std::str::from_utf8(line.bytes).is_err() {
                 has_warned = true;
-                let note =
-                    "not UTF-8: such lines are sent unchanged; use --encoding to convert them from another encoding";
+                let note = "not UTF-8: invalid lines are sent unchanged; use --encoding to convert them from another \
+                     encoding";
                 eprintln!("eventstream: {}", sending.at_line(line.number, note));
             }
             if line.is_old_mac() {

@@ -70,7 +70,7 @@ fn explanation(refusal: Refusal) -> String {
         Refusal::InvalidProxyHeader => {
             "the peer's address is in the input's `proxies`, but it did not send a valid PROXY protocol header"
         }
-        Refusal::TooManyConnections => "tcp.max_connections or the limit of open files has been reached",
+        Refusal::TooManyConnections => "tcp.max_connections or the open file limit has been reached",
     };
     format!("refused a connection: {reason}")
 }
