@@ -81,6 +81,24 @@ fn busy_polled_packets() -> u64 {
     columns.find(|(name, _)| *name == "BusyPollRxPackets").unwrap().1.parse().unwrap()
 }
 
+/// Guard that resets the NIC's `gro_flush_timeout`.
+struct FlushTimeout;
+
+impl FlushTimeout {
+    const PATH: &str = "/sys/class/net/nic1/gro_flush_timeout";
+
+    fn set(nanoseconds: &str) -> Self {
+        fs::write(Self::PATH, nanoseconds).unwrap();
+        Self
+    }
+}
+
+impl Drop for FlushTimeout {
+    fn drop(&mut self) {
+        let _ = fs::write(Self::PATH, "0");
+    }
+}
+
 fn deferral_settings() -> String {
     let read = |name| fs::read_to_string(format!("/sys/class/net/nic1/{name}")).unwrap();
     ["napi_defer_hard_irqs", "gro_flush_timeout"].map(read).concat()
@@ -91,17 +109,22 @@ fn deferral_settings() -> String {
 fn busy_polling_receives_on_every_kernel() {
     let wire = Wire::to("nic1");
     let is_supported = kernel_version() >= (5, 11);
-    for idle in if is_supported { &["busy_spin", "backoff"][..] } else { &["backoff"] } {
+    // An emulated thread cannot poll every 200 µs. With a timeout of a second, the kernel's timer leaves the packets to it.
+    let cases = [("backoff", "0", "200000"), ("busy_spin", "1000000000", "1000000000")];
+    for (idle, timeout_before, timeout) in cases.into_iter().take(if is_supported { 2 } else { 1 }) {
+        let _timeout = FlushTimeout::set(timeout_before);
         let config = format!("xdp: {{busy_poll: true}}\nlayout: {{mode: shared, cpus: [3], idle: {idle}}}\n");
         let engine = Setup::default().interface("nic1").config(&config).start();
         let before = busy_polled_packets();
         wire.send(&engine, 1_000);
+        engine.wait_until("all datagrams", |report| count(report, "/datagrams/consumed") == 1_000);
         let polled = busy_polled_packets() - before;
         println!("{idle}, {}: {polled} of 1000 packets were received in busy polls", modes(&engine)[0]);
-        assert!(polled > 0 || *idle == "backoff");
-        assert_eq!(deferral_settings(), if is_supported { "2\n200000\n" } else { "0\n0\n" }, "{:#?}", engine.log());
         assert_warning(&engine, "cannot busy-poll", (!is_supported).then_some("needs Linux 5.11"));
+        let original = format!("0\n{timeout_before}\n");
+        assert_eq!(deferral_settings(), if is_supported { format!("2\n{timeout}\n") } else { original.clone() });
+        assert!(polled > 0 || idle == "backoff");
         assert_all_steered(engine, 1_000);
-        assert_eq!(deferral_settings(), "0\n0\n");
+        assert_eq!(deferral_settings(), original);
     }
 }
