@@ -191,7 +191,8 @@ impl UdpBackend {
     fn has_pending_work(&self) -> bool {
         // An unwatched socket raises no events until a cycle on an idle runner watches it again.
         !self.pending.is_empty()
-            || !(self.needs_wakeups && self.readiness.is_watching())
+            || !self.needs_wakeups
+            || !self.readiness.is_watching()
             || self.starving
             || self.waits_for.is_some()
             || (self.should_refuse && self.drain != Drain::Over)
