@@ -146,7 +146,7 @@ pub fn status_page(report: &Report) -> String {
     }
     let _ = write!(out, "\n{}", ledger_table(report));
     if !report.ledger.balanced {
-        out += "  The counters were read while the engine was running, so small differences are events in flight.\n";
+        out += "  The counters were read while the engine was running, so differences are events in flight.\n";
     }
     let _ = write!(out, "\n{}", time_table(report));
     out
@@ -171,7 +171,7 @@ pub fn ledger_table(report: &Report) -> String {
     table.row("dropped by the kernel: redirect_failed", d.kernel.redirect_failed);
     table.note("of these, fill ring empty", d.kernel.fill_ring_empty);
     table.head("datagrams from the kernel socket", d.socket_received);
-    table.note("also dropped by the kernel", d.socket_dropped);
+    table.note("dropped before that: socket_dropped", d.socket_dropped);
     table.note("of these, while paused or draining", d.socket_refused);
     table.note("refused: source not allowed", d.socket_source_refused);
     table.note("refused: source over rate limit", d.socket_source_over_rate);
@@ -257,7 +257,7 @@ pub fn time_table(report: &Report) -> String {
     }
     for RunnerReport { name, busy_share, busy_ns_per_event, .. } in &report.runners {
         let what = format!("runner {name} busy");
-        let _ = writeln!(out, "{what:<44}{:>9.1}%{busy_ns_per_event:>10.1} ns per event", busy_share * 100.0);
+        let _ = writeln!(out, "{what:<44}{:>9.1}% {busy_ns_per_event:>9.1} ns per event", busy_share * 100.0);
     }
     out
 }

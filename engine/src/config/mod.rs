@@ -236,7 +236,11 @@ impl Config {
         };
         let address = std::net::SocketAddr::new(input.address.unwrap_or(default), input.port());
         let is_local = input.address.is_none() && default.is_loopback();
-        let hint = if is_local { " (this host only; set the input's `address` to accept other hosts)" } else { "" };
+        let hint = if is_local {
+            " (this host only; to accept other hosts, change the address under `listen` or in the input)"
+        } else {
+            ""
+        };
         format!("input {} listens on {protocol} {address}{hint}", input.name)
     }
 

@@ -59,7 +59,7 @@ impl Item<'_, '_> {
 
     fn group<T>(&self, is_listed: bool, read: impl FnOnce(&mut Section<'_, '_>) -> T) -> Option<T> {
         let Value::Map(entries) = self.value else {
-            self.error(format!("expected a group of keys, found {}", self.value));
+            self.error(format!("expected a mapping, found {}", self.value));
             return None;
         };
         let mut section = Section::new(self.path, self.at, entries, self.findings);
@@ -110,7 +110,7 @@ pub(super) fn read_root<T>(node: &Node<'_>, findings: &Findings, read: impl FnOn
         // Do not print the value, because this could be the wrong file, such as one that contains a password.
         other => {
             let found = if matches!(other, Value::List(_)) { "a list" } else { "a single value" };
-            findings.error(node.at, "", format!("expected a group of keys, found {found}"));
+            findings.error(node.at, "", format!("expected a mapping, found {found}"));
             &[]
         }
     };
@@ -288,7 +288,7 @@ impl<'p, 'a> Section<'p, 'a> {
             Some((at, Value::Null)) => (at, &[]),
             None => (self.at, &[]),
             Some((at, other)) => {
-                self.error_at(at, key, format!("expected a group of keys, found {other}"));
+                self.error_at(at, key, format!("expected a mapping, found {other}"));
                 (at, &[])
             }
         };

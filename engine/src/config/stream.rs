@@ -74,7 +74,7 @@ mod tests {
             ("tcp_port: 601, framing: lf", "auto | newline | nul | octet_count"),
             ("tcp_port: 601, tls: {}", "needs both cert_file and key_file"),
             ("tcp_port: 601, tls: {cert_file: /c}", "needs both cert_file and key_file"),
-            ("tcp_port: 601, tls: true", "expected a group of keys"),
+            ("tcp_port: 601, tls: true", "expected a mapping"),
             ("tcp_port: 601, proxies: []", "the list is empty"),
         ] {
             let error = parse(keys).unwrap_err();

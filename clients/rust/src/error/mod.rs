@@ -41,6 +41,9 @@ impl fmt::Display for Error {
             Self::Unreachable(why) => {
                 write!(f, "could not reach the engine within `give_up_after`: {why}. Is the engine running?")
             }
+            Self::Protocol(what) if what.contains("(tls_required)") => {
+                write!(f, "{what}; connect with TLS (`--tls-ca FILE` for commands, `engine.tls` for the gateway)")
+            }
             Self::Protocol(what) => write!(
                 f,
                 "{what}; check that the address belongs to an engine, and that the client and engine versions are \

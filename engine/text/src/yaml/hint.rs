@@ -25,8 +25,8 @@ pub(super) fn syntax_hint(text: &str, at: Position) -> String {
 pub fn value_hint(text: &str, at: Position, message: &str) -> String {
     let line = text.lines().nth(at.line as usize - 1).unwrap_or_default();
     let found = |what: &str| message.contains(&format!("found {what}"));
-    let is_misparsed = found("a group of keys") || found("a list") || found("nothing");
-    let may_be_key = message.starts_with("unknown key") || message.starts_with("expected a group of keys");
+    let is_misparsed = found("a mapping") || found("a list") || found("nothing");
+    let may_be_key = message.starts_with("unknown key") || message.starts_with("expected a mapping");
     let cause = unquoted(line).filter(|_| is_misparsed).or_else(|| missing_space(line).filter(|_| may_be_key));
     pasted(line).or_else(|| cause.map(str::to_owned)).map(|cause| format!("; {cause}")).unwrap_or_default()
 }

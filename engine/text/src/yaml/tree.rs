@@ -173,7 +173,7 @@ impl fmt::Display for Value<'_> {
             Self::Text(text) => write!(f, "`{}`", shown(text.template.as_deref().unwrap_or(text))),
             Self::Unset(name) => write!(f, "the unset variable {name}"),
             Self::List(_) => f.write_str("a list"),
-            Self::Map(_) => f.write_str("a group of keys"),
+            Self::Map(_) => f.write_str("a mapping"),
         }
     }
 }

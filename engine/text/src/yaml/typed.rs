@@ -211,7 +211,7 @@ impl<'de> de::Deserializer<'de> for Reader<'_> {
         let entries: &[Entry<'_>] = match &self.node.value {
             Value::Map(entries) => entries,
             Value::Null => &[],
-            _ => return Err(self.mismatch("a group of keys")),
+            _ => return Err(self.mismatch("a mapping")),
         };
         visitor.visit_map(Entries { value: self.clone(), map: self, entries: entries.iter() })
     }

@@ -95,9 +95,12 @@ fn stages(stages: &[Stage]) -> Vec<Text<'static>> {
         let mut losses: Vec<_> = stage.losses.iter().collect();
         losses.sort_by(|one, other| other.per_s.total_cmp(&one.per_s).then(other.total.cmp(&one.total)));
         lines.extend(losses.into_iter().take(2).map(|loss| {
-            let text = format!("-{}/s {}", short(loss.per_s), loss.reason);
             let colour = if loss.is_kept { Color::Yellow } else { Color::Red };
-            if loss.per_s > 0.0 { Line::from(text).fg(colour) } else { Line::from(text).dim() }
+            if loss.per_s > 0.0 {
+                Line::from(format!("-{}/s {}", short(loss.per_s), loss.reason)).fg(colour)
+            } else {
+                Line::from(format!("-{} {}", short(loss.total as f64), loss.reason)).dim()
+            }
         }));
         Text::from(lines)
     };
