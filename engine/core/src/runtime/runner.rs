@@ -28,6 +28,10 @@ const BLOCK_MAX_NS: Nanos = 100_000_000;
 /// Housekeeping interval for a lightly loaded runner, which does only one round of work per wakeup. Its caches are cold
 /// after each wakeup, so housekeeping would cost as much as the work.
 const LIGHT_HOUSEKEEPING_NS: Nanos = 10_000_000;
+/// Time without work after which a runner sleeps for at least [`STALLED_SLEEP_NS`]. Agents that wait for capacity poll
+/// more often than that, which is only useful while the capacity returns quickly.
+const STALLED_AFTER_NS: Nanos = 20_000_000;
+const STALLED_SLEEP_NS: Nanos = 2_000_000;
 
 /// The configuration and agents of a runner.
 pub struct RunnerSpec {
@@ -143,6 +147,7 @@ impl RunnerSpec {
             busy_ns: 0,
             idle_at_busy_ns: 0,
             has_worked: false,
+            worked_ns: 0,
             housekept_ns: 0,
             next_housekeeping_ns: 0,
             spin: Spin::default(),
@@ -196,6 +201,8 @@ struct Runner {
     idle_at_busy_ns: Nanos,
     /// Whether a round has found work since the start of the last idle period.
     has_worked: bool,
+    /// Time at which the last idle period started.
+    worked_ns: Nanos,
     spin: Spin,
     /// Time of the last housekeeping.
     housekept_ns: Nanos,
@@ -304,6 +311,7 @@ impl Runner {
 
     fn back_off(&mut self, now: Nanos) {
         if std::mem::take(&mut self.has_worked) {
+            self.worked_ns = now;
             self.spin.start(now, self.busy_ns - std::mem::replace(&mut self.idle_at_busy_ns, self.busy_ns));
         }
         if self.spin.continues(now) { std::hint::spin_loop() } else { self.block() }
@@ -353,7 +361,7 @@ impl Runner {
                 return;
             }
             self.spin.skip();
-            (now, self.idle_at_busy_ns) = (woken, self.busy_ns);
+            (now, self.worked_ns, self.idle_at_busy_ns) = (woken, woken, self.busy_ns);
         }
     }
 
@@ -373,7 +381,8 @@ impl Runner {
             std::thread::yield_now();
             return None;
         }
-        let ready = self.poll.wait(Duration::from_nanos(until - now))?;
+        let shortest_ns = if now > self.worked_ns + STALLED_AFTER_NS { STALLED_SLEEP_NS } else { 0 };
+        let ready = self.poll.wait(Duration::from_nanos(shortest_ns.max(until - now)))?;
         let woken = self.spec.clock.now();
         self.spin.note_sleep(woken.saturating_sub(now));
         for (index, source) in self.spec.agents[..self.sources].iter_mut().enumerate() {
