@@ -21,6 +21,7 @@ const BUFFERS: &[(&str, Halve)] = &[
     ("dlq.failed_memory_bytes", |config| halve(&mut config.dlq.failed_memory_bytes, 2 * MIB)),
     ("dlq.shed_memory_bytes", |config| halve(&mut config.dlq.shed_memory_bytes, 2 * MIB)),
     ("storage.buffer_bytes", |config| halve(&mut config.storage.buffer_bytes, 4 * MIB)),
+    ("subscriptions.backlog_bytes", |config| halve(&mut config.subscriptions.backlog_bytes, 1 << 20)),
     ("cluster.buffer_bytes", |config| halve(&mut config.cluster.buffer_bytes, 8 * MIB)),
 ];
 
