@@ -259,7 +259,7 @@ impl BridgeRunner {
             tracing::warn!(
                 bridge = self.config.name,
                 error,
-                "cannot read ahead past the refused topics; other topics are delayed"
+                "cannot read ahead past events on topics that the target refuses; other topics are delayed"
             );
             false
         })

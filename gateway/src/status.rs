@@ -89,7 +89,7 @@ impl Status {
                 offset,
                 reason,
                 total,
-                "the target rejected an event; it is now a dead letter"
+                "the target rejected an event; the event was dead-lettered"
             );
         }
     }

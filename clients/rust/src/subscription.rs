@@ -157,7 +157,7 @@ impl Subscription {
                 "max_in_flight limits unacknowledged events, so it requires a durable subscription or a group".into()
             }
             PositionOwner::Client | PositionOwner::Group(_) if self.takes_over => {
-                "take_over requires a durable subscription: set a durable name".into()
+                "take_over requires a durable subscription: set a durable subscription name".into()
             }
             _ => match (&self.start, &self.stream) {
                 (Start::At(at), Some(stream)) if at.stream != *stream => {

@@ -93,7 +93,7 @@ impl Tls {
         let read = eventstream_tls::key(key).map_err(in_file(key))?;
         builder.with_client_auth_cert(chain, read).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => {
-                format!("{} is not the key of the certificate in {}", key.display(), certificate.display())
+                format!("the key in {} does not match the certificate in {}", key.display(), certificate.display())
             }
             error => format!("{}: {error}", certificate.display()),
         })
@@ -146,7 +146,7 @@ impl Tls {
         while session.is_handshaking() {
             session.complete_io(&mut socket).map_err(|error| match error.kind() {
                 ErrorKind::WouldBlock | ErrorKind::TimedOut => {
-                    to_error("the TLS handshake timed out; does this port speak TLS?".to_owned())
+                    to_error("the TLS handshake timed out; check that this port uses TLS".to_owned())
                 }
                 ErrorKind::UnexpectedEof => to_error("the connection was closed during the TLS handshake".to_owned()),
                 _ => error.into(),

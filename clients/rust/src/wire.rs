@@ -67,7 +67,7 @@ pub fn check_topic(topic: &str) -> Result<(), Error> {
     let message = if topic.is_empty() || topic.len() > usize::from(u16::MAX) {
         format!("a topic must be 1 to 65535 bytes long, not {}", topic.len())
     } else if topic.contains('\0') {
-        "a topic must not contain a NUL".into()
+        "a topic must not contain a NUL byte".into()
     } else if topic.starts_with(control::PREFIX) {
         format!("topics that start with {} are reserved for the protocol", control::PREFIX)
     } else if topic.contains(['+', '#']) && topic.split('/').any(|level| level == "+" || level == "#") {

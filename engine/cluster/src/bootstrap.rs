@@ -167,7 +167,7 @@ fn agree(
         let answers = asked.into_iter().map(|(node, asked)| {
             let answer = match runtime.block_on(asked) {
                 Ok(Ok(answer)) => answer,
-                Ok(Err(_)) => Err("it does not respond".to_owned()),
+                Ok(Err(_)) => Err("it is not responding".to_owned()),
                 Err(error) => Err(error.to_string()),
             };
             (node, answer)

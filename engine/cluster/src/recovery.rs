@@ -39,8 +39,12 @@ impl fmt::Display for RecoveryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Open(error) => error.fmt(f),
-            Self::Empty(node) => write!(f, "node {node} has not received any log entries; recover another node"),
-            Self::Removed(node) => write!(f, "node {node} was removed from the cluster; recover one of its members"),
+            Self::Empty(node) => {
+                write!(f, "node {node} has not received any log entries; run the recovery on another node")
+            }
+            Self::Removed(node) => {
+                write!(f, "node {node} was removed from the cluster; run the recovery on a current member")
+            }
         }
     }
 }

@@ -73,7 +73,7 @@ impl HostMaps {
     /// Takes the maps out of a loaded object. `groups` are steered in addition to the host's own addresses.
     pub fn take(ebpf: &mut Ebpf, groups: &[IpAddr]) -> Result<Self, String> {
         let text = |error: MapError| format!("steering map: {}", describe(&error));
-        let missing = || format!("steering object has no map {}", maps::ADDRESSES);
+        let missing = || format!("the XDP steering object has no map named {}", maps::ADDRESSES);
         let addresses = ebpf.take_map(maps::ADDRESSES).ok_or_else(missing)?;
         let links = match (ebpf.take_map(maps::OWN_MAC), ebpf.take_map(maps::LINKS)) {
             (Some(own_mac), Some(links)) => {
@@ -109,7 +109,7 @@ impl HostMaps {
 
     /// Replaces the set of local source addresses. Packets from these addresses are passed to the kernel.
     pub fn set_local_sources(&mut self, addresses: &BTreeSet<Ipv4Addr>) -> Result<AddressChange, String> {
-        let failed = |error: MapError| format!("map of local addresses: {}", describe(&error));
+        let failed = |error: MapError| format!("cannot update the map of local addresses: {}", describe(&error));
         let Some((filter, sources)) = &mut self.local_sources else { return Ok(AddressChange::default()) };
         let wanted: BTreeSet<_> = addresses.iter().map(Ipv4Addr::octets).collect();
         filter.replace(wanted.iter().copied().map(maps::local_filter_bit)).map_err(failed)?;

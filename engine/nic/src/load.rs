@@ -68,7 +68,8 @@ fn load_with(file: Option<&Path>, name: &str, rate: SourceRate, stamps: bool) ->
 
 /// Returns the steering program from a loaded object.
 pub(super) fn steer<'a>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut Xdp, String> {
-    let program = ebpf.program_mut(name).ok_or_else(|| format!("steering object has no program {name}"))?;
+    let program =
+        ebpf.program_mut(name).ok_or_else(|| format!("the XDP steering object has no program named {name}"))?;
     program.try_into().map_err(|error| format!("steering program: {}", describe(&error)))
 }
 

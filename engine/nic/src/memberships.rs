@@ -41,7 +41,7 @@ impl Memberships {
             let mut last = None;
             for group in self.groups.iter().filter(of_family) {
                 join_one(*group, family, interface_index, &mut last, &mut sockets)
-                    .map_err(|error| format!("{group} cannot be joined: {}", reason(group, &error)))?;
+                    .map_err(|error| format!("cannot join multicast group {group}: {}", reason(group, &error)))?;
             }
             sockets.extend(last);
         }
@@ -118,6 +118,6 @@ mod tests {
     #[test]
     fn error_names_an_invalid_group() {
         let error = Memberships::join(&["192.0.2.1".parse().unwrap()], LOOPBACK).unwrap_err();
-        assert!(error.starts_with("192.0.2.1 cannot be joined: EINVAL"), "{error}");
+        assert!(error.starts_with("cannot join multicast group 192.0.2.1: EINVAL"), "{error}");
     }
 }

@@ -82,7 +82,7 @@ impl NapiThreads {
         let (mut pinned, mut pids) = (Vec::new(), Vec::new());
         for (_, name, pid) in threads_of(interface) {
             let Some(&cpu) = cpus.iter().cycle().nth(pinned.len()) else { return Ok(()) };
-            if pin(pid, cpu).map_err(|error| format!("{name} cannot be pinned to cpu {cpu}: {error}"))? {
+            if pin(pid, cpu).map_err(|error| format!("cannot pin {name} to CPU {cpu}: {error}"))? {
                 pinned.push(NapiThread { name, cpu });
                 pids.push(pid);
             }

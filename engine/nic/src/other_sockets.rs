@@ -81,7 +81,8 @@ impl OtherSockets {
             let ports = &self.ports;
             tracing::info!(
                 target: LOG_TARGET, addresses = ?left, ?ports,
-                "not steering some addresses, because other sockets are bound to the UDP port on them"
+                "some addresses are excluded from XDP steering because other sockets are bound to the same UDP \
+                 port on those addresses"
             );
             self.left = left;
         }

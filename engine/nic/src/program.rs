@@ -123,7 +123,8 @@ impl SteerProgram {
     ) -> Result<Self, String> {
         let Loaded { mut ebpf, without_stamps } = load(options.object.as_deref(), name, options.source_rate)
             .map_err(|refusal| privileges::explain(refusal, privileges::PROGRAM))?;
-        let mut take = |name: &'static str| ebpf.take_map(name).ok_or(format!("steering object has no map {name}"));
+        let mut take =
+            |name: &'static str| ebpf.take_map(name).ok_or(format!("the XDP steering object has no map named {name}"));
         let text = |error: aya::maps::MapError| format!("steering map: {}", describe(&error));
         let ports = Bitmap::new(take(maps::PORTS)?).map_err(text)?;
         let config = Array::try_from(take(maps::CONFIG)?).map_err(text)?;

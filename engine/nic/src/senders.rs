@@ -57,7 +57,7 @@ impl SenderMap {
         let Some(map) = &mut self.map else {
             let missing = || {
                 format!(
-                    "steering object has no map {}, which is required to restrict senders by network",
+                    "the XDP steering object has no map named {}, which is required to restrict senders by network",
                     maps::NETWORKS
                 )
             };
@@ -118,7 +118,7 @@ impl RefusedSources {
 }
 
 fn failed(error: &MapError) -> String {
-    format!("map of allowed networks: {}", describe(error))
+    format!("cannot update the map of allowed networks: {}", describe(error))
 }
 
 fn entries(PortSenders { port, networks }: &PortSenders) -> Entries {

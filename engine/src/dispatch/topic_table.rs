@@ -96,7 +96,7 @@ pub struct TopicTable {
 
 impl TopicTable {
     /// Approximate number of cache misses that a core can have in flight.
-    #[deprecated(note = "the dispatcher now prefetches buckets one batch of events ahead")]
+    #[deprecated(note = "the dispatcher now prefetches hash buckets one event batch in advance")]
     pub const FETCHED_AHEAD: usize = 16;
 
     /// Builds a table. `parser` provides the process's topic hash, and `numbers` holds the topic numbers that persist

@@ -137,7 +137,10 @@ fn trouble(report: &ClusterReport, waits_for: Option<String>, is_stalled: bool) 
         };
         ("no_leader", format!("this node has no leader: {causes}"))
     } else if !report.corruption.is_empty() {
-        ("corrupt", format!("no other node has repaired this node's log yet: {}", report.corruption.join("; ")))
+        (
+            "corrupt",
+            format!("this node's log has not yet been repaired from another node: {}", report.corruption.join("; ")),
+        )
     } else {
         return None;
     })

@@ -100,7 +100,8 @@ fn wait_for(answered: &Receiver<Proposed>, count: usize, timeout: Duration) -> i
             Ok(Proposed::Replicated(_) | Proposed::Refused(Refused::Pointless(_))) => {}
             Ok(Proposed::Refused(Refused::TooLarge)) => {
                 // Released clients match on "more names" to distinguish this from errors that they retry.
-                let message = "the cluster cannot store more names; delete unused durable subscriptions";
+                let message =
+                    "the cluster cannot store more names of durable subscriptions; delete unused durable subscriptions";
                 return Err(io::Error::new(io::ErrorKind::QuotaExceeded, message));
             }
             Ok(Proposed::Refused(Refused::Busy)) => return Err(failed("the cluster's log is overloaded")),

@@ -139,9 +139,7 @@ impl NodeLink {
     /// vote after a power failure.
     pub fn remove(&self, node: u64) -> Result<(), String> {
         if self.report().node == node {
-            return Err(format!(
-                "this is node {node}, which cannot confirm its own removal: run the command on another node"
-            ));
+            return Err(format!("node {node} cannot confirm its own removal: run the command on another node"));
         }
         let removal = What::Remove(node);
         self.ask_leader(&removal).map_err(message)?;

@@ -207,12 +207,12 @@ fn describe(reason: MalformedReason) -> &'static str {
         MalformedReason::TopicBeyond => "the topic extends past the end of its frame",
         MalformedReason::TopicLimit => "the topic is longer than the limit",
         MalformedReason::TopicUtf8 => "the topic is not UTF-8",
-        MalformedReason::TopicNul => "the topic contains a NUL",
-        MalformedReason::TopicWildcard => "a published topic has `+` or `#` as a level",
+        MalformedReason::TopicNul => "the topic contains a NUL byte",
+        MalformedReason::TopicWildcard => "a published topic has a wildcard (`+` or `#`) as a level",
         MalformedReason::ReservedFlag => "a reserved flag is set",
-        MalformedReason::MissingField => "the frame is too short for a field indicated by its flags",
+        MalformedReason::MissingField => "the frame is too short to contain a field that its flags declare",
         MalformedReason::ReservedTopic => "the topic is reserved, but not defined by the protocol",
-        MalformedReason::StreamTruncated => "the stream ended inside a frame",
+        MalformedReason::StreamTruncated => "the stream ended in the middle of a frame",
         MalformedReason::ControlPayload => "the payload is not valid for its topic",
         // These reasons apply only to datagrams.
         MalformedReason::LengthBeyond

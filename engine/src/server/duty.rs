@@ -282,7 +282,7 @@ impl TcpBackend {
                 connection,
                 intake,
                 now,
-                "the client did not authenticate within access.auth_timeout_ms",
+                "the client did not authenticate within the timeout (access.auth_timeout_ms)",
             );
             self.lists.push(List::Ready, index);
             return;

@@ -442,8 +442,8 @@ impl TcpBackend {
                 target: LOG_TARGET,
                 connections = self.connections.len(),
                 descriptor_limit = descriptors::limit(),
-                "refusing TCP clients: the last file descriptors are reserved for the event log and operators; \
-                 raise the limit (ulimit -n, LimitNOFILE) to serve more clients"
+                "refusing TCP clients: the remaining file descriptors are reserved for the event log and admin \
+                 connections; raise the limit (ulimit -n, LimitNOFILE) to serve more clients"
             );
         });
     }

@@ -250,15 +250,17 @@ pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refus
     }
     let asks_realtime = classes.is_some_and(|classes| classes[Class::Realtime as usize]);
     if asks_realtime && (kept.is_some() || from != StartFrom::Live || wire.stream.is_some()) {
-        let message = "realtime events are not logged, so they can only be received live, without a stream, start position, \
-         durable or group";
+        let message = "realtime events are not logged, so they can only be received live; do not set a stream, a start \
+         position, `durable` or `group`";
         return Err((Some(sub), Refusal::new("realtime_not_logged", message)));
     }
     if wire.take_over && wire.durable.is_none() {
         return Err(refuse("take_over requires a durable subscription: set `durable`".into()));
     }
     if wire.resume.is_some() && (kept.is_some() || (from == StartFrom::Live && wire.stream.is_none())) {
-        return Err(refuse("resume needs start or stream, and cannot be combined with durable or group".into()));
+        return Err(refuse(
+            "`resume` requires `start` or `stream`, and cannot be combined with `durable` or `group`".into(),
+        ));
     }
     let extensions = Extensions { take_over: wire.take_over, resume: wire.resume };
     let (stream, slow) = (wire.stream, wire.slow.unwrap_or_default());
@@ -268,13 +270,16 @@ pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refus
 /// Validates and returns the options of a durable subscription or group, if the request specifies one.
 fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
     let (name, is_group) = match (&wire.durable, &wire.group) {
-        (Some(_), Some(_)) => return Err("durable and group cannot be combined".into()),
+        (Some(_), Some(_)) => return Err("`durable` and `group` cannot be combined".into()),
         (Some(name), None) => (name, false),
         (None, Some(name)) => (name, true),
         (None, None) => {
             let alone = wire.max_in_flight.is_some() || wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some();
             return match wire.key.is_some() || alone {
-                true => Err("max_in_flight, ack_wait_ms, max_deliveries and key need durable or group".into()),
+                true => {
+                    Err("max_in_flight, ack_wait_ms, max_deliveries and key require a durable subscription or a group"
+                        .into())
+                }
                 false => Ok(None),
             };
         }

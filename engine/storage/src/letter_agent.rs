@@ -303,8 +303,8 @@ impl LetterAgent {
         if lacks_reserve && !self.lacks_reserve {
             tracing::warn!(
                 target: LOG_TARGET,
-                "too little free disk space to reserve a segment for dead letters; they cannot be stored if the disk fills up. \
-                 Free up space, or lower dlq.failed_disk_bytes and dlq.shed_disk_bytes"
+                "too little free disk space to reserve a segment for dead letters; they cannot be stored if the \
+                 disk fills up. Free up space, or lower dlq.failed_disk_bytes and dlq.shed_disk_bytes"
             );
         }
         self.lacks_reserve = lacks_reserve;
@@ -463,7 +463,7 @@ fn purge(
             letters.write(now).and_then(|()| letters.sync(now)).map_err(|error| error.to_string())?;
             removed = letters.remove(*position, false, unix_now());
         }
-        if removed.map_err(|_| format!("purged {purged} dead letters, then the disk failed; try again"))? {
+        if removed.map_err(|_| format!("a disk error occurred after {purged} dead letters were purged; try again"))? {
             purged += 1;
             if let (Some(claims), Some(keys)) = (claims, keys) {
                 keys.iter().for_each(|key| _ = claims.release_dead_lettered(*key, now));

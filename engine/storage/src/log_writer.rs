@@ -243,14 +243,15 @@ impl LogWriter {
                     if self.disk_errors.failed(&subject(), &error) == Change::Fails {
                         tracing::error!(
                             target: LOG_TARGET, %stream, %error,
-                            "event log write failed; pausing logged classes and retrying"
+                            "event log write failed; pausing logged event classes and retrying"
                         );
                     }
                 }
                 _ if *health != Health::Works && log.writable() => {
                     *health = Health::Works;
                     self.disk_errors.works(&subject());
-                    tracing::info!(target: LOG_TARGET, %stream, "event log writes have recovered; resuming logged classes");
+                    tracing::info!(target: LOG_TARGET, %stream, "event log writes have recovered; \
+                        resuming logged event classes");
                 }
                 _ => {}
             }

@@ -202,15 +202,15 @@ impl Retainer {
                 let age_seconds = unix_now().saturating_sub(time_ns) / 1_000_000_000;
                 tracing::warn!(
                     target: LOG_TARGET, %stream, age_seconds,
-                    "events were deleted to stay within retention_bytes before they reached retention_age_ms; \
-                     raise retention_bytes to keep them longer"
+                    "events were deleted to stay within the size limit (retention_bytes) before they reached the \
+                     age limit (retention_age_ms); raise retention_bytes to keep them longer"
                 );
             }
             if is_for_free_space && self.free_space_warning.admits(now) {
                 tracing::warn!(
                     target: LOG_TARGET, %stream, min_free_bytes,
-                    "events were deleted early to maintain storage.min_free_bytes; free up disk space to keep \
-                     them longer"
+                    "events were deleted early to maintain the minimum free disk space (storage.min_free_bytes); \
+                     free up disk space to keep them longer"
                 );
             }
         }

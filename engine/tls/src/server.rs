@@ -34,7 +34,7 @@ impl Identity {
         match CertifiedKey::from_der(chain.clone(), key.clone_key(), &provider()) {
             Ok(_) => Ok(Self { chain, key, expires }),
             Err(rustls::Error::InconsistentKeys(_)) => Err(FileError::Key(format!(
-                "this is not the key of the certificate listed first in {}",
+                "this key does not match the first certificate in {}",
                 certificate_file.display()
             ))),
             Err(error) => Err(FileError::Certificate(error.to_string())),

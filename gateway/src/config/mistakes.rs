@@ -26,7 +26,8 @@ impl ServeConfig {
         };
         let address = self.listen.address;
         let is_shared = address.port() != 0 && self.status.as_ref().is_some_and(|status| status.address == address);
-        let status = is_shared.then(|| format!("status.address: {address} is also listen.address; use another port"));
+        let status =
+            is_shared.then(|| format!("status.address: {address} is already used by listen.address; use another port"));
         self.origins.iter().filter_map(origin).chain(status).collect()
     }
 }
@@ -42,7 +43,10 @@ fn target_mistake(target: &Target) -> Option<String> {
         }),
         Target::Postgres(postgres) => (!is_table_name(&postgres.table)).then(|| {
             let table = &postgres.table;
-            format!("postgres.table: {table:?} is not a table name, such as events, logs.events or '\"My Events\"'")
+            format!(
+                "postgres.table: {table:?} is not a table name; expected a name such as events, logs.events or '\"My \
+             Events\"'"
+            )
         }),
     }
 }

@@ -209,7 +209,7 @@ impl Bridge {
 
 fn within(key: &str, value: u64, (least, most): (u64, u64)) -> Result<(), String> {
     let is_within = (least..=most).contains(&value);
-    if is_within { Ok(()) } else { Err(format!("{key}: value {value} is outside {least}..={most}")) }
+    if is_within { Ok(()) } else { Err(format!("{key}: value {value} is outside the range {least}..={most}")) }
 }
 
 /// Reads and parses a file. Errors are prefixed with the path.

@@ -194,7 +194,9 @@ impl ServeConfig {
             let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
             if origin != "*" && host.is_none_or(|host| host.is_empty() || host.contains('/')) {
                 let origin = eventstream_text::yaml::shown(origin);
-                return Err(format!("origins: `{origin}` is not a valid origin, such as https://dashboard.example"));
+                return Err(format!(
+                    "origins: `{origin}` is not a valid origin; expected a value such as https://dashboard.example"
+                ));
             }
         }
         config.limits.check()?;

@@ -242,7 +242,9 @@ impl KafkaTarget {
         let unconfirmed = [("acks", "0"), ("request.required.acks", "0"), ("delivery.report.only.error", "true")];
         let is_set = |(name, value): &(&str, &str)| self.settings.get(*name).is_some_and(|set| set == value);
         if let Some((name, value)) = unconfirmed.into_iter().find(is_set) {
-            return Err(format!("settings.{name}: with {value}, the brokers do not confirm events; remove it"));
+            return Err(format!(
+                "settings.{name}: the brokers do not confirm events when this is set to {value}; remove it"
+            ));
         }
         Naming::Kafka.check(&self.topic).map_err(|error| format!("topic: {error}"))
     }

@@ -34,7 +34,7 @@ impl TlsFiles {
     pub fn check(&self) -> Result<(), String> {
         match (&self.certificate_file, &self.key_file) {
             (Some(_), None) | (None, Some(_)) => {
-                Err("tls: certificate_file and key_file must be set together: set both or neither".to_owned())
+                Err("tls: certificate_file and key_file must be set together".to_owned())
             }
             _ => Ok(()),
         }

@@ -128,7 +128,10 @@ impl<O: Outcomes> Policy<O> {
         let is_overdue = self.is_paused || self.rejecting_since.is_some_and(|since| since.elapsed() >= evidence::GRACE);
         self.hold_reason.clone().or_else(|| {
             let reason = &self.suspects.last().filter(|_| is_overdue)?.failure.reason;
-            Some(format!("the target rejects nearly all events, so they are held instead of dead-lettered: {reason}"))
+            Some(format!(
+                "the target rejects nearly all events, so they are held for retry instead of being dead-lettered: \
+             {reason}"
+            ))
         })
     }
 
@@ -184,7 +187,8 @@ impl<O: Outcomes> Policy<O> {
     /// Returns whether the lane may send now.
     fn may_send(&mut self) -> bool {
         if !self.is_paused && Instant::now() < self.evidence.not_before() {
-            (self.is_paused, self.hold_reason) = (true, Some("waiting for the target's Retry-After".to_owned()));
+            (self.is_paused, self.hold_reason) =
+                (true, Some("waiting for the target's Retry-After delay to elapse".to_owned()));
         }
         !self.is_paused
     }

@@ -46,8 +46,10 @@ impl Encoding {
                     // RFC 9110, 8.4.1.3.
                     "gzip" | "x-gzip" if found == Self::Identity => found = Self::Gzip,
                     _ => {
-                        let message =
-                            format!("{name}: `{value}` is not supported; compress once with gzip, or not at all");
+                        let message = format!(
+                            "{name}: `{value}` is not supported; send the body uncompressed, or compress once \
+                             with gzip"
+                        );
                         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_encoding", message));
                     }
                 }

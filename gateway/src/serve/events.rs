@@ -99,8 +99,8 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<LastEvent<'_>>, Problem> 
     let Some(value) = headers.get(LAST_EVENT_ID).filter(|value| !value.is_empty()) else { return Ok(None) };
     let id = value.to_str().unwrap_or_default();
     let (id, log) = id.split_once('@').map_or((id, None), |(id, log)| (id, Some(log)));
-    let position =
-        position(id).ok_or_else(|| Problem::invalid("Last-Event-ID is not a valid event id, such as 3:17"))?;
+    let position = position(id)
+        .ok_or_else(|| Problem::invalid("Last-Event-ID is not a valid event id; expected a value such as 3:17"))?;
     Ok(Some(LastEvent { position, log }))
 }
 

@@ -257,7 +257,7 @@ async fn submit(
     let events = if count > limits.events { Vec::new() } else { decode::<PublishRequest>(bytes)?.events };
     if events.is_empty() {
         let message =
-            format!("the request has {count} events; it must have between 1 and limits.events ({})", limits.events);
+            format!("the request has {count} events; it must have between 1 and {} (limits.events)", limits.events);
         return Err(Problem::invalid(message).into());
     }
     let read = events.iter().enumerate().map(|(number, event)| {

@@ -82,11 +82,13 @@ impl NewEvent<'_> {
         let (topic_bytes, payload_bytes) = (self.topic.len(), self.payload.len());
         if topic_bytes > limits.topic_bytes {
             let most = limits.topic_bytes;
-            return Err(Problem::invalid(format!("topic: {topic_bytes} bytes exceeds limits.topic_bytes ({most})")));
+            return Err(Problem::invalid(format!(
+                "topic: the length of {topic_bytes} bytes exceeds limits.topic_bytes ({most})"
+            )));
         }
         if payload_bytes > limits.payload_bytes {
             let most = limits.payload_bytes;
-            let message = format!("payload: {payload_bytes} bytes exceeds limits.payload_bytes ({most})");
+            let message = format!("payload: the size of {payload_bytes} bytes exceeds limits.payload_bytes ({most})");
             return Err(Problem::too_large(message));
         }
         Ok(())

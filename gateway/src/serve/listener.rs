@@ -84,7 +84,8 @@ impl Server {
                 }
             };
             let Ok(slot) = permits.clone().try_acquire_owned() else {
-                tracing::debug!(%address, "refused a connection: limits.connections has been reached");
+                tracing::debug!(%address, "refused a connection: the connection limit \
+                    (limits.connections) has been reached");
                 if self.tls.is_none() {
                     refuse(stream, &lingering);
                 }

@@ -58,8 +58,8 @@ impl Memory {
 
 fn exhausted() -> Problem {
     Problem::busy(
-        "not enough memory for this request: other requests have used up limits.buffered_bytes, or this token's \
-         quota (half of that limit)",
+        "not enough memory for this request: other requests have used up the buffer memory \
+         (limits.buffered_bytes) or this token's quota (half of that limit)",
     )
 }
 

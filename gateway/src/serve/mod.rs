@@ -94,7 +94,9 @@ struct Gateway {
 impl Gateway {
     fn subscription_slot(&self) -> Result<OwnedSemaphorePermit, Problem> {
         let slot = self.subscriptions.clone().try_acquire_owned();
-        slot.map_err(|_| Problem::busy("the number of subscriptions has reached limits.connections"))
+        slot.map_err(|_| {
+            Problem::busy("the number of subscriptions has reached the connection limit (limits.connections)")
+        })
     }
 
     /// Waits until shutdown is requested.

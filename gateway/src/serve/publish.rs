@@ -199,8 +199,8 @@ async fn finish(
             Err(Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", "internal error; see the gateway's log"))
         }
         Err(_) => {
-            let message = "timed out waiting for the engine's acknowledgement; publish again with the same ids, and the engine \
-             will not process an event twice";
+            let message = "timed out waiting for the engine's acknowledgement; publish again with the \
+                same ids so that the engine does not process an event twice";
             Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, "not_acknowledged", message))
         }
     }

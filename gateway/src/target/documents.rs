@@ -173,7 +173,7 @@ pub fn entries(items: &[Arc<Item>], is_json: bool, line_bytes_max: usize) -> Res
         let bytes = lines.body.len() - start;
         if bytes > line_bytes_max {
             return Err(format!(
-                "the entry has {bytes} bytes, and VictoriaLogs drops entries larger than max_line_bytes \
+                "the entry is {bytes} bytes long, and VictoriaLogs drops entries larger than max_line_bytes \
                  ({line_bytes_max})"
             ));
         }

@@ -66,7 +66,7 @@ impl Http {
                     DefaultConnector::new(),
                     FixedAddress(address.clone()),
                 );
-                (uri.map_err(|_| "server_name: not a host name")?, agent)
+                (uri.map_err(|_| "server_name: the value is not a host name")?, agent)
             }
             None => (address.clone(), settings.proxy(proxy(is_https, |name| std::env::var(name).ok())).build().into()),
         };

@@ -120,7 +120,7 @@ fn the_engine_starts_on_a_full_disk_and_a_reload_of_retention_frees_it() {
     disk.config["storage"]["retention_bytes"] = json!(2 << 20);
     engine.rewrite_config(&disk.yaml());
     assert_eq!(engine.ask(&["reload"]).trim(), "configuration reloaded");
-    assert!(engine.wait_for_log("before they reached retention_age_ms", WAIT_TIMEOUT).is_some());
+    assert!(engine.wait_for_log("before they reached the age limit (retention_age_ms)", WAIT_TIMEOUT).is_some());
     engine.wait_until("recovery without any new event", |report| !is_full(report));
     finish(engine, 1);
 }
@@ -155,7 +155,7 @@ fn retention_follows_free_space_across_streams() {
     let ended = finish(disk.start(), 2 * DISK_MIB);
     assert_no_write_failed(&ended);
     assert!(
-        ended.log.iter().any(|line| line.contains("deleted early to maintain storage.min_free_bytes")),
+        ended.log.iter().any(|line| line.contains("deleted early to maintain the minimum free disk space")),
         "{:#?}",
         ended.log
     );

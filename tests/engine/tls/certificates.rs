@@ -43,7 +43,7 @@ fn a_reload_takes_renewed_certificates_and_keeps_connections() {
     // Each of these reloads fails with a specific error and changes nothing.
     fs::copy(old.sign("other").key, &files.key).unwrap();
     let error = reload_error(&engine);
-    assert!(error.contains("tls.key_file") && error.contains("is not the key of the certificate"), "{error}");
+    assert!(error.contains("tls.key_file") && error.contains("does not match the first certificate"), "{error}");
     copy(&new.sign_until("127.0.0.1", 2021), &files);
     let error = reload_error(&engine);
     assert!(error.contains("tls.cert_file") && error.contains("expired on"), "{error}");
@@ -126,7 +126,7 @@ fn wrong_files_are_named_before_anything_is_sent() {
     let why = refused(Tls::new().ca_file("/no/such/file"));
     assert!(why.contains("/no/such/file"), "{why}");
     let why = refused(authority.trusted().client_certificate(&own.certificate, &other.key));
-    assert!(why.contains("is not the key of the certificate"), "{why}");
+    assert!(why.contains("does not match the certificate"), "{why}");
     let why = refused(authority.trusted().server_name("a b"));
     assert!(why.contains("`a b` is neither a host name nor an IP address"), "{why}");
 }

@@ -88,7 +88,7 @@ fn origins_that_cannot_match_and_a_shared_port_are_errors() {
         ("origins: ['https://*.example']", "wildcards"),
         ("origins: ['https://a.example:443']", "default port"),
         ("origins: ['https://A.example']", "lowercase"),
-        ("status: {address: '127.0.0.1:8090'}", "also listen.address"),
+        ("status: {address: '127.0.0.1:8090'}", "already used by listen.address"),
     ] {
         let (status, output) = check_with(&["serve"], format!("engine: {{address: '127.0.0.1:1'}}\n{text}").as_bytes());
         assert!(status.code() == Some(2) && output.contains(expected), "{text}: {output}");

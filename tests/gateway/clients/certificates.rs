@@ -45,7 +45,7 @@ fn check_config_explains_what_is_wrong_with_the_files() {
         (missing.clone(), &[], 0, "none.key: cannot be read"),
         (missing, &["--strict"], 2, "none.key: cannot be read"),
         (authority.sign_until("127.0.0.1", 2021), &[], 2, "the certificate expired on"),
-        (Signed { key: authority.sign("other").key, ..good.clone() }, &[], 2, "is not the key of the certificate"),
+        (Signed { key: authority.sign("other").key, ..good.clone() }, &[], 2, "does not match the first certificate"),
         (with_key("a", pem("PRIVATE KEY", "").as_bytes()), &[], 2, "listen.tls.key_file"),
         (with_key("b", pem("EC PRIVATE KEY", "").as_bytes()), &[], 2, "use RSA with 2048 to 4096 bits"),
         (with_key("c", pem("RSA PRIVATE KEY", "Proc-Type: 4,ENCRYPTED\n").as_bytes()), &[], 2, "has a password"),

@@ -46,7 +46,11 @@ fn the_rate_limit_affects_only_the_fast_source() {
         };
         engine.wait_until("all datagrams", |report| count(report, paths[0]) + count(report, paths[1]) >= sent + BURST);
         // The control thread logs refused senders at its next poll, and a drain does not wait for that.
-        assert!(engine.wait_for_log("exceeds udp.rate_per_source", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
+        assert!(
+            engine.wait_for_log("exceeds its rate limit (udp.rate_per_source)", WAIT_TIMEOUT).is_some(),
+            "{:#?}",
+            engine.log()
+        );
         let ended = engine.drain();
         ended.assert_balanced();
         let [taken, refused, over_rate] = ingest_counts(path, &ended);

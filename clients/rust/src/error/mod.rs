@@ -104,8 +104,8 @@ fn advice(code: &str) -> &'static str {
             "the group already exists with a different filter or classes: use the same settings, or another group name"
         }
         "no_log" => {
-            "the engine has no event log: set `storage.directory`, or use a live subscription without durable or \
-             group"
+            "the engine has no event log: set `storage.directory`, or use a live subscription without `durable` \
+             or `group`"
         }
         "no_such_stream" => "use `default` or a stream listed in the engine's `storage.streams`",
         "not_allowed" => "narrow the subscription, or have the permission added to the engine's users file",

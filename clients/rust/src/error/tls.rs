@@ -30,8 +30,8 @@ fn engine_is_refused(error: &CertificateError) -> String {
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             format!(
-                "the engine's certificate is for another name: connect using that name, or set it as the server name \
-             ({error})"
+                "the engine's certificate is for another name: connect using a name in the certificate, or set \
+                 that name as the server name ({error})"
             )
         }
         // `openssl req -x509` creates a CA certificate by default.

@@ -145,7 +145,7 @@ pub enum StartError {
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::InUse(directory) => write!(f, "another process uses {}", directory.display()),
+            Self::InUse(directory) => write!(f, "another process is using {}", directory.display()),
             Self::Open(error) => error.fmt(f),
             Self::Io(error) => write!(f, "cannot start the cluster's threads or connections: {error}"),
         }

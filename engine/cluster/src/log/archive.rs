@@ -259,7 +259,7 @@ impl Archive {
                 let end = position + bytes.len() as u64;
                 if is_other || entry.index != tip.index + 1 || end > corruption.bytes.end {
                     return Ok(Err(Unavailable::ForNow(format!(
-                        "entry {} is different on another node",
+                        "entry {} differs from the copy on another node",
                         tip.index + 1
                     ))));
                 }

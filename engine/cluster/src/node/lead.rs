@@ -254,7 +254,7 @@ impl<R: Records> Node<R> {
                 (*node, ConfChangeType::AddLearnerNode, State::encode_location(address, *directory))
             }
             Change::Promote { node } if !self.has_caught_up(*node) => {
-                return Err(Refused::Pointless("the node is not a learner that has caught up"));
+                return Err(Refused::Pointless("the node is not a learner, or has not caught up yet"));
             }
             Change::Promote { node } => (*node, ConfChangeType::AddNode, Vec::new()),
             Change::Remove { node } if !self.state.members.contains_key(node) => {

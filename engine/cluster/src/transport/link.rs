@@ -132,7 +132,7 @@ impl Caller {
 
     /// Connects and exchanges `Hello` messages. The error is a message for the operator.
     async fn call(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {
-        timeout(HANDSHAKE_TIMEOUT, self.greet()).await.unwrap_or_else(|_| Err("it does not respond".into()))
+        timeout(HANDSHAKE_TIMEOUT, self.greet()).await.unwrap_or_else(|_| Err("it is not responding".into()))
     }
 
     async fn greet(&self) -> Result<(mpsc::Sender<RaftFrame>, Streaming<Hello>), String> {

@@ -201,7 +201,8 @@ impl Transport {
             .serve_with_incoming(service, connections);
         runtime.spawn(async {
             if let Err(error) = server.await {
-                tracing::error!(%error, "the cluster listener failed, so peers cannot reach this node: restart it");
+                tracing::error!(%error, "the cluster listener failed, so peers cannot reach this node; \
+                    restart the node");
             }
         });
         let forwarder = {

@@ -90,7 +90,7 @@ impl Operator {
         let (shared, address) = (self.shared.clone(), address.to_owned());
         let asked = self.runtime.spawn(async move {
             let asking = shared.ask_newcomer(node, &address);
-            timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err(format!("{address} does not respond")))
+            timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err(format!("{address} is not responding")))
         });
         self.runtime.block_on(asked).unwrap_or_else(|_| Err("this node is shutting down".into()))
     }
@@ -105,7 +105,7 @@ impl TransportState {
             let address = self.members.load().get(&node).map(|member| member.address.clone());
             let address = address.ok_or_else(|| Status::failed_precondition(format!("node {node} is not a member")))?;
             let connecting = timeout(HANDSHAKE_TIMEOUT, open(self.tls.clone(), &address)).await;
-            let channel = connecting.map_err(|_| Status::unavailable(format!("{address} does not respond")))?;
+            let channel = connecting.map_err(|_| Status::unavailable(format!("{address} is not responding")))?;
             // The entries for a repair may exceed their size limit by one entry.
             let client = PeerClient::new(channel.map_err(Status::unavailable)?);
             let mut client = client.max_decoding_message_size(2 * self.message_bytes_max);

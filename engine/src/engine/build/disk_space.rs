@@ -15,7 +15,8 @@ pub(super) fn retain_if_low(config: &Config, directory: &DataDirectory) -> Resul
     if disk.free_bytes(directory.path()).is_some_and(|free| free < headroom_bytes(storage))
         && let Err(error) = retain_offline(&disk, directory, storage, storage.min_free_bytes)
     {
-        tracing::warn!(target: LOG_TARGET, %error, "cannot apply retention before startup; retrying once the engine is running");
+        tracing::warn!(target: LOG_TARGET, %error, "cannot apply retention before startup; will retry \
+            once the engine is running");
     }
     Ok(())
 }
@@ -26,7 +27,8 @@ pub(crate) fn warn_if_disk_is_too_small(config: &Config) {
     if let Some(space) = DiskSpace::of(config).filter(|space| space.available_bytes < needed_bytes) {
         tracing::warn!(
             target: LOG_TARGET, needed_bytes, available_bytes = space.available_bytes,
-            "the disk can fill up before retention deletes anything; `eventstream doctor` suggests limits that fit"
+            "the disk can fill up before the retention limits are reached; run `eventstream doctor` for suggested \
+             limits"
         );
     }
 }

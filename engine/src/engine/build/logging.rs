@@ -76,8 +76,8 @@ impl Logging {
             |error| {
                 tracing::warn!(
                     target: LOG_TARGET, %error,
-                    "the event log has no identity; `eventstream-gateway` cannot bridge this log until you fix \
-                     the cause and restart the engine"
+                    "the event log has no identity (log ID); `eventstream-gateway` cannot bridge this log until \
+                     you fix the cause and restart the engine"
                 );
                 None
             },
@@ -386,8 +386,8 @@ fn warn_about_removed_stream(view: &View) {
     tracing::warn!(
         target: LOG_TARGET,
         %stream, records, folder = %view.directory.display(),
-        "this stream is no longer listed in storage.streams; its records stay readable and are never deleted. \
-         Configure it again, or delete its directory"
+        "this stream is no longer listed in storage.streams; its records stay readable and are never deleted. Add \
+         the stream back to the configuration, or delete its directory"
     );
 }
 

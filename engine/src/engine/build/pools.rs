@@ -22,7 +22,7 @@ pub(crate) fn map_pool(
         .map_err(|error| EngineError(format!("{owner}: cannot map {bytes} bytes for a frame pool: {error}")))?;
     context.observers.memory(owner, bytes, region.backing() == Backing::HugePages, placement);
     let pool = FramePool::new(*next, region, &PoolSpec { slot_bytes: plan.slot_bytes as usize, reliable });
-    *next = next.checked_add(1).ok_or_else(|| EngineError("more than 255 frame pools".into()))?;
+    *next = next.checked_add(1).ok_or_else(|| EngineError("cannot create more than 255 frame pools".into()))?;
     Ok(pool)
 }
 

@@ -41,8 +41,8 @@ pub(crate) fn bind(config: &Config, count: usize) -> Result<Vec<UdpSocket>, Engi
             target: LOG_TARGET,
             wanted,
             granted,
-            "the kernel granted less than udp.receive_buffer_bytes, so long bursts may be lost; grant \
-             CAP_NET_ADMIN or raise net.core.rmem_max"
+            "the kernel granted a smaller receive buffer than requested (udp.receive_buffer_bytes), so long \
+             bursts may be lost; grant CAP_NET_ADMIN or raise net.core.rmem_max"
         );
     }
     if config.xdp.interface.is_some() && config.xdp.multicast_groups.contains(&options.address) {

@@ -52,8 +52,8 @@ impl ControlPlane {
             for (agent, _) in self.observers.drains.iter().filter(|(_, drain)| !drain.is_drained()) {
                 tracing::warn!(
                     target: LOG_TARGET, %agent,
-                    "the agent did not drain within drain.timeout_ms; its unread datagrams and stream data are \
-                     lost"
+                    "the agent did not drain within the timeout (drain.timeout_ms); its unread datagrams and \
+                     stream data are lost"
                 );
             }
         }

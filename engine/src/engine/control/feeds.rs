@@ -68,7 +68,7 @@ impl WatchedFeed {
             tracing::warn!(
                 target: LOG_TARGET, inputs = names(), sender = %gap.sender, first_missing = gap.number, gaps, missing,
                 "sequence gap: messages were lost in the network or dropped by the kernel. If the id is not a \
-                 message counter, set `sequence: off` in the id"
+                 message counter, set `sequence: off` in the `id` setting"
             );
         }
         if let Some(reset) = first_reset.take_if(|_| is_due(next_resets)) {
@@ -81,8 +81,9 @@ impl WatchedFeed {
             } else {
                 tracing::warn!(
                     target: LOG_TARGET, inputs = names(), sender = %reset.sender, restarted_at = reset.number, resets,
-                    "sequence reset: messages that reuse a number within dedup.window_ms are dropped as duplicates. To keep them, set \
-                     `reset: true` in the id, or `scope: sender` if each sender has its own sequence"
+                    "sequence reset: messages that reuse a number within the deduplication window \
+                     (dedup.window_ms) are dropped as duplicates. To keep them, set `reset: true` in the `id` \
+                     setting, or `scope: sender` if each sender has its own sequence"
                 );
             }
         }
@@ -90,8 +91,8 @@ impl WatchedFeed {
             let untracked = std::mem::take(&mut counts.untracked);
             tracing::warn!(
                 target: LOG_TARGET, inputs = names(), untracked,
-                "sequence tracking is incomplete: ids are not numbers, or the feed has too many senders or gaps. Check the id's \
-                 `sequence`, or spread the senders over several topics"
+                "sequence tracking is incomplete: ids are not numbers, or the feed has too many senders or gaps. \
+                 Check `sequence` in the `id` setting, or spread the senders over several topics"
             );
         }
     }

@@ -31,7 +31,7 @@ impl RefusedSenders {
                 SourceRefusal::Rate => tracing::warn!(
                     target: LOG_TARGET,
                     %sender,
-                    "dropping datagrams because the sender exceeds udp.rate_per_source"
+                    "dropping datagrams because the sender exceeds its rate limit (udp.rate_per_source)"
                 ),
             }
         }

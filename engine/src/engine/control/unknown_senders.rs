@@ -57,7 +57,7 @@ impl UnknownSenders {
                     target: LOG_TARGET,
                     %sender, port, likely,
                     "the native frame port received datagrams that are not frames; send them to a separate port \
-                     and configure `inputs: [{input}]`"
+                     and configure that port with `inputs: [{input}]`"
                 );
             }
         }

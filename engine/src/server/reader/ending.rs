@@ -72,7 +72,7 @@ impl Reader {
         });
         self.acks.give_up(&mut c.acks, &mut intake.counters);
         let timeout_ms = self.acks.ack_wait_ns / 1_000_000;
-        let message = off_data_path(|| format!("acknowledgements were left unread for {timeout_ms} ms"));
+        let message = off_data_path(|| format!("the client did not read its acknowledgements for {timeout_ms} ms"));
         self.close_with_error(c, Fault { code: "acks_unread", message, at_byte: c.position });
     }
 

@@ -72,7 +72,7 @@ impl Reader {
         count_malformed(&mut intake.counters, MalformedReason::StreamTruncated);
         let waited = self.large_wait_ns / 1_000_000;
         let message =
-            off_data_path(|| format!("could not get memory for a frame of {} bytes within {waited} ms", c.whole));
+            off_data_path(|| format!("could not allocate memory for a frame of {} bytes within {waited} ms", c.whole));
         self.close_with_error(c, Fault { code: "large_frame_timeout", message, at_byte: c.position })
     }
 

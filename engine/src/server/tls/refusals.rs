@@ -66,9 +66,9 @@ impl RefusalLog {
             Refused::NoDescriptors => tracing::warn!(
                 target: LOG_TARGET,
                 since_last_message = more,
-                "refusing TLS clients: the last file descriptors are reserved for the event log and operators. \
-                 Each TLS client uses three descriptors; raise the limit (ulimit -n, LimitNOFILE) to serve more \
-                 clients"
+                "refusing TLS clients: the remaining file descriptors are reserved for the event log and admin \
+                 connections. Each TLS client uses three descriptors; raise the limit (ulimit -n, LimitNOFILE) to \
+                 serve more clients"
             ),
             refused => {
                 let reason = reason(refused, section);
@@ -91,7 +91,9 @@ fn reason(refused: &Refused, section: &str) -> String {
         }
         Refused::Busy => "too many clients connected at once, or the engine is draining".to_owned(),
         Refused::Proxy => {
-            "the client sent a PROXY protocol header, which is only accepted from an input's `proxies`".to_owned()
+            "the client sent a PROXY protocol header, which is only accepted from addresses in an input's \
+             `proxies` list"
+                .to_owned()
         }
         Refused::NoData | Refused::Gone => "the client closed the connection during the TLS handshake".to_owned(),
         Refused::Handshake(Error::NoCertificatesPresented) => {

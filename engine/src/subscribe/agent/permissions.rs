@@ -31,7 +31,8 @@ pub(super) fn check_permissions(client: &Client, filter: &TopicFilter, name: Opt
     }
     if let Some(name) = name.filter(|name| !identity.may_use_name(name)) {
         let message = format!(
-            "the name `{name}` is reserved for other users; choose another, or add it to durable_names of user `{user}`"
+            "the name `{name}` is reserved for other users; choose another, or add it to the durable_names list \
+             of user `{user}`"
         );
         return Err(Refusal::new(NOT_ALLOWED, message));
     }

@@ -131,7 +131,7 @@ impl DeliveryAgent {
         if client.subs.contains_key(&sub) {
             return Err(Refusal::new(
                 "sub_in_use",
-                format!("this connection already has a subscription {sub}; use another number"),
+                format!("this connection already has a subscription {sub}; use another subscription number"),
             ));
         }
         let limit = self.spec.limits.subs_per_connection;
@@ -150,8 +150,8 @@ impl DeliveryAgent {
         let classes = asked.classes.unwrap_or(default);
         let has_log = !self.spec.streams.is_empty();
         if !is_live && !has_log {
-            let message = "this engine has no event log (storage.directory is not set), so subscriptions must start \
-                live and cannot specify a stream";
+            let message = "this engine has no event log (storage.directory is not set), so subscriptions \
+                can only receive live events and cannot specify a stream";
             return Err(Refusal::new("no_log", message));
         }
         let follows = has_log && wants_logged(classes);
@@ -239,8 +239,8 @@ impl DeliveryAgent {
             tracing::warn!(
                 name,
                 seconds,
-                "no TCP ACK from the client of a durable subscription; closing its connection so that another \
-                 client can subscribe"
+                "the client of a durable subscription is not acknowledging TCP packets; closing its connection so \
+                 that another client can subscribe"
             );
         }
         if client.notices.taken_over {

@@ -32,8 +32,8 @@ impl DurableConsumers {
         let owned = self.consumers.values().filter(|consumer| consumer.owner.as_deref() == Some(user.name())).count();
         let free = self.names_max.saturating_sub(self.consumers.len());
         let limit = match user.max_durable_names() {
-            Some(most) if owned >= most as usize => "has reached its max_durable_names",
-            None if owned >= free => "the rest of subscriptions.names is reserved for other users",
+            Some(most) if owned >= most as usize => "has reached its quota (max_durable_names)",
+            None if owned >= free => "the remaining capacity (subscriptions.names) is reserved for other users",
             _ => return Ok(()),
         };
         let message = format!(

@@ -115,8 +115,8 @@ impl Cluster {
 /// Returns the error for a subscription that only the leader can serve.
 pub(super) fn not_leader(stream: &str) -> Refusal {
     let message = format!(
-        "this node is not the cluster's leader, which serves the durable subscriptions and groups of stream \
-         `{stream}`: configure the client with the addresses of all nodes"
+        "this node is not the cluster's leader, and only the leader serves the durable subscriptions and groups \
+         of stream `{stream}`: configure the client with the addresses of all nodes"
     );
     Refusal::new(NOT_LEADER, message)
 }

@@ -37,7 +37,9 @@ fn describe(error: &ParserError, text: &str) -> Error {
             BudgetBreach::Anchors { anchors: 1 } | BudgetBreach::Aliases { aliases: 1 } => {
                 "anchors and aliases are not supported; write the value out".to_owned()
             }
-            BudgetBreach::Depth { depth } => format!("nested deeper than the {} levels allowed", depth - 1),
+            BudgetBreach::Depth { depth } => {
+                format!("the value is nested deeper than the {} levels allowed", depth - 1)
+            }
             BudgetBreach::Documents { .. } => {
                 "a second YAML document begins here; a file may contain only one".to_owned()
             }

@@ -40,7 +40,11 @@ impl PooledPublisher {
         let total = self.publisher.as_ref().map_or(0, Publisher::late_resends);
         let events = total - self.late_resends.swap(total, Ordering::Relaxed);
         if events > 0 {
-            tracing::warn!(events, "events were resent after the engine's dedup.window_ms, and may be stored twice");
+            tracing::warn!(
+                events,
+                "events were resent after the engine's deduplication window (dedup.window_ms) had expired, and may be \
+             stored twice"
+            );
         }
     }
 }
@@ -100,7 +104,9 @@ impl Publishers {
             return Ok(shared.clone());
         }
         if open.len() >= PUBLISHERS_MAX {
-            return Err(Problem::busy("too many tokens are publishing at the same time; try again in a minute"));
+            return Err(Problem::busy(
+                "too many clients with different tokens are publishing at the same time; try again in a minute",
+            ));
         }
         let endpoint = self.engine.endpoint(token.as_ref().map(Token::as_str));
         let options = Options { max_outstanding: 2 * Limits::OUTSTANDING, give_up_after: Some(GIVE_UP_AFTER) };

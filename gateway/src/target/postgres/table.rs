@@ -178,8 +178,9 @@ impl Table {
         let Some((key_index, key)) = keys.into_iter().find(|(_, key)| deduplicates(key)) else {
             let fix = format!("ALTER TABLE {name} ADD UNIQUE (log, stream, epoch, \"offset\")");
             return Err(format!(
-                "table {table} has no unique key that deduplicates events. Add one, with `received` if the table is partitioned by it, \
-                 and drop keys that different events can share: {fix}"
+                "table {table} has no unique key that deduplicates events. Add one (include `received` if the \
+                 table is partitioned by that column), and drop any unique key that different events can share: \
+                 {fix}"
             ));
         };
         Ok(Self { name, columns, key, key_index })

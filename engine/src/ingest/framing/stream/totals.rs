@@ -61,16 +61,21 @@ fn explanation(refusal: Refusal) -> String {
         Refusal::Truncated => {
             return "refused a truncated message: the connection closed before the message was complete".to_owned();
         }
-        Refusal::NoOctetCount => "a message does not start with its length, which `framing: octet_count` requires",
+        Refusal::NoOctetCount => "a message does not start with a length prefix, which `framing: octet_count` requires",
         Refusal::UnexpectedTls => {
             "the sender started a TLS handshake; add `tls` to the input, or turn TLS off in the sender"
         }
-        Refusal::UnexpectedProxy => "the sender sent a PROXY protocol header; add the proxy to the input's `proxies`",
-        Refusal::NotAllowed => "the sender's address is not in the input's `allow`",
-        Refusal::InvalidProxyHeader => {
-            "the peer's address is in the input's `proxies`, but it did not send a valid PROXY protocol header"
+        Refusal::UnexpectedProxy => {
+            "the sender sent a PROXY protocol header; add the proxy to the input's `proxies` list"
         }
-        Refusal::TooManyConnections => "tcp.max_connections or the open file limit has been reached",
+        Refusal::NotAllowed => "the sender's address is not in the input's `allow` list",
+        Refusal::InvalidProxyHeader => {
+            "the peer's address is in the input's `proxies` list, but the peer did not send a valid PROXY \
+             protocol header"
+        }
+        Refusal::TooManyConnections => {
+            "the connection limit (tcp.max_connections) or the open file limit has been reached"
+        }
     };
     format!("refused a connection: {reason}")
 }
