@@ -146,7 +146,8 @@ pub fn status_page(report: &Report) -> String {
     }
     let _ = write!(out, "\n{}", ledger_table(report));
     if !report.ledger.balanced {
-        out += "  The counters were read while the engine was running, so differences are events in flight.\n";
+        out +=
+            "  The counters were read while the engine was running, so any differences are due to events in flight.\n";
     }
     let _ = write!(out, "\n{}", time_table(report));
     out

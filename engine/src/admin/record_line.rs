@@ -316,7 +316,7 @@ fn parse_letter(letter: &Letter) -> Result<Reference, String> {
 
 fn parse_id(text: &str) -> Result<[u8; 16], String> {
     let number = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32 && text.is_ascii());
-    number.map(u128::to_be_bytes).ok_or_else(|| format!("id: `{text}` is not 32 hexadecimal digits"))
+    number.map(u128::to_be_bytes).ok_or_else(|| format!("id: `{text}` is invalid: expected 32 hexadecimal digits"))
 }
 
 #[cfg(test)]

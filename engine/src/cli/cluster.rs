@@ -106,7 +106,7 @@ impl ClusterOptions {
             ClusterCommand::Health => match ask(ClusterRequest::Probe) {
                 Ok(seconds) => {
                     let ms = seconds.as_f64().unwrap_or_default() * 1e3;
-                    print(&format!("healthy: a majority of nodes logged an entry in {ms:.1} ms\n"))?;
+                    print(&format!("healthy: a log entry was replicated to a majority of nodes in {ms:.1} ms\n"))?;
                     local_problem().map_or(Ok(()), |trouble| print(&format!("warning: {trouble}\n")))?;
                     Ok(true)
                 }

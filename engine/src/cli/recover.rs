@@ -78,11 +78,11 @@ fn recover_in(dir: &Path, address: &str, window_ns: u64, accepts_loss: bool) -> 
 /// Describes how much of the log a node has.
 fn describe(node: u64, Tip { index, term, next_offset, .. }: Tip, corruption: &[Corruption]) -> String {
     let mut text = format!(
-        "node {node} has the log up to term {term}, entry {index}, which covers the events before offset \
+        "the log on node {node} ends at term {term}, entry {index}, and covers the events before offset \
          {next_offset}"
     );
     for part in corruption.iter().filter(|part| !part.entries.is_empty()) {
-        text += &format!("\ncorrupt on this node, and would be lost in a recovery: {part}");
+        text += &format!("\nthe following data is corrupt on this node and would be lost during recovery: {part}");
     }
     text
 }

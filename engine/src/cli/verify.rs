@@ -108,7 +108,7 @@ impl Results {
                     None => "has no entries to read".to_owned(),
                 }
             } else if remembered.is_some() && node.checksum == remembered {
-                "has a matching checksum in memory; upgrade the node to verify its disk".to_owned()
+                "has a matching checksum in memory; upgrade the node to verify its data on disk".to_owned()
             } else {
                 is_equal = false;
                 "was not compared: upgrade the node and run the command again".to_owned()
@@ -123,8 +123,8 @@ impl Results {
             text += &format!("the result is not conclusive; run the command on a healthy member: {trouble}\n");
         }
         if !self.corrupt.is_empty() {
-            text += "nodes repair corruption automatically: run the command again, and check the \
-             node's log if the corruption remains\n";
+            text += "nodes repair corruption automatically: run the command again, and check the node's log if the \
+             corruption persists\n";
         }
         if let Some(difference) = &self.difference {
             // The majority is not necessarily right, because it may have elected a leader that had lost entries.

@@ -113,8 +113,8 @@ impl Batch {
             s.error(
                 "max_events",
                 format!(
-                    "{} events is more than half the capacity of the window memory ({} bytes, enough for {} \
-                     events of {EVENT_BYTES} bytes each)",
+                    "{} events would use more than half of the window memory ({} bytes, enough for {} events of \
+                     {EVENT_BYTES} bytes each)",
                     window.max_events,
                     memory.bytes,
                     memory.events()

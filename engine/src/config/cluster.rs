@@ -189,19 +189,22 @@ pub(super) fn check(config: &Config, findings: &Findings) {
         findings.conflict(&["cluster.node", "cluster.nodes", "cluster.topics"], message);
     }
     if storage.streams.iter().any(|stream| stream.name == cluster.stream) {
-        let message = format!("storage.streams also has a stream named {}: rename one of them", cluster.stream);
+        let message = format!(
+            "storage.streams already contains a stream named {}; rename one of the two streams",
+            cluster.stream
+        );
         findings.conflict(&["cluster.stream", "storage.streams", "cluster.topics"], message);
     }
     let segment_bytes = storage.segment_bytes;
     if cluster.retention_bytes < segment_bytes * 2 {
         let message = format!(
-            "retention_bytes ({}) must hold at least two segments of {segment_bytes} bytes",
+            "retention_bytes ({}) must be large enough for at least two segments of {segment_bytes} bytes",
             cluster.retention_bytes
         );
         findings.conflict(&["cluster.retention_bytes", "storage.segment_bytes", "cluster.topics"], message);
     }
     if cluster.buffer_bytes < 2 * u64::from(config.limits.frame_bytes) {
-        let message = "buffer_bytes must hold at least two frames of the maximum size";
+        let message = "buffer_bytes must be large enough for at least two frames of the maximum size";
         findings.conflict(&["cluster.buffer_bytes", "limits.frame_bytes", "cluster.topics"], message);
     }
     for topic in topics {
@@ -258,7 +261,11 @@ mod tests {
             ("nodes: [{id: 1, address: 'a:1'}, {id: 1, address: 'b:1'}]", "", "already listed"),
             ("node: 0", "", "1..=65535"),
             ("tls: {cert_file: /a}", "", "not all of them are set"),
-            (&whole, "storage: {directory: /data, streams: [{name: replicated, topics: [a]}]}", "rename one of them"),
+            (
+                &whole,
+                "storage: {directory: /data, streams: [{name: replicated, topics: [a]}]}",
+                "rename one of the two",
+            ),
             (
                 &whole,
                 "storage: {directory: /data}\ntopics: [{name: o/1, class: batch, order: strict}]",

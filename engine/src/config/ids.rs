@@ -193,8 +193,8 @@ impl Config {
             };
             if let Some(other) = self.inputs[..index].iter().find(differs) {
                 warnings.push(format!(
-                    "{place} has different options from the id of input {}, which has the same topic, so the two \
-                     are not treated as one feed. Give both the same scope, sequence and reset",
+                    "the options of {place} differ from the id options of input {}, which has the same topic, so \
+                     the two inputs are not treated as one feed. Give both the same scope, sequence and reset",
                     other.name
                 ));
             }
@@ -259,6 +259,6 @@ mod tests {
         assert_eq!(warnings(&given), [""; 0]);
         assert_eq!(warnings(&[("feed", "{at: 4}"), ("feed", "{at: 8, scope: topic}")]), [""; 0]);
         let unequal = warnings(&[("feed", "{reset: true}"), ("feed", "{at: 0}")]);
-        assert!(unequal.len() == 1 && unequal[0].contains("from the id of input udp-1"), "{unequal:?}");
+        assert!(unequal.len() == 1 && unequal[0].contains("id options of input udp-1"), "{unequal:?}");
     }
 }

@@ -77,7 +77,7 @@ pub(super) fn read_sources(s: &mut Section<'_, '_>, groups: &[IpAddr]) -> Vec<Ip
             }
             Ok(source) if sources.contains(&source) => item.error(format!("{source} is listed twice")),
             Ok(source) if !has_family(groups, &source) => {
-                item.error(format!("multicast_groups has no group of the same IP version as {source}"));
+                item.error(format!("multicast_groups contains no group with the same IP version as {source}"));
             }
             Ok(source) => sources.push(source),
         }
@@ -85,7 +85,7 @@ pub(super) fn read_sources(s: &mut Section<'_, '_>, groups: &[IpAddr]) -> Vec<Ip
     });
     let count = channels(groups, &sources).len();
     if let Some(group) = groups.iter().find(|group| !sources.is_empty() && !has_family(&sources, group)) {
-        s.error(KEY, format!("has no source of the same IP version as the group {group}"));
+        s.error(KEY, format!("contains no source with the same IP version as the group {group}"));
     } else if count > CHANNELS_MAX {
         s.error(KEY, format!("{count} (group, source) pairs exceed the limit of {CHANNELS_MAX} per input"));
     }
@@ -153,7 +153,7 @@ mod tests {
             (&[group, &format!("{group}, multicast_interface: a")], "already receives"),
             (&["name: a", "name: b"], "need different multicast_groups"),
             (&["multicast_interface: a"], "without multicast_groups"),
-            (&["multicast_sources: [10.0.0.1]"], "multicast_groups has no group"),
+            (&["multicast_sources: [10.0.0.1]"], "multicast_groups contains no group"),
             (&[&format!("{group}, multicast_interface: a/b")], "not a valid interface name"),
             (&[&from("239.0.0.1")], "not a valid sender address"),
             (&[&from("10.0.0.1, 10.0.0.1")], "listed twice"),

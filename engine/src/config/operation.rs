@@ -163,7 +163,13 @@ impl Threshold {
             if read.leave >= read.enter && (s.has("enter") || s.has("leave")) {
                 let Self { enter, leave } = read;
                 let blamed = if s.has("leave") { "leave" } else { "enter" };
-                s.error(blamed, format!("leave ({leave}) must be below enter ({enter}), or the state would flap"));
+                s.error(
+                    blamed,
+                    format!(
+                        "the `leave` threshold ({leave}) must be below the `enter` threshold ({enter}), or the state \
+                 would flap"
+                    ),
+                );
             }
             read
         })

@@ -68,7 +68,7 @@ fn check_ingest(config: &Config, findings: &Findings) {
         );
     }
     if xdp.busy_poll && !config.layout.napi_cpus.is_empty() {
-        let message = "xdp.busy_poll runs the driver in the data threads, and cannot be combined with layout.napi_cpus";
+        let message = "xdp.busy_poll runs the driver in the data threads and cannot be combined with layout.napi_cpus";
         findings.conflict(&["xdp.busy_poll", "layout.napi_cpus"], message);
     }
     if xdp.rx_ring > xdp.frames {
@@ -80,7 +80,7 @@ fn check_ingest(config: &Config, findings: &Findings) {
     if xdp.mode == XdpMode::Generic && xdp.require != XdpRequire::Any {
         findings.conflict(
             &["xdp.mode", "xdp.require"],
-            format!("mode generic cannot satisfy xdp.require: {}", xdp.require),
+            format!("generic mode cannot satisfy xdp.require: {}", xdp.require),
         );
     }
     if !xdp.zero_copy && xdp.require == XdpRequire::Zerocopy {
@@ -110,8 +110,8 @@ fn check_tcp_shares(config: &Config, findings: &Findings) {
         findings.conflict(
             &["tcp.agents", "queues.spsc_depth"],
             format!(
-                "a ring of {depth} events is too small: half of the ring must fit at least {CREDITS_MIN} events \
-                 for each of the {} TCP agents",
+                "a ring of {depth} events is too small: half of the ring must have space for at least \
+                 {CREDITS_MIN} events for each of the {} TCP agents",
                 tcp.agents
             ),
         );
@@ -122,8 +122,8 @@ fn check_tcp_shares(config: &Config, findings: &Findings) {
             findings.conflict(
                 &["tcp.slots", &format!("workers.{class}")],
                 format!(
-                    "{} slots are too few: each class gets a quarter of them, and needs at least one for each of its \
-                 {workers} {class} workers",
+                    "{} slots are not enough: each class gets a quarter of the slots and needs at least one for \
+                     each of its {workers} {class} workers",
                     tcp.slots
                 ),
             );
@@ -173,7 +173,10 @@ fn check_frame_limits(config: &Config, findings: &Findings) {
         if bytes < u64::from(frame_bytes) * 2 {
             findings.conflict(
                 &[key, "limits.frame_bytes"],
-                format!("{key} ({bytes}) must hold at least two frames of the maximum size ({frame_bytes} bytes)"),
+                format!(
+                    "{key} ({bytes}) must be large enough for at least two frames of the maximum size ({frame_bytes} \
+                 bytes)"
+                ),
             );
         }
     }
@@ -187,7 +190,10 @@ fn check_storage(config: &Config, findings: &Findings) {
         if bytes < frame_bytes * 2 {
             findings.conflict(
                 &[key, "limits.frame_bytes"],
-                format!("{key} ({bytes}) must hold at least two frames of the maximum size ({frame_bytes} bytes)"),
+                format!(
+                    "{key} ({bytes}) must be large enough for at least two frames of the maximum size ({frame_bytes} \
+                 bytes)"
+                ),
             );
         }
     }
@@ -197,7 +203,10 @@ fn check_storage(config: &Config, findings: &Findings) {
         if bytes < frame_bytes * 8 {
             findings.conflict(
                 &[key, "limits.frame_bytes"],
-                format!("{key} ({bytes}) must hold at least eight frames of the maximum size ({frame_bytes} bytes)"),
+                format!(
+                    "{key} ({bytes}) must be large enough for at least eight frames of the maximum size \
+                 ({frame_bytes} bytes)"
+                ),
             );
         }
     }
@@ -215,7 +224,9 @@ fn check_retention(config: &Config, path: &str, policy: &StreamPolicy, findings:
     };
     let (bytes, segment_bytes) = (policy.retention_bytes, config.storage.segment_bytes);
     if bytes < segment_bytes * 2 {
-        let message = format!("retention_bytes ({bytes}) must hold at least two segments of {segment_bytes} bytes");
+        let message = format!(
+            "retention_bytes ({bytes}) must be large enough for at least two segments of {segment_bytes} bytes"
+        );
         conflict("retention_bytes", "storage.segment_bytes", message);
     }
     let window = config.dedup.window;
@@ -261,7 +272,7 @@ fn check_access(config: &Config, findings: &Findings) {
 
 fn check_user(config: &Config, findings: &Findings) {
     if config.process.user.is_some() && !config.layout.napi_cpus.is_empty() {
-        let message = "layout.napi_cpus requires root, and cannot be combined with process.user";
+        let message = "layout.napi_cpus requires root and cannot be combined with process.user";
         findings.conflict(&["process.user", "layout.napi_cpus"], message);
     }
 }
@@ -273,7 +284,7 @@ fn check_ports(config: &Config, findings: &Findings) {
     if tcp.enabled && admin.enabled && overlap && admin.port != 0 && admin.port == listen.tcp_port {
         findings.conflict(
             &["listen.tcp_port", "admin.port"],
-            format!("TCP port {} is configured twice, for events and for the admin server", admin.port),
+            format!("TCP port {} is configured for both events and the admin server", admin.port),
         );
     }
 }
@@ -301,8 +312,8 @@ fn check_inputs(config: &Config, findings: &Findings) {
     }
     if !inputs.is_empty() && limits.frame_bytes < INPUT_FRAME_BYTES {
         let message = format!(
-            "inputs need a frame size limit of at least {INPUT_FRAME_BYTES} bytes, to fit the largest datagram and \
-         its topic"
+            "inputs need a frame size limit of at least {INPUT_FRAME_BYTES} bytes to fit the largest datagram and \
+             its topic"
         );
         findings.conflict(&["inputs", "limits.frame_bytes"], message);
     }
@@ -318,14 +329,14 @@ fn check_thresholds(config: &Config, findings: &Findings) {
         let key = |state: &str, end: &str| format!("control.{state}.{input}.{end}");
         if emergency.enter <= dropping.enter {
             let message = format!(
-                "emergency must have a higher `enter` than dropping, but {} is not above {}",
+                "the `enter` threshold for `emergency` ({}) must be higher than that for `dropping` ({})",
                 emergency.enter, dropping.enter
             );
             findings.conflict(&[&key("dropping", "enter"), &key("emergency", "enter")], message);
         }
         if emergency.leave < dropping.leave {
             let message = format!(
-                "emergency must not have a lower `leave` than dropping, but {} is below {}",
+                "the `leave` threshold for `emergency` ({}) must be at least that for `dropping` ({})",
                 emergency.leave, dropping.leave
             );
             findings.conflict(&[&key("dropping", "leave"), &key("emergency", "leave")], message);
@@ -336,10 +347,10 @@ fn check_thresholds(config: &Config, findings: &Findings) {
 fn check_layout(config: &Config, findings: &Findings) {
     let layout = &config.layout;
     match (layout.mode == LayoutMode::Explicit, layout.runners.is_empty()) {
-        (true, true) => findings.conflict(&["layout.mode"], "mode explicit needs layout.runners"),
+        (true, true) => findings.conflict(&["layout.mode"], "explicit mode requires layout.runners"),
         (false, false) => findings.conflict(
             &["layout.mode", "layout.runners"],
-            format!("runners require mode explicit, but the mode is {}", layout.mode),
+            format!("runners require explicit mode, but the mode is {}", layout.mode),
         ),
         _ => {}
     }
@@ -355,9 +366,9 @@ fn check_layout(config: &Config, findings: &Findings) {
                 findings.conflict(
                     &[&format!("layout.runners[{index}].agents[{position}]")],
                     if count == 0 {
-                        format!("there is no {pattern}: {key} is false")
+                        format!("there is no {pattern} because {key} is false")
                     } else {
-                        format!("there is no {pattern}: {key} is {count}, numbered from 0")
+                        format!("there is no {pattern}: {key} is {count}, and agents are numbered from 0")
                     },
                 );
             }

@@ -180,7 +180,7 @@ fn read_filter(item: &Item<'_, '_>) -> Option<TopicFilter> {
 pub(super) fn check_name(name: &str) -> Result<(), String> {
     let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
     if name == DEFAULT_STREAM {
-        Err(format!("{DEFAULT_STREAM} is reserved for topics without a stream of their own"))
+        Err(format!("{DEFAULT_STREAM} is reserved for topics that are not assigned to another stream"))
     } else if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain) {
         Ok(())
     } else {

@@ -102,11 +102,14 @@ fn priority(value: &Value<'_>) -> Result<Priority, String> {
 pub(super) fn check_name(name: &str, topic_bytes: u16) -> Result<(), String> {
     let shown = shown(name);
     if !(1..=usize::from(topic_bytes)).contains(&name.len()) {
-        Err(format!("topic `{shown}` has {} bytes, outside 1..={topic_bytes} (limits.topic_bytes)", name.len()))
+        Err(format!(
+            "topic `{shown}` is {} bytes long, but the allowed range is 1..={topic_bytes} (limits.topic_bytes)",
+            name.len()
+        ))
     } else if name.contains('\0') {
-        Err(format!("topic `{shown}` contains a NUL"))
+        Err(format!("topic `{shown}` contains a NUL byte"))
     } else if name.split('/').any(|level| level == "+" || level == "#") {
-        Err(format!("topic `{shown}` has a wildcard; each entry must name a single topic"))
+        Err(format!("topic `{shown}` contains a wildcard; each entry must name a single topic"))
     } else if name.starts_with("$esc/") {
         Err(format!("topic `{shown}` starts with `$esc/`, which is reserved for the protocol"))
     } else {

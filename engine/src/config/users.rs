@@ -226,7 +226,7 @@ fn token_hash(text: &str) -> Result<TokenHash, String> {
     let wrong = || {
         // Do not echo the value, because it may be the token itself.
         let what = if text.starts_with(eventstream_protocol::TOKEN_PREFIX) {
-            "this is a token, not its SHA-256"
+            "this is a token, not its SHA-256 hash"
         } else {
             "this is not a SHA-256 hash"
         };

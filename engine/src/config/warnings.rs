@@ -36,8 +36,9 @@ impl Config {
         warnings.extend(self.readable_tokens());
         if self.access.is_on() && self.dedup.scope.is_none() {
             warnings.push(format!(
-                "{} is set and dedup.scope is not: a user can make other users' events count as duplicates by publishing their ids \
-                 first. Set dedup.scope: topic, or dedup.scope: global if users trust each other",
+                "{} is set and dedup.scope is not, so a user can cause other users' events to be treated as \
+                 duplicates by publishing their ids first. Set dedup.scope: topic, or dedup.scope: global if \
+                 users trust each other",
                 self.places.of("access.users_file")
             ));
         }

@@ -57,7 +57,7 @@ pub(super) fn memory_node(config: &Config, machine: &Machine, nic: &Nic) -> Resu
         None if machine.nodes.is_empty() => refuse("this machine reports no NUMA nodes".to_owned()),
         None => {
             let numbers: Vec<u32> = machine.nodes.iter().map(|node| node.number).collect();
-            refuse(format!("this machine has no NUMA node {named}, only {}", ranges(&numbers)))
+            refuse(format!("this machine has no NUMA node {named}; available nodes: {}", ranges(&numbers)))
         }
         Some(node) if node.memory_bytes == 0 => {
             let nearest = machine.memory_near(named);
@@ -174,7 +174,7 @@ pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) 
             && node != wanted
         {
             notes.push(format!(
-                "{} on CPU {cpu} of node {node} reads a UMEM on node {wanted}, which is slower",
+                "{} on CPU {cpu} (NUMA node {node}) reads a UMEM on node {wanted}; remote memory access is slower",
                 runner.name
             ));
         }

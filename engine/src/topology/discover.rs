@@ -24,8 +24,10 @@ impl Machine {
         match described {
             Ok(topology) => Self::from_hwloc(&topology),
             Err(error) => {
-                tracing::warn!(%error, "hwloc cannot read the machine's topology; treating every CPU as a separate core, without NUMA \
-                 nodes");
+                tracing::warn!(
+                    %error,
+                    "hwloc cannot read the machine's topology; treating every CPU as a separate core and ignoring NUMA"
+                );
                 Self::flat(affine_cpus().unwrap_or_else(|| vec![0]))
             }
         }

@@ -84,7 +84,8 @@ fn placed(
 ) -> Result<Vec<RunnerPlan>, PlanError> {
     let cpus = data_cpus(config, machine, node);
     if mode == LayoutMode::Dedicated && cpus.len() < agents.len() {
-        let message = format!("{} agents need a CPU each, but only {} are available", agents.len(), cpus.len());
+        let message =
+            format!("{} agents each need their own CPU, but only {} CPUs are available", agents.len(), cpus.len());
         return Err(PlanError::new(config, "layout.mode", message));
     }
     let cores = core_count(config, machine, &cpus);

@@ -227,7 +227,7 @@ fn a_node_without_memory_is_avoided_and_named() {
 fn an_interface_on_another_node_than_its_reader_is_noted() {
     let text = "layout: {mode: explicit, runners: [{name: rx, cpu: 4, agents: ['xdp-*']}, {name: rest, cpu: 18, agents: ['*']}]}";
     let plan = Plan::derive(&config(text), &machine(TWO_SOCKETS), &two_queues(Some(1))).unwrap();
-    assert_eq!(plan.notes, ["rx on CPU 4 of node 0 reads a UMEM on node 1, which is slower"]);
+    assert_eq!(plan.notes, ["rx on CPU 4 (NUMA node 0) reads a UMEM on node 1; remote memory access is slower"]);
     assert_eq!((plan.pool_node("xdp-1"), plan.pool_node("udp-0")), (Some(1), Some(1)));
     // A configured node overrides the one that the firmware reports.
     let known = config(&format!("{text}\n").replace("mode:", "numa_node: 0, mode:"));
@@ -271,7 +271,7 @@ fn isolated_cpus_are_used_when_they_are_named() {
 #[test]
 fn threads_that_would_starve_each_other_are_refused() {
     let machine = Machine::flat(0..3);
-    let expected = "c.yaml:1:16: layout.mode: 9 agents need a CPU each, but only 2 are available";
+    let expected = "c.yaml:1:16: layout.mode: 9 agents each need their own CPU, but only 2 CPUs are available";
     assert_eq!(refusal("layout: {mode: dedicated}\n", &machine), expected);
 
     let spinners = "layout:\n  mode: explicit\n  runners:\n    - {name: a, idle: busy_spin, agents: ['*']}\n    \

@@ -124,7 +124,7 @@ fn recover_reports_corruption_and_succeeds_only_if_the_node_can_start() {
     corrupt(&cluster, 0, FIRST + 15);
     let recover = |cluster: &Cluster| outcome(cluster.offline(0, &["cluster", "recover", "--accept-loss"]));
     let (code, text) = recover(&cluster);
-    assert!(code == Some(0) && text.contains("lost in a recovery: offsets 1"), "{text}");
+    assert!(code == Some(0) && text.contains("lost during recovery: offsets 1"), "{text}");
     cluster.start(0);
     publish(cluster.engine(0), 1..2);
     assert_gap(&cluster, 0);

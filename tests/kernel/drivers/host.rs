@@ -40,7 +40,10 @@ fn a_thread_on_another_node_is_reported() {
     let layout = "layout: {mode: explicit, runners: [{name: rx, cpu: 0, agents: ['xdp-*']}, {name: rest, cpu: 3, agents: ['*']}]}\n";
     let engine = Setup::default().interface("nic1").config(layout).start();
     let shown = engine.ask(&["topology", "--iface", "nic1"]);
-    assert!(shown.contains("note: rx on CPU 0 of node 0 reads a UMEM on node 1, which is slower"), "{shown}");
+    assert!(
+        shown.contains("note: rx on CPU 0 (NUMA node 0) reads a UMEM on node 1; remote memory access is slower"),
+        "{shown}"
+    );
     engine.drain().assert_balanced();
 }
 

@@ -101,7 +101,7 @@ fn state(state: &str) -> Option<Finding> {
 /// Detects a slow handler. If the worker has its own thread, its queue fills up. On a shared thread, it starves the
 /// other agents.
 fn slow_workers(overview: &Overview) -> Option<Finding> {
-    const REMEDY: &str = "The handler cannot keep up with incoming events. Speed it up, or add workers to its class.";
+    const REMEDY: &str = "The handler cannot keep up with incoming events. Speed it up, or add workers for its class.";
     let handlers = overview.threads.iter().find(|thread| thread.busy_percent > 95.0 && thread.work_percent > 60.0);
     if let Some(thread) = handlers {
         let detail = format!(
@@ -264,7 +264,7 @@ fn rejected(overview: &Overview) -> Vec<Finding> {
         found.push(warning(
             "Malformed data is arriving".into(),
             detail,
-            "Check what the senders are sending. The ledger shows which validation failed.",
+            "Check the senders' output. The ledger shows which validation failed.",
         ));
     }
     let by_handlers = ["rejected", "retries_exhausted", "handler_panic", "retry_overflow"];
@@ -274,7 +274,7 @@ fn rejected(overview: &Overview) -> Vec<Finding> {
         found.push(problem(
             "The handler is failing".into(),
             detail,
-            "Inspect them with `eventstream dlq list`, and retry them with `dlq replay`.",
+            "Inspect the dead letters with `eventstream dlq list`, and retry them with `dlq replay`.",
         ));
     }
     found

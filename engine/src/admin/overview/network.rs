@@ -28,7 +28,7 @@ pub(super) fn findings(report: &Report) -> Vec<Finding> {
 fn interface(InterfaceReport { name, state }: &InterfaceReport) -> Option<Finding> {
     let (what, remedy) = match state.as_str() {
         "no_carrier" => ("has no carrier", "Check the cable and the switch port."),
-        "down" => ("is down", "Bring it up with `ip link set NAME up`."),
+        "down" => ("is down", "Bring the interface up with `ip link set NAME up`."),
         "missing" => (
             "does not exist",
             "The interface was renamed, moved or removed. The engine resumes using it when it reappears.",
@@ -37,7 +37,7 @@ fn interface(InterfaceReport { name, state }: &InterfaceReport) -> Option<Findin
     };
     Some(problem(
         format!("Interface {name} {what}"),
-        "The engine is configured to receive on this interface.".into(),
+        "The engine is configured to receive traffic on this interface.".into(),
         remedy,
     ))
 }

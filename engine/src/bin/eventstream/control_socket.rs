@@ -38,8 +38,8 @@ pub fn ask_for_letters(
                 let paths: Vec<String> = several.iter().map(|path| path.display().to_string()).collect();
                 let paths = paths.join(", ");
                 return Err(format!(
-                    "several users are running an engine ({paths}): select one by passing its configuration file \
-                     with --config"
+                    "several users are running an engine ({paths}); select an engine by passing its configuration \
+                     file with --config"
                 ));
             }
         }

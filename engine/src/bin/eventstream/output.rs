@@ -205,7 +205,7 @@ impl<S: AsFd> Writer<S> {
         if self.missing > 0 {
             let end = if self.is_torn { "\n" } else { "" };
             let notice = format!(
-                "eventstream: {} lines were dropped here because the output was not read in time",
+                "eventstream: {} lines were dropped here because the output was not read fast enough",
                 self.missing
             );
             let notice = format!("{end}{}", (self.note)(&notice));

@@ -293,7 +293,7 @@ fn warn_of_streams(filter: &str, subscriber: &Subscriber) {
     if let Some(stream) = subscriber.stream().filter(|_| !left_out.is_empty()) {
         let others = left_out.join(", ");
         eprintln!(
-            "eventstream: {filter} is read from stream {stream} only, but matching topics may also be stored in \
+            "eventstream: reading {filter} from stream {stream} only, but matching topics may also be stored in \
              {others}; to read those, use --stream with a different subscription name"
         );
     }

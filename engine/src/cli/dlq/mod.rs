@@ -314,7 +314,7 @@ fn show(of: &Of, offset: u64, form: Form) -> Result<Verdict, String> {
 }
 
 pub(super) fn not_held(offset: u64) -> String {
-    format!("no dead letter with offset {offset} in that queue")
+    format!("no dead letter with offset {offset} in the specified queue")
 }
 
 fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {

@@ -95,7 +95,7 @@ impl Export {
         }
         if self.stream.is_none() && !streams.is_empty() {
             eprintln!(
-                "eventstream: exporting only the stream {wanted}, and skipping: {others}. Use --all-streams or \
+                "eventstream: exporting only the stream {wanted}; skipping: {others}. Use --all-streams or \
                  --stream NAME"
             );
         }

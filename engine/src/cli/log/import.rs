@@ -173,7 +173,7 @@ impl Sinks<'_> {
         }
         result.map_err(|error| match stored {
             0 => error,
-            stored => format!("{error}; {stored} records were stored, and will be skipped if you repeat the command"),
+            stored => format!("{error}; {stored} records were stored and will be skipped if you repeat the command"),
         })
     }
 }
@@ -223,7 +223,7 @@ impl Sink {
                 directory.path().display()
             ));
         }
-        eprintln!("eventstream: stream {stream} is created on this node only, and is not replicated");
+        eprintln!("eventstream: stream {stream} is created on this node only and is not replicated");
         Ok(())
     }
 

@@ -231,9 +231,10 @@ fn described(user: &User) -> String {
     }
     let mut subscribes = filters(subscribe);
     if !user.durable_names.is_empty() {
-        subscribes += &format!("; reserves the durable names {}", user.durable_names.join(", "));
+        subscribes += &format!("; reserves the durable subscription names {}", user.durable_names.join(", "));
     }
-    subscribes += &user.max_durable_names.map(|most| format!("; up to {most} durable names")).unwrap_or_default();
+    subscribes +=
+        &user.max_durable_names.map(|most| format!("; up to {most} durable subscription names")).unwrap_or_default();
     let admin = all(user.admin_words());
     format!(
         "{name} (by {})\n  publish    {publishes}\n  subscribe  {subscribes}\n  admin      {admin}\n",

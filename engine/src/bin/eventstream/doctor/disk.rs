@@ -75,12 +75,15 @@ fn sync_times(existing: &Path) -> std::io::Result<Vec<Duration>> {
 fn syncs(times: &[Duration]) -> Check {
     let (median, longest) = (times[times.len() / 2], times[times.len() - 1]);
     let milliseconds = |time: Duration| time.as_secs_f64() * 1e3;
-    let found =
-        format!("a sync takes {:.2} ms (median), at most {:.2} ms", milliseconds(median), milliseconds(longest));
+    let found = format!(
+        "a sync takes {:.2} ms (median); the slowest took {:.2} ms",
+        milliseconds(median),
+        milliseconds(longest)
+    );
     if median < SLOW {
         return Check::ok("disk", found);
     }
-    Check::advice("disk", found, "each `durable` acknowledgement takes at least that long")
+    Check::advice("disk", found, "each `durable` acknowledgement has to wait for a sync")
         .with_fix("put storage.directory on a disk with a power-safe write cache")
 }
 
@@ -97,15 +100,18 @@ fn size(bytes: u64) -> String {
 fn space(config: &Config, disk: DiskSpace) -> Vec<Check> {
     let needed_bytes = needed_bytes(config);
     let found = format!(
-        "events, dead letters and reserved space need up to {}, and the disk has {} available",
+        "events, dead letters and reserved space need up to {}; available disk space is {}",
         size(needed_bytes),
         size(disk.available_bytes)
     );
     if needed_bytes <= disk.available_bytes {
         return [Check::ok("disk space", found)].into_iter().chain(free_space(config, disk)).collect();
     }
-    let problem =
-        Check::problem("disk space", found, "the disk fills up before old events are deleted, which blocks new events");
+    let problem = Check::problem(
+        "disk space",
+        found,
+        "the disk will fill up before old events are deleted, which will block new events",
+    );
     let Some(fitted) = fitted(config, disk.available_bytes) else {
         return vec![problem.with_fix("free up disk space, or use a larger disk")];
     };
@@ -159,7 +165,7 @@ fn free_space(config: &Config, disk: DiskSpace) -> Option<Check> {
         }
         _ => return Some(Check::ok(NAME, kept)),
     };
-    let costs = "if other files fill the disk, new events are blocked instead of replacing the oldest ones";
+    let costs = "if other files fill the disk, new events are blocked instead of replacing the oldest events";
     Some(Check::advice(NAME, found, costs).with_fix(fix(suggested?)))
 }
 

@@ -141,10 +141,12 @@ fn receive_buffer(config: &Config) -> Option<Check> {
     if limit >= wanted || missing_rights(false, false).is_empty() {
         return None;
     }
-    let found = format!("the kernel limits udp.receive_buffer_bytes from {wanted} to {limit} (net.core.rmem_max)");
+    let found = format!(
+        "udp.receive_buffer_bytes is {wanted}, but the kernel limits the buffer to {limit} (net.core.rmem_max)"
+    );
     let fix = format!("sysctl -w net.core.rmem_max={wanted} # or give the engine CAP_NET_ADMIN");
     Some(
-        Check::problem("receive buffer", found, "the UDP socket overflows sooner during bursts, and drops datagrams")
+        Check::problem("receive buffer", found, "the UDP socket overflows sooner during bursts and drops datagrams")
             .with_fix(fix),
     )
 }
@@ -179,13 +181,14 @@ fn startup_errors(config: &Config) -> Vec<Check> {
         foreign.map(|(_, address, key)| ("ports", format!("{key}: this host has no address {}", address.ip())));
     let groups = check_multicast(config).into_iter().take(1).map(|error| ("multicast", error));
     let files = check_files(config).err().map(|error| ("files", error));
-    let problem =
-        |(check, found)| Check::problem(check, found, "the engine fails to start").with_fix("correct that setting");
+    let problem = |(check, found)| {
+        Check::problem(check, found, "the engine fails to start").with_fix("correct the setting named above")
+    };
     addresses.chain(groups).chain(files).map(problem).collect()
 }
 
 fn open_files(config: &Config, limit: u64) -> Check {
-    let (clients, found) = (descriptors::clients_below(limit), format!("at most {limit} open files"));
+    let (clients, found) = (descriptors::clients_below(limit), format!("the process is limited to {limit} open files"));
     let wanted = u64::from(config.tcp.max_connections);
     if !config.tcp.enabled || clients >= wanted {
         return Check::ok("open files", found);

@@ -100,7 +100,7 @@ fn layout(config: &Config, plan: &Result<Plan, String>) -> Vec<Check> {
         }
         Ok(plan) => {
             let noted = |note: &String| {
-                let costs = "lower throughput or higher latency for these threads";
+                let costs = "these threads have lower throughput or higher latency";
                 Check::advice("layout", note.clone(), costs)
                     .with_fix("eventstream topology # shows the CPUs; assign them in the layout section")
             };

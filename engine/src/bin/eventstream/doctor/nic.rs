@@ -82,7 +82,7 @@ fn members(interface: &Interface) -> Option<Check> {
 fn mtu(interface: &Interface, xdp: &Xdp, limit: Option<JumboLimit>) -> Option<Check> {
     let packet_bytes = interface.jumbo_packet_bytes(xdp.frame_bytes)?;
     let (name, mtu, capacity) = (&interface.name, interface.mtu, xdp.frame_bytes - PACKET_HEADROOM_BYTES);
-    let found = format!("{name} has an MTU of {mtu}, and a UMEM frame fits packets of up to {capacity} bytes");
+    let found = format!("{name} has an MTU of {mtu}; the largest packet that fits in a UMEM frame is {capacity} bytes");
     let advice = |found: String, costs: &str, alternative: &str| {
         let fix = format!("ip link set dev {name} mtu 1500{alternative}");
         Some(Check::advice("nic mtu", found, costs).with_fix(fix))
@@ -115,7 +115,7 @@ fn busy_polling(interface: &Interface, is_root: bool) -> Check {
         }
         Ok(_) if interface.is_virtual() => {
             let found = format!("{name} ({}) is a software device without interrupts", interface.driver);
-            Check::advice(CHECK, found, "busy polling has no benefit, and may be unavailable")
+            Check::advice(CHECK, found, "busy polling has no benefit and may be unavailable")
                 .with_fix("set xdp.busy_poll: false")
         }
         Ok(_) => Check::ok(CHECK, format!("the kernel supports busy polling, and {name} can defer its interrupts")),
@@ -191,9 +191,8 @@ fn interrupts(interrupts: &[Interrupt], node: Option<u32>, machine: &Machine) ->
     let near: Vec<u32> = machine.usable().into_iter().filter(|cpu| is_near(*cpu)).collect();
     let (_, first) = *placed.first()?;
     let (found, costs) = if let Some((number, cpu)) = placed.iter().find(|(_, cpu)| !is_near(*cpu)) {
-        let found =
-            format!("interrupt {number} is handled by CPU {cpu}, which is on a different NUMA node than the NIC");
-        (found, "every packet crosses between NUMA nodes")
+        let found = format!("interrupt {number} is handled by CPU {cpu}, which is not on the NIC's NUMA node");
+        (found, "every packet is transferred between NUMA nodes")
     } else if placed.len() > 1 && near.len() > 1 && placed.iter().all(|(_, cpu)| *cpu == first) {
         let found = format!("the interrupts of all {} receive queues are handled by CPU {first}", placed.len());
         (found, "a single CPU handles kernel packet processing for all queues")

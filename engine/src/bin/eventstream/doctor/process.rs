@@ -31,7 +31,8 @@ pub fn choose(config_file: Option<&Path>) -> (Option<Service>, Check) {
         let advice = Check::advice(NAME, format!("{own}, because only root can check {UNIT}"), costs);
         return (None, advice.with_fix(format!("sudo eventstream doctor --config {}", file.display())));
     }
-    let check = Check::ok(NAME, format!("checking the engine as started by {UNIT}, as user {}", service.user()));
+    let check =
+        Check::ok(NAME, format!("checking the engine as if it were started by {UNIT} (user {})", service.user()));
     (Some(service), check)
 }
 
@@ -50,7 +51,10 @@ pub fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Serv
         config.control.socket.take_if(|path| is_prepared(path));
         if let Err(error) = become_service(service) {
             let found = format!("cannot switch to the user of {UNIT}: {error}");
-            checks.push(Check::problem("user", found, NO_START).with_fix("correct User= and Group= in the unit"));
+            checks.push(
+                Check::problem("user", found, NO_START)
+                    .with_fix("correct the User= and Group= settings in the unit file"),
+            );
             return checks;
         }
     }
@@ -63,7 +67,7 @@ pub fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Serv
         let denied = files::needing_capabilities(files::of_run(&config, config_file, None));
         checks.extend(denied.first().map(|first| {
             Check::problem("files", format!("the engine's user cannot {first}"), NO_START)
-                .with_fix("change the owner or the permissions of that path")
+                .with_fix("change the owner or permissions of the path")
         }));
     }
     checks

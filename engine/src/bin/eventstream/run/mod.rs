@@ -193,8 +193,10 @@ async fn serve(
     }
     threads::begin(ThreadWork::Files);
     if let Some(refused) = privileges.refused() {
-        tracing::warn!(%refused, "the kernel did not allow the process to drop some privileges; continuing with \
-            those privileges");
+        tracing::warn!(
+            %refused,
+            "the kernel did not allow the process to drop some privileges; continuing without dropping them"
+        );
     }
     // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.
     control.admit_clients();

@@ -44,8 +44,12 @@ impl Supervisor {
                 has_send_failed: false,
             }),
             Err(error) => {
-                tracing::warn!(%address, %error, "cannot reach the socket in NOTIFY_SOCKET; the supervisor will not be notified that the engine is \
-                 ready");
+                tracing::warn!(
+                    %address,
+                    %error,
+                    "cannot connect to the socket given by NOTIFY_SOCKET; \
+                     the supervisor will not be notified that the engine is ready"
+                );
                 None
             }
         }

@@ -115,7 +115,7 @@ const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
 
 /// Builds the filter for a thread that does `work`. Fails on unsupported architectures.
 pub fn of(work: ThreadWork) -> Result<BpfProgram, &'static str> {
-    let machine = ARCHITECTURE.ok_or("no filter is available for this CPU architecture")?;
+    let machine = ARCHITECTURE.ok_or("no system call filter is available for this CPU architecture")?;
     let is_kept = |call: &i64| work == ThreadWork::Control && FOR_CONTROL.contains(call);
     let refused: Vec<u32> =
         REFUSED.iter().chain(REFUSED_ON_THIS_ARCH).filter(|call| !is_kept(call)).map(|call| *call as u32).collect();

@@ -83,7 +83,7 @@ impl SendOptions {
                 eprintln!("eventstream: {}", sending.at_line(line.number, note));
             }
             if line.is_old_mac() {
-                let note = "the input has carriage returns but no line feed, so it is sent as a single event";
+                let note = "the input contains carriage returns but no line feed, so it is sent as a single event";
                 eprintln!("eventstream: {}", sending.at_line(line.number, note));
             }
             for (number, bytes) in blank.drain(..) {
@@ -106,7 +106,7 @@ impl SendOptions {
 fn id(text: &str) -> Result<[u8; 16], String> {
     let is_hex = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let number = is_hex.then(|| u128::from_str_radix(text, 16).ok()).flatten();
-    number.map(u128::to_be_bytes).ok_or_else(|| format!("id `{text}` is not 32 hexadecimal digits"))
+    number.map(u128::to_be_bytes).ok_or_else(|| format!("id `{text}` is invalid: expected 32 hexadecimal digits"))
 }
 
 fn priority(name: &str) -> Result<Priority, String> {
