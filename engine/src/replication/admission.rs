@@ -1,13 +1,13 @@
 //! The admission agent. On the leader, it receives the events that nodes forward, drops duplicates, and passes the rest
-//! to the replication worker.
+//! to the replication worker. Duplicates are detected by *claiming* each event's ID in the deduplication table.
 //!
 //! - **Thread**: the replication runner.
-//! - **Input**: batches from every node, including this one; responses to id claims; acks from the worker.
+//! - **Input**: batches from every node, including this one; responses to claims; acks from the worker.
 //! - **Output**: events for the worker, and one response per batch.
-//! - **Overload**: the number of open batches is bounded. Further batches wait on the nodes that sent them.
-//! - **Invariants**: the events from each node reach the worker in order. All events between this agent and raft were
-//!   claimed in the same term. A batch that cannot be logged is returned as a whole, and its node resends it to the
-//!   next leader.
+//! - **Overload**: the number of batches in progress is bounded. Further batches wait on the nodes that sent them.
+//! - **Invariants**: the events from each node reach the worker in order. All events in flight between this agent and
+//!   raft were claimed in the same raft term. If a batch cannot be logged, the whole batch is returned to its sender,
+//!   which resends it to the next leader.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,10 +34,11 @@ use crate::runtime::waker::Waker;
 
 const LOG_TARGET: &str = "eventstream::cluster::admission";
 
-/// Maximum number of open batches. This allows for two maximum-size batches that each occupy a slot, plus several
-/// batches that are waiting for claims.
+/// Maximum number of batches in progress. This leaves room for two of the largest batches, which occupy a slot each,
+/// and for several more that are waiting for their duplicate check.
 const OPEN_MAX: usize = 32;
-/// Delay before a retry, used when the first copy of a claimed event is still in flight or when there was no capacity.
+/// Delay before an event is retried. A retry is needed if there was no capacity, or if an earlier event with the same
+/// ID is still in flight.
 const RETRY_NS: Nanos = 1_000_000;
 
 /// The parameters for creating an [`Admission`] agent.
@@ -69,7 +70,8 @@ struct OpenBatch {
     /// Number of events that have not completed.
     left: usize,
     is_claiming: bool,
-    /// The time at which to retry the claims of events whose first copy is still in flight.
+    /// The time at which to repeat the duplicate check for events that are waiting on an earlier event with the same
+    /// ID.
     claim_at: Nanos,
 }
 
@@ -88,7 +90,7 @@ impl OpenBatch {
     }
 }
 
-/// An outstanding claim request: the ids, their batch, and their indexes within it.
+/// A pending request to claim event IDs. Contains the IDs, their batch, and the index of each event in that batch.
 struct ClaimRequest {
     batch: u64,
     events: Vec<u32>,
@@ -106,7 +108,7 @@ pub struct Admission {
     places: Vec<(u64, u32)>,
     free: Vec<u32>,
     claims: Answers<ClaimRequest, Vec<Claim>>,
-    /// Claims that still have to be released to the node, with their terms.
+    /// The event IDs whose claims have yet to be released, grouped by the raft term in which they were claimed.
     releases: Vec<(u64, Vec<EventId>)>,
     waiting_events: u64,
     waiting: Arc<AtomicU64>,
@@ -142,7 +144,7 @@ impl Admission {
         self.waiting.clone()
     }
 
-    /// Opens newly arrived batches. Returns the number of events in them.
+    /// Starts processing newly arrived batches. Returns the number of events in them.
     fn receive_batches(&mut self) -> usize {
         self.forwarded = self.forwarded.take().or_else(|| self.spec.forwarded.try_recv().ok());
         let mut count = 0;
@@ -185,7 +187,7 @@ impl Admission {
         count
     }
 
-    /// Claims the ids of a batch's events. Events without an id need no claim.
+    /// Claims the IDs of a batch's events in order to detect duplicates. Events without an ID are not checked.
     fn claim(&mut self, at: usize) {
         let (Some(batch), Some(handle)) = (self.open.get_mut(at), self.spec.node.get()) else { return };
         let mut claiming = ClaimRequest { batch: self.first + at as u64, events: Vec::new(), ids: Vec::new() };

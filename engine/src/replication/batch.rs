@@ -7,8 +7,10 @@ use crate::frame::LENGTH_BYTES;
 /// Maximum size of a batch. A larger frame is sent in a batch by itself.
 pub const BATCH_BYTES: usize = 128 << 10;
 
-/// The status of an event that waited too long to be checked for duplicates. The forwarding node dead-letters the
-/// event. This status is sent only to nodes that report how long their events waited, and never to clients.
+/// The status of an event that waited so long that it can no longer be checked for duplicates. The forwarding node
+/// dead-letters the event.
+///
+/// The leader sends this status only to nodes that report the age of their events. Clients never receive it.
 pub const EXPIRED: AckStatus = AckStatus { status: 0, reason: 1 };
 
 /// Appends a frame. The argument excludes the frame's length field.

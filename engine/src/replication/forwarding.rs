@@ -34,8 +34,8 @@ use crate::storage::{DeadLetterSender, Sent};
 
 /// Maximum number of events read from one ring per duty cycle.
 const BURST: usize = 1024;
-/// Maximum number of outstanding batches for which partial batches are still sent. Above this limit, only full batches
-/// are sent.
+/// Limit on outstanding batches for sending a batch early. Once this many batches are outstanding, a batch is sent only
+/// when it is full.
 const SMALL_BATCHES: usize = 8;
 /// Delay before resubmitting a batch when the node's queue was full or the node had not started.
 const RETRY_NS: Nanos = 1_000_000;
@@ -147,7 +147,7 @@ impl Forwarding {
         &self.counters
     }
 
-    /// Returns the gauge of events that are awaiting a response from a leader.
+    /// Returns the gauge that counts the events awaiting a response from the leader.
     pub fn held_gauge(&self) -> Arc<AtomicU64> {
         self.held.clone()
     }
@@ -276,7 +276,7 @@ impl Forwarding {
         }
     }
 
-    /// Dead-letters the events that will not get a response from a leader.
+    /// Dead-letters the events for which no response from a leader is expected any more.
     fn dead_letter_abandoned(&mut self) -> usize {
         let mut count = 0;
         while let Some((mut batch, from)) = self.abandoned.pop_front() {

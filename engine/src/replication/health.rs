@@ -30,7 +30,7 @@ pub(super) struct Health {
     certificate_expires_s: AtomicU64,
     first_check: OnceLock<Instant>,
     applied_entry: AtomicU64,
-    /// When the node last applied an entry or had none to apply, in milliseconds since `first_check`.
+    /// The last time at which the node applied an entry or was fully caught up, in milliseconds since `first_check`.
     progress_ms: AtomicU64,
     is_stalled: AtomicBool,
 }

@@ -1,8 +1,8 @@
 //! Applies `dedup.scope` to replicated events.
 //!
-//! Admission and the raft thread must derive the same key from an event, but a record does not show whether it came
-//! from a client or from an input. The scope is therefore derived from the topic. All topics of an input with ids share
-//! one scope, and every other topic has its own.
+//! The admission agent and the raft thread must derive the same deduplication key from an event. A record does not show
+//! whether it came from a client or from an input, so the scope is derived from the topic. If an input assigns IDs, all
+//! of its topics share one scope. Every other topic has its own scope.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::storage::EventRecords;
 #[derive(Clone)]
 pub struct IdScope {
     scope: Scope,
-    /// The topic pattern of each input that assigned ids at startup, with the literal parts before and after the
-    /// sender's address.
+    /// The topic patterns of the inputs that assign IDs, as configured at startup. Each pattern is paired with its
+    /// literal parts, split at the placeholder for the sender's address.
     inputs: Arc<[(TopicPattern, Vec<String>)]>,
 }
 
@@ -38,7 +38,7 @@ impl IdScope {
     }
 }
 
-/// Returns whether `topic` consists of `parts`, joined by an IP address.
+/// Returns whether `topic` is the result of joining `parts` with an IP address as the separator.
 fn expands_to(parts: &[String], topic: &[u8]) -> bool {
     let Some((first, others)) = parts.split_first() else { return false };
     let Some(rest) = topic.strip_prefix(first.as_bytes()) else { return false };

@@ -1,19 +1,19 @@
 //! Estimates the arrival time of the events that the forwarding agent reads, so that the leader can compute how long
 //! they have waited.
 //!
-//! While the process is frozen or the buffer is full, events wait in rings and socket buffers for an unknown time. They
-//! are assigned the time at which the stall began. An estimate that is too early is safe: the leader then searches
-//! further back for duplicates, or rejects the event.
+//! While the process is frozen or the buffer is full, events wait in rings and socket buffers for an unknown time.
+//! These events are timestamped with the start of the stall. Overestimating an event's age is safe, because the leader
+//! then either searches further back for duplicates or rejects the event.
 
 use crate::runtime::clock::Nanos;
 
-/// Threshold for detecting a frozen process from the gap between two duty cycles. A runner normally blocks for at most
-/// 100 ms.
+/// If two duty cycles are further apart than this, the process is assumed to have been frozen. A runner normally blocks
+/// for at most 100 ms.
 const FROZEN_NS: Nanos = 500_000_000;
 /// Time allowed for reading the events that queued up during a stall.
 const DRAIN_NS: Nanos = 250_000_000;
-/// Used instead of `DRAIN_NS` while the buffer stays full even though a leader is acknowledging batches. This keeps the
-/// estimated event age bounded under sustained backpressure.
+/// Maximum duration of a stall once the leader is acknowledging batches again, even if the buffer stays full. This
+/// keeps the estimated event age bounded under sustained backpressure.
 const BUSY_DRAIN_NS: Nanos = 1_000_000_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -135,8 +135,8 @@ pub struct PipelineState {
 
 // Relaxed ordering is enough, because the agents share a thread.
 impl PipelineState {
-    /// Returns the term in which the events between admission and raft were claimed. Events of different terms are
-    /// never in flight together.
+    /// Returns the raft term in which the in-flight events were admitted. All events between the admission agent and
+    /// raft belong to the same term.
     pub fn term(&self) -> u64 {
         self.term.load(Ordering::Relaxed)
     }
@@ -145,8 +145,8 @@ impl PipelineState {
         self.term.store(term, Ordering::Relaxed);
     }
 
-    /// Returns whether admission is closed, which happens when the engine is draining and none of its own events is
-    /// waiting for a leader. Other nodes then keep their events for the next leader.
+    /// Returns whether the admission agent has stopped accepting batches. This happens during a drain, once none of
+    /// this node's events are waiting for a leader. Other nodes then buffer their events until there is a new leader.
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }

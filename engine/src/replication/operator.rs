@@ -30,8 +30,8 @@ pub struct ClusterNodeReport {
     /// The member as seen by the queried node.
     #[serde(flatten)]
     pub member: ClusterMember,
-    /// The node's role: `leader`, `candidate`, `follower`, `learner` or `recovering`. If the node did not respond or is
-    /// out of service, the role is absent and the following fields are unset.
+    /// The node's role: `leader`, `candidate`, `follower`, `learner` or `recovering`. `None` if the node did not
+    /// respond or is out of service, in which case the following fields are also unset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
     pub term: u64,
@@ -41,13 +41,13 @@ pub struct ClusterNodeReport {
     pub next_offset: u64,
     /// The 99th percentile latency of the node's last 1,024 writes, including `fdatasync`, in microseconds.
     pub write_p99_us: u64,
-    /// Checksum of the node's log up to the compared entry.
+    /// Checksum of the node's log up to `compared_entry`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checksum: Option<u32>,
 }
 
 impl ClusterNodeReport {
-    /// Returns whether the node responded that it cannot use its log.
+    /// Returns whether the node reported that its log is unusable.
     pub fn is_out_of_service(&self) -> bool {
         self.member.trouble.as_ref().is_some_and(|trouble| trouble.starts_with(OUT_OF_SERVICE))
     }
@@ -135,8 +135,8 @@ impl NodeLink {
         }
     }
 
-    /// Removes a node, and waits until the removal is durable on the other nodes. Until then, they may still need its
-    /// vote after a power failure.
+    /// Removes a node, and waits until the removal is durable on the remaining nodes. Until then, those nodes could
+    /// still need the removed node's vote after a power failure.
     pub fn remove(&self, node: u64) -> Result<(), String> {
         if self.report().node == node {
             return Err(format!("node {node} cannot confirm its own removal: run the command on another node"));
@@ -192,7 +192,7 @@ impl NodeLink {
         report.leader.or_else(|| report.failure.and_then(|_| self.overview().leader))
     }
 
-    /// Sends a request to the current leader, and retries until it is accepted, refused or times out.
+    /// Sends a request to the current leader. Retries until the request is accepted or refused, or the timeout expires.
     fn ask_leader(&self, what: &What) -> Result<(), Objection> {
         let handle = self.member().map_err(Objection::Refused)?;
         let until = Instant::now() + LEADER_TIMEOUT;

@@ -21,7 +21,7 @@ use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
 use crate::storage::{LogConsumer, LogOutcome, Settled, entries_of};
 
-/// Lower bound for the maximum entry size. Every node must accept entries of this size.
+/// The entry size that every node must accept. The size limit for entries is never lower than this.
 pub const ENTRY_BYTES_MIN: usize = 256 << 10;
 /// Maximum number of proposed bytes awaiting a response. A higher limit would add latency without improving disk
 /// throughput.

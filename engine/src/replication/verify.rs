@@ -90,8 +90,8 @@ impl NodeLink {
     }
 }
 
-/// Returns the next range of entries such that each node stores either all of the range or none of it. `kept` lists the
-/// first and last entry of each node.
+/// Returns the next range of entries to verify. The range is chosen so that no node stores only part of it. `kept`
+/// lists the first and last entry on each node.
 fn next_range(kept: &[(u64, u64, u64)], from: u64, until: u64) -> Option<(u64, u64)> {
     let left = || kept.iter().filter(|(_, oldest, applied)| *applied >= from.max(*oldest));
     let first = left().map(|(_, oldest, _)| from.max(*oldest)).min().filter(|first| *first <= until)?;

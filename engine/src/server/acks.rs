@@ -135,8 +135,8 @@ pub(super) struct Acks {
     free: u32,
     in_flight: u64,
     queued: u64,
-    /// Index of the ring from the cluster. `in_cluster` counts the acks expected on it, and is limited to a quarter of
-    /// the entries, so that a stalled cluster does not block other topics.
+    /// Index of the ring that carries the cluster's acks. `in_cluster` counts the acks expected on that ring. They may
+    /// use at most a quarter of the ack entries, so that a stalled cluster does not block other topics.
     cluster_link: Option<usize>,
     in_cluster: u64,
     /// Buffer for encoding an ack frame.
@@ -166,7 +166,8 @@ impl Acks {
         }
     }
 
-    /// Returns the gauge of acks that were requested but not yet sent or discarded. It is updated during housekeeping.
+    /// Returns the gauge that counts outstanding acks. An ack is outstanding from when it is requested until it is sent
+    /// or discarded. The gauge is updated during housekeeping.
     pub(super) fn outstanding_gauge(&self) -> Arc<AtomicU64> {
         self.outstanding.clone()
     }
@@ -226,7 +227,8 @@ impl Acks {
         connection.requested - count
     }
 
-    /// Returns the next ack from ring `link` or a later ring, and advances `link` to that ring.
+    /// Returns the next available ack. The search starts at the ring with index `link`, and `link` is advanced past any
+    /// empty rings.
     pub(super) fn next(&mut self, link: &mut usize) -> Option<Ack> {
         while let Some(ring) = self.links.get_mut(*link) {
             if let Some(ack) = ring.take() {

@@ -39,7 +39,7 @@ pub(super) struct LargeFrame {
     pub(super) filled: usize,
     /// Size of the whole frame in bytes, including the length field.
     pub(super) needed: usize,
-    /// The time at which the connection loses the slot unless more data has arrived.
+    /// The deadline for receiving more of the frame. If it passes, the connection loses the slot.
     pub(super) deadline: Nanos,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Connection {
     pub(super) socket: OwnedFd,
     /// The client's TCP connection, if `socket` is a socket pair that relays it.
     pub(super) origin: Option<TcpOrigin>,
-    /// The connection number that this connection's events carry.
+    /// The number that identifies this connection in the events that it publishes.
     pub(super) number: u32,
     pub(super) phase: Phase,
     /// Whether the socket may have unread data. Set by epoll, and cleared by a short read.
@@ -72,8 +72,8 @@ pub(super) struct Connection {
     pub(super) hangup: bool,
     pub(super) position: u64,
     pub(super) partial: ReassemblyBuffer,
-    /// The length that `partial` must reach before parsing can continue. If `partial` holds complete frames that are
-    /// waiting for credit, this value is at most its current length.
+    /// The number of bytes that `partial` must contain before parsing can continue. This length has already been
+    /// reached if `partial` contains complete frames that are waiting for credit.
     pub(super) needed: usize,
     /// Total size of the first frame in `partial`, according to its length field.
     pub(super) whole: usize,
@@ -83,7 +83,8 @@ pub(super) struct Connection {
     pub(super) is_large_replicated: bool,
     /// The deadline for obtaining a large slot.
     pub(super) large_deadline: Option<Nanos>,
-    /// The lane that the connection's next frame is waiting for, because that lane is full.
+    /// The destination of the connection's next frame, if that destination is full. It is either a class or the
+    /// cluster.
     pub(super) waits_for: Option<Lane>,
     /// Whether a partial frame could not be buffered for lack of reassembly memory. Its bytes are still in the socket.
     pub(super) waits_for_reassembly_memory: bool,
@@ -103,7 +104,7 @@ pub(super) struct Connection {
     /// During a drain, the number of bytes left to read. Only bytes that were in the socket when the drain started are
     /// counted.
     pub(super) drain_left: Option<usize>,
-    /// Whether the connection exceeded the connection limit and was never served.
+    /// Whether the connection was refused because the connection limit had been reached.
     pub(super) refused: bool,
     /// The lock for writing to the socket. Shared with the delivery agent once the client subscribes.
     pub(super) write_lock: Option<WriteLock>,

@@ -22,19 +22,19 @@ use crate::subscribe::request::{COUNT, DONE, Refused, SUBSCRIBE, UNSUBSCRIBE};
 /// Maximum size of a response. A message consists of fixed text, numbers, and serde's description of a JSON error. That
 /// description quotes at most an unknown key, and is truncated to [`DETAIL_BYTES_MAX`].
 pub(super) const RESPONSE_BYTES_MAX: usize = 1024;
-/// Maximum number of request bytes that a response quotes. JSON escaping at most doubles this, because control
-/// characters, which would take six bytes each, are replaced.
+/// Maximum number of request bytes that a response quotes. JSON escaping can at most double this size. Control
+/// characters would expand to six bytes each, but they are replaced beforehand.
 const DETAIL_BYTES_MAX: usize = 200;
-/// Maximum size of a request payload. Larger ones are refused without parsing, because no valid request needs more and
-/// the JSON is parsed on a data thread.
+/// Maximum size of a request payload. No valid request is larger. Oversized payloads are refused without being parsed,
+/// because parsing runs on a data thread.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 4096;
 
 /// The protocol features that the engine advertises. The first release supported only `ack` and `subscribe`.
 ///
-/// - `announce`: a client may send another `$esc/hello` whose `features` lists the optional notices that it supports.
-/// - `reject`, `working`: the requests with these names.
-/// - `take_over`, `resume`: keys of `$esc/subscribe`.
-/// - `heartbeat`: an optional notice that a client may announce.
+/// - `announce`: a client may send a second `$esc/hello` to list the optional notices that it supports.
+/// - `reject`, `working`: the `$esc/reject` and `$esc/working` requests are supported.
+/// - `take_over`, `resume`: `$esc/subscribe` accepts these keys.
+/// - `heartbeat`: a client may opt in to heartbeats.
 const FEATURES: [&str; 8] = ["ack", "subscribe", "announce", "reject", "working", "take_over", "resume", "heartbeat"];
 /// The feature name for `$esc/auth`. Advertised only if access control is enabled.
 const AUTH_FEATURE: &str = "auth";
@@ -150,7 +150,8 @@ pub(super) fn request(topic: &[u8], payload: &[u8]) -> Request {
     }
 }
 
-/// Returns the error for a request that can be refused before its payload has arrived, or `None` if it may be valid.
+/// Checks a request whose payload has not fully arrived. Returns an error if the request is already known to be
+/// invalid, and `None` otherwise.
 pub(super) fn request_begun(topic: &[u8], payload_bytes: usize) -> Option<Request> {
     match topic {
         topic if topic == HELLO || SUBSCRIPTION.contains(&topic) => {

@@ -30,26 +30,28 @@ use crate::subscribe::Message;
 const POLL_INTERVAL_NS: Nanos = 50_000;
 /// Maximum number of connections served per duty cycle.
 const CYCLE_SERVES: usize = 128;
-/// Maximum number of bytes read per duty cycle. This is four slots, which stay in the L2 cache until the next stage
-/// reads them.
+/// Maximum number of bytes read per duty cycle. This equals four slots, which is small enough to stay in the L2 cache
+/// until the next stage reads the data.
 const CYCLE_BYTES: usize = 256 << 10;
 /// Maximum number of connections checked per housekeeping round, which takes a few microseconds.
 const SWEEP_CONNECTIONS: usize = 1024;
-/// Interval for polling whether a class is still full. No file descriptor signals this.
+/// Interval for checking whether a class is still full. Polling is needed because epoll cannot report this.
 const CLASS_RETRY_NS: Nanos = 100_000;
-/// Interval for polling for a free large slot. No file descriptor signals this.
+/// Interval for checking whether a large slot is free. Polling is needed because epoll cannot report this.
 const LARGE_RETRY_NS: Nanos = 1_000_000;
 /// Interval between checks of the connections' deadlines.
 const SWEEP_RETRY_NS: Nanos = 10_000_000;
-/// Interval for retrying connections that hit a user's rate limit or a full request queue at the delivery agent. The
-/// delay costs no throughput, because the user's allowance accumulates in the meantime, and the delivery agent has
+/// Interval for retrying connections that are blocked by a user's rate limit or by the delivery agent's full request
+/// queue.
+///
+/// The delay does not reduce throughput. The user's allowance accumulates in the meantime, and the delivery agent has
 /// enough queued work to stay busy.
 const RETRY_NS: Nanos = 1_000_000;
-/// Free reassembly memory required to resume a connection that ran out of reassembly memory, in bytes.
+/// Number of bytes of reassembly memory that must be free before a connection waiting for that memory is resumed.
 const REASSEMBLY_RETRY_BYTES: usize = 64 << 10;
 
 impl TcpBackend {
-    /// Serves a connection that was popped from the list `from`, and puts it on the list for its next step. Returns the
+    /// Serves a connection that was popped from the list `from`, then requeues it according to the outcome. Returns the
     /// outcome and the number of bytes processed.
     fn serve(&mut self, index: u32, from: List, intake: &mut Intake) -> (Outcome, usize) {
         let now = self.now;
@@ -91,8 +93,8 @@ impl TcpBackend {
         (outcome, bytes)
     }
 
-    /// Serves the connections that are waiting for capacity until capacity runs out, and then the ready connections.
-    /// Each connection is served at most once. Returns the number of connections that made progress.
+    /// Serves each runnable connection at most once. Connections that are waiting for credit or a slot go first, until
+    /// one of them blocks again. The ready connections follow. Returns the number of connections that made progress.
     fn serve_ready(&mut self, intake: &mut Intake) -> usize {
         let (mut served, mut bytes) = (0, 0);
         self.reader.large_queued = ClassSet::default();
@@ -117,8 +119,8 @@ impl TcpBackend {
         served
     }
 
-    /// Serves the connections that are waiting for a large slot in deadline order, as long as a slot is free or a
-    /// deadline has passed.
+    /// Serves the connections that are waiting for a large slot, earliest deadline first. Stops when no remaining
+    /// connection can get a slot or has timed out.
     fn serve_waiting(&mut self, intake: &mut Intake) -> usize {
         let mut served = 0;
         self.reader.room_is_queued = !self.lists.is_empty(List::Room);
@@ -136,8 +138,8 @@ impl TcpBackend {
     }
 
     /// Returns the class and deadline of the next connection in line for a large slot. This is the longest-waiting
-    /// connection that either can take a slot now or has timed out. The deadline is `None` if that connection has
-    /// closed or no longer needs a slot.
+    /// connection that can get a slot now or has timed out. The deadline is `None` if that connection has closed or no
+    /// longer needs a slot.
     fn next_for_large(&mut self) -> Option<(Class, Option<Nanos>)> {
         let mut next: Option<(Class, Option<Nanos>)> = None;
         for class in Class::ALL {
@@ -151,7 +153,7 @@ impl TcpBackend {
         next
     }
 
-    /// Moves the connections that were waiting for a class to the ready list once that class is no longer full.
+    /// Resumes the connections that were blocked on a full class, if that class now has capacity.
     fn resume_classes(&mut self) {
         self.reader.refresh_progress();
         for lane in Lane::all().filter(|lane| !self.reader.is_full(*lane)) {
@@ -175,8 +177,8 @@ impl TcpBackend {
         }
     }
 
-    /// Receives acks from the agents that complete events and sends them to the clients, even while the engine is
-    /// paused. Returns the number of acks received plus the number of connections served.
+    /// Forwards acks from the agents that complete events to the clients. This continues while the engine is paused.
+    /// Returns the number of acks received plus the number of connections served.
     fn acknowledge(&mut self, intake: &mut Intake) -> usize {
         let mut work = 0;
         if self.reader.acks.are_in_flight() {

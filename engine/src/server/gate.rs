@@ -44,7 +44,7 @@ const AUTH_FAILED: &str = "auth_failed";
 /// A refused event that requested an ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RefusedRequest {
-    /// The event's index among the ack-requesting frames of the same scan.
+    /// The index of this event among the frames in its scan that request an ack.
     pub(super) place: u64,
     pub(super) id: [u8; 16],
 }
@@ -121,8 +121,8 @@ impl Gate {
         std::mem::take(&mut self.is_new)
     }
 
-    /// Writes capped priorities back into the frame bytes, because subscribers and the log receive copies of those
-    /// bytes.
+    /// Updates the priority in each frame's header after it has been capped to the user's maximum. This is needed
+    /// because subscribers and the log receive copies of the raw frame.
     pub(super) fn write_priorities(&self, bytes: &mut [u8], frames: &[ParsedFrame]) {
         if self.identity.as_ref().is_none_or(|identity| identity.max_priority() == Priority::Critical) {
             return;
@@ -290,8 +290,8 @@ pub(super) fn scan(bytes: &[u8], connection: &mut Connection, context: Context<'
     }
 }
 
-/// Scans the bytes of an unauthenticated client, which may only send hello and authenticate. Any event closes the
-/// connection.
+/// Scans the bytes from an unauthenticated client. Only `$esc/hello` and `$esc/auth` are allowed. If the client sends
+/// an event, the connection is closed.
 fn scan_unauthenticated(bytes: &[u8], connection: &mut Connection, mut context: Context<'_>) -> Scan {
     context.credit = 0;
     let mut found = find(bytes, connection, context.reborrow());
@@ -404,7 +404,8 @@ impl TcpBackend {
         self.unauthenticated.push_back((index, number));
     }
 
-    /// Returns the connection number at `index`, if that connection has not authenticated.
+    /// Returns the number of the connection at `index`, or `None` if there is no unauthenticated connection at that
+    /// index.
     fn unauthenticated_at(&mut self, index: u32) -> Option<u32> {
         let connection = self.connections.get_mut(index)?;
         connection.gate.as_ref().is_some_and(|gate| gate.is_unauthenticated()).then_some(connection.number)

@@ -48,7 +48,7 @@ impl Handover {
 /// A listening port whose connections are accepted by another thread.
 pub struct RelayedPort {
     pub listener: TcpListener,
-    /// If set, clients must not be accepted until admission is opened.
+    /// If present, the flag that must be set before any clients are accepted.
     pub admission: Option<Admission>,
     pub to: Handover,
 }

@@ -1,11 +1,12 @@
-//! Sends heartbeats to clients that announced `heartbeat`, so that they can distinguish an idle engine from an
-//! unreachable one.
+//! Sends heartbeats to clients that opted in to them, so that they can distinguish an idle engine from an unreachable
+//! one.
 //!
 //! - **Thread**: the TCP agent's runner. Heartbeats continue while the engine is paused or applies backpressure.
-//! - **Overload**: heartbeats are never queued. One is skipped if other output is pending, since that also shows that
-//!   the engine is alive.
-//! - **Invariant**: a cluster node stops reading from a publisher that may have failed over. The events left in its
-//!   socket were resent to another node, and reading them after the deduplication window would log them twice.
+//! - **Overload**: heartbeats are never queued. A heartbeat is skipped if other output is pending, since that output
+//!   also shows that the engine is alive.
+//! - **Invariant**: a cluster node stops reading from a publisher that may have failed over. Such a publisher resends
+//!   its events to another node. If this node read the originals after the deduplication window had expired, they would
+//!   be logged twice.
 
 use std::collections::VecDeque;
 use std::os::fd::AsFd;
@@ -56,7 +57,8 @@ impl Heartbeats {
 }
 
 impl TcpBackend {
-    /// Makes heartbeats report whether this node can serve the replicated stream.
+    /// Includes the cluster's health in heartbeats, so that clients can see whether this node can serve the replicated
+    /// stream.
     pub(crate) fn with_cluster(mut self, node: Option<NodeLink>) -> Self {
         self.heartbeats.cluster = node;
         self

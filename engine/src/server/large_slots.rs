@@ -5,8 +5,8 @@
 //! - **Output**: a slot, which the caller fills and then publishes or returns.
 //! - **Overload**: [`LargeSlots::take`] returns `None`, and [`duty`](super::duty) queues the connections that need a
 //!   slot.
-//! - **Invariant**: if there are at least three slots, a class that already holds one leaves a slot for each class that
-//!   holds none. One slow class therefore cannot starve the others.
+//! - **Invariant**: if the pool has at least three slots, one is reserved for each class. A slow class therefore cannot
+//!   starve the others.
 
 use crate::frame::Class;
 use crate::memory::{FramePool, OpenSlot, Peer, Slot};

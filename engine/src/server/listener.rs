@@ -28,7 +28,7 @@ pub(super) const BACKLOG: i32 = 4096;
 /// How long to pause accepting after the process or the host runs out of file descriptors or memory.
 const EXHAUSTED_PAUSE_NS: Nanos = 100_000_000;
 
-/// Interval for polling whether admission has been opened.
+/// Interval for checking whether the engine may start accepting clients.
 const CLOSED_PAUSE_NS: Nanos = 5_000_000;
 
 /// A flag that allows the engine to accept clients. Until it is set, clients wait in the kernel's backlog, so that a
@@ -52,7 +52,7 @@ pub(super) struct Listener {
     /// Whether the backlog may be non-empty. Set by epoll, and cleared when `accept` would block.
     ready: bool,
     not_before: Nanos,
-    /// The admission flag to wait for. `None` once it is open.
+    /// The flag that must be set before any clients are accepted. `None` once it has been set.
     admission: Option<Admission>,
 }
 

@@ -13,7 +13,7 @@ use crate::queue::Lane;
 pub(super) enum List {
     /// Connections that can be served now.
     Ready,
-    /// Connections waiting for credit or a slot, both of which all connections share.
+    /// Connections waiting for credit or a free slot. These resources are shared by all connections.
     Room,
     /// Connections with acks to send.
     AcksToSend,
@@ -21,11 +21,13 @@ pub(super) enum List {
     AckRoom,
     /// Connections with output to write, waiting for the delivery agent to release the write lock.
     WriteLock,
-    /// Connections that are polled because they hit a user's rate limit or a full request queue at the delivery agent.
+    /// Connections that are blocked by a user's rate limit or by the delivery agent's full request queue. They are
+    /// retried periodically.
     Retry,
     /// Connections waiting for a large slot for this class, in deadline order.
     Large(Class),
-    /// Connections waiting until this class, or the cluster, is no longer full.
+    /// Connections whose next frame is for a destination that is full. The destination is either a class or the
+    /// cluster.
     Full(Lane),
 }
 

@@ -101,15 +101,15 @@ const INBOX: u64 = LISTENER - 1;
 /// Limits the number of events in flight between a TCP agent and the workers.
 #[derive(Clone, Debug)]
 pub struct Credits {
-    /// Maximum number of events that are accepted but not yet settled.
+    /// Maximum number of accepted events that may be in flight at once.
     pub limit: u64,
     /// The dispatcher's progress reports.
     pub feedback: Arc<Feedback>,
 }
 
 impl Credits {
-    /// Returns the credit count at which a class is considered full. The count exceeds the number of events that can
-    /// arrive between two checks, so a class with a healthy handler is rarely full.
+    /// Returns how many credits one class may use before it is considered full. This is more than the number of events
+    /// that can arrive between two checks, so a class with a healthy handler rarely reaches the limit.
     pub const fn of_a_class(&self) -> u64 {
         at_least_one(self.limit / 4)
     }
@@ -138,8 +138,8 @@ const fn at_least_one(count: u64) -> u64 {
     if count == 0 { 1 } else { count }
 }
 
-/// Predicts a frame's class from its topic hash, shape and topic. The dispatcher makes the final decision, since a
-/// reload may change the class in between.
+/// Predicts a frame's class from its topic hash, header fields and topic. The dispatcher makes the final decision,
+/// because a reload may change the class before the event is dispatched.
 pub type ClassOf = Box<dyn Fn(u32, Shape, &[u8]) -> Class + Send>;
 
 /// The settings of one TCP agent.
@@ -226,13 +226,14 @@ pub struct TcpBackend {
     /// During a drain, the time at which the remaining connections are closed.
     drain_deadline: Option<Nanos>,
     now: Nanos,
-    /// The latest deadline of any connection. Until then, the runner must wake up regularly.
+    /// The latest of all connection deadlines. The runner must wake up regularly until this time to check for timeouts.
     watch_until: Nanos,
     sweep_next: u32,
     /// Client authentication and permissions, or `None` if access control is disabled.
     access: Option<Arc<AccessControl>>,
     access_version: u32,
-    /// The index and number of each connection that was unauthenticated when it was accepted, oldest first.
+    /// The connections that were accepted without authentication, oldest first. Each entry is a slab index and a
+    /// connection number.
     unauthenticated: VecDeque<(u32, u32)>,
     /// The time at which the connections on the retry list are next served.
     retries_due: Nanos,
@@ -325,7 +326,7 @@ impl TcpBackend {
         self.reader.large.pool()
     }
 
-    /// Returns the ledger's gauge of outstanding acks: those requested but not yet sent or discarded.
+    /// Returns the ledger's gauge of acks that have been requested but not yet sent or discarded.
     pub fn outstanding_acks_gauge(&self) -> Arc<AtomicU64> {
         self.reader.acks.outstanding_gauge()
     }

@@ -42,7 +42,7 @@ const SLOT_AGE_NS: Nanos = 1_000_000_000;
 const SMALLEST_READ_PART: usize = 16;
 /// Minimum read size when credit is low.
 const READ_BYTES_MIN: usize = 512;
-/// At most `1 / SLOTS_AHEAD` of the slots may hold events that are queued for the dispatcher.
+/// Events that are queued for the dispatcher may occupy at most `1 / SLOTS_AHEAD` of the slots.
 const SLOTS_AHEAD: usize = 8;
 /// Maximum number of frames published at once, which is the number of minimum-size frames in a 64 KiB slot.
 const FRAMES_MAX: usize = Parser::max_frames(64 << 10);
@@ -65,7 +65,8 @@ pub(super) enum Outcome {
     NoRoom,
     /// The connection is waiting for a large slot for a frame of this class.
     NoLarge(Class),
-    /// The connection is waiting until the class of its next frame, or the cluster, is no longer full.
+    /// The connection is waiting because the destination of its next frame is full. The destination is either a class
+    /// or the cluster.
     LaneFull(Lane),
     /// The connection is waiting for other connections to free ack entries.
     NoAckRoom,
@@ -102,7 +103,7 @@ pub(super) struct Reader {
     hello_response: Vec<u8>,
     /// The hello response to use if access control is enabled.
     hello_answer_with_auth: Vec<u8>,
-    /// The frames of the last scan that were refused and requested an ack.
+    /// The refused frames from the last scan that requested an ack.
     refused: Vec<RefusedRequest>,
     class_of: ClassOf,
     pub(super) replicated: Option<Topics>,
@@ -112,7 +113,8 @@ pub(super) struct Reader {
     accepted: u64,
     /// The dispatcher's last report.
     progress: Progress,
-    /// For each closed slot that may still hold undispatched events, the value of `accepted` when it was closed.
+    /// The value of `accepted` at the time each slot was closed, oldest first. An entry is removed once all of that
+    /// slot's events have been dispatched.
     ahead: VecDeque<u64>,
     stalled: bool,
     /// Whether events were published since the dispatcher was last woken.
@@ -261,7 +263,7 @@ impl Reader {
         self.flush(c, intake);
     }
 
-    /// Returns the condition that the connection must wait for if its pending acks block reading, or `None` if reading
+    /// Checks whether pending acks block reading from the connection. Returns the reason to wait, or `None` if reading
     /// may continue.
     fn held_by_acks(&mut self, c: &mut Connection, intake: &mut Intake) -> Option<Outcome> {
         if c.acks.has_queued() {

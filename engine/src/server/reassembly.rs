@@ -15,8 +15,8 @@ use std::collections::TryReserveError;
 
 use self::buddy::{Buddy, Extent, order_of};
 
-/// The allocation unit of the region. At this size, 10,000 connections with a small partial frame each use less than 3
-/// MiB.
+/// The allocation unit for reassembly memory. With this size, 10,000 connections that each buffer a small partial frame
+/// use less than 3 MiB in total.
 const BLOCK_BYTES: usize = 256;
 
 /// The reassembly buffer of one connection.

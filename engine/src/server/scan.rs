@@ -32,7 +32,8 @@ pub(super) enum Stop {
     Incomplete { needed: usize, whole: usize },
     /// There is no credit for more frames.
     NoCredit,
-    /// The next frame's class, or the cluster, has used up its quota of slots, credits or acks.
+    /// The destination of the next frame has used up its quota of slots, credits or acks. The destination is either a
+    /// class or the cluster.
     LaneFull(Lane),
     /// The next frame requests an acknowledgement, and too many are outstanding.
     NoAckRoom,
@@ -203,7 +204,7 @@ pub(super) fn count_malformed(counters: &mut Counters, reason: MalformedReason) 
     counters.add(Counter::tcp_malformed(reason), 1);
 }
 
-/// Returns the shape and a view of a partial frame whose header and topic have arrived.
+/// Returns the header fields and a view of a partial frame. The frame's header and topic must already have arrived.
 fn partial_frame(bytes: &[u8]) -> Option<(Shape, FrameView<'_>)> {
     let (_, body) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
     let shape = Shape::from_header(*body.first_chunk()?);
@@ -269,7 +270,7 @@ fn forward_request(
     link.try_send(Message::Requested { connection: number, at_byte, request })
 }
 
-/// Sends the notices that a client supports to the delivery agent, if the client has subscribed.
+/// Informs the delivery agent of the notices that a client supports. Does nothing if the client has not subscribed.
 fn announce(link: &SubscriptionLink, connection: &Connection) {
     if connection.write_lock.is_some() && !connection.notices.is_empty() {
         // If this message is lost, the client gets the older notices instead.

@@ -34,8 +34,10 @@ impl Key {
     }
 }
 
-/// Maps slab keys to the nonzero connection numbers that events carry. A number combines generation and index, so it
-/// repeats only when an entry's generation wraps around. The number modulo the agent count is the agent's index.
+/// Maps slab keys to the nonzero connection numbers that are stored in events.
+///
+/// A connection number combines the entry's generation and index, so it repeats only when the generation wraps around.
+/// It also identifies the TCP agent, whose index is `number % agents`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Numbering {
     agent: u32,

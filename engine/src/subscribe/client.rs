@@ -45,11 +45,12 @@ pub struct Sub {
     pub waiting: u64,
     /// Number of dropped events that have not been reported to the client yet.
     pub unreported: u64,
-    /// Number of unreported dropped events whose topics are unknown, so that they may or may not have matched.
+    /// Number of dropped events with unknown topics that have not been reported yet. They may or may not have matched
+    /// this subscription.
     pub unreported_unknown: u64,
 }
 
-/// Marks the end of a sequence of one subscription's frames in the output stream.
+/// Marks where a batch of frames for one subscription ends in the output stream.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     end: u64,

@@ -1,4 +1,4 @@
-//! Parses all subscription requests: the [original requests](super::request), and the extensions that the engine
+//! Parses all subscription requests. This covers the [base protocol](super::request) and the extensions that the engine
 //! advertises in `features`.
 
 use eventstream_protocol::control;

@@ -186,7 +186,7 @@ impl FanOuts {
         std::mem::take(&mut self.touched)
     }
 
-    /// Returns the list from [`take_touched`](Self::take_touched), so that its allocation is reused.
+    /// Takes back the list that [`take_touched`](Self::take_touched) returned, so that its allocation can be reused.
     pub fn give_back(&mut self, mut touched: Vec<Place>) {
         touched.clear();
         if self.touched.is_empty() {

@@ -114,8 +114,8 @@ pub fn ok(out: &mut Vec<u8>, sub: u32) {
     control(out, control::OK.as_bytes(), &Ok { sub });
 }
 
-/// Appends the response that accepts a non-durable subscription. `replicated` is whether all of its topics are in the
-/// replicated stream. If the subscription reads a single stream, `only` describes that stream.
+/// Appends the success response for a new non-durable subscription. `replicated` indicates whether all of its topics
+/// are in the replicated stream. If the subscription reads a single stream, `only` describes that stream.
 pub fn subscribed(
     out: &mut Vec<u8>,
     sub: u32,
@@ -139,8 +139,8 @@ pub fn subscribed(
     control(out, control::OK.as_bytes(), &Subscribed { sub, replicated, streams, left_out, log });
 }
 
-/// Appends the response that accepts a durable subscription or group member. It names the stream that is read, and any
-/// other streams that the filter would match.
+/// Appends the success response for joining a durable subscription or group. The response names the stream that will be
+/// read. It also lists any other streams with topics that match the filter.
 pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined) {
     #[derive(Serialize)]
     struct Joined<'a> {

@@ -214,8 +214,8 @@ mod tests {
     }
 
     proptest! {
-        /// After any additions and removals there are no false negatives, and nothing matches once all filters are
-        /// removed.
+        /// Checks that no sequence of additions and removals causes a false negative. Also checks that nothing matches
+        /// once all filters are removed.
         #[test]
         fn no_filter_that_matches_is_missed(
             filters in prop::collection::vec("([ab+]|\\$s)(/[ab+]?){0,3}(/#)?|#", 1..12),

@@ -3,11 +3,11 @@
 //!
 //! - **Threads**: a worker owns the [`LiveProducer`], and the delivery agent owns the [`LiveConsumer`].
 //! - **Input**: events that completed successfully and are not logged.
-//! - **Output**: copies of those events, in order. Copying lets the original slot be released, so that no subscriber
-//!   can hold it, and lets a burst be sent as one buffer instead of one per event.
-//! - **Overload**: a fixed number of batches is recycled. Once several are in flight, the next is sent only when it is
-//!   full. If the delivery agent holds all of them, events are dropped and [counted](Missed). Subscribers are notified,
-//!   and the worker never blocks.
+//! - **Output**: copies of those events, in order. Copying frees the original slot, so a slow subscriber cannot tie it
+//!   up. It also allows a burst of events to be sent in a single buffer.
+//! - **Overload**: a fixed set of batches is reused. Once several are in flight, the next is sent only when it is full.
+//!   If no batch is free, events are dropped and [counted](Missed), and subscribers are notified. The worker never
+//!   blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -187,8 +187,8 @@ impl LiveProducer {
         }
     }
 
-    /// Publishes the current batch, unless several are already in flight. Sending many small batches would quickly use
-    /// up all of them.
+    /// Publishes the current batch, unless several batches are already in flight. Sending many partially filled batches
+    /// would quickly exhaust the fixed supply.
     #[inline]
     pub fn publish(&mut self) {
         let has_missed = !self.missed.is_empty();
@@ -241,7 +241,8 @@ impl LiveConsumer {
         }
     }
 
-    /// Returns the number of potentially subscribed events that were dropped because no batch was free.
+    /// Returns the number of events that were dropped because no batch was free. Only events that may have had
+    /// subscribers are counted.
     pub fn overflowed(&self) -> u64 {
         self.overflowed.load(Ordering::Relaxed)
     }

@@ -21,8 +21,9 @@ pub trait Permissions: Debug + Send + Sync {
     /// Returns whether the user may use a durable subscription or group of this name.
     fn may_use_name(&self, name: &str) -> bool;
 
-    /// Returns how many durable subscriptions and groups the user may create. If `None`, the user may not own more than
-    /// the number that are still available.
+    /// Returns how many durable subscriptions and groups the user may create, or `None` if the user has no explicit
+    /// quota. Without a quota, a user may create another one only while the engine has room for more than that user
+    /// already owns.
     fn max_durable_names(&self) -> Option<u32>;
 
     /// Lists the filters that the user may subscribe to, for error messages.

@@ -28,7 +28,7 @@ pub struct Stream {
     pub view: Arc<View>,
     /// The shared tail reader, while any subscription follows the tail.
     tail: Option<Reader>,
-    /// The tail's offset when the fan-outs were last sent.
+    /// The tail reader's offset at the time events were last sent to subscribers.
     sent_offset: u64,
     /// The filters for the topics that this stream stores. Empty for the default stream, which stores all other topics.
     topics: Vec<TopicFilter>,
@@ -103,7 +103,8 @@ impl Streams {
         self.0.iter().filter(|stream| stream.is_replicated).find(has_topic).map(|stream| &stream.view)
     }
 
-    /// Returns the stream that stores a filter's topics, or `default` if there are several.
+    /// Returns the stream that stores the topics matching `filter`. Returns `default` if those topics are spread over
+    /// several streams.
     pub fn main_stream(&self, filter: &TopicFilter) -> &str {
         match self.of_filter(filter)[..] {
             [only] => only,
@@ -182,8 +183,8 @@ impl Streams {
         self.0.iter_mut().for_each(Stream::mark);
     }
 
-    /// Reads new records from a stream's tail and encodes them for the fan-outs. Returns the number of records, and
-    /// whether it stopped early because the fan-outs should be sent.
+    /// Reads new records from a stream's tail and encodes them for the fan-outs. Returns `(records, stopped_early)`.
+    /// Reading stops early if a fan-out's buffer is full and should be sent.
     pub fn read_tail(
         &mut self,
         index: usize,
@@ -216,7 +217,7 @@ impl Streams {
         self.0.len()
     }
 
-    /// Returns a cursor over all streams that starts after the last records sent from the tails.
+    /// Returns a cursor that continues in every stream after the last record that was sent to subscribers at the tail.
     pub fn cursor_at_sent(&self, kind: &Kind) -> Cursor {
         let reader = |stream: &Stream| {
             let position = stream.view.position(stream.sent_offset);
@@ -325,9 +326,9 @@ impl Cursor {
         Ok((if is_done { Got::CaughtUp } else { Got::On }, count))
     }
 
-    /// Returns whether the cursor is ahead of any stream's tail reader, which can happen if that reader was opened in
-    /// the meantime. The cursor must then wait for the tail reader to catch up before joining, or the subscription
-    /// would receive records twice.
+    /// Returns whether the cursor is ahead of any stream's tail reader. This can happen if that reader was opened while
+    /// the cursor was catching up. The cursor must not join the tail until the tail reader reaches it, or the
+    /// subscription would receive records twice.
     pub fn is_ahead(&self, streams: &Streams) -> bool {
         self.readers.iter().zip(&streams.0).any(|(reader, stream)| match (reader, &stream.tail) {
             (Some(reader), Some(tail)) => reader.offset() > tail.offset(),

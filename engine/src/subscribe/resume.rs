@@ -1,9 +1,9 @@
-//! Determines where a subscription starts in each stream: at the position that its client resumes from, or else at its
-//! `start`.
+//! Determines where a subscription starts in each stream. A client that is resuming supplies the position. Otherwise,
+//! the request's `start` applies.
 //!
 //! - **Thread**: the delivery agent's runner.
-//! - **Invariant**: a lagging node never moves a subscriber backwards in the replicated stream. It refuses with
-//!   `not_leader` instead, which makes every client retry.
+//! - **Invariant**: a lagging node never moves a subscriber backwards in the replicated stream. Instead, it refuses the
+//!   request with `not_leader`, an error that all clients retry.
 
 use std::collections::BTreeMap;
 
@@ -27,17 +27,17 @@ pub struct StreamStart {
     /// Whether the stream is replicated, so that its positions are valid on all nodes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     replicated: bool,
-    /// The position at which the subscription starts. Present if repeating the same `start` might give a different
-    /// position.
+    /// The position at which the subscription starts. Included when the same `start` value could resolve to a different
+    /// position later.
     #[serde(skip_serializing_if = "Option::is_none")]
     position: Option<(u32, u64)>,
-    /// Whether log recovery truncated the position that the client resumed from.
+    /// Whether the client's resume position no longer exists because log recovery truncated the stream.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,
 }
 
-/// Opens a subscription's cursor, and returns it with its start in each stream. `is_leader` is whether this node has
-/// all committed events.
+/// Opens a subscription's cursor. Returns the cursor and its start position in each stream. `is_leader` indicates
+/// whether this node is known to have all committed events.
 pub fn open_cursor(
     streams: &Streams,
     asked: &Subscribe,

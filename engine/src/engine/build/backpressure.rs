@@ -1,4 +1,4 @@
-//! Connects each datagram source to its dispatcher's backpressure.
+//! Sets up backpressure from each dispatcher to its datagram sources.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Builds the pipeline for replicated topics. The links are created first, the agents once the rest of the engine has
-//! been built, and the local cluster node last.
+//! Builds the pipeline for replicated topics, in three steps. The links are created first. The agents are built after
+//! the rest of the engine, and the local cluster node is started last.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -143,7 +143,8 @@ impl Clustering {
         self.pools.iter().flatten().chain(&self.spill)
     }
 
-    /// Creates the ack rings from the agents that complete events on the leader back to the admission agent.
+    /// Creates the rings that carry acks to the admission agent. Each agent that completes events on the leader gets
+    /// one ring.
     pub fn connect_acks(&mut self, acks: &mut AckRings) {
         let mut link = || {
             let (ring, consumer) = spsc::ring(IN_FLIGHT_MAX as usize);
@@ -154,7 +155,8 @@ impl Clustering {
         acks.forward(DEAD_LETTER, link());
     }
 
-    /// Creates the route for replicated events from the next dispatcher.
+    /// Creates the route that `dispatcher` uses for replicated events. Must be called once per dispatcher, in the order
+    /// in which their pools were mapped.
     pub fn route(
         &mut self,
         context: &mut Context<'_>,

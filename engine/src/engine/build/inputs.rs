@@ -151,7 +151,7 @@ impl InputPorts {
         self.cell.load()
     }
 
-    /// Returns the traffic counters of each input.
+    /// The queues that carry input changes to the UDP agents. The `tcp` field is the equivalent for the TCP agents.
     pub fn flows(&self) -> Vec<InputFlow> {
         self.cell.known().iter().map(|entry| entry.flow()).collect()
     }

@@ -216,8 +216,8 @@ impl Logging {
         self.readers.insert(LogReaders::new(waker)).clone()
     }
 
-    /// Creates the channel for dead-lettering events that a consumer group failed to process. `sender` wakes the
-    /// delivery agent.
+    /// Creates the channel for dead-lettering events that a consumer group failed to process. `sender` is the waker of
+    /// the delivery agent, which sends on this channel.
     pub fn consumer_letters(&mut self, sender: Waker) -> ConsumerLetters {
         let (letters, inlet) = consumer_letters(self.waker.clone(), sender);
         self.consumers = Some(inlet);
@@ -239,11 +239,11 @@ impl Logging {
         if is_logged(class) { self.done } else { AckStatus::PROCESSED }
     }
 
-    /// Rebuilds the deduplication table from the records within the deduplication window. Ids in the event log are
-    /// marked as processed, and ids in the `failed` dead letter queue as dead-lettered.
+    /// Rebuilds the deduplication table from the records within the deduplication window. IDs in the event log are
+    /// marked as processed. IDs in the `failed` dead letter queue are marked as dead-lettered.
     ///
-    /// Only topics and classes with deduplication enabled are loaded. An event that did not claim its id at run time
-    /// must not block that id after a restart.
+    /// Only topics and classes with deduplication enabled are loaded. Other events were never added to the table, so
+    /// their IDs must not cause new events to be dropped as duplicates after a restart.
     pub fn rebuild_claims(
         &self,
         context: &Context<'_>,
@@ -428,15 +428,15 @@ impl DedupRules {
     }
 }
 
-/// Inserts ids into the deduplication table at startup. Uses the claimers round-robin, because each owns a share of the
-/// table.
+/// Inserts IDs into the deduplication table at startup. Each claimer owns a share of the table, so insertions are
+/// spread across the claimers round-robin.
 struct IdLoader<'c> {
     claimers: Vec<&'c mut Claimer>,
     next: usize,
     claiming: DedupRules,
     since_ns: u64,
-    /// Whether a record within the window has been seen. All later records then count as recent, regardless of their
-    /// timestamps.
+    /// Whether a record within the deduplication window has been read. If so, all later records are treated as within
+    /// the window, regardless of their timestamps.
     is_recent: bool,
     now: Nanos,
 }
@@ -506,7 +506,7 @@ fn remove_replayed(streams: &Streams, queues: &mut Queues<'_>) -> Result<u64, St
 /// Returns how long a worker may buffer records that no client is waiting for.
 ///
 /// A record becomes durable and visible to subscribers only at the next sync, so buffering it until then adds no
-/// latency. The delay is capped to limit the additional data loss if the process crashes.
+/// latency. Buffered records are lost if the process crashes, so the delay is capped.
 fn linger_ns(storage: &crate::config::Storage, coalescing_ns: u64) -> u64 {
     const LINGER_MAX_NS: u64 = 5_000_000;
     let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);

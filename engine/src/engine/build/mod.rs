@@ -108,7 +108,7 @@ pub(crate) struct Built {
     pub inputs: InputPorts,
     /// Whether the workers of each class can deduplicate. A reload cannot enable this for another class.
     pub claiming: [bool; 3],
-    /// Whether memory was allocated for windows. A reload cannot allocate it.
+    /// Whether memory for event windows was allocated at startup. If it was not, a reload cannot enable windows.
     pub windowing: bool,
     /// The link to the delivery agent, if subscriptions are enabled.
     pub subscriptions: Option<SubscriptionLink>,
@@ -153,13 +153,14 @@ impl<'a> Context<'a> {
     }
 
     /// Returns the paging policy, which determines when memory becomes resident. Layouts that are tuned for latency
-    /// take their page faults at startup.
+    /// prefault their memory at startup.
     pub fn paging(&self) -> Paging {
         let spins = self.plan.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin);
         if spins || self.config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }
     }
 
-    /// Returns the latency that an agent may add to save wakeups. It is zero if the agent's runner never blocks.
+    /// Returns how long an agent may delay work in order to coalesce wakeups. Returns zero if the agent's runner never
+    /// blocks.
     pub fn coalescing_ns(&self, agent: &str) -> Nanos {
         let blocks = self.plan.runners[self.runner(agent)].idle == IdleStrategy::Backoff;
         if blocks { self.config.layout.coalesce.as_nanos() as Nanos } else { 0 }

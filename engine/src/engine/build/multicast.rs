@@ -168,8 +168,8 @@ impl Groups {
         UdpSocket::join_channel(channel, link.index, &udp_sockets::options(config), unicast)
     }
 
-    /// Rejoins groups whose interface was replaced or lost the membership. Returns whether the agent has changes to
-    /// apply.
+    /// Rejoins a multicast group if its interface was replaced or the membership was lost. Returns whether the UDP
+    /// agent has changes to apply.
     pub fn keep(&mut self, config: &Config) -> bool {
         let now = Instant::now();
         if self.members.is_empty() || now < self.next_check {

@@ -42,8 +42,10 @@ pub(crate) struct DepthProbe {
 }
 
 impl DepthProbe {
-    /// Returns the queue's fill level in percent, or `None` if its consumer is blocked on the event log. Such a backlog
-    /// does not indicate overload: TCP publishers wait, and other events that do not fit show up as loss.
+    /// Returns the queue's fill level in percent, or `None` if its consumer is blocked on the event log.
+    ///
+    /// A backlog caused by the log does not count as overload. TCP publishers simply wait. If other events overflow the
+    /// queue, the controller detects that through the loss rate.
     fn load_percent(&self) -> Option<u32> {
         (!self.waits()).then(|| percent((self.read)(), self.capacity))
     }
@@ -72,8 +74,9 @@ pub(crate) struct Progress {
 const DEMAND_PERCENT_MAX: u64 = 10_000;
 
 impl Progress {
-    /// Estimates the utilization that the busiest thread would have had since `before` without load shedding, in
-    /// percent. This is its actual utilization, scaled by the ratio of accepted events to events that were not shed.
+    /// Estimates how busy the busiest thread would have been if no events had been shed, in percent.
+    ///
+    /// The estimate is the thread's utilization since `before`, multiplied by `accepted / (accepted - shed)`.
     fn demand_percent(&self, before: &Self) -> u32 {
         let elapsed = self.now.saturating_sub(before.now).max(1);
         let busy = self.busy_ns.iter().zip(&before.busy_ns).map(|(now, before)| now.saturating_sub(*before)).max();
@@ -132,8 +135,10 @@ impl Observers {
         self.pools.iter().for_each(|(_, gauges)| gauges.defer_leak_check());
     }
 
-    /// Logs slots that were not returned to their pool, which only debug builds track. Returns the number of leaked
-    /// slots, or zero if the drain did not finish, because the remaining events may still hold them.
+    /// Logs the slots that were not returned to their pool, and returns the number of leaked slots. Only debug builds
+    /// track slots.
+    ///
+    /// Returns zero if the drain did not finish, because the remaining events may still be using those slots.
     pub fn log_lost_slots(&self, is_drained: bool) -> usize {
         let lost: Vec<_> = self.pools.iter().flat_map(|(_, gauges)| gauges.lost()).collect();
         for slot in lost.iter().take(LOGGED_SLOTS_MAX) {
@@ -173,8 +178,8 @@ impl Observers {
         self.depths.iter().filter(|probe| probe.edge == edge).map(|probe| (probe.read)()).sum()
     }
 
-    /// Returns the ledger, excluding the XDP program's counters. Outcomes are read before the counters of earlier
-    /// stages.
+    /// Returns the ledger, excluding the XDP program's counters. The counters are read in reverse pipeline order,
+    /// starting with the event outcomes.
     pub fn ledger(&self) -> Ledger {
         let mut ledger = Ledger::read(&Totals(&self.blocks));
         let stages = &mut ledger.stages;
@@ -202,7 +207,7 @@ impl Observers {
         self.depths.iter().any(DepthProbe::waits)
     }
 
-    /// Returns the most severe backlog of any datagram source.
+    /// Returns the most severe backlog state among the datagram sources.
     pub fn backlog(&self) -> Backlog {
         self.backpressure.iter().map(|source| source.backlog()).max().unwrap_or_default()
     }

@@ -1,5 +1,5 @@
-//! Builds the delivery side of the engine. The links to the delivery agent are created before the agents that use them,
-//! and the delivery thread is started afterwards.
+//! Builds the components that deliver events to subscribers. The links to the delivery agent are created first, so that
+//! other agents can use them. The delivery thread is started last.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::subscribe::{
 };
 use crate::topology::{Role, SUBSCRIBERS};
 
-/// The parts of the delivery side, held until the agents that own them are built.
+/// The components for subscription delivery, held until the agents that own them are built.
 pub(crate) struct Subscribing {
     waker: Waker,
     requests: Receiver<Message>,
@@ -34,7 +34,8 @@ pub(crate) struct Subscribing {
 }
 
 impl Subscribing {
-    /// Creates the delivery side and the link that the TCP agents use to reach it. Returns `None` if TCP is disabled.
+    /// Creates the components for subscription delivery, and the link from the TCP agents to the delivery agent.
+    /// Returns `None` if TCP is disabled.
     pub fn open(context: &Context<'_>) -> Result<Option<(Self, SubscriptionLink)>, EngineError> {
         if !context.config.tcp.enabled {
             return Ok(None);

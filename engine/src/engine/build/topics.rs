@@ -24,7 +24,7 @@ pub(crate) fn topic_entries(config: &Config) -> Vec<TopicEntry> {
     config.topics.iter().map(entry).collect()
 }
 
-/// Returns whether the workers of each class need a claimer for deduplication.
+/// Returns whether the workers of each class need access to the deduplication table.
 pub(crate) fn claiming(config: &Config) -> [bool; 3] {
     let mut claiming = Class::ALL.map(|class| config.dedup.classes.contains(&class));
     topic_entries(config).iter().filter(|topic| topic.dedup).for_each(|topic| claiming[topic.class as usize] = true);

@@ -1,15 +1,18 @@
-//! The overload controller. It switches between RUNNING, DROPPING and EMERGENCY based on measured load, with hysteresis
-//! and a dwell time.
+//! The overload controller. It switches between RUNNING, DROPPING and EMERGENCY based on measured load. Hysteresis and
+//! a minimum time in each state (the dwell time) prevent flapping.
 //!
-//! The controller escalates as soon as any input reaches its `enter` threshold. It de-escalates after the dwell time,
-//! once all inputs are at or below their `leave` thresholds and there is also capacity for the events being shed. The
-//! last condition is needed because load shedding keeps the queues short at any load. A state that an operator sets
-//! remains until the operator clears it.
+//! The controller escalates when any input reaches its `enter` threshold. It de-escalates after the dwell time, once
+//! all inputs are at or below their `leave` thresholds. There must also be capacity for the events being shed, because
+//! load shedding keeps the queues short at any load. If an operator sets the state, it stays in effect until the
+//! operator clears it.
 //!
-//! A burst raises queue depth, pool usage and latency just as sustained overload does. These three inputs therefore
-//! cause immediate escalation only if no more datagrams can be buffered. While datagrams are being buffered, they are
-//! ignored. In all other cases, the controller escalates once the burst time has elapsed. A stalled worker never causes
-//! escalation.
+//! A short burst raises queue depth, pool usage and latency just as sustained overload does. The effect of these three
+//! inputs therefore depends on the datagram backlog:
+//! - If no more datagrams can be buffered, they cause immediate escalation.
+//! - While datagrams are being buffered, they are ignored.
+//! - Otherwise, they cause escalation once they have stayed high for the configured burst time.
+//!
+//! A stalled worker never causes escalation.
 
 use crate::config::{Control, Threshold, Thresholds};
 use crate::queue::Backlog;
@@ -53,8 +56,8 @@ pub struct Controller {
     since_ns: Nanos,
     by_operator: bool,
     burst_ns: Nanos,
-    /// Start of the current period in which a more severe state's `enter` threshold has been exceeded while no
-    /// datagrams were buffered.
+    /// The time at which the load first exceeded the `enter` threshold of a more severe state. Reset to `None` when the
+    /// load falls below the threshold or datagrams are being buffered.
     exceeded_since: Option<Nanos>,
 }
 
@@ -127,8 +130,8 @@ impl Controller {
         self.evaluate_backlog(inputs, Backlog::Overloaded, now)
     }
 
-    /// Returns the inputs that count towards escalation. Only the loss rate counts during a burst, and no input counts
-    /// during a stall.
+    /// Returns a copy of `inputs` with the values that must not cause escalation set to zero. During a burst, only the
+    /// loss rate is kept. While a worker is stalled, all values are zero.
     fn discount_burst(&mut self, inputs: &Inputs, backlog: Backlog, now: Nanos) -> Inputs {
         let is_exceeded = entered(inputs, &self.emergency).is_some()
             || (self.state == State::Running && entered(inputs, &self.dropping).is_some());

@@ -27,8 +27,8 @@ struct WatchedFeed {
 }
 
 impl FeedWatch {
-    /// Checks all feeds for gaps and resets. Also reports unresolved gaps if `is_final` is set or a reload has removed
-    /// the feed.
+    /// Checks all feeds for sequence gaps and resets. Gaps that might still be filled are reported only if `is_final`
+    /// is set or a reload has removed the feed.
     pub fn review(&mut self, table: &InputTable, now: Nanos, is_final: bool) {
         let mut removed = std::mem::take(&mut self.0);
         for entry in table.configured() {

@@ -191,8 +191,8 @@ impl Control {
         self.0.on_control_thread(|shared| shared.reload(config))
     }
 
-    /// Like [`reload`](Self::reload), for a configuration that was read from a file. Rejects a file that may be only
-    /// partly written: one that is empty, or that implicitly removes all topics.
+    /// Like [`reload`](Self::reload), for a configuration that was read from a file. To guard against partially written
+    /// files, it rejects a file that is empty or that implicitly removes all topics.
     pub fn reload_from_file(&self, config: Config) -> Result<Vec<String>, ReloadError> {
         let refused = refused_file(&self.0.lock().config, &config);
         refused.map_or_else(|| self.reload(config), |why| Err(ReloadError(why)))
@@ -218,8 +218,8 @@ impl Control {
         self.events(wanted).map_err(|error| error.to_string())
     }
 
-    /// Subscribes from within this process, either to live events as they complete or to the event log. Requires
-    /// `tcp.enabled`, because it uses the TCP server's delivery agent.
+    /// Creates an in-process subscription to live events or to the event log. Requires `tcp.enabled`, because it uses
+    /// the TCP server's delivery agent.
     pub fn events(&self, wanted: Subscription) -> Result<Events, SubscribeError> {
         let link = self.0.subscriptions.as_ref().ok_or_else(|| SubscribeError::Refused {
             code: "tcp_disabled".to_owned(),

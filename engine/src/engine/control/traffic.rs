@@ -9,7 +9,8 @@ use crate::metrics::{Traffic, TrafficShare};
 use crate::queue::spsc;
 use crate::runtime::clock::Nanos;
 
-/// Length of the sampling window. At 1,000 samples per second, a 10 % share has a relative error of about 1/15.
+/// Length of the sampling window. At 1,000 samples per second, the estimate for a topic with 10% of the traffic has a
+/// relative error of about 7%.
 const WINDOW_NS: Nanos = 2_000_000_000;
 /// Maximum number of topics, and of senders, in a report.
 const TOP_COUNT: usize = 20;

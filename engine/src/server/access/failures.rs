@@ -1,7 +1,7 @@
 //! Tracks failed authentication attempts per client address.
 //!
-//! A random 256-bit token cannot be guessed. The purpose of the limit is to make repeated failed attempts cheap for the
-//! engine.
+//! The limit on failures exists to keep repeated attempts from wasting the engine's resources. It is not needed to
+//! prevent guessing, because tokens have 256 random bits.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,7 +12,8 @@ use super::LOG_EVERY;
 const LOG_TARGET: &str = "eventstream::access::failures";
 
 const WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of tracked addresses. A per-address limit would not stop a client that has more addresses than this.
+/// Maximum number of tracked addresses. Tracking more would not help, because a client with this many addresses can
+/// evade a per-address limit anyway.
 const ADDRESSES_MAX: usize = 4096;
 /// Mask for an IPv6 /64 prefix. A single host usually controls the whole prefix.
 const NETWORK: u128 = !0 << 64;

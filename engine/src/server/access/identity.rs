@@ -98,8 +98,8 @@ impl Identity {
         self.is_unlimited || self.admin.contains(&action)
     }
 
-    /// Returns whether the user may modify the running engine through the admin port. Always false for anonymous
-    /// clients, even if they have every other permission, because any web page can make a browser send such a request.
+    /// Returns whether the user may modify the running engine through the admin port. This is always false for
+    /// anonymous clients, because any web page can make a browser send an unauthenticated request.
     pub const fn may_control(&self) -> bool {
         self.may_control
     }

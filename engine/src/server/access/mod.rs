@@ -36,7 +36,8 @@ pub use token::{Token, hash_of};
 
 const LOG_TARGET: &str = "eventstream::access";
 
-/// Minimum interval between log messages about refused clients. The same interval applies separately to refused events.
+/// Minimum interval between log messages about refused clients or events. The two kinds of message are rate-limited
+/// separately.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The credential that a client has presented.
@@ -117,7 +118,7 @@ impl Directory {
 /// Authenticates clients. Shared by all threads that serve clients.
 pub struct AccessControl {
     directory: ArcSwap<Directory>,
-    /// The version of the directory, incremented on each reload.
+    /// The version of the user directory, incremented on each reload.
     version: AtomicU32,
     /// The token for in-process clients, which have all permissions.
     own_token: Token,
@@ -164,7 +165,8 @@ impl AccessControl {
         self.version.fetch_add(1, Ordering::Release);
     }
 
-    /// Returns the directory's version. While it is unchanged, each credential maps to the same identity.
+    /// Returns the version of the user directory. The result of a credential lookup stays valid until the version
+    /// changes.
     #[inline]
     pub fn version(&self) -> u32 {
         self.version.load(Ordering::Acquire)

@@ -137,7 +137,7 @@ impl Reader {
         self.close_with_error(c, Fault { code: "idle", message, at_byte });
     }
 
-    /// Stops reading from a connection, and closes it with an error that is not caused by malformed data.
+    /// Stops reading from a connection and closes it with an error. Used for errors other than malformed data.
     pub(in super::super) fn end_with(&mut self, c: &mut Connection, intake: &mut Intake, fault: Fault, now: Nanos) {
         self.now = now;
         self.count_truncated(c, intake);

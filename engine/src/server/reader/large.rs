@@ -1,14 +1,15 @@
 //! Receives frames that are larger than a regular slot. A large slot is reserved once the frame's length and topic have
 //! arrived, and is filled over several reads.
 //!
-//! If no large slot is free, the connection is not read, and is closed with an error after a timeout.
+//! If no large slot is free, the engine stops reading from the connection. If none becomes free in time, it closes the
+//! connection with an error.
 //!
-//! A connection must keep filling its slot, or a few stalled clients could hold all slots. Every [`FILL_STEP_BYTES`]
-//! received restart the timeout, and fewer bytes extend it proportionally. Unused time does not accumulate. The timeout
-//! does not run while a complete frame waits for credit or for its class.
+//! A connection must keep filling its slot, or a few stalled clients could occupy all slots. Receiving
+//! [`FILL_STEP_BYTES`] restarts the timeout, and receiving less extends it proportionally. Unused time does not
+//! accumulate. The timeout is suspended while a complete frame waits for credit or for capacity in its class.
 //!
-//! A client also cannot hold a slot by not reading its responses. A slot is reserved only if there is space for a
-//! response, and no response is added until the frame is complete.
+//! A client that stops reading its responses cannot tie up a slot either. A slot is reserved only if there is space for
+//! a response, and no response is added until the frame is complete.
 
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
@@ -59,13 +60,15 @@ impl Reader {
         Step::Go
     }
 
-    /// Returns whether this connection is next in line for a large slot, meaning that no earlier waiter could take it.
+    /// Returns whether this connection is next in line for a large slot. It is next if no connection that has waited
+    /// longer can use the slot.
     fn has_turn_for_large(&mut self, class: Class) -> bool {
         let queued = self.large_queued;
         !queued.has(class) && !Class::ALL.into_iter().any(|other| queued.has(other) && self.large.may_take(other))
     }
 
-    /// Closes a connection that has waited too long for a large slot. Its frame counts as found and truncated.
+    /// Closes a connection that has waited too long for a large slot. The ledger counts its frame as found and as
+    /// truncated.
     #[cold]
     fn large_timeout(&mut self, c: &mut Connection, intake: &mut Intake) -> Step {
         intake.counters.add(Counter::TCP_LARGE_FRAME_TIMEOUTS, 1);

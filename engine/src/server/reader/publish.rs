@@ -209,9 +209,8 @@ impl Reader {
     }
 }
 
-/// Overwrites the length field of each frame that requests an ack with the frame's ordinal. The length is no longer
-/// needed, and every copy of the event includes the field. The `refused` frames are not in `frames`, but also use up
-/// ordinals.
+/// Stores each ack request's ordinal in the length field of its frame. That field is no longer needed after parsing,
+/// and it is included in every copy of the event. Ordinals that belong to the `refused` frames are skipped.
 #[cold]
 pub(super) fn write_ordinals(bytes: &mut [u8], frames: &[ParsedFrame], first: u64, refused: &[RefusedRequest]) {
     let ack_requests = frames.iter().filter(|frame| frame.shape.has(FLAG_ACK));

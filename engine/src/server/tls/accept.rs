@@ -25,7 +25,7 @@ use crate::server::{self as tcp, Accepted, Admission, Handover};
 
 const LOG_TARGET: &str = "eventstream::tls::accept";
 
-/// Interval for polling whether admission has been opened.
+/// Interval for checking whether the engine may start accepting clients.
 const CLOSED_PAUSE: Duration = Duration::from_millis(5);
 /// Delay before accepting again after running out of file descriptors or memory.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
@@ -59,7 +59,7 @@ impl Server for Handover {
 /// A listening port and the server for its clients.
 pub struct Port<S> {
     pub listener: std::net::TcpListener,
-    /// If set, clients must not be accepted until admission is opened.
+    /// If present, the flag that must be set before any clients are accepted.
     pub admission: Option<Admission>,
     pub to: S,
 }
@@ -69,8 +69,8 @@ pub struct Port<S> {
 pub(super) struct UnfinishedHandshakes(Mutex<VecDeque<oneshot::Sender<()>>>);
 
 impl UnfinishedHandshakes {
-    /// Adds a handshake, and evicts the oldest one if the limit is reached. The returned receiver resolves if the new
-    /// handshake is evicted. Drop the receiver when the handshake is done.
+    /// Adds a handshake, evicting the oldest one if the limit has been reached. The returned receiver resolves if the
+    /// new handshake is later evicted. Drop the receiver when the handshake is done.
     pub(super) fn add(&self, shared: &TlsContext) -> oneshot::Receiver<()> {
         let limit = shared.settings.load().max_handshakes;
         let mut handshakes = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -34,7 +34,7 @@ pub struct Settings {
     pub section: String,
 }
 
-/// The handshake results that determine whether a connection is acceptable.
+/// The negotiated TLS version and the client's certificate chain. They determine whether a connection is acceptable.
 #[derive(Debug)]
 pub struct Negotiated {
     pub version: Option<ProtocolVersion>,

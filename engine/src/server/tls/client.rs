@@ -121,7 +121,8 @@ impl Client {
         Ok(true)
     }
 
-    /// Limits further reads to the bytes that are in the socket now, after which the stream counts as closed.
+    /// Limits further reads to the bytes that are already in the socket. Once they have been read, the stream is
+    /// treated as closed.
     pub fn stop_after_unread_bytes(&mut self) {
         let unread = rustix::io::ioctl_fionread(&*self.socket).unwrap_or(0);
         self.left = Some(usize::try_from(unread).unwrap_or(0));
@@ -156,8 +157,8 @@ impl Client {
         self.tls.peer_certificates()?.first().map(|certificate| names_in(certificate).into())
     }
 
-    /// Sends the refusal reason and closes the connection. Sends `plain` if it is not empty, and otherwise the alert
-    /// that rustls has queued.
+    /// Refuses the client and closes the connection. Sends the plaintext message `plain`, or the TLS alert queued by
+    /// rustls if `plain` is empty.
     pub async fn refuse(mut self, plain: &[u8]) {
         match plain {
             [] => _ = self.send(),

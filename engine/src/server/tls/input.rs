@@ -89,7 +89,8 @@ impl RelayHandle {
         self.0.negotiated.get_or_init(|| Negotiated { version: tls.protocol_version(), chain });
     }
 
-    /// Records that the sender has sent `close_notify`, without which its last line may be truncated.
+    /// Records that the sender has sent `close_notify`. Without that alert, the sender's last line may have been
+    /// truncated.
     pub(super) fn set_closed_normally(&self) {
         // Release: paired with the Acquire in `is_closed_normally`.
         self.0.is_closed_normally.store(true, Ordering::Release);

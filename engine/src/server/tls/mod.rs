@@ -160,7 +160,8 @@ impl TlsThreads {
         self.shared.reload(settings);
     }
 
-    /// Stops accepting clients, and closes each inbound stream after the data that the client has already sent.
+    /// Stops accepting clients. Each inbound stream is closed once the data that its client has already sent has been
+    /// relayed.
     pub fn drain(&self) {
         self.stage.send_if_modified(|stage| {
             let is_serving = *stage == Stage::Serving;

@@ -19,7 +19,7 @@ use crate::config::{ClusterTls, Places};
 pub struct PeerCertificates {
     pub tls: PeerTls,
     pub expires: SystemTime,
-    /// The reason why other nodes with the same CAs would reject this node's certificate.
+    /// The reason why other nodes would reject this node's certificate, if any. Assumes that they trust the same CAs.
     pub rejection: Option<String>,
 }
 
@@ -56,8 +56,8 @@ pub fn load(tls: &ClusterTls, address: &str, places: &Places) -> Result<Option<P
     Ok(Some(PeerCertificates { tls, expires, rejection }))
 }
 
-/// Verifies a node's certificate chain as the other nodes do, both when they connect to it and when it connects to
-/// them.
+/// Verifies a node's certificate chain the way other nodes would. It must be valid as both a server and a client
+/// certificate.
 fn verify_as_peer(
     chain: &[CertificateDer<'static>],
     address: &str,

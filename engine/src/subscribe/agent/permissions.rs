@@ -40,8 +40,8 @@ pub(super) fn check_permissions(client: &Client, filter: &TopicFilter, name: Opt
 }
 
 impl DeliveryAgent {
-    /// Updates a client's permissions, and disconnects the client if they no longer cover one of its subscriptions. The
-    /// client receives the reason when it subscribes again.
+    /// Updates a client's permissions. Disconnects the client if one of its subscriptions is no longer allowed. The
+    /// client receives the reason when it tries to subscribe again.
     pub(super) fn identify(&mut self, connection: ConnectionKey, identity: Arc<dyn Permissions>) {
         let Some(client) = self.clients.get_mut(&connection) else { return };
         client.identity = Some(identity);

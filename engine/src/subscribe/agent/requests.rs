@@ -271,8 +271,8 @@ impl DeliveryAgent {
         }
     }
 
-    /// Returns the result of a `done`, `reject` or `working` request. The request succeeds only on a durable
-    /// subscription or group.
+    /// Returns the result of a `done`, `reject` or `working` request. These requests are valid only for durable
+    /// subscriptions and consumer groups.
     fn consumer_result(&self, connection: ConnectionKey, sub: u32, is_durable: bool) -> Result<(), Refusal> {
         let is_known = || self.clients.get(&connection).is_some_and(|client| client.subs.contains_key(&sub));
         match is_durable {
@@ -293,7 +293,7 @@ impl DeliveryAgent {
         }
     }
 
-    /// Filters `classes` to the classes whose events come directly from the workers instead of from the log.
+    /// Returns the subset of `classes` that is not logged. Events of these classes come directly from the workers.
     pub(super) fn live_classes(&self, classes: [bool; 3]) -> impl Iterator<Item = crate::frame::Class> + use<> {
         let has_log = !self.spec.streams.is_empty();
         let logged = self.spec.logged;

@@ -39,7 +39,8 @@ pub(super) struct Consumer {
     pub alarm: Option<Nanos>,
     /// The reader for redeliveries.
     pub again: Option<Reader>,
-    /// The old epoch and the offsets that log recovery truncated, if no member has been notified yet.
+    /// The offsets that log recovery truncated, with the epoch that they belonged to. Cleared once a member has been
+    /// notified.
     pub cut: Option<(u32, Gap)>,
     /// The rejection reasons of records that are waiting to be dead-lettered, keyed by offset.
     pub rejections: HashMap<u64, String>,

@@ -95,7 +95,8 @@ impl Consumer {
         self.reader.as_ref().filter(|_| self.pending.may_read()).map(Reader::offset)
     }
 
-    /// Returns whether the consumer can use a shared reader, which requires that it is waiting only for new records.
+    /// Returns whether the consumer can use a shared reader. It must have capacity for new records, and no records
+    /// waiting to be delivered or dead-lettered.
     pub fn may_share_reader(&self) -> bool {
         self.pending.may_read() && !self.pending.has_ready() && self.pending.next_to_dead_letter().is_none()
     }

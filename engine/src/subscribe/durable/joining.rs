@@ -39,8 +39,8 @@ impl Joining<'_> {
         if self.options.is_group { NameKind::Group } else { NameKind::Durable }
     }
 
-    /// Returns the stream for a new consumer that does not specify one: the stream of its start position, or else the
-    /// main stream for its filter.
+    /// Returns the stream for a new consumer that does not specify one. If the request has a start position, this is
+    /// that position's stream. Otherwise, the stream is chosen from the topic filter.
     fn stream_of_filter(&self) -> &str {
         match &self.asked.from {
             StartFrom::At { stream, .. } => stream,

@@ -90,7 +90,8 @@ pub struct DurableConsumers {
     /// Whether the positions file may still contain a consumer that was deleted or could not be created.
     is_stale: bool,
     have_owners_changed: bool,
-    /// The numbers of replayed dead letters whose records were reopened. They are confirmed after the next save.
+    /// The replay numbers of the dead letters whose records have been queued for redelivery. These replays are
+    /// confirmed after the next save.
     returned: Vec<u32>,
     to_leader: ToLeader,
     /// Whether a failed save has been logged and saving has not succeeded since.
@@ -98,8 +99,8 @@ pub struct DurableConsumers {
     has_more: bool,
 }
 
-/// The key of a consumer: its kind, whether it is replicated, and its name. A host may still have a local consumer with
-/// the same name, created before its topics were replicated.
+/// The key of a consumer, which consists of its kind, whether it is replicated, and its name. A local and a replicated
+/// consumer can have the same name if the local one was created before replication was enabled for its topics.
 type Name = (NameKind, bool, Arc<str>);
 
 fn name_of(consumer: &Consumer) -> Name {
@@ -142,8 +143,8 @@ pub(super) fn unreadable(error: &StorageError) -> Refusal {
 }
 
 impl DurableConsumers {
-    /// Restores the consumers saved by an earlier run. If log recovery truncated a consumer's position, the consumer
-    /// resumes at the first valid position.
+    /// Restores the consumers saved by an earlier run. If log recovery removed the records at a consumer's position,
+    /// the consumer resumes at the first valid position.
     pub fn new(spec: DurableSpec, streams: &Streams, now: Nanos) -> Self {
         let DurableSpec { store, saved, letters, names_max, cluster } = spec;
         let mut this = Self {
@@ -193,8 +194,8 @@ impl DurableConsumers {
         }
     }
 
-    /// Creates a consumer and saves it immediately, so that a crash cannot move its start position past the one that
-    /// the client requested.
+    /// Creates a consumer and saves it immediately. Otherwise, a crash could cause it to be recreated at a later
+    /// position and miss records.
     fn create(&mut self, consumer: Consumer, now: Nanos) -> Result<u32, Refusal> {
         let (is_shared, new) = (consumer.is_shared, saved(&consumer));
         self.have_owners_changed |= !is_shared && consumer.owner.is_some();
@@ -276,7 +277,8 @@ impl DurableConsumers {
         self.consumer_of(key).map(|consumer| consumer.pending.working(key, offset, now)).is_some()
     }
 
-    /// Records that a member has responded, which makes it eligible for records again, and schedules a save.
+    /// Marks a member as responsive, so that it can receive records again. Schedules a save if the consumer has
+    /// changed.
     fn answered(&mut self, key: Key, now: Nanos) {
         let Some(consumer) = self.consumer_of(key) else { return };
         consumer.pending.acknowledged(key, now);

@@ -18,7 +18,8 @@ use crate::runtime::clock::Nanos;
 use in_order::InOrder;
 pub use member::{Key, Member};
 
-/// Maximum number of records to read ahead while members are still processing earlier records of the same topics.
+/// Maximum number of records that may be read ahead and held back. A record is held back while an earlier record with
+/// the same topic is still being processed.
 const HELD_MAX: usize = 8_192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,12 +68,12 @@ pub struct PendingDeliveries {
     ready: BTreeSet<u64>,
     to_dead_letter: BTreeSet<u64>,
     timers: InOrder<(Nanos, u64), ()>,
-    /// The open records of each topic, in order. Only the first record of a topic may be delivered.
+    /// The unacknowledged records of each topic, in order. Only the first record of a topic may be delivered.
     chains: HashMap<u64, BTreeSet<u64>>,
-    /// Number of open records whose topic is not known yet.
+    /// Number of unacknowledged records whose topic is not known yet.
     unread: usize,
     members: Vec<Member>,
-    /// Number of members that are acknowledging their records.
+    /// Number of members that have sent an ack since they joined or last timed out.
     acknowledging: usize,
     /// Index of the next member in round-robin order.
     next_member: usize,
@@ -154,8 +155,8 @@ impl PendingDeliveries {
         self.members.push(member);
     }
 
-    /// Removes a member and makes its unacknowledged records available to the others. As with a [timeout](timeouts),
-    /// records that were only queued at the member do not count as failed attempts.
+    /// Removes a member and makes its unacknowledged records available to the others. Records that the member had not
+    /// started processing do not count as failed attempts. The same rule applies to [timeouts](timeouts).
     pub fn leave(&mut self, key: Key) {
         let Some(index) = self.index_of(key) else { return };
         let member = &self.members[index];
@@ -187,8 +188,8 @@ impl PendingDeliveries {
         }
     }
 
-    /// Acknowledges a delivered record. The ack may come from any member. Returns `false` if the record is not open or
-    /// was never delivered.
+    /// Acknowledges a delivered record. The ack may come from any member. Returns `false` if the record has already
+    /// completed or was never delivered.
     pub fn done(&mut self, key: Key, offset: u64) -> bool {
         let Some(open) = self.open.get(offset).copied().filter(|open| open.deliveries > 0) else { return false };
         self.open.remove(offset);
@@ -197,8 +198,8 @@ impl PendingDeliveries {
         true
     }
 
-    /// Notes that a member has responded to one of its records, which implies that the member has seen all earlier
-    /// deliveries.
+    /// Records that a member has responded to a delivery. The member is then assumed to have seen all earlier
+    /// deliveries too.
     fn note_seen(&mut self, key: Key, state: State) {
         if let State::Given { to, turn, .. } = state
             && let Some(member) = self.members.iter_mut().find(|member| member.key == key && key == to)
@@ -231,7 +232,7 @@ impl PendingDeliveries {
         self.open.get(offset).is_some()
     }
 
-    /// Reopens a dead-lettered record, so that it is delivered again.
+    /// Marks a dead-lettered record as unacknowledged, so that it is delivered again.
     pub fn reopen(&mut self, offset: u64) {
         if offset < self.next && self.open.get(offset).is_none() {
             let open = OpenRecord { state: State::Ready, deliveries: 1, attempts: 0, last: None, topic: None };
@@ -241,7 +242,7 @@ impl PendingDeliveries {
         }
     }
 
-    /// Removes an open record without an ack. Returns whether it was open.
+    /// Stops tracking a record without acknowledging it. Returns whether the record was being tracked.
     pub fn end(&mut self, offset: u64) -> bool {
         let ended = self.open.remove(offset);
         ended.inspect(|open| self.ended(offset, open)).is_some()
@@ -281,15 +282,15 @@ impl PendingDeliveries {
         }
     }
 
-    /// Removes all open records in the offset range `from..until`.
+    /// Removes all unacknowledged records in the offset range `from..until`.
     pub fn lose(&mut self, from: u64, until: u64) {
         let lost: Vec<u64> =
             self.open.range(from).map(|(offset, _)| offset).take_while(|offset| *offset < until).collect();
         lost.into_iter().for_each(|offset| _ = self.end(offset));
     }
 
-    /// Returns whether a member may receive records. While other members are healthy, a member that has timed out
-    /// receives no records until it sends an ack.
+    /// Returns whether a member may receive records. A member that has timed out is skipped until it sends an ack,
+    /// unless no other member is healthy.
     fn may_get(&self, index: usize) -> bool {
         !self.members[index].is_late || !self.others_acknowledge(index)
     }
@@ -331,9 +332,10 @@ impl PendingDeliveries {
         self.ready.range(from..).find(fits).copied()
     }
 
-    /// Returns the member that owns a topic. Uses rendezvous hashing (highest random weight, Thaler and Ravishankar
-    /// 1998), so a member that joins or leaves moves only its own topics. A member that may not receive records owns no
-    /// topics.
+    /// Returns the member that a topic is assigned to. Members that may not receive records are skipped.
+    ///
+    /// This uses rendezvous hashing (highest random weight, Thaler and Ravishankar 1998). When a member joins or
+    /// leaves, only that member's topics are reassigned.
     fn member_of(&self, topic: u64) -> usize {
         let weight = |index: &usize| {
             let key = self.members[*index].key;

@@ -1,8 +1,8 @@
-//! Replays dead letters to their consumer groups. The original record is reopened, and is redelivered like any other
-//! unacknowledged record.
+//! Replays dead letters to their consumer groups. The original record is marked as unacknowledged again (*reopened*),
+//! which causes it to be redelivered.
 //!
-//! A dead letter does not store the record's offset. The record is found in the group's stream by its timestamp and
-//! frame.
+//! A dead letter does not store the record's offset. The record is located by searching the group's stream for the same
+//! timestamp and frame.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ use crate::subscribe::reading::Streams;
 const CYCLE_LETTERS: usize = 64;
 
 impl DurableConsumers {
-    /// Reopens the records of replayed dead letters. Each replay is confirmed once the new position has been saved.
+    /// Queues the records of replayed dead letters for redelivery. Each replay is confirmed once the group's new
+    /// position has been saved.
     pub(super) fn take_returned(&mut self, streams: &Streams, now: Nanos) {
         for _ in 0..CYCLE_LETTERS {
             let Some(letter) = self.letters.as_mut().and_then(ConsumerLetters::take_returned) else { return };
@@ -69,14 +70,14 @@ impl DurableConsumers {
         })
     }
 
-    /// Confirms the replayed dead letters, now that their reopened records have been saved.
+    /// Confirms the replayed dead letters. Called once the updated positions of their groups have been saved.
     pub(super) fn confirm_returned(&mut self) {
         let Some(letters) = &self.letters else { return };
         self.returned.drain(..).for_each(|number| letters.answer(Returned::Taken(number)));
     }
 
-    /// Leaves replayed dead letters in their queue, because the leader changed before their reopened records were
-    /// saved.
+    /// Cancels the pending replays, so that the dead letters stay in their queue. Called if the leader changes before
+    /// the updated positions are saved.
     pub(super) fn keep_returned(&mut self) {
         let Some(letters) = &self.letters else { return };
         self.returned.drain(..).for_each(|number| letters.keep(number));

@@ -54,8 +54,8 @@ impl Schedule {
     }
 }
 
-/// Returns whether a consumer may sleep. It must stay awake while it waits for socket space, for the dead letter queue,
-/// or for records from its own reader, because none of these triggers a wakeup.
+/// Returns whether a consumer may sleep. It must stay awake while it is waiting for socket space, the dead letter queue
+/// or its own reader. None of these would trigger a wakeup.
 fn can_sleep(consumer: &Consumer) -> bool {
     let pending = &consumer.pending;
     pending.members().iter().all(|member| member.is_open)

@@ -21,8 +21,8 @@ use crate::subscribe::reading::Streams;
 
 /// Interval between checks of whether this node is the leader.
 const LEADER_CHECK_NS: Nanos = 100_000_000;
-/// Maximum number of unacknowledged records that are saved individually. Above this limit, only the first record is
-/// saved, and a new leader redelivers all later records.
+/// Maximum number of unacknowledged records that are saved individually. Above this limit, only the lowest offset is
+/// saved, and a new leader redelivers all records from that offset.
 const UNDONE_MAX: usize = 100;
 /// The error code for a member that is connected to a node that is not the leader.
 pub const NOT_LEADER: &str = "not_leader";
@@ -71,7 +71,7 @@ pub(super) struct Cluster {
     next_check: Nanos,
     /// The keys of deleted consumers whose deletion has not been saved yet.
     deleted: Vec<String>,
-    /// The last periodic save, until its result has been checked.
+    /// The pending periodic save. Cleared once its result has been checked.
     saving: Option<Saving>,
 }
 

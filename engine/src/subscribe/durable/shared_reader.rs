@@ -19,8 +19,8 @@ use crate::storage::StorageError;
 use crate::storage::log::{Gap, Item, Reader, View};
 use crate::subscribe::matcher::Matcher;
 
-/// Minimum number of consumers for a shared reader. With fewer, separate readers are cheaper, because a filter is
-/// faster than a matcher lookup and can skip whole segments.
+/// Minimum number of consumers for a shared reader. For fewer consumers, separate readers are cheaper. Checking one
+/// filter is faster than a matcher lookup, and lets a reader skip whole segments.
 const SHARED_READER_MIN: usize = 4;
 
 #[derive(Default)]

@@ -229,9 +229,10 @@ fn parse(bytes: &[u8]) -> (Vec<Saved>, bool) {
     (saved, is_intact)
 }
 
-/// Adds the consumers from the `added` file that are missing from `saved`. Returns the number of corrupt lines. A
-/// corrupt last line is not counted, because it may be a torn write from a crash, and its subscriber never received a
-/// response.
+/// Adds the consumers from the `added` file that are missing from `saved`. Returns the number of corrupt lines.
+///
+/// A corrupt last line is not counted, because it may be a torn write from a crash. In that case, the subscription was
+/// never confirmed to the client.
 fn merge_added(saved: &mut Vec<Saved>, bytes: &[u8]) -> usize {
     let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     let lines: Vec<Option<Saved>> = lines.map(decode).collect();

@@ -1,11 +1,11 @@
 //! Replays a group's dead letters when another node serves the group.
 //!
 //! A dead letter stays on the node that was the leader when the event failed. That node finds the record in its copy of
-//! the replicated stream, and requests that the current leader reopen it for the group.
+//! the replicated stream. It then asks the current leader to redeliver the record to the group.
 //!
 //! - **Thread**: the delivery agent's runner, which polls for requests and responses and never blocks on another node.
-//! - **Invariant**: a dead letter leaves its queue only after a majority has saved the group's position with the record
-//!   reopened.
+//! - **Invariant**: a dead letter is removed from its queue only after a majority of nodes has stored the record as
+//!   unacknowledged.
 
 use std::sync::mpsc::{Receiver, TryRecvError};
 
@@ -124,8 +124,8 @@ impl DurableConsumers {
         serde_json::to_vec(&outcomes).map_err(|error| error.to_string())
     }
 
-    /// Reopens a record for a replicated group, and returns whether the group will receive it. The record may already
-    /// be open if an earlier response was lost.
+    /// Queues a record for redelivery to a replicated group. Returns whether the group will receive it. The record may
+    /// already be queued if the response to an earlier request was lost.
     fn reopen_shared(&mut self, Reopen { group, offsets }: &Reopen) -> bool {
         let name = |kind| self.ids.get(&(kind, true, group.as_str().into())).copied();
         let Some(id) = name(NameKind::Group).or_else(|| name(NameKind::Durable)) else { return false };

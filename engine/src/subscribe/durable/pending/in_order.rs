@@ -1,8 +1,8 @@
-//! An ordered map that is optimized for keys that are almost always inserted in order and removed soon afterwards.
+//! An ordered map, optimized for keys that are inserted in order and removed soon afterwards.
 //!
 //! In-order keys are stored in a ring buffer, where a key's index can usually be computed directly. Other keys go into
-//! a B-tree. A removed key leaves an empty entry in the ring until all earlier keys are removed too, or until most
-//! entries are empty.
+//! a B-tree. Removing a key leaves an empty entry in the ring. The entry is reclaimed once all earlier keys have been
+//! removed, or when most entries are empty.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -134,7 +134,7 @@ mod tests {
     /// An operation on the map.
     #[derive(Clone, Copy, Debug)]
     enum Step {
-        /// Inserts the last appended key plus this increment.
+        /// Inserts a key that exceeds the last appended key by this amount.
         Append(u64),
         /// Inserts an arbitrary key, which may already exist.
         Insert(u64),

@@ -22,7 +22,7 @@ pub struct Member {
     pub out: Rendered,
     /// The offsets of the records that the member holds, keyed by delivery sequence number.
     pub(super) held: InOrder<u64, u64>,
-    /// Sequence number below which the member is known, from its acks, to have seen every delivery.
+    /// The member's acks show that it has seen every delivery with a sequence number below this value.
     pub(super) seen: u64,
     /// Whether the member has acknowledged anything since it joined or last timed out.
     pub(super) acknowledges: bool,

@@ -114,7 +114,8 @@ impl PendingDeliveries {
         true
     }
 
-    /// Returns whether any member other than the one at `index` is acknowledging its records.
+    /// Returns whether any member other than the one at `index` is healthy. A member is healthy if it has sent an ack
+    /// since it joined or last timed out.
     pub(super) fn others_acknowledge(&self, index: usize) -> bool {
         self.acknowledging > usize::from(self.members[index].acknowledges)
     }
