@@ -125,7 +125,8 @@ pub struct ControlSocket {
 }
 
 impl ControlSocket {
-    /// Binds the first usable path in `paths`. Later paths are not evaluated. A stale socket file is replaced.
+    /// Binds the socket to the first usable path in `paths`, replacing any stale socket file. The iterator is not
+    /// advanced past that path.
     pub fn bind(paths: impl IntoIterator<Item = PathBuf>) -> Result<Self, String> {
         let mut refused = Vec::new();
         for path in paths {

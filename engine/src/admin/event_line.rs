@@ -1,4 +1,4 @@
-//! The JSON Lines event format that `tail --json` prints and `send --json` reads. Payloads are stored as text.
+//! The JSON Lines event format that `tail --json` prints and `send --json` reads. Payloads are stored as strings.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;

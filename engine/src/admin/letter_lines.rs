@@ -21,7 +21,8 @@ use crate::storage::letters::LetterFilter;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks queued for the client.
 const CHUNKS: usize = 4;
-/// Number of bytes read without a match after which a keepalive is sent. Reading this much takes less than a second.
+/// Number of bytes to scan without finding a match before sending a keepalive. Scanning this much takes less than a
+/// second.
 const KEEPALIVE_BYTES: usize = 16 << 20;
 
 /// Specifies which dead letters to send, and in how much detail.
@@ -93,8 +94,10 @@ struct Lines {
 }
 
 impl Lines {
-    /// Adds a line for `letter` if `matching` is `Some`. The line includes the payload if `matching` is `Some(true)`.
-    /// Returns false if the client has disconnected.
+    /// Processes one dead letter. Returns `false` if the client has disconnected.
+    ///
+    /// `matching` is `None` if the dead letter does not match the query, in which case it is skipped. Otherwise, it
+    /// specifies whether to include the payload in the output.
     fn add(&mut self, matching: Option<bool>, queue: LetterQueue, letter: &RecordView<'_>) -> Result<bool, String> {
         self.unmatched_bytes += letter.frame.len();
         if let Some(with_payload) = matching {

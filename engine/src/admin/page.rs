@@ -15,8 +15,8 @@ use crate::engine::Control;
 
 /// Minimum interval over which rates are computed, regardless of how many browsers are polling.
 const STEP: Duration = Duration::from_millis(900);
-/// Age at which the previous sample is too old for computing current rates. Two new samples are then taken,
-/// `FIRST_STEP` apart.
+/// Maximum age of a sample that is used to compute current rates. If the previous sample is older, two new samples are
+/// taken `FIRST_STEP` apart.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 const FIRST_STEP: Duration = Duration::from_millis(250);
 

@@ -160,8 +160,9 @@ impl Line {
             .map_err(|error| format!("{key} is not base64: {error}; use --text to read payload as text"))
     }
 
-    /// Returns whether the payload is probably plain text that happens to be valid base64. This is assumed if the line
-    /// was not exported and the payload does not decode to UTF-8.
+    /// Returns whether the payload is probably plain text that happens to be valid base64.
+    ///
+    /// This is assumed if the line was not written by `export` and the decoded payload is not valid UTF-8.
     pub fn looks_like_text(&self) -> bool {
         let is_exported = self.head.is_some() || self.payload.is_none();
         !is_exported && self.payload().is_ok_and(|payload| std::str::from_utf8(&payload).is_err())
@@ -219,7 +220,7 @@ impl Line {
 impl TryFrom<Line> for EventLine {
     type Error = String;
 
-    /// Converts a record to the format of `tail --json`, which has the payload as text.
+    /// Converts a record to the format of `tail --json`, in which the payload is a plain string.
     fn try_from(line: Line) -> Result<Self, String> {
         let payload = line.payload()?;
         let mut event = Self {
@@ -271,7 +272,7 @@ impl TryFrom<EventLine> for Line {
     }
 }
 
-/// Converts a dead letter from the engine's JSON format to the one with a text payload.
+/// Converts a dead letter from the engine's JSON format to the format in which the payload is a plain string.
 pub(crate) fn letter_as_text(mut letter: serde_json::Value) -> Result<serde_json::Value, String> {
     let queue = letter.as_object_mut().and_then(|letter| letter.remove("queue"));
     let line: Line = serde_json::from_value(letter).map_err(|error| error.to_string())?;

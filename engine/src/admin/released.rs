@@ -1,4 +1,4 @@
-//! Re-exports that keep the released paths of moved items working.
+//! Re-exports that keep the old public paths of moved items working.
 
 pub use crate::cli::{ClusterOptions, SubscriptionsCommand, UserCommand};
 

@@ -9,7 +9,8 @@ use tokio::sync::{mpsc, oneshot};
 /// Interval between keepalive lines during a reload. Control socket clients time out after ten seconds of silence.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 const DRAINING: &str = "cannot reload: the engine is shutting down";
-/// Prefix for the list of keys that a reload could not apply. Must match the text that released engines send.
+/// Prefix for the list of keys that a reload could not apply. It must not change, because earlier versions of the
+/// engine send the same string.
 const NEEDS_RESTART: &str = "these changes need a restart: ";
 
 /// A request to reload the configuration, with a channel for the result.

@@ -1,4 +1,4 @@
-//! Default locations of control sockets, in a private directory of the user that runs the engine.
+//! Default locations of control sockets. Each is in a directory that is private to the user running the engine.
 
 use std::fs;
 use std::io;
@@ -43,8 +43,8 @@ pub fn sockets_of_users() -> Vec<PathBuf> {
     sockets_below(&[(Path::new("/run/user"), ""), (&std::env::temp_dir(), "runtime-")])
 }
 
-/// Finds sockets in private directories named with a prefix and the owner's uid. Each entry gives a parent directory
-/// and the prefix.
+/// Finds control sockets in per-user private directories. Each entry is a parent directory and a name prefix. A user's
+/// directory is named with that prefix followed by the user's uid.
 fn sockets_below(parents: &[(&Path, &str)]) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for (parent, prefix) in parents {

@@ -37,8 +37,10 @@ pub fn parse(text: &str) -> Result<u64, String> {
     time_ns.try_into().map_err(|_| format!("`{text}` is out of range: times must be between the years 1970 and 2554"))
 }
 
-/// Parses a UNIX timestamp, inferring the unit from its magnitude. The range for each unit starts in 1973. Read in the
-/// next coarser unit, the same number would be a date after the year 5000.
+/// Parses a UNIX timestamp in seconds, milliseconds, microseconds or nanoseconds.
+///
+/// The unit is inferred from the magnitude: the coarsest unit that gives a date before about the year 5000 is used.
+/// This is correct for all times since 1973.
 fn unix_time(text: &str) -> Option<i128> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let whole = i128::from(whole.parse::<u64>().ok()?);

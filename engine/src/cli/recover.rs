@@ -1,4 +1,5 @@
-//! `eventstream cluster recover`: creates a new single-node cluster after the majority is permanently lost.
+//! `eventstream cluster recover`: creates a new single-node cluster after a majority of the nodes has been permanently
+//! lost.
 
 use std::path::Path;
 

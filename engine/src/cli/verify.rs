@@ -1,5 +1,5 @@
-//! `eventstream cluster verify`: has every node read its log incrementally, and reports corruption and differences
-//! between nodes.
+//! `eventstream cluster verify`: checks the log on every node for corruption, and reports differences between nodes.
+//! The logs are read incrementally.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +17,12 @@ struct Results {
     /// The reason why the local node's member list may be out of date.
     trouble: Option<String>,
     lost: Vec<(u64, String)>,
-    /// The first and last entry that each node has read intact.
+    /// The range of entries that each node has verified as intact.
     read: BTreeMap<u64, (u64, u64)>,
     corrupt: BTreeMap<u64, Vec<String>>,
     failed: BTreeMap<u64, String>,
     unsupported: Vec<u64>,
-    /// The first difference between intact copies.
+    /// A description of the first mismatch found between the nodes' intact copies of the log.
     difference: Option<String>,
 }
 

@@ -90,7 +90,7 @@ pub(super) fn read_hosts(s: &mut Section<'_, '_>) -> Vec<String> {
 pub(super) struct OpenPort {
     pub key: &'static str,
     pub address: IpAddr,
-    /// A description of what its clients can do, for use in messages.
+    /// A description of what the port's clients can do, for use in messages.
     pub clients_may: &'static str,
 }
 

@@ -18,7 +18,7 @@ pub struct Window {
     pub max_events: u32,
     /// Maximum total size of the events' frames, in bytes.
     pub max_bytes: u32,
-    /// Maximum time since the window's first event.
+    /// Maximum time that a window stays open after its first event.
     #[serde(rename = "max_ms", serialize_with = "millis")]
     pub max_time: Duration,
 }
@@ -59,7 +59,7 @@ pub struct Batch {
 /// Window memory of each batch worker.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct WindowMemory {
-    /// Size in bytes. When the memory is full, the worker closes the window that is due next.
+    /// Size of the window memory in bytes. When it is full, the worker closes the window with the earliest deadline.
     #[serde(rename = "memory_bytes")]
     pub bytes: u64,
     /// Maximum number of windows that can be open or awaiting a retry at once.
@@ -100,7 +100,7 @@ impl Batch {
         window
     }
 
-    /// Rejects windows larger than half of the memory, which would always close early.
+    /// Rejects window size limits above half of the window memory, because such windows would always close early.
     fn check(&self, s: &Section<'_, '_>, window: &Window) {
         let Self { memory, .. } = self;
         if window.is_on() && u64::from(window.max_bytes) > memory.bytes / 2 {

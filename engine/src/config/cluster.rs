@@ -26,15 +26,17 @@ pub struct Cluster {
     pub topics: Vec<TopicFilter>,
     /// This host's id in `nodes`.
     pub node: Option<u64>,
-    /// Initial members of the cluster. The list must be the same on every node. After bootstrap, an entry overrides the
-    /// address that the node had when it joined.
+    /// Initial members of the cluster. The list must be the same on every node.
+    ///
+    /// After bootstrap, the list can be used to change a node's address: the address given here overrides the one that
+    /// the node joined with.
     pub nodes: Vec<ClusterNode>,
     /// Address to listen on for other nodes. Defaults to the address in this host's entry in `nodes`.
     pub listen: Option<SocketAddr>,
     /// Name of the replicated stream.
     pub stream: Box<str>,
-    /// Size in bytes above which the oldest segments are deleted. Segments with events within `dedup.window_ms` are
-    /// kept.
+    /// Size of the replicated stream in bytes above which the oldest segments are deleted. Segments that contain events
+    /// newer than the deduplication window (`dedup.window_ms`) are kept.
     pub retention_bytes: u64,
     /// Size of the buffer for events waiting for the leader, in bytes.
     pub buffer_bytes: u64,

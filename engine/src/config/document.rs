@@ -13,7 +13,7 @@ pub(super) use crate::text::yaml::{Entry, Node, Value, shown};
 /// Maximum document size, in bytes. This fits a full topic table with names of the default maximum length.
 pub(super) const TEXT_BYTES_MAX: usize = 512 << 20;
 
-/// Maximum nesting depth. The deepest valid key is at level 4, but deeper text is parsed so that the error can name the
+/// Maximum nesting depth. Valid keys are at most four levels deep, but a higher limit lets the error message name the
 /// unknown key.
 const DEPTH_MAX: usize = 32;
 

@@ -9,7 +9,8 @@ use super::places::Places;
 /// Maximum number of errors to keep. Further errors are only counted.
 const ERRORS_MAX: usize = 50;
 
-/// The errors and key positions of one document. All of its sections share this value, on one thread.
+/// The errors and key positions collected for one document. Shared by the readers of all sections, which run on a
+/// single thread.
 #[derive(Default)]
 pub(super) struct Findings {
     state: RefCell<State>,
@@ -19,8 +20,8 @@ pub(super) struct Findings {
 struct State {
     errors: Vec<ConfigError>,
     omitted: usize,
-    /// Position of each key, for rules that involve several keys. Topics are omitted, because no such rule refers to
-    /// one.
+    /// Position of each key, used to report conflicts between keys. Topic entries are omitted, because they are never
+    /// part of such a conflict.
     positions: HashMap<String, Position>,
     /// Every known key with its allowed values.
     #[cfg(test)]

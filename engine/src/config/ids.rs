@@ -36,7 +36,8 @@ pub struct IdOptions {
     /// Encoding of the sequence number in the id field.
     #[serde(skip_serializing_if = "is_auto")]
     pub sequence: SequenceFormat,
-    /// Whether messages after a sequence reset or wrap-around get new ids, instead of being dropped as duplicates.
+    /// Whether to assign new ids after the sequence resets or wraps around. Otherwise, messages that reuse a sequence
+    /// number are dropped as duplicates.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reset: bool,
 }
@@ -66,7 +67,7 @@ fn is_auto(format: &SequenceFormat) -> bool {
     *format == SequenceFormat::Auto
 }
 
-/// Returns the maximum length of a field in `format` whose value fits in 64 bits.
+/// Returns the maximum field length for `format`, in bytes. The limit ensures that the value fits in 64 bits.
 const fn bytes_max(format: SequenceFormat) -> u16 {
     match format {
         SequenceFormat::Auto | SequenceFormat::BigEndian | SequenceFormat::LittleEndian => 8,

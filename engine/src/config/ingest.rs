@@ -19,7 +19,7 @@ pub const SOCKET_SLOT_BYTES: u32 = 64 * 1024;
 
 /// Allowed port numbers. 0 selects any free port, which the engine prints at startup.
 const PORT: Limit = range(0, 65_535, "port, 0: any free port");
-/// Allowed slot counts, from enough for two full batches up to 1 GiB of address space.
+/// Allowed slot counts. The minimum holds two full batches, and the maximum takes 1 GiB of address space.
 const SOCKET_SLOTS: Limit = power_of_two(16, 16_384, "slots of 64 KiB");
 /// Allowed per-source rates. The maximum is more than one NIC queue can deliver.
 const RATE_PER_SOURCE: Limit = range(0, 10_000_000, "datagrams per second, 0: unlimited");
@@ -77,7 +77,8 @@ pub struct Udp {
     pub allow: Senders,
     /// Maximum number of datagrams per second from one address, across all ports. 0 means unlimited.
     pub rate_per_source: u32,
-    /// Maximum burst of datagrams from one address. 0 allows one second's worth.
+    /// Maximum burst of datagrams from one address. If 0, the burst is one second's worth of datagrams at the rate
+    /// limit.
     pub burst_per_source: u32,
     /// Number of sockets that share the port through SO_REUSEPORT. Each has its own agent.
     pub sockets: u32,
@@ -162,7 +163,7 @@ pub struct Xdp {
     pub interface: Option<String>,
     /// Receive queues that get an AF_XDP socket.
     pub queues: XdpQueues,
-    /// Minimum mode that every queue must reach, or the engine fails to start.
+    /// The slowest acceptable XDP mode. The engine fails to start if any queue falls back to a slower one.
     pub require: XdpRequire,
     /// Attach point of the XDP program: the driver or the generic hook.
     pub mode: XdpMode,
@@ -305,7 +306,7 @@ pub struct Tcp {
     /// How long a connection waits for a large slot before it is closed with an error.
     #[serde(rename = "large_wait_ms", serialize_with = "millis")]
     pub large_wait: Duration,
-    /// Time allowed for each 64 KiB of a frame while a connection holds a large slot.
+    /// Time allowed to receive each 64 KiB of a frame while the connection is using a large slot.
     #[serde(rename = "large_fill_ms", serialize_with = "millis")]
     pub large_fill: Duration,
     /// How long a client may leave its acknowledgements unread before its connection is closed with an error.

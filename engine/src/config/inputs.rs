@@ -18,7 +18,7 @@ use super::words::{InputFormat, Priority};
 /// Maximum number of inputs. Each input has its own sockets, and one bit in a 64-bit readiness mask.
 pub const INPUTS_MAX: usize = 64;
 
-/// Maximum length of an input's topic, in bytes. The topic and the rest of the frame header must fit in front of an
+/// Maximum length of an input's topic, in bytes. The frame header, including the topic, must fit in the space before an
 /// IPv4 datagram's payload in an AF_XDP frame.
 pub const INPUT_TOPIC_BYTES_MAX: usize = 255;
 
@@ -56,11 +56,11 @@ pub struct Input {
     /// Multicast groups to join for this input.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub multicast_groups: Vec<IpAddr>,
-    /// Senders to receive the groups from (source-specific multicast). If empty, any sender is accepted.
+    /// Source addresses for source-specific multicast. If empty, any sender is accepted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub multicast_sources: Vec<IpAddr>,
-    /// Interface on which to join the groups. Defaults to the interface of `address`, then `xdp.interface`, then the
-    /// interface of the route to the group.
+    /// Interface on which to join the multicast groups. Defaults to the interface that has `address`, then to
+    /// `xdp.interface`, and finally to the interface that the routing table selects for the group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub multicast_interface: Option<String>,
     /// Networks allowed to send to this input.

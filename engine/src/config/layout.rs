@@ -40,7 +40,7 @@ pub struct Layout {
     /// Polling interval for agents whose poll needs a system call, while other agents on the same thread are busy.
     #[serde(rename = "poll_interval_us", serialize_with = "super::micros")]
     pub poll_interval: Duration,
-    /// Maximum latency that a `backoff` thread adds to datagrams in order to read several of them per wakeup.
+    /// Maximum time that a `backoff` thread delays datagrams so that it can read several per wakeup.
     #[serde(rename = "coalesce_us", serialize_with = "super::micros")]
     pub coalesce: Duration,
     /// The threads of an explicit layout. Empty in all other modes.
@@ -77,7 +77,8 @@ pub struct Runner {
     pub agents: Vec<AgentPattern>,
 }
 
-/// A pattern that matches one agent, or all agents of a kind that have no more specific match.
+/// A pattern that matches either a single agent or a set of agents by name prefix. If several patterns match an agent,
+/// the most specific one wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentPattern {
     /// A single agent, such as `xdp-0` or `dead-letter`.

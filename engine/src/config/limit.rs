@@ -18,13 +18,15 @@ pub(super) const fn range(min: u64, max: u64, unit: &'static str) -> Limit {
     Limit { min, max, power_of_two: false, unit }
 }
 
-/// Returns a limit that also requires a power of two, for rings, pools and tables that mask their index.
+/// Returns a limit that also requires a power of two. Used for the sizes of rings, pools and tables that are indexed
+/// with a bit mask.
 pub(super) const fn power_of_two(min: u64, max: u64, unit: &'static str) -> Limit {
     Limit { min, max, power_of_two: true, unit }
 }
 
 impl Limit {
-    /// Returns the unit of a size or duration. This is the first word of the description, as in "ms, 0: never".
+    /// Returns the unit of a size or duration limit. The unit is parsed from the first word of the limit's description,
+    /// such as `ms` in "ms, 0: never".
     pub fn unit(self) -> Option<Unit> {
         self.unit.split([' ', ',', '/']).next().and_then(Unit::named)
     }

@@ -7,9 +7,10 @@ use super::document::{Value, shown};
 use super::reader::Section;
 use super::words::{LogFormat, LogLevel, Word};
 
-/// The first path segment of each log target.
+/// The top-level module names that can appear in log targets.
 ///
-/// Log targets are a released interface. A file whose module path differs from its target sets `LOG_TARGET`.
+/// Log targets are part of the stable interface. If a file's module path differs from its target, the file defines
+/// `LOG_TARGET`.
 const MODULES: &[&str] = &[
     "access",
     "cluster",
@@ -93,8 +94,8 @@ impl Log {
     }
 }
 
-/// Returns whether `name` is a valid module path. Only the first segment is looked up, because every source file is a
-/// submodule.
+/// Returns whether `name` is a valid module path. Only the first segment is validated, because any source file can be
+/// named as a submodule.
 fn is_module(name: &str) -> bool {
     let mut parts = name.split("::");
     let is_name = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');

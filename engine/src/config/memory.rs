@@ -5,10 +5,10 @@ use super::{Config, rules};
 
 const MIB: u64 = 1 << 20;
 
-/// Halves a size and returns the result, or returns `None` if the size is at its lower bound.
+/// A function that halves one buffer size and returns the new value, or `None` if the size is already at its minimum.
 type Halve = fn(&mut Config) -> Option<u64>;
 
-/// The keys that determine most of the engine's memory.
+/// The buffer size keys that account for most of the engine's memory use.
 const BUFFERS: &[(&str, Halve)] = &[
     ("udp.slots", |config| halve(&mut config.udp.slots, 128)),
     ("tcp.slots", |config| halve(&mut config.tcp.slots, 64)),
@@ -33,8 +33,10 @@ fn halve<T: Copy + Ord + From<u8> + Into<u64> + std::ops::Div<Output = T>>(size:
 }
 
 impl Config {
-    /// Halves each buffer size that is not set in the file `halvings` times, and adds a warning that lists the affected
-    /// keys. No size is reduced below the minimum that the rest of the configuration requires.
+    /// Halves the default buffer sizes `halvings` times, and adds a warning that lists the affected keys.
+    ///
+    /// Sizes that are set in the file are left unchanged. No size is reduced below the minimum that the rest of the
+    /// configuration requires.
     #[doc(hidden)]
     pub fn shrink_default_buffers(&mut self, halvings: u32, limit_bytes: u64) {
         // No rule relates topics to these sizes, and the list can be very long to clone.

@@ -117,7 +117,7 @@ pub struct Config {
     pub workers: Workers,
     /// Retry policy of the transactional and batch workers.
     pub retry: Retry,
-    /// Memory for copies of events, used when a worker has reached its quota of frame pool slots.
+    /// Memory for copies of events, used when a worker has used up its quota of frame pool slots.
     pub spill: Spill,
     /// Deduplication by event id.
     pub dedup: Dedup,
@@ -323,7 +323,8 @@ fn with_text<T>(path: &Path, parse: impl FnOnce(&str, &str) -> Result<T, ConfigE
     parse(&text, &file)
 }
 
-/// Reads at most one byte more than the size limit, so that a device or the wrong file cannot exhaust memory.
+/// Reads a file, stopping one byte past the size limit. This prevents a device file or a huge file from exhausting
+/// memory.
 fn read_bounded(path: &Path) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path)?;

@@ -29,8 +29,10 @@ pub struct Control {
     /// How long a backlog is treated as a burst rather than overload. Zero disables backpressure for datagrams.
     #[serde(rename = "burst_ms", serialize_with = "millis")]
     pub burst: Duration,
-    /// Maximum projected utilization for leaving an overload state, in percent. The projection is the busiest data
-    /// thread's load plus the events being shed. 0 disables this check.
+    /// Maximum projected utilization at which the engine stops shedding, in percent. 0 disables this check.
+    ///
+    /// The projected utilization is the load that the busiest data thread would have if it also processed the events
+    /// that are being shed.
     pub readmit_percent: u32,
     /// Thresholds of the `DROPPING` state, which sheds datagram events of batch and low priority.
     pub dropping: Thresholds,
@@ -79,8 +81,8 @@ impl Control {
         }
     }
 
-    /// Returns the candidate control socket paths in order of preference: the system's runtime directory, then the
-    /// user's. The user's directories are evaluated lazily.
+    /// Returns the candidate control socket paths in order of preference. The system's runtime directory comes first,
+    /// followed by the user's directories, which are only looked up when needed.
     pub fn socket_paths(&self, user_directories: impl IntoIterator<Item = PathBuf>) -> impl Iterator<Item = PathBuf> {
         let named = self.socket.clone();
         let directories = std::iter::once(PathBuf::from("/run")).chain(user_directories);
@@ -113,11 +115,11 @@ pub struct Thresholds {
     /// Threshold for the share of slots held by in-flight events in the fullest frame pool, in percent.
     #[serde(serialize_with = "or_off")]
     pub pool_used_percent: Option<Threshold>,
-    /// Threshold for the time from an event's arrival to its handler at the slowest worker, in milliseconds.
+    /// Threshold for the slowest worker's latency from event arrival to handler call, in milliseconds.
     #[serde(serialize_with = "or_off")]
     pub worker_latency_ms: Option<Threshold>,
-    /// Threshold for events lost or dead-lettered as `link_full`, per million accepted in the evaluation interval.
-    /// Shed events do not count.
+    /// Threshold for the loss rate, per million events accepted in the evaluation interval. Counts events that were
+    /// lost or dead-lettered as `link_full`, but not shed events.
     #[serde(serialize_with = "or_off")]
     pub loss_per_million: Option<Threshold>,
 }

@@ -10,12 +10,12 @@ use super::{Config, ConfigErrors, reader, with_text};
 use crate::text::yaml;
 
 impl Config {
-    /// Loads a file for a command that needs only one setting: the first entry of `keys` that is set. Each entry is a
-    /// (section, key) pair.
+    /// Loads a file for a command that needs only one setting. `keys` lists the (section, key) pairs that can provide
+    /// the setting, and the first pair that is set is used.
     ///
     /// If the file has unrelated errors, returns them along with a configuration in which all other keys have their
-    /// defaults. Fails if an error could affect the key, so that a misspelled `control.socket` does not send a command
-    /// to the wrong engine.
+    /// defaults. Fails if an error could affect the setting, so that a misspelled `control.socket` does not send a
+    /// command to the wrong engine.
     #[doc(hidden)]
     pub fn load_keys(path: &Path, keys: &[(&str, &str)]) -> Result<(Self, Option<ConfigErrors>), ConfigErrors> {
         with_text(path, |text, file_name| Self::parse_keys(text, file_name, keys))

@@ -169,7 +169,7 @@ impl Default for Dedup {
 }
 
 impl Dedup {
-    /// Returns, for each class, whether events are deduplicated when their topic has no entry.
+    /// Returns whether each class is deduplicated by default. This applies to topics that are not listed in `topics`.
     pub fn by_class(&self) -> [bool; 3] {
         Class::ALL.map(|class| self.classes.contains(&class))
     }

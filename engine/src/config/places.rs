@@ -14,7 +14,7 @@ pub struct Places {
     pub(super) warnings: Vec<String>,
 }
 
-/// All values compare equal, so that configurations with the same values are equal regardless of their source.
+/// Always returns `true`, so that comparing two configurations ignores where their values came from.
 impl PartialEq for Places {
     fn eq(&self, _: &Self) -> bool {
         true

@@ -74,11 +74,11 @@ pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     diff
 }
 
-/// Returns an error message if `new` moves a topic with windows or strict order to another class.
+/// Returns an error message if `new` changes the class of a topic that uses windows or strict ordering.
 ///
-/// Such a topic's events can stay queued in the old class, in a window or behind a retry, for as long as more arrive.
-/// Events in the new class would overtake them. Other topics can move, because their events only wait for retries,
-/// where they can be overtaken anyway.
+/// Such a topic's events can stay queued in the old class indefinitely, in a window or behind a retry, so events in the
+/// new class would overtake them. Other topics may change class. Their events only wait for retries, during which
+/// reordering is already allowed.
 pub fn refused_move(old: &Config, new: &Config) -> Option<String> {
     let waits = |topic: &&Topic| topic.order == TopicOrder::Strict || old.window_of(topic).is_some();
     let mut waiting = old.topics.iter().filter(waits).peekable();

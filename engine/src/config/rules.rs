@@ -13,7 +13,8 @@ use crate::frame::Class;
 /// Maximum number of header bytes between a frame's length field and its topic, including the id and timestamp.
 const FRAME_OVERHEAD_BYTES: u32 = 1 + 2 + 16 + 8;
 
-/// Minimum number of credits per TCP agent, because an eighth of them may be in transit to the dispatcher.
+/// Minimum number of flow control credits per TCP agent. One eighth of the credits may be used for events on their way
+/// to the dispatcher, so eight is the smallest usable number.
 const CREDITS_MIN: u32 = 8;
 
 /// Maximum memory that one TCP agent may reserve for large slots, in bytes.

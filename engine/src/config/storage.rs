@@ -100,9 +100,10 @@ impl Storage {
         self.streams.iter().map(|stream| (&*stream.name, &stream.policy)).chain([(DEFAULT_STREAM, &self.policy)])
     }
 
-    /// Returns a copy with the retention settings from `new`, which can be changed by a reload. If `new` has a
-    /// different data directory or no data directory, the copy is unchanged, because the new limits must not delete
-    /// events in the current directory.
+    /// Returns a copy with the retention settings from `new`. Used to apply a reload.
+    ///
+    /// If `new` has a different data directory or none at all, its settings are ignored. They are not meant for the
+    /// current directory and must not cause its events to be deleted.
     pub(crate) fn with_retention_of(&self, new: &Self) -> Self {
         let mut this = self.clone();
         if new.directory != self.directory {

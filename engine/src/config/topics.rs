@@ -10,8 +10,8 @@ use super::limit::range;
 use super::reader::{Section, integer, word};
 use super::words::{Class, Priority, TopicOrder, Word};
 
-/// Maximum number of distinct window settings, including those in `batch`. The dispatcher passes the window's index
-/// along with each event.
+/// Maximum number of distinct window settings, including the defaults in `batch`. The limit exists because the
+/// dispatcher passes an index into these settings with each event.
 pub const WINDOWS_MAX: usize = 31;
 
 /// Maximum number of entries in the topic table.

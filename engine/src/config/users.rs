@@ -16,7 +16,8 @@ use super::reader::{self, Section, word};
 use super::words::{AdminAction, Priority, Word};
 
 const USERS_MAX: usize = 100_000;
-/// Maximum number of filters in each of a user's lists. They are all checked whenever a client switches topic.
+/// Maximum number of topic filters in each of a user's permission lists. The whole list is checked whenever a client
+/// switches to a different topic.
 const FILTERS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 64;
 const CERTIFICATE_BYTES_MAX: usize = 255;
@@ -39,12 +40,14 @@ pub struct User {
     pub publish: Vec<TopicFilter>,
     /// Filters for the topics that the user may subscribe to. An empty list allows none.
     pub subscribe: Vec<TopicFilter>,
-    /// Durable subscription and consumer group names reserved for the users that list them. A trailing `*` matches any
-    /// suffix.
+    /// Durable subscription and consumer group names that are reserved for this user. Only users that list a name may
+    /// use it. A trailing `*` matches any suffix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub durable_names: Vec<String>,
-    /// Maximum number of durable subscriptions and consumer groups that the user may create. If `None`, the user may
-    /// not own more than the number that are still available.
+    /// Maximum number of durable subscriptions and consumer groups that the user may create.
+    ///
+    /// If `None`, the user may create another one only while it owns fewer than the engine's remaining capacity
+    /// (`subscriptions.names`). This leaves capacity for other users.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_durable_names: Option<u32>,
     /// Maximum priority of the user's events. Higher priorities are lowered to it.

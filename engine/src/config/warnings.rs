@@ -7,7 +7,8 @@ use super::{Config, Position, Storage, Stream};
 use crate::text::topic::star_warning;
 use crate::text::yaml;
 
-/// Maximum number of warnings about `*`. A topic table could otherwise produce a million.
+/// Maximum number of warnings about `*` in topics and filters. Without a limit, a large topic table could produce a
+/// million warnings.
 const STAR_WARNINGS_MAX: usize = 10;
 
 /// Formats a warning from the YAML reader, with its location.

@@ -74,7 +74,7 @@ impl Word for Priority {
 }
 
 words! {
-    /// Which senders of an input share one id space.
+    /// Determines which of an input's senders share an id space.
     IdScope {
         /// All senders share one id space, across all inputs with the same topic pattern.
         Topic = "topic",
@@ -86,7 +86,8 @@ words! {
 words! {
     /// Encoding of the sequence number in an input's id field.
     SequenceFormat {
-        /// Big-endian, if the field has at most 8 bytes and its values turn out to be consecutive.
+        /// Treats the field as a big-endian sequence number if it is at most 8 bytes long and consecutive values are
+        /// observed.
         Auto = "auto",
         /// An unsigned integer with the most significant byte first.
         BigEndian = "big_endian",
@@ -100,7 +101,7 @@ words! {
 }
 
 words! {
-    /// The set of events among which a client's id must be unique.
+    /// The scope within which client-supplied event ids must be unique.
     DedupScope {
         /// Ids must be unique across all topics.
         Global = "global",
@@ -190,7 +191,7 @@ words! {
 }
 
 words! {
-    /// The mode that every queue must reach for the engine to start.
+    /// The slowest XDP mode with which the engine may start. Applies to every queue.
     XdpRequire {
         /// Accepts any mode, including the fallback to the kernel socket.
         Any = "any",

@@ -13,7 +13,7 @@ pub struct SourceAccount {
     pub pool: u8,
     /// The source's pool for large frames.
     pub large: Option<u8>,
-    /// Credit quota per class. A class is considered full once its events hold this many credits.
+    /// Credit quota per class. A class is considered full once its in-flight events have consumed this many credits.
     pub class_credits: u64,
     pub feedback: Arc<Feedback>,
 }
@@ -27,7 +27,8 @@ impl SourceAccount {
 }
 
 impl Router {
-    /// Returns a source's dispatch progress, including which lanes have used up their quota of its slots or credits.
+    /// Returns the dispatch progress to report to a source. This includes the classes that have used up their quota of
+    /// the source's slots or credits, and whether the replicated route has done so.
     pub(super) fn progress(&self, account: &SourceAccount) -> Progress {
         let settled = account.sum(|pool| self.settled[usize::from(pool)]);
         let mut progress = Progress { dispatched: settled, settled, full: ClassSet::default() };

@@ -25,10 +25,10 @@ use crate::queue::{Backlog, Backpressure, ClassSet, Lane};
 use crate::runtime::State;
 use crate::runtime::clock::Nanos;
 
-/// A burst ends once its source has been free of backpressure for this long. This covers the pauses while the source
-/// refills the link, and the delay in reading kernel drop counters.
+/// How long a source must be free of backpressure for its burst to be considered over. This allows for pauses while the
+/// source refills the link, and for the delay in reading the kernel's drop counters.
 const BURST_END_NS: Nanos = 100_000_000;
-/// An overload ends once none of the source's events has been dead-lettered for this long.
+/// How long a source must go without dead-lettered events for its overload to be considered over.
 const OVERLOAD_END_NS: Nanos = 1_000_000_000;
 
 /// Time limits for backpressure on datagram sources.
@@ -51,11 +51,12 @@ struct Source {
     kernel_drops: u64,
     burst_until: Nanos,
     is_overloaded: bool,
-    /// Time when the overload last caused an event or datagram to be dropped.
+    /// Time of the most recent event or datagram drop caused by the overload.
     overloaded_at: Nanos,
     /// Accumulated blocking time. Increases while events are parked, and decreases at the same rate otherwise.
     blocked_ns: Nanos,
-    /// Bitmaps of the classes and priorities that the source has delivered while `blocked_ns` was nonzero.
+    /// Bitmask of the classes seen from this source while `blocked_ns` was nonzero. The next field tracks priorities in
+    /// the same way.
     classes: u8,
     priorities: u8,
 }
@@ -108,8 +109,8 @@ pub(super) struct Bursts {
     was_blocked: bool,
     evaluated_at: Nanos,
     draining_since: Option<Nanos>,
-    /// Time until which a stall is reported. This extends slightly past the stall, so that the control thread does not
-    /// mistake its final losses for overload.
+    /// Time until which the sources are reported as stalled. This is slightly later than the end of the stall, so that
+    /// the control thread does not mistake the last losses from the stall for overload.
     stalled_until: Nanos,
 }
 
@@ -145,8 +146,8 @@ impl Bursts {
         !source.is_overloaded
     }
 
-    /// Extends the overload period of the source whose event was shed. Shed events never reach the links, so the
-    /// overload cannot be detected there.
+    /// Records that an event was shed, which keeps its source marked as overloaded. This is needed because shed events
+    /// never reach the links, where overload is normally detected.
     pub fn note_shed(&mut self, event: &Event, now: Nanos) {
         if let Some(source) = self.source(event.pool()) {
             source.overloaded_at = now;

@@ -38,8 +38,10 @@ use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
 use crate::storage::{DeadLetterSender, Sent};
 
-/// Maximum number of events per duty cycle. This is at least what a source produces in one cycle (64 datagrams of 23
-/// events), so the ingest queue does not keep growing when they share a core.
+/// Maximum number of events per duty cycle.
+///
+/// A source produces up to 64 datagrams of 23 events per cycle. The limit is higher than that, so the ingest queue does
+/// not keep growing when the source and the dispatcher share a core.
 const BURST: usize = 2048;
 /// Polling interval while a source is under backpressure. Workers on other threads do not wake the dispatcher when
 /// capacity becomes available.
@@ -183,8 +185,10 @@ impl Dispatcher {
 }
 
 impl Router {
-    /// Routes an event during a topic table change. If its route has changed, the event keeps using the old link until
-    /// all events queued there under the old table have completed.
+    /// Routes an event while the topic table is being replaced.
+    ///
+    /// If the new table routes the event to a different link, the old link is used until all events queued on it under
+    /// the old table have completed.
     #[cold]
     fn route_in_transition(&mut self, event: &Event, new: Destination) -> Destination {
         let Some(transition) = &self.transition else { return new };
@@ -358,8 +362,10 @@ impl Router {
         Ok(event)
     }
 
-    /// Copies an event to the spill pool because the worker has reached its pin limit. Returns the original event if it
-    /// can stay in its slot, or `Err` with the original event if there is no capacity.
+    /// Copies an event to the spill pool when its worker may not pin any more slots.
+    ///
+    /// Returns the copy if one was made. Otherwise, returns the original event as `Ok` if it may stay in its slot, or
+    /// as `Err` if it may not.
     #[cold]
     fn copy_out(&mut self, event: Event, class: Class, at: usize) -> Result<Event, Event> {
         let link = &self.links[at];
@@ -404,7 +410,7 @@ impl Agent for Dispatcher {
         &self.name
     }
 
-    /// Loads the topic table up front, because a thread's first load allocates.
+    /// Loads the topic table before the first duty cycle, because the first load on each thread allocates memory.
     fn start(&mut self) {
         drop(self.router.topics.load());
     }

@@ -13,8 +13,10 @@ use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
 use crate::trace::Marker;
 
-/// Maximum time that one clock step can add to a wait. An idle dispatcher runs every 100 ms, so a longer step means
-/// that the whole process was suspended, including the workers.
+/// Maximum time that a single refresh adds to a worker's stall timers.
+///
+/// Even an idle dispatcher runs every 100 ms. A longer interval means that the whole process was suspended, which must
+/// not count as a worker stall.
 pub(super) const TICK_MAX_NS: Nanos = 200_000_000;
 
 /// Determines how much of a ring an event may use. Higher priorities can also use reserved capacity.
@@ -49,7 +51,7 @@ pub struct LinkSpec {
     pub reserved: u64,
     /// Additional ring capacity reserved for critical and reliable events.
     pub reserved_critical: u64,
-    /// The worker counts as stalled after this time without progress.
+    /// Time without progress after which the worker is considered stalled.
     pub stall_ns: Nanos,
     /// Wakes the worker's runner. `None` if the worker is on the dispatcher's runner.
     pub waker: Option<Waker>,
@@ -123,7 +125,7 @@ impl Link {
         self.pins.count(pool)
     }
 
-    /// Returns the number of events from `pool` in the ring that hold a credit.
+    /// Returns the number of credits consumed by the ring's events from `pool`.
     pub fn held(&self, pool: u8) -> u64 {
         self.pins.held(pool, self.sequence())
     }
@@ -134,8 +136,8 @@ impl Link {
         self.spec.producer.occupied() < self.limits[priority as usize]
     }
 
-    /// Returns whether an event in `slot` would pin an additional slot, because `slot` is not the most recently pinned
-    /// one.
+    /// Returns whether an event in `slot` would pin an additional slot. This is the case unless `slot` is the most
+    /// recently pinned slot.
     #[inline]
     pub fn is_new_slot(&self, slot: &EventSlot) -> bool {
         self.pins.newest.is_none() || self.pins.newest.key() != slot.key()
@@ -146,9 +148,10 @@ impl Link {
         self.is_new_slot(slot)
     }
 
-    /// Pushes an event with its topic word. Returns `false` without calling `event` if there is no
-    /// [capacity](Self::has_room) for its priority. If the event is in a [new slot](Self::is_new_slot), call
-    /// [`pin_slot`](Self::pin_slot) first.
+    /// Pushes an event along with its topic word (the topic number and flags).
+    ///
+    /// Returns `false` without calling `event` if there is no [capacity](Self::has_room) for its priority. If the event
+    /// is in a [new slot](Self::is_new_slot), call [`pin_slot`](Self::pin_slot) first.
     #[inline(always)]
     pub fn push(&mut self, priority: AdmissionPriority, event: impl FnOnce() -> Event, word: u32) -> bool {
         let limit = self.limits[priority as usize];
@@ -166,8 +169,10 @@ impl Link {
         self.pins.pin(*slot, self.sequence());
     }
 
-    /// Pushes events with their topic words. Stops at the first event that would need reserved capacity, exceed
-    /// `pin_limits` or come from a different pool, or when the ring wraps around.
+    /// Pushes several events along with their topic words (topic numbers and flags).
+    ///
+    /// Stops at the first event that would need reserved capacity, exceed `pin_limits` or come from a different pool.
+    /// Also stops when the ring wraps around.
     #[inline]
     pub(super) fn push_picks(
         &mut self,
@@ -245,8 +250,8 @@ impl Link {
         self.spec.waits.as_ref().is_some_and(|waits| waits.load(Ordering::Relaxed))
     }
 
-    /// Marks the worker as stalled and returns its events' credits early, so that senders can continue to reach other
-    /// workers.
+    /// Marks the worker as stalled. The credits for its queued events are returned early, so that senders can continue
+    /// to publish to other workers.
     #[cold]
     fn stall(&mut self, settle: impl FnMut(u8, u64)) {
         self.stalled = true;

@@ -26,9 +26,10 @@ pub use spill::SpillPool;
 pub use topic_table::{TopicEntry, TopicTable, TopicTableCell};
 pub use windows::{WindowLimits, WindowProfiles};
 
-/// The bit layout of the topic word, which the dispatcher stores in place of an event's topic hash for the worker.
+/// The bit layout of the *topic word*, a 32-bit value that contains a topic's number and flags. The dispatcher replaces
+/// an event's topic hash with this value before passing the event to a worker.
 ///
-/// Bits 0 to 23 hold the topic number. Configured topics keep their numbers across reloads. Other topics are hashed
+/// Bits 0 to 23 contain the topic number. Configured topics keep their numbers across reloads. Other topics are hashed
 /// into [`UNNAMED_TOPICS`] shared numbers.
 pub mod topic_word {
     /// Deduplication is enabled for the topic or its class.

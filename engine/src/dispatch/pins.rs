@@ -44,7 +44,8 @@ struct PoolUsage {
 }
 
 impl PoolUsage {
-    /// Returns the number of credits freed by `ended` completed events, excluding credits that were returned early.
+    /// Returns the number of credits freed when `ended` events complete. Credits that were already returned because of
+    /// a stall are not counted again.
     fn return_credits(&mut self, ended: u64) -> u64 {
         let already = ended.min(self.written_off);
         self.written_off -= already;
@@ -75,7 +76,7 @@ impl Pins {
         self.shares[usize::from(pool)].slots
     }
 
-    /// Returns the number of events from `pool` that hold a credit.
+    /// Returns the number of credits consumed by the events from `pool`.
     pub fn held(&self, pool: u8, pushed: u64) -> u64 {
         let newest = self.newest(pushed).filter(|slot| slot.pool == pool).map_or(0, |slot| slot.end - slot.start);
         let PoolUsage { queued, written_off, .. } = self.shares[usize::from(pool)];
@@ -88,8 +89,10 @@ impl Pins {
         self.pin_several(slot, 1, pushed);
     }
 
-    /// Pins `count` more slots. Only `last` may have events at or after `sequence`. If `count` is more than one, the
-    /// slots must be in the same pool as the current newest slot.
+    /// Pins `count` more slots, of which `last` is the newest.
+    ///
+    /// The events in the other slots must all come before `sequence`. If `count` is greater than one, the slots must
+    /// belong to the same pool as the previously pinned slot.
     #[inline(always)]
     pub fn pin_several(&mut self, last: EventSlot, count: u32, sequence: u64) {
         if let Some(finished) = self.newest(sequence) {
@@ -139,7 +142,7 @@ impl Pins {
         settle(newest.pool, self.shares[usize::from(newest.pool)].return_credits(ended));
     }
 
-    /// Returns the credits of all events in the ring early.
+    /// Returns the credits for all events in the ring without waiting for the events to complete.
     pub fn write_off(&mut self, pushed: u64, mut settle: impl FnMut(u8, u64)) {
         for pool in 0..self.shares.len() {
             if self.shares[pool].slots > 0 {

@@ -9,8 +9,8 @@ use crate::metrics::DeadLetterReason;
 use crate::replication::{NodeLink, Topics};
 use crate::runtime::clock::Nanos;
 
-/// The route to the cluster. It has its own link and spill pool, like a class, so that a stalled cluster does not
-/// affect other topics.
+/// The route for events on replicated topics. Like each class, it has its own link and spill pool, so that a stalled
+/// cluster does not affect other topics.
 pub(crate) struct ReplicatedRoute {
     pub topics: Topics,
     pub node: NodeLink,

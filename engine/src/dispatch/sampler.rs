@@ -46,7 +46,7 @@ pub struct Sampler {
     interval: u64,
     /// Number of events to skip before the next sample.
     before_next: u64,
-    /// Event and sample counts for the current period.
+    /// Number of events seen in the current period. The next field counts the samples taken.
     passed: u64,
     taken: u64,
     period_ends: Nanos,

@@ -1,8 +1,9 @@
-//! Copies events out of their slots, so that a class that falls behind does not pin slots that others need.
+//! Copies events out of their receive slots, so that a class that falls behind does not tie up slots needed by other
+//! classes.
 
 use crate::memory::{BYTES_BEFORE_COPY, Event, FramePool, Frames, OpenSlot, Peer, Route, Slot};
 
-/// A bounded pool of densely packed event copies, owned by the agent that makes them.
+/// A bounded pool in which copies of events are packed densely. It is owned by the agent that makes the copies.
 pub struct SpillPool {
     pool: FramePool,
     open: Option<OpenSlot>,

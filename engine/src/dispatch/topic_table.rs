@@ -40,7 +40,8 @@ pub(super) struct Record {
     pub word: u32,
     length: u16,
     pub class: Class,
-    /// The topic name. For a longer name, holds the first [`START_BYTES`] bytes and the offset of the rest in `tails`.
+    /// The topic name, if it fits inline. Otherwise, the first [`START_BYTES`] bytes of the name, followed by the
+    /// offset of the remainder in `tails`.
     name: [u8; NAME_BYTES],
 }
 
@@ -62,8 +63,8 @@ const START_BYTES: usize = NAME_BYTES - size_of::<u32>();
 struct Bucket([Record; BUCKET]);
 
 impl Bucket {
-    /// Returns the first record if its hash matches, and otherwise the second. This is branchless because the result is
-    /// unpredictable.
+    /// Returns the first record if its hash matches, and otherwise the second. Avoids branching, because the branch
+    /// would often be mispredicted.
     #[inline(always)]
     fn pick(&self, hash: u32) -> &Record {
         &self.0[usize::from(self.0[0].hash != hash)]
@@ -82,7 +83,8 @@ pub struct TopicMatch {
     pub word: u32,
 }
 
-/// Number of entries at which a table no longer stays in the L2 cache, so its buckets are prefetched.
+/// Number of entries at which a table no longer fits in the L2 cache. Buckets are prefetched for tables of this size or
+/// larger.
 const LARGE: usize = 4096;
 
 /// An immutable snapshot of the configured topics.
@@ -146,7 +148,7 @@ impl TopicTable {
         }
     }
 
-    /// Returns the size of a table with `len` topics in bytes, excluding the overflow of long names.
+    /// Returns the size in bytes of a table with `len` topics, excluding the extra storage for long names.
     pub const fn bytes(len: usize) -> usize {
         Slab::<Bucket>::bytes(Self::bucket_count(len))
     }
@@ -315,7 +317,7 @@ impl TopicTableCell {
         &self.windows
     }
 
-    /// Returns the window bits of the topic word for unconfigured batch topics.
+    /// Returns the window profile for unconfigured batch topics, encoded as bits of a [`topic_word`].
     pub(super) fn unnamed_window(&self) -> u32 {
         let wanted = self.unnamed_window;
         // These limits are requested on every reload, so they always have a profile.
@@ -337,8 +339,8 @@ impl TopicTableCell {
         (version, self.current.load_full())
     }
 
-    /// Returns the class that a dispatcher would assign to an event with this topic and shape. Not for the hot path,
-    /// because a thread's first call allocates.
+    /// Returns the class that a dispatcher would assign to an event with this topic and frame shape. Do not call this
+    /// on the hot path, because the first call on each thread allocates memory.
     pub fn class_of(&self, hash: u32, shape: Shape, topic: &[u8]) -> Class {
         self.current.load().find(hash, || topic).map_or_else(|| shape.priority().class(), |found| found.class)
     }

@@ -10,14 +10,16 @@ pub(super) struct Transition {
     pub(super) previous: Arc<TopicTable>,
     /// For each link, the sequence number up to which events were queued under the old table.
     pub(super) barriers: Box<[u64]>,
-    /// Whether the current event uses the old route. The barrier only advances once the event is queued, because the
-    /// transition must not wait for an event that was shed or did not fit.
+    /// Whether the event being dispatched uses its old route.
+    ///
+    /// If so, the link's barrier is advanced once the event has been queued. Advancing it earlier would make the
+    /// transition wait for an event that may be shed or may not fit.
     pub(super) follows_old: bool,
 }
 
 impl Transition {
-    /// Returns whether all events queued on a link under the old table have completed. This stays true, because no
-    /// later event uses the old route to that link.
+    /// Returns whether all events queued on a link under the old table have completed. Once true, the result never
+    /// changes, because later events use their new routes.
     pub(super) fn has_ended(&self, index: usize, link: &Link) -> bool {
         link.consumed() >= self.barriers[index]
     }

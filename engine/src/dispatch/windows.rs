@@ -1,4 +1,5 @@
-//! Window limits for batch topics. Topic words refer to a small set of limit profiles by number.
+//! Window limits for batch topics. Each distinct set of limits is stored as a numbered profile, and each event carries
+//! the number of its topic's profile.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -12,7 +13,7 @@ pub struct WindowLimits {
     pub max_events: u32,
     /// Maximum total size of the events' frames, in bytes.
     pub max_bytes: u32,
-    /// Maximum time from the window's first event, in nanoseconds.
+    /// Maximum time that a window stays open after its first event, in nanoseconds.
     pub max_ns: Nanos,
 }
 
@@ -39,14 +40,16 @@ impl WindowProfiles {
         self.0.get((number as usize).wrapping_sub(1)).map(Profile::get)
     }
 
-    /// Returns the topic word bits of the active profile with these limits.
+    /// Finds the active profile with these limits, and returns its number encoded as bits of a topic word.
     pub(super) fn place_of(&self, limits: WindowLimits) -> Option<u32> {
         self.0.iter().position(|profile| profile.get() == limits).map(flag)
     }
 
-    /// Assigns a profile to each set of limits in `wanted`, and returns their topic word bits. Limits that are already
-    /// active keep their profile. Configuration validation ensures that there are at most [`COUNT`](Self::COUNT)
-    /// distinct sets.
+    /// Assigns a profile to each set of limits in `wanted`, and returns the profile numbers encoded as bits of a topic
+    /// word.
+    ///
+    /// Limits that are already active keep their profile. Configuration validation ensures that there are at most
+    /// [`COUNT`](Self::COUNT) distinct sets.
     pub(super) fn assign(&self, wanted: impl Iterator<Item = WindowLimits>) -> HashMap<WindowLimits, u32> {
         let mut missing: Vec<WindowLimits> = Vec::new();
         let mut assigned = HashMap::new();

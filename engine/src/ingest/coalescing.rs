@@ -37,7 +37,7 @@ pub(crate) type ClassOf = Box<dyn Fn(u32, Shape, &[u8]) -> Class + Send>;
 pub(super) struct Coalescer {
     /// Number of datagrams that the kernel can queue.
     capacity: u64,
-    /// The time in which a sudden burst could fill the kernel's queue.
+    /// Minimum time that a sudden burst needs to fill the kernel's queue.
     fill_ns: Nanos,
     window_start_ns: Nanos,
     window_count: u64,
@@ -85,7 +85,7 @@ impl Coalescer {
         intake.realtime.samples_left = self.samples_left;
     }
 
-    /// Records a read of `count` datagrams. `is_empty` is whether the read emptied the source.
+    /// Records a read of `count` datagrams. `is_empty` indicates whether the read emptied the source.
     #[inline]
     pub fn after_read(&mut self, intake: &mut Intake, now: Nanos, count: usize, is_empty: bool) {
         let sampler = &mut intake.realtime;
@@ -129,7 +129,7 @@ pub(super) struct RealtimeSampler {
 }
 
 impl RealtimeSampler {
-    /// Performs an initial class lookup on the agent's thread, because the first lookup on a thread allocates.
+    /// Performs a dummy class lookup at startup, because the first lookup on each thread allocates memory.
     pub fn start(&self) {
         self.class_of.iter().for_each(|class_of| _ = class_of(0, Shape::default(), b""));
     }

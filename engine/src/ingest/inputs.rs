@@ -88,7 +88,7 @@ impl InputEntry {
         Self { input: Arc::new(input.clone()), totals, head: Arc::new(Head::new(input, feed)) }
     }
 
-    /// Returns the input's feed, if its ids are sequence numbers.
+    /// Returns the input's sequence tracking state, or `None` if its ids are not sequence numbers.
     pub(crate) fn feed(&self) -> Option<&Arc<Feed>> {
         self.head.feed.as_ref()
     }
@@ -144,12 +144,12 @@ impl InputEntry {
 /// A snapshot of the configured inputs.
 #[derive(Debug, Default)]
 pub struct InputTable {
-    /// The configured inputs, followed by those that the last reload removed or moved to other groups. Datagrams for
-    /// those may still be in flight.
+    /// The configured inputs, followed by the inputs that the last reload removed or moved to other multicast groups.
+    /// The latter are kept because their datagrams may still be in flight.
     entries: Vec<InputEntry>,
     configured: usize,
-    /// UDP port and format of each entry, stored compactly because they are searched for every datagram. The port is
-    /// `None` if the entry shares a port and does not receive its unicast traffic.
+    /// UDP port and format of each entry, stored compactly because the list is searched for every datagram. The port is
+    /// `None` if unicast traffic on that port goes to a different entry.
     ports: Vec<(Option<u16>, InputFormat)>,
     channels: ChannelTable<(usize, InputFormat)>,
 }
@@ -231,7 +231,8 @@ impl InputCell {
         self.version.fetch_add(1, Ordering::Release);
     }
 
-    /// Returns the agents' samples of datagrams that contain no frames and belong to no input.
+    /// Returns the queue of sampled datagrams that were not recognized, because they neither contained valid frames nor
+    /// belonged to an input.
     pub fn unknown(&self) -> UnknownDatagrams {
         self.unknown.clone()
     }
@@ -256,7 +257,8 @@ pub struct InputReader {
     counts: Vec<InputCounts>,
     sources: Sources,
     heads: HeadCache,
-    /// Like the agent's parser, but without a priority cap, because the operator sets an input's priority.
+    /// The parser for input frames. Unlike the agent's parser, it does not cap priorities, because an input's priority
+    /// is set by the operator.
     pub(super) parser: Parser,
     unknown: Sampler,
 }
@@ -309,8 +311,10 @@ impl InputReader {
         self.unknown.note(peer, bytes, now);
     }
 
-    /// Converts a datagram of `length` bytes to a frame by writing a header at the end of `headroom`, and counts the
-    /// datagram. Returns `None` unless the port's input produces one event per datagram and assigns no ids.
+    /// Counts a datagram of `length` bytes, and converts it to a frame by writing a header at the end of `headroom`.
+    ///
+    /// This only works for inputs that produce one event per datagram and assign no ids. Returns `None` for any other
+    /// input.
     #[inline(always)]
     pub(super) fn single_event(
         &mut self,

@@ -59,16 +59,18 @@ pub struct Intake {
     queue: mpsc::Producer<Event>,
     waker: Option<Waker>,
     frames: Vec<ParsedFrame>,
-    /// Temporary storage for the frames of one coalesced datagram, before they are appended to `frames`.
+    /// Temporary storage for the frames parsed from one datagram of a coalesced read, before they are appended to
+    /// `frames`.
     segment: Vec<ParsedFrame>,
     /// Accepted events that did not fit in the queue, in reverse order.
     pending: Vec<Event>,
     pending_gauge: Arc<AtomicU64>,
     inputs: Option<Box<InputReader>>,
     pktgen: pktgen::Sequences,
-    /// Payloads that are waiting for free slots to be copied into.
+    /// Payloads that still have to be copied, and are waiting for a free slot.
     split: Option<Split>,
-    /// Holds the payloads of `split` when their own slot is needed for the first copies.
+    /// Temporary storage for the payloads of `split`. Used when their slot must be freed so that the first copies can
+    /// be made.
     scratch: Box<[u8]>,
     jumbo: Option<Box<Jumbo>>,
     throttle: Option<Throttle>,
@@ -258,8 +260,10 @@ impl Intake {
         count
     }
 
-    /// Publishes the TCP frames in the next `bytes` of an open slot. Their offsets are relative to the end of the
-    /// slot's sealed part. The caller counts the frames and events.
+    /// Publishes the TCP frames contained in the next `bytes` bytes of an open slot.
+    ///
+    /// Frame offsets are relative to the end of the data that has already been published from the slot. The caller is
+    /// responsible for counting the frames and events.
     #[inline]
     pub fn stream(&mut self, open: &mut OpenSlot, bytes: usize, frames: &[ParsedFrame], connection: u32, now: Nanos) {
         debug_assert!(self.pending.is_empty());
@@ -289,10 +293,11 @@ impl Intake {
         if self.is_blocked() { self.push_pending_slow() } else { 0 }
     }
 
-    /// Reuses the slots and queue cells of recently completed events, which are still in the CPU cache. Queue cells are
-    /// reused only if the dispatcher shares this thread.
+    /// Reclaims the slots and queue cells of recently completed events, so that they are reused while still in the CPU
+    /// cache. Queue cells are only reclaimed if the dispatcher runs on this thread.
     ///
-    /// Returned slots form a linked list. Walking it only once per millisecond would cost a cache miss per slot.
+    /// Call this often. Returned slots form a linked list, and walking it only once per millisecond would cost a cache
+    /// miss per slot.
     #[inline]
     pub(super) fn reuse_memory(&mut self) {
         self.pool.reclaim();
@@ -348,7 +353,7 @@ impl Intake {
     }
 }
 
-/// The next bytes of an open slot and the frames in them.
+/// A newly filled range of an open slot, and the frames that it contains.
 struct Part<'a> {
     open: &'a mut OpenSlot,
     bytes: usize,
@@ -419,8 +424,9 @@ impl FrameOrigin {
         maker.make(at + frame.offset, frame.length, route)
     }
 
-    /// Creates the events that do not fit in the queue, and adds them to `pending`. `maker` is passed by value, because
-    /// taking its address would force it out of registers on the fast path too.
+    /// Creates the events that do not fit in the queue, and adds them to `pending`.
+    ///
+    /// `maker` is passed by value so that it can stay in registers on the caller's fast path.
     #[cold]
     fn defer(self, rest: &[ParsedFrame], mut maker: EventMaker<'_>, pending: &mut Vec<Event>) {
         pending.extend(rest.iter().map(|frame| self.make(frame, &mut maker)));
@@ -428,7 +434,7 @@ impl FrameOrigin {
     }
 }
 
-/// Returns the error that fault injection adds to the count of accepted events. Always zero in normal builds.
+/// Returns the amount by which fault injection skews the count of accepted events. Always zero in normal builds.
 #[inline(always)]
 pub(crate) fn miscount() -> u64 {
     u64::from(fault::doubles(Stage::Ingest)).wrapping_sub(u64::from(fault::drops(Stage::Ingest)))

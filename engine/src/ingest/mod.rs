@@ -34,9 +34,9 @@ pub trait Backend: Send {
     /// Passes a bounded batch to `intake`, and returns the number of datagrams or reads. If [`Intake::is_blocked`]
     /// reports a full queue, returns early and resumes on the next call.
     ///
-    /// If `state` [does not accept events](State::takes_in), AF_XDP still empties its rx ring and refills its fill
-    /// ring, because the XDP program has already stopped steering. Sockets are then read only while `Draining`, until
-    /// they are empty.
+    /// In a state that [does not accept events](State::takes_in), the AF_XDP backend keeps emptying its rx ring and
+    /// refilling its fill ring. No new packets arrive, because the XDP program has stopped steering. Socket backends
+    /// only read in the `Draining` state, and stop once their sockets are empty.
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize;
 
     /// Called once on the agent's thread before anything else.

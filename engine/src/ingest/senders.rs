@@ -27,8 +27,8 @@ use crate::runtime::clock::Nanos;
 const BUCKETS: usize = 1 << 16;
 /// Maximum number of refused senders queued for the control thread.
 const SAMPLES_MAX: usize = 64;
-/// Threshold for detecting that the host's clock was set back. After a smaller step, sources wait for the clock to
-/// catch up.
+/// Minimum backward step that is detected as the host's clock being set back. After a smaller step, sources may be
+/// rate-limited until the clock catches up.
 const CLOCK_STEP_NS: u64 = 1_000_000_000;
 
 /// The current network allow lists and per-source rate limit.
@@ -46,7 +46,8 @@ pub struct PortNetworks {
     frames: Option<Arc<Ranges>>,
     inputs: Vec<(u16, Option<Arc<Ranges>>)>,
     channels: ChannelTable<Option<Arc<Ranges>>>,
-    /// The groups in `xdp.multicast_groups`, which use the allowed networks of their port.
+    /// The groups in `xdp.multicast_groups`. Their datagrams are checked against the allow list of the destination
+    /// port.
     port_groups: Vec<[u8; 16]>,
 }
 
@@ -102,7 +103,7 @@ impl SenderRules {
         gate
     }
 
-    /// Updates a gate with the current networks. If its input has been removed, the gate keeps the old ones.
+    /// Updates a gate with the current allow list. If the gate's input has been removed, the gate keeps its old list.
     pub(super) fn renew(&self, gate: &mut Gate, input: Option<Destination<'_>>) {
         let now = self.networks.load();
         match input {
@@ -202,7 +203,8 @@ impl Gate {
         self.times.is_some()
     }
 
-    /// Returns how many of a message's leading datagrams are accepted, and counts the rest as refused.
+    /// Applies the sender limits to a message, which may contain several coalesced datagrams. Returns the number of
+    /// datagrams to accept from the start of the message. The rest are counted as refused.
     pub fn admit(&mut self, message: &Message, arrived_ns: Nanos, counters: &mut Counters) -> usize {
         let count = message.datagrams();
         let source = &message.peer.address;

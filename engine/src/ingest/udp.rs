@@ -39,9 +39,11 @@ use crate::runtime::clock::Nanos;
 const DRAIN_PAUSE_NS: Nanos = 1_000_000;
 /// Polling interval while waiting for free slots, because no file descriptor signals their return.
 const SLOT_PAUSE_NS: Nanos = 1_000_000;
-/// Number of events after which a duty cycle stops early, to leave L1 cache for the later stages on this core. One
-/// coalesced message can hold thousands of small frames. The value corresponds to 64 datagrams of 1.5 kB with 64-byte
-/// events.
+/// Number of events after which a duty cycle stops early, so that the data is still in the L1 cache for later stages on
+/// this core.
+///
+/// The limit is needed because one coalesced message can contain thousands of small frames. The value corresponds to 64
+/// datagrams of 1.5 kB with 64-byte events.
 const BURST_EVENTS: usize = 2048;
 /// Batch size after a read that found no messages. It is small because every header must be initialized even if no
 /// message arrives.
@@ -100,8 +102,8 @@ pub struct UdpBackend {
     socket: UdpSocket,
     options: UdpOptions,
     messages: Messages,
-    /// Empty slots for the next read. Input and multicast sockets return theirs after each read, because there may be
-    /// many such sockets sharing the pool.
+    /// Empty slots for the next read. Input and multicast sockets give their unused slots back after each read, because
+    /// many such sockets may share the pool.
     slots: Vec<Slot>,
     pending: VecDeque<Received>,
     /// Earliest time at which a busy runner polls the socket again.
@@ -111,9 +113,11 @@ pub struct UdpBackend {
     was_empty: bool,
     /// Whether the pool had no free slot at the last read.
     starving: bool,
-    /// The congested lane that this input feeds. Until it clears, the input's datagrams stay in the socket buffer.
+    /// The congested [`Lane`] that this input is waiting for. Datagrams stay in the socket buffer until the congestion
+    /// clears.
     waits_for: Option<Lane>,
-    /// Whether the engine's state requires the reject filter. `refuses` records whether the filter is attached.
+    /// Whether the engine's state requires the socket to reject new datagrams. `refuses` records whether the socket
+    /// filter that does so is attached.
     should_refuse: bool,
     refuses: bool,
     drain: Drain,
@@ -306,8 +310,8 @@ impl UdpBackend {
         }
     }
 
-    /// Updates the drop counters. While the filter is attached, all drops count as refused, because it runs before the
-    /// buffer check.
+    /// Updates the drop counters. While the reject filter is attached, all drops are counted as refused, because the
+    /// kernel runs the filter before it checks for buffer space.
     fn count_drops(&mut self, intake: &mut Intake) {
         // This fails only if the socket is gone. Keep the last value.
         let Ok(drops) = self.socket.drops() else { return };

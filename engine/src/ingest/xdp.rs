@@ -39,8 +39,8 @@ const DRAIN_PAUSE_NS: Nanos = 3_000_000;
 /// Polling interval while the fill ring is short of frames, because no file descriptor signals their return. At rates
 /// low enough for the agent to sleep, the rings hold far more packets than arrive in this time.
 const REFILL_PAUSE_NS: Nanos = 1_000_000;
-/// Minimum time between wakeups while the rx ring is empty. Each is a system call, so without this limit a driver that
-/// always requests a wakeup would keep a spinning agent in the kernel.
+/// Minimum interval between driver wakeups while the rx ring is empty. Each wakeup is a system call, and some drivers
+/// request one constantly. Without this limit, a spinning agent would spend all of its time in the kernel.
 const WAKE_INTERVAL_NS: Nanos = 50_000;
 
 /// Progress in draining the rx ring.
@@ -68,7 +68,8 @@ pub struct XdpBackend<R: Rings = XskRings> {
     /// Whether the queue's socket was replaced since the runner last fetched the descriptors.
     is_renewed: bool,
     interface: InterfaceId,
-    /// Whether the last packet on the general path became exactly one event.
+    /// Whether the last packet on the general path produced exactly one event, which suggests that the fast path is
+    /// worth trying.
     expects_single_events: bool,
     coalescer: Coalescer,
     /// Set if the backend may coalesce wakeups.

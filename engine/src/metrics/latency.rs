@@ -17,8 +17,8 @@ pub enum Span {
     /// Time from arrival at the XDP program until a worker starts the burst that contains the event. Recorded for
     /// packets that have a timestamp.
     RxToHandler,
-    /// Time from the frame's send timestamp, by the sender's clock, until a worker starts the event's burst. Events
-    /// from the same slot in one burst share one value.
+    /// Time from the frame's send timestamp until a worker starts the burst that contains the event. The timestamp
+    /// comes from the sender's clock. Within a burst, one measurement is used for all events from the same slot.
     SendToHandler,
     /// Duration of one `fdatasync` of an event log segment.
     LogSync,
@@ -31,8 +31,8 @@ pub type Spans = Vec<(Span, Histogram)>;
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Latencies {
-    /// Time from reception until a worker starts the event's burst. Equals `consumed_to_handler` if no packet had a
-    /// timestamp.
+    /// Time from reception until a worker starts the burst that contains the event. Equals `consumed_to_handler` if no
+    /// packet had a timestamp.
     pub rx_to_handler: LatencySummary,
     /// The starting point of `rx_to_handler`.
     pub rx_is: Rx,
@@ -46,7 +46,8 @@ pub struct Latencies {
     /// Time from ingestion until a worker starts the burst that contains the event.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumed_to_handler: Option<LatencySummary>,
-    /// Time from the frame's send timestamp, by the sender's clock, until a worker starts the event's burst. Sampled.
+    /// Time from the frame's send timestamp until a worker starts the burst that contains the event. The timestamp
+    /// comes from the sender's clock. Only a sample of events is measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub send_to_handler: Option<LatencySummary>,
     /// Duration of one `fdatasync` of an event log segment.

@@ -73,11 +73,12 @@ pub struct Datagrams {
     pub socket_received: u64,
     /// Datagrams that the kernel dropped because a socket's buffer was full or its filter rejected them.
     pub socket_dropped: u64,
-    /// The part of `socket_dropped` that was dropped while the engine was paused or draining. Not added to any total.
+    /// The subset of `socket_dropped` that occurred while the engine was paused or draining. It is informational, and
+    /// is not added to any total.
     pub socket_refused: u64,
-    /// Like [`source_refused`](Self::source_refused), but for datagrams read from kernel sockets. This count and
-    /// `socket_source_over_rate` (see [`source_over_rate`](Self::source_over_rate)) are not included in
-    /// `socket_received` or `socket_dropped`.
+    /// Like [`source_refused`](Self::source_refused), but for datagrams read from kernel sockets.
+    ///
+    /// Neither this count nor `socket_source_over_rate` is included in `socket_received` or `socket_dropped`.
     pub socket_source_refused: u64,
     /// Datagrams read from kernel sockets and dropped because their sender exceeded `udp.rate_per_source`.
     pub socket_source_over_rate: u64,
@@ -182,10 +183,11 @@ pub struct Subscriptions {
     pub dropped: ByReason,
     /// Events waiting to be sent.
     pub waiting: u64,
-    /// Live events dropped for all subscribers because the sending thread's queue was full. Not included in the other
-    /// counts.
+    /// Live events that were dropped for all subscribers because the queue to the subscriber thread was full. Not
+    /// included in the other counts.
     pub overflowed: u64,
-    /// Records that a consumer group failed to process. They are dead-lettered in addition to their original outcome.
+    /// Records that were dead-lettered because a consumer group failed to process them. These events are also counted
+    /// under their original outcome.
     pub dead_lettered: u64,
 }
 
@@ -215,7 +217,7 @@ pub struct Stages {
     pub dispatcher_lost: u64,
     /// Events from cluster nodes that are waiting for the replication worker.
     pub waiting_from_nodes: u64,
-    /// Events from cluster nodes that completed before reaching the replication worker.
+    /// Events forwarded by cluster nodes that reached a final outcome without being passed to the replication worker.
     pub node_events_ended: u64,
     pub node_events_admitted: u64,
     pub worker_queues: Processed,
@@ -380,8 +382,10 @@ impl Processed {
 }
 
 impl Ledger {
-    /// Reads the agents' counters. Outcomes are read before accepted events, so a live reading can undercount outcomes
-    /// but never overcount them. The caller must add the kernel counts and queue occupancy before calling
+    /// Reads the agents' counters.
+    ///
+    /// Outcomes are read before accepted events. While the engine is running, outcomes can therefore be undercounted
+    /// but never overcounted. The caller must add the kernel counts and queue occupancy before calling
     /// [`settle`](Self::settle).
     pub fn read(totals: &Totals<'_>) -> Self {
         let dlq = totals.dead_letters();

@@ -90,7 +90,8 @@ pub struct DedupLevels {
     pub occupied: u64,
     /// Ids evicted before the end of their window.
     pub evicted_early: u64,
-    /// Events admitted without storing their id, because every candidate cell belonged to an event in flight.
+    /// Events whose id could not be stored in the deduplication table, because all candidate entries belonged to events
+    /// in flight.
     pub unremembered: u64,
 }
 
@@ -125,7 +126,7 @@ pub struct RunnerReport {
     pub agents: Vec<String>,
     /// Time since the thread started, in nanoseconds.
     pub elapsed_ns: u64,
-    /// Nanoseconds spent in rounds in which at least one agent had work.
+    /// Time spent in duty cycles in which at least one agent had work, in nanoseconds.
     pub busy_ns: u64,
     /// Ratio of `busy_ns` to `elapsed_ns`, from 0 to 1.
     pub busy_share: f64,
@@ -229,7 +230,8 @@ pub struct ClusterReport {
     /// Corruption that this node has found in its log and has not yet repaired.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub corruption: Vec<String>,
-    /// Reason why this node is not participating or not voting. A disk fault is cleared once the node has recovered.
+    /// Reason why this node is not participating in the cluster or is not voting. If the reason is a disk fault, it is
+    /// cleared once the node has recovered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
     /// Reason why this node cannot currently serve the replicated stream. Absent if it can.

@@ -48,12 +48,12 @@ pub struct LinkPlan {
 
 /// Depth of each agent's link to the dead letter queue.
 ///
-/// It holds one dispatcher burst, all of which may be shed before the dead letter agent runs on the same core. It is no
-/// deeper because queued events pin their frames.
+/// The link fits one dispatcher burst, because a whole burst may be shed before the dead letter agent gets to run on
+/// the same core. A deeper link would pin more frames.
 pub const DEAD_LETTER_LINK_DEPTH: u64 = 2048;
 
-/// Multiplier for the ack link depth when there is an event log. A disk write takes milliseconds, so many more events
-/// wait for an ack than are queued.
+/// Factor by which the ack link depth is increased when the event log is enabled. A disk write takes milliseconds, so
+/// far more events are waiting for an ack at any time.
 const DISK_ACK_DEPTH_FACTOR: u64 = 16;
 
 /// Returns the depth of each ack link to a TCP agent, which limits the number of frames awaiting an ack.
@@ -71,7 +71,8 @@ pub fn ack_link_depth(config: &Config) -> u64 {
 pub const LOG: &str = "log";
 /// Name of the thread that sends events to subscribers.
 pub const SUBSCRIBERS: &str = "subscribers";
-/// Name of the dead letter stage. It is an agent, or part of the log writer's thread if there is a data directory.
+/// Name of the dead letter stage. With a data directory, this stage runs on the log writer's thread. Otherwise, it runs
+/// as an agent.
 pub const DEAD_LETTER: &str = "dead-letter";
 
 /// Returns all agents in data path order.

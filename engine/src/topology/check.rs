@@ -111,8 +111,8 @@ fn one_spinner_per_cpu(plan: &Plan, config: &Config, machine: &Machine) -> Resul
     }
 }
 
-/// Checks that no busy-spinning thread shares a CPU with a NAPI thread. It would never yield, so the kernel could not
-/// poll the interface.
+/// Checks that no busy-spinning thread shares a CPU with a NAPI thread. The spinning thread would never yield, which
+/// would prevent the kernel from polling the interface.
 fn napi_can_run(plan: &Plan, config: &Config) -> Result<(), PlanError> {
     for (index, cpu) in config.layout.napi_cpus.iter().enumerate() {
         if let Some(runner) = plan.runners.iter().find(|runner| spins(runner) && runner.cpu == Some(*cpu)) {

@@ -11,15 +11,16 @@ use crate::storage::topics::TopicSet;
 const MIB: u64 = 1 << 20;
 /// Allowance for directories, subscription positions and other small files.
 const METADATA_BYTES: u64 = MIB;
-/// Suggested limits leave one eighth of the disk free, which is more than the 10% at which the bundled alert fires.
+/// Divisor for the share of the disk that suggested limits leave free. One eighth is safely above the 10% threshold of
+/// the bundled disk space alert.
 const FREE_DIVISOR: u64 = 8;
 
 /// Size and available space of the data directory's file system.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskSpace {
     pub size_bytes: u64,
-    /// Free space plus the size of the files covered by the configured limits. Streams that are no longer configured
-    /// are excluded, because they are never deleted.
+    /// Space available to the engine, in bytes. This is the free space plus the size of the engine's existing files.
+    /// Files of streams that are no longer configured are excluded, because retention never deletes them.
     pub available_bytes: u64,
 }
 
@@ -71,8 +72,8 @@ fn stored_bytes(config: &Config, retained: impl Fn(&StreamPolicy) -> u64) -> u64
     streams + replicated + letters.iter().sum::<u64>() + METADATA_BYTES
 }
 
-/// Returns the minimum space that must remain usable under `storage.min_free_bytes`: all data that retention cannot
-/// delete, plus two segments per stream.
+/// Returns the minimum size to which retention can shrink the data directory to satisfy `storage.min_free_bytes`. This
+/// is two segments per stream, plus all data that retention cannot delete.
 fn floor_bytes(config: &Config) -> u64 {
     stored_bytes(config, |_| 2 * config.storage.segment_bytes)
 }

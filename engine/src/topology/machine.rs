@@ -17,8 +17,8 @@ pub struct Cpu {
     pub node: Option<u32>,
     /// Whether the CPU is in the process's control group, so that a thread can be pinned to it.
     pub is_allowed: bool,
-    /// Whether unpinned threads can run on this CPU. False if it was isolated at boot or excluded by taskset, in which
-    /// case the plan uses it only if the configuration lists it.
+    /// Whether unpinned threads can run on this CPU. False if the CPU was isolated at boot or excluded by taskset. Such
+    /// a CPU is only used if the configuration lists it.
     pub is_usable: bool,
 }
 
@@ -26,7 +26,7 @@ pub struct Cpu {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Node {
     pub number: u32,
-    /// Bytes of this node's memory that the process may use, or 0 if there are none.
+    /// Amount of this node's memory that the process may use, in bytes. 0 if it may use none.
     pub memory_bytes: u64,
     pub cpus: Vec<u32>,
     /// Distance to each node, in the order of [`Machine::nodes`]. A node's distance to itself is 10. Empty if the

@@ -197,8 +197,10 @@ fn explicit(config: &Config, machine: &Machine, agents: Vec<AgentPlan>) -> Resul
     Ok(runners)
 }
 
-/// Returns the CPUs for the control plane. Prefers idle cores, then CPUs without a data thread, then CPUs without a
-/// spinning thread, and finally all usable CPUs.
+/// Returns the CPUs for the control plane.
+///
+/// Uses the first of these sets that is not empty: CPUs on idle cores, CPUs without a data thread, CPUs without a
+/// spinning thread, and all usable CPUs.
 pub(super) fn control_cpus(config: &Config, machine: &Machine, runners: &[RunnerPlan]) -> Vec<u32> {
     let usable = machine.usable();
     let pinned: Vec<u32> =

@@ -57,7 +57,7 @@ pub struct Plan {
     pub nic_node: Option<u32>,
     /// CPUs for all non-data threads. CPUs without a data thread are preferred.
     pub control_cpus: Vec<u32>,
-    /// The control CPU for threads that block on disk I/O.
+    /// The control plane CPU used by threads that block on disk I/O.
     pub log_cpu: Option<u32>,
     /// Notes about parts of the layout that work but are inefficient.
     pub notes: Vec<String>,

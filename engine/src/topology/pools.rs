@@ -173,7 +173,8 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan]) -> u64 {
     mpsc + spsc + topics + dedup + acks + windows + log + outlets + carries + dead_letters + cluster + PROGRAM_BYTES
 }
 
-/// Returns the memory for events waiting for the leader, both in the engine and in raft, and for committed event ids.
+/// Returns the memory that a cluster node needs for the ids of committed events and for events that are waiting for the
+/// leader. Both the engine and raft buffer such events.
 fn cluster_bytes(config: &Config) -> u64 {
     let ids = u64::from(config.dedup.capacity) * ID_BYTES;
     config.cluster.buffer_bytes * 2 + feed_bytes(config.limits.frame_bytes as usize) as u64 + ids

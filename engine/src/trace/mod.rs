@@ -22,8 +22,8 @@ use crate::runtime::clock::Nanos;
 
 /// Maximum number of topic bytes stored in a trace.
 const TOPIC_BYTES: usize = 64;
-/// Capacity of each worker's trace ring. It exceeds the number of traces that `tracing.events_per_s` allows per export
-/// interval.
+/// Capacity of each worker's trace ring. This is more than the number of traces that `tracing.events_per_s` allows
+/// between two exports.
 const RING: usize = 2048;
 
 /// The outcome of an event at its worker.
@@ -31,7 +31,8 @@ const RING: usize = 2048;
 pub(crate) enum Outcome {
     Processed,
     Duplicate,
-    /// The event is waiting for a retry, for an earlier event of its topic, or in a window. Later steps are not traced.
+    /// The event was deferred, because it is in a window or is waiting for a retry or for an earlier event on its
+    /// topic. Later steps are not traced.
     Waiting,
     /// The event was dead-lettered. Contains the stable name of the reason.
     DeadLettered(&'static str),

@@ -28,12 +28,13 @@ pub(crate) struct HandledEvent {
 pub(crate) struct Probe {
     class: Class,
     clock: Clock,
-    /// The mark consumer and the next pending mark for each of the worker's rings.
+    /// For each of the worker's rings, the queue of trace marks and the next mark that is pending.
     marks: Vec<(spsc::Consumer<Mark>, Option<Mark>)>,
     traces: spsc::Producer<Trace>,
     /// Number of events for which the event log has reported an outcome.
     settled: u64,
-    /// Traces waiting for the event log, each with the value of `settled` at which it is complete.
+    /// Traces that are waiting for the event log. Each is paired with the value that `settled` must reach for the trace
+    /// to be complete.
     unlogged: VecDeque<(u64, Trace)>,
 }
 
@@ -45,7 +46,8 @@ impl Probe {
         (Self { class, clock, marks, traces, settled: 0, unlogged: VecDeque::with_capacity(UNLOGGED) }, consumer)
     }
 
-    /// Returns how many of the `count` events starting at `sequence` the worker may take in its next burst.
+    /// Returns how many of the `count` events starting at `sequence` the worker may take in its next burst. The burst
+    /// is cut short so that a traced event is handled on its own.
     pub fn limit(&mut self, ring: usize, sequence: u64, count: usize) -> usize {
         let (marks, next) = &mut self.marks[ring];
         if next.is_none() && marks.available(1) > 0 {

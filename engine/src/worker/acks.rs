@@ -1,7 +1,7 @@
-//! Sends a worker's acknowledgements, and holds the duplicates that are waiting for theirs.
+//! Sends a worker's acknowledgements, and queues duplicates that cannot be acknowledged yet.
 //!
-//! A duplicate is acknowledged after the original event has completed, possibly on another worker. The queue can hold
-//! as many duplicates as there can be outstanding acks, so no ack is ever dropped.
+//! A duplicate is acknowledged after the original event has completed, possibly on another worker. The queue's capacity
+//! equals the maximum number of outstanding acks, so no ack is ever dropped.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,8 @@ use crate::storage::StreamAnswers;
 
 /// Maximum number of waiting duplicates to check per duty cycle.
 const POLL_BATCH: usize = 64;
-/// Polling interval for waiting duplicates. A worker is not woken when another worker completes a claim.
+/// Polling interval for duplicates that are waiting for their original event. Polling is needed because a worker is not
+/// woken when another worker completes the original.
 const RETRY_NS: Nanos = 1_000_000;
 
 /// The state of the original event that a duplicate matched.
@@ -25,7 +26,8 @@ pub(super) enum Original {
 }
 
 impl Original {
-    /// Converts the result of a claim. Returns `None` if the claim was won, because the event is then the original.
+    /// Converts the result of claiming an event's id. Returns `None` if the claim succeeded, which means that the event
+    /// is not a duplicate.
     pub(super) fn of(claim: &Claim) -> Option<Self> {
         match claim {
             Claim::Won(_) => None,
@@ -54,7 +56,8 @@ pub(super) struct Acks {
     sender: AckSender,
     /// Waiting duplicates, each with the status to use if the original succeeds.
     waiting: VecDeque<(Original, AckRequest, AckStatus)>,
-    /// The ack status of a successful event. If streams have different statuses, the weakest status is used.
+    /// The ack status for a successful event. If this differs between streams, the status with the weakest guarantee is
+    /// used.
     done: AckStatus,
     /// Per-topic success statuses, if they differ between streams.
     answers: Option<StreamAnswers>,

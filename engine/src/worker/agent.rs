@@ -44,7 +44,8 @@ use crate::subscribe::LiveProducer;
 use crate::trace::Probe;
 use logged::Logged;
 
-/// Maximum number of bursts per ring in one duty cycle. The total matches what a dispatcher pushes in one cycle.
+/// Maximum number of bursts per ring in one duty cycle. This lets a worker process as many events as a dispatcher
+/// pushes in one cycle.
 const BURSTS: usize = 8;
 
 /// The inputs for constructing a [`Worker`].
@@ -57,7 +58,8 @@ pub struct WorkerSpec<H> {
     pub frames: Frames,
     pub dead_letters: DeadLetterSender,
     pub acks: AckSender,
-    /// The deduplication claimer. `None` if none of this worker's events can be deduplicated.
+    /// The handle for claiming ids in the deduplication table. `None` if none of this worker's events can be
+    /// deduplicated.
     pub claimer: Option<Claimer>,
     /// The retry queue. `None` for the realtime class, which does not retry.
     pub retries: Option<RetryQueue>,
@@ -81,7 +83,7 @@ pub struct Worker<H> {
     pace: Pace,
     acks: Acks,
     logged: Option<Logged>,
-    /// Sends successful unlogged events to live subscribers.
+    /// Sends successfully handled events to live subscribers, if the events are not written to the event log.
     outlet: Option<LiveProducer>,
     /// Records traced events.
     probe: Option<Box<Probe>>,
@@ -140,7 +142,8 @@ impl<H: Handler> Worker<H> {
         self.waits.spans()
     }
 
-    /// Returns the gauge of held events: those waiting for a retry or behind one, in a window, or for the log.
+    /// Returns the gauge that counts the events held by this worker. These are events in a window, and events waiting
+    /// for a retry, for an earlier event's retry, or for the event log.
     pub fn held_gauge(&self) -> Arc<AtomicU64> {
         self.held.clone()
     }
@@ -181,7 +184,8 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// After the event at `start - 1` requests a retry, holds back the later events of its strictly ordered topic.
+    /// Defers the remaining events on the same strictly ordered topic after the event at `start - 1` has requested a
+    /// retry.
     #[cold]
     fn hold_back_behind(&mut self, ring: usize, start: usize, count: usize) {
         let events = &self.spec.rings[ring];

@@ -166,8 +166,8 @@ mod tests {
         proptest::collection::vec(prop_oneof![push, attempt], 0..150)
     }
 
-    /// An item in the reference model: its number, key, deadline and scheduling step. An item that is queued behind
-    /// another has no deadline or step.
+    /// An item in the reference model, as its number, key, deadline and the step at which it was scheduled. An item
+    /// that is queued behind another has no deadline or step.
     type Modelled = (u32, Option<u32>, Option<(Nanos, usize)>);
 
     proptest! {

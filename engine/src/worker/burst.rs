@@ -1,4 +1,4 @@
-//! Per-burst state that a worker builds up over several passes: claims and verdicts.
+//! Per-burst state that a worker builds up over several passes, such as each event's deduplication claim and verdict.
 
 use super::acks::Original;
 use crate::dedup::ClaimToken;
@@ -23,7 +23,7 @@ pub(super) enum Verdict {
 /// The state of each event in the current burst.
 pub(super) struct Burst {
     pub(super) verdicts: Vec<Verdict>,
-    /// The tokens of won claims, with their event indices. Not sorted.
+    /// The tokens of successful deduplication claims, each with its event's index. Not sorted.
     pub(super) tokens: Vec<(u32, ClaimToken)>,
     pub(super) duplicates: u64,
     /// Whether any event in the burst may request an ack.
@@ -31,8 +31,8 @@ pub(super) struct Burst {
     /// Each duplicate's event index and the state of its original. Not sorted, and only filled if acks may be
     /// requested.
     pub(super) originals: Vec<(u32, Original)>,
-    /// Indices of events whose original is in the dead letter queue. For a replayed event, the original is the event
-    /// itself. Only filled if acks may be requested.
+    /// Indices of events whose id belongs to a dead-lettered event. This includes replayed dead letters, which match
+    /// their own id. Only filled if acks may be requested.
     pub(super) dead_lettered: Vec<u32>,
     /// Whether any verdict is neither `Done` nor `Duplicate`.
     pub(super) has_failures: bool,

@@ -77,8 +77,8 @@ impl RetryQueue {
         topic_word::strict_key(topic).is_some_and(|key| self.waiting.has_key(key))
     }
 
-    /// Queues a copy of an event whose first attempt failed. Returns the token as an error if the queue is full. The
-    /// caller always keeps the original event.
+    /// Queues a copy of an event whose first attempt failed. If the queue is full, gives the deduplication token back
+    /// as the error. The caller always keeps the original event.
     pub(super) fn admit(
         &mut self,
         event: &Event,
@@ -90,7 +90,8 @@ impl RetryQueue {
         self.copy_in(event, token, 1, due_ns, frames)
     }
 
-    /// Like [`admit`](Self::admit), but for an unattempted event whose topic is blocked by an earlier retry.
+    /// Like [`admit`](Self::admit), but for an event that has not been handled yet because an earlier event on its
+    /// topic is waiting for a retry.
     pub(super) fn hold(
         &mut self,
         event: &Event,

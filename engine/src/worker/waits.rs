@@ -37,8 +37,10 @@ impl Waits {
         self.to_unix = clock.to_unix().unwrap_or(self.to_unix);
     }
 
-    /// Records the send-to-handler latency of the first timestamped event in each slot. Called for bursts whose first
-    /// event has a timestamp. Negative latencies, caused by a sender's clock running ahead, are ignored.
+    /// Records the send-to-handler latency of the first timestamped event in each slot. Only called if the burst's
+    /// first event has a timestamp.
+    ///
+    /// Negative latencies are ignored. They occur when the sender's clock is ahead.
     #[cold]
     pub(super) fn sent<'a>(&self, events: impl Iterator<Item = &'a Event>, frames: &Frames, started: Nanos) {
         let now = started.wrapping_add_signed(self.to_unix);

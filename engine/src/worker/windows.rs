@@ -33,7 +33,7 @@ pub struct WindowsSpec {
     pub retry: RetryPolicy,
 }
 
-/// A window. Its key is the topic word without the option bits.
+/// A window of events. It is keyed by the topic word (the topic number and flags), with the option flags cleared.
 #[derive(Clone, Copy)]
 struct Window {
     word: u32,
@@ -46,8 +46,8 @@ struct Window {
     is_ending: bool,
 }
 
-/// Limits for one-event windows. Used for a topic that no longer has windows configured, while one of its old windows
-/// still exists.
+/// Limits for one-event windows. They apply when a reload has disabled windows for a topic that still has an unfinished
+/// window.
 const SINGLE: WindowLimits = WindowLimits { max_events: 1, max_bytes: u32::MAX, max_ns: 0 };
 
 const NO_WINDOW: Window =
@@ -131,7 +131,8 @@ impl Windows {
         self.closing.first_ns().min(self.waiting.next_due_ns())
     }
 
-    /// Returns whether this topic's events go into a window, because it is configured for windows or still has one.
+    /// Returns whether this topic's events go into a window. This is the case if the topic is configured for windows or
+    /// still has an unfinished window.
     #[inline]
     pub(super) fn gathers(&self, word: u32) -> bool {
         word & topic_word::WINDOW != 0
@@ -157,8 +158,10 @@ impl Windows {
         self.spill.can_hold(event)
     }
 
-    /// Copies an event into its topic's window, and reports whether the window is now full. Returns the token as an
-    /// error if there is no capacity. The caller always keeps the original event.
+    /// Copies an event into its topic's window, and reports whether the window is now full.
+    ///
+    /// If there is no capacity, gives the deduplication token back as the error. The caller always keeps the original
+    /// event.
     pub(super) fn append(
         &mut self,
         event: &Event,
@@ -274,8 +277,10 @@ impl Windows {
         entry.event.map(|event| (event, entry.outcome.get()))
     }
 
-    /// Records a handler panic. Marks the event that was being handled individually or, if there was none, all pending
-    /// events. Returns whether any events are still pending.
+    /// Records a handler panic, and returns whether any events are still pending.
+    ///
+    /// If the handler was processing a single event, only that event is marked as failed. Otherwise, all pending events
+    /// are marked.
     pub(super) fn mark_panicked(&mut self, window: u32, progress: &Progress) -> bool {
         let current = progress.current.take();
         self.for_each(window, |number, entry| {
@@ -318,8 +323,10 @@ impl Windows {
         }
     }
 
-    /// Removes the next event with a final outcome from a window that is completing, or returns `None` if there is
-    /// none. The search starts after `kept`, which is advanced past the events that remain.
+    /// Removes and returns the next event in the window that has a final outcome, or returns `None` if there is none.
+    ///
+    /// `kept` is a cursor. The search starts after it, and advances it past events that are still pending or will be
+    /// retried.
     pub(super) fn take_ended(
         &mut self,
         window: u32,

@@ -21,7 +21,7 @@ use crate::server::access::{AccessControl, Credential, Denied, Identity};
 
 /// Path of the liveness probe, which needs no authentication.
 pub(super) const OPEN_PATH: &str = "/livez";
-/// Path of the unauthenticated readiness probe, for callers such as the kubelet that cannot send a token.
+/// Path of the readiness probe. It needs no authentication, because callers such as the kubelet cannot send a token.
 pub(super) const READY_PATH: &str = "/ready";
 
 /// Wraps `router` so that requests must be authenticated and authorized.
@@ -29,8 +29,8 @@ pub(super) fn guarded(router: Router, access: Arc<AccessControl>) -> Router {
     router.layer(from_fn_with_state(access, authorize))
 }
 
-/// Returns the permission required for `path`. Unlisted paths expose the same data as the report, so they require its
-/// permission.
+/// Returns the permission required to access `path`. All other paths expose the same data as the report, so they
+/// require the same permission as the report.
 const fn action_of(path: &str) -> AdminAction {
     match path.as_bytes() {
         b"/metrics" => AdminAction::Metrics,

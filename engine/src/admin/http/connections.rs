@@ -26,8 +26,7 @@ use crate::runtime::descriptors;
 use crate::server::Accepted;
 use crate::server::tls::{Port, Server, TlsTasks};
 
-/// Maximum number of connections. This is far more than monitoring needs, and fits the file descriptor budget for
-/// readers.
+/// Maximum number of connections. This is far more than monitoring needs, and stays within the file descriptor budget.
 const CONNECTIONS_MAX: usize = 256;
 /// Timeout for reading request headers. Also the idle timeout between requests.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,8 +50,8 @@ pub(super) struct Peer {
 /// Enforces the connection limit.
 pub(super) struct ConnectionSlots {
     free: Arc<Semaphore>,
-    /// Eviction candidates, oldest first. Some may have authenticated since they were added. `None` if authentication
-    /// is disabled.
+    /// Connections that may be evicted, oldest first. Some may have authenticated since they were added. `None` if
+    /// authentication is disabled.
     unauthenticated: Option<VecDeque<(Arc<AtomicBool>, AbortHandle)>>,
 }
 

@@ -31,7 +31,8 @@ use crate::engine::Control;
 
 /// How long a scrape waits for metrics that need disk access. Prometheus's default scrape timeout is 10 s.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Allows one disk read at a time. Otherwise a hung disk would block another thread for every scrape.
+/// Limits scrapes to one disk read at a time. Without this limit, each scrape would leave another thread blocked on a
+/// hung disk.
 static DISK: Semaphore = Semaphore::const_new(1);
 
 /// Binds `address` and serves requests until the runtime shuts down. Returns the bound address.
@@ -65,8 +66,10 @@ pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, 
     Ok(bound)
 }
 
-/// Returns the routes that modify the engine. Without authentication any client could use them, so they are disabled,
-/// and changes require the control socket or a reload.
+/// Returns the routes that modify the engine.
+///
+/// These routes are disabled when authentication is off, because any client could use them. Changes must then be made
+/// through the control socket or a reload.
 fn changes(control: &Control) -> Router<Control> {
     let levels = match control.access() {
         Some(_) => put(put_log_level),

@@ -30,9 +30,9 @@ pub struct Finding {
 
 /// Queue fill level, in percent, that indicates a slow worker rather than a burst.
 const FULL_LINK: f64 = 50.0;
-/// Fraction of the total load above which one of several queues or senders is reported.
+/// Share of the total load above which a single queue or sender is reported as dominant.
 const LARGE_SHARE: f64 = 0.6;
-/// Rate per second below which an uneven load is not reported.
+/// Minimum rate, per second, at which an uneven load is reported.
 const MIN_RATE_PER_S: f64 = 1_000.0;
 /// Number of seconds without progress after which a consumer with events in flight is considered stalled.
 const STALLED_S: f64 = 5.0;
@@ -98,8 +98,8 @@ fn state(state: &str) -> Option<Finding> {
     Some(finding)
 }
 
-/// Detects a slow handler. If the worker has its own thread, its queue fills up. On a shared thread, it starves the
-/// other agents.
+/// Detects slow handlers. The symptom is a full queue if the worker has its own thread, or starved agents if it shares
+/// a thread.
 fn slow_workers(overview: &Overview) -> Option<Finding> {
     const REMEDY: &str = "The handler cannot keep up with incoming events. Speed it up, or add workers for its class.";
     let handlers = overview.threads.iter().find(|thread| thread.busy_percent > 95.0 && thread.work_percent > 60.0);

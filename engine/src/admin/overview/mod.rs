@@ -35,7 +35,8 @@ pub struct Overview {
     pub bits_per_s: f64,
     pub in_flight: u64,
     pub dead_letters_held: u64,
-    /// Median latency from an event's arrival to its handler since the engine started, in nanoseconds.
+    /// Median latency from an event's arrival to its handler call, in nanoseconds. Covers all events since the engine
+    /// started.
     pub latency_p50_ns: u64,
     pub latency_p99_ns: u64,
     pub ingest: Vec<Ingest>,
@@ -52,7 +53,8 @@ pub struct Overview {
 /// Traffic statistics for one ingest agent: a NIC queue, a kernel socket or a set of TCP clients.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Ingest {
-    /// The display name, such as `eth0:2`, `socket` or `TCP`. A number is appended if there are several of a kind.
+    /// The display name, such as `eth0:2`, `socket` or `TCP`. A number is appended if there are several agents of the
+    /// same kind.
     pub name: String,
     /// The NIC queue's mode. Empty for other kinds of agent.
     pub mode: String,
@@ -91,7 +93,7 @@ pub struct Consumer {
     pub members: usize,
     /// Number of members that have timed out.
     pub late_members: usize,
-    /// Number of events that the consumer is behind, or `None` if the stream no longer exists.
+    /// The consumer's lag in events, or `None` if the stream no longer exists.
     pub lag: Option<u64>,
     pub in_flight: u64,
     /// Time for which the consumer has made no progress while events were waiting, in seconds.

@@ -23,7 +23,7 @@ pub struct Loss {
     pub reason: String,
     pub per_s: f64,
     pub total: u64,
-    /// Whether the events were stored as dead letters or were duplicates, and so are not really lost.
+    /// Whether the events are not actually lost, because they were either dead-lettered or dropped as duplicates.
     pub is_kept: bool,
 }
 

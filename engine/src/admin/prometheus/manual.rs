@@ -31,7 +31,7 @@ fn reasons() -> String {
     text
 }
 
-/// Returns `page` with `table` replacing the table that has the same header line.
+/// Finds the table in `page` that has the same header line as `table`, and returns the page with that table replaced.
 fn with_table(page: &str, table: &str) -> String {
     let head = table.lines().next().expect("the table has a header");
     let start = page.find(head).unwrap_or_else(|| panic!("no line `{head}`"));

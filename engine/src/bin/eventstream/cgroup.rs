@@ -55,8 +55,8 @@ impl Limits {
     }
 }
 
-/// Returns the root and mount point from a mountinfo line (see proc(5)) if it mounts the hierarchy for `controllers`.
-/// `controllers` is empty for v2.
+/// Parses a mountinfo line (see proc(5)). Returns the root and mount point if the line describes the cgroup hierarchy
+/// for `controllers`, which is empty for cgroup v2.
 fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> {
     let (mount, file_system) = line.split_once(" - ")?;
     let is_wanted = match file_system.split(' ').collect::<Vec<_>>()[..] {
@@ -81,8 +81,8 @@ pub fn fit_memory_limit(config: &mut Config) {
     config.shrink_default_buffers(halvings, limit_bytes);
 }
 
-/// Returns the number of times that the default buffer sizes must be halved, or `None` if the configuration has no
-/// valid plan.
+/// Returns how many times the default buffer sizes must be halved to fit the memory limit, or `None` if no layout can
+/// be planned for the configuration.
 fn halvings_for(config: &Config, limit_bytes: u64) -> Option<u32> {
     const HALVINGS_MAX: u32 = 3;
     // The rest is for socket buffers and the page cache, which count against the limit too.

@@ -8,8 +8,10 @@ use eventstream::config::Config;
 
 use crate::options::load_for_control;
 
-/// Returns the candidate paths of the control socket. The fallback directory for users without a login session is
-/// looked up or created only if no earlier path works.
+/// Returns the candidate paths of the control socket.
+///
+/// The last candidate is in a fallback directory for users without a login session. That directory is only looked up or
+/// created if no earlier path works.
 pub fn socket_paths(config: &Config, private: fn(&Path) -> std::io::Result<PathBuf>) -> impl Iterator<Item = PathBuf> {
     // With `process.user`, this directory belongs to the user who started the engine, so it is not used.
     let session = std::env::var_os("XDG_RUNTIME_DIR").filter(|_| config.process.user.is_none()).map(PathBuf::from);

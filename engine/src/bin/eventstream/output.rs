@@ -54,7 +54,7 @@ impl Output {
         Self::noting(name, stream, |notice| format!("{notice}\n"))
     }
 
-    /// Like [`Self::to`], but uses `note` to format the writer's own notices about dropped lines.
+    /// Like [`Self::to`], but uses `note` to format the notices about dropped lines.
     pub fn noting(
         name: &str,
         stream: impl AsFd + Send + 'static,

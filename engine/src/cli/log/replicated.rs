@@ -20,10 +20,11 @@ pub(super) struct Replicated {
     pub view: Arc<View>,
 }
 
-/// Returns the name that the commands use for the replicated stream, if the data directory has one.
+/// Returns the name by which the `log` commands refer to the replicated stream, or `None` if the data directory has no
+/// such stream.
 ///
-/// The data directory does not record `cluster.stream`, so this is the default name. If a local stream already has that
-/// name, the name of the cluster's subdirectory is used instead.
+/// The configured name (`cluster.stream`) is not stored in the data directory, so the default name is used. If a local
+/// stream already has that name, the name of the cluster's subdirectory is used instead.
 pub(super) fn stream_name(directory: &DataDirectory) -> Option<String> {
     let name = Cluster::default().stream;
     let name = if directory.stream(&name).is_dir() { NAME } else { &name };
@@ -53,7 +54,8 @@ impl Replicated {
         Ok(())
     }
 
-    /// Reads a range of entries, and sets `next_offset` to the offset after the last intact one.
+    /// Checks the entries in `first..=last` for corruption, and sets `next_offset` to the offset that follows the last
+    /// intact entry.
     fn check(&self, first: u64, last: u64, next_offset: &mut u64) -> Result<Findings, String> {
         let checked = FileDisk::new(&self.dir).and_then(|disk| {
             self.archive.check(&disk, first..=last, |head, _| {

@@ -31,8 +31,10 @@ pub(super) struct Unfinished {
     stored: Stored,
 }
 
-/// The number of stored records that have not yet been seen in the input, keyed by content hash. Each record is hashed
-/// both with and without its timestamp, because a line may omit the timestamp.
+/// The records that earlier attempts stored and that have not yet been matched to an input line, counted by content
+/// hash.
+///
+/// Each record is hashed both with and without its timestamp, because a line may omit the timestamp.
 #[derive(Default)]
 pub(super) struct Stored {
     hasher: RandomState,
@@ -86,8 +88,10 @@ impl Unfinished {
 }
 
 impl Stored {
-    /// Loads the records that `attempts` stored. A killed attempt is assumed to extend to the end of its epoch, because
-    /// the next open starts a new epoch.
+    /// Loads the records that `attempts` stored.
+    ///
+    /// An attempt that was killed has no recorded end. It is assumed to extend to the end of its epoch, because
+    /// reopening the stream starts a new epoch.
     fn read(&mut self, dir: &Path, attempts: &[Attempt]) -> Result<(), String> {
         let disk = disk::for_process()?;
         let stream = dir.file_name().unwrap_or_default().to_string_lossy();

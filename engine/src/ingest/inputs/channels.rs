@@ -51,7 +51,7 @@ impl From<u16> for Destination<'_> {
     }
 }
 
-/// Maps the multicast channels of inputs to a value for each input. Sorted by port and group.
+/// Maps multicast channels to per-input values. Entries are sorted by port and group.
 #[derive(Debug)]
 pub(in crate::ingest) struct ChannelTable<T>(Vec<(u16, Multicast, T)>);
 

@@ -33,23 +33,27 @@ const SENDERS_MAX: usize = 4096;
 /// Capacity of the note queue. This allows 80,000 gaps and late messages per second at the default
 /// `control.evaluate_ms`.
 const NOTES_MAX: usize = 8192;
-/// Maximum distance at which two sequence numbers on one path count as close together.
+/// Tolerance used by the reset detection heuristics. Two sequence numbers are considered close if they differ by no
+/// more than this.
 const NEAR: u64 = 64;
-/// Maximum reordering distance. A larger step backward on one path is a reset.
+/// Maximum reordering distance. If a sender's sequence number jumps backward by more than this, it is treated as a
+/// reset.
 const REORDER_MAX: u64 = 1024;
-/// Maximum lag of a new path behind its stream. A larger lag is treated as a reset.
+/// Maximum distance by which a newly seen path (an input and sender address) may lag behind the highest sequence
+/// number. A larger lag is treated as a reset.
 const LAG_MAX: u64 = 1 << 16;
-/// Maximum size of a gap. A larger step forward is a reset.
+/// Maximum size of a gap. A larger forward jump in the sequence number is treated as a reset.
 const GAP_MAX: u64 = 1 << 24;
-/// Maximum width of a tracked sequence number, in bits. Wider numbers are reduced to this width, so that a position has
-/// spare bits for the wrap-around count and the session number.
+/// Maximum width of a tracked sequence number, in bits. Wider numbers are truncated, which leaves room in a `Position`
+/// for the wrap-around count and the session number.
 const MODULUS_BITS_MAX: u32 = 40;
 const MODULUS_DIGITS_MAX: u32 = 12;
-/// Number of sequence numbers per word of `Feed::seen`. The other half of the word is a tag that identifies them.
+/// Number of sequence numbers tracked in each 64-bit word of `Feed::seen`. The low half of a word is a bitmap, and the
+/// high half is a tag that identifies the range of numbers.
 const WORD_NUMBERS: u64 = 32;
 
-/// An unwrapped sequence number in the low 48 bits, and its session number in the high bits. Zero means that no
-/// position is set.
+/// A position in a sequence. The low 48 bits are the sequence number, extended to count wrap-arounds. The high bits are
+/// the session number, which increases at each reset. Zero means that no position is set.
 type Position = u64;
 const SESSION_SHIFT: u32 = 48;
 
@@ -61,21 +65,21 @@ const fn offset(position: Position) -> u64 {
     position & ((1 << SESSION_SHIFT) - 1)
 }
 
-/// Returns the base position of the session that follows the one containing `position`. The result has an offset of
-/// zero, so it is not yet a valid position.
+/// Returns the start of the session after the one that contains `position`. Only the session number is set in the
+/// result. A sequence number must be added to make it a valid position.
 const fn next_session(position: Position) -> u64 {
     (session(position).wrapping_add(1) as u64) << SESSION_SHIFT
 }
 
 #[derive(Debug, Default)]
 struct Stream {
-    /// The highest position seen. Its offset is zero until the session's first message.
+    /// The highest position seen. Only its session number is set until the session's first message arrives.
     highest: AtomicU64,
     /// The highest position of the previous session.
     previous: AtomicU64,
     /// The position after the newest gap. Messages at or beyond it cannot fill a gap.
     gap_end: AtomicU64,
-    /// Whether the session has had two consecutive numbers.
+    /// Whether two consecutive sequence numbers have been received in this session.
     is_sequential: AtomicBool,
 }
 
@@ -83,8 +87,10 @@ struct Stream {
 struct Path {
     first: AtomicU64,
     highest: AtomicU64,
-    /// Hashes of the session's first payloads, or zero if unset. They are used to detect a reset when the session was
-    /// too short for the sequence number to jump far backward.
+    /// Hashes of the first payloads in the session, or zero if unset.
+    ///
+    /// After a short session, a reset moves the sequence number back only slightly. Comparing payload hashes
+    /// distinguishes such a reset from a duplicate.
     fingerprints: [AtomicU32; 8],
 }
 
@@ -120,7 +126,8 @@ enum Step {
     Ahead(Position),
     /// A duplicate or late message, possibly from the previous session.
     Behind(Position),
-    /// A message from the previous session, received on a path that has already moved to the new session.
+    /// A late message from before the last reset, received on a path that has already delivered messages from after the
+    /// reset.
     Straggler(Position),
 }
 
@@ -150,18 +157,18 @@ struct Note {
 #[derive(Debug)]
 pub(crate) struct Feed {
     format: SequenceFormat,
-    /// Whether the id field is only assumed to be a sequence number. If so, nothing is reported until a session
-    /// contains consecutive numbers.
+    /// Whether the sequence number format was guessed rather than configured. If so, nothing is reported until
+    /// consecutive numbers have been received in the session.
     is_guessed: bool,
     is_per_sender: bool,
     modulus: u64,
-    /// A random value that prevents senders from choosing table entries, and distinguishes these sessions from those of
-    /// an earlier run.
+    /// A random seed. It prevents senders from provoking hash collisions, and makes session ids differ from those of
+    /// earlier runs of the engine.
     nonce: u64,
     streams: Table<Stream>,
     paths: Table<Path>,
-    /// For each stream, a bitmap of recently received positions. It only suppresses redundant notes, so losing a bit is
-    /// harmless.
+    /// For each stream, a bitmap of recently received positions. It is only used to avoid redundant reports to the
+    /// control thread, so losing a bit is harmless.
     seen: Box<[AtomicU64]>,
     words_per_stream: usize,
     notes: SyncSender<Note>,

@@ -156,8 +156,8 @@ impl Sources {
     /// Number of cache entries (14 KiB). Senders that map to the same entry evict each other.
     const COUNT: usize = 256;
 
-    /// Hashes an address, given as a little-endian integer. Hosts on one network differ in the last three bytes, even
-    /// if their addresses are not consecutive.
+    /// Hashes an address, given as a little-endian integer. The last three bytes are mixed, because hosts on the same
+    /// network usually differ in those bytes.
     #[inline]
     pub fn hash(address: u128) -> usize {
         let number = ((address >> 96) as u32).swap_bytes();

@@ -16,7 +16,7 @@ const ENTRIES: usize = 1024;
 struct Entry {
     address: u128,
     input: usize,
-    /// The frame for an empty payload. Its offset is relative to `bytes`.
+    /// The parsed form of the cached header, as a frame with an empty payload. Its offset is relative to `bytes`.
     frame: ParsedFrame,
     /// The header, aligned to the end.
     bytes: [u8; HEAD_BYTES],

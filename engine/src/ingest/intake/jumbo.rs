@@ -9,7 +9,7 @@ use crate::memory::FramePool;
 
 pub(super) struct Jumbo {
     pool: FramePool,
-    /// Whether the intake's unfinished split belongs to this pool.
+    /// Whether the payloads that the intake is still splitting into events came from this pool.
     holds_split: bool,
 }
 
@@ -44,7 +44,7 @@ impl Intake {
         Some(result)
     }
 
-    /// Returns whether the unfinished split must be resumed in the jumbo pool.
+    /// Returns whether the intake has partly split a jumbo datagram into events, and must resume in the jumbo pool.
     pub(super) fn has_jumbo_split(&self) -> bool {
         self.jumbo.as_ref().is_some_and(|jumbo| jumbo.holds_split)
     }

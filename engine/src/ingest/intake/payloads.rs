@@ -182,8 +182,8 @@ impl Intake {
         events
     }
 
-    /// Moves the payloads to the scratch buffer and returns their slot. This prevents a deadlock when every slot in the
-    /// pool holds an unsplit datagram.
+    /// Moves the payloads to the scratch buffer and gives their slot back to the pool. This prevents a deadlock when
+    /// every slot contains a datagram that is waiting to be split.
     #[cold]
     fn vacate(&mut self, split: &mut Split) -> Option<Slot> {
         let slot = split.slot.take()?;

@@ -9,8 +9,10 @@ use crate::memory::Event;
 use crate::metrics::Counter;
 use crate::queue::{Backpressure, Lane, mpsc};
 
-/// Number of events queued for a congested dispatcher at which splitting pauses. Split lines use more frames than their
-/// datagrams did, so reading further ahead would reduce the burst that an RX ring can absorb.
+/// Queue depth at which the intake stops splitting datagrams into lines while the dispatcher is congested.
+///
+/// The lines take up more frames than the original datagrams. Reading further ahead would therefore reduce the size of
+/// the burst that an rx ring can absorb.
 const READ_AHEAD_EVENTS: u64 = 1024;
 
 /// A function that returns an event's [`Lane`], given its topic hash, shape and topic.
@@ -19,10 +21,10 @@ pub type LaneOf = Box<dyn Fn(u32, Shape, &[u8]) -> Lane + Send>;
 pub(super) struct Throttle {
     signals: Arc<Backpressure>,
     lane_of: LaneOf,
-    /// The queue depth, used to limit read-ahead from an RX ring. `None` for a socket, whose buffer is separate from
-    /// the pool.
+    /// The depth of the dispatcher's queue, used to limit read-ahead from an rx ring. `None` for a kernel socket,
+    /// because its receive buffer does not use slots from the pool.
     queue_depth: Option<mpsc::Depth<Event>>,
-    /// The lane of the last input datagram, if any lane was congested at that time.
+    /// The [`Lane`] to which the last input datagram was routed. Only recorded during congestion.
     last_lane: Option<Lane>,
 }
 
@@ -32,7 +34,7 @@ impl Throttle {
         !self.signals.congested().is_empty()
     }
 
-    /// Records the lane of an input's frame, whose offset is relative to `bytes`.
+    /// Records the [`Lane`] to which an input's frame will be routed. The frame's offset is relative to `bytes`.
     #[inline]
     pub(super) fn note(&mut self, bytes: &[u8], frame: Option<&ParsedFrame>) {
         if self.has_congestion()
@@ -58,7 +60,7 @@ impl Intake {
         self
     }
 
-    /// Performs an initial lane lookup on the agent's thread, because the first lookup on a thread allocates.
+    /// Performs a dummy routing lookup at startup, because the first lookup on each thread allocates memory.
     pub(in crate::ingest) fn start(&self) {
         self.realtime.start();
         if let Some(throttle) = &self.throttle {
@@ -66,12 +68,12 @@ impl Intake {
         }
     }
 
-    /// Returns whether the inputs that feed `lane` should be left unread.
+    /// Returns whether `lane` is congested, in which case the inputs that feed it should not be read.
     pub(in crate::ingest) fn is_congested(&self, lane: Lane) -> bool {
         self.throttle.as_ref().is_some_and(|throttle| throttle.signals.congested().has_lane(lane))
     }
 
-    /// Returns the lane of the input datagram that was just ingested, if that lane is congested.
+    /// Returns the [`Lane`] of the most recently ingested input datagram, if that lane is congested.
     #[inline]
     pub(in crate::ingest) fn take_congested_lane(&mut self) -> Option<Lane> {
         self.throttle.as_mut()?.last_lane.take().filter(|lane| self.is_congested(*lane))

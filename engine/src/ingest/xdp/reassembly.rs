@@ -59,7 +59,7 @@ impl<R: Rings> XdpBackend<R> {
     }
 }
 
-/// Counts a packet as malformed, and returns the number of events that it produced.
+/// Counts a packet as malformed and frees its slot. Always returns 0, the number of events produced.
 fn reject(intake: &mut Intake, slot: Slot) -> usize {
     intake.counters.add(Counter::datagram_malformed(MalformedReason::PacketHeaders), 1);
     intake.pool.give_back(slot);

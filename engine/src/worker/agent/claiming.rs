@@ -21,7 +21,8 @@ fn key_of(event: &Event, frames: &Frames, scope: Scope) -> Option<EventId> {
 }
 
 impl<H: Handler> Worker<H> {
-    /// Claims the burst's ids in one batch, and marks events that lose their claim as duplicates.
+    /// Claims the ids of the burst's events in the deduplication table, in one batch. Events whose id is already
+    /// claimed are marked as duplicates.
     pub(super) fn claim(&mut self, ring: usize, count: usize, now: Nanos) {
         let WorkerSpec { rings, frames, claimer: Some(claimer), .. } = &mut self.spec else { return };
         let Burst { verdicts, tokens, duplicates, may_request_ack, originals, dead_lettered, .. } = &mut self.burst;
@@ -56,8 +57,10 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Reacquires the claims of replayed dead letters that failed in the handler. Shed events hold no claim. Duplicates
-    /// in the same burst then wait for the replayed event.
+    /// Reclaims the ids of replayed dead letters, so that they are not dropped as duplicates of themselves. Other
+    /// events in the burst with the same id then wait for the replayed event's outcome.
+    ///
+    /// This only applies to events that failed in the handler, because shed events never claimed their id.
     #[cold]
     fn retake(&mut self, ring: usize, now: Nanos) {
         let Self { spec: WorkerSpec { rings, frames, claimer: Some(claimer), .. }, burst, .. } = self else { return };

@@ -88,8 +88,8 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Records `count` successful events. If `count` is greater than one, the events must have no claims or ack
-    /// requests.
+    /// Records `count` successful events. If `count` is greater than one, none of the events may have a deduplication
+    /// claim or an ack request.
     pub(super) fn record_success(
         &mut self,
         count: u32,
@@ -104,8 +104,8 @@ impl<H: Handler> Worker<H> {
         }
     }
 
-    /// Returns whether the log and the dead letter link both have capacity, so that an event can complete with any
-    /// outcome.
+    /// Returns whether both the event log and the dead letter link have capacity, so that an event can be completed
+    /// whatever its outcome.
     pub(super) fn can_end(&mut self) -> bool {
         self.spec.dead_letters.has_room() && self.logged.as_mut().is_none_or(Logged::has_room)
     }

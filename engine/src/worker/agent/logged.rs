@@ -12,8 +12,8 @@ use crate::storage::{LogOutcome, LogProducer, OUTSTANDING_MAX};
 use crate::worker::burst::{BURST, Verdict};
 use crate::worker::handler::Handler;
 
-/// Events waiting for the log writer: either one event with a claim or an ack request, or consecutive events with
-/// neither.
+/// A group of consecutive events that are waiting for the log writer. An event with a deduplication claim or an ack
+/// request is always in a group of its own.
 struct Unsettled {
     count: u32,
     token: Option<ClaimToken>,
@@ -133,8 +133,8 @@ impl<H: Handler> Worker<H> {
         count
     }
 
-    /// Returns events that could not be logged on this node to the nodes that forwarded them. Those nodes resend the
-    /// events to the next leader.
+    /// Sends events that this node could not log back to the nodes that forwarded them. Those nodes resend the events
+    /// to the next leader.
     #[cold]
     fn returned(&mut self, ended: Unsettled) {
         self.counters.add(Counter::EVENTS_RETURNED, ended.count.into());

@@ -19,7 +19,7 @@ const FIRST_MESSAGE_DELAY: Duration = Duration::from_millis(900);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between probes of the engine while the command is still waiting.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout for a probe's connection attempt, and for the response to its hello.
+/// Timeout for a probe to connect, and for the engine to respond to the probe's hello frame.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Parses seconds such as `0.5`, or a duration such as `2m`.
@@ -73,7 +73,7 @@ impl WaitMonitor {
         result
     }
 
-    /// Marks the command as waiting or not. For callers that poll instead of blocking in `during`.
+    /// Sets whether the command is currently waiting. Use this instead of `during` when polling rather than blocking.
     pub fn set(&self, is_waiting: bool) {
         if is_waiting != (self.0.steps.load(Ordering::Relaxed) % 2 == 1) {
             self.0.steps.fetch_add(1, Ordering::Relaxed);

@@ -95,8 +95,10 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// Checks that the configured size limits fit on the disk, then validates `storage.min_free_bytes` against a set of
-/// limits that fits.
+/// Checks that the configured size limits fit on the disk, and that `storage.min_free_bytes` is suitable.
+///
+/// If the limits do not fit, suggests lower ones. `storage.min_free_bytes` is then checked against the suggested limits
+/// if no value would work with the current ones.
 fn space(config: &Config, disk: DiskSpace) -> Vec<Check> {
     let needed_bytes = needed_bytes(config);
     let found = format!(

@@ -15,7 +15,7 @@ const SINGLE_FRAME_MTU_MAX: u32 = 3826;
 /// Minimum recommended ring size. A smaller ring fills in under a millisecond at one million packets per second.
 const RING_MIN: u32 = 1024;
 
-/// Runs the checks. `is_root` is whether the engine will run as root.
+/// Runs the checks. `is_root` indicates whether the engine will run as root.
 pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
     let Some(name) = &config.xdp.interface else { return Vec::new() };
     let interface = match Interface::named(name) {

@@ -1,5 +1,7 @@
-//! Selects the process to check (the systemd service or this shell), and switches to its user and capabilities, so that
-//! the kernel performs the access checks.
+//! Selects the process to check, which is either the systemd service or this shell.
+//!
+//! `doctor` then switches to that process's user and capabilities, so that the kernel applies the same access checks as
+//! it would to the engine.
 
 use std::ffi::CString;
 use std::os::unix::fs::MetadataExt as _;
@@ -16,8 +18,8 @@ use crate::sandbox::{Privileges, files, user};
 const NAME: &str = "process";
 const NO_START: &str = "the engine fails to start";
 
-/// Returns the systemd service if it uses this configuration file, along with a check that states which process is
-/// being checked.
+/// Returns the systemd service if it uses this configuration file. Also returns a check result that tells the user
+/// which process is being checked.
 pub fn choose(config_file: Option<&Path>) -> (Option<Service>, Check) {
     let own = "checking the engine as if it were started from this shell";
     let Some(service) = Service::installed() else { return (None, Check::ok(NAME, own)) };

@@ -1,7 +1,8 @@
 //! Rate-limits repeated log messages.
 //!
-//! An identical message is written at most once a minute, and duplicates are suppressed. When the minute is over, the
-//! latest duplicate is written with a count of the others, so that the log ends with the current state.
+//! An identical message is written at most once a minute, and duplicates are suppressed. At the end of the minute, the
+//! latest duplicate is written along with the number of suppressed messages. This ensures that the last line in the log
+//! reflects the current state.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};

@@ -61,8 +61,8 @@ pub fn announcement(
     text
 }
 
-/// Summarizes the NUMA placement of the frame pools: the pages on each node, and the number of pools with pages on the
-/// wrong node.
+/// Summarizes the NUMA placement of the frame pools. Lists the number of pages on each node, and the number of pools
+/// with pages on the wrong node.
 fn memory_line(memory: &[MemoryReport]) -> String {
     let mut pages: BTreeMap<u32, u64> = BTreeMap::new();
     memory.iter().flat_map(|pool| &pool.pages).for_each(|(node, count)| *pages.entry(*node).or_default() += count);

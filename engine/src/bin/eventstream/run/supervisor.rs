@@ -16,7 +16,8 @@ use sd_notify::NotifyState::{self, Custom, Ready, Status, Stopping, Watchdog};
 
 /// Interval between status notifications. A shorter interval is used if the watchdog requires it.
 pub const INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time that shutdown takes beyond `drain.timeout_ms`, for the final log sync and for printing the ledger.
+/// Maximum time that shutdown may take in addition to `drain.timeout_ms`. This covers the final log sync and printing
+/// the ledger.
 const AFTER_DRAIN: Duration = Duration::from_secs(40);
 
 pub struct Supervisor {
@@ -125,8 +126,8 @@ impl Threads {
         Self { rounds: Vec::new(), fed_at: Instant::now(), is_logged: false }
     }
 
-    /// Returns the threads that have made no progress since the watchdog was last fed. If there are none, records that
-    /// it is being fed now.
+    /// Returns the threads that have made no progress since the watchdog was last fed. If all threads have made
+    /// progress, records the current time as the last feed.
     fn stalled<'a>(&mut self, threads: &[(&'a str, u64)]) -> Vec<&'a str> {
         let is_stalled = |(index, (_, rounds)): &(usize, &(&str, u64))| self.rounds.get(*index) == Some(rounds);
         let stalled: Vec<&str> = threads.iter().enumerate().filter(is_stalled).map(|(_, (name, _))| *name).collect();

@@ -85,8 +85,10 @@ fn contents(dir: &Path, named: &mut Vec<RequiredPath>) {
     }
 }
 
-/// Returns the paths that the process cannot access without its capabilities. For root, this includes output paths
-/// owned by another user, because the engine changes the owner of each new file to match its directory.
+/// Returns the paths that the process could not access if it dropped its capabilities.
+///
+/// When running as root, this includes output paths owned by another user, because the engine changes the owner of each
+/// new file to match its directory.
 pub fn needing_capabilities(named: Vec<RequiredPath>) -> Vec<RequiredPath> {
     let is_root = rustix::process::geteuid().is_root();
     let is_beyond = move |named: &RequiredPath| {

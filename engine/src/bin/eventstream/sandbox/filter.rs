@@ -1,7 +1,7 @@
 //! The seccomp filter that each thread installs once it has started.
 //!
-//! The filter is a deny list, not an allow list. New releases of the C library and the kernel use new system calls, and
-//! an engine broken by one of them would outweigh the filter's benefit. The list covers what an attacker needs after
+//! The filter is a deny list rather than an allow list. New releases of the C library and the kernel introduce new
+//! system calls, so an allow list could break the engine after an upgrade. The list covers what an attacker needs after
 //! gaining code execution: running programs, accessing other processes' memory, mounts, modules, namespaces, and ways
 //! to bypass the filter. Denied calls fail with EPERM, as if the process lacked the privilege.
 //!
@@ -10,8 +10,8 @@
 use eventstream::runtime::threads::ThreadWork;
 use seccompiler::{BpfProgram, sock_filter};
 
-/// System calls that remain allowed on the control thread, which attaches the XDP program and starts the shell that
-/// restores the NAPI threads' settings.
+/// System calls that remain allowed on the control thread. It needs them to attach the XDP program, and to spawn the
+/// shell that restores the NAPI threads' settings.
 const FOR_CONTROL: &[i64] = &[libc::SYS_bpf, libc::SYS_execve, libc::SYS_execveat];
 
 const REFUSED: &[i64] = &[
@@ -113,7 +113,7 @@ const IF_AT_LEAST: u32 = libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K;
 const IF_ANY_BIT: u32 = libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K;
 const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
 
-/// Builds the filter for a thread that does `work`. Fails on unsupported architectures.
+/// Builds the filter for a thread whose role is `work`. Fails on unsupported architectures.
 pub fn of(work: ThreadWork) -> Result<BpfProgram, &'static str> {
     let machine = ARCHITECTURE.ok_or("no system call filter is available for this CPU architecture")?;
     let is_kept = |call: &i64| work == ThreadWork::Control && FOR_CONTROL.contains(call);

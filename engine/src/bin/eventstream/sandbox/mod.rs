@@ -41,8 +41,8 @@ const FOR_XDP: CapabilitySet =
     CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RAW).union(CapabilitySet::IPC_LOCK).union(CapabilitySet::BPF);
 /// Capabilities needed to use files that belong to another user.
 const FOR_FILES: CapabilitySet = CapabilitySet::DAC_OVERRIDE.union(CapabilitySet::CHOWN);
-/// Capabilities kept during startup after switching to `process.user`. These also cover loading the XDP program,
-/// setting priorities, and raising the open file limit.
+/// Capabilities retained during startup, after the switch to `process.user`. They include those needed to load the XDP
+/// program, set priorities and raise the open file limit.
 const FOR_SET_UP: CapabilitySet = FOR_PORTS
     .union(FOR_XDP)
     .union(CapabilitySet::PERFMON)

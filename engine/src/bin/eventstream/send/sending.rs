@@ -12,11 +12,12 @@ use super::{Event, SendOptions};
 use crate::client::failed;
 use crate::client::waiting::WaitMonitor;
 
-/// The engine's default UDP address, followed by the default that earlier versions of this command used.
+/// UDP addresses to use by default. The first is the engine's default, and the second was this command's default in
+/// earlier versions.
 const UDP_ADDRESSES: [&str; 2] = ["127.0.0.1:8082", "127.0.0.1:8081"];
 
-/// Maximum number of unacknowledged events. This matches the default per-connection limit of an engine with an event
-/// log, where an ack takes about 10 ms.
+/// Maximum number of unacknowledged events. This matches the engine's default per-connection limit when the event log
+/// is enabled and each ack takes about 10 ms.
 const OUTSTANDING_MAX: usize = 32_768;
 
 /// The client used to publish events.

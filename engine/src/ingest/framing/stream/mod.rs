@@ -263,8 +263,8 @@ impl Lines {
     }
 }
 
-/// Counts the remaining bytes if the server closes the connection before reading everything, for example when a drain
-/// times out.
+/// Accounts for any remaining bytes if the server closes the connection before reading everything, for example when a
+/// drain times out.
 impl Drop for Lines {
     fn drop(&mut self) {
         if self.end == End::Open {

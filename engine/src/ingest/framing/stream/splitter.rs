@@ -17,7 +17,8 @@ const COUNT_DIGITS_MAX: usize = 9;
 /// Maximum length of a message including its CR LF. A delimiter must appear within this many bytes.
 const DELIMITED_BYTES_MAX: usize = LINE_BYTES_MAX + 2;
 
-/// Signatures of protocols that wrap a stream. Their handshakes must not be published as events.
+/// Signatures of transport protocols that a sender may use by mistake. Their handshakes must not be published as
+/// events.
 const PREAMBLES: [(&[u8], Refusal); 5] = [
     (b"\x16\x03", Refusal::UnexpectedTls),
     (b"\r\n\r\n\0\r\nQUIT\n", Refusal::UnexpectedProxy),
@@ -53,7 +54,7 @@ pub(super) enum End {
 /// The next part of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Part {
-    /// A message, which may be empty. The other bytes before `next` are framing.
+    /// A message, which may be empty. Any other bytes before `next` are framing, such as a delimiter or length prefix.
     Message { payload: Range<usize>, next: usize },
     /// Bytes to discard. If a refused message is returned in several parts, only the first part has a reason.
     Refused { bytes: usize, reason: Option<Refusal> },
@@ -96,7 +97,8 @@ impl Splitter {
         Self { framing, detection: Detection::Undecided, skip: None, is_at_start: true, was_counted: false }
     }
 
-    /// Returns the first part of `bytes`, which must not be empty. The caller removes that part before the next call.
+    /// Returns the next part of the stream from the start of `bytes`, which must not be empty. The caller must consume
+    /// that part before calling this again.
     pub(super) fn next(&mut self, bytes: &[u8], end: End) -> Part {
         if self.is_at_start {
             for (preamble, refusal) in PREAMBLES {
@@ -261,14 +263,15 @@ fn is_priority_prefix(bytes: &[u8]) -> bool {
     matches!(bytes, [b'<', digits @ ..] if digits.len() <= 3 && digits.iter().all(u8::is_ascii_digit))
 }
 
-/// Returns the bytes before the second line that starts a syslog message.
+/// Returns the first message in `bytes`. It ends before the next line that starts a syslog message, or at the end of
+/// `bytes` if there is no such line.
 fn first_message(bytes: &[u8]) -> &[u8] {
     let starts_message = |rest: &[u8]| has_priority(rest) || syslog_count(rest).is_some();
     memchr_iter(b'\n', bytes).find(|at| starts_message(&bytes[at + 1..])).map_or(bytes, |at| &bytes[..at])
 }
 
-/// Returns whether an apparent octet-counted message is really an ordinary line, in a stream that has already contained
-/// lines.
+/// Returns whether data that appears to start with an octet count is actually an ordinary line. Only used for streams
+/// that have already contained lines.
 fn is_line(bytes: &[u8], payload: &Range<usize>, end: End) -> bool {
     if payload.len() > LINE_BYTES_MAX {
         // Treat the bytes as a line while waiting for a newline. `delimited` refuses them if none arrives.

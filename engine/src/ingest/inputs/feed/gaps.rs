@@ -50,8 +50,8 @@ pub(super) struct OpenGaps {
     notes: Receiver<Note>,
     /// Open gaps, keyed by stream and first missing position.
     open: BTreeMap<(usize, Position), OpenGap>,
-    /// Late messages that matched no gap. They are retried once, because one agent may report a fill before another
-    /// reports the gap.
+    /// Late messages that did not match any open gap. They are checked again in the next review, because one agent may
+    /// report a late message before another agent reports the gap.
     early_fills: Vec<Note>,
     next_sweep: Nanos,
 }
@@ -80,8 +80,8 @@ impl OpenGaps {
         true
     }
 
-    /// Discards a long gap that directly precedes the last message of a session. Such a message is an outlier far ahead
-    /// of the real sequence.
+    /// Discards a long gap that comes directly before the last message received before a reset. That message was an
+    /// outlier far ahead of the real sequence, so the skipped numbers are not missing.
     fn forget_stray(&mut self, reset: &Note) {
         if let Some((start, gap)) = self.take_gap(reset.stream, reset.highest - 1)
             && gap.end - start <= REORDER_MAX
@@ -134,7 +134,8 @@ impl Feed {
         review
     }
 
-    /// Returns the sender and sequence number for a position at or before that of `note`.
+    /// Converts `position` back to a sequence number, and pairs it with the sender from `note`. `position` must not be
+    /// after the note's position.
     fn occurrence(&self, note: &Note, position: Position) -> Occurrence {
         let back = note.position - position;
         let number = note.number.checked_sub(back).unwrap_or_else(|| note.number + self.modulus - back);
