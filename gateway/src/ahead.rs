@@ -1,14 +1,16 @@
-//! Reads past the events of refused topics, so that they cannot block the other topics.
+//! Reads ahead in the log when the target refuses some topics, so that they cannot block the other topics.
 //!
 //! Events that the target refuses stay unacknowledged, and eventually fill the consumer group's `max_in_flight`. The
-//! bridge then opens a second, plain subscription to the log after the group's last event. It skips the refused topics,
-//! whose events stay in the log, and writes all others. When the group reaches those events, they are only acked.
+//! bridge then opens a second subscription outside the group, starting after the group's last event. It skips the
+//! refused topics, whose events stay in the log, and writes all other events to the target. When the group later
+//! delivers those events, the bridge acks them without writing them again.
 //!
 //! - **Thread**: the bridge's reader thread.
-//! - **Overload**: the caller limits how many events are read. Each settled event costs one bit until the group
-//!   reaches it, and a rejected one also costs its reason.
-//! - **Invariant**: a group's event is acked without being written only if this module returned that exact event and
-//!   the target stored it. Once a pass skips an event, it skips the rest of that topic, so topics stay in order.
+//! - **Overload**: the caller limits how many events are read. Each stored or rejected event takes one bit of memory
+//!   until the group delivers it. The reason for each rejection is also kept.
+//! - **Invariant**: an event from the group is acked without being written only if this module returned that exact
+//!   event and the target stored it. Once a scan skips an event, it skips all later events on that topic, so topics
+//!   stay in order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +42,7 @@ fn position(event: &Event) -> LogPosition {
 struct PositionSet(BTreeMap<LogPosition, [u64; BLOCK_WORDS]>);
 
 impl PositionSet {
-    /// Returns the block, the index of the word, and the bit of a position.
+    /// Returns the location of a log position in the bitmap, as `(block, word index, bit mask)`.
     fn locate((epoch, offset): LogPosition) -> (LogPosition, usize, u64) {
         let word = offset / 64;
         ((epoch, word / BLOCK_WORDS as u64), (word % BLOCK_WORDS as u64) as usize, 1 << (offset % 64))
@@ -68,11 +70,11 @@ impl PositionSet {
     }
 }
 
-/// The state of an event that the consumer group delivers.
+/// The read-ahead status of an event that the consumer group has just delivered.
 pub enum Progress {
     /// The event was not read ahead, and must be written.
     New,
-    /// A lane holds the event, and will report its outcome.
+    /// The event was read ahead and is still being written. Its lane will report the outcome.
     Held,
     Stored,
     Rejected(String),
@@ -95,10 +97,10 @@ pub struct ReadAhead {
     /// The events that were read ahead, and that the group has not delivered yet.
     taken: PositionSet,
     newest_taken: LogPosition,
-    /// The subset of `taken` that was unsettled when it was last checked.
+    /// The events in `taken` that had been neither stored nor rejected at the last check.
     held: HashMap<LogPosition, Arc<Item>>,
-    /// The subset of `taken` that the target rejected. The engine accepts a rejection only after it has delivered the
-    /// event to the group.
+    /// The events in `taken` that the target rejected, with the reasons. They cannot be reported yet, because the
+    /// engine only accepts a rejection for an event that it has delivered to the group.
     rejections: HashMap<LogPosition, String>,
 }
 
@@ -147,7 +149,7 @@ impl ReadAhead {
         }
     }
 
-    /// Closes the subscription. The next pass starts at the group's position again.
+    /// Closes the read-ahead subscription. The next scan starts again from the consumer group's position.
     pub fn close(&mut self) {
         self.pass = None;
         // Other members may have received some of the events, so the group never delivers those to this bridge.

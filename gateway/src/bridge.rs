@@ -30,13 +30,14 @@ use crate::target::{self, Target};
 const BUSY_POLL_TIMEOUT: Duration = Duration::from_millis(1);
 /// How often an idle reader checks for shutdown.
 const IDLE_POLL_TIMEOUT: Duration = Duration::from_millis(100);
-/// Lower bound on a bridge's limit for held payload bytes. It keeps one blocked topic from immediately stalling the
-/// others when batches are small.
+/// Lower bound on the payload bytes that a bridge may buffer. With small batches, one blocked topic would otherwise
+/// fill the buffer and stall the other topics immediately.
 const HELD_BYTES_MIN: usize = 8 << 20;
-/// A bridge stops reading ahead once its refused events reach this multiple of its limits. Each newly refused topic
-/// adds the events that were read before the refusal.
+/// Cap on buffered events from refused topics, as a multiple of the bridge's event and byte limits. The bridge stops
+/// reading ahead above this cap. Such events accumulate because some are read before the target first refuses their
+/// topic.
 const REFUSED_FACTOR_MAX: usize = 8;
-/// Lower bound on the number of refused events at which a bridge stops reading ahead.
+/// Lower bound on the cap for buffered events from refused topics. It applies to bridges with a small `max_in_flight`.
 const REFUSED_COUNT_MIN: usize = 65_536;
 /// Maximum number of ack deadlines that the keeper extends at once, so that the requests fit in the socket buffer.
 const EXTEND_BATCH_MAX: usize = 512;
@@ -233,8 +234,8 @@ impl BridgeRunner {
         Ok(())
     }
 
-    /// Reads ahead on other topics while refused events use up most of the bridge's event or byte limit. Returns
-    /// whether more events may be available.
+    /// Reads ahead on the other topics if refused events take up at least half of the bridge's event or byte limit.
+    /// Returns whether more events may be available.
     fn read_ahead(&self, ahead: &mut ReadAhead, events: &mut Vec<Event>) -> bool {
         let refused = Refused::of(&self.status.lanes);
         let (count, count_max) = (self.status.unsettled() as usize, self.config.in_flight());
@@ -330,7 +331,8 @@ fn payload_bytes(items: &[Arc<Item>]) -> u64 {
     items.iter().map(|item| item.event.payload.len() as u64).sum()
 }
 
-/// Writes one lane's events until the lane is closed. Any events still held are redelivered after the next start.
+/// Writes one lane's events to the target until the lane is closed. The engine redelivers any unwritten events when the
+/// bridge restarts.
 fn write(mut policy: Policy<Reporter>, status: &Status, number: usize) {
     let lane = &status.lanes[number];
     while let Some(items) = lane.next_batch(policy.retry_at()) {
@@ -367,13 +369,13 @@ impl Outcomes for Reporter {
     }
 }
 
-/// Groups consecutive events by log, and pairs each group with a handle that is bound to that log.
+/// Groups consecutive events by the log that they came from. Each group is paired with an engine handle for that log.
 fn by_log<'a>(engine: &Handle, items: &'a [Arc<Item>]) -> impl Iterator<Item = (Handle, Vec<&'a Event>)> {
     let runs = items.chunk_by(|one, next| one.log == next.log);
     runs.map(|run| (engine.for_log(run[0].log.clone()), run.iter().map(|item| &item.event).collect()))
 }
 
-/// Periodically extends the ack deadline of events that have been held since the previous pass.
+/// Periodically extends the ack deadlines of events that the bridge has been holding for at least one interval.
 fn extend_deadlines(status: &Status, engine: &Handle, stop: &Stop, every: Duration) {
     while !stop.wait(every) {
         for lane in &status.lanes {

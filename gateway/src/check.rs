@@ -69,7 +69,7 @@ impl Findings {
     }
 
     /// Returns whether all files can be opened. A missing file is only a warning, because configurations are often
-    /// checked on hosts without the secrets.
+    /// checked on hosts that do not have the secret files.
     fn has_files<'a>(&mut self, place: &str, files: impl IntoIterator<Item = NamedFile<'a>>) -> bool {
         let mut has_all = true;
         for (key, path) in files {

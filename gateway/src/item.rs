@@ -9,7 +9,7 @@ use eventstream_client::Event;
 #[derive(Debug)]
 pub struct Item {
     pub event: Event,
-    /// Identity of the log that the event came from.
+    /// ID of the log that the event came from.
     pub log: Arc<str>,
     pub stream: Arc<str>,
     /// The timestamp assigned by [`UniqueTimes`].
@@ -26,7 +26,8 @@ pub struct Item {
 /// redelivered event gets the same timestamp.
 #[derive(Default)]
 pub struct UniqueTimes {
-    /// The last event's millisecond, and the base offset for that millisecond, which is a multiple of one million.
+    /// The last event's timestamp in milliseconds, and the base offset for events in that millisecond. The base offset
+    /// is a multiple of one million.
     last: (u64, u64),
 }
 
@@ -86,7 +87,8 @@ impl Item {
         self.is_stored.load(Ordering::Relaxed) || self.is_rejected()
     }
 
-    /// Marks the event as seen by the keeper thread. Returns whether it was already marked.
+    /// Records that the thread that extends ack deadlines has seen this event. Returns whether it had seen the event
+    /// before.
     pub fn mark_seen_by_keeper(&self) -> bool {
         self.was_seen_by_keeper.swap(true, Ordering::Relaxed)
     }

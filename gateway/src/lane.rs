@@ -63,8 +63,8 @@ struct State {
     queued: VecDeque<Arc<Item>>,
     /// Events that the writer is sending, or holds for a retry.
     taken: Vec<Arc<Item>>,
-    /// Logs and positions of the events stored since the last socket read. The client library filters out redeliveries
-    /// of older events.
+    /// The log and position of each event stored since the last socket read, used to detect redeliveries. The client
+    /// library itself filters out redeliveries of events that were stored earlier.
     just_stored: Vec<(Arc<str>, (u32, u64))>,
     /// The highest position pushed so far for each log. Events beyond it cannot be redeliveries.
     newest: HashMap<Arc<str>, Option<(u32, u64)>>,
@@ -79,8 +79,8 @@ impl BridgeLane {
         Self { batch, state: Mutex::default(), has_changed: Condvar::new() }
     }
 
-    /// Removes events that the lane already holds, which the engine redelivers after a restart or a timeout. All
-    /// `items` must be from the same log.
+    /// Removes events from `items` if the lane already has them. The engine redelivers such events after a restart or a
+    /// timeout. All `items` must be from the same log.
     pub fn remove_known(&self, items: &mut Vec<Arc<Item>>) {
         let Some(log) = items.first().map(|item| item.log.clone()) else { return };
         let mut state = self.lock();
@@ -129,8 +129,8 @@ impl BridgeLane {
         self.has_changed.notify_one();
     }
 
-    /// Waits for the next batch, which may be empty if `retry_at` is reached first. Returns `None` once the lane is
-    /// closed and drained.
+    /// Waits for the next batch. Returns an empty batch if no events are ready by `retry_at`, and `None` once the lane
+    /// is closed and drained.
     pub fn next_batch(&self, retry_at: Option<Instant>) -> Option<Vec<Arc<Item>>> {
         let batch = &self.batch;
         let is_empty = |state: &mut State| state.queued.is_empty() && !state.is_closed;
@@ -165,7 +165,8 @@ impl BridgeLane {
         });
     }
 
-    /// Records whether the events that remain after [`release_settled`](Self::release_settled) count as [`Refused`].
+    /// Records whether the target is refusing the events that remain after [`release_settled`](Self::release_settled).
+    /// If so, they are counted in [`Refused`].
     pub fn set_refused(&self, are_refused: bool) {
         let State { taken, refused, .. } = &mut *self.lock();
         *refused = Refused::default();
@@ -179,7 +180,7 @@ impl BridgeLane {
         }
     }
 
-    /// Returns the unsettled events that were already held at the previous call.
+    /// Returns the events that are still waiting for an outcome and were already in the lane at the previous call.
     pub fn held_long(&self) -> Vec<Arc<Item>> {
         let state = self.lock();
         let held = state.taken.iter().chain(&state.queued);

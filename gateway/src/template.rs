@@ -58,7 +58,7 @@ impl Template {
         }
     }
 
-    /// Returns whether the literal text has a leading, trailing or doubled separator.
+    /// Returns whether the template has an empty level, caused by a leading, trailing or doubled separator.
     pub fn has_empty_level(&self) -> bool {
         let text = self.0.iter().map(|part| if let Part::Text(text) = part { text.as_str() } else { "x" });
         text.collect::<String>().split(['.', '/']).any(str::is_empty)

@@ -16,16 +16,16 @@ pub type Nanos = u64;
 /// ppm, which is within the crystal's own tolerance.
 const CALIBRATION: Duration = Duration::from_millis(20);
 
-/// Maximum duration of a valid clock comparison, whose error is at most half of this value. A system call takes much
-/// less time, and an interrupt takes more.
+/// Maximum time that a comparison of two clocks may take. The measurement error is at most half of this time. The limit
+/// is long enough for a system call, but too short for an interrupt.
 const COMPARISON_MAX_NS: Nanos = 2_000;
-/// With a slow kernel clock source (hpet, acpi_pm or emulated), a valid comparison may take up to this multiple of the
-/// fastest comparison.
+/// Factor by which a clock comparison may be slower than the fastest one and still be valid. This matters if the
+/// kernel's clock source is slow (hpet, acpi_pm or emulated).
 const COMPARISON_SLACK: Nanos = 4;
 /// Number of clock readings to take. The fastest reading is used.
 const TRIES: usize = 5;
 
-/// TSC drift is reported when it exceeds the elapsed time divided by this value.
+/// Threshold for reporting TSC drift. Drift is reported if it exceeds one part in this many.
 const DRIFT_REPORT_RATIO: Nanos = 500;
 
 /// A clock that can be cloned for each agent. Tests use [`Clock::manual`] to control time.
@@ -92,7 +92,8 @@ impl Clock {
         self.to(unix_now)
     }
 
-    /// Returns an initial offset to UNIX time. Uses the fastest of several comparisons, even if all were interrupted.
+    /// Returns an initial offset to UNIX time. Compares the clocks several times and uses the fastest measurement, even
+    /// if every measurement was interrupted.
     pub fn to_unix_at_first(&self) -> i64 {
         self.best_comparison(unix_now).0
     }
@@ -122,7 +123,7 @@ impl Clock {
         best
     }
 
-    /// Returns the name of the clock source, for the report.
+    /// Returns the name of the clock source, as shown in the engine's report.
     pub fn source(&self) -> &'static str {
         match self.source {
             Source::Counter { .. } => "tsc",
@@ -202,8 +203,10 @@ impl Pacer {
         Self { checked_ns: clock.now(), clock, to_kernel, has_reported: false }
     }
 
-    /// Corrects the drift since the previous call. Returns the drift in nanoseconds per second the first time that it
-    /// is too large to be a calibration error.
+    /// Corrects the drift accumulated since the previous call.
+    ///
+    /// If the drift is too large to be a calibration error, returns its rate in nanoseconds per second. This is
+    /// reported only once.
     pub fn look(&mut self) -> Option<i64> {
         let Source::Counter { correction, .. } = &self.clock.source else { return None };
         let to_kernel = self.clock.to_kernel()?;

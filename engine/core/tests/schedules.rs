@@ -150,8 +150,8 @@ fn table(cells_each: usize, claimers: usize) -> (Arc<DedupTable>, Vec<Claimer>) 
     DedupTable::new(config).expect("valid sizes")
 }
 
-/// Cells are constantly reused, ids expire, and claims complete in every possible way, including from other threads.
-/// Each recorded id has one token holder, and the visitor only sees real ids.
+/// Three threads claim ids while cells are reused and ids expire. Claims complete in every possible way, sometimes on
+/// another thread. Each stored id must have a single token holder, and `visit` must only report ids that were claimed.
 #[test]
 fn three_claimers_with_expiry_and_a_visitor() {
     const IDS: u64 = 5;

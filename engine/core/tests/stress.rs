@@ -267,8 +267,8 @@ fn racing_claimers_have_one_winner_for_each_id() {
     assert_eq!(table.stats().evicted_early, 0);
 }
 
-/// With few ids, a tiny table, and constant reuse, releases and expiry, an id never has two token holders at once. A
-/// fourth thread concurrently visits the table and reacquires dead-lettered claims.
+/// An id never has two token holders at once, even in a tiny table whose entries are constantly reused, released and
+/// expired. Meanwhile, a fourth thread iterates over the table and reacquires dead-lettered claims.
 #[test]
 fn a_pending_id_has_one_holder_under_constant_reuse() {
     const THREADS: usize = 3;

@@ -69,8 +69,10 @@ enum Link {
     Removed,
 }
 
-/// One of the host's addresses. An interface can have the same IPv4 address twice, with different prefix lengths or
-/// peers. An IPv6 address is unique per interface and its peer can change, so both fields are ignored for IPv6.
+/// One of the host's addresses.
+///
+/// An interface can have the same IPv4 address twice, with different prefix lengths or peers. An IPv6 address is unique
+/// per interface, but its peer can change. `prefix_bits` and `peer` are therefore ignored for IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct OwnAddress {
     interface_index: u32,

@@ -45,8 +45,8 @@ pub(super) enum BusyPolling {
 }
 
 impl BusyPolling {
-    /// Enables busy polling on all `sockets` that do not use it yet. If that fails or has no effect, switches all of
-    /// them back to interrupts.
+    /// Enables busy polling on all `sockets` that do not use it yet. If that fails or the driver does not support it,
+    /// switches all sockets back to interrupts.
     pub fn keep(&mut self, interface: &Interface, sockets: &[&XskHandle], budget: u16) {
         if !matches!(self, Self::Unavailable)
             && let Err(reason) = self.enable(interface, sockets, budget)

@@ -70,7 +70,8 @@ struct Set<K: Pod> {
 }
 
 impl HostMaps {
-    /// Takes the maps out of a loaded object. `groups` are steered in addition to the host's own addresses.
+    /// Takes ownership of the maps in a loaded BPF object. `groups` lists the multicast groups to steer in addition to
+    /// the host's own addresses.
     pub fn take(ebpf: &mut Ebpf, groups: &[IpAddr]) -> Result<Self, String> {
         let text = |error: MapError| format!("steering map: {}", describe(&error));
         let missing = || format!("the XDP steering object has no map named {}", maps::ADDRESSES);

@@ -41,8 +41,7 @@ pub enum JumboLimit {
 }
 
 impl JumboLimit {
-    /// Returns the most restrictive limitation that applies to an interface. Limitations that cannot be queried are
-    /// ignored.
+    /// Returns the most restrictive limit on jumbo frames for an interface. Limits that cannot be queried are ignored.
     pub fn of(interface: &Interface) -> Option<Self> {
         if lacks_multi_buffer_sockets() {
             return Some(Self::Kernel);
@@ -86,7 +85,8 @@ impl Interface {
     }
 }
 
-/// Probes for `XDP_USE_SG`. The kernel rejects unknown flags before it looks up the interface, and index 0 does not exist.
+/// Returns whether the kernel lacks `XDP_USE_SG`. The probe uses interface index 0, which does not exist. The kernel
+/// rejects unknown flags before it looks up the interface, so the error shows whether it supports the flag.
 pub(super) fn lacks_multi_buffer_sockets() -> bool {
     let address = SocketAddrXdp::new(SocketAddrXdpFlags::XDP_USE_SG, 0, 0);
     rustix::net::socket_with(AddressFamily::XDP, SocketType::RAW, SocketFlags::CLOEXEC, None)

@@ -26,7 +26,7 @@ const IFLA_VLAN_PROTOCOL: u16 = 5;
 /// EtherType of 802.1ad service tags, in network byte order.
 const SERVICE_TAG: [u8; 2] = 0x88a8_u16.to_be_bytes();
 
-/// How a link selects packets from its lower link.
+/// The type of a link, which determines the packets that it receives from the underlying link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// Receives the packets that have its VLAN tag.
@@ -71,7 +71,8 @@ impl Links {
         self.0.get(&interface)?.mac
     }
 
-    /// Returns the map keys for all links that receive packets through the interface, and for their VLANs.
+    /// Returns the BPF map keys for the MAC addresses and VLANs of the interface, and of all links stacked on top of
+    /// it.
     pub fn on(&self, interface: u32) -> BTreeSet<LinkKey> {
         let mut above = BTreeMap::<u32, Vec<u32>>::new();
         for (index, link) in self.0.iter().filter(|(_, link)| link.is_up && link.lower != 0) {
@@ -192,7 +193,8 @@ mod tests {
         links
     }
 
-    /// Returns the VLAN tags and last MAC byte of each key for interface 2. The byte is `None` for a VLAN-only key.
+    /// Returns the map keys of interface 2 as pairs of VLAN tags and the last byte of the MAC address. The byte is
+    /// `None` for a key without a MAC address.
     fn on_two(links: &Links) -> Vec<(VlanTags, Option<u8>)> {
         let last = |mac: u64| (mac != 0).then(|| mac.to_le_bytes()[5]);
         links.on(2).into_iter().map(|[tags, mac]| (tags as VlanTags, last(mac))).collect()

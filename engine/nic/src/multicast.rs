@@ -116,8 +116,8 @@ impl UdpSocket {
 
     /// Opens a channel's socket and joins its group. The error message is meant for the operator.
     ///
-    /// `unicast` lists the engine's other sockets on the port. Port sharing is enabled on them only during this call,
-    /// so that no other process can bind the port.
+    /// `unicast` lists the engine's other sockets on the same port. They allow port sharing only for the duration of
+    /// this call, so that no other process can bind the port later.
     pub fn join_channel(
         channel: Channel,
         interface_index: u32,
@@ -157,7 +157,8 @@ impl UdpSocket {
         Ok((socket, membership))
     }
 
-    /// Stops a socket that is bound to a group's address from receiving that group through another socket's membership.
+    /// Makes a socket receive only the groups that it has joined itself. By default, a socket bound to a group's
+    /// address also receives that group if any other socket has joined it.
     pub fn ignore_other_groups(&self) -> io::Result<()> {
         ignore_other_groups(self.as_fd(), self.local_address().is_ipv6())
     }

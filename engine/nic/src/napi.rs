@@ -46,8 +46,8 @@ impl NapiThreads {
         Self::pin_while_attached(interface, cpus, None)
     }
 
-    /// Like [`pin`](Self::pin), for drivers that only accept the setting while an XDP program is attached. `program`
-    /// keeps it attached until the setting is restored.
+    /// Like [`pin`](Self::pin), but for drivers that only allow threaded NAPI to be switched while an XDP program is
+    /// attached. `program` is the program's BPF link, which is kept open until the setting is restored.
     pub fn pin_while_attached(
         interface: &Interface,
         cpus: &[u32],

@@ -140,7 +140,8 @@ pub struct XdpOptions {
     /// Address of the engine's UDP socket. Datagrams sent to it are steered. If it is `::`, `0.0.0.0` or loopback, all
     /// of the host's addresses are steered, except those on which another socket has bound the port.
     pub udp_address: IpAddr,
-    /// The allowed networks for each port. Unlisted ports are open to all senders only if no port has an allow list.
+    /// The allowed source networks for each port. If any port has an allow list, ports without an entry here reject all
+    /// senders.
     pub senders: Vec<PortSenders>,
     /// Rate limit for each source address, across all ports.
     pub source_rate: SourceRate,
@@ -151,8 +152,10 @@ pub struct XdpOptions {
 }
 
 impl XdpOptions {
-    /// Returns the default options for an interface and a port. The ring and frame counts were the fastest on veth:
-    /// 4096 frames of 2048 bytes stay in the cache, and ring sizes from 512 to 2048 made no difference.
+    /// Returns the default options for an interface and a port.
+    ///
+    /// The defaults were tuned on veth. A UMEM of 4096 frames of 2048 bytes was fastest because it stays in the cache.
+    /// Ring sizes from 512 to 2048 performed the same.
     pub fn new(interface: &str, udp_port: u16) -> Self {
         Self {
             interface: interface.to_owned(),

@@ -14,7 +14,8 @@ pub enum PortKind {
 const ADDRESS: usize = 1;
 const INODE: usize = 9;
 
-/// Returns an error message fragment that names the process using an address, or explains how to find that process.
+/// Returns text for an error message that names the process using an address. If the process cannot be identified, the
+/// text explains how to find it.
 pub fn port_holder(kind: PortKind, wanted: SocketAddr) -> String {
     holder_of(kind, wanted).unwrap_or_else(|| unnamed(kind, wanted.port()))
 }

@@ -16,7 +16,7 @@
 
 use rustix::thread::{CapabilitySet, capabilities};
 
-/// A capability name, and the set of capabilities that satisfy the requirement. Any one of them is sufficient.
+/// The name of a required capability, and the set of capabilities that can each satisfy the requirement.
 type Capability = (&'static str, CapabilitySet);
 
 /// Capabilities needed to load and attach the steering program.
@@ -34,8 +34,8 @@ pub(super) const LOW_PORT: &[Capability] = &[("CAP_NET_BIND_SERVICE", Capability
 /// Errors that can indicate a missing capability.
 const PERMISSION_ERRORS: [&str; 3] = ["EPERM", "EACCES", "ENOBUFS"];
 
-/// Returns the capabilities that this process is missing in order to use XDP, bind ports below 1024, and exceed the
-/// kernel's usual receive buffer limit.
+/// Returns the capabilities that this process lacks. It checks those needed to use XDP, to bind ports below 1024, and
+/// to exceed the kernel's receive buffer limit.
 pub fn missing_rights(xdp: bool, low_port: bool) -> Vec<&'static str> {
     let Ok(own) = capabilities(None) else { return Vec::new() };
     let own = own.effective;

@@ -95,7 +95,7 @@ pub struct SteerProgram {
     senders: SenderMap,
     refused_sources: RefusedSources,
     has_rate: bool,
-    /// The latest version number of the network lists.
+    /// Version number of the source allow lists, incremented on each change.
     lists: u32,
     /// The senders passed to the last `admit`.
     admitted: Vec<PortSenders>,
@@ -215,8 +215,8 @@ impl SteerProgram {
         self.bump_list_version(self.settings.check_networks != 0)
     }
 
-    /// Increments the version of the network lists, which invalidates the program's cached results. Call this after
-    /// each change.
+    /// Increments the version of the source allow lists, which invalidates the XDP program's cached lookups. Call this
+    /// after each change.
     fn bump_list_version(&mut self, has_lists: bool) -> Result<(), String> {
         self.lists = self.lists.wrapping_add(1).max(1);
         self.settings.check_networks = if has_lists { self.lists } else { 0 };
@@ -345,8 +345,10 @@ impl SteerProgram {
         self.host.set_addresses(own)
     }
 
-    /// Returns a queue's cumulative packet counters. The verdict counters are read before the run counter, so under
-    /// traffic the run count may exceed the sum of the verdicts, but is never lower.
+    /// Returns a queue's cumulative packet counters.
+    ///
+    /// The per-verdict counters are read before the total number of program runs. While packets are arriving, the total
+    /// may therefore exceed the sum of the verdicts, but it is never lower.
     pub fn verdicts(&self, queue: u32) -> Result<QueueVerdicts, String> {
         let failed = |error| format!("steering counters: {}", describe(&error));
         let row = maps::row(queue);

@@ -101,8 +101,7 @@ impl<R: Rings> XskQueue<R> {
         }
     }
 
-    /// Reserves some slots in the pool, so that the agent can copy lines out of a datagram even if the kernel owns all
-    /// other slots.
+    /// Withholds some slots from the kernel, so that the agent always has slots to copy a datagram's lines into.
     pub fn keep_for_copies(&mut self, pool: &FramePool) {
         self.kept = KEPT_FOR_COPIES.min(pool.slots() / 8);
     }

@@ -37,7 +37,8 @@ impl<R> Renewal<R> {
         *offered = None;
     }
 
-    /// Returns whether an offer is pending. Once the agent has taken the rings, their fill ring is full.
+    /// Returns whether the agent has yet to take the offered rings. By the time this becomes `false`, the agent has
+    /// populated the new fill ring.
     pub fn is_offered(&self) -> bool {
         // Acquire: pairs with the Release in `offer` for the agent, and in `take` for the control thread.
         self.is_offered.load(Ordering::Acquire)

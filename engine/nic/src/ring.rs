@@ -164,7 +164,7 @@ impl<T: Entry> Ring<T> {
         unsafe { self.entries.add((index & self.mask) as usize) }
     }
 
-    /// Reads the entry at `index`. Unless the entry has been produced and not yet released, the result is only a hint.
+    /// Reads the entry at `index`. The result is only reliable if the entry has been produced and not yet released.
     #[inline]
     pub fn read(&self, index: u32) -> T {
         // SAFETY: the entry is in the mapping, aligned, and made of plain integers. A read that races with the kernel

@@ -32,7 +32,7 @@ pub enum SourceRefusal {
     Rate,
 }
 
-/// Map values, keyed by prefix length and key.
+/// The entries of the allowed networks map, indexed by prefix length and network key.
 type Entries = BTreeMap<(u32, NetworkKey), u32>;
 
 pub(super) struct SenderMap {

@@ -95,8 +95,8 @@ fn read(file: &File) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&text[..length]).trim().to_owned())
 }
 
-/// Starts a shell that restores the setting when its stdin closes, which happens however this process exits. Until
-/// then, the shell holds `program` open to keep it attached.
+/// Starts a shell that restores the setting when its stdin closes. That happens when this process exits, even if it is
+/// killed. Until then, the shell holds `program` open to keep the XDP program attached.
 fn guard(file: &File, before: &str, program: Option<BorrowedFd<'_>>) -> io::Result<Child> {
     const SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; echo "$1" >&2"#;
     let mut command = Command::new("sh");

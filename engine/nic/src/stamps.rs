@@ -1,12 +1,11 @@
-//! Measures how long packets waited in the rx ring, using the timestamps that the steering program writes in front of
-//! some of them.
-//!
+//! Measures how long packets waited in the rx ring. The steering program writes a timestamp in front of a sample of the
+//! packets.
 //!
 //! - **Thread**: the ingest agent's. **In**: the bytes in front of sampled packets. **Out**: the wait time of each
 //!   timestamped packet.
-//! - **Invariant**: a timestamp is only accepted for its own packet, although old timestamps remain in reused frames.
-//!   One that was already accepted is no newer than the newest accepted timestamp. One that was skipped is no newer
-//!   than the arrival of the frame's previous packet. A timestamp is accepted only if it is newer than both.
+//! - **Invariant**: a stale timestamp in a reused frame is never attributed to a later packet. A timestamp is accepted
+//!   only if it is newer than both the last accepted timestamp and the arrival of the frame's previous packet. The
+//!   first check rules out timestamps that were already used, and the second rules out those that were skipped.
 //!
 //! There are two exceptions. If the kernel writes a timestamped packet to a frame and then finds the rx ring full, it
 //! reuses the frame for a later packet. That packet's wait is overestimated by at most the time of [`STAMP_INTERVAL`]
@@ -24,8 +23,8 @@ use eventstream_steer::stamp::{STAMP_BYTES, STAMP_INTERVAL, stamped_time};
 const AGE_MAX_NS: Nanos = 60_000_000_000;
 /// Maximum difference between the engine's and the kernel's clocks: the measurement error plus a millisecond's drift.
 const CLOCK_ERROR_NS: Nanos = 2_000;
-/// Number of consecutive packets without a timestamp after which the reader backs off. This many packets normally
-/// include a timestamp, even if several CPUs feed the queue with separate counters, or half of the packets are lost.
+/// Number of consecutive packets without a timestamp after which the reader backs off. It leaves enough margin for a
+/// queue that is fed by several CPUs, which sample independently, or that loses half of its packets.
 const MISSES_MAX: u32 = 4 * STAMP_INTERVAL as u32;
 /// Number of packets to skip when backing off, so that only one in seventeen is checked.
 const BACKOFF_PACKETS: u32 = 16 * MISSES_MAX;
@@ -75,7 +74,7 @@ impl StampReader {
         self.skip_count as usize
     }
 
-    /// Counts packets for which no check was [due](Self::packets_until_due).
+    /// Records that packets were received without a timestamp check, because none was [due](Self::packets_until_due).
     #[inline]
     pub fn skip(&mut self, packets: usize) {
         self.skip_count = self.skip_count.saturating_sub(packets as u32);
@@ -87,8 +86,10 @@ impl StampReader {
         self.skip_count as usize <= packets
     }
 
-    /// Returns how long a packet had waited as of `now`, or `None` if there is no valid timestamp in `before`, the
-    /// bytes that precede the packet. `former` is the arrival time of the previous packet in the same frame.
+    /// Returns how long a packet has waited as of `now`, or `None` if it has no valid timestamp.
+    ///
+    /// `before` contains the bytes that precede the packet. `former` is the arrival time of the previous packet in the
+    /// same frame.
     #[inline]
     pub fn waited(&mut self, before: &[u8; STAMP_BYTES], former: Nanos, now: Nanos) -> Option<Nanos> {
         let waited = stamped_time(before).and_then(|stamped| self.validate(stamped, former, now));

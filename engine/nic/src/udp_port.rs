@@ -90,8 +90,8 @@ impl UdpSocket {
         set_int(self.as_fd(), libc::SOL_IP, libc::IP_MULTICAST_ALL, 1)
     }
 
-    /// Returns whether an empty message is a truncated copy of a datagram that another socket of the port received in
-    /// full.
+    /// Returns whether this socket's filter truncates broadcasts to zero length. If so, an empty message is only a copy
+    /// of a datagram that another socket on the port received in full.
     #[inline]
     pub fn leaves_copies(&self) -> bool {
         self.leaves_copies

@@ -140,7 +140,7 @@ impl UdpSocket {
         self.receive_buffer_bytes
     }
 
-    /// Returns the reason why the socket fell back to IPv4 although `::` was requested.
+    /// Returns the reason why the socket uses only IPv4, if `::` was requested but IPv6 is unavailable.
     pub fn without_ipv6(&self) -> Option<&str> {
         self.without_ipv6.as_deref()
     }

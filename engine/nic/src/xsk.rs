@@ -331,8 +331,8 @@ impl Rings for XskRings {
         self.rx.producer().load(Ordering::Relaxed) != self.received || self.socket.is_busy_polling()
     }
 
-    /// Returns two guesses: the next frame in the fill ring, which a driver may skip, and the address currently stored
-    /// in the next descriptor.
+    /// Returns two guesses for the address of the next packet. The first is the next frame in the fill ring, although a
+    /// driver may skip that frame. The second is the address currently stored in the next rx descriptor.
     #[inline]
     fn likely_next(&self) -> Option<[u64; 2]> {
         Some([

@@ -57,7 +57,7 @@ impl Status {
         }
     }
 
-    /// Returns the name of a reason code, or its number if the code is unknown. Returns `None` for code 0.
+    /// Returns the name of a reason code. An unknown code is formatted as `reason N`. Returns `None` for code 0.
     pub fn reason(self, code: u8) -> Option<Cow<'static, str>> {
         let known = usize::from(code).checked_sub(1)?;
         let newer = || Cow::Owned(format!("reason {code}"));

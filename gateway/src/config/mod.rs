@@ -85,7 +85,8 @@ pub struct Bridge {
     ack_wait_ms: u32,
     /// Maximum number of events that the bridge holds. Default: four batches for each lane.
     max_in_flight: Option<usize>,
-    /// Maximum percentage of events that may become dead letters. If the target rejects more, they are held instead.
+    /// Maximum percentage of events that may be dead-lettered. If the target rejects more than this, the bridge keeps
+    /// the rejected events and retries them.
     #[serde(default = "default_max_rejected_percent")]
     pub max_rejected_percent: usize,
     /// Whether to continue with the other topics when refused topics fill `max_in_flight`.
@@ -166,8 +167,10 @@ impl Bridge {
         }
     }
 
-    /// Returns the maximum number of unacknowledged events. The default allows each lane one batch in flight and one
-    /// being filled, doubled because topics are spread unevenly.
+    /// Returns the maximum number of unacknowledged events.
+    ///
+    /// The default is four batches per lane. A lane needs one batch in flight and one being filled, and that is doubled
+    /// because topics are spread unevenly across lanes.
     pub fn in_flight(&self) -> usize {
         self.max_in_flight.unwrap_or((4 * self.lanes * self.batch.events).min(IN_FLIGHT_MAX))
     }

@@ -1,20 +1,21 @@
-//! Decides whether rejections are caused by invalid events or by a broken target, based on what the bridge's lanes have
-//! stored recently.
+//! Decides whether rejections are caused by invalid events or by a broken target, based on how many events the bridge
+//! has stored recently.
 //!
-//! Each stored event earns credit, and dead letters spend it. A lane loses its credit when the target starts to reject
-//! its events, so that past successes cannot mask a target that has just broken.
+//! A lane earns one credit for each event that it stores, and must spend credit to dead-letter events. Its credit is
+//! reset when the target starts to reject its events, so that past successes cannot mask a target that has just broken.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Grace period for all lanes to detect a target failure. A lane may use the other lanes' credit only after this
-/// period.
+/// Time that a lane must wait after a rejection before it may spend other lanes' credit. If the target is broken, this
+/// gives the other lanes time to detect that.
 pub const GRACE: Duration = Duration::from_millis(500);
-/// Maximum time between another lane's last success and the first rejection for that lane's credit to count.
+/// How recently another lane must have stored an event for its credit to be usable. This is measured back from the
+/// first rejection.
 const RECENT: Duration = Duration::from_secs(10);
-/// Maximum credit per lane, in stored events.
+/// Maximum credit that a lane can accumulate. Each stored event earns one credit.
 const CREDIT_MAX: usize = 2048;
-/// Maximum number of consecutive events that may be dead-lettered while no event is stored.
+/// Maximum number of events that may be dead-lettered in a row without any event being stored successfully.
 const UNEXPLAINED_MAX: usize = 10;
 
 pub struct Evidence {
@@ -25,7 +26,7 @@ pub struct Evidence {
 
 struct State {
     lanes: Vec<Account>,
-    /// Number of events dead-lettered without credit since an event was last stored.
+    /// Number of events that have been dead-lettered without spending credit. Reset whenever an event is stored.
     unexplained: usize,
     /// Earliest time at which any lane may send its next request, from `Retry-After`.
     not_before: Instant,
@@ -60,13 +61,13 @@ impl Evidence {
         self.lock().lanes[lane].suspects = count;
     }
 
-    /// Returns the credit, in stored events, needed to dead-letter `rejected` events.
+    /// Returns how many events must be stored successfully before `rejected` events may be dead-lettered.
     pub fn price(&self, rejected: usize) -> usize {
         (rejected * (100 - self.rejected_percent_max)).div_ceil(self.rejected_percent_max).min(CREDIT_MAX)
     }
 
-    /// Spends credit to dead-letter the `rejected` events that a lane has accumulated since `since`. Returns false if
-    /// there is not enough credit.
+    /// Spends the credit needed to dead-letter `rejected` events. `since` is the time of the lane's first rejection.
+    /// Returns `false` if there is not enough credit.
     pub fn spend(&self, lane: usize, rejected: usize, since: Instant) -> bool {
         let (mut state, mut price) = (self.lock(), self.price(rejected));
         let counts = |index, account: &Account| {
@@ -84,13 +85,13 @@ impl Evidence {
         true
     }
 
-    /// Returns whether the bridge has few enough rejected events to dead-letter them without credit.
+    /// Returns whether so few events have been rejected that they may be dead-lettered without spending credit.
     pub fn are_few(&self) -> bool {
         let state = self.lock();
         state.unexplained + state.lanes.iter().map(|account| account.suspects).sum::<usize>() <= UNEXPLAINED_MAX
     }
 
-    /// Records that a lane is dead-lettering its rejected events without credit.
+    /// Records that a lane is dead-lettering its rejected events without spending credit.
     pub fn note_unexplained(&self, lane: usize) {
         let mut state = self.lock();
         state.unexplained += std::mem::take(&mut state.lanes[lane].suspects);

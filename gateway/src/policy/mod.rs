@@ -34,14 +34,15 @@ const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(
 const STREAK_MAX: usize = 16;
 /// Approximate size of the fields that a target adds to an event's topic and payload.
 const OVERHEAD_BYTES: usize = 256;
-/// Lifetime of a size limit that was inferred from a broken connection rather than reported by the target.
+/// How long to keep a request size limit that was only inferred from a broken connection, rather than reported by the
+/// target.
 const GUESS_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Receives the final outcome of each event.
 pub trait Outcomes {
     fn stored(&self, items: &[Arc<Item>]);
     fn rejected(&self, item: &Item, reason: &str);
-    /// Counts an attempt after which events are held for a retry.
+    /// Records a failed attempt to write events that will be retried.
     fn failed_attempt(&self);
 }
 
@@ -78,13 +79,15 @@ pub struct Policy<O> {
     suspects: Vec<Suspect>,
     /// Time of the oldest unresolved rejection.
     rejecting_since: Option<Instant>,
-    /// Number of events rejected since one was last stored. The lane pauses when it reaches `streak_max`.
+    /// Number of events rejected since the last successful write. The lane pauses when this reaches `streak_max`.
     streak: usize,
     streak_max: usize,
-    /// Round-robin counter that selects which rejected event to retest in addition to the oldest.
+    /// Round-robin counter for resending rejected events. Each retry resends the oldest event and one other, which this
+    /// counter selects.
     retest_count: usize,
     limit: SizeLimit,
-    /// The size limit at the last successful request. A lower limit that did not lead to a success is discarded.
+    /// The request size limit that was in effect at the last successful write. If lowering the limit does not help, the
+    /// lane reverts to this value.
     proven_limit: SizeLimit,
     backoff: Duration,
     retry_at: Option<Instant>,
@@ -370,7 +373,8 @@ impl<O: Outcomes> Policy<O> {
         stored.is_some()
     }
 
-    /// Dead-letters the rejected events if the target is known to work and rejects them a second time.
+    /// Dead-letters the rejected events if the target is known to be working. Each event is resent first, and is only
+    /// dead-lettered if the target rejects it again.
     fn resolve_suspects(&mut self) {
         let Some(since) = self.rejecting_since else { return };
         let count = self.suspects.iter().filter(|suspect| !suspect.is_final_attempt).count();
@@ -398,8 +402,8 @@ impl<O: Outcomes> Policy<O> {
         }
     }
 
-    /// Returns whether the rejections appear to be a few invalid events on a low-traffic bridge, where no other events
-    /// can prove that the target works.
+    /// Returns whether the rejections are probably caused by a few invalid events. This check is for low-traffic
+    /// bridges, which may have no successful writes to show that the target works.
     fn are_isolated(&mut self, since: Instant) -> bool {
         if since.elapsed() < evidence::GRACE || !self.evidence.are_few() || !self.may_send() {
             return false;

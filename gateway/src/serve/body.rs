@@ -14,8 +14,8 @@ use super::problem::Problem;
 
 /// Timeout for receiving a body or a message, measured from its first byte.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Subscriber requests up to this size do not count against the memory limit, so that other callers cannot block their
-/// acks.
+/// Size up to which a subscriber's request is exempt from the memory limit. This keeps other callers from blocking a
+/// subscriber's acks by using up the memory.
 pub const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// A body, together with its reservation against the memory limit.

@@ -11,8 +11,8 @@ use axum::http::{HeaderMap, StatusCode};
 
 use super::problem::Problem;
 
-/// The WebSocket subprotocol name. Browsers cannot set other headers, so they pass the token as the next subprotocol in
-/// the list.
+/// The WebSocket subprotocol name. Browsers cannot set an `Authorization` header on a WebSocket, so they pass the token
+/// as the next entry in the subprotocol list.
 pub const SUBPROTOCOL: &str = "eventstream";
 
 /// A caller's token, which is redacted from debug output.

@@ -55,8 +55,8 @@ impl Connection {
         self.has_request.load(Ordering::Relaxed)
     }
 
-    /// Records whether the caller may still be sending. If so, closing the socket would reset the connection before the
-    /// caller reads the error.
+    /// Records whether the caller may still be sending data. Closing the socket at that point would reset the
+    /// connection before the caller could read the error response.
     pub fn set_unread_input(&self, has_unread_input: bool) {
         self.has_unread_input.store(has_unread_input, Ordering::Relaxed);
     }
@@ -72,7 +72,7 @@ impl Connection {
         self.unfinished.get().map(|unfinished| unfinished.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Releases the memory of a message that is complete, or abandoned.
+    /// Releases the memory reserved for a message once it is complete or has been abandoned.
     pub fn end_message(&self) {
         if let Some(mut unfinished) = self.unfinished() {
             (unfinished.bytes, unfinished.counted_since) = (0, None);
@@ -80,7 +80,8 @@ impl Connection {
         }
     }
 
-    /// Deducts the size of a ping or pong frame, which may arrive between the fragments of a message.
+    /// Excludes a ping or pong frame from the current message's byte count. Such frames may arrive between the
+    /// fragments of a message.
     pub fn end_control_frame(&self, payload_bytes: usize) {
         if let Some(mut unfinished) = self.unfinished() {
             unfinished.bytes = unfinished.bytes.saturating_sub(CONTROL_HEAD_BYTES + payload_bytes);

@@ -91,7 +91,7 @@ pub async fn subscribe(
 /// The last event that a reconnecting caller has received.
 struct LastEvent<'a> {
     position: (u32, u64),
-    /// The identity of the event's log. If `None`, the position is used regardless of the current log.
+    /// ID of the event's log. If `None`, the position is used without checking that the log is the same.
     log: Option<&'a str>,
 }
 

@@ -41,7 +41,8 @@ struct Line<'a> {
     priority: Option<Text<'a>>,
     #[serde(borrow, default)]
     id: Option<Text<'a>>,
-    /// This field and those below appear in delivered events. They are ignored, because the engine assigns new values.
+    /// This field and those below it are accepted so that delivered events can be republished. Their values are
+    /// ignored, because the engine assigns new ones.
     #[serde(default, rename = "class")]
     _class: IgnoredAny,
     #[serde(default, rename = "sent_time_ns")]

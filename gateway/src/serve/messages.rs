@@ -15,8 +15,10 @@ use super::problem::Problem;
 
 /// Size of a message's prefix: a compression flag and a four-byte length.
 const PREFIX_BYTES: usize = 5;
-/// How long a call waits for memory, with flow control pausing the sender, before it fails. It cannot wait forever,
-/// because its unread bytes may be blocking other calls on the same connection that hold the memory.
+/// How long a call waits for memory before it fails. Flow control pauses the sender in the meantime.
+///
+/// Waiting forever could deadlock, because the call's unread data may block other calls on the same connection, and
+/// those calls may hold the memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A cancel-safe stream of encoded messages.

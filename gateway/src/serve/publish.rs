@@ -164,8 +164,8 @@ pub async fn lines(
     Ok((status, [(CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-/// Rejects a batch request's query parameter if its name looks like an event field, because the caller would expect it
-/// to take effect. Other parameters, such as those added by a proxy, are ignored.
+/// Rejects a query parameter on a batch request if its name resembles an event field. The caller would expect such a
+/// parameter to take effect, but it has none. Other parameters, such as those added by a proxy, are ignored.
 fn check_not_event_key(name: &str) -> Result<(), Problem> {
     const KEYS: [&str; 5] = ["topic", "priority", "id", "payload", "payload_base64"];
     let lowercase = name.to_lowercase();

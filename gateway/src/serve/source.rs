@@ -10,8 +10,8 @@ use super::parameters::check_text;
 use super::problem::Problem;
 use super::text;
 
-/// Maximum amount of text generated at once. A caller that stops reading holds no more than this, plus its socket
-/// buffer.
+/// Maximum amount of text to generate at once. This bounds the memory used by a caller that stops reading, apart from
+/// its socket buffer.
 const BLOCKS_BYTES: usize = 64 << 10;
 /// The default event log stream.
 const STREAM: &str = "default";
@@ -80,7 +80,8 @@ pub struct SubscriptionOptions {
 }
 
 impl SubscriptionOptions {
-    /// Returns whether the subscription reads the log. It then reads a single stream, so that its events are ordered.
+    /// Returns whether the subscription reads from the log. Such a subscription covers a single stream, so that its
+    /// events are ordered.
     pub fn is_logged(&self) -> bool {
         self.stream.is_some() || self.start.as_deref().is_some_and(|start| start != "live")
     }

@@ -104,8 +104,8 @@ pub fn append_left_out(out: &mut Vec<u8>, streams: &[String]) {
     append_notice(out, &json!({"left_out": streams}));
 }
 
-/// Appends a block that extends the last event id with the log's identity. A block without data dispatches no event,
-/// but sets the id that a client sends when it reconnects. See the [HTML
+/// Appends a block that sets the last event id to the event's position and log ID. The block has no data, so it
+/// dispatches no event, but the client sends this id when it reconnects. See the [HTML
 /// standard](https://html.spec.whatwg.org/multipage/server-sent-events.html#dispatchMessage).
 pub fn append_resume_id(out: &mut Vec<u8>, delivery: &Delivery, log: &str) {
     if let Delivery::Event(Event { epoch, offset: Some(offset), .. }) = delivery {

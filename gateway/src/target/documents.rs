@@ -26,8 +26,9 @@ const OWN_FIELDS: usize = 11;
 const LOKI_PUSH_BYTES_MAX: usize = 1 << 20;
 /// Maximum time span of the lines in one push.
 ///
-/// When Loki responds with 400, it keeps the valid lines. It then rejects lines more than one hour (half of
-/// `max_chunk_age`) older than the newest. Bisection resends stored lines, so they must still be recent enough.
+/// Loki stores the valid lines of a push even if it responds with 400. From then on, it rejects lines that are more
+/// than one hour (half of `max_chunk_age`) older than the newest stored line. The gateway splits a failed push and
+/// resends the halves, so all of its lines must fall within that hour.
 const LOKI_PUSH_SPAN_NS: u64 = 600_000_000_000;
 /// Loki's default `max_label_value_length`.
 const LOKI_LABEL_BYTES_MAX: usize = 2048;
@@ -185,7 +186,7 @@ pub fn entries(items: &[Arc<Item>], is_json: bool, line_bytes_max: usize) -> Res
 /// `payload.level`, so no `payload` field remains to serve as the message:
 /// <https://docs.victoriametrics.com/victorialogs/keyconcepts/#data-model>.
 fn message(payload: &str) -> Result<Option<String>, String> {
-    /// Returns the number of fields, and the length of the longest name.
+    /// Returns the number of fields in the flattened value, and the length of the longest field name.
     fn flattened(value: &serde_json::Value, name_bytes: usize) -> (usize, usize) {
         let Some(object) = value.as_object() else { return (1, name_bytes) };
         let fields = object.iter().map(|(name, value)| flattened(value, name_bytes + 1 + name.len()));

@@ -21,8 +21,8 @@ use crate::template::{Names, Naming};
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of characters of a response body to quote in an error message.
 const QUOTED_CHARS_MAX: usize = 200;
-/// Maximum body size that is sent in a single write. An early response to such a request can be read even if the server
-/// closes the connection.
+/// Maximum body size that is sent in a single write. If the server responds early to such a request and closes the
+/// connection, the response can still be read.
 const SINGLE_WRITE_BYTES: usize = 16 << 10;
 
 pub struct Http {

@@ -21,8 +21,8 @@ use crate::template::{Names, Naming};
 
 /// How long an attempt waits for the delivery reports of new records.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an attempt waits for records that already timed out once. It is short because other topics are blocked
-/// meanwhile.
+/// How long an attempt waits for delivery reports that an earlier attempt already waited for. The timeout is short
+/// because other topics are blocked in the meantime.
 const LATE_REPORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Report = Result<(), Failure>;
@@ -40,7 +40,8 @@ struct Session {
     names: Names,
 }
 
-/// Identifies an event by its address, which is stable because the lane holds the event until it has a final report.
+/// Returns the event's memory address, for use as a record id. The address is stable because the lane keeps the event
+/// until its final delivery report arrives.
 fn record_id(item: &Arc<Item>) -> usize {
     Arc::as_ptr(item).addr()
 }

@@ -33,8 +33,8 @@ pub struct Nats {
     errors: watch::Sender<ServerErrors>,
 }
 
-/// The `-ERR` messages received during a batch. A publish without permission gets one instead of an ack:
-/// <https://docs.nats.io/reference/reference-protocols/nats-protocol#ok-err>.
+/// The `-ERR` messages received during a batch. The server sends one instead of an ack if the client may not publish to
+/// a subject: <https://docs.nats.io/reference/reference-protocols/nats-protocol#ok-err>.
 #[derive(Default)]
 struct ServerErrors {
     denied_subjects: HashSet<String>,

@@ -36,11 +36,11 @@ impl AckStatus {
     pub const PROCESSED: Self = Self { status: Status::Processed as u8, reason: 0 };
     const DEAD_LETTERED: u8 = Status::DeadLettered as u8;
     const LOST: u8 = Status::Lost as u8;
-    /// Reason code for [`LOST`](Self::LOST): the event is a duplicate, and the deduplication table no longer has the
-    /// original's outcome.
+    /// Reason code for [`LOST`](Self::LOST). The event is a duplicate, but the original's outcome has been evicted from
+    /// the deduplication table.
     const FORGOTTEN: u8 = 3;
-    /// The event was rejected because the client is not allowed to publish it. This is a reason code for
-    /// [`LOST`](Self::LOST), because older clients would disconnect on an unknown status.
+    /// The event was rejected because the client is not allowed to publish it. This is sent as [`LOST`](Self::LOST)
+    /// with a reason code, because older clients would disconnect on an unknown status.
     pub const NOT_ALLOWED: Self = Self { status: Self::LOST, reason: 7 };
 
     /// A majority of the cluster has synced the event to disk.
@@ -76,15 +76,16 @@ impl AckStatus {
     pub const FIRST_DEAD_LETTERED: Self = Self { status: STATUS_DUPLICATE | Self::DEAD_LETTERED, reason: 0 };
     /// The event is a duplicate, and the original was lost.
     pub const FIRST_LOST: Self = Self { status: STATUS_DUPLICATE | Self::LOST, reason: 0 };
-    /// The event is a duplicate, and the deduplication table no longer has the original's outcome. If the client
-    /// resends it, it is treated as a new event, as it is after a loss.
+    /// The event is a duplicate, but the original's outcome has been evicted from the deduplication table. If the
+    /// client resends the event, the engine treats it as new, just like a lost event.
     pub const FIRST_FORGOTTEN: Self = Self { status: STATUS_DUPLICATE | Self::LOST, reason: Self::FORGOTTEN };
 }
 
 /// The connection number reserved for events replayed from the dead letter queue. Each replayed event requests an ack.
 pub const REPLAY: u32 = u32::MAX;
-/// The connection number reserved for replayed dead letters that were originally shed. Shed events hold no claim on
-/// their id, so any dead-lettered claim on that id belongs to a different dead letter.
+/// The connection number reserved for replayed dead letters that were originally shed. A shed event never claimed its
+/// id in the deduplication table. If the table lists that id as dead-lettered, the entry therefore belongs to another
+/// event.
 pub const REPLAY_UNCLAIMED: u32 = u32::MAX - 1;
 
 /// The connection number reserved for events forwarded by cluster nodes. These events are not replays.
@@ -96,7 +97,7 @@ pub const fn is_replay(connection: u32) -> bool {
     connection >= REPLAY_UNCLAIMED
 }
 
-/// The outcome of an event, regardless of whether the ack is for the original or a duplicate.
+/// The outcome of an event, without the distinction between an original and a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     Well,
@@ -118,7 +119,8 @@ impl AckStatus {
     }
 }
 
-/// Identifies a frame that requests an acknowledgement, by connection, ordinal and event id. It outlives the event.
+/// Identifies a frame that requests an acknowledgement, by connection, ordinal and event id. The request remains valid
+/// after the event is released.
 #[must_use = "every request must be acknowledged exactly once"]
 #[derive(Debug, PartialEq, Eq)]
 pub struct AckRequest {
@@ -146,7 +148,7 @@ impl AckRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
     pub connection: u32,
-    /// The low 32 bits of the frame's ordinal. Ordinals count the frames on a connection that request an ack.
+    /// The low 32 bits of the frame's ordinal, which is its index among the connection's frames that request an ack.
     pub ordinal: u32,
     /// The event id, or all zeros if the event has no id.
     pub id: [u8; 16],

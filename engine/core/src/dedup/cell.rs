@@ -9,7 +9,9 @@ use super::id::EventId;
 use super::layout::{Meta, State, Word};
 use crate::sync::{AtomicU64, Ordering};
 
-/// Storage for one entry, written by the claimer that owns the arena. The token holder also updates the state in
+/// Storage for one entry in the deduplication table.
+///
+/// The claimer that owns the arena writes the entry, and the thread that holds the claim's token updates the state in
 /// `meta`. Once the entry is dead-lettered, any thread may update the state with a compare-and-swap.
 #[repr(align(32))]
 #[derive(Default)]
@@ -40,8 +42,9 @@ impl Cell {
         Word(self.next.load(Ordering::Relaxed))
     }
 
-    /// Reserves the cell for a new lap. Only the owner may call this. Fails only if another thread has just reacquired
-    /// the cell's dead-lettered claim.
+    /// Reserves the cell for reuse in a new lap of the arena. Only the owner may call this.
+    ///
+    /// Fails only if the cell held a dead-lettered claim that another thread has just reacquired.
     #[inline]
     pub(super) fn take(&self, found: Meta, lap: u32) -> bool {
         let taken = Meta::new(State::Free, lap, 0).0;

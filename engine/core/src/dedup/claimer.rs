@@ -34,7 +34,7 @@ pub enum Claim {
 }
 
 impl Claim {
-    /// Returns the result for an id that is already in the table.
+    /// Returns the result of claiming an id that is already in the table.
     fn existing(word: Word, meta: Meta) -> Self {
         match claim_state(meta) {
             ClaimState::Pending => Self::Pending(PendingClaim::new(word)),
@@ -62,7 +62,8 @@ pub struct Claimer {
     /// Set if this is the table's only claimer.
     sole: Option<SoleWriter>,
     batch: Box<[HashedId; BATCH]>,
-    /// Batch indices of ids that need a cell lookup. Their cells are prefetched while the rest of the batch is claimed.
+    /// Batch indices of the ids that cannot be claimed without reading a cell. Those cells are prefetched while the
+    /// rest of the batch is claimed.
     deferred: Vec<u16>,
     _not_sync: PhantomData<NotSync<()>>,
 }
@@ -75,7 +76,8 @@ impl Claimer {
         Self { table, ring, scope, sole, batch, deferred: Vec::with_capacity(BATCH), _not_sync: PhantomData }
     }
 
-    /// Sets the scope of client-supplied ids. The caller must apply the scope with [`Scope::key`].
+    /// Sets the scope in which client-supplied ids must be unique. The claimer does not apply the scope itself, so the
+    /// caller must convert each id with [`Scope::key`].
     pub fn with_scope(self, scope: Scope) -> Self {
         Scope::prepare();
         Self { scope, ..self }
@@ -196,7 +198,7 @@ impl Claimer {
         self.table.release(token);
     }
 
-    /// Advances the expiry floor and publishes statistics. Claiming does this automatically, so a worker only needs to
+    /// Expires old entries and publishes statistics. Claiming an id does this automatically, so a worker only needs to
     /// call it when idle.
     pub fn housekeep(&mut self, now_ns: u64) {
         self.ring.housekeep(&self.table, now_ns);
@@ -277,8 +279,8 @@ fn insert_exclusive(
 /// The arena index and metadata of a cell that has been written but not yet inserted into a bucket.
 type UnlinkedCell = Option<(u32, Meta)>;
 
-/// Claims an id in a table with multiple claimers. `written` is the cell left by an earlier attempt that lost a race,
-/// if any.
+/// Claims an id in a table with multiple claimers. If an earlier attempt lost a race, `written` is the cell that it had
+/// already filled in.
 #[inline(never)]
 fn claim_concurrent(
     table: &DedupTable,

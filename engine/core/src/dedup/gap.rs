@@ -119,7 +119,8 @@ impl GapTable {
         numbers.zip(&self.producers).filter(|(_, p)| p.last_used != 0).map(|(number, p)| (number, p.gaps))
     }
 
-    /// Points `last` at producer `number`. If the producer is new, adds it, records `sequence` and returns `false`.
+    /// Looks up producer `number` and stores its index in `last`. Returns whether the producer was already in the
+    /// table. If it was not, adds it with `sequence` as its first sequence number.
     fn select(&mut self, number: u64, sequence: u64) -> bool {
         let hash = self.seed.hash(EventId::from_parts(number, 0));
         let set = hash as usize & (self.numbers.len() - 1);
@@ -170,7 +171,7 @@ impl Producer {
     }
 }
 
-/// Records a sequence number that is not `highest + 1`.
+/// Records a sequence number that arrived out of order, meaning any number other than `highest + 1`.
 #[cold]
 fn out_of_order(producer: &mut Producer, sequence: u64, totals: &mut GapTotals) {
     let highest = producer.gaps.highest;

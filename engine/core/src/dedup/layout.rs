@@ -7,9 +7,10 @@
 /// interleavings and two are enough to exercise wraparound and overflow.
 pub(super) const SLOTS: usize = if cfg!(loom_model) { 2 } else { 8 };
 
-/// Width of a cell number, which covers both the arena and the index. Allows up to 2^30 cells (32 GiB).
+/// Number of bits in a cell number, which identifies both the arena and the index within it. Allows up to 2^30 cells
+/// (32 GiB).
 pub(super) const CELL_BITS: u32 = 30;
-/// Width of a lap counter, which counts how many times a cell has been used, modulo 4096.
+/// Number of bits in a lap counter. The counter records how many times a cell has been used, modulo 4096.
 const LAP_BITS: u32 = 12;
 const TAG_BITS: u32 = 19;
 
@@ -20,11 +21,13 @@ const TAG_MASK: u64 = ((1 << TAG_BITS) - 1) << TAG_SHIFT;
 const PRESENT: u64 = 1 << 61;
 pub(super) const OVERFLOW: u64 = 1 << 62;
 pub(super) const TURN: u64 = 1 << 63;
-/// Mask of the bits that are compared with a probe.
+/// Mask of the bits that a lookup compares: the fingerprint and the present bit.
 pub(super) const PROBED: u64 = TAG_MASK | PRESENT;
 
-/// A reference to one use of a cell. Contains the cell number (30 bits), the lap (12 bits), the id's fingerprint (19
-/// bits), a present bit, an overflow bit and the bucket's turn bit. An empty word is zero.
+/// A bucket word, which points to the entry that a cell held in a particular lap.
+///
+/// It contains the cell number (30 bits), the lap (12 bits), the id's fingerprint (19 bits), a present bit, an overflow
+/// bit and the bucket's turn bit. An empty word is zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(transparent)]
 pub(super) struct Word(pub(super) u64);
@@ -37,8 +40,8 @@ impl Word {
         Self(u64::from(cell) | (u64::from(lap) & LAP_MASK) << CELL_BITS | probe)
     }
 
-    /// Returns the probe for a hash: the present bit and the fingerprint. The fingerprint comes from the low bits of
-    /// the hash, because the high bits select the bucket.
+    /// Returns the bit pattern that a lookup searches for, which consists of the present bit and the fingerprint. The
+    /// fingerprint comes from the low bits of the hash, because the high bits select the bucket.
     #[inline]
     pub(super) fn probe(hash: u64) -> u64 {
         PRESENT | (hash << TAG_SHIFT & TAG_MASK)
@@ -76,8 +79,8 @@ impl Word {
         self.0 & TURN != 0
     }
 
-    /// Returns this word with its flags set to replace `replaced` in the same slot. Set `overflow` if older entries
-    /// remain chained to it.
+    /// Prepares this word to overwrite `replaced`, by giving it the opposite turn bit. Pass `true` for `overflow` if
+    /// the new entry links to older entries.
     #[inline]
     pub(super) fn in_place_of(self, replaced: Word, overflow: bool) -> Self {
         let turn = !replaced.0 & TURN;
@@ -94,8 +97,8 @@ pub(super) enum State {
     Pending = 1,
     Done = 2,
     DeadLettered = 3,
-    /// The claim was released, so a resend is treated as new. Also marks an entry that lost an insertion race and was
-    /// never linked.
+    /// The claim was released, so a resent event is treated as new. This state also marks an entry that lost an
+    /// insertion race and was never added to a bucket.
     Released = 4,
 }
 
@@ -153,8 +156,8 @@ impl Meta {
         (self.0 >> STATE_BITS & LAP_MASK) as u32
     }
 
-    /// Returns the claim's age at `now_ns`, in ticks. Returns zero if the claim was stamped by a clock that is slightly
-    /// ahead.
+    /// Returns the claim's age at `now_ns`, in ticks. Returns zero if the claim's timestamp is in the future, which
+    /// happens when another thread's clock is slightly ahead.
     #[inline]
     pub(super) fn age_ticks(self, now_ns: u64) -> u64 {
         let age = (now_ns >> TICK_SHIFT).wrapping_sub(self.0 >> TIME_SHIFT) << TIME_SHIFT;
@@ -209,24 +212,26 @@ impl Position {
     }
 }
 
-/// The result of checking a word against the floor of its arena.
+/// Whether an entry is still live, judging only by its position relative to the arena's expiry floor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Liveness {
     Live,
     Dead,
-    /// The floor is inconclusive, so the cell must be read.
+    /// The entry's position does not show whether it has expired, so the caller must read the cell.
     Unknown,
 }
 
-/// An arena's expiry position and `pinned` flag, packed into one word. All entries before the position have expired,
-/// except for pending cells and cells that link to them. Such cells can only exist if `pinned` is set.
+/// An arena's expiry position and `pinned` flag, packed into one word.
+///
+/// If `pinned` is clear, all entries before the position have expired. If it is set, some of them may still be pending
+/// or link to a pending entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Floor(pub(super) u64);
 
 const PINNED: u64 = 1 << (CELL_BITS + LAP_BITS);
 const POSITION_BITS: u32 = CELL_BITS + LAP_BITS;
-/// A word up to this many laps behind the floor cannot be confused with one from 4096 laps later. Older words require
-/// reading the cell.
+/// Maximum number of laps that an entry can be behind the floor and still be recognized as expired from its position
+/// alone. Lap counters wrap at 4096, so the cell must be read for older entries.
 const LAPS_BEHIND: u64 = 16;
 
 impl Floor {

@@ -87,7 +87,8 @@ fn two_claimers_race_an_expiry_in_the_same_bucket() {
     });
 }
 
-/// One claimer's clock lags, so it sees the old entry as done while the other claimer sees it as expired.
+/// Two claimers disagree about an old entry because one of their clocks lags. One sees the entry as done, and the other
+/// sees it as expired.
 #[test]
 fn clocks_that_disagree_about_an_expiry_give_at_most_one_winner() {
     model(|| {
@@ -136,8 +137,9 @@ fn a_lone_claimer_overflows_a_bucket_that_is_read() {
     });
 }
 
-/// A claimer reads one slot before two insertions and the other slot after them, and the first insertion has the same
-/// id. The snapshot is inconsistent, so without the second read the id would be inserted twice.
+/// A claimer reads one slot of a bucket, another thread inserts two ids, and the claimer then reads the other slot. Its
+/// snapshot misses the first insertion, which has the claimer's own id. Rereading the bucket must detect this, or the
+/// id would be inserted twice.
 #[test]
 fn a_torn_bucket_snapshot_is_detected() {
     model(|| {
@@ -180,7 +182,8 @@ fn cell_reads_are_never_torn() {
     });
 }
 
-/// A link that the owner updates before inserting the entry is never visible to a reader of the previous lap.
+/// The owner changes a reused cell's overflow link before inserting the new entry. A thread that is still reading the
+/// cell's previous entry must never see the new link.
 #[test]
 fn a_cell_relinked_under_a_reader_is_not_mixed_up() {
     model(|| {
@@ -246,7 +249,7 @@ fn done_is_visible_with_everything_before_it() {
     });
 }
 
-/// The owner reuses a dead-lettered cell while a replay reacquires its claim.
+/// A replay reacquires a dead-lettered claim at the same time as the owner reuses the claim's cell.
 #[test]
 fn a_replay_races_the_reuse_of_its_cell() {
     model(|| {
@@ -265,8 +268,8 @@ fn a_replay_races_the_reuse_of_its_cell() {
     });
 }
 
-/// When two replays run in sequence, the second sees the writes that the first made before dead-lettering the event
-/// again.
+/// One replay dead-letters an event again, and a second replay picks it up. The second replay must see all writes made
+/// by the first.
 #[test]
 fn a_dead_letter_goes_from_one_replay_to_the_next() {
     use loom::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -290,7 +293,7 @@ fn a_dead_letter_goes_from_one_replay_to_the_next() {
     });
 }
 
-/// A thread that wins an id after its dead letter was purged sees the writes made before the purge.
+/// A thread that successfully claims an id after its dead letter was purged sees all writes made before the purge.
 #[test]
 fn a_purge_is_visible_with_everything_before_it() {
     use loom::sync::atomic::{AtomicU64, Ordering::Relaxed};

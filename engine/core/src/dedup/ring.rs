@@ -23,24 +23,25 @@ const HOUSEKEEP_EVERY: u32 = if cfg!(loom_model) { 1 } else { 16 };
 const HOUSEKEEP_CELLS: u32 = 2 * HOUSEKEEP_EVERY;
 /// Number of cells per cache line. This is 1 under model checking, where atomics are larger.
 const CELLS_PER_LINE: usize = if size_of::<Cell>() < 64 { 64 / size_of::<Cell>() } else { 1 };
-/// Maximum number of pending cells that one claim skips before the event is admitted without being recorded. The next
-/// claim resumes from there, so each claim has a bounded cost.
+/// Maximum number of pending cells to skip when searching for a free cell, which bounds the cost of a claim. At this
+/// limit, the event is admitted without recording its id. The next claim continues the search from the same position.
 const SKIP_MAX: u32 = 32;
 
 pub(super) struct Ring {
     arena: u32,
-    /// Table-wide number of the arena's first cell.
+    /// Index of the arena's first cell in the table's cell array.
     base: u32,
     head: Position,
     /// Number of cells between the floor and `head`.
     occupied: u32,
-    /// Until `head` reaches this position, a cell before the floor may still be pending.
+    /// The arena stays pinned until `head` reaches this position. While it is pinned, cells behind the floor may still
+    /// be pending.
     pinned_until: Position,
     until_housekeeping: u32,
     evicted_early: u64,
     unremembered: u64,
     pending_passed_over: u64,
-    /// The most recently evicted entry and its eviction time, if it had not yet expired.
+    /// The metadata and eviction time of the last evicted entry. `None` if that entry had already expired.
     last_evicted: Option<(Meta, u64)>,
 }
 
@@ -70,7 +71,8 @@ impl Ring {
         self.base + index
     }
 
-    /// Records an insertion that unlinked `unlinked` unexpired entries from the bucket.
+    /// Records an insertion, and runs housekeeping if it is due. `unlinked` is the number of unexpired entries that the
+    /// insertion evicted from the bucket.
     #[inline]
     pub(super) fn inserted(&mut self, table: &DedupTable, unlinked: u64, now_ns: u64) {
         self.evicted_early += unlinked;
@@ -128,7 +130,8 @@ impl Ring {
         None
     }
 
-    /// Records the eviction of an entry, along with the `behind` chained entries that were only reachable through it.
+    /// Records the eviction of an entry. `behind` is the number of entries in its overflow chain, which become
+    /// unreachable with it.
     #[inline(always)]
     fn evict(&mut self, table: &DedupTable, found: Meta, behind: u64, now_ns: u64) {
         let early = !table.expired(found, now_ns);
@@ -164,8 +167,8 @@ impl Ring {
         self.advance_head(table);
     }
 
-    /// Marks the arena as pinned for one full lap, because a cell before the floor is pending or links to a pending
-    /// cell.
+    /// Pins the arena for one full lap, so that lookups do not assume that entries behind the floor have expired.
+    /// Called when such an entry is pending or links to a pending entry.
     fn pin(&mut self, table: &DedupTable) {
         self.pinned_until = self.head.lap_later();
         self.pinned_until.advance(table.arena_len);

@@ -37,8 +37,8 @@ impl Scope {
         }
     }
 
-    /// Returns the key for every scope. Used for stored events, which do not record whether they came from a client or
-    /// an input.
+    /// Returns the table keys for `id` in all scopes. This is needed for stored events, which do not record whether
+    /// they came from a client or an input.
     pub fn all_keys(id: [u8; 16], topic: &[u8]) -> [EventId; 2] {
         [EventId(id), in_topic(id, topic)]
     }

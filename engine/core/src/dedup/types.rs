@@ -46,7 +46,8 @@ impl std::error::Error for DedupError {}
 pub struct ClaimToken(NonZeroU64);
 
 impl ClaimToken {
-    /// Sentinel for a claim without a cell. It cannot collide with a real word, because its present bit is clear.
+    /// Sentinel for a claim that could not be stored in the table. It cannot collide with a real bucket word, because
+    /// its present bit is clear.
     const UNREMEMBERED: u64 = 1 << 63;
 
     #[inline]

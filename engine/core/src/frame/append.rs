@@ -1,9 +1,10 @@
 //! Appends to a vector without reallocating.
 
-/// Appends values from `next` until it returns `None`, `values` is at capacity, or `values` has `most` elements.
+/// Appends values from `next` until it returns `None`. Also stops when `values` reaches its capacity or has `most`
+/// elements.
 ///
-/// This is faster than calling `push` in a loop, which checks the capacity and stores the length for every value, and
-/// uses three more registers.
+/// This is faster than calling `push` in a loop. `push` checks the capacity and stores the length for every value, and
+/// needs three more registers.
 #[inline(always)]
 pub(crate) fn append_while<T: Copy>(values: &mut Vec<T>, most: usize, mut next: impl FnMut() -> Option<T>) {
     let before = values.len();

@@ -40,7 +40,7 @@ const _: () = assert!(FLAG_DEDUP & FLAGS_RESERVED != 0);
 #[doc(hidden)]
 pub const UNNAMED_TOPICS: u32 = 1 << 12;
 
-/// Reads eight bytes at offset `at`, which the caller has checked is in bounds. Avoids `last_chunk`, for which the
+/// Reads eight bytes at offset `at`. The caller must have checked the bounds. This avoids `last_chunk`, for which the
 /// compiler emits a null check.
 #[inline(always)]
 #[doc(hidden)]

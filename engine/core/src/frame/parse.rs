@@ -69,7 +69,8 @@ pub enum StreamStep {
 /// Information about a partially received frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Incomplete {
-    /// Number of bytes needed for the next check, counted from the start of the frame.
+    /// Number of bytes that must have arrived before the next field can be validated, counted from the start of the
+    /// frame.
     pub needed: usize,
     /// Total size of the frame in bytes, or the size of the length field if that is still incomplete.
     pub whole: usize,

@@ -2,7 +2,7 @@
 
 use super::{FLAG_ID, FLAG_TIME, HEADER_BYTES, Priority};
 
-/// Shifting an optional field's flag right by this amount gives the field's size in bytes.
+/// Right shift that converts an optional field's flag bit into the field's size in bytes.
 const FLAG_TO_BYTES: u32 = 3;
 const _: () = assert!(FLAG_ID >> FLAG_TO_BYTES == 16 && FLAG_TIME >> FLAG_TO_BYTES == 8);
 

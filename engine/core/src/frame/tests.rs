@@ -216,8 +216,8 @@ fn the_length_is_validated_before_the_body_arrives() {
     assert_eq!(announced(2), Err(Malformed { reason: LengthShort, at_byte: 0 }));
 }
 
-/// Returns the number of bytes needed to detect the error. They extend to the end of the invalid field and include the
-/// fields that determine its length.
+/// Returns how many bytes the parser needs to detect the error. This covers the invalid field and any fields that
+/// determine its length.
 fn proof(bytes: &[u8], reason: MalformedReason) -> usize {
     match reason {
         LengthShort | LengthLimit => LENGTH_BYTES,

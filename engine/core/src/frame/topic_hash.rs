@@ -10,7 +10,7 @@
 use super::word_at;
 use crate::fold::fold;
 
-/// The lowest non-special byte value, repeated eight times.
+/// The lowest byte value that needs no special handling in a topic, repeated in all eight bytes of a word.
 const LOWEST: u64 = u64::from_ne_bytes([b','; 8]);
 const HIGHS: u64 = 0x8080_8080_8080_8080;
 
@@ -78,16 +78,19 @@ impl TopicHash {
     }
 }
 
-/// Replaces the bytes that precede the topic in `last` with non-special bytes. Used for topics shorter than a word.
+/// Pads a topic that is shorter than a word. The bytes before the topic in `last` are replaced with ordinary
+/// characters, so that the scan does not flag them.
 #[inline(always)]
 fn without_before(last: u64, length: usize) -> u64 {
     let before = u64::MAX >> (8 * length);
     (last & !before) | (LOWEST & before)
 }
 
-/// Returns a word in which at least one byte has its high bit set if and only if the input has a byte outside the ASCII
-/// range `,` to DEL. If all bytes are in range, subtracting `,` never borrows and each result is below 0x80. Otherwise,
-/// the first byte below `,` wraps around.
+/// Tests eight bytes at once for values outside the ASCII range `,` to DEL. The result has a high bit set in some byte
+/// if and only if there is such a value.
+///
+/// If all bytes are in range, subtracting `,` never borrows and each result is below 0x80. Otherwise, the first byte
+/// below `,` wraps around.
 #[inline(always)]
 const fn suspicious(word: u64) -> u64 {
     word | word.wrapping_sub(LOWEST)

@@ -68,8 +68,8 @@ impl<'a> FrameView<'a> {
     }
 }
 
-/// Returns the empty slice for an out-of-bounds field. A never-taken branch is cheaper than a conditional move between
-/// two slices, and `black_box` stops the compiler from turning it into one.
+/// Returns an empty slice in place of an out-of-bounds field. `black_box` makes the compiler emit a branch here, which
+/// is never taken and is cheaper than a conditional move between two slices.
 #[inline(always)]
 fn out_of_bounds<'a>() -> &'a [u8] {
     std::hint::cold_path();

@@ -24,7 +24,7 @@ pub struct Route {
     /// The TCP connection number, or zero if there is no connection.
     pub connection: u32,
     /// Time from the slot's timestamp to this event's arrival, in nanoseconds. The slot's timestamp is the kernel's
-    /// receive time if that is available, and otherwise the slot's first arrival.
+    /// receive time, if available. Otherwise, it is the arrival time of the slot's first data.
     pub arrival_delta_ns: u32,
 }
 
@@ -112,7 +112,7 @@ const SHAPE_SHIFT: u32 = u32::BITS;
 const POOL_SHIFT: u32 = SHAPE_SHIFT + Shape::BITS;
 
 impl Event {
-    /// Returns the region offset of the first byte after the frame's length field.
+    /// Returns the offset of the frame's body within the pool's memory region. The body starts after the length field.
     #[inline(always)]
     fn position(&self) -> u32 {
         self.place as u32
@@ -152,12 +152,12 @@ impl Event {
     }
 }
 
-/// Size of the prefix before each event in a pool that stores one peer per event. The prefix holds the peer address and
-/// the frame's length field.
+/// Size of the prefix before each event in pools that store a peer address per event. The prefix contains that address
+/// and the frame's length field.
 pub const BYTES_BEFORE_COPY: usize = Peer::BYTES + LENGTH_BYTES;
 
-/// Creates the events of one slot. Ensures that there is one event per reference, and that each lies within the sealed
-/// bytes.
+/// Creates the events that point into one slot. It checks that each event uses one of the slot's references and lies
+/// within the slot's sealed bytes.
 #[must_use = "dropping a reference without creating an event leaks the frame"]
 pub struct EventMaker<'a> {
     shared: &'a PoolShared,

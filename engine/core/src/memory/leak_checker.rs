@@ -209,13 +209,13 @@ impl Drop for SlotReference {
     }
 }
 
-/// A leaked slot, which is not free, owned by the kernel, or on the return stack.
+/// A leaked slot. A slot has leaked if it is neither free, nor owned by the kernel, nor on the return stack.
 #[derive(Clone, Debug)]
 pub struct LostSlot {
     pool: String,
     slot: u32,
     record: Record,
-    /// The pool's own reference count. Equal to `holders` while the pool is in use.
+    /// The slot's reference count according to the pool. It equals `holders` while the pool is in use.
     references: u32,
     /// Whether the slot is on the return stack.
     returned: bool,

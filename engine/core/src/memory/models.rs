@@ -31,8 +31,10 @@ fn events<const N: usize>(pool: &mut FramePool, arrival_ns: u64) -> Option<[Even
     Some(std::array::from_fn(|_| maker.make(0, 8, Route::default())))
 }
 
-/// Yields until `attempt` succeeds. Loom needs this loop to reach the interesting schedules: it only reorders an access
-/// with the most recent access to the same atomic, and `reclaim` starts with a load of its own.
+/// Yields until `attempt` succeeds.
+///
+/// Without this loop, loom would miss the interesting schedules. Loom only reorders an access with the most recent
+/// access to the same atomic, and here that is the load at the start of `reclaim`.
 fn wait_for<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
     loop {
         match attempt() {

@@ -41,9 +41,9 @@ impl Paging {
         CURRENT.get()
     }
 
-    /// Prepares newly allocated memory: requests huge pages for it and, depending on the mode, pre-faults it.
+    /// Requests huge pages for newly allocated memory, and pre-faults it if the mode requires that.
     ///
-    /// An error means that there are too few pages or that a limit forbids them. Touching the memory would then fail,
+    /// Fails if too few pages are available or a resource limit is exceeded. Touching the memory would then fail too,
     /// with SIGBUS in the case of reserved huge pages.
     ///
     /// # Safety

@@ -66,8 +66,10 @@ impl PoolShared {
         &self.gauges.leak_checker
     }
 
-    /// Returns how long an event waited in the kernel, which is its arrival delta. Returns zero if the pool's slots
-    /// hold multiple arrivals, because the delta is then relative to the first arrival.
+    /// Returns how long an event waited in the kernel, given its arrival delta.
+    ///
+    /// Returns zero for pools that collect data from several reads in one slot. In those pools, the delta is measured
+    /// from the slot's first read instead of the kernel's timestamp.
     #[inline(always)]
     pub(super) fn waited_ns(&self, arrival_delta_ns: u32) -> u32 {
         if arrival_delta_ns == 0 { 0 } else { self.waited_if_alone_ns(arrival_delta_ns) }
@@ -143,8 +145,8 @@ pub struct FramePool {
     free: Vec<u32>,
     in_kernel: Box<[bool]>,
     kernel_count: u32,
-    /// Number of slots that are neither free nor owned by the kernel, because the owner holds their tokens or their
-    /// events are in flight. Tracked separately so that the invariant can be checked.
+    /// Number of slots in use, either because the owner holds their tokens or because their events are in flight. This
+    /// is counted rather than derived from the other gauges, so that the pool's invariant can be checked.
     in_flight: u32,
 }
 
@@ -228,7 +230,8 @@ impl FramePool {
         self.free.len()
     }
 
-    /// Returns the number of slots owned by the kernel.
+    /// Checks every interleaving with up to three preemptions. Two are enough to cover every order of two releases and
+    /// a reuse.
     #[inline]
     pub fn kernel(&self) -> usize {
         self.kernel_count as usize
@@ -363,9 +366,10 @@ impl FramePool {
         self.shared.region.prefetch_lines(positions);
     }
 
-    /// Prefetches the state of a slot that is about to be [sealed](Self::seal). In a large pool, that cache line has
-    /// been evicted since its last use, and a store miss would hold up later event writes until the CPU's store buffer
-    /// fills.
+    /// Prefetches the state of a slot that is about to be [sealed](Self::seal).
+    ///
+    /// In a large pool, the state is no longer cached when the slot is reused. Writing to it would then delay the event
+    /// writes that follow, and eventually fill the CPU's store buffer.
     #[inline]
     pub fn prefetch_state(&self, slot: &Slot) {
         self.prefetch_state_at(self.position(slot));

@@ -208,8 +208,8 @@ impl Drop for Region {
 mod tests {
     use super::*;
 
-    /// Maps one more huge page than is free, without a reservation. The mapping then fails on first touch, as it does
-    /// when a limit forbids huge pages.
+    /// Checks the fallback to regular pages. The test maps more huge pages than are free, without reserving them.
+    /// Touching the mapping then fails in the same way as it does under a huge page limit.
     #[test]
     fn huge_pages_that_cannot_be_used_are_replaced_by_small_ones() {
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap();

@@ -56,7 +56,7 @@ impl<T> Slab<T> {
     ///
     /// # Safety
     ///
-    /// `T::default()` must consist of zero bytes. This is not required of the model checkers' atomics.
+    /// `T::default()` must consist of zero bytes. This requirement does not apply to the model checkers' atomic types.
     pub(crate) unsafe fn zeroed(len: usize) -> Self
     where
         T: Default,

@@ -10,17 +10,17 @@ use crossbeam_utils::CachePadded;
 use super::feedback::ClassSet;
 use crate::sync::{AtomicU8, AtomicU64, Ordering};
 
-/// The state of the datagrams queued for workers, in increasing order of severity.
+/// The state of the datagram backlog for the workers. Variants are ordered by increasing severity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Backlog {
-    /// The workers' rings are absorbing all incoming datagrams.
+    /// All incoming datagrams fit in the workers' rings.
     #[default]
     Absorbed,
     /// Datagrams are waiting for a worker that is making progress.
     Waiting,
     /// A worker is stalled. Shedding other workers' events would not help.
     Stalled,
-    /// The backlog is too large for datagrams to keep waiting.
+    /// The backlog is too large to be treated as a short burst, so the overload thresholds apply immediately.
     Overloaded,
 }
 

@@ -91,8 +91,10 @@ impl<'a> Cursor<'a> {
         Self { at: *home, home }
     }
 
-    /// Advances by one position. This is a method so that closures capture the whole cursor. With `at += 1`, a closure
-    /// would increment a copy of the field.
+    /// Advances by one position.
+    ///
+    /// Calling a method makes a closure capture the whole cursor. A closure that used `at += 1` would increment only a
+    /// copy of the field.
     #[inline(always)]
     pub(super) fn advance(&mut self) {
         self.at += 1;
@@ -106,8 +108,10 @@ impl Drop for Cursor<'_> {
     }
 }
 
-/// A value that is being dequeued but is still in its cell. The creator guarantees that the value is initialized, that
-/// this is its only `Taken`, and that nothing else accesses the cell in the meantime.
+/// A value that is being dequeued but is still in its cell.
+///
+/// The code that creates a `Taken` guarantees that the value is initialized and has no other `Taken`. Nothing else may
+/// access the cell while it exists.
 pub struct Taken<'a, T>(&'a UnsafeCell<MaybeUninit<T>>);
 
 impl<'a, T> Taken<'a, T> {

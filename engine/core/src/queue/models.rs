@@ -12,8 +12,8 @@ use loom::thread;
 use super::{ClassSet, Feedback, Progress, mpsc, spsc};
 use crate::frame::Class;
 
-/// Checks every interleaving with up to three preemptions, which is one more than needed to cover every order of two
-/// operations. This is exhaustive for two threads. An exhaustive run with three would take hours.
+/// Checks every interleaving with up to three preemptions. Two are enough to cover every order of two operations. The
+/// check is exhaustive for two threads, but an exhaustive check of three threads would take hours.
 fn model(run: impl Fn() + Sync + Send + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound.get_or_insert(3);
@@ -107,7 +107,7 @@ mod single_producer {
         });
     }
 
-    /// Both ends agree on each value's cell, whether or not the ring is empty when it is rewound.
+    /// Values arrive in order when the producer tries to rewind the ring, whether or not the ring is empty at the time.
     #[test]
     fn values_pass_in_order_through_every_rewind() {
         model(|| {
@@ -264,7 +264,8 @@ mod many_producers {
         });
     }
 
-    /// A producer that is paused in the middle of a claim publishes none of it, and does not block other producers.
+    /// A producer that is paused while filling its claimed cells publishes none of them, and does not block other
+    /// producers.
     #[test]
     fn a_claim_is_atomic_and_does_not_block_other_producers() {
         model(|| {
@@ -297,7 +298,7 @@ mod many_producers {
     }
 }
 
-/// The feedback that a source reads is at least as recent as its `dispatched` count.
+/// The set of full classes that a source reads is never older than the `dispatched` count that it reads.
 #[test]
 fn feedback_is_at_least_as_new_as_its_count() {
     model(|| {

@@ -133,7 +133,7 @@ impl<T: Send> Drop for Claim<'_, T> {
 /// The consumer's handle to the queue.
 pub struct Consumer<T> {
     rings: Vec<spsc::Consumer<T>>,
-    /// The index of the current ring, and the number of values left in its turn.
+    /// Index of the ring that is being read. `turn` is the number of values that may still be taken from it.
     at: usize,
     turn: usize,
 }
@@ -153,8 +153,8 @@ impl<T: Send> Consumer<T> {
         self.take_runs(limit, TURN, |_| {}, each)
     }
 
-    /// Like [`take_each`](Self::take_each), but takes batches of up to `length` values from one ring. Each value is
-    /// first passed to `show`, which runs one batch ahead if enough values are available.
+    /// Like [`take_each`](Self::take_each), but takes values in batches of up to `length` from one ring. `show` can
+    /// inspect each value before it is taken. If enough values are available, `show` sees them one batch in advance.
     #[inline]
     pub fn take_runs(
         &mut self,

@@ -39,7 +39,8 @@ struct Published {
     origin: AtomicU64,
 }
 
-/// Minimum number of cells used before a [rewind](Producer::rewind) is worth the cost of loading the consumer's index.
+/// Minimum number of cells to use between [rewinds](Producer::rewind). A rewind has to load the consumer's index, so it
+/// is not worth doing more often.
 const REWIND_AFTER: u64 = if cfg!(any(test, loom_model, shuttle_model)) { 1 } else { 64 };
 
 // SAFETY: the producer only accesses cells with `consumer + capacity > index ≥ producer`, and the consumer only those
@@ -189,8 +190,9 @@ impl<T: Send> Producer<T> {
         count
     }
 
-    /// Pushes values until the ring contains `limit` values according to the cached consumer index, or until it would
-    /// wrap around. Returns the number pushed. Never consumes a value from the iterator without storing it.
+    /// Pushes values from an iterator, and returns the number pushed. Stops at the end of the ring's buffer, or when
+    /// the ring contains `limit` values according to the cached consumer index. Every value taken from the iterator is
+    /// stored.
     #[inline(always)]
     pub fn push_contiguous(&mut self, limit: u64, values: impl Iterator<Item = T>) -> usize {
         let room = limit.min(self.capacity).saturating_sub(self.occupied());

@@ -9,11 +9,12 @@ use crate::clock::Nanos;
 pub struct Cycle {
     /// The current time, read once per round and shared by the runner's agents.
     pub now: Nanos,
-    /// Whether the runner is busy, because the previous round found work or a ring has produced work in this round.
+    /// Whether the runner is busy, meaning that the previous round found work or a NIC ring has produced work in this
+    /// round.
     ///
-    /// An agent whose poll needs a system call should poll at its bounded interval while this is set, and immediately
-    /// otherwise. A busy-spinning runner with a [memory-polled source](Agent::asks_memory) also sets this in most idle
-    /// rounds.
+    /// While this is set, an agent that polls with a system call should do so only at its own interval. Otherwise, it
+    /// should poll immediately. A busy-spinning runner with a [memory-polled source](Agent::asks_memory) also sets this
+    /// in most idle rounds.
     pub busy: bool,
 }
 
@@ -72,7 +73,7 @@ pub trait Agent: Send {
     }
 
     /// Called on a source when its runner wakes up. `ready` has a bit set for each readable
-    /// [descriptor](Self::descriptors), so the source can treat its other descriptors as already polled.
+    /// [descriptor](Self::descriptors). The source does not need to poll its other descriptors.
     fn woken(&mut self, _now: Nanos, _ready: u32) {}
 
     /// Returns whether the agent opens files at run time, in which case its thread must keep the privileges to do so.

@@ -20,7 +20,7 @@ const RESERVED: u64 = 128;
 pub enum Use {
     /// A TCP client connection.
     Client,
-    /// An operator or monitoring connection, or a log file opened for a subscriber.
+    /// A descriptor for an operator or monitoring connection, or for a log file that a subscriber reads.
     Reader,
 }
 

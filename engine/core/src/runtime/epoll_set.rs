@@ -43,8 +43,8 @@ impl EpollSet {
         Ok(Self(set))
     }
 
-    /// Blocks until a descriptor is ready or `timeout` expires. Returns `None` if the set of ready descriptors may be
-    /// incomplete.
+    /// Blocks until a descriptor is ready or `timeout` expires, and returns the ready descriptors. Returns `None` if
+    /// the wait failed, or if more descriptors may be ready than one call can report.
     pub fn wait(&self, timeout: Duration) -> Option<Ready> {
         let mut events = [epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) }; _];
         let is_precise = timeout < PRECISE_BELOW;

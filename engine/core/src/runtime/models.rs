@@ -74,8 +74,8 @@ fn a_wakeup_is_never_lost() {
     model(1, 5);
 }
 
-/// The second producer may skip the wakeup because the first is already doing it. Two preemptions let each producer be
-/// paused once between publishing and checking the flag.
+/// When two producers publish, the second may skip the wakeup because the first is already sending one. The model
+/// allows two preemptions, so that each producer can be paused between publishing and checking the flag.
 #[test]
 fn one_wakeup_covers_both_producers() {
     model(2, 2);

@@ -12,8 +12,8 @@ const POLL_NS: Nanos = 3_000;
 const POLL_QUIET_NS: Nanos = 20_000;
 /// Time without work after which an input counts as quiet.
 const QUIET_NS: Nanos = 1_000_000_000;
-/// Number of ring checks between idle rounds while all other inputs are quiet. This takes about a microsecond, and five
-/// times as many is no faster.
+/// Number of times to check the NIC rings between idle rounds while all other inputs are quiet. The checks take about a
+/// microsecond in total. Using five times as many does not improve performance.
 pub(super) const RING_CHECKS: u32 = 40;
 
 /// The polling state of one runner.
@@ -22,7 +22,8 @@ pub(super) struct Polling {
     /// Start time of the last round that found work or polled the sockets.
     last_ns: Nanos,
     sockets_quiet_ns: Nanos,
-    /// Time at which the non-source agents are considered quiet. Work from other threads or timers postpones it.
+    /// Time from which the downstream agents count as quiet. It is pushed back whenever they get work from another
+    /// thread or a timer.
     stages_quiet_ns: Nanos,
 }
 

@@ -25,11 +25,11 @@ const LOG_TARGET: &str = "eventstream::runtime::runner";
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
 /// Maximum time that a runner blocks, which bounds the age of an idle engine's gauges.
 const BLOCK_MAX_NS: Nanos = 100_000_000;
-/// Housekeeping interval for a lightly loaded runner, which does only one round of work per wakeup. Its caches are cold
-/// after each wakeup, so housekeeping would cost as much as the work.
+/// Housekeeping interval for a lightly loaded runner, meaning one that does a single round of work per wakeup. Its
+/// caches are cold after each wakeup, so housekeeping every time would cost as much as the work itself.
 const LIGHT_HOUSEKEEPING_NS: Nanos = 10_000_000;
-/// Time without work after which a runner sleeps for at least [`STALLED_SLEEP_NS`]. Agents that wait for capacity poll
-/// more often than that, which is only useful while the capacity returns quickly.
+/// Time without work after which a runner counts as stalled, and sleeps for at least [`STALLED_SLEEP_NS`] at a time.
+/// Agents that are waiting for capacity request shorter sleeps, but those only help during a brief stall.
 const STALLED_AFTER_NS: Nanos = 20_000_000;
 const STALLED_SLEEP_NS: Nanos = 2_000_000;
 
@@ -327,7 +327,8 @@ impl Runner {
         }
     }
 
-    /// Blocks, and keeps handling wakeups as long as each one needs only a single round of work.
+    /// Blocks until there is sustained work. After a wakeup that needs only one round of work, the runner blocks again
+    /// without returning.
     #[cold]
     fn block(&mut self) {
         let mut now = self.spec.clock.now();

@@ -48,8 +48,8 @@ impl Spin {
         self.skips = self.skips.saturating_sub(1);
     }
 
-    /// Records the duration of a sleep. Skips the next spin if the backoff is at its maximum and the sleep was much
-    /// longer than any spin, because that spin would most likely fail too.
+    /// Records how long the runner slept. If the backoff is at its maximum and the sleep was much longer than any spin,
+    /// the next spin is skipped because it is unlikely to find work.
     pub fn note_sleep(&mut self, slept_ns: Nanos) {
         if self.misses == BACKOFF_MAX && slept_ns > 2 * SPIN_MAX_NS {
             self.skips = self.skips.max(1);

@@ -10,13 +10,13 @@ use std::sync::OnceLock;
 /// The kind of work that a thread does, which determines the privileges that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThreadWork {
-    /// Only uses descriptors that are already open. This covers the data threads and other threads that read client
-    /// input.
+    /// The thread only uses descriptors that are already open. This applies to the data threads and to other threads
+    /// that read client input.
     Data,
     /// Also opens the engine's files.
     Files,
-    /// Also binds ports, and attaches sockets and XDP programs to interfaces. Other threads delegate such work to this
-    /// thread.
+    /// The thread opens files, binds ports, and attaches sockets and XDP programs to interfaces. Other threads delegate
+    /// network setup to it.
     Control,
 }
 

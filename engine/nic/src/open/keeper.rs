@@ -35,8 +35,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// Interval between attempts to attach the program after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of lost packets after which a socket is considered broken. Two consecutive checks must find that this many
-/// packets were steered to the socket and none arrived.
+/// Number of packets that must be steered to a socket, with none arriving, before the socket is considered broken. The
+/// condition must hold on two consecutive checks.
 const VANISHED_PACKETS: u64 = 32;
 
 const GONE: &str = "the interface has disappeared";
@@ -50,7 +50,7 @@ pub(super) struct Socket {
 enum State {
     /// The queue has no AF_XDP socket, so the kernel UDP socket receives its packets.
     Unbound,
-    /// The socket exists, but the agent has not taken its rings yet.
+    /// The socket has been created, but the agent has not started using its rings yet.
     Offered(Socket),
     /// The socket is in the program's socket map.
     Served { socket: Socket, steered_before: u64, checks_without_packet: u32 },
@@ -203,8 +203,11 @@ impl NicSetup {
         self.keep_with(|| true)
     }
 
-    /// Like [`keep`](Self::keep), but calls `restore` before it releases the interface, to undo settings that need the attached program.
-    /// If that returns false for a renamed interface that is down, the release waits until the interface is up.
+    /// Like [`keep`](Self::keep), but calls `restore` before detaching the program, so that the caller can undo
+    /// settings that depend on it.
+    ///
+    /// `restore` returns whether it succeeded. If it fails because the interface was renamed and is down, the program
+    /// stays attached until the interface is up again.
     pub fn keep_with(&mut self, restore: impl FnOnce() -> bool) -> Kept {
         let now = Instant::now();
         self.keeper.record_heartbeats(now);
@@ -384,7 +387,8 @@ impl NicSetup {
         }
     }
 
-    /// Attaches the program once every queue that can have a socket has one. Returns whether it did.
+    /// Reattaches the program once the agents have started using all of the new sockets. Returns whether this call
+    /// attached it.
     fn attach_again(&mut self, now: Instant) -> bool {
         let Self { program: Some(program), keeper, interface, modes, watch, .. } = self else { return false };
         let is_waiting = keeper.queues.iter().any(|queue| matches!(queue.state, State::Offered(_)));

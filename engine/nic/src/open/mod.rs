@@ -173,8 +173,10 @@ pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
     }
 }
 
-/// Loads the program variant that matches the interface's MTU. Clears `options.multi_buffer` unless multi-buffer
-/// sockets are both needed and supported. If the kernel does not support them, sets `fallback` to the reason.
+/// Loads the program variant that suits the interface's MTU.
+///
+/// `options.multi_buffer` stays set only if multi-buffer sockets are both needed and supported. If the kernel does not
+/// support them, the reason is stored in `fallback`.
 fn load_program(
     options: &mut XdpOptions,
     interface: &Interface,

@@ -28,17 +28,18 @@ impl<R: Rings> XskQueue<R> {
         start..start + length
     }
 
-    /// Returns whether [`receive`](Self::receive) may find a packet. This is cheaper than calling it, and does the same
-    /// prefetching.
+    /// Returns whether [`receive`](Self::receive) may find a packet. This is cheaper than calling `receive`, and also
+    /// prefetches the next packet.
     #[inline]
     pub fn has_packets(&self, pool: &FramePool) -> bool {
         self.prefetch_next(pool);
         self.rings.has_packets()
     }
 
-    /// Prefetches the start of the packet that is likely to arrive next in the empty rx ring. The kernel writes a
-    /// packet and its descriptor well before it advances the index. Without this, reading the index, the descriptor and
-    /// the packet takes three consecutive cache misses.
+    /// Prefetches the packet that is likely to arrive next while the rx ring is empty.
+    ///
+    /// The kernel writes a packet and its descriptor well before it advances the ring's index. Without prefetching,
+    /// reading the index, the descriptor and the packet would cause three consecutive cache misses.
     #[inline]
     pub(super) fn prefetch_next(&self, pool: &FramePool) {
         for position in self.rings.likely_next().into_iter().flatten() {
@@ -48,8 +49,8 @@ impl<R: Rings> XskQueue<R> {
     }
 }
 
-/// Prefetches the two cache lines with a datagram's headers and first frame, which the kernel may have written on
-/// another core.
+/// Prefetches the two cache lines that contain a datagram's headers and first frame. The kernel may have written them
+/// on another core.
 #[inline(always)]
 pub(super) fn prefetch_headers(pool: &FramePool, position: usize) {
     pool.prefetch(position);

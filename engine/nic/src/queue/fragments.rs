@@ -93,8 +93,8 @@ impl<R: Rings> XskQueue<R> {
         (self.fragments.is_broken, self.in_packet) = (continues, continues);
     }
 
-    /// Returns whether multi-buffer packets were received since the last call. If so, a short batch does not imply an empty
-    /// rx ring.
+    /// Returns whether any multi-buffer packets were received since the last call. Each takes several descriptors, so
+    /// the rx ring may not be empty even if the batch was not full.
     #[inline]
     pub fn had_fragments(&mut self) -> bool {
         std::mem::take(&mut self.fragments.has_arrivals)

@@ -117,7 +117,7 @@ impl<'r> Reader<'r> {
         Ok((key, value))
     }
 
-    /// Returns any scalar as a string, so that values such as `007` and `true` do not need quotes.
+    /// Returns a scalar of any type as a string, so that strings such as `007` and `true` do not need quotes.
     fn scalar(&self, expected: &str) -> Result<&'r str, Failure> {
         match &self.node.value {
             Value::Text(text) => Ok(text),

@@ -32,8 +32,8 @@ const REPEATED_FAILURES_MAX: usize = 25;
 const QUICK_RETRIES: u32 = 3;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REFUSAL_TTL: Duration = Duration::from_secs(600);
-/// Maximum number of subscriptions that may authenticate with the same token concurrently. Each counts as a failure if
-/// the token has just been revoked.
+/// Maximum number of subscriptions that may authenticate with the same token concurrently. If the token has just been
+/// revoked, the engine counts each of these attempts as a failure.
 const CONCURRENT_USES_MAX: usize = 4;
 /// Maximum time to wait for other requests' token checks.
 const WAIT_MAX: Duration = Duration::from_secs(15);
@@ -73,7 +73,7 @@ struct Pending {
     verdict: watch::Receiver<Option<Verdict>>,
 }
 
-/// The budget that a check counts against if it fails.
+/// The rate limit that a failed token check counts against.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Budget {
     First(IpAddr),
@@ -86,7 +86,8 @@ enum Step {
     Done(Verdict),
     /// Wait for the check of this token.
     Await(watch::Receiver<Option<Verdict>>),
-    /// Checks in flight have used up the budget. The caller must wait for one of them to finish, and then retry.
+    /// The rate limit has been reached because of checks that are still in flight. The caller must wait for one of them
+    /// to finish, and then retry.
     Queue(watch::Receiver<Option<Verdict>>),
 }
 
@@ -177,7 +178,8 @@ impl Attempts {
         Step::Await(self.start(state, caller.token.clone(), own))
     }
 
-    /// Joins or starts a recheck of a cached token. Returns `None` if the budget is exhausted.
+    /// Starts a new check of a cached token, or joins a check that is already in flight. Returns `None` if the rate
+    /// limit for rechecks has been reached.
     fn check_again(
         self: &Arc<Self>,
         state: &mut State,
@@ -232,7 +234,7 @@ impl Attempts {
         self.lock().refusal(token).map_or(Ok(permit), Err)
     }
 
-    /// Records a connection failure against the token, if it was an authentication failure.
+    /// Marks the token as refused if a connection failed because of an authentication error.
     pub fn note(&self, token: &Option<Token>, problem: &Problem) {
         let mut state = self.lock();
         // Many requests share one connection, so count its failure only once.
@@ -254,7 +256,8 @@ fn bytes_of(token: &Option<Token>) -> usize {
 }
 
 impl State {
-    /// Counts the recent failures and in-flight checks in the budgets selected by `counts`.
+    /// Returns the number of recent failures and in-flight checks, across the budgets for which `counts` returns
+    /// `true`.
     fn used(&mut self, counts: &dyn Fn(Budget) -> bool) -> usize {
         while self.failures.pop_front_if(|(at, _)| at.elapsed() >= WINDOW).is_some() {}
         let failed = self.failures.iter().map(|(_, budget)| *budget);

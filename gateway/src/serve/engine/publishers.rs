@@ -27,11 +27,11 @@ pub struct Publishers {
 struct PooledPublisher {
     /// Always `Some`, except during drop.
     publisher: Option<Publisher>,
-    /// Limits the number of unacknowledged events. A full publisher would block the runtime thread, and all other
-    /// requests on it.
+    /// Limits the number of unacknowledged events. Without this limit, a full publisher would block the runtime thread
+    /// and stall every other request on that thread.
     permits: Arc<Semaphore>,
     used: Mutex<Instant>,
-    /// Number of late resends that have been logged.
+    /// Number of events resent after the deduplication window had expired, as of the last log message about them.
     late_resends: AtomicU64,
 }
 
@@ -120,7 +120,8 @@ impl Publishers {
         Ok(shared)
     }
 
-    /// Logs late resends, and closes connections that have been idle for longer than `IDLE_MAX`.
+    /// Logs a warning if events were resent after the deduplication window had expired. Also closes connections that
+    /// have been idle for longer than `IDLE_MAX`.
     pub fn clean_up(&self) {
         let is_used = |shared: &Arc<PooledPublisher>| {
             let used = *shared.used.lock().unwrap_or_else(PoisonError::into_inner);

@@ -34,7 +34,7 @@ pub struct Upstream {
     last_read_at: Instant,
     token: Option<Token>,
     attempts: Arc<Attempts>,
-    /// A pending check of why the connection failed. It is stored here so that `next` is cancel safe.
+    /// A future that determines why the connection failed. It is stored here so that `next` is cancel safe.
     failure: Option<BoxFuture<'static, Problem>>,
 }
 
@@ -126,7 +126,7 @@ impl Upstream {
         &self.session
     }
 
-    /// Applies `ack` to the session, and sends the result to the engine.
+    /// Calls `ack` to record acknowledgements in the session, then sends them to the engine.
     pub async fn acknowledge(&mut self, ack: impl FnOnce(&mut Session) -> Result<(), Error>) -> Result<(), Problem> {
         ack(&mut self.session)?;
         // If the connection is broken, `next` reports the cause.

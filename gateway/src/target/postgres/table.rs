@@ -203,8 +203,8 @@ impl Table {
     }
 }
 
-/// Returns whether a unique key can deduplicate events, meaning that it differs between distinct events and is equal
-/// for duplicates.
+/// Returns whether a unique key is suitable for deduplication. It must differ between distinct events and be equal for
+/// copies of the same event.
 fn deduplicates(key: &[String]) -> bool {
     // NULLs are never equal, and a column that the gateway does not fill may get a new default each time.
     let is_stable =

@@ -108,9 +108,11 @@ impl DedupTable {
         Ok((table, claimers))
     }
 
-    /// Returns the number of buckets, at 2.5 words per cell. A claim must check the cells of words with overflow
-    /// chains. In a full table, that affects 44 % of claims at 1.5 words per cell, 17 % at 2, and 7 % at 2.5. The floor
-    /// resolves 4 of those 7 percentage points without reading a cell.
+    /// Returns the number of buckets needed to provide 2.5 bucket words per cell.
+    ///
+    /// Fewer words cause more overflow chains, and a claim must read the cells in those chains. In a full table, 44 %
+    /// of claims meet a chain at 1.5 words per cell, 17 % at 2, and 7 % at 2.5. The expiry floor rules out enough
+    /// chains to lower that 7 % to 3 %.
     const fn bucket_count(cells: usize) -> usize {
         (cells * 5).div_ceil(2 * SLOTS)
     }
@@ -227,8 +229,8 @@ impl DedupTable {
         &self.buckets[number as usize]
     }
 
-    /// Prefetches the cells that a claim must read, and returns whether there are any. Skips entries that the floor
-    /// shows to be expired, along with their chains.
+    /// Prefetches the cells that a claim must read, and returns whether there are any. Entries behind the expiry floor
+    /// are skipped, along with their overflow chains.
     #[inline(never)]
     pub(super) fn fetch_cells(&self, bucket: &Bucket, probe: u64) -> bool {
         let mut any = false;
@@ -252,7 +254,8 @@ impl DedupTable {
         self.cell(word.cell())
     }
 
-    /// Returns whether the entry may still be live. If this returns `false`, no entry chained to it is live either.
+    /// Returns whether the entry may still be live. If this returns `false`, all entries in its overflow chain have
+    /// expired too.
     #[inline]
     pub(super) fn may_be_live(&self, word: Word) -> bool {
         if word.is_empty() {
@@ -275,7 +278,8 @@ impl DedupTable {
         Floor(floor).liveness(word.lap(), index)
     }
 
-    /// Returns whether an entry with this metadata makes a new claim a duplicate.
+    /// Returns whether an entry with this metadata is still in effect, so that another event with the same id counts as
+    /// a duplicate.
     #[inline]
     fn remembers(&self, meta: Meta, now_ns: u64) -> bool {
         match meta.state() {
@@ -354,11 +358,11 @@ impl DedupTable {
         (pending, remembered)
     }
 
-    /// Returns the `next` link for an entry that replaces `replaced`: the first entry in the chain that may still be
-    /// live. Also returns the number of unexpired entries that were skipped.
+    /// Returns the overflow link for a new entry that overwrites `replaced`. The link points to the first entry in the
+    /// old chain that may still be live. Also returns the number of unexpired entries that were skipped.
     ///
-    /// Non-pending entries before the floor are skipped even if their cells have not been reused. Otherwise, cells that
-    /// are kept because they link to a pending entry would lengthen the chain by one on every lap.
+    /// Entries behind the floor are skipped unless they are pending, even if their cells have not been reused. A cell
+    /// that links to a pending entry is not reused, so the chain would otherwise grow by one such cell on every lap.
     #[inline]
     pub(super) fn overflow_link(&self, replaced: Word, now_ns: u64) -> (Word, u64) {
         if replaced.is_empty() {

@@ -17,7 +17,8 @@ impl SoleWriter {
 /// The result of scanning a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in super::super) struct BucketScan {
-    /// Whether cells must be read to rule out the id, because a fingerprint matches or a word has an overflow chain.
+    /// Whether the bucket may contain the id, because a fingerprint matches or a word has an overflow chain. If so, the
+    /// caller must read the cells to find out.
     pub(in super::super) needs_cells: bool,
     /// Index of the oldest word, which the next insertion replaces.
     pub(in super::super) oldest: usize,

@@ -105,8 +105,8 @@ impl Frames {
         peer.socket_address()
     }
 
-    /// Returns the value stored in the frame's length field, which the ingest agent reuses after parsing. For TCP, this
-    /// is the low 32 bits of the frame's ordinal among the frames on its connection that request an ack.
+    /// Returns the frame's ordinal, which the ingest agent writes over the length field after parsing. For TCP, this is
+    /// the frame's index among the connection's frames that request an ack, truncated to 32 bits.
     #[inline]
     pub fn ordinal(&self, event: &Event) -> u32 {
         let pool = self.pool(event.pool());
@@ -194,8 +194,8 @@ impl EventSlot {
     }
 }
 
-/// Counts slot changes in a sequence of events from one pool, up to a limit. The count is branchless, because the
-/// number of events per packet that go to one worker is unpredictable.
+/// Counts how often the slot changes in a sequence of events from one pool, up to a limit. Counting is branchless,
+/// because it is hard to predict how many of a packet's events go to the same worker.
 pub struct SlotCounter {
     first: EventSlot,
     /// The `place` of the most recent event.

@@ -14,8 +14,8 @@ pub struct ArrivalBatch {
 }
 
 impl Frames {
-    /// Releases events, and calls `ended` for each [`ArrivalBatch`]. Unlike a [`Releaser`], this keeps no state between
-    /// calls, so its state stays in registers.
+    /// Releases events, and calls `ended` for each [`ArrivalBatch`]. Unlike a [`Releaser`], this keeps nothing between
+    /// calls, so its variables can stay in registers.
     #[inline(always)]
     pub fn release_all(&self, mut events: impl Iterator<Item = Event>, mut ended: impl FnMut(ArrivalBatch)) {
         let mut next = events.next();

@@ -84,8 +84,8 @@ impl Agent for Scripted {
     }
 }
 
-/// Runs 1001 rounds. The agent selected by `works` finds work in the second round. Returns the number of socket polls,
-/// and the number of rounds followed by ring checks.
+/// Runs 1001 rounds, in which the agent selected by `works` finds work only in the second. Returns the number of socket
+/// polls, and the number of rounds after which the runner checked the rings.
 fn polls_and_watches(idle: IdleStrategy, parts: &[Part], works: Option<Part>) -> (u64, u64) {
     let (tally, time, shutdown) = (Arc::<Tally>::default(), Arc::<AtomicU64>::default(), Shutdown::default());
     let agents = parts.iter().map(|&part| -> Box<dyn Agent> {
