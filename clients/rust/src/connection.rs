@@ -112,8 +112,8 @@ impl Connection {
         }
     }
 
-    /// Configures the socket to discard unsent bytes on close, so that they cannot arrive long after being resent on
-    /// another connection.
+    /// Configures the socket to discard unsent bytes when it is closed. Otherwise those bytes could reach the engine
+    /// long after the client has resent them on another connection.
     pub fn discard_unsent(&self) {
         let socket = match self {
             Self::Tcp(stream) => stream,

@@ -14,8 +14,8 @@ pub(crate) struct Name(u64);
 
 #[derive(Debug, Default)]
 pub(crate) struct DoneEvents {
-    /// Index of the first `indexed` entries of `order`. The rest are added only when an event is redelivered, which is
-    /// rare.
+    /// Lookup set for the first `indexed` entries of `order`. The remaining entries are added to the set only when an
+    /// event is redelivered, which is rare.
     names: HashSet<Name, BuildHasherDefault<IdentityHasher>>,
     indexed: usize,
     order: VecDeque<Name>,

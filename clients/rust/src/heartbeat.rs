@@ -9,9 +9,10 @@ use std::time::Duration;
 use crate::error::Error;
 use crate::wire;
 
-/// Name of the heartbeat feature, which is also the notice name that the client announces.
+/// Name of the heartbeat feature. The client announces the same name to request heartbeats.
 pub(crate) const FEATURE: &str = "heartbeat";
-/// Timeout for each of connecting, the TLS handshake and the greeting, when the client has several addresses.
+/// Timeout that applies separately to the TCP connect, the TLS handshake and the greeting. Used when the client has
+/// several addresses.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Idle timeout after which a client with several addresses fails over. Engines send a heartbeat every second.
 pub(crate) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,8 +83,8 @@ impl Heartbeats {
         self.watch == Watch::SeveralAddresses && self.unavailable >= UNAVAILABLE_MAX
     }
 
-    /// Returns whether a client with several addresses is still waiting for the first sign that this node is
-    /// responsive.
+    /// Returns whether the client is still waiting for this node's first heartbeat. Always false if the client has a
+    /// single address or the engine does not send heartbeats.
     pub fn is_probing(&self) -> bool {
         self.watch == Watch::SeveralAddresses && self.received == 0 && self.are_expected != Some(false)
     }

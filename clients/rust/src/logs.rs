@@ -33,7 +33,8 @@ impl Logs {
         event.sub = self.number as u32;
     }
 
-    /// Returns false if the event came from another log. An event that the caller constructed may have any number.
+    /// Returns `false` if the event came from a log other than the current one. An unknown log number counts as the
+    /// current log, because the caller may have constructed the event.
     pub fn has(&self, event: &Event) -> bool {
         let number = event.sub as usize;
         number == self.number || !(1..=self.seen.len()).contains(&number)

@@ -1,4 +1,5 @@
-//! A map keyed by ordinal, for items that are inserted in order and removed in roughly the same order.
+//! A map keyed by ordinal (sequence number), for items that are inserted in order and removed in roughly the same
+//! order.
 //!
 //! Items are stored in a ring, so insertion and removal take nanoseconds. An item that outlives many later items would
 //! make the ring grow, so it is moved to a `BTreeMap`.

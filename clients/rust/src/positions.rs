@@ -19,7 +19,7 @@ const UNNAMED: &str = "";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Stream {
-    /// Identity of the log. `None` if the stream is replicated or the engine did not report its log.
+    /// The log's unique id. `None` if the stream is replicated or the engine did not report the id.
     log: Option<Arc<str>>,
     name: String,
 }
@@ -98,8 +98,8 @@ impl Positions {
         true
     }
 
-    /// Handles the engine's acceptance of the subscription. Returns `Some(is_truncated)` if events may have been
-    /// missed, where `is_truncated` indicates whether the log was truncated.
+    /// Handles the engine's acceptance of the subscription. Returns `None` unless the log has changed or was truncated,
+    /// in which case events may have been missed. The returned flag is `true` if the log was truncated.
     pub fn granted(&mut self, response: &Map<String, Value>) -> Option<bool> {
         if self.is_tagged {
             let before = std::mem::take(&mut self.current);

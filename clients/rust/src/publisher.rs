@@ -179,8 +179,9 @@ impl Publisher {
         self.shared.lock().publishing.outstanding()
     }
 
-    /// Returns the number of events that may have been processed twice despite deduplication. These events were resent
-    /// on a new connection, and acknowledged as new more than `dedup.window_ms` after they were first sent.
+    /// Returns the number of events that may have been processed twice despite deduplication. An event is counted if it
+    /// was resent on a new connection and the engine acknowledged it as new after the deduplication window
+    /// (`dedup.window_ms`) had expired.
     pub fn late_resends(&self) -> u64 {
         self.shared.lock().publishing.late_resends()
     }

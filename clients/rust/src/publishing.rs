@@ -37,7 +37,8 @@ struct Connection {
     /// Number of event frames queued so far, which is also the next frame's ordinal.
     frames: u64,
     output: Vec<u8>,
-    /// The time at which the first event in `output` was queued. Sharing it saves a clock read per event.
+    /// The time at which the first event in `output` was queued. Later events reuse this timestamp, which avoids
+    /// reading the clock for each event.
     output_since: Option<Instant>,
     /// The engine's deduplication window, if it has announced one.
     dedup_window: Option<Duration>,
@@ -59,8 +60,8 @@ struct Connection {
 /// Publisher state that persists across reconnects.
 #[derive(Debug, Default)]
 pub(crate) struct Publishing {
-    /// Unacknowledged events, keyed by frame ordinal on the current connection. Events published while sending is
-    /// paused come last, with ordinals that are not yet in use.
+    /// Unacknowledged events, keyed by their frame's sequence number on the current connection. Events published while
+    /// sending is paused are stored at the end, under numbers that no frame has used yet.
     waiting: ByOrdinal<Publication>,
     spare: Vec<Vec<u8>>,
     watch: Watch,
@@ -309,7 +310,8 @@ impl Connection {
 }
 
 impl Failure {
-    /// Replaces a retryable failure's message with the engine's reason for closing the connection, if it gave one.
+    /// Replaces the message of a retryable failure with the engine's reason for closing the connection, if the engine
+    /// sent a reason.
     pub fn or_close_reason(self, close_reason: Option<&str>) -> Self {
         match (self, close_reason) {
             (Self::Broken(_), Some(reason)) => Self::Broken(reason.to_owned()),

@@ -1,9 +1,10 @@
 //! Receipts, which hold the eventual result of a published event.
 //!
-//! A thread waits with [`Receipt::wait`], and an async task with `.await`. Each run of [`BLOCK`] consecutive receipts
-//! shares one allocation. Otherwise every receipt would cost an allocation and a cache miss on both threads.
+//! A thread waits with [`Receipt::wait`], and an async task with `.await`. Receipts are allocated in blocks of
+//! [`BLOCK`]. Otherwise every receipt would cost an allocation and a cache miss on both threads.
 //!
-//! Invariant: a [`Settler`] settles its receipt exactly once. Dropping an unused settler yields [`Error::Closed`].
+//! Invariant: a [`Settler`] sets its receipt's result exactly once. Dropping an unused settler yields
+//! [`Error::Closed`].
 
 use std::fmt;
 use std::pin::Pin;
@@ -28,7 +29,7 @@ struct Block {
 
 #[derive(Debug)]
 struct Results {
-    /// Index into `distinct` of each settled receipt's outcome.
+    /// For each completed receipt, the index of its outcome in `distinct`.
     outcome_indexes: [Option<u8>; BLOCK],
     /// The distinct outcomes, with their ids cleared. There is usually only one.
     distinct: Vec<Outcome>,

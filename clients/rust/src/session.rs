@@ -79,7 +79,7 @@ impl Session {
         self.0.heartbeats().idle_timeout()
     }
 
-    /// Returns the identity of the engine's event log, if it has one.
+    /// Returns the unique id of the engine's event log, if the engine has a log.
     pub fn log(&self) -> Option<Arc<str>> {
         self.0.log()
     }

@@ -26,8 +26,8 @@ use crate::types::{Delivery, Event};
 const ACK_DELAY: Duration = Duration::from_millis(1);
 /// Maximum time to wait for an unresponsive engine when closing a subscription.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Read buffer size, in bytes. Acks are flushed before each read, so a 64 KiB buffer makes a durable subscriber one
-/// sixth slower.
+/// Read buffer size, in bytes. A large buffer matters because acks are flushed before each read. With 64 KiB, a durable
+/// subscriber is about one sixth slower.
 const READ_BYTES: usize = 256 << 10;
 
 /// An iterator over the deliveries of a subscription. It reconnects automatically, and stops after an error or when it
@@ -84,8 +84,8 @@ struct SubscriberState {
 }
 
 impl Subscriber {
-    /// Subscribes, and blocks until the engine accepts. The subscriber fails whenever the engine is unreachable for 30
-    /// seconds.
+    /// Subscribes, and blocks until the engine accepts the subscription. The subscriber fails if the engine is ever
+    /// unreachable for 30 seconds.
     pub fn new(address: &str, subscription: Subscription) -> Result<Self, Error> {
         Self::with_patience(address, subscription, Options::default().give_up_after)
     }
@@ -173,10 +173,10 @@ impl Subscriber {
         self.handle.lock().state.streams().1.clone()
     }
 
-    /// Returns the identity of the event log that the last delivery came from.
+    /// Returns the unique id of the event log that the last delivery came from.
     ///
     /// The log, stream, epoch and offset together identify an event across all engines. Returns `None` if the engine
-    /// has no log or is too old to report it.
+    /// has no log or is too old to report the id.
     pub fn log(&self) -> Option<Arc<str>> {
         self.handle.lock().state.log()
     }
@@ -311,11 +311,12 @@ impl Drop for Subscriber {
 }
 
 impl Handle {
-    /// Returns a handle for events from `log`, the value of [`Subscriber::log`] when they were delivered.
+    /// Returns a handle that is bound to one log. `log` is the value that [`Subscriber::log`] returned when the events
+    /// were delivered.
     ///
     /// The handle's `done`, `reject` and `working` methods do nothing while the subscription is reading a different
-    /// log, where the same offsets refer to different events. Events that the subscriber delivered are protected in
-    /// this way with any handle, so you need this only for events that you construct yourself.
+    /// log, where the same offsets refer to different events. You need this only for events that you construct
+    /// yourself. Events delivered by the subscriber get the same protection with any handle.
     pub fn for_log(&self, log: Arc<str>) -> Self {
         Self { inner: self.inner.clone(), log: Some(log) }
     }
@@ -380,7 +381,7 @@ impl Handle {
         shared.has_sender
     }
 
-    /// Flushes acks that were not already sent with a full batch or before a read.
+    /// Periodically sends pending acks. Acks are also sent when a batch fills up and before each read.
     fn flush_acks_periodically(&self) {
         loop {
             let is_idle = |shared: &SubscriberState| !shared.is_closed && !shared.state.has_pending_acks();

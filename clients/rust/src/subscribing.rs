@@ -64,7 +64,8 @@ struct Connection {
 struct Rejected {
     name: Name,
     reason: String,
-    /// Whether the rejection was sent on this connection. If so, a redelivery can only be a replay of the dead letter.
+    /// Whether the rejection was sent on this connection. If it was and the event arrives again, the event must have
+    /// been replayed from the dead letter queue.
     is_sent: bool,
 }
 
@@ -131,7 +132,7 @@ impl Subscribing {
         self.log.clone()
     }
 
-    /// Whether positions in `log` are valid for this subscription.
+    /// Returns whether the subscription is currently reading `log`.
     pub fn reads(&self, log: &str) -> bool {
         self.granted_log.current() == Some(log)
     }
@@ -190,8 +191,8 @@ impl Subscribing {
 
     /// Returns whether the pending acks should be sent now.
     ///
-    /// The engine delivers more events only as it receives acks. To avoid a stall, acks are sent once the number of
-    /// pending acks reaches the number of unacknowledged events.
+    /// The engine delivers more events only as it receives acks. To avoid a stall, acks are sent when a batch is full,
+    /// or when at least as many acks are pending as there are events left to ack.
     pub fn should_flush_acks(&self) -> bool {
         let Connection { done, unacked_count, .. } = &self.connection;
         done.len() >= ACK_BATCH_MAX.min(*unacked_count)
@@ -218,7 +219,8 @@ impl Subscribing {
         Ok(())
     }
 
-    /// Returns the engine's in-flight limit, which also bounds the number of acks that it can have missed.
+    /// Returns the maximum number of events in flight. This is also the maximum number of acks that can be lost when a
+    /// connection fails.
     fn in_flight_max(&self) -> usize {
         self.request.max_in_flight.unwrap_or(MAX_IN_FLIGHT) as usize
     }

@@ -5,8 +5,8 @@ use serde_json::{Map, Value, json};
 use crate::error::Error;
 use crate::types::{Class, Position};
 
-/// The subscription id. It is constant because each subscription has its own connection, so that a slow one cannot
-/// delay others.
+/// The subscription id, which is a constant because each subscription has its own connection. Separate connections keep
+/// a slow subscription from delaying the others.
 pub(crate) const SUB: u32 = 1;
 const NAME_BYTES_MAX: usize = 64;
 
@@ -173,13 +173,13 @@ impl Subscription {
         self.position_owner != PositionOwner::Client
     }
 
-    /// Returns whether the subscription reads the log and the client tracks its position.
+    /// Returns whether the subscription reads from the log at a position that the client tracks.
     pub(crate) fn is_logged(&self) -> bool {
         (self.start != Start::Live || self.stream.is_some()) && !self.is_kept_by_engine()
     }
 
-    /// Returns the stream that the user specified, if any. With an older engine, a logged subscription resumes in this
-    /// stream.
+    /// Returns the stream that the user specified, if any. On an older engine, a subscription that reads from the log
+    /// resumes in this stream.
     pub(crate) fn logged_stream(&self) -> Option<&str> {
         match (&self.start, &self.stream) {
             (Start::At(position), _) => Some(&position.stream),

@@ -29,9 +29,9 @@ pub enum Delivery {
     Gap(Gap),
     /// Number of live events that the engine dropped because they were not read in time.
     Dropped(u64),
-    /// The subscription resumed after a reconnect, and events may have been missed. This happens if the subscription is
-    /// live, if it was reading another node's local log, or if the engine truncated its log after a crash
-    /// (`is_truncated`).
+    /// The subscription resumed after a reconnect, and events may have been missed. This happens to live subscriptions,
+    /// and to subscriptions that were reading another node's local log. It also happens if the engine truncated its log
+    /// after a crash, in which case `is_truncated` is set.
     Reconnected {
         is_truncated: bool,
     },

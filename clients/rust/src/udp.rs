@@ -59,8 +59,8 @@ pub struct UdpPublisher {
 
 #[derive(Debug)]
 struct UdpInner {
-    /// Candidate engine addresses in order of preference, each with a socket of the same family. The sockets are left
-    /// unconnected, because a connected socket reports "port unreachable" instead of sending the next datagram.
+    /// Candidate engine addresses in order of preference, each with a socket of the same address family. The sockets
+    /// are left unconnected. On a connected socket, a "port unreachable" reply would make the next send fail.
     addresses: Vec<(UdpSocket, SocketAddr)>,
     options: UdpOptions,
     packed: Mutex<Packed>,
@@ -86,8 +86,8 @@ impl UdpPublisher {
         Self::with_options(address, UdpOptions::default())
     }
 
-    /// Creates a publisher that uses the first of `addresses` that does not reply to the first datagram with "port
-    /// unreachable".
+    /// Creates a publisher that tries `addresses` in order. An address is skipped if it replies to the first datagram
+    /// with "port unreachable".
     pub fn to_first_of(addresses: &[&str]) -> Result<Self, Error> {
         Self::to(addresses, UdpOptions::default())
     }

@@ -97,7 +97,7 @@ fn ask<T: Send + 'static>(handle: &Handle, request: impl FnOnce(Answer<T>) -> Re
     answered.recv().expect("the node has stopped")
 }
 
-/// Claims ids for new events, appends the events, and waits until two nodes have synced them.
+/// Claims the ids of new events, appends the events, and waits until two nodes have synced them.
 fn log(handle: &Handle, next_id: &AtomicU64, events: usize) {
     let first = next_id.fetch_add(events as u64, Ordering::Relaxed);
     let ids: Vec<EventId> = (first..first + events as u64).map(|id| u128::from(id).to_be_bytes()).collect();

@@ -1,5 +1,5 @@
-//! Tracks the events of one forwarded batch on the leader, from claiming their ids to their outcomes. Used by both the
-//! engine and the simulator.
+//! Tracks the progress of one forwarded batch on the leader, from the time its event ids are claimed until its events
+//! complete. Used by both the engine and the simulator.
 //!
 //! - **Invariant**: a batch belongs to a single term. All of its claims are made in that term, and all of its events,
 //!   with or without an id, are proposed in that term.
@@ -10,7 +10,7 @@ use crate::safeguard::{Safeguard, is_enabled};
 /// The progress of one event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// The event is waiting for the response to its claim, or for the claim to be retried.
+    /// The event's id has not been claimed yet. The claim request is in flight or must be retried.
     Unclaimed,
     /// The event is ready to be handled and proposed.
     Admitted,
@@ -27,7 +27,8 @@ pub enum Verdict {
     Duplicate,
     /// Report to the forwarding node that the event is too old to be checked for duplicates.
     Expired,
-    /// Return the batch to the forwarding node. If `release` is set, release this event's claim in that term.
+    /// Return the batch to the forwarding node. If `release` contains a term, also release the claim that this event
+    /// made in that term.
     Return { release: Option<u64> },
 }
 

@@ -1,5 +1,7 @@
-//! The ids of committed events. Ids are kept for two deduplication windows: one for the time before an event arrived,
-//! and one for the time that it may spend queued.
+//! The deduplication table, which contains the ids of committed events.
+//!
+//! Ids are kept for twice the deduplication window. An event must be checked against the full window before its
+//! arrival, and it may then spend up to another window in queues.
 //!
 //! Ids are added only by applying entries in log order, and they expire by log time. The table is therefore identical
 //! on all nodes that have applied the same entries.
@@ -13,8 +15,8 @@ use crate::safeguard::{Safeguard, is_enabled};
 
 pub type EventId = [u8; 16];
 
-/// When the table is over capacity, events that have waited less than this are still admitted. Such a delay is normal
-/// queueing in a busy cluster.
+/// Queueing delay that is considered normal in a busy cluster, in nanoseconds. Events that have waited less than this
+/// are admitted even if the table has had to evict ids early.
 const QUEUEING_NS: u64 = 5_000_000_000;
 
 /// How long an event has waited since it arrived at a node. The default is an event that arrived just now.
@@ -30,7 +32,7 @@ pub struct Age {
 pub enum Lookup {
     Committed,
     Absent,
-    /// The event has waited so long that the id of a duplicate may have been evicted.
+    /// The result is unknown. The event has waited so long that the id of an earlier copy may have been evicted.
     Unknown,
 }
 
@@ -38,7 +40,8 @@ pub enum Lookup {
 pub struct CommittedIds {
     /// The log time at which each id was last committed.
     times: HashMap<EventId, u64, RandomState>,
-    /// Ids in commit order, oldest first. An id that was committed again after its window appears more than once.
+    /// Ids in commit order, oldest first. An id appears more than once if it was committed again after its
+    /// deduplication window expired.
     order: VecDeque<(u64, EventId)>,
     window_ns: u64,
     capacity: usize,
@@ -56,7 +59,8 @@ impl CommittedIds {
         Self { times, order, window_ns, capacity, forgotten_ns: None, incomplete_ns }
     }
 
-    /// Checks whether `id` was committed within the window before the event arrived, or at any time since.
+    /// Checks whether `id` is a duplicate. The check covers the period from one deduplication window before the event's
+    /// arrival until now.
     pub fn look_up(&self, id: &EventId, now_ns: u64, age: Age) -> Lookup {
         let age = if is_enabled(Safeguard::WaitingCounts) { age } else { Age::default() };
         let arrived_ns = now_ns.saturating_sub(age.waited_ns).max(age.log_time_ns).min(now_ns);
@@ -101,8 +105,8 @@ impl CommittedIds {
         is_latest
     }
 
-    /// Returns how far before `now_ns` duplicates are guaranteed to be detected. This is less than the configured
-    /// window while the table is over capacity.
+    /// Returns the effective deduplication window at `now_ns`, in nanoseconds. It is shorter than the configured window
+    /// while the table is over capacity.
     pub fn window_ns(&self, now_ns: u64) -> u64 {
         match self.forgotten_ns {
             Some(forgotten) if is_enabled(Safeguard::ShortWindowIsReported) => {

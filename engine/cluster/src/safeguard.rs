@@ -10,9 +10,10 @@ pub enum Safeguard {
     AcksFollowSync,
     /// A new leader admits events only after it has applied the first entry of its term.
     AdmissionFollowsFirstEntry,
-    /// An event is acknowledged based on its entry's index and term, not on its offset.
+    /// An event is acknowledged only when an entry with the proposed index and term is committed. A matching offset is
+    /// not enough.
     AcksByTerm,
-    /// A sole voter sends no messages as leader until its vote is durable.
+    /// A node that is the only voter does not send messages as leader until its own vote is durable.
     LeadFollowsVote,
     /// At startup, only entries known to be committed are treated as committed.
     StartKnowsCommitted,
@@ -28,23 +29,23 @@ pub enum Safeguard {
     BothVoteCopies,
     /// An event is proposed only in the term in which its id was claimed.
     ClaimsHaveTerms,
-    /// Releasing a claim does not affect the committed ids.
+    /// Claims are tracked separately from committed ids, so releasing a claim never affects a committed id.
     ClaimsApart,
     /// A node drops its claims when it loses leadership.
     ClaimsEndWithTerm,
-    /// A forwarded batch is tied to a term even if none of its claims is new.
+    /// Every forwarded batch is assigned a term, even if it makes no new claims.
     BatchesHaveTerms,
-    /// An event is checked for duplicates as of its arrival, however long it has waited since.
+    /// The deduplication window is measured from an event's arrival, regardless of how long the event has been queued.
     WaitingCounts,
     /// Ids expire by log time.
     LogTime,
-    /// The leader reads the clock for each entry, because its last tick may be old if the process was paused.
+    /// The leader reads the clock for each entry. The time of the last tick may be stale if the process was paused.
     EntriesAreDated,
     /// Segments with ids inside the deduplication window are retained.
     WindowIsKept,
     /// The id table reports a shorter window after evicting ids early.
     ShortWindowIsReported,
-    /// A segment may end with entries that are not committed.
+    /// A new segment can be written before all entries in the previous segment are committed.
     SegmentsEndUncommitted,
     /// A leader that applies its own removal steps down.
     RemovedLeaderStepsDown,

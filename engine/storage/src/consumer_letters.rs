@@ -1,7 +1,7 @@
-//! Passes records that a consumer group failed to process from the delivery agent to the dead letter writer.
+//! Passes a consumer group's failed records from the delivery agent to the dead letter writer.
 //!
 //! This is not on the hot path, so records are copied. The delivery agent releases a record only once it is durable in
-//! the dead letter queue. After a crash in between, the group still has the record.
+//! the dead letter queue. If the engine crashes before then, the group still has the record.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub struct ReturnedLetter {
 /// The outcome of replaying a dead letter to its consumer group.
 #[derive(Debug)]
 pub enum Returned {
-    /// The group has durably stored the record as unacknowledged.
+    /// The group has accepted the record and durably marked it as unacknowledged.
     Taken(u32),
     /// The group does not exist, or the record is no longer in the event log.
     Refused(ReturnedLetter),
@@ -112,7 +112,7 @@ pub fn consumer_letters(writer: Waker, sender: Waker) -> (ConsumerLetters, Consu
 }
 
 impl ConsumerLetters {
-    /// Returns the gauge of dead letters that have been sent but not yet received. The ledger includes it.
+    /// Returns a gauge that counts the dead letters sent but not yet received. This count is included in the ledger.
     pub fn depth(&self) -> Arc<AtomicU64> {
         self.queued.clone()
     }

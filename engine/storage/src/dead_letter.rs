@@ -30,7 +30,7 @@ pub struct DeadLetter {
     pub(super) event: Event,
     pub(super) class: Class,
     pub(super) reason: DeadLetterReason,
-    /// The handler's rejection message, or a detail that qualifies `reason`.
+    /// The handler's rejection message, or additional detail about `reason`.
     pub(super) rejection: Option<&'static str>,
     /// The event's claim token. Set if the claim must be settled once the dead letter is on disk.
     pub(super) token: Option<ClaimToken>,
@@ -99,7 +99,8 @@ pub struct DeadLetterSender {
     budget: ShedBudget,
     /// Wakes the dead letter agent's runner. `None` if the sender is on the same runner.
     waker: Option<Waker>,
-    /// Set if dead letters are written to disk, in which case the link drains only as fast as the disk.
+    /// Set if dead letters are written to disk, in which case the disk's speed limits how fast the link drains. The
+    /// flag inside reports write failures.
     disk: Option<Refusing>,
     /// The handler's rejection message for the next event.
     rejection: Option<&'static str>,
@@ -124,8 +125,8 @@ impl DeadLetterSender {
         self.disk.as_ref().is_some_and(Refusing::get)
     }
 
-    /// Returns how many of `count` events can be started without overflowing the link if they all fail. An in-memory
-    /// queue drains immediately, so it imposes no limit.
+    /// Returns how many of `count` events can be processed now, leaving room in the link to dead-letter all of them.
+    /// There is no limit for an in-memory dead letter queue, because it drains the link immediately.
     #[inline]
     pub fn fits(&mut self, count: usize, now: Nanos) -> usize {
         if self.disk.is_none() || count == 0 { count } else { self.fits_link(count, now) }
@@ -148,8 +149,8 @@ impl DeadLetterSender {
         self.rejection = Some(text);
     }
 
-    /// Records that the next event passed to [`send`](Self::send) is being dead-lettered because the cluster has no
-    /// leader and its link is full.
+    /// Sets the rejection message for the next event passed to [`send`](Self::send). The message states that the event
+    /// could not be buffered while the cluster had no leader.
     pub fn explain_no_quorum(&mut self) {
         self.rejection = Some(NO_QUORUM);
     }

@@ -164,7 +164,8 @@ impl DataDirectory {
         }
     }
 
-    /// Writes the run file in place, which needs no free block. A torn or empty file counts as a crash, so this is safe.
+    /// Overwrites the `run` file in place, so that no disk space has to be allocated. This is safe because a torn or
+    /// empty file is interpreted as a crash.
     fn overwrite_run(&self, text: &str) -> Result<(), StorageError> {
         let path = self.path.join("run");
         let written = || {
@@ -194,8 +195,8 @@ impl DataDirectory {
         written().map_err(StorageError::at(&path, "write"))
     }
 
-    /// Returns the log's identity: 32 random hexadecimal digits, generated on first use. Other systems use it to
-    /// distinguish this log's events from those of another log with the same streams and offsets.
+    /// Returns the log's unique id, which consists of 32 random hexadecimal digits and is generated on first use. Other
+    /// systems use it to distinguish between logs that have the same streams and offsets.
     pub fn identity(&self) -> Result<String, StorageError> {
         let path = self.path.join("identity");
         match std::fs::read_to_string(&path) {

@@ -22,19 +22,19 @@ use eventstream_core::runtime::waker::Waker;
 use super::format::{self, Prefix, RecordView, event_bytes};
 use super::replay::REPLAYED_MAX;
 
-/// Number of batches per feed: one being filled, one spare, and the rest available to the writer.
+/// Number of batches per worker queue. One is being filled, one is a spare, and the rest are available to the writer.
 pub const BATCHES: usize = 4;
 /// Minimum batch capacity, in bytes.
 const BATCH_BYTES_MIN: usize = 1 << 20;
 /// Minimum number of maximum-size frames that fit in a batch.
 const FRAMES_PER_BATCH_MIN: usize = 2;
-/// Maximum number of frames per worker that may await an outcome. This is more than a second of events at disk speed,
-/// so a larger limit would only delay acknowledgements.
+/// Maximum number of frames per worker that can be waiting to be logged. The disk needs more than a second to write
+/// this many, so a larger limit would only delay acknowledgements.
 pub const OUTSTANDING_MAX: usize = 1 << 18;
 /// Batch size above which a batch is handed over without delay, because waking the writer is cheap compared with
 /// writing that much data.
 const LINGER_BYTES: usize = 128 << 10;
-/// Interval at which a worker polls for the outcomes of a delayed batch.
+/// Interval at which a worker polls the log writer for results when batches are allowed to linger.
 const OUTCOME_POLL_NS: Nanos = 20_000_000;
 
 /// A buffer of consecutive records that have not been assigned offsets yet.
@@ -76,8 +76,8 @@ impl Batch {
         &self.bytes
     }
 
-    /// Returns the part of the batch that starts at byte position `at`: either a run of ordinary records or one
-    /// replayed record.
+    /// Returns the part of the batch that starts at byte position `at`. A part is either a sequence of ordinary records
+    /// or a single replayed record.
     pub fn part(&self, at: usize) -> Option<Part<'_>> {
         let records = self.bytes.get(at..).filter(|records| !records.is_empty())?;
         let next = self.replayed.partition_point(|(begin, _)| *begin < at);
@@ -112,7 +112,7 @@ pub enum LogOutcome {
     GivenUp,
 }
 
-/// A run of consecutive frames from one worker that have the same outcome.
+/// A sequence of consecutive frames from one worker that have the same outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settled {
     pub count: u32,
@@ -226,7 +226,7 @@ impl LogProducer {
         }
     }
 
-    /// Returns how many of the next events currently fit, given their frame lengths.
+    /// Returns how many of the upcoming events can be appended now, given their frame lengths.
     pub fn fits(&mut self, lengths: impl Iterator<Item = u32>) -> usize {
         let mut lengths = lengths.peekable();
         let there = lengths.peek().is_some();
@@ -339,7 +339,7 @@ impl LogProducer {
         }
     }
 
-    /// Returns the next run of frames that have an outcome, in append order.
+    /// Returns the next group of completed frames and their outcome, in append order.
     pub fn take_settled(&mut self) -> Option<Settled> {
         let settled = self.settled.take()?;
         self.outstanding -= settled.count as usize;

@@ -51,8 +51,8 @@ pub fn letter_buffer_bytes(frame_bytes: u64) -> u64 {
     BUFFER_BYTES_MIN.max(4 * frame_bytes)
 }
 
-/// Returns the maximum memory used by one queue: two copies of the buffer, plus pending acks, which take as much space
-/// as minimum-size dead letters.
+/// Returns the maximum memory used by one queue, which is three times the buffer size. The buffer itself can use twice
+/// its size, and pending acks account for the rest.
 pub fn letter_bytes(frame_bytes: u64) -> u64 {
     3 * letter_buffer_bytes(frame_bytes)
 }
@@ -66,13 +66,13 @@ pub struct LetterAgentSpec {
     pub shed: Letters,
     pub frames: Frames,
     pub refusing: Refusing,
-    /// The deduplication table in which event ids are claimed.
+    /// The deduplication table, which holds the claims on event ids.
     pub claims: Option<Arc<DedupTable>>,
     /// Sends acks to clients that requested them.
     pub acks: AckSender,
     pub frame_bytes: usize,
-    /// The source through which replayed dead letters re-enter the engine, and the status used to report that it has
-    /// drained.
+    /// The input through which replayed dead letters re-enter the engine, paired with the status that reports when this
+    /// input has drained.
     pub replay: Option<(ReplaySource, DrainStatus)>,
     pub replays: Replays,
     pub state: StateCell,
@@ -214,8 +214,8 @@ impl LetterAgent {
         Some(appended.map(|position| (queue, position.offset)))
     }
 
-    /// Defers completing an event until its dead letter is durable, or completes it immediately if it was not stored.
-    /// Replayed events have already been acknowledged.
+    /// Defers an event's completion until its dead letter is durable. If the dead letter was not stored, the event
+    /// completes immediately. Does nothing for replayed events, which have already been acknowledged.
     fn await_disk(
         &mut self,
         event: &Event,
@@ -441,8 +441,8 @@ impl Agent for LetterAgent {
     }
 }
 
-/// Releases the claim of a failed dead letter that is being removed or moved to the shed queue, so that its id can be
-/// claimed again.
+/// Releases the deduplication claim of a dead letter that is leaving the failed queue, so that its event id can be
+/// claimed again. The dead letter is either being removed or moving to the shed queue.
 fn release_claim(claims: &DedupTable, id: Option<[u8; 16]>, topic: &[u8], now: Nanos) {
     for key in id.into_iter().flat_map(|id| Scope::all_keys(id, topic)) {
         claims.release_dead_lettered(key, now);

@@ -72,7 +72,7 @@ impl LetterControl {
         self.ask(LetterCommand::Held)
     }
 
-    /// Calls `visit` with each held, durable dead letter that matches the filter, until it returns `false`.
+    /// Calls `visit` with each durable dead letter that matches the filter. Stops if `visit` returns `false`.
     pub fn visit(
         &self,
         wanted: Option<LetterQueue>,

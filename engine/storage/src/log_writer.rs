@@ -7,9 +7,9 @@
 //! - **In**: batches of records from each worker of a logged class.
 //! - **Out**: records in the streams' segments, and an outcome for each worker's frames, in order.
 //! - **Overload**: while a stream's buffer is full or its disk is failing, batches with records for that stream wait,
-//!   which applies backpressure to their workers. The writer retries until the disk recovers, but during a drain only
-//!   for a third of the drain timeout. It then abandons the stream, and events that are not durable count as lost, as
-//!   do later ones.
+//!   which applies backpressure to their workers. The writer normally retries until the disk recovers. During a drain,
+//!   it retries for up to one third of the drain timeout and then abandons the stream. The stream's events that are not
+//!   yet durable are counted as lost, as are any that arrive later.
 //! - **Invariant**: each frame gets exactly one outcome, and success is reported only once its stream's fsync policy is
 //!   satisfied.
 
@@ -34,8 +34,8 @@ use super::streams::Streams;
 
 const LOG_TARGET: &str = "eventstream::storage::log_writer";
 
-/// Maximum number of records per sync up to which the writer syncs inline. Using the sync thread costs two more
-/// wakeups, and at this rate the workers' batches can absorb a slow sync.
+/// Threshold for light load, in records per sync. Up to this threshold, the writer syncs inline, because using the sync
+/// thread would cost two extra wakeups. Under such a load, the workers can buffer events during a slow sync.
 const LIGHT_RECORDS: usize = 64;
 
 /// The result of appending a worker's frames.
@@ -49,7 +49,7 @@ enum Destination {
     GivenUp,
 }
 
-/// A run of one worker's records in one stream whose outcome has not been reported yet.
+/// Consecutive records from one worker that were appended to the same stream. Their outcome has not been reported yet.
 #[derive(Clone, Copy)]
 struct UnsettledRecords {
     destination: Destination,
@@ -76,7 +76,8 @@ struct Source {
 }
 
 impl Source {
-    /// Returns whether the worker has used half of its limit of outstanding frames, and so will soon have to stop.
+    /// Returns whether the worker's outstanding frames have reached half of the limit, which means that the worker may
+    /// soon stall.
     fn is_half_full(&self) -> bool {
         self.frames >= OUTSTANDING_MAX / 2
     }
@@ -339,8 +340,9 @@ impl LogWriter {
     }
 }
 
-/// Appends the leading records of `part` to their topic's stream. Returns the stream index, and either the appended
-/// records or the error and the size of the rejected record.
+/// Appends the leading records of `part` to the stream that stores their topic. Returns the stream's index and the
+/// result. On success, the result describes the appended records. On failure, it contains the error and the size of the
+/// rejected record.
 fn append(
     streams: &mut Streams,
     replays: &Replays,

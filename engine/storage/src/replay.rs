@@ -35,7 +35,7 @@ const LOG_TARGET: &str = "eventstream::storage::replay";
 
 /// Maximum number of replayed dead letters in flight.
 pub const REPLAYED_MAX: usize = 1024;
-/// Maximum number of events per slot, and per claim on the dispatcher's queue.
+/// Maximum number of events packed into one slot and sent to the dispatcher at a time.
 const BURST: usize = 64;
 
 /// The dead letters being replayed, indexed by replay number. Shared by the replayer and the log writer, which run on
@@ -43,7 +43,8 @@ const BURST: usize = 64;
 #[derive(Clone)]
 pub struct Replays {
     entries: Arc<[Entry]>,
-    /// Whether the engine stopped while still holding dead letters whose replayed events may have completed.
+    /// Whether shutdown interrupted a replay. If so, the queue may still contain dead letters whose replayed events
+    /// have completed.
     cut_short: Arc<AtomicBool>,
 }
 
@@ -98,8 +99,8 @@ pub struct ReplayStatus {
     pub duplicate: u64,
     /// Number of replayed events that were dead-lettered again.
     pub dead_lettered: u64,
-    /// Number of dead letters left in the queue because they could not be delivered, or because another copy of the
-    /// event exists.
+    /// Number of dead letters that stayed in the queue, either because they could not be replayed or because the
+    /// replayed event was a duplicate.
     pub kept: u64,
     /// Number of dead letters returned to their consumer groups.
     #[serde(default)]
@@ -158,7 +159,7 @@ struct PreparedLetter {
     group: Option<ToGroup>,
 }
 
-/// A dead letter to remove. If `after` is set, the removal waits until that replacement is durable.
+/// A dead letter to remove. If `after` is set, it identifies a replacement dead letter that must be durable first.
 struct Removal {
     was: Reference,
     after: Option<(LetterQueue, u64)>,
@@ -473,8 +474,8 @@ impl Replayer {
         self.drain.set(draining && self.running.is_none() && self.filled.is_none());
     }
 
-    /// Finishes the replay at shutdown, after all events have completed and the queues have been synced. Returns
-    /// `false` if dead letters are still held whose events may also be in the log or in the other queue.
+    /// Finishes the replay at shutdown. Call this after all events have completed and the queues have been synced.
+    /// Returns `false` if any remaining dead letter may also have a copy in the event log or in the other queue.
     pub fn close(&mut self, queues: &mut Queues<'_>, consumers: Option<&ConsumerLetterReceiver>, time_ns: u64) -> bool {
         self.process_acks();
         self.process_group_responses(consumers);
@@ -499,7 +500,7 @@ fn log_failure(queue: LetterQueue, error: Option<StorageError>) {
     }
 }
 
-/// Returns the dead letter that `letter` replaces, if the replaced one is in the other queue.
+/// Returns a reference to the earlier dead letter that `letter` replaces, if that dead letter is in the other queue.
 pub fn of_other_queue(letter: &RecordView<'_>, queue: LetterQueue) -> Option<Reference> {
     letter.reference.filter(|was| was.queue != queue)
 }

@@ -120,8 +120,9 @@ impl Retainer {
         }
     }
 
-    /// Applies retention if a new segment was created or a quarter of `min_free_bytes` has been written. Otherwise a
-    /// fast writer could exceed the limits by a whole second of events.
+    /// Applies retention early if a new segment was created or a quarter of `min_free_bytes` has been written since the
+    /// last check. With only the periodic check, a fast writer could exceed the limits by a full second's worth of
+    /// events.
     pub fn follow_writes(&mut self, logs: &mut [EventLog], disk_errors: &DiskTroubles, now: Nanos) {
         let (segments, bytes) = progress(logs);
         let step_bytes = (self.min_free_bytes / 4).max(CHECK_BYTES_MIN);

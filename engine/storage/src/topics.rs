@@ -4,7 +4,7 @@ use std::fmt;
 
 pub use eventstream_protocol::TopicFilter;
 
-/// Size of the Bloom filter. It holds 27,000 topics and topic prefixes at a false positive rate of 1%.
+/// Size of the Bloom filter, in bytes. It can store 27,000 topics and topic prefixes at a false positive rate of 1%.
 const SET_BYTES: usize = 32 << 10;
 const SET_BITS: u64 = SET_BYTES as u64 * 8;
 const PROBES: u64 = 4;

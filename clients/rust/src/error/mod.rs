@@ -128,8 +128,8 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// Converts an engine error to a failure if it is an authentication error. `was_authenticated` is whether the client had
-    /// already authenticated on this connection.
+    /// Returns a failure if the engine's error is an authentication error. `was_authenticated` indicates whether the
+    /// client had already authenticated on this connection.
     pub fn of_access(code: &str, message: &str, was_authenticated: bool) -> Option<Self> {
         match code {
             // The token may have been rotated, so retry on a new connection.

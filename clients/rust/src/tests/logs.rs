@@ -1,4 +1,4 @@
-//! A group's positions are valid only in the log that they came from.
+//! Tests that a consumer group's positions are used only with the log that they came from.
 
 use serde_json::json;
 

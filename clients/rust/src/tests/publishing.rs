@@ -1,4 +1,4 @@
-//! Tests that unacknowledged events are resent with the same id, and that each event is settled once.
+//! Tests that unacknowledged events are resent with the same id, and that each event completes exactly once.
 
 use std::time::Duration;
 

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use crate::log::{Archive, MetadataFile, Retention};
 
-/// The result of the next attempt to repair a segment. `true` means that the attempt changed nothing and no other node
-/// can help, so a reader may skip any data that is still unreadable.
+/// The result of the next attempt to repair a segment. It is set to `true` if the attempt repaired nothing and no other
+/// node can supply the data. A reader may then skip any data that is still unreadable.
 pub type RepairTicket = Arc<OnceLock<bool>>;
 
 #[derive(Debug, Default)]
@@ -26,8 +26,8 @@ pub(super) struct State {
     pub unrepaired: BTreeMap<u64, String>,
     /// Offsets for which no node has an intact copy, keyed by segment number.
     pub lost: BTreeMap<u64, Vec<Range<u64>>>,
-    /// The cause of the current outage, and the log's files once the directory has been scanned. Set only while the log
-    /// is closed.
+    /// The cause of the current outage. Also contains a description of the log's files once the directory has been
+    /// scanned. `None` while the log is open.
     pub outage: Option<(String, Option<Arc<Archive>>)>,
 }
 

@@ -57,8 +57,8 @@ use outage::{Opener, Outage};
 use raft_thread::{Clock, RaftThread};
 use repair::{RepairThreads, Repairer};
 
-/// Capacity of the queue of peer messages for the raft thread. A leader keeps fewer messages than this in flight to a
-/// follower, so messages are dropped only if the thread is stuck.
+/// Capacity of the raft thread's queue for peer messages. It exceeds the number of messages that a leader can have in
+/// flight to a follower, so messages are dropped only if the thread is stuck.
 const INBOX_MESSAGES: usize = 4096;
 const REQUESTS: usize = 1024;
 const READS: usize = 16;
@@ -85,7 +85,7 @@ pub struct DriverOptions {
     pub forwarded: Notify,
 }
 
-/// Callback that receives the tip up to which the log files may be read. It runs on the raft thread and must not block.
+/// Callback that reports how far the log files may be read. It runs on the raft thread and must not block.
 pub type Applied = Box<dyn FnMut(&Log, &Tip) + Send>;
 
 /// Callback that receives the response to a request. It runs on the raft thread and must not block. If the node stops,
@@ -105,8 +105,8 @@ pub enum Request {
     Keep { term: u64, name: String, position: Vec<u8>, answer: Answer<Proposed> },
     /// See [`Node::positions`].
     Kept { answer: Answer<Option<Kept>> },
-    /// Returns the files that contain applied entries, and whether that state has already been reported through
-    /// [`Applied`].
+    /// Requests a description of the files that contain applied entries. The response also indicates whether all of
+    /// those entries have been reported through [`Applied`].
     Archive { answer: Answer<(Archive, bool)> },
     /// See [`Node::hand_over`].
     HandOver,

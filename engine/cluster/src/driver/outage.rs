@@ -22,7 +22,8 @@ use crate::transport::{Incoming, Peers};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
-/// If the node fails again within this time, its backoff grows, because every rejoin can trigger an election.
+/// Time that a node must run without failing before it counts as stable. An earlier failure increases the retry
+/// backoff, because every rejoin can trigger an election.
 const STABLE_TIME: Duration = Duration::from_secs(10);
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 /// Free space needed, in addition to a new segment, for the small files written when the log is opened.
@@ -119,8 +120,8 @@ impl<R: Records + Clone> Outage<'_, R> {
         self.status.store(Arc::new(Status { role: Role::Follower, leader: None, failure: Some(failure), ..status }));
     }
 
-    /// Repairs the newest corrupt segment that can be repaired, because opening the log reads only the newest segments.
-    /// Returns whether a segment was repaired, and a message that describes the next step.
+    /// Repairs one corrupt segment. Newer segments are tried first, because opening the log reads only the newest
+    /// segments. Returns whether a segment was repaired, and a message that describes the next step.
     fn repair(&self, archive: &Archive) -> (bool, String) {
         let created = FileDisk::new(&self.repairer.directory).and_then(|mut disk| archive.create_missing(&mut disk));
         if let Err(error) = created {
@@ -166,7 +167,8 @@ impl<R: Records + Clone> Outage<'_, R> {
         )
     }
 
-    /// Rejects requests for `time`, while tracking the leader's heartbeats so that events are still forwarded.
+    /// Waits for the given `time`, rejecting all requests. Keeps tracking the leader's heartbeats so that events can
+    /// still be forwarded.
     fn wait(&mut self, time: Duration) {
         let (until, mut term) = (Instant::now() + time, self.status.load().term);
         let mut refresh_at = Instant::now();

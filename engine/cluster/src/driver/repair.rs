@@ -81,7 +81,8 @@ impl Repairer {
         self.stop.try_recv() == Err(TryRecvError::Disconnected)
     }
 
-    /// Returns the open log's files, and whether readers currently see the same files.
+    /// Fetches a description of the open log's files from the raft thread. The flag indicates whether all applied
+    /// entries are already visible to readers.
     fn open_archive(&self) -> Option<(Archive, bool)> {
         let (answer, answered) = bounded(1);
         let answer = Box::new(move |archive| drop(answer.send(archive)));

@@ -60,7 +60,8 @@ impl Stamp {
     }
 }
 
-/// Returns the original payload checksum of a [lost](Head::is_lost) entry, which is stored in the entry's context.
+/// Returns the original payload checksum of a [lost](Head::is_lost) entry. The checksum is stored in the entry's
+/// context field.
 pub(crate) fn lost_checksum(entry: &Entry) -> Option<u32> {
     Fields(entry.context.get(Stamp::BYTES..)?).u32()
 }
@@ -74,9 +75,10 @@ pub struct Head {
     pub tip: Tip,
     pub kind: Kind,
     /// Whether the payload is corrupt on every node, and therefore does not match its checksum. The entry keeps its
-    /// index and offsets, and is replicated as it is. Readers detect the corrupt events by their own checksums.
+    /// index and offsets, and is replicated unchanged. Readers use the per-record checksums to detect which events are
+    /// corrupt.
     pub is_lost: bool,
-    /// The highest index that the writer knew to be committed.
+    /// The commit index at the time the entry was written.
     pub commit: u64,
     /// The last index that was durable on this disk before this entry was written.
     pub synced: u64,

@@ -155,7 +155,7 @@ impl State {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     pub index: u64,
-    /// Offset of the first event in or after the entry.
+    /// Offset of the entry's first event. If the entry has no events, this is the offset of the next event in the log.
     pub offset: u64,
     pub position: u64,
 }
@@ -171,7 +171,7 @@ pub struct Index {
     /// Byte position of the end of the segment's last entry.
     pub end: u64,
     pub marks: Vec<Mark>,
-    /// The first index and the term of each run of entries with the same term.
+    /// The terms of the segment's entries, as `(first index, term)` pairs.
     pub terms: Vec<(u64, u64)>,
 }
 

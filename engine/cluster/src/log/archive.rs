@@ -31,7 +31,8 @@ pub struct Archive {
 pub struct Corruption {
     pub segment: u64,
     pub file: Arc<str>,
-    /// The corrupt byte range: `0..0` if the file is missing, and ending at `u64::MAX` if the end is unknown.
+    /// The corrupt byte range. It is `0..0` if the file is missing, and ends at `u64::MAX` if the extent of the
+    /// corruption is unknown.
     pub bytes: Range<u64>,
     /// Indexes of the corrupt entries. Empty if the corruption is in the segment header.
     pub entries: Range<u64>,
@@ -71,8 +72,8 @@ impl fmt::Display for Unavailable {
     }
 }
 
-/// Callback that fetches committed entries from another node. It returns the first entry of the range and any number of
-/// the following ones.
+/// Callback that fetches a range of committed entries from another node. It may return only a prefix of the range, but
+/// always at least the first entry.
 pub type Fetch<'f> = &'f mut dyn FnMut(RangeInclusive<u64>) -> Result<Vec<Entry>, Unavailable>;
 
 /// The corrupt parts of a segment, each with the result of its repair.
@@ -201,8 +202,9 @@ impl Archive {
         }
     }
 
-    /// Marks the first entry of a corrupt region as lost, and returns it. Returns `None` if its header is corrupt too,
-    /// or if it is a membership change, which no node may skip.
+    /// Marks the first entry of a corrupt region as lost, and returns a description of that entry. Returns `None` if
+    /// the entry's header is also corrupt. Also returns `None` for a membership change, because nodes must never skip
+    /// those.
     fn mark_lost(&self, disk: &mut dyn Disk, corruption: &Corruption) -> io::Result<Option<Corruption>> {
         let Some(segment) = self.segments.iter().find(|segment| segment.name.number == corruption.segment) else {
             return Ok(None);

@@ -71,7 +71,8 @@ impl Log {
         Extent { next_offset, end, ..segment.extent() }
     }
 
-    /// Returns the byte position at which an entry ends in its segment. A later entry must be in memory.
+    /// Returns the byte position at which the entry at `index` ends in its segment. The entry must be in memory, or
+    /// immediately precede the first entry in memory.
     fn end_of(&self, index: u64) -> u64 {
         match index.checked_sub(self.before_tail.index + 1) {
             None => self.before_tail_end,

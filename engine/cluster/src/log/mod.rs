@@ -87,8 +87,8 @@ pub struct Log {
     /// The error from the last failed attempt to read an entry from disk.
     unreadable: RefCell<Option<OpenError>>,
     vote: Vote,
-    /// The last term in which this node may have acknowledged entries that it has since lost. Set only while the node
-    /// is catching up.
+    /// The latest term in which this node may have acknowledged entries that are now missing from its log. `None`
+    /// unless the node is catching up.
     lost_in_term: Option<u64>,
     /// The state that raft starts with.
     start: State,
@@ -101,7 +101,7 @@ pub struct Log {
     /// Number of segments that have an index file.
     indexed: usize,
     next_number: u64,
-    /// The first index and the term of each run of entries with the same term.
+    /// The terms of the log's entries, as `(first index, term)` pairs.
     terms: VecDeque<(u64, u64)>,
     /// The tip before the first in-memory entry. `before_tail_end` is the byte position at which the preceding entry
     /// ends.
@@ -111,7 +111,7 @@ pub struct Log {
     tail_bytes: usize,
     plan: Plan,
     next_job: u64,
-    /// The last index that is durable once all previously issued jobs complete.
+    /// The last index that will be durable once all jobs issued so far have completed.
     synced: u64,
     /// Incremented whenever the list of segments changes.
     changes: u64,
@@ -173,15 +173,16 @@ impl Log {
         Synced { segment, index: self.tip().index, next_offset: self.tip().next_offset }.encode()
     }
 
-    /// Records the loss of entries that this node may have acknowledged in `term` or earlier.
+    /// Records that entries are missing from the log. This node may have acknowledged them in `term` or an earlier
+    /// term.
     pub fn note_loss(&mut self, term: u64) {
         self.lost_in_term = Some(term);
         self.plan.write_file(CATCHING_UP_FILE.into(), Vec::new());
         self.plan.sync_names();
     }
 
-    /// Returns whether the log has lost entries and has not yet received an entry from a later term. Such an entry
-    /// follows all previously committed entries.
+    /// Returns whether the log is still catching up after losing entries. It has caught up once it receives an entry
+    /// from a later term, because all previously committed entries precede that entry.
     pub fn is_catching_up(&self) -> bool {
         self.lost_in_term.is_some()
     }
@@ -190,7 +191,8 @@ impl Log {
         self.retention = retention;
     }
 
-    /// Plans a write of the term and vote, ahead of any entries appended later. Returns whether they changed.
+    /// Schedules a write of the term and vote, which runs before any entries appended later are written. Returns
+    /// whether the term or vote changed.
     pub fn set_vote(&mut self, term: u64, candidate: u64) -> bool {
         let has_changed = (self.vote.term, self.vote.candidate) != (term, candidate);
         if has_changed {

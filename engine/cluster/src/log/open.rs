@@ -224,8 +224,8 @@ impl Log {
         }
     }
 
-    /// Returns the latest state that is more than two deduplication windows old. Reapplying the entries after it
-    /// rebuilds the table of committed ids.
+    /// Returns the most recent saved state that is more than two deduplication windows old. The table of committed ids
+    /// is rebuilt by reapplying all entries after that state.
     pub fn state_before_window(&self, commit: u64) -> State {
         let now_ns = self.tip_at(commit).map_or(0, |tip| tip.time_ns);
         let indexes = self.segments.iter().take(self.indexed).filter_map(|segment| segment.index.as_ref());

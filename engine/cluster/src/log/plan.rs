@@ -43,7 +43,7 @@ impl Job {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     operations: Vec<Operation>,
-    /// The segment with writes that are not yet covered by a planned sync.
+    /// The segment that has pending writes but no sync scheduled yet.
     unsynced: Option<Arc<str>>,
     /// The pending header of a segment created by this plan.
     header: Option<(Arc<str>, Vec<u8>)>,
@@ -56,8 +56,8 @@ impl Plan {
         self.operations.is_empty() && self.afterwards.is_empty()
     }
 
-    /// Starts a new segment. The header is written only after the first entries are durable, so a partial segment left
-    /// by a power failure never supersedes anything.
+    /// Starts a new segment. The header is written only after the first entries are durable. This ensures that a
+    /// partial segment left by a power failure never supersedes existing entries.
     pub fn begin_segment(&mut self, file: Arc<str>, preallocate_bytes: u64, header: Vec<u8>) {
         self.finish_segment();
         self.operations.push(Operation::Create { file: file.clone(), preallocate_bytes });
@@ -97,8 +97,8 @@ impl Plan {
         self.operations.extend(whole_file(file, bytes));
     }
 
-    /// Like `write_file`, but runs at the end of the job. Used for files that describe a segment whose successor this
-    /// job may create.
+    /// Like `write_file`, but runs at the end of the job. Used for a segment's index file, which must not be written
+    /// until the job has created the following segment.
     pub fn write_file_afterwards(&mut self, file: Arc<str>, bytes: Vec<u8>) {
         self.afterwards.extend(whole_file(file, bytes));
     }
@@ -107,7 +107,8 @@ impl Plan {
         self.operations.push(Operation::SyncNames);
     }
 
-    /// Plans writing and syncing both copies of the vote in turn, so that a power failure corrupts at most one.
+    /// Schedules a write and sync of each copy of the vote, one after the other, so that a power failure can corrupt at
+    /// most one copy.
     pub fn write_vote(&mut self, vote: &Vote) {
         let file: Arc<str> = VOTE_FILE.into();
         for (copy, position) in (0..).zip(VOTE_COPY_POSITIONS) {

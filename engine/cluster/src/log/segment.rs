@@ -6,7 +6,8 @@ use std::sync::Arc;
 use crate::disk::Disk;
 use crate::format::{ALIGN, HEAD_BYTES, HEADER_BYTES, Head, Index, Mark, SegmentHeader, SegmentName, Tip};
 
-/// Distance between marks, in bytes. This is about as much as a single read returns anyway.
+/// Distance between the marks that readers use for seeking, in bytes. It is about the size of one read, so closer marks
+/// would not save any I/O.
 const MARK_INTERVAL_BYTES: u64 = 64 << 10;
 /// Range of read sizes. Reads start small, because often only one entry is needed.
 const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=256 << 10;

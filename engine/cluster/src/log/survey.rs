@@ -44,7 +44,7 @@ pub(super) struct Survey {
     /// Whether durable entries are missing after the last intact entry.
     pub has_lost_tail: bool,
     pub recorded: Synced,
-    /// The state after all intact entries, committed or not. Computed only in tolerant mode.
+    /// The state after applying all intact entries, whether or not they are committed. Computed only in tolerant mode.
     pub state: State,
 }
 

@@ -10,8 +10,8 @@ use crate::format::{Kind, POSITIONS_BYTES_MAX, Stamp, State, Tip};
 use crate::ids::{Age, EventId, Lookup};
 use crate::safeguard::{Safeguard, is_enabled};
 
-/// The location of a proposed entry. Another leader's entry may later occupy the same index and offsets, but never with
-/// the same term.
+/// The position of a proposed entry in the log. Another leader may later reuse the same index and offsets, so the term
+/// is included to identify the entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     pub index: u64,
@@ -31,7 +31,7 @@ pub enum Claim {
     Duplicate,
     /// The event has waited too long to be checked for duplicates, and must not be logged.
     Expired,
-    /// This node is not the leader, or has not yet applied all committed ids.
+    /// This node is not the leader, or has not yet applied all committed entries.
     NotLeading,
 }
 
@@ -81,7 +81,8 @@ struct PendingProposal {
 #[derive(Debug, Default)]
 pub(super) struct Lead {
     term: Option<u64>,
-    /// Whether the term's first entry has been applied, and therefore everything committed before it.
+    /// Whether the leader may admit events. Set once the term's first entry has been applied, which implies that all
+    /// earlier committed entries have been applied too.
     admits: bool,
     /// The log time at the start of the term.
     began_ns: u64,
@@ -90,7 +91,8 @@ pub(super) struct Lead {
     claims: HashSet<EventId, RandomState>,
     open: VecDeque<PendingProposal>,
     uncommitted_bytes: usize,
-    /// Index of the entry that durably records the commit of the last membership change.
+    /// Index of the entry that follows the last membership change and records on disk that the change is committed.
+    /// Further changes are rejected until this entry has been applied.
     pub confirmation: u64,
 }
 
@@ -158,8 +160,8 @@ impl<R: Records> Node<R> {
         self.lead.began_clock_ns.get_or_insert(self.now_ns);
     }
 
-    /// Claims the right to append an event with this id. A stale clock reading is harmless here, because it only causes
-    /// ids to be retained for longer.
+    /// Claims an event id, which reserves the right to append that event. A stale clock reading is harmless here,
+    /// because it only causes ids to be retained for longer.
     pub fn claim(&mut self, id: &EventId, age: Age) -> Claim {
         let Some(term) = self.lead.term.filter(|_| self.lead.admits) else { return Claim::NotLeading };
         match self.ids.look_up(id, self.lead.log_time_ns(self.now_ns), age) {
@@ -234,8 +236,9 @@ impl<R: Records> Node<R> {
 
     /// Proposes a membership change.
     ///
-    /// A removed node may be shut down once repeating its removal returns [`Refused::Pointless`]. From then on, the
-    /// other members remember the removal across a power failure. Until then, they may still need its vote.
+    /// Before shutting down a removed node, repeat the removal until it returns [`Refused::Pointless`]. At that point,
+    /// the removal is durable on the other members and survives a power failure. Until then, they may still need the
+    /// removed node's vote.
     pub fn propose_change(&mut self, change: &Change) -> Result<Place, Refused> {
         let term = self.lead.term.ok_or(Refused::NotLeading)?;
         self.check_term(term)?;
@@ -276,7 +279,7 @@ impl<R: Records> Node<R> {
         self.note_proposed(proposed, 0, 0)
     }
 
-    /// Returns whether `node` is a learner whose lag is no greater than the in-flight limit.
+    /// Returns whether `node` is a learner that has caught up. It may lag by at most `messages_in_flight` entries.
     fn has_caught_up(&self, node: u64) -> bool {
         let is_learner = self.state.members.get(&node).is_some_and(|member| !member.votes);
         let matched = self.raft.raft.prs().get(node).map_or(0, |progress| progress.matched);

@@ -71,8 +71,8 @@ pub struct Output {
     pub job: Option<Job>,
     /// Committed entries that this leader proposed. Their events can be acknowledged as replicated.
     pub settled: Vec<Place>,
-    /// A term in which this node has lost leadership. Any event claimed or proposed in that term must be resent, unless
-    /// it appears in `settled` in this or an earlier output.
+    /// The term in which this node lost leadership, if it did. Events claimed or proposed in that term must be resent,
+    /// unless this or an earlier output listed them in `settled`.
     pub lost_term: Option<u64>,
 }
 
@@ -110,7 +110,7 @@ struct Unpersisted {
     ready: u64,
     /// The job that makes this output durable.
     job: u64,
-    /// Messages that acknowledge the data, held until it is durable.
+    /// Acknowledgement messages that must not be sent until the data is durable.
     messages: Vec<Message>,
     /// A snapshot from the leader that replaces this node's state.
     state: Option<State>,
@@ -128,7 +128,7 @@ pub struct Node<R> {
     timeout_ticks: usize,
     /// The state after the last applied entry.
     state: State,
-    /// The log time of the last applied entry, and this node's clock at the first tick after it was applied.
+    /// The log time of the last applied entry, paired with this node's clock reading at the following tick.
     applied_at: (u64, Option<u64>),
     ids: CommittedIds,
     lead: Lead,
@@ -349,8 +349,8 @@ impl<R: Records> Node<R> {
         self.raft.raft.raft_log.last_index()
     }
 
-    /// Gives up leadership if the disk hangs. Such a leader cannot acknowledge events, but its followers commit without
-    /// it and would never start an election.
+    /// Gives up leadership if the disk hangs. A leader with a hung disk cannot acknowledge events. Its followers can
+    /// still commit entries, so they would never start an election on their own.
     fn watch_disk(&mut self, ticks: usize) {
         if !self.leads() || !is_enabled(Safeguard::HangingLeaderHandsOver) {
             return;

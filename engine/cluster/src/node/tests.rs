@@ -67,9 +67,9 @@ fn entry(index: u64, removed: Option<u64>) -> Entry {
     entry
 }
 
-/// Returns two deadlocked voters. The first has been removed and has applied the removal. The second has the removal
-/// entry but no record of its commit, a shorter log and a higher term. It needs the first node's vote and cannot get
-/// it.
+/// Returns two deadlocked voters. The first has applied its own removal. The second has the removal entry but has not
+/// recorded it as committed, so it still needs the first node's vote. The second node has a higher term but a shorter
+/// log, so that vote is denied.
 fn deadlocked() -> [TestNode; 2] {
     let node = |id, last: u64, commit, term| {
         let disk = made(id, members(&[1, 2], &[]));

@@ -19,7 +19,8 @@ const SECTOR: usize = 64;
 struct Undo {
     position: usize,
     old: Vec<u8>,
-    /// Whether a sync has failed since the write. The data stays in the page cache, but no later sync covers it.
+    /// Whether a sync has failed since the write. If so, the data stays in the page cache, but later syncs do not make
+    /// it durable.
     is_forgotten: bool,
 }
 

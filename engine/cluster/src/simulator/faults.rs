@@ -56,7 +56,7 @@ pub struct Profile {
     pub losses: u64,
     /// Mean time between two messages from a client.
     pub send_interval: u64,
-    /// Maximum time to handle an event, in units of `1 / TICK` ticks.
+    /// Maximum time to handle an event, in simulation time units (`TICK` units per tick).
     pub handler_delay: u64,
     pub window: u64,
     pub ids_max: usize,
@@ -99,8 +99,8 @@ impl Profile {
         retention_bytes: 8000,
     };
 
-    /// Picks about half of the faults, and at least one. A run with every fault enabled rarely exercises any of them
-    /// deeply.
+    /// Picks a random subset of about half of the faults, and always at least one fault. A run with every fault enabled
+    /// rarely exercises any of them in depth.
     pub fn some_faults(&self, random: &mut Rng) -> Vec<(Fault, u32)> {
         let some: Vec<_> = self.faults.iter().copied().filter(|_| random.bool()).collect();
         if some.is_empty() { self.faults.to_vec() } else { some }
@@ -227,7 +227,8 @@ impl World<'_> {
         self.summary.disks_lost += u64::from(machine.is_flipped);
     }
 
-    /// Returns whether a majority would still have intact disks, under any node's view of the membership.
+    /// Returns whether this machine can lose its disk while leaving a majority of voters with intact disks. Returns
+    /// `false` unless the intact voters agree on the membership.
     fn may_lose_disk(&self, at: usize) -> bool {
         let members = &self.truth.state.members;
         let voters: Vec<&Machine> =

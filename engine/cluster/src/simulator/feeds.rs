@@ -10,7 +10,7 @@ use crate::node::Refused;
 
 /// Maximum number of batches that a node buffers. Further batches are dropped, as datagrams would be.
 const BUFFERED_MAX: usize = 6;
-/// The client number in the ids of feed events.
+/// The client number used in the ids of events that come from a feed.
 const FEED: u64 = 1000;
 
 #[derive(Default)]
@@ -68,7 +68,7 @@ impl World<'_> {
         }
     }
 
-    /// Returns whether all batches are acknowledged, except those on nodes that may never reach a leader.
+    /// Returns whether all batches are acknowledged. Ignores batches on nodes that may never reach a leader.
     pub fn are_feeds_acknowledged(&self) -> bool {
         self.feeds.waiting.iter().all(|batch| {
             let machine = &self.machines[batch.sender.0];
@@ -76,7 +76,8 @@ impl World<'_> {
         })
     }
 
-    /// Returns true when the batch is acknowledged, or lost with its node.
+    /// Advances a batch by one step. Returns `true` once the batch has been acknowledged, or has been lost because its
+    /// node stopped.
     fn step_batch(&mut self, batch: &mut BufferedBatch) -> bool {
         let sender = &self.machines[batch.sender.0];
         let is_gone = sender.start != batch.sender.1;

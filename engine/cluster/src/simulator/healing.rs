@@ -1,4 +1,5 @@
-//! The second phase of a run: a healthy majority must acknowledge every event, regardless of the remaining nodes.
+//! The second phase of a simulation, in which the faults are cleared. A healthy majority must then acknowledge every
+//! event, even if the other nodes never recover.
 
 use super::faults::Fault;
 use super::machine::Machine;
@@ -6,7 +7,8 @@ use super::world::{Cut, TICK, World};
 use crate::format::State;
 
 impl World<'_> {
-    /// Clears all faults. At most one member may stay down, keep a one-way link failure or keep a hung disk.
+    /// Clears all faults. It may then inject one permanent fault: a member that stays down, a one-way link failure or a
+    /// hung disk.
     pub fn heal(&mut self) {
         self.trace(|| "all faults cleared".into());
         self.is_healed = true;

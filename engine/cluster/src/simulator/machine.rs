@@ -1,4 +1,5 @@
-//! A simulated machine: a node with its disk and clock. A machine exists for as long as its disk does.
+//! A simulated machine, consisting of a node, its disk and its clock. If the disk is lost, the machine is replaced by a
+//! new one.
 
 use std::collections::BTreeMap;
 

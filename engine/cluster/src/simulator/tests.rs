@@ -8,7 +8,8 @@ use super::{Fault, Profile, Summary, run};
 use crate::safeguard::{Safeguard, without};
 
 const GENERAL: Profile = Profile::GENERAL;
-/// Membership changes with little traffic, so that no other entry records that a change is committed.
+/// A profile with membership changes and little traffic, so that event entries rarely record that a change has been
+/// committed.
 const SHRINKING: Profile = Profile {
     nodes: &[3],
     faults: &[(Fault::Resize, 2), (Fault::PowerCutEverywhere, 1)],

@@ -22,7 +22,8 @@ pub struct Truth {
     committed: BTreeMap<EventId, u64>,
     /// For each proposed entry, the deduplication window that the leader guaranteed and the time of the proposal.
     windows: BTreeMap<(u64, u64), (u64, u64)>,
-    /// For each entry with forwarded events, the simulation time at which they arrived at the forwarding node.
+    /// For each entry that contains forwarded events, the simulation time at which those events arrived at the
+    /// forwarding node.
     arrivals: BTreeMap<(u64, u64), u64>,
     votes: BTreeMap<(u64, u64), u64>,
     leaders: BTreeMap<u64, u64>,
@@ -72,8 +73,8 @@ impl Truth {
         self.arrivals.insert((place.index, place.term), time);
     }
 
-    /// Adds the next applied entry to the model. Checks invariant 2: an id is never logged twice within the window, or
-    /// while a duplicate is buffered at a node.
+    /// Adds the next applied entry to the model, and checks invariant 2: no id is logged twice within the deduplication
+    /// window. A buffered event must also not be logged if its id was logged while it waited.
     pub fn add(&mut self, entry: &Entry) -> Result<(), Violation> {
         let stamp = Stamp::of(entry);
         let before = self.state.tip;

@@ -22,7 +22,7 @@ pub const ELECTION_TICKS: usize = 50;
 /// Time allowed for a healed cluster to acknowledge all events, in ticks.
 const HEALING_TICKS: u64 = 40 * ELECTION_TICKS as u64;
 
-/// A link failure that drops all messages during every other `period`, up to the time `until`.
+/// An intermittent link failure. The link alternates between up and down every `period`, until the time `until`.
 #[derive(Clone, Copy, Debug)]
 pub struct Cut {
     pub until: u64,
@@ -380,7 +380,7 @@ impl<'p> World<'p> {
         }
     }
 
-    /// Handles a node's report of data loss, which is a violation unless corruption was injected.
+    /// Handles a node's report of data loss. The simulation fails unless the loss was caused by injected corruption.
     fn lose(&mut self, at: usize, what: &str) {
         if self.machines[at].is_flipped && self.repair(at) {
             return self.start_later(at);

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use super::wire::Waited;
 use crate::ids::Age;
 
-/// Assumed bound on the clock drift between two nodes, expressed as a divisor of the elapsed time. NTP slews a clock by
-/// at most half that rate.
+/// Maximum assumed clock drift between two nodes: one part in this many. NTP slews a clock at no more than half that
+/// rate.
 const DRIFT_DIVISOR: u64 = 1000;
 
 /// The time at which events arrived in the cluster, on this node's clock.

@@ -84,7 +84,7 @@ pub struct TransportOptions {
     pub hello: Hello,
     /// The members known to this node at startup.
     pub members: Members,
-    /// The initial membership, served to initial members that are still bootstrapping.
+    /// The cluster's initial membership. It is sent to nodes that are still bootstrapping.
     pub founded: Option<Membership>,
     /// Maximum size of an entry or a snapshot, in bytes.
     pub entry_bytes_max: usize,
@@ -117,7 +117,7 @@ struct TransportState {
 }
 
 impl TransportState {
-    /// Returns the application's queue for forwarded events, and its wake-up callback.
+    /// Returns the application's queue for forwarded events, and the callback that wakes the application.
     fn program(&self) -> (mpsc::Sender<Forwarded>, Notify) {
         (self.forwarded.clone(), self.notify.clone())
     }

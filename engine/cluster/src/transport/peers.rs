@@ -87,7 +87,8 @@ impl Peers {
         );
     }
 
-    /// Accepts an incoming message. Returns `None` if the sender uses a member's id with a different directory.
+    /// Accepts an incoming message. Returns `None` if the sender has a member's node id but not that member's directory
+    /// id.
     pub fn accept_message(&mut self, incoming: Incoming) -> Option<Message> {
         let Incoming { from, message } = incoming;
         let Hello { node, directory, address, .. } = &*from;

@@ -52,8 +52,8 @@ pub struct Forwarded {
 }
 
 impl Forwarded {
-    /// Returns `false` once an earlier batch from the same call has been dropped or the call has closed. The forwarding
-    /// node will then resend this batch in order.
+    /// Returns whether the batch should still be processed. Returns `false` if an earlier batch from the same call was
+    /// dropped or the call has closed. In that case, the forwarding node resends this batch in the correct order.
     pub fn is_wanted(&self) -> bool {
         !self.call.is_over.load(Ordering::Relaxed)
     }
@@ -132,8 +132,9 @@ mod tests {
     use super::super::wire::Batch;
     use super::*;
 
-    /// Forwards batches with the given sequence numbers, using `handle` as the application. Returns the caller's view:
-    /// each acknowledged sequence number, or the status that closed the call.
+    /// Forwards batches with the given sequence numbers, using `handle` in place of the application. Returns the
+    /// responses that the forwarding node receives. Each is either an acknowledged sequence number or the status that
+    /// closed the call.
     fn bring(numbers: &[u64], handle: impl FnOnce(&mut ForwardedEvents)) -> Vec<Result<u64, Code>> {
         let runtime = Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let ((frames, incoming), (program, events)) = (mpsc::channel(8), mpsc::channel(8));

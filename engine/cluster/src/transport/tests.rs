@@ -128,8 +128,8 @@ fn a_full_inbox_drops_messages_and_counts_them() {
     assert_eq!(second.inbox.len(), 100);
 }
 
-/// Returns the same provider that the engine uses. Rustls deprecates it, but the alternative needs more build tools and
-/// time.
+/// Returns the `ring` crypto provider, which the engine also uses. Rustls deprecates it, but the alternative needs more
+/// build tools and takes longer to build.
 #[allow(deprecated)]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())

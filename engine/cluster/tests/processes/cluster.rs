@@ -91,8 +91,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Creates a bootstrapped cluster. `test` is the name of the calling test, which each child process runs up to this
-    /// call.
+    /// Creates a bootstrapped cluster. `test` is the name of the calling test. Each child process runs that test and
+    /// becomes a node when it reaches this call.
     pub fn new(test: &'static str) -> Self {
         let this = Self::without_directories(test);
         NODES.into_iter().for_each(|node| this.make_directory(node, &Variant::default()));

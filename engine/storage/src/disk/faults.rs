@@ -136,7 +136,7 @@ impl Faults {
         self.zeros.load(SeqCst)
     }
 
-    /// Injects faults before zero-filling. Only allocation faults apply, not those intended for data writes.
+    /// Injects faults before a file is zero-filled. Allocation faults apply, but write faults do not.
     pub(super) fn before_zeros(&self, path: &Path, bytes: u64) -> io::Result<()> {
         self.before_growing(path)?;
         self.zeros.fetch_add(bytes, SeqCst);

@@ -173,7 +173,7 @@ impl DiskFile for FaultyFile {
         Ok(())
     }
 
-    /// Not journaled, because it does not change the file's contents.
+    /// Writes zeros without a journal entry, because the file's contents do not change.
     fn write_zeros(&self, position: u64, bytes: u64) -> io::Result<()> {
         self.shared.faults.before_zeros(&self.path, bytes)?;
         self.file.write_zeros(position, bytes)

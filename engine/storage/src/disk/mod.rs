@@ -89,8 +89,8 @@ pub fn make_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageEr
 }
 
 /// Returns whether `bytes` may be preallocated. The limit is half of the free space, so that unused reservations do not
-/// make other writes fail. The check comes first because on ext4 a failed `fallocate` keeps all the blocks that it
-/// allocated.
+/// make other writes fail. Free space is checked in advance because, on ext4, a failed `fallocate` keeps all the blocks
+/// that it allocated.
 pub(crate) fn may_preallocate(disk: &dyn Disk, directory: &Path, bytes: u64) -> bool {
     disk.free_bytes(directory).is_none_or(|free| bytes <= free / 2)
 }

@@ -50,7 +50,7 @@ struct FileState<'a> {
 struct Uncovered<'a> {
     number: u64,
     change: &'a Change,
-    /// Whether a sync has failed since the change, in which case no later sync covers it.
+    /// Whether a sync has failed since the change. If so, later syncs do not make the change durable.
     is_forgotten: bool,
 }
 

@@ -122,7 +122,7 @@ pub struct Record<'a> {
     pub reason: u8,
     /// The time at which a dead-lettered event first arrived.
     pub arrival_ns: Option<u64>,
-    /// The dead letter that this event was replayed from, or that this removal record removes.
+    /// For a replayed event, the dead letter that it came from. For a removal record, the dead letter to remove.
     pub reference: Option<Reference>,
     /// The consumer group that failed to process this dead letter.
     pub consumer: Option<&'a str>,
@@ -236,7 +236,7 @@ pub(crate) fn checksum(sum_behind: u32, head: &[u8; HEAD_BYTES], salt: u32) -> u
     crc32c_append(sum_behind ^ salt, head)
 }
 
-/// The leading fields of a record, which are enough to decide whether verifying its checksum is worthwhile.
+/// The leading fields of a record. They allow a scan to reject invalid records without computing a checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Prefix {
     /// Size of the whole record, in bytes.

@@ -287,7 +287,8 @@ fn full_link_applies_backpressure() {
     stage.assert_balanced();
 }
 
-/// An ack or a settled claim stops the client from resending, so neither may happen before the dead letter is durable.
+/// A client stops resending once its event is acked or its claim is settled. Neither may happen before the dead letter
+/// is durable.
 #[test]
 fn event_completes_once_its_dead_letter_is_durable() {
     let fixture = Fixture::new();

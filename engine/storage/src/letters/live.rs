@@ -1,4 +1,4 @@
-//! A bitmap of the offsets in a queue whose dead letters are still held.
+//! A bitmap that tracks which offsets of a dead letter queue have not been removed.
 
 use std::collections::VecDeque;
 

@@ -1,11 +1,12 @@
-//! One on-disk dead letter queue, failed or shed, stored as a log of dead letters and removal records.
+//! An on-disk dead letter queue, stored as a log of dead letters and removal records. There is one queue for failed
+//! events and one for shed events.
 //!
-//! - **Thread**: the owner's. The owner calls `write`, `sync` and `due` as for an [`EventLog`].
-//! - **In**: dead letters, and removals of those that were replayed or purged.
-//! - **Out**: the dead letters that are still held.
-//! - **Overload**: when the queue exceeds its size limit, the oldest segment is deleted and the dead letters still held
-//!   in it are counted as evicted. Leading segments that hold no dead letters are deleted first. Space for one segment
-//!   is reserved, so that dead letters can still be stored when the disk is full.
+//! - **Thread**: runs on the owner's thread. The owner calls `write`, `sync` and `due`, as it would on an [`EventLog`].
+//! - **In**: new dead letters, and removal records for replayed or purged dead letters.
+//! - **Out**: the dead letters that are still in the queue.
+//! - **Overload**: when the queue exceeds its size limit, the oldest segment is deleted and its remaining dead letters
+//!   are counted as evicted. Leading segments that contain no dead letters are deleted first. Space for one segment is
+//!   reserved, so that dead letters can still be stored when the disk is full.
 //! - **Invariant**: held at start + received = replayed + purged + evicted + held.
 
 mod live;
@@ -145,7 +146,8 @@ impl Letters {
         self.held.live.count()
     }
 
-    /// Appends a dead letter. It counts as held immediately, and is durable once the log's durable offset passes it.
+    /// Appends a dead letter. It is counted as part of the queue immediately, and becomes durable once the log's
+    /// durable offset passes it.
     pub fn append(&mut self, letter: &Letter<'_>, time_ns: u64) -> Result<Position, Refused> {
         self.append_again(letter, time_ns, None)
     }
@@ -202,7 +204,8 @@ impl Letters {
         Ok(position)
     }
 
-    /// Removes a dead letter. Returns `false` if it is not held, or if its offset now belongs to another dead letter.
+    /// Removes a dead letter. Returns `false` if it is not in the queue, or if its offset now belongs to another dead
+    /// letter.
     pub fn remove(&mut self, position: Position, replayed: bool, time_ns: u64) -> Result<bool, Refused> {
         if !self.holds(position) {
             return Ok(false);
@@ -229,8 +232,8 @@ impl Letters {
         self.held.live.contains(position.offset) && self.epoch_of(position.offset) == position.epoch
     }
 
-    /// Returns a held dead letter's epoch. This is its segment's epoch, or the current epoch if it has not been written
-    /// yet.
+    /// Returns the epoch of a dead letter in the queue. This is the epoch of its segment, or the current epoch if the
+    /// dead letter has not been written yet.
     fn epoch_of(&self, offset: u64) -> u32 {
         let segments = self.log.view().segments();
         let has = |segment: &&Arc<Segment>| (segment.base_offset()..segment.next_offset()).contains(&offset);
@@ -254,7 +257,7 @@ impl Letters {
         self.log.due(now)
     }
 
-    /// Makes written dead letters due for a sync now, instead of at the end of the interval.
+    /// Moves the sync deadline for written dead letters from the end of the interval to now.
     pub fn expedite_sync(&mut self, now: Nanos) {
         self.log.expedite_sync(now);
     }
@@ -271,8 +274,8 @@ impl Letters {
             .inspect_err(|_| self.counts.evicted += self.held.live.remove_from(self.log.durable_offset()))
     }
 
-    /// Deletes the oldest segments until the queue is within its size limit. Calls `evicted` with each readable dead
-    /// letter that was still held.
+    /// Deletes the oldest segments until the queue is within its size limit. Calls `evicted` for each readable dead
+    /// letter that is evicted.
     pub fn retain(&mut self, now: Nanos, mut evicted: impl FnMut(&RecordView<'_>)) -> Result<(), StorageError> {
         let live = &self.held.live;
         self.log.remove_oldest(|segment| !live.has_before(segment.next_offset()), |_| {})?;
@@ -293,12 +296,13 @@ impl Letters {
         reader(&self.held.view)
     }
 
-    /// Reads the next held, durable dead letter. The reader stays valid when dead letters are removed between calls.
+    /// Reads the next durable dead letter in the queue. The reader stays valid if dead letters are removed between
+    /// calls.
     pub fn read_next<'r>(&self, reader: &'r mut Reader) -> Result<Option<RecordView<'r>>, StorageError> {
         next_held(reader, &self.held.live)
     }
 
-    /// Returns the dead letters that are held and durable.
+    /// Returns a reader over the queue's durable dead letters.
     pub fn letters(&self) -> &HeldLetters {
         &self.held
     }
@@ -312,7 +316,7 @@ fn each_held(view: &Arc<View>, live: &LiveSet, each: &mut impl FnMut(&RecordView
     Ok(())
 }
 
-/// Reads the dead letters that are held and durable.
+/// A reader over the durable dead letters in a queue.
 pub struct LetterReader<'l> {
     reader: Reader,
     live: &'l LiveSet,

@@ -29,7 +29,8 @@ const BACKOFF_MAX: Nanos = 1_000_000_000;
 /// The result of opening and, if necessary, recovering a log.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Recovery {
-    /// Whether no record that a reader has seen can have been lost, for example because the log was closed cleanly.
+    /// Whether the log is known to be complete, for example because it was closed cleanly. If `false`, records that
+    /// readers have already seen may have been lost.
     pub clean: bool,
     pub epoch: u32,
     pub next_offset: u64,
@@ -105,7 +106,8 @@ impl Confirmed {
 }
 
 impl EventLog {
-    /// Reads a stream's directory without changing any segment. Unless the returned recovery is clean, the log has a pending epoch.
+    /// Loads a stream's directory without modifying any segment. If the log was not closed cleanly, it gets a new
+    /// epoch, which is not written to disk yet.
     pub(super) fn load(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -285,8 +287,9 @@ impl EventLog {
         Ok(())
     }
 
-    /// Abandons the active segment after its last durable record; later records will be written to a new segment. The file is never
-    /// synced again: after a failed sync the kernel may consider pages clean that never reached the disk.
+    /// Abandons the active segment, ending it at its last durable record. Later records will be written to a new
+    /// segment. The file is never synced again, because after a failed sync the kernel may mark pages as clean even
+    /// though they never reached the disk.
     pub(super) fn abandon_segment(&mut self, now: Nanos) {
         // If the background sync also fails, the two errors count as one failure.
         let _ = self.await_sync();

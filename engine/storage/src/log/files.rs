@@ -42,8 +42,8 @@ impl Files {
         self.directory.join(name.segment_file())
     }
 
-    /// Creates a segment and writes its header. The header and the directory entry are synced under every policy,
-    /// because the next startup derives the past epochs from them.
+    /// Creates a segment and writes its header. The header and the directory entry are synced regardless of the fsync
+    /// policy, because they are needed to determine the previous epochs at startup.
     pub fn begin(&mut self, header: &SegmentHeader) -> Result<Box<dyn DiskFile>, StorageError> {
         let path = self.path(&header.name);
         let prewritten = self.prewriter.as_ref().and_then(|prewriter| prewriter.take(&path));
@@ -73,8 +73,8 @@ impl Files {
         }
     }
 
-    /// Creates a segment file. It is preallocated if there is enough space, and otherwise taken from the reserve or
-    /// left empty.
+    /// Creates a segment file, and preallocates it if there is enough space. Otherwise, uses the reserve file if there
+    /// is one, or leaves the new file empty.
     fn create(&self, path: &Path) -> Result<Box<dyn DiskFile>, StorageError> {
         let created = self.disk.create(path);
         let is_short_of_space = created.as_ref().map_or_else(is_full, |file| self.is_too_full_to_preallocate(&**file));
@@ -98,8 +98,8 @@ impl Files {
         is_too_full
     }
 
-    /// Creates the reserve file if it does not exist. Insufficient free space is not an error, because no record write
-    /// has failed.
+    /// Creates the reserve file if it does not exist. Insufficient free space is not reported as an error, because it
+    /// does not mean that any record failed to be written.
     pub fn reserve(&mut self) -> Result<(), StorageError> {
         if !self.keeps_reserve {
             return Ok(());

@@ -7,7 +7,8 @@
 use super::super::format::{HEADER_BYTES, RecordView, SegmentHeader};
 use super::super::topics::TopicSet;
 
-/// Distance between index entries, in bytes. This is about as much as a single read returns anyway.
+/// Distance between index entries, in bytes. It is about the size of one read, so a denser index would not save any
+/// I/O.
 pub const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"esc-idx\n";
@@ -43,8 +44,8 @@ impl Wanted {
     }
 }
 
-/// A corrupt byte range in a segment. The offsets `from..until` are missing between the surrounding records. That range
-/// is empty if the corrupt bytes were inserted between two consecutive records.
+/// A corrupt byte range in a segment. `from..until` is the range of offsets that were lost. The offset range is empty
+/// if the records before and after the corruption are consecutive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Quarantined {
     pub position: u64,
@@ -53,7 +54,7 @@ pub struct Quarantined {
     pub until: u64,
 }
 
-/// A run of consecutive records with the same timestamp.
+/// A range of consecutive records with the same timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordRange {
     pub bytes: usize,
@@ -62,7 +63,7 @@ pub(super) struct RecordRange {
 }
 
 impl RecordRange {
-    /// Maximum size of a run, which keeps index entries close to [`INDEX_INTERVAL_BYTES`] apart.
+    /// Maximum size of a range, in bytes. The limit keeps index entries about [`INDEX_INTERVAL_BYTES`] apart.
     pub const BYTES_MAX: usize = INDEX_INTERVAL_BYTES as usize / 4;
 }
 
@@ -107,7 +108,7 @@ impl Index {
         }
     }
 
-    /// Adds a run of records after the last one. Does not add their topics.
+    /// Adds a range of records to the end of the index. Does not add their topics.
     pub(super) fn add_range(&mut self, range: &RecordRange) {
         let RecordRange { bytes, records, time_ns } = *range;
         if self.entries.last().is_none_or(|entry| self.end >= entry.position + INDEX_INTERVAL_BYTES) {

@@ -31,7 +31,8 @@ pub struct LogOptions {
     pub keeps_reserve: bool,
     /// Whether to zero-fill each segment in advance. Blocks that are only preallocated are slower to sync.
     pub prewrites: bool,
-    /// Whether the previous writer exited uncleanly, in which case records may have been lost undetectably.
+    /// Whether the previous writer did not shut down cleanly. If so, records may have been lost even if the log appears
+    /// intact.
     pub after_crash: bool,
 }
 

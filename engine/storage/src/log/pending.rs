@@ -31,12 +31,12 @@ pub(super) struct Pending {
     start: usize,
     written: usize,
     bound: usize,
-    /// The runs of records starting at `start`. No run spans two chunks.
+    /// The records from `start` onward, grouped into ranges with the same timestamp. A range never spans two chunks.
     ranges: VecDeque<RecordRange>,
     written_ranges: usize,
 }
 
-/// A prefix of the records that are written but not yet durable.
+/// The amount of data that was written but not yet durable at some point in time, such as the start of a sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Unconfirmed {
     bytes: usize,
@@ -62,8 +62,9 @@ impl Pending {
         self.bound - self.len()
     }
 
-    /// Calls `encode` to append records to a chunk; `encode` returns their count. The chunk has space for at least
-    /// `first` bytes, the size of the first record. Returns `None` if that record would exceed the buffer's limit.
+    /// Appends records to a chunk by calling `encode`, which must return the number of records that it added. `first`
+    /// is the size of the first record, and the chunk has at least that much space. Returns `None` if the first record
+    /// would exceed the buffer's limit.
     pub fn append(
         &mut self,
         first: usize,
@@ -134,8 +135,8 @@ impl Pending {
         self.end - self.start
     }
 
-    /// Marks the next `bytes` bytes as written, and calls `each` with every run in them. `bytes` must end at a record
-    /// boundary.
+    /// Marks the next `bytes` bytes as written, and calls `each` with every record range that they contain. `bytes`
+    /// must end at a record boundary.
     pub fn wrote(&mut self, mut bytes: usize, mut each: impl FnMut(&RecordRange)) {
         while bytes > 0 {
             self.split_next_range(bytes);
@@ -147,7 +148,7 @@ impl Pending {
         }
     }
 
-    /// Splits the next unwritten run after `bytes` bytes, if it is longer. `bytes` must end at a record boundary.
+    /// Splits the next unwritten record range if it is longer than `bytes`. `bytes` must end at a record boundary.
     fn split_next_range(&mut self, bytes: usize) {
         let Some(mut first) = self.ranges.get(self.written_ranges).copied().filter(|range| range.bytes > bytes) else {
             return;

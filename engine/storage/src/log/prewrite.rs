@@ -69,7 +69,7 @@ impl Prewriter {
         self.work = std::thread::Builder::new().name("prewrite".to_owned()).spawn(work).ok();
     }
 
-    /// Waits up to `longest` for the file in progress.
+    /// Waits at most `longest` for the background thread to finish prewriting the file.
     pub fn wait(&self, longest: Duration) {
         let until = Instant::now() + longest;
         while self.work.as_ref().is_some_and(|work| !work.is_finished()) && Instant::now() < until {

@@ -32,8 +32,8 @@ pub enum Start {
     Latest,
     /// Start at this position, or at the first retained record after it.
     At(Position),
-    /// Start at the first record at or after this time, in nanoseconds since the UNIX epoch. Records dated far in the
-    /// future are ignored when seeking.
+    /// Start at the first record at or after this time, in nanoseconds since the UNIX epoch. Records with timestamps
+    /// far in the future are ignored when seeking.
     Time(u64),
 }
 
@@ -100,8 +100,8 @@ impl View {
         self.reader_trusting_until(start, filter, latest_ns)
     }
 
-    /// Creates a reader that starts at the first record at or after `time_ns`. Records dated in the future count too,
-    /// because the clock may have been set back.
+    /// Creates a reader that starts at the first record at or after `time_ns`. Records with future timestamps are not
+    /// ignored, because the clock may have been set back.
     pub fn reader_since(self: &Arc<Self>, time_ns: u64) -> Result<Reader, Truncated> {
         self.reader_trusting_until(Start::Time(time_ns), None, u64::MAX)
     }
@@ -139,7 +139,8 @@ impl View {
         Ok(Reader { view, filter, open: None, window: Window::default(), offset, begins_in, repair: RepairWait::None })
     }
 
-    /// Checks that `position` was once valid or is the end of the log, and returns its offset.
+    /// Validates `position` and returns its offset. Fails if the position is beyond the end of its epoch or the end of
+    /// the log.
     fn check(&self, position: Position) -> Result<u64, Truncated> {
         let Position { epoch, offset } = position;
         if epoch > self.last_epoch() {
@@ -175,7 +176,7 @@ impl Reader {
         self.offset
     }
 
-    /// Returns the epoch of the last record returned, or of the next one.
+    /// Returns the epoch of the segment being read, or the current epoch if no segment is open.
     pub fn epoch(&self) -> u32 {
         self.open.as_ref().map_or(self.view.last_epoch(), |open| open.segment.header.epoch)
     }

@@ -1,9 +1,9 @@
 //! Opens a log and recovers it after a crash.
 //!
 //! - **Thread**: the engine's startup thread. If the disk is full, the log writer completes the recovery later.
-//! - **Invariant**: a new epoch starts after every crash, because readers may have seen records that were lost
-//!   undetectably. The new epoch is on disk before any record is written, and before the directory can appear to have
-//!   been closed cleanly.
+//! - **Invariant**: a new epoch starts after every crash, because records that readers have seen may be missing even if
+//!   the log appears intact. The new epoch is made durable before any record is written, and before the log is marked
+//!   as cleanly closed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -75,7 +75,8 @@ impl EventLog {
         names.try_for_each(|name| self.files.remove(&name))
     }
 
-    /// Makes a pending epoch durable, then cleans up after the previous one. May be called again after an error.
+    /// Makes the pending epoch durable, then finishes the cleanup that recovery deferred. May be called again after an
+    /// error.
     pub(super) fn begin_epoch(&mut self) -> Result<(), StorageError> {
         if self.pending_epoch.is_none() {
             return Ok(());

@@ -1,6 +1,6 @@
-//! Keeps a reader of the replicated stream from skipping corrupt records that another node still has.
+//! Prevents a reader of the replicated stream from skipping corrupt records that can be repaired from another node.
 //!
-//! The read fails instead, and its caller retries as after any disk error.
+//! The read fails instead, and the caller retries it like any other disk error.
 
 use eventstream_cluster::driver::RepairTicket;
 

@@ -59,7 +59,8 @@ fn for_each_record(records: &mut [u8], mut each: impl FnMut(&mut [u8])) {
 }
 
 impl Records for EventRecords {
-    /// Stamps records with the leader's wall clock time, because log time stops while there is no leader.
+    /// Stamps records with the leader's wall clock time. Log time is unsuitable because it stops while there is no
+    /// leader.
     fn place(&self, records: &mut [u8], first: u64, _log_time_ns: u64) {
         let mut to = Place { offset: first, epoch: self.epoch, time_ns: unix_now(), salt: SALT };
         for_each_record(records, |record| {

@@ -1,14 +1,15 @@
 //! Retention: deletes the oldest segments when a stream exceeds its size or age limit.
 //!
 //! The wall clock may be wrong at startup and can jump by any amount, but deletion is irreversible. Segment age is
-//! therefore measured with a separate clock. It advances with the monotonic clock, never goes backward, and catches up
-//! with the wall clock at a bounded rate. At startup it is no later than the newest record, because only the wall clock
-//! could indicate how long the engine was down. As a result, a wall clock that is set far into the future makes segments
-//! age at most eight times too fast instead of deleting them at once, and after an outage, deletion is delayed by a
-//! fraction of the outage.
+//! therefore measured with a separate clock. This clock advances with the monotonic clock, never goes backward, and
+//! catches up with the wall clock at a bounded rate. It starts no later than the newest record's timestamp, because the
+//! length of the downtime cannot be measured reliably.
 //!
-//! Records carry wall clock timestamps. A record dated in the future must not block the deletion of later segments; see
-//! [`dates`].
+//! If the wall clock is set far into the future, segments age at most eight times faster than normal instead of being
+//! deleted at once. After an outage, deletion is delayed by a fraction of the outage's duration.
+//!
+//! Records carry wall clock timestamps. A record with a future timestamp must not block the deletion of later segments;
+//! see [`dates`].
 
 mod dates;
 
@@ -22,7 +23,8 @@ use super::event_log::EventLog;
 use super::view::Segment;
 pub(super) use dates::SegmentDates;
 
-/// Maximum speed of the age clock relative to real time. It makes up for a one-day outage in about three hours.
+/// Maximum speed of the retention clock, as a multiple of real time. At this rate, it catches up after a one-day outage
+/// in about three hours.
 const CATCH_UP: u64 = 8;
 
 /// The clock used for age-based retention, in nanoseconds since the UNIX epoch. It resists jumps of the wall clock.
@@ -124,9 +126,9 @@ impl EventLog {
         Some(segments.split_last()?.1.first()?.index()?.last_time_ns)
     }
 
-    /// Deletes a stream's only segment if it was written with a larger `segment_bytes`, and either it exceeds
-    /// `retention_bytes` or `is_space_short` is set. Otherwise, space could never be freed on a disk that is smaller
-    /// than one segment. The log must have no readers.
+    /// Deletes a stream's only segment if it is oversized, meaning that it was created with a larger `segment_bytes`
+    /// setting. The segment is deleted only if it exceeds `retention_bytes` or `is_space_short` is set. Without this,
+    /// space could never be freed on a disk that is smaller than one segment. The log must have no readers.
     pub(crate) fn remove_oversized(
         &mut self,
         is_space_short: bool,

@@ -70,7 +70,7 @@ pub(crate) enum Step {
     Record { bytes: usize, offset: u64 },
     /// A corrupt region of `bytes` bytes, followed by a record with offset `next_offset`.
     Corruption { bytes: u64, next_offset: u64 },
-    /// No more records follow. `written` is the length of the remaining data up to its last non-zero byte.
+    /// No more records follow. `written` is the length of the remaining data, excluding trailing zeros.
     Tail { written: u64 },
     /// The end of the segment, or an offset that belongs to the next segment.
     End,

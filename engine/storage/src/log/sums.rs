@@ -18,7 +18,7 @@ const ALIGN: u64 = RECORD_ALIGN as u64;
 
 /// The CRC32C polynomial without its highest term, in reflected form: the lowest bit is the highest power.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
-/// Factors that advance a checksum over 1, 2, 4, … times 8 bytes.
+/// Multipliers that advance a checksum over a block of zeros. The element at index `n` covers `8 << n` bytes.
 const STEPS: [u32; 32] = {
     // Start with the polynomial x.
     let mut steps = [1 << 30; 32];

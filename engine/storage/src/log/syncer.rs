@@ -35,8 +35,8 @@ pub(super) struct Syncer {
 }
 
 impl Syncer {
-    /// Starts the sync thread, which calls `waker` after each sync. No other thread may record to `took_ns` while a
-    /// sync is running.
+    /// Starts the sync thread, which uses `waker` to signal the end of each sync. No other thread may write to the
+    /// `took_ns` histogram while a sync is running.
     pub fn new(waker: Option<Waker>, took_ns: Histogram) -> io::Result<Self> {
         let (work, files) = channel::<Arc<dyn DiskFile>>();
         let (ended, done) = channel();

@@ -30,9 +30,9 @@ impl EventLog {
         self.sync_due.map(|due| due.max(now))
     }
 
-    /// With the `every` policy, starts a background sync thread that uses `waker` to wake the caller of
-    /// [`end_sync`](Self::end_sync). With `always`, the writer syncs inline, because switching threads would cost more
-    /// than the overlap saves.
+    /// Starts a background sync thread if the fsync policy is `every`. The thread uses `waker` to wake the caller of
+    /// [`end_sync`](Self::end_sync). With the `always` policy, the writer syncs inline, because switching threads would
+    /// cost more time than it saves.
     pub fn sync_beside(&mut self, waker: Option<Waker>) -> std::io::Result<()> {
         if let Fsync::Every(_) = self.options.fsync {
             self.syncer = Some(Syncer::new(waker, self.sync_took_ns.clone())?);
@@ -40,12 +40,12 @@ impl EventLog {
         Ok(())
     }
 
-    /// Makes written records due for a sync now, instead of at the end of the interval.
+    /// Moves the sync deadline for written records from the end of the interval to now.
     pub fn expedite_sync(&mut self, now: Nanos) {
         self.sync_due = self.sync_due.map(|due| due.min(now));
     }
 
-    /// Makes written records due for a sync no later than one interval after `start`.
+    /// Moves the sync deadline for written records to at most one interval after `start`.
     pub(crate) fn start_sync_interval_at(&mut self, start: Nanos) {
         if let Fsync::Every(interval) = self.options.fsync {
             self.expedite_sync(start.saturating_add(interval));

@@ -57,7 +57,7 @@ impl Segment {
         }
     }
 
-    /// Creates a segment with the same entry capacity as `index`, so that publishing entries never allocates.
+    /// Creates a segment that can hold as many index entries as `index`, so that publishing entries never allocates.
     pub(super) fn indexed_by(index: &Index) -> Self {
         let open_index = Mutex::new(Vec::with_capacity(index.entries.capacity()));
         Self { open_index, ..Self::begun(index.header.clone()) }
@@ -120,8 +120,8 @@ impl Segment {
         self.end.load(Ordering::Acquire)
     }
 
-    /// Returns the offset following the last readable record. It is at least as recent as the last value returned by
-    /// [`end`](Self::end).
+    /// Returns the offset following the last readable record. If [`end`](Self::end) was called first, the result covers
+    /// at least the records up to that position.
     pub fn next_offset(&self) -> u64 {
         self.next_offset.load(Ordering::Relaxed)
     }
@@ -165,7 +165,8 @@ impl View {
         Self { disk, directory, stream, epoch, last_epoch, segments: ArcSwap::from_pointee(segments), end_offset }
     }
 
-    /// Returns a view of only the given segments, which is unaffected by later changes to this view's list.
+    /// Returns a view that contains only the given segments. Later changes to this view's segment list do not affect
+    /// it.
     pub(crate) fn of_segments(&self, segments: Vec<Arc<Segment>>) -> Self {
         let of = (self.disk.clone(), self.directory.clone(), self.stream.clone());
         let end = segments.last().map_or(0, |segment| segment.next_offset());

@@ -1,9 +1,10 @@
-//! Replays a consumer group's dead letters directly to the group. Replayed as events, they would be dropped as
-//! duplicates of their own event log records.
+//! Replays a consumer group's dead letters directly to the group. If they were replayed as ordinary events,
+//! deduplication would drop them, because the events are already in the event log.
 //!
-//! If the group does not accept a dead letter, it is replayed as an ordinary event, because its record and its id may
-//! both have expired. If it is still a duplicate, it stays in the queue. A dead letter from a replicated topic also
-//! stays, because every group would receive it again.
+//! If the group does not accept a dead letter, it is replayed as an ordinary event after all, because both its log
+//! record and its id may have expired. If that event is still a duplicate, the dead letter stays in the queue. A dead
+//! letter from a replicated topic also stays in the queue, because replaying it as an event would deliver it to every
+//! group again.
 
 use eventstream_core::acks::REPLAY;
 use eventstream_core::frame::Class;

@@ -14,13 +14,14 @@ use std::collections::HashMap;
 use super::super::event_log::EventLog;
 use super::super::index::Index;
 
-/// Tracks segments with future timestamps. Maps each segment number to its next offset and the age clock's time when
-/// that offset was first seen.
+/// Tracks segments that contain future timestamps. For each segment number, stores the segment's next offset and the
+/// time at which retention first observed that offset.
 #[derive(Debug, Default)]
 pub struct SegmentDates(HashMap<u64, (u64, u64)>);
 
 impl SegmentDates {
-    /// Returns a segment's date. `behind_ns` is a time by which the last write to the segment had finished.
+    /// Estimates when a segment was last written. If the segment contains future timestamps, `behind_ns` is an upper
+    /// bound for the estimate.
     fn date(&mut self, index: &Index, behind_ns: u64, (time_ns, wall_ns): (u64, u64)) -> u64 {
         if index.last_time_ns <= wall_ns {
             return index.last_time_ns;
@@ -34,7 +35,8 @@ impl SegmentDates {
 }
 
 impl EventLog {
-    /// Returns the date of each segment, oldest first. The dates never decrease, even if the wall clock went backward.
+    /// Estimates when each segment was last written, oldest segment first. The returned timestamps never decrease, even
+    /// if the wall clock went backward.
     pub(super) fn date_segments(&mut self, time_ns: u64, wall_ns: u64) -> Vec<u64> {
         let segments = self.view.segments();
         let active = self.active.as_ref().map(|active| &active.index);

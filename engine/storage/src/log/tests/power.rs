@@ -3,8 +3,8 @@
 use super::super::super::disk::power_cut;
 use super::*;
 
-/// Writes bursts with injected faults, cuts the power and reopens the log. Returns the durable offset before the cut,
-/// the next offset after it, and any durable offsets that are missing.
+/// Writes bursts with injected faults, simulates a power failure and reopens the log. Returns the durable offset before
+/// the failure, the next offset after recovery, and any durable offsets that are missing.
 fn after_cut(seed: u64, fsync: Fsync) -> (u64, u64, Vec<u64>) {
     let fixture = Fixture::new();
     let (mut log, _) = fixture.open(&LogOptions { prewrites: seed.is_multiple_of(2), ..options(fsync) });
