@@ -26,7 +26,8 @@ const PAYLOAD: &[u8] = &[b'x'; 64];
 const DEFAULT_WINDOW: usize = 1_024;
 /// Default limit on unacknowledged messages of an async-nats publisher.
 const NATS_WINDOW: usize = 5_000;
-/// A large publisher window, which `eventstream send` uses and the manual recommends for high rates.
+/// A large limit on a publisher's unacknowledged events. `eventstream send` uses this value, and the manual recommends
+/// it for high rates.
 const LARGE_WINDOW: usize = 32_768;
 /// Limit on unacknowledged messages for the NATS consumers and nats-py. Matches `eventstream tail`.
 const IN_FLIGHT: u32 = 4096;

@@ -1,4 +1,4 @@
-//! The candidate: the engine and its clients.
+//! Benchmarks the engine and its own clients, for comparison with the NATS baseline.
 
 use std::fs::{self, File};
 use std::path::Path;

@@ -4,7 +4,8 @@ use std::process::{Command, Stdio};
 
 use crate::lap::STAGES;
 
-/// Environment variable that makes this binary run a few laps of one candidate, such as `1_topic/ours`.
+/// Environment variable that names one candidate, such as `1_topic/ours`. If it is set, this binary only runs a few
+/// passes of that candidate, for callgrind to count.
 pub const COUNTED: &str = "EVENTSTREAM_BENCH_COUNTED";
 
 /// Returns the instructions per event for each stage. If valgrind is missing or fails, prints the reason to stderr and
@@ -40,8 +41,8 @@ fn output(command: &mut Command) -> Result<String, String> {
     }
 }
 
-/// Returns the instruction count of a stage. A function with code inlined from several files has one line per file, and
-/// the largest count is the total.
+/// Returns the instruction count of a stage from callgrind's output. A function with code inlined from several files is
+/// listed once per file. The largest of those counts is the function's total.
 fn instructions(costs: &str, stage: &str) -> Option<f64> {
     let of_stage = costs.lines().filter(|line| line.contains(&format!("core::lap::core_{stage}")));
     of_stage.filter_map(|line| line.split_whitespace().next()?.replace(',', "").parse().ok()).reduce(f64::max)

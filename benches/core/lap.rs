@@ -1,12 +1,12 @@
-//! A lap is one pass over all packets. This module defines laps and their cost.
+//! Defines a lap, which is one pass over all packets, and the timings recorded for it.
 
 use std::ops::AddAssign;
 
 /// Names of the stages that both the candidate and the baseline implement.
 pub const STAGES: [&str; 3] = ["ingest", "dispatch", "work"];
 
-/// Number of packets per lap. Using half of the slots ensures that no slot is received twice in a lap, regardless of
-/// release order.
+/// Number of packets per lap. A lap uses only half of the slots, so it never reuses a slot, whatever the order in which
+/// slots are released.
 pub const PACKETS: usize = SLOTS / 2;
 pub const SLOTS: usize = 2048;
 
@@ -50,8 +50,8 @@ impl AddAssign for Cost {
     }
 }
 
-/// Runs a stage under a symbol name that callgrind can report. Each wrapper is called once per several hundred events.
-/// The distinct constants stop the compiler from merging the wrappers.
+/// Runs a stage inside a wrapper function, so that callgrind can report the stage by name. Each wrapper is called once
+/// per several hundred events. Each contains a different constant, so that the compiler does not merge the wrappers.
 #[inline(never)]
 pub fn core_ingest<R>(stage: impl FnOnce() -> R) -> R {
     std::hint::black_box(0);

@@ -32,7 +32,7 @@ use crate::traffic::{FRAME_PORT, INPUT_PORT, SEED, Traffic};
 
 /// Interval between housekeeping calls. Matches the engine's runner.
 const HOUSEKEEPING_NS: Nanos = 1_000_000;
-/// Capacity of the deduplication table. The laps generate far fewer ids than this per window.
+/// Capacity of the deduplication table. The benchmark generates far fewer ids than this in one deduplication window.
 const IDS: usize = 1 << 20;
 const WINDOW_NS: Nanos = 10_000_000;
 
@@ -315,7 +315,7 @@ fn entries(traffic: &Traffic) -> Vec<TopicEntry> {
     (0..traffic.topics).map(entry).collect()
 }
 
-/// Returns one deduplication claimer per worker, or none if the events have no ids.
+/// Returns each worker's handle to the deduplication table. Returns no handles if the events have no ids.
 fn claimers(traffic: &Traffic) -> Vec<Claimer> {
     if !traffic.has_ids {
         return Vec::new();

@@ -25,8 +25,8 @@ const AHEAD: usize = 128;
 /// Size of the id table, in words. Sized for one million ids.
 const ID_WORDS: usize = 1 << 21;
 
-/// A queue cell that holds one event: slot and offset, lengths and priority, and topic hash. Atomics avoid unsafe code
-/// and cost nothing extra on a single thread.
+/// A queue cell that holds one event. Its three words store the event's slot and offset, its lengths and priority, and
+/// its topic hash. The fields are atomic to avoid unsafe code, which costs nothing extra on a single thread.
 #[derive(Default)]
 struct Cell {
     sequence: AtomicU64,
@@ -187,8 +187,8 @@ impl Plain {
         self.topics[at] & TOPIC_BITS
     }
 
-    /// Swaps each queued event's id hash into one word of the table. Stores no ids, outcomes or timestamps, and a
-    /// collision overwrites the older entry.
+    /// Performs minimal deduplication by swapping the hash of each queued event's id into one word of the table. The
+    /// table stores no ids, outcomes or timestamps. A collision overwrites the older entry.
     #[inline(never)]
     fn claim(&mut self) {
         let waiting = self.rings.iter().flat_map(|ring| {
@@ -206,7 +206,8 @@ impl Plain {
         }
     }
 
-    /// Reads one byte of each payload, and releases slot references once per run of events from the same slot.
+    /// Processes the queued events by reading one byte of each payload. Consecutive events from the same slot release
+    /// their references together.
     fn work(&mut self) {
         if self.traffic.has_ids {
             self.claim();

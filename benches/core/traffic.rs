@@ -85,8 +85,8 @@ impl Traffic {
         packet[..bytes.len()].copy_from_slice(&bytes);
     }
 
-    /// Writes a new sequence number into each event of a packet, either as its id or in its payload. Both variants
-    /// touch the same number of cache lines.
+    /// Writes a new sequence number into each event of a packet. The number goes in the id field if events have ids,
+    /// and in the payload otherwise. Both cases touch the same number of cache lines.
     pub fn renew_packet(&self, packet: &mut [u8], next: &mut u64) {
         if self.packing == Packing::Input {
             // The engine has overwritten the headers with those of a frame.

@@ -68,7 +68,8 @@ pub struct Candidate {
     pub name: &'static str,
     pub receiver: Receiver,
     pub persistence: Persistence,
-    /// Configuration keys for the engine input that receives the load. If empty, the port receives frames instead.
+    /// Configuration keys for the engine input that receives the load. If empty, no input is configured and the load
+    /// uses the engine's native protocol.
     pub input: &'static str,
     /// Additional YAML for the engine.
     pub config: &'static str,

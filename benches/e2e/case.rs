@@ -40,7 +40,7 @@ pub struct RunLength {
     pub seconds: f64,
 }
 
-/// A benchmark case. The first candidate is ours, and the others are the baselines it is compared with.
+/// A benchmark case. The first candidate is this project's receiver, and the others are baselines.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     pub name: &'static str,

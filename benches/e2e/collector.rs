@@ -48,7 +48,7 @@ pub const RSYSLOG: Collector = Collector {
     count_stored: |directory| Ok(fs::read_to_string(directory.join("messages"))?.lines().count() as u64),
 };
 
-/// A configuration for one CPU. It handles each message on the input thread, and batches its writes.
+/// An rsyslog configuration tuned for one CPU. It handles each message on the input thread and batches its writes.
 pub const RSYSLOG_TUNED: Collector = Collector {
     settings: "also `batchSize` 128, no main queue, and a 256 KiB output buffer that is written only when it is full",
     configure: |command, setup| {

@@ -128,7 +128,7 @@ fn parsed(report: &str) -> Result<Value> {
 }
 
 /// Returns a UDP port that is free for both IPv4 and IPv6. The port must be chosen in advance, because the XDP program
-/// steers it before the engine binds it.
+/// is configured with it before the engine binds its socket.
 pub fn free_udp_port() -> Result<u16> {
     let bound = UdpSocket::bind("[::]:0").or_else(|_| UdpSocket::bind("0.0.0.0:0"));
     let address =

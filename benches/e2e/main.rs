@@ -120,7 +120,7 @@ fn receive_through_napi(link: &Link) -> Result<()> {
     capture(link.command(tool("ethtool").get_program()).args(["-K", &link.peer, "tso", "off"])).map(drop)
 }
 
-/// Measures every installed candidate of a case, and compares ours with the others.
+/// Measures every installed candidate of a case, and compares this project's receiver with the baselines.
 fn measure(environment: &Environment<'_>, case: &Case, length: RunLength) -> Result<Vec<Row>> {
     let count = case.candidates.len();
     let mut rounds = vec![Vec::new(); count];

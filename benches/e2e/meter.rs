@@ -15,11 +15,11 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::child::Process;
 
-/// A receiver is idle if it uses less than a tenth of a CPU during this interval.
+/// Sampling interval for idle detection. A receiver is idle if it uses less than 10% of a CPU over one interval.
 const IDLE_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time to wait for a receiver to become idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Older kernels truncate a thread's name to this length.
+/// Maximum length of a thread name on older kernels, which truncate longer names.
 const THREAD_NAME_BYTES: usize = 15;
 
 /// The resources that a receiver used during a load.

@@ -16,8 +16,9 @@ use eventstream_tests::subscriber::{Incoming, Subscriber};
 const WRITE_EVENTS: usize = 200;
 /// Number of events published before the subscriber reads. Small enough to fit in its backlog.
 const WINDOW_EVENTS: usize = 2000;
-/// Number of consecutive events per durable subscription. The engine does one write per subscription with pending
-/// events, so this keeps the write count independent of the number of subscriptions.
+/// Number of consecutive events published to each durable subscription. The engine makes one write for each
+/// subscription that has pending events. Grouping the events keeps the number of writes independent of the number of
+/// subscriptions.
 const RUN_EVENTS: usize = 20;
 /// Maximum number of pipelined subscribe requests.
 const REQUESTS: usize = 100;

@@ -146,8 +146,8 @@ pub struct Turns<'a> {
 }
 
 impl Turns<'_> {
-    /// Returns the duration of a round, scaled to `iterations`. Sampling the first candidate runs a new round. The
-    /// other candidates replay their results from those rounds, wrapping around if necessary.
+    /// Returns one timing sample for criterion, scaled to `iterations`. Sampling the first candidate runs a new round
+    /// of all candidates. The other candidates return their recorded results in order, starting over when they run out.
     pub fn sample(&mut self, index: usize, iterations: u64) -> Duration {
         if index == 0 || self.rounds[index].is_empty() {
             self.round();

@@ -1,10 +1,12 @@
-//! Benchmarks claims in a deduplication table that holds 10 million ids. One in ten claims duplicates an id from the
-//! newer half of the table.
+//! Benchmarks id insertion (claims) in a deduplication table that holds 10 million ids. One in ten claims repeats an id
+//! from the newer half of the table.
 //!
-//! With expiry, every table is full, and one id expires for each new id. Our table expires ids based on the timestamp
-//! passed to each claim. It must also finish each successful claim, which the map does not need to do. Without expiry,
-//! the tables start at the same size and grow with each round. Memory use is the heap size after the table has been
-//! filled.
+//! In the cases with expiry, every table is full, and one id expires for each new id. Our table expires ids based on
+//! the timestamp passed to each claim. It must also mark each successful claim as finished, which the baseline map does
+//! not need to do.
+//!
+//! In the cases without expiry, the tables start at the same size and grow with each round. Memory use is the heap size
+//! after the table has been filled.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -24,7 +26,8 @@ const BYTES_PER_ID: u64 = 500;
 const WINDOW_NS: u64 = 60_000_000_000;
 const NAMES: &[&str] = &["ours", "scc", "ours, one by one"];
 const NAMES_NO_EXPIRY: &[&str] = &["ours without expiry", "scc", "ours with expiry"];
-/// Index of the map in the name lists. `LAST` is the index of our second variant.
+/// Position of the baseline map in the lists of candidate names. `LAST` is the position of the second variant of our
+/// table.
 const MAP: usize = 1;
 const LAST: usize = 2;
 
@@ -84,7 +87,7 @@ impl Claims for Ours {
     }
 }
 
-/// A candidate's table handles, each with the ids it will claim.
+/// One candidate's table handles, each paired with the ids that its thread will claim.
 struct DedupBench<C> {
     handles: Vec<(C, Stream)>,
     each: usize,

@@ -7,8 +7,8 @@ use fastrand::Rng;
 pub const BATCH: usize = 256;
 /// One in this many ids is a duplicate.
 const DUPLICATES: u64 = 10;
-/// Duplicates are drawn from the newest `1 / DRAWN_FROM` of the table. This ensures that they have not expired,
-/// regardless of skew between threads or ids added during a round.
+/// Duplicates are drawn from the newest `1 / DRAWN_FROM` of the ids in the table. These ids cannot have expired, even
+/// if some threads run ahead or ids are added during a round.
 const DRAWN_FROM: u64 = 2;
 
 /// Parameters shared by all threads of a case.
@@ -25,8 +25,8 @@ impl Plan {
         self.remembered / self.threads
     }
 
-    /// Returns the time at which a thread claims id number `sequence`. Each thread claims its share of the table in
-    /// exactly one window.
+    /// Returns the simulated time at which a thread claims id number `sequence`. The times are spaced so that the
+    /// threads together fill the table in exactly one deduplication window.
     fn time_ns(self, sequence: u64) -> u64 {
         // Add an offset, because the engine's clock is never zero.
         let spread = u128::from(sequence) * u128::from(self.window_ns) / u128::from(self.remembered_each());
@@ -65,8 +65,8 @@ impl Stream {
         Batch { ids: (first..self.next).map(|sequence| id(self.thread, sequence)).collect(), now_ns }
     }
 
-    /// Returns batches with 10% duplicates, and the number of new ids in them. Duplicates are drawn from any thread's
-    /// ids below `common`, which all threads have already claimed.
+    /// Returns batches in which 10% of the ids are duplicates, along with the number of new ids. Duplicates are drawn
+    /// from sequence numbers below `common`, which every thread has already claimed.
     pub fn mixed(&mut self, count: usize, common: u64) -> (Vec<Batch>, u64) {
         let before = self.next;
         let drawn_from = self.plan.remembered_each() / DRAWN_FROM;

@@ -17,8 +17,8 @@ pub fn pin_consumer() {
     pin(cpus()[1 % cpus().len()]);
 }
 
-/// Pins the calling thread as producer number `index`. Producers use the CPUs other than the consumer's first, then all
-/// CPUs round-robin.
+/// Pins the calling thread to the CPU for producer number `index`. CPUs are assigned round-robin, with the consumer's
+/// CPU last.
 pub fn pin_producer(index: usize) {
     let cpus = cpus();
     let others = cpus.iter().take(1).chain(cpus.iter().skip(2)).chain(cpus.iter().skip(1).take(1));

@@ -36,8 +36,8 @@ layout:
     - {name: work, cpu: null, agents: [realtime-0, transactional-0]}
 ";
 
-/// Starts an in-process engine. The first payload byte selects the event's outcome; all other events are processed once
-/// `gate` is open.
+/// Starts an in-process engine. Its handler rejects, retries or panics on certain values of the first payload byte. It
+/// processes all other events once `gate` is open.
 fn start(more: &str, gate: &Arc<AtomicBool>) -> Engine {
     let handlers = |_: Class, _: usize| {
         let gate = gate.clone();
@@ -313,7 +313,8 @@ fn undeliverable_acknowledgements_are_counted() {
     assert_eq!((asked, sent, undeliverable), (ASKED + 1, 1, ASKED));
 }
 
-/// After SIGTERM in mid-stream, exactly the accepted events are acked, so the client can tell which ones to resend.
+/// If SIGTERM arrives mid-stream, the engine acks every accepted event and no others. The client can therefore tell
+/// which events to resend.
 #[test]
 fn a_drain_acknowledges_accepted_events() {
     let engine = Setup::default().start();

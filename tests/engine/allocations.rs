@@ -44,7 +44,8 @@ fn base() -> String {
     format!("{LISTEN}\nadmin: {{enabled: false}}\ncontrol: {{{NO_SHEDDING}}}\n")
 }
 
-/// Window settings for unconfigured topics. The memory limit is low so that it also closes some windows.
+/// Batch window settings for unconfigured topics. The memory limit is low, so that some windows close because they
+/// reach it.
 const WINDOWS: &str = "batch: {max_events: 16, max_ms: 2, max_bytes: 32768, memory_bytes: 262144, windows: 64}";
 
 /// The interface and other settings that differ between runs.
@@ -310,8 +311,8 @@ fn over_tcp(more: &str, token: Option<&str>) -> Report {
     report
 }
 
-/// After a connection has sent large frames, the engine reads many bytes per credit from it. When small frames follow
-/// and almost no credit is available, nearly all of that data has to stay buffered.
+/// The engine estimates how many bytes to read per credit from a connection's recent frames. If small frames follow
+/// large ones while almost no credit is available, it reads too much and must buffer nearly all of the data.
 #[test]
 fn buffering_under_backpressure_allocates_nothing() {
     if !child::is_isolated() {

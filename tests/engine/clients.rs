@@ -167,7 +167,7 @@ fn each_malformed_tcp_frame_is_counted_reported_and_closes_the_connection() {
     assert_eq!((ended.count("/tcp_frames/accepted"), ended.processed()), (good, good));
 }
 
-/// A frame's declared length must not cost memory or delay other clients.
+/// A frame that declares a huge length must not make the engine allocate memory or delay other clients.
 #[test]
 fn a_gibibyte_announced_is_refused_before_it_is_sent() {
     let engine = Setup::default().start();

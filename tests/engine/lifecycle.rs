@@ -1,4 +1,4 @@
-//! External events under load: SIGKILL, graceful shutdown, pausing, and losing the interface.
+//! Tests disruptions under load: SIGKILL, graceful shutdown, pausing, and loss of the network interface.
 
 use std::os::fd::AsFd as _;
 use std::process::Command;
@@ -17,7 +17,7 @@ use serde_json::Value;
 
 /// A load on both queues that is far below the capacity of one CPU, but high enough to reveal losses.
 const LOAD: &str = "afxdp --ids --rate 100k --queues 0:50,1:50";
-/// A duration longer than any of these tests, which stop the load themselves.
+/// A load duration longer than any of these tests. Each test stops the load explicitly.
 const LONG: &str = "--seconds 120";
 
 /// Starts an engine on the link. Reports a skip and returns `None` if AF_XDP is not permitted.

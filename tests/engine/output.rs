@@ -31,7 +31,7 @@ fn without_standard_output_there_is_no_status_line_and_nothing_else_is_missing()
     }
 }
 
-/// The log writer, control and main threads all log messages in this test.
+/// The log writer, the control thread and the main thread each try to log a message in this test.
 #[test]
 fn without_standard_error_log_lines_are_lost_and_nothing_else() {
     for place in [FULL, UNREAD] {

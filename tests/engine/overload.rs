@@ -24,7 +24,8 @@ const HANDLER: Duration = Duration::from_micros(10);
 const ORDINARY: &str = "890k";
 const CRITICAL: &str = "10k";
 const STREAMED: &str = "100k";
-/// Dwell time of three load cycles, which should cut state changes to a third.
+/// Minimum time in an overload state. It spans three load cycles, which should reduce the number of state changes by
+/// two thirds.
 const DWELL: Duration = Duration::from_millis(1_800);
 /// Upper bound of the latency histogram, in nanoseconds.
 const AGE_MAX_NS: u64 = 60_000_000_000;

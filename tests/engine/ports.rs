@@ -28,8 +28,8 @@ fn a_second_engine_on_the_same_port_fails_and_names_the_owner() {
     first.drain().assert_balanced();
 }
 
-/// Sends datagrams one at a time until one is refused, since the data thread may notice the pause late. Returns the
-/// number accepted before that.
+/// Sends datagrams one at a time until one is refused, because the data thread may not notice the pause immediately.
+/// Returns the number of datagrams accepted.
 fn until_refused(engine: &Engine, send: &dyn Fn()) -> u64 {
     let mut early = 0;
     loop {

@@ -127,7 +127,8 @@ fn lookahead_finds_the_next_batch_without_consuming_it() {
     }
 }
 
-/// Metadata reaches the socket in copy mode, so sampled datagrams report how long they waited in the rx ring.
+/// XDP metadata reaches the socket in copy mode, so the engine can measure how long sampled datagrams waited in the rx
+/// ring.
 #[test]
 fn stamps_say_how_long_packets_were_in_the_ring() {
     const TEST: &str = "stamps_say_how_long_packets_were_in_the_ring";

@@ -85,8 +85,8 @@ impl<'a> Run<'a> {
         Self { link, engine, subscriber, expected_count: 0 }
     }
 
-    /// Sends one unfragmented and one fragmented datagram for each sender and destination, and checks the topic on
-    /// which they arrive. An empty topic means that they must not arrive.
+    /// For each `(sender, destination, topic)` case, sends one unfragmented and one fragmented datagram, and checks
+    /// that they arrive on the topic. If the topic is empty, they must not arrive.
     fn check(&mut self, cases: &[(&'static str, &str, &str)]) {
         let mut expected = Vec::new();
         for (from, to, topic) in cases {

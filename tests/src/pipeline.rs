@@ -44,9 +44,10 @@ pub struct PipelineSpec {
     pub workers: [usize; 3],
     pub mpsc_depth: usize,
     pub spsc_depth: usize,
-    /// Entries in each worker ring that are reserved for uncopied events from reliable sources.
+    /// Number of entries reserved in each worker ring for events from flow-controlled sources that have not been copied
+    /// to the spill pool.
     pub reserved: u64,
-    /// Number of credits at which a class counts as full.
+    /// Credit quota per class. A class is full once its events hold this many credits.
     pub class_credits: u64,
     pub dead_letter_depth: usize,
     pub spill_slots: usize,
@@ -500,7 +501,8 @@ impl Pipeline {
     }
 }
 
-/// Returns one claimer per worker, in worker order, or none if deduplication is off.
+/// Returns each worker's handle to the deduplication table, in worker order. Returns no handles if deduplication is
+/// off.
 fn claimers(spec: &PipelineSpec) -> Vec<Claimer> {
     let asked = spec.dedup.contains(&true) || spec.topics.iter().any(|topic| topic.dedup);
     if !asked {

@@ -20,8 +20,8 @@ pub fn reserved() -> u16 {
     address.port()
 }
 
-/// Returns ports that are free for both UDP and TCP, never the same one twice. They are below the ephemeral range,
-/// which starts at 32768, so a socket that binds port 0 cannot take one first.
+/// Returns ports that are free for both UDP and TCP. No port is returned twice. The ports are below the ephemeral
+/// range, which starts at 32768, so the kernel cannot assign them to a socket that binds port 0.
 pub fn free_ports<const N: usize>() -> [u16; N] {
     static TRIED: AtomicU16 = AtomicU16::new(0);
     // Derive the range from the PID, so that concurrent test runs rarely collide.

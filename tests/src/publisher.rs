@@ -20,7 +20,7 @@ pub const DUPLICATE: u8 = 0x80;
 
 /// Maximum number of unacknowledged events.
 const WINDOW: usize = 256;
-/// Average interval, in events, at which an acknowledged event is resent. The resent event must be acked as a
+/// On average, one acknowledged event is resent for every this many events. The engine must ack the resent event as a
 /// duplicate.
 const REPEATS_ONE_IN: usize = 100;
 /// Number of recent events from which repeats are drawn. Older IDs may have left the deduplication window.

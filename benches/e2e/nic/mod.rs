@@ -24,11 +24,13 @@ use serde_json::Value;
 use super::Programs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum time to wait for a line. It exceeds the longest trial, which `cargo xtask` limits to 60 s.
+/// Maximum time to wait for a line from the other host. It exceeds the longest trial, which `cargo xtask` limits to 60
+/// s.
 const LINE_TIMEOUT: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: usize = 4_096;
 
-/// Runs the side that `options` selects. `cargo xtask` has parsed the command line, and passes it as a JSON object.
+/// Runs the sender or the receiver, as selected by `options`. `cargo xtask` parses the command line and passes the
+/// options as a JSON object.
 pub fn run(options: &str, programs: &Programs, stop: &Stop) -> Result<()> {
     let options: Value = serde_json::from_str(options).unwrap_or_default();
     let (Some(iface), Some(port)) = (options["iface"].as_str(), options["port"].as_u64()) else {

@@ -12,13 +12,14 @@ use serde_json::{Value, json};
 
 use super::{Control, broken};
 
-/// Number of bisection steps. They find the lossless rate to within 0.4% of the sender's maximum.
+/// Number of bisection steps. This is enough to find the highest lossless rate to within 0.4% of the sender's maximum
+/// rate.
 pub const STEPS: u32 = 8;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the Ethernet, IPv4 and UDP headers and the frame check sequence.
 const OVERHEAD_BYTES: u64 = 14 + 20 + 8 + 4;
-/// Number of times to wait for the link to come up, half a second each. Many drivers reset the link when an XDP program
-/// is attached or detached.
+/// Maximum number of half-second waits for the link to come up. Many drivers reset the link when an XDP program is
+/// attached or detached.
 const LINK_ATTEMPTS: u32 = 60;
 
 pub struct Sender<'a> {
@@ -172,7 +173,8 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().replace(char::is_control, " ")
 }
 
-/// Bisects the rates below the `flood` rate, as in RFC 2544. Returns the fastest trial without packet loss.
+/// Searches for the highest lossless rate by bisection, as in RFC 2544. The rate of the `flood` trial is the upper
+/// bound. Returns the fastest trial without packet loss, if any.
 fn search(flood: Trial, steps: u32, mut trial: impl FnMut(f64) -> Result<Trial>) -> Result<Option<Trial>> {
     if flood.is_lossless() {
         return Ok(Some(flood));

@@ -138,7 +138,8 @@ fn events_per_datagram(payload: Payload) -> u32 {
     events
 }
 
-/// Fails if the generator sent too few datagrams. Late events show up in the latencies, but unsent events would not.
+/// Fails if the generator sent too few datagrams. The latency figures include events that were sent late, but cannot
+/// reveal events that were never sent.
 fn check_pace(sent: Sent, per_s: Option<u64>, seconds: f64) -> Result<Sent> {
     let due = per_s.unwrap_or(0) as f64 * seconds;
     if (sent.datagrams as f64) < 0.999 * due {

@@ -13,7 +13,7 @@ const TEST_EVENTS: u64 = 40_000;
 pub const CASES: [&str; 6] =
     ["publish_http", "publish_grpc", "bridge_postgres", "bridge_nats", "bridge_kafka", "bridge_http"];
 
-/// Runs one case, or a single round of it in an ordinary test run.
+/// Runs one benchmark case. In an ordinary test run, only one round is run.
 ///
 /// `round` is called with the number of events to send, which is `events` in a benchmark run. It returns the time taken
 /// by the gateway and by each of the `baselines`.

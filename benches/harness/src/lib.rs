@@ -29,7 +29,8 @@ use row::Row;
 use setting::Setting;
 pub use setting::{crate_version, program_version};
 
-/// Environment variables that carry the options of `cargo xtask bench`. Criterion and libtest own the command line.
+/// Environment variables that pass the options of `cargo xtask bench` to a benchmark. Command-line flags cannot be
+/// used, because criterion and libtest parse the command line.
 pub mod variables {
     /// `quick` or `full`. Unset in a test.
     pub const EFFORT: &str = "EVENTSTREAM_BENCH_EFFORT";

@@ -41,8 +41,8 @@ pub fn outdated(root: &Path) -> Result<Vec<(String, String)>> {
     Ok(pages)
 }
 
-/// Returns the case, metric and baseline name prefix of every `benchmark` result that is quoted in a summary or a
-/// target.
+/// Lists the results of `benchmark` that the summaries and performance targets refer to. Each is returned as `(case,
+/// metric, baseline name prefix)`.
 pub fn quoted(benchmark: &str) -> Vec<(&'static str, &'static str, &'static str)> {
     let lines = [summaries::HEADLINES, summaries::BRIDGES, summaries::CLUSTER, summaries::HTTP].concat();
     let summarized = lines.into_iter().map(|(_, case, metric, baseline)| (case, metric, baseline));

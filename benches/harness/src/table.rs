@@ -62,7 +62,7 @@ fn notes(measurement: &Measurement) -> impl Iterator<Item = String> {
     measurement.notes.settings.iter().cloned().chain(versions)
 }
 
-/// Groups the rows that compare the same value with different baselines.
+/// Groups the rows by case and metric. The rows in a group differ only in their baseline.
 fn lines(measurement: &Measurement) -> impl Iterator<Item = &[Row]> {
     measurement.rows.chunk_by(|a, b| a.case == b.case && a.metric == b.metric)
 }

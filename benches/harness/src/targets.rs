@@ -8,11 +8,11 @@ use super::table::rounded;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Limit {
-    /// Upper limit on our value, as a multiple of the named baseline's value.
+    /// The measured value must be at most this multiple of the named baseline's value.
     AtMost(f64, &'static str),
-    /// Lower limit on our value, as a multiple of the named baseline's value.
+    /// The measured value must be at least this multiple of the named baseline's value.
     AtLeast(f64, &'static str),
-    /// Upper limit on our value, in the given unit.
+    /// The measured value must not exceed this limit, in the given unit.
     Value(f64, &'static str),
 }
 

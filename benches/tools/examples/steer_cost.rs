@@ -52,8 +52,9 @@ struct Rules {
 const NETWORKS: u32 = 100;
 /// A rate limit that is never reached. Packets over the limit are dropped early, which would understate the cost.
 const RATE: SourceRate = SourceRate::new(10_000_000, 10_000_000);
-/// Number of passes over all sources. The fastest pass is reported, because it has the least noise. Cases that repeat
-/// the program within a call use fewer passes, since the kernel needs about 20 ms to set up such a call.
+/// Number of passes over all source addresses. The fastest pass is reported, because it has the least noise. Cases that
+/// run the program several times per system call use fewer passes, since the kernel needs about 20 ms to set up such a
+/// call.
 const PASSES: u32 = 7;
 const PASSES_IN_A_ROW: u32 = 2;
 

@@ -144,8 +144,8 @@ fn schedule(common: &CommonArgs, rate: Rate) -> Schedule {
     Schedule::start(rate, common.seconds, common.limit(), !common.quiet)
 }
 
-/// Looks up the interface for raw packets. They bypass the routing table, so this also checks that the driver is
-/// local-only.
+/// Looks up the interface on which to send raw packets. Raw packets bypass the routing table, so this also checks that
+/// the interface's driver keeps packets on this machine.
 fn raw_link(raw: &RawArgs, common: &CommonArgs) -> Result<Link, String> {
     let link = find_link(&raw.iface)?;
     let driver = link.driver().map_err(|error| format!("--iface {}: cannot query the driver: {error}", raw.iface))?;

@@ -19,7 +19,7 @@ const SAVED_WITHIN: Duration = Duration::from_millis(500);
 /// A consumer group whose members acknowledge each event immediately.
 struct Group {
     stop: Arc<AtomicBool>,
-    /// Numbers of the events that any member received.
+    /// Sequence numbers of the events that at least one member has received.
     had: Arc<Mutex<HashSet<u64>>>,
     members: Vec<JoinHandle<()>>,
 }

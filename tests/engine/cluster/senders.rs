@@ -11,7 +11,8 @@ use eventstream_tests::publisher::{Acknowledged, Publisher};
 /// Maximum time to wait for the next ack.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A group of publishers that all send the same events. There is one per port, and each connects to its own port first.
+/// A group of publishers that all send the same events. There is one publisher per port, and each tries its own port
+/// first.
 pub struct Senders {
     stop: Arc<AtomicBool>,
     running: Vec<(Acknowledged, JoinHandle<Publisher>)>,

@@ -130,8 +130,8 @@ pub(super) fn fill_both(dir: &Path, count: u64) {
     assert_eq!(reasons, [to_fail.len() as u64, to_shed.len() as u64]);
 }
 
-/// Resends events before the replay. A resent failed event is a duplicate. A resent shed event is new, which makes its
-/// dead letter the duplicate.
+/// Resends events before the replay starts. A resent event that originally failed is a duplicate. A resent event that
+/// was originally shed is processed as new, so its dead letter becomes a duplicate.
 fn resend_before(dir: &Path, count: u64) {
     let engine = start(dir, fails_again);
     let resent: Vec<u64> = (0..count).filter(|number| is_resent_before(*number)).collect();
@@ -169,8 +169,8 @@ fn check_during(acks: &[Ack], before: &OnDisk, after: &OnDisk) {
     }
 }
 
-/// Checks that each event is in either the log or the queue, exactly once. A shed event that was resent is in both
-/// until it is replayed.
+/// Checks that each event is stored exactly once, in either the log or the dead letter queue. The exception is a shed
+/// event that was resent, which is in both until its dead letter is replayed.
 fn check_places(on_disk: &OnDisk, count: u64) {
     assert_eq!(on_disk.found.len() as u64, count);
     for (number, places) in &on_disk.found {
@@ -242,7 +242,8 @@ impl Drop for ChildEngine {
     }
 }
 
-/// Runs one replay and kills it. Resends the events in `waiting`, and removes those that are acked.
+/// Starts a replay in a child process and kills the process. During the replay, resends the events in `waiting` and
+/// removes the acked ones from it.
 fn one_killed(dir: &Path, count: u64, before: &OnDisk, waiting: &mut BTreeSet<u64>) -> OnDisk {
     let mut replaying = ChildEngine::start(dir, None);
     let port = replaying.receive("port ", 1) as u16;

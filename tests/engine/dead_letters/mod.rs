@@ -126,8 +126,8 @@ fn number(id: Option<[u8; 16]>) -> u64 {
 struct OnDisk {
     /// Number of copies of each ID in the log and in the dead letter queue.
     found: BTreeMap<u64, (u32, u32)>,
-    /// Number of dead letters that were already replayed into the log or the other queue. The next start removes them,
-    /// so `found` omits them.
+    /// Number of dead letters that are still on disk although they were already replayed into the log or the other
+    /// queue. The engine removes them at its next start, so `found` omits them.
     ended: u64,
 }
 
@@ -322,8 +322,9 @@ fn a_shed_dead_letter_does_not_claim_its_id() {
     assert!(found.len() == 3 && found.values().all(|places| *places == (1, 0)), "{found:?}");
 }
 
-/// Simulates a power cut after an event failed, was replayed and shed, and was then replayed and processed. Only the
-/// second removal is on disk, because each queue is synced separately.
+/// Simulates a power cut after two replays of a failed event. The first replay moved the event to the queue of shed
+/// events, and the second processed it. Each queue is synced separately, so only the removal from the second queue
+/// reached the disk.
 #[test]
 fn recovery_follows_references_between_dead_letter_queues() {
     let dir = TempDir::new().unwrap();

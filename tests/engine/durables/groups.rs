@@ -101,8 +101,8 @@ fn unacknowledged_events_are_redelivered_and_dead_lettered() {
     assert_eq!(ended.count("/dlq/held_at_start"), 1);
 }
 
-/// The event is already in the log, so publishing it again would create a duplicate. It is redelivered only to the
-/// group that dead-lettered it.
+/// A consumer group's dead letter is redelivered only to that group. The event is already in the log, so publishing it
+/// again would create a duplicate.
 #[test]
 fn a_dead_letter_of_a_group_is_replayed_to_that_group() {
     let dir = DataDir::new();

@@ -90,7 +90,7 @@ const MEMBERS: usize = 5;
 const EVENTS_PER_S: u64 = 2_000;
 const ACK_WAIT: Duration = Duration::from_secs(1);
 const MAX_IN_FLIGHT: u64 = 100;
-/// Minimum run length for distinguishing the engine's latency from machine noise.
+/// Minimum test duration needed to distinguish the engine's latency from system noise.
 const LONG: Duration = Duration::from_secs(120);
 
 /// Returns the load duration, the interval between member stalls, and the stall duration. For a longer run, set
@@ -130,8 +130,8 @@ impl Seen {
     }
 }
 
-/// Publishes at a steady rate, optionally stalling the members in turn. Returns a histogram of the time from sending to
-/// the first visible delivery, in microseconds.
+/// Publishes at a steady rate, optionally stalling the members in turn. Returns a histogram of the time from sending
+/// each event until a member first reads it, in microseconds.
 fn run(engine: &Engine, length: Duration, stop: Option<(Duration, Duration)>) -> Histogram<u64> {
     let seen = Seen { began: Instant::now(), late: Mutex::default(), is_over: AtomicBool::new(false) };
     let stopped: [AtomicBool; MEMBERS] = Default::default();

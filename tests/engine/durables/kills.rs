@@ -23,8 +23,8 @@ use crate::power_cut::power_cut;
 const PUBLISHERS: u64 = 2;
 const TOPICS: [&str; 2] = ["kept/orders", "kept/plant"];
 const MAX_IN_FLIGHT: usize = 64;
-/// Maximum age of the positions on disk: half a second until they are written, plus the sync time on a disk that is
-/// busy with the log.
+/// Maximum age of the subscription positions on disk. It allows half a second for them to be written, plus the time to
+/// sync them while the disk is busy with the log.
 const POSITIONS_AGE: Duration = Duration::from_secs(1);
 /// ID of the final event.
 const LAST: u64 = u64::MAX;
@@ -176,8 +176,8 @@ topics:
         assert!(self.kept.1.len() <= MAX_IN_FLIGHT, "{:?}", self.kept.1);
     }
 
-    /// Checks that events acked before the saved position were not redelivered, and that redeliveries are limited to
-    /// events in flight or delivered after that position was saved.
+    /// Checks that no event is redelivered if its ack was recorded in the saved position. Also checks the number of
+    /// redeliveries, which is limited to the events that were in flight or were delivered after the position was saved.
     fn check(&mut self) {
         let (next, undone) = &self.kept;
         let again = std::mem::take(&mut self.memory.again);

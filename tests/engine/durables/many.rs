@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 const TOPICS: u64 = 8;
 const EVENTS: u64 = 8000;
 
-/// Subscriptions at the same offset share a reader. Those with a low in-flight limit leave and rejoin it, across
-/// several segments.
+/// Subscriptions at the same offset share a log reader. Subscriptions with a low in-flight limit repeatedly fall behind
+/// the shared reader and rejoin it. The test spans several segments.
 #[test]
 fn each_of_many_subscriptions_gets_its_events_once_and_in_order() {
     let dir = DataDir::new();

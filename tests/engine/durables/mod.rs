@@ -17,7 +17,7 @@ use eventstream_tests::client::connect;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 
-/// A frame limit that allows the smallest segments, which must hold two maximum-size frames.
+/// A frame size limit low enough to allow the minimum segment size. A segment must hold two maximum-size frames.
 const LIMITS: &str = "limits: {frame_bytes: 262144}\n";
 
 fn start(dir: &DataDir, more: &str) -> Engine {

@@ -1,4 +1,5 @@
-//! A burst that fits in the socket buffer or the RX ring waits there for its worker, and is neither dead-lettered nor shed.
+//! Tests that a burst is neither dead-lettered nor shed if it fits in the socket buffer or the RX ring. It waits there
+//! until its worker catches up.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
@@ -16,8 +17,8 @@ use eventstream_tests::veth::Veth;
 
 const LINE: &[u8] = b"web.requests.count:1|c\n";
 
-/// A configuration with short rings that overflow before any socket buffer does, and with thresholds low enough for any
-/// backlog to exceed.
+/// A configuration with short rings, which overflow before any socket buffer does. Its overload thresholds are so low
+/// that any backlog exceeds them.
 const CONFIG: &str = "
 listen: {udp_port: 0, tcp_port: 0}
 admin: {enabled: false}
@@ -60,7 +61,8 @@ fn wait_for(control: &Control, what: &str, done: impl Fn(&Report) -> bool) -> Re
     }
 }
 
-/// Lets the slow workers catch up, and checks that all `sent` events are processed without a change of state.
+/// Lets the slow workers catch up. Checks that all `sent` events are processed and that the overload state never
+/// changed.
 fn finish(engine: Engine, is_slow: &AtomicBool, sent: u64) -> Report {
     let control = engine.control();
     let slow = |report: &Report| report.ledger.events.processed.total() - report.ledger.events.processed.realtime;

@@ -215,7 +215,8 @@ fn a_sender_over_the_connection_limit_is_counted_and_not_read() {
     assert_eq!((stream(&ended.report, "received_bytes"), stream(&ended.report, "connections_refused")), (6, 1));
 }
 
-/// A connection uses up its budget while it has buffered frames, and the sender's window fills in the meantime.
+/// The engine must keep reading a connection that uses up its read budget while frames are still buffered, even if the
+/// sender's TCP window fills in the meantime.
 #[test]
 fn senders_that_fill_their_windows_are_read_to_the_end() {
     const SENDERS: u64 = 10;

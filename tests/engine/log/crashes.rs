@@ -130,7 +130,7 @@ fn acknowledged_events_survive_every_power_cut() {
     acknowledged_events_survive("fsync: always", 12);
 }
 
-/// With this policy, a separate thread syncs while writes to the same file continue.
+/// With periodic syncing, a separate thread syncs the file while writes to it continue.
 #[test]
 fn acknowledged_events_survive_power_cuts_with_periodic_sync() {
     acknowledged_events_survive("fsync: every, fsync_every_ms: 2", 6);

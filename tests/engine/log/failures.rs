@@ -121,7 +121,8 @@ fn a_slow_disk_does_not_delay_realtime_events() {
     });
 }
 
-/// The log syncs early when unsynced events would block new ones. Otherwise nothing would be durable for a minute.
+/// The log must sync early when unsynced events would block new events. Otherwise, publishers would be blocked for the
+/// whole one-minute sync interval.
 #[test]
 fn a_long_sync_interval_does_not_block_publishers() {
     let dir = DataDir::new();

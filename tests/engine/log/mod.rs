@@ -76,7 +76,7 @@ impl Realtime {
         Self { reader: Reader::new(&stream), stream }
     }
 
-    /// Sends `times` events one at a time, and asserts that each is processed.
+    /// Sends `times` realtime events one at a time, and asserts that each is processed.
     fn is_served(&mut self, times: usize) {
         for _ in 0..times {
             self.stream.write_all(&frame_with_ack(Priority::High, None, "realtime", b".")).unwrap();

@@ -13,8 +13,8 @@ use eventstream_tests::veth::Veth;
 
 const NOBODY: u32 = 65534;
 
-/// Returns a wrapper that starts the engine through the shell prefix `words`, in which `$dir` is the configuration
-/// directory. If not running as root, reports the test as skipped and returns `None`.
+/// Returns a wrapper command that prefixes the engine's command line with the shell code in `words`. That code can use
+/// `$dir` for the configuration directory. If not running as root, reports the test as skipped and returns `None`.
 fn as_root(test: &str, words: &str) -> Option<[String; 4]> {
     if !rustix::process::geteuid().is_root() || eventstream_support::process::find_program("setpriv").is_none() {
         skipped(test, "it takes root and setpriv");

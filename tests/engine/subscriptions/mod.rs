@@ -26,8 +26,8 @@ fn publish(stream: &mut TcpStream, priority: Priority, topic: &str, numbers: std
     stream.write_all(&bytes).expect("the write succeeds");
 }
 
-/// Two different threads send the responses. The trailing events keep the first thread busy while the second has its
-/// response ready.
+/// The greeting and the subscription response come from different threads. The events that follow the requests keep the
+/// greeting's thread busy, so the subscription response is ready first.
 #[test]
 fn the_greeting_comes_before_the_answer_to_a_subscription() {
     let engine = Setup::default().start();

@@ -127,8 +127,9 @@ pub fn secure(
     StreamOwned::new(ClientConnection::new(Arc::new(config), std::net::Ipv4Addr::LOCALHOST.into()).unwrap(), socket)
 }
 
-/// Waits until `holds` accepts the `/proc/net/tcp` row for the connection from port `local` to port `remote`. Matching
-/// one port would also find other tests' closed connections, and the table can skip rows while sockets change.
+/// Waits until `holds` returns true for the `/proc/net/tcp` row of the connection from port `local` to port `remote`.
+/// Both ports are compared, because one alone could match another test's closed connection. A missing row is not an
+/// error, because the kernel can skip rows while sockets change.
 fn wait_for_kernel_row(local: u16, remote: u16, what: &str, holds: impl Fn(&[&str]) -> bool) {
     let (local, remote) = (format!(":{local:04X}"), format!(":{remote:04X}"));
     let is_wanted = |line: &str| {

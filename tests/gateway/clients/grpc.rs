@@ -269,8 +269,8 @@ struct ReflectionAnswer {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Services {
-    /// The listed services. They can be decoded as `NewEvent`, because a service name and an event's topic are both
-    /// field 1.
+    /// The listed services. `NewEvent` is reused to decode them, because a service's name and an event's topic are both
+    /// protobuf field 1.
     #[prost(message, repeated, tag = "1")]
     names: Vec<NewEvent>,
 }

@@ -22,7 +22,8 @@ fn config(own: &str, input: &str) -> String {
     )
 }
 
-/// Reloads, and waits until the new networks take effect. `wait_for_log` counts the events so far, including probes.
+/// Reloads the configuration and waits until the new allow lists take effect. `wait_for_log` is the number of datagrams
+/// expected so far, and is incremented if a probe is sent.
 fn reload(engine: &Engine, path: ReceivePath, config: &str, wait_for_log: &mut u64) {
     engine.rewrite_config(config);
     engine.ask(&["reload"]);

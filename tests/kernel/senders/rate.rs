@@ -10,7 +10,8 @@ use super::{INPUT, ReceivePath, SENDER, for_each_path, ingest_counts, ip, sender
 
 const RATE: u64 = 1_000;
 const BURST: u64 = 100;
-/// Minimum number of datagrams to send. This takes at least 200 ms, even if a stall has used up the sender's 500 ms.
+/// Minimum number of datagrams to send, even if a stall uses up the normal 500 ms of sending time. Sending this many
+/// takes at least 200 ms.
 const DATAGRAMS_MIN: u64 = 6_000;
 
 #[test]

@@ -188,7 +188,8 @@ fn an_unconfigured_program_passes_everything() {
     check(&mut steer, &packet, Verdict::TooLarge, "no frame size");
 }
 
-/// A loader from an earlier version sets no MAC address, and must get the earlier behavior.
+/// Older loaders do not set a MAC address. The program must then skip the MAC address and VLAN checks, as older
+/// versions did.
 #[test]
 fn an_unset_mac_address_disables_the_link_check() {
     if is_skipped("an_unset_mac_address_disables_the_link_check") {

@@ -115,8 +115,8 @@ fn events_that_overflow_the_retry_queue_are_dead_lettered() {
     pipeline.finish();
 }
 
-/// If an event has no retries left or the retry queue is full, it completes within its burst and does not hold back the
-/// events after it.
+/// An event cannot be retried if it has no attempts left or the retry queue is full. It then completes immediately and
+/// does not hold back later events.
 #[test]
 fn an_event_that_is_not_retried_holds_nothing_back() {
     let once = RetryPolicy { max_attempts: 1, ..PipelineSpec::default().retry };

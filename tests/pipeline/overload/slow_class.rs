@@ -34,7 +34,7 @@ fn wait_for(control: &Control, what: &str, mut done: impl FnMut(&Control) -> boo
     }
 }
 
-/// Waits until the engine has accepted no new events for a while.
+/// Waits until the engine stops accepting new events.
 fn wait_until_quiet(control: &Control) {
     let (mut accepted, mut quiet) = (0, 0);
     wait_for(control, "the slow classes' senders wait", |control| {
@@ -155,7 +155,7 @@ fn run(case: &Case) -> (Report, Report) {
     (midway.unwrap(), report)
 }
 
-/// Checks that all events of the slow classes waited, and that they left memory for the other classes.
+/// Checks that all events of the slow classes were held back, and that memory remained available for the other classes.
 fn check_waited(case: &Case, midway: &Report, end: &Report) {
     let all = SENDERS * case.slow.len() as u64 * case.count;
     assert_eq!(midway.ledger.events.processed.total(), ROUNDS * 20);

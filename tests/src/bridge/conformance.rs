@@ -12,8 +12,8 @@ pub const TOPICS: usize = 4;
 /// The largest payload that the target must accept. It must reject a payload of [`POISON_BYTES`].
 pub const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 pub const POISON_BYTES: usize = 70_000;
-/// The request size limit to configure on targets that have one. The oversized batch is about three times this size per
-/// lane.
+/// The request size limit to configure on targets that support one. In the oversized batch test, each lane has about
+/// three times this much data to send.
 pub const REQUEST_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,8 @@ pub enum Condition {
     Throttled,
     /// Every write fails because of a misconfiguration that an operator must fix.
     Misconfigured,
-    /// The request size is limited. Targets with a permanent limit or no limit ignore this.
+    /// The target limits the request size. This has no effect on targets whose limit is always on or that have no
+    /// limit.
     SmallRequests,
 }
 

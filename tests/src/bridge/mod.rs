@@ -32,9 +32,11 @@ impl Load {
         Self { events: chosen("BRIDGE_EVENTS", 40_000), kills: chosen("BRIDGE_KILLS", 6) }
     }
 
-    /// Returns the maximum number of events that a target may receive twice. `events` is the total size of one batch
-    /// per lane. Every second fault kills the gateway, which holds four batches per lane; the other faults repeat one
-    /// batch.
+    /// Returns the maximum number of events that a target may receive twice. `events` is the number of events in one
+    /// batch, multiplied by the number of lanes.
+    ///
+    /// Every second fault kills the gateway, which can repeat four batches per lane. Each of the other faults can
+    /// repeat one batch per lane.
     pub fn repeated_max(&self, events: u64) -> u64 {
         (4 * self.kills.div_ceil(2) + self.kills / 2) * events
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{Error, Result, process};
 
-/// Returns the CPU that the engine leaves for the control plane with this configuration.
+/// Returns the CPU that the engine reserves for the control plane with this configuration.
 pub fn left_cpu(eventstream: &Path, config: &Path) -> Result<usize> {
     let reported =
         process::capture(process::child_command(eventstream).args(["topology", "--json", "--config"]).arg(config))?;

@@ -24,7 +24,8 @@ const CLUSTERS_FULL: &str = "10000";
 
 const CHAOS_TESTS: &str = "cluster::chaos::";
 
-/// The `system` test modules that have their own steps. The `servers` step runs all other modules.
+/// The browser test modules in `system`. These and `PACKAGE_TESTS` have their own steps, and the `servers` step runs
+/// all other modules.
 const BROWSER_TESTS: [&str; 2] = ["admin_page::", "live_page::"];
 const PACKAGE_TESTS: [&str; 3] = ["package::", "kubernetes::", "releases::"];
 

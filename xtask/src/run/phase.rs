@@ -11,7 +11,8 @@ pub struct Phase {
     pub about: &'static str,
     /// Fraction of the total run time.
     pub share: f64,
-    /// Whether the rate reached by this phase's first load is the reference rate for later phases.
+    /// Whether this phase measures the reference rate for later phases. The reference is the rate that its first load
+    /// reaches.
     pub measures: bool,
     pub loads: &'static [Load],
 }

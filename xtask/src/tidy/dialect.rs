@@ -59,7 +59,7 @@ const RELEASED: &[&str] = &[
     "troubles",
 ];
 
-/// Released names that are too common to allow in all code, and the only Rust files that may use them.
+/// Released names that are too common to allow everywhere. Each is paired with the Rust files that may use it.
 const CONFINED: &[(&str, &[&str])] = &[
     ("damaged", &["engine/src/subscribe/durable/store.rs"]),
     ("folder", &["engine/src/engine/build/logging.rs"]),

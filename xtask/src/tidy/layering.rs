@@ -86,7 +86,8 @@ fn modules<'a>(directory: &Path, root: &str, sources: impl Iterator<Item = (&'a 
     graph
 }
 
-/// Maps the names in a crate's root to their modules: each module to itself, and each imported item to its source.
+/// Maps each name in a crate root to the top-level module that it belongs to. A module maps to itself, and an imported
+/// item maps to the module that it is imported from.
 fn owners(root: &str) -> BTreeMap<String, String> {
     let statements = || root.split(';').map(|statement| words(statement).collect::<Vec<_>>());
     let declared = |words: Vec<&str>| match words[..] {

@@ -25,7 +25,7 @@ const READY: &str = "GUEST-READY";
 /// How the guest's console is connected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Console {
-    /// The output is captured, and there is no input.
+    /// The console output is captured, and the guest receives no input.
     Read,
     /// The console is attached to the terminal, and all input goes to the guest.
     Joined,

@@ -24,8 +24,8 @@ pub const PRIORITY_COUNT: usize = blast::PRIORITY_COUNT;
 /// The largest UDP payload over IPv4.
 pub const DATAGRAM_BYTES_MAX: usize = 65_507;
 
-/// Exclusive upper bound for producer numbers. Numbers from 2^63 mark malformed datagrams, and the remaining gap leaves
-/// space for one number per flow.
+/// Exclusive upper bound for producer numbers. Numbers of 2^63 and above mark malformed datagrams. The bound is half of
+/// that, because each additional flow increments the producer number.
 const PRODUCER_END: u64 = blast::PRODUCER_MALFORMED / 2;
 
 const FLAGS_AT: usize = LENGTH_BYTES;
@@ -37,8 +37,8 @@ const TIME_BYTES: usize = 8;
 /// [`Mix::layout`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mix {
-    /// Payload format. For `pktgen` packets, only `frame_bytes` applies and sets the datagram size. Text ignores all
-    /// other fields.
+    /// Payload format. For `pktgen` packets, `frame_bytes` sets the datagram size and the other fields are ignored. For
+    /// text, all other fields are ignored.
     pub content: Content,
     pub events_per_datagram: usize,
     /// Frame size, including the length field.

@@ -114,7 +114,8 @@ impl Stamper {
         self.producer
     }
 
-    /// Returns the next sequence number, which equals the number of distinct events in well-formed datagrams so far.
+    /// Returns the next sequence number. It equals the number of distinct events generated so far, excluding those in
+    /// malformed datagrams.
     pub fn sequence(&self) -> u64 {
         self.sequence
     }

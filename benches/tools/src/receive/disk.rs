@@ -24,9 +24,10 @@ const WRITE_BYTES: usize = 1 << 20;
 /// Maximum amount of unsynced data. Without a limit, the writer would fill the page cache and leave one long final sync.
 const UNSYNCED_BYTES_MAX: u64 = 64 << 20;
 
-/// Writes records of `record_bytes` bytes until a signal arrives. If `together` is set, syncs after that many records;
-/// otherwise, syncs periodically. The file is created first and removed afterwards. If `grows` is set, each pass over
-/// the file also preallocates another segment, as a log does.
+/// Writes records of `record_bytes` bytes to a file until a signal arrives, then removes the file.
+///
+/// If `together` is set, the file is synced after each batch of that many records. Otherwise, it is synced
+/// periodically. If `grows` is set, each pass over the file also preallocates another segment, as a log does.
 pub fn keep(
     path: &Path,
     record_bytes: u32,

@@ -11,8 +11,8 @@ use super::{IdleTracker, Report, Seen, wait_for};
 use crate::stop;
 
 const BATCH: usize = 64;
-/// Buffer size for one datagram at a standard MTU. The larger `RUN_BYTES` is used only with GRO, to keep the cache
-/// footprint small.
+/// Buffer size for one datagram at a standard MTU. Small buffers keep the cache footprint low, so the larger
+/// `RUN_BYTES` is used only with GRO.
 const DATAGRAM_BYTES: usize = 2048;
 const RUN_BYTES: usize = 65_536;
 /// Socket receive buffer size. Matches the engine's default.

@@ -34,7 +34,7 @@ const LARGE_FRAME_BYTES: u32 = 4_096;
 const SEND_BUFFER_BYTES: usize = 8 << 20;
 /// Maximum time to wait for completions before assuming that the link is down.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time to wait for the kernel to release a queue from its previous socket.
+/// Maximum time to wait for a queue to become available after its previous socket has closed.
 const RELEASE: Duration = Duration::from_secs(2);
 
 struct Queue {
@@ -43,7 +43,7 @@ struct Queue {
     umem: Umem,
     tx: TxQueue,
     completion: CompQueue,
-    /// Unused rings. The device is not released until they are dropped too.
+    /// Rings that are never used. They must also be dropped before the device is released.
     _rx: RxQueue,
     _fill: FillQueue,
     /// Descriptors, indexed by frame number. Descriptors from the completion ring have no length, so they cannot be

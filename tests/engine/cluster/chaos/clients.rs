@@ -120,7 +120,7 @@ fn publish(state: &State, node: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Sends a feed with ids to every node, and datagrams without ids to a single node.
+/// Sends each datagram that has an id to every node. Also sends datagrams without ids to `node` only.
 fn send_datagrams(state: &State, node: usize) -> Result<(), Error> {
     // One socket for each node, so that a node that is cut off does not fill the send buffer of the others.
     let sockets = [(); NODES].map(|()| UdpSocket::bind("0.0.0.0:0").unwrap());

@@ -11,7 +11,8 @@ pub struct History {
     pub sent: BTreeSet<String>,
     /// Events that were acknowledged as durable.
     pub acknowledged: BTreeSet<String>,
-    /// Senders whose events have ids, and are never sent again after the deduplication window.
+    /// Senders whose events must not be logged twice. Their events have ids and are never resent after the
+    /// deduplication window has expired.
     pub deduplicated: Vec<&'static str>,
     /// The replicated stream, as read from each node after the last fault has healed.
     pub streams: Vec<Records>,

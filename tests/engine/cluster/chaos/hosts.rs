@@ -14,8 +14,8 @@ use crate::cluster::nodes::ELECTION_TIMEOUT;
 
 pub const NODES: usize = 3;
 pub const CLIENT_PORT: u16 = 8081;
-/// Ports of the three inputs: datagrams whose payload is their id, datagrams without an id, and TCP lines without an
-/// id.
+/// Port of the input that uses each datagram's payload as its id. The next two ports receive datagrams and TCP lines
+/// without ids.
 pub const FEED_PORT: u16 = 30_001;
 pub const DATAGRAM_PORT: u16 = 30_002;
 pub const LINES_PORT: u16 = 30_003;

@@ -28,7 +28,7 @@ const FAULTS: [Fault; 5] = [Fault::Kill, Fault::Freeze, Fault::Cut, Fault::FullD
 /// Deduplication windows, in milliseconds. Odd seeds use the short window, so that some outages last longer than the
 /// window.
 const WINDOWS_MS: [u64; 2] = [600_000, 2_000];
-/// Time in which the cluster and its clients must recover from the last fault.
+/// Maximum time for the cluster and its clients to recover from the last fault.
 const RECOVERY_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(2);
 
 #[test]
@@ -55,8 +55,8 @@ fn a_node_that_does_not_deduplicate_is_detected() {
     }
 }
 
-/// Runs one seed. `first_feed_id` is the `id` setting of the first node's feed. If this machine cannot run the test,
-/// returns the reason.
+/// Runs the chaos test with one seed. `first_feed_id` is the `id` setting of the first node's feed input. If this
+/// machine cannot run the test, returns the reason.
 fn run(seed: u64, rounds: u64, first_feed_id: &str) -> Result<History, String> {
     let network = match Network::create(NODES + 1) {
         Err(Error::NotPermitted(reason)) => return Err(reason),

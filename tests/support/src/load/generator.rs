@@ -15,9 +15,11 @@ use crate::{Error, Result};
 /// Generators, from fastest to slowest.
 const BY_SPEED: [Kind; 4] = [Kind::TestRun, Kind::Gso, Kind::AfXdp, Kind::Udp];
 
-/// Events per datagram for generators other than live frames, to make up for their lower packet rate. This many 42-byte
-/// events, the smallest with an ID, fit the demo link's MTU. They keep the engine 98 to 100 % busy, compared with 60 %
-/// for 23 events of 64 bytes.
+/// Number of events per datagram for the generators that do not use XDP live frames. It is high to make up for their
+/// lower packet rate.
+///
+/// The smallest event with an ID is 42 bytes, and this many fit in the demo link's MTU. They keep the engine 98 to 100%
+/// busy, compared with 60% for 23 events of 64 bytes.
 const SMALL_EVENTS: u32 = 41;
 
 /// The fastest generator that works on this host.
@@ -44,7 +46,8 @@ impl Generator {
         Err(Error::failed(refused.join("; ")))
     }
 
-    /// Substitutes this generator if `load` uses live frames. Other loads are returned unchanged.
+    /// Returns a copy of `load` that uses this generator if `load` requests XDP live frames. Other loads are returned
+    /// unchanged.
     pub fn in_place_of(&self, load: &Load) -> Load {
         match (load.kind, self.kind) {
             (Kind::TestRun, Kind::TestRun) => *load,

@@ -50,8 +50,8 @@ impl Kind {
 pub enum Rate {
     Max,
     EventsPerS(u64),
-    /// A fraction of the measured rate. That rate comes from the first load of the most recent phase that has
-    /// `measures` set.
+    /// A fraction of the reference rate. The reference is the rate reached by the first load in the most recent phase
+    /// that has `measures` set.
     OfMeasured(f64),
 }
 

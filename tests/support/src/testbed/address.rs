@@ -44,8 +44,8 @@ impl Prefix {
         (self.bits ^ other.bits) & mask == 0
     }
 
-    /// Returns whether this is a default route, or one of the halves or quarters that VPNs split it into. Such routes
-    /// do not reserve addresses.
+    /// Returns whether this is a default route, or one of the very short prefixes that VPNs use to override it. These
+    /// routes do not indicate that an address is in use.
     fn is_default(self) -> bool {
         let mapped = self.bits >> 32 == 0xffff;
         if mapped { self.length < 96 + 8 } else { self.length < 8 }

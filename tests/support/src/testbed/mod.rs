@@ -275,8 +275,8 @@ fn names(purpose: Purpose, number: u32) -> (String, String, String) {
     (format!("esc-{letter}{}", 2 * number), format!("esc-{letter}{}", 2 * number + 1), format!("esc-{word}-{number}"))
 }
 
-/// Claims the first number whose names are free. The record's name omits the purpose, because the number also
-/// determines the addresses.
+/// Claims the lowest testbed number whose interface and namespace names are unused. The number must be unique across
+/// all purposes because it determines the addresses, so the record is named after the number alone.
 fn claim(turn: &Turn, purpose: Purpose, present: &Value) -> Result<(u32, Record)> {
     let exists = |name: &str| present.as_array().is_some_and(|list| list.iter().any(|item| item["ifname"] == name));
     for number in 0..MAX_TESTBEDS {
