@@ -125,7 +125,7 @@ fn reload_reports_its_result() {
     for (wrong, why) in [
         ("", "the file is empty"),
         (&*without_topics, "to remove them all, write `topics: []`"),
-        ("udp: 5", "expected a group"),
+        ("udp: 5", "expected a mapping"),
     ] {
         std::fs::write(&path, wrong).expect("the directory is writable");
         let out =

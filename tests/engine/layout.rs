@@ -133,7 +133,8 @@ fn memory_use_equals_the_announced_size_and_does_not_grow() {
         .lines()
         .find_map(|line| line.strip_prefix("memory ")?.split(' ').next()?.parse().ok())
         .unwrap_or_else(|| panic!("no memory in {reported}"));
-    let engine = Setup::default().interface(&link.iface).start();
+    // A spinning thread makes the engine pre-fault all its memory.
+    let engine = Setup::default().interface(&link.iface).config("layout: {idle: busy_spin}\n").start();
     let share = || resident(engine.pid()) / 1024.0 / announced;
     let at_start = share();
     assert!((0.9..1.1).contains(&at_start), "{at_start} of {announced} MiB");

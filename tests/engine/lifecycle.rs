@@ -158,7 +158,7 @@ fn a_deleted_interface_is_logged_and_tcp_keeps_working() {
     assert!(logged_at.saturating_duration_since(deleted) <= Duration::from_secs(2));
     drop(load); // the peer interface is gone too
     let modes = engine.modes();
-    assert!(modes.iter().all(|(_, reason)| reason.contains("gone")), "{modes:?}");
+    assert!(modes.iter().all(|(_, reason)| reason.contains("has disappeared")), "{modes:?}");
     publish(engine.tcp_port(), Priority::High, 10_000);
     engine.wait_until("the stream", |report| count(report, "/tcp_frames/accepted") == 10_000);
     let ended = engine.drain();

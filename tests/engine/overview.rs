@@ -140,7 +140,8 @@ fn a_sender_that_floods_is_named() {
         102
     });
     let screen = wait_for(&engine, "! One sender is flooding the engine: 127.0.0.3.");
-    assert!(screen.contains("2 other senders share the rest"), "{screen}");
+    let unwrapped = screen.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(unwrapped.contains("2 other senders share the rest"), "{screen}");
     let sent = load.end();
     let ended = engine.drain();
     ended.assert_balanced();

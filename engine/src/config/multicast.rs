@@ -158,7 +158,7 @@ mod tests {
             (&[&from("239.0.0.1")], "not a valid sender address"),
             (&[&from("10.0.0.1, 10.0.0.1")], "listed twice"),
             (&["multicast_groups: [232.0.0.1, 'ff3e::1'], multicast_sources: [10.0.0.1]"], "the group ff3e::1"),
-            (&[&many], "289 pairs"),
+            (&[&many], "289 (group, source) pairs"),
         ];
         for (inputs, words) in cases {
             let error = parse(inputs).unwrap_err();

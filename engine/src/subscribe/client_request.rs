@@ -153,7 +153,7 @@ mod tests {
         let resume = |keys: &str| ask(SUBSCRIBE, &format!(r#"{{"sub":1,"filter":"a","resume":{{"s":[1,2]}}{keys}}}"#));
         assert!(matches!(resume(r#","start":"earliest""#), Ok(ClientRequest::Resume(..))));
         for keys in ["", r#","start":"earliest","group":"g""#] {
-            assert!(resume(keys).unwrap_err().1.message.starts_with("resume "), "{keys}");
+            assert!(resume(keys).unwrap_err().1.message.starts_with("`resume` "), "{keys}");
         }
     }
 

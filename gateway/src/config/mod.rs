@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn errors_identify_the_invalid_setting() {
         for (from, to, named) in [
-            ("lanes: 2", "lanes: 0", "bridge a: lanes: value 0 is outside 1..=64"),
+            ("lanes: 2", "lanes: 0", "bridge a: lanes: value 0 is outside the range 1..=64"),
             ("lanes: 2", "lane: 2", "lane"),
             ("http://127", "127", "must start with http:// or https://"),
             ("http: {url: 'http://127.0.0.1:1'}", "postgres: {url: 'x=', table: a}", "invalid database address"),

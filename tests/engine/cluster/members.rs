@@ -73,7 +73,7 @@ fn leadership_transfers_to_a_briefly_frozen_node() {
             std::thread::sleep(3 * ELECTION_TIMEOUT);
             kill_process(hanging, Signal::CONT).unwrap();
         });
-        assert_eq!(cluster.engine(0).ask(&["cluster", "transfer-leader", "3"]), "node 3 leads\n");
+        assert_eq!(cluster.engine(0).ask(&["cluster", "transfer-leader", "3"]), "node 3 is now the leader\n");
     });
     cluster.wait_for_all(&sent);
     cluster.read(2).assert_each_once(sent);
@@ -117,6 +117,6 @@ fn a_lost_node_is_named_refused_and_replaced() {
     let left = cluster.engine(0);
     left.wait_until("no leader", |status| status["cluster"]["leader"].is_null());
     let (code, text) = run(left, &["cluster", "health"]);
-    assert!(code == Some(1) && text.contains("2 voting nodes are needed, but only 1 responded (node 2:"), "{text}");
+    assert!(code == Some(1) && text.contains("2 voting nodes are needed, but only 1 can vote (node 2:"), "{text}");
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());
 }

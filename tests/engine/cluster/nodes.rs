@@ -237,7 +237,8 @@ impl Cluster {
     pub fn transfer_leadership_to(&self, node: usize) {
         let id = (node + 1).to_string();
         let (_, text) = outcome(self.engine(0).command(&["cluster", "transfer-leader", &id]));
-        assert!(text.contains(&format!("node {id} leads")), "{text}");
+        let is_leader = |when| text.contains(&format!("node {id} is {when} the leader"));
+        assert!(is_leader("now") || is_leader("already"), "{text}");
     }
 
     /// Waits until all nodes have applied the entries that any node had applied at the time of the call.

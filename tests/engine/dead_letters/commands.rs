@@ -57,7 +57,9 @@ fn an_unread_list_delays_nothing_else() {
     let engine = engine_of(&dir);
     let asker = || {
         let mut stream = UnixStream::connect(engine.socket()).unwrap();
-        stream.write_all(b"{\"command\": \"dlq_list\", \"whole\": true}\n").unwrap();
+        // List one queue, because the replay may delete the other's files before the listing has opened them.
+        let request = r#"{"command": "dlq_list", "which": {"queue": "failed"}, "whole": true}"#;
+        stream.write_all(format!("{request}\n").as_bytes()).unwrap();
         stream
     };
     let idle: Vec<UnixStream> = (0..4).map(|_| asker()).collect();
@@ -70,8 +72,9 @@ fn an_unread_list_delays_nothing_else() {
     assert!(replayed.starts_with("20000 letters replayed: 20000 processed"), "{replayed}");
     assert_eq!(engine.ask(&["dlq", "list"]), "");
     // The listing still contains the dead letters that existed at the time of the request.
+    let failed = (0..20_000).filter(|number| !kills::is_shed(*number)).count();
     let mut first = BufReader::new(&idle[0]).lines().map_while(Result::ok);
-    assert_eq!(first.by_ref().filter(|line| line.contains("\"letter\"")).count(), 20_000);
+    assert_eq!(first.by_ref().filter(|line| line.contains("\"letter\"")).count(), failed);
     engine.drain().assert_balanced();
     let mut rest = Vec::new();
     (&idle[1]).read_to_end(&mut rest).unwrap();

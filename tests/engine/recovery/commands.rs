@@ -127,5 +127,5 @@ fn a_locked_or_missing_directory_is_rejected() {
     assert!(holder.wait().unwrap().success());
     assert_eq!(run("log info", scratch.path()).code, 0);
     let unknown = run("log info --stream x", scratch.path());
-    assert!(unknown.code == 2 && unknown.err.contains("no stream x; there are: default"), "{}", unknown.err);
+    assert!(unknown.code == 2 && unknown.err.contains("no stream x; available streams: default"), "{}", unknown.err);
 }

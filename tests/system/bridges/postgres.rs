@@ -19,9 +19,7 @@ fn postgres_has_each_event_once_when_server_or_gateway_is_killed() {
     let engine = engine(&dir);
     let gateway = Gateway::start(&engine, "batch: {events: 200}\n  lanes: 2", &refused);
     publish(&engine, std::iter::once("0".to_owned()));
-    wait_until("a readiness error", || {
-        gateway.readiness().contains("column payload of table events is of type bigint")
-    });
+    wait_until("a readiness error", || gateway.readiness().contains("column payload of table events has type bigint"));
     gateway.kill();
     database.ask("ALTER TABLE events ALTER payload TYPE text");
     publish(&engine, (1..events).map(|number| number.to_string()));

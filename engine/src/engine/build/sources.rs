@@ -130,8 +130,7 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
     if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {
         tracing::info!(
             target: LOG_TARGET, %interface, %reason,
-            "the XDP program cannot timestamp packets; rx_to_handler latency is measured from when the ingest \
-             agent reads a packet"
+            "no XDP timestamps; rx_to_handler starts at the ingest agent"
         );
     }
     Ok(Some(setup))

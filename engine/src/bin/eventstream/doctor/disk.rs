@@ -118,7 +118,7 @@ fn space(config: &Config, disk: DiskSpace) -> Vec<Check> {
         return vec![problem.with_fix("free up disk space, or use a larger disk")];
     };
     let keys = changed_keys(config, &fitted);
-    let together = if keys.len() > 1 { " (apply all of these)" } else { "" };
+    let together = if keys.len() > 1 { ", applied together" } else { "" };
     let problem = problem.with_fix(format!("{}{together}, or use a larger disk", keys.join(", ")));
     // Prefer a `min_free_bytes` that also works without the suggested changes.
     let basis = if suggested_min_free_bytes(config, disk).is_some() { config } else { &fitted };
