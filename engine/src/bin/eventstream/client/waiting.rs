@@ -125,11 +125,11 @@ impl MonitorState {
                  from them. Run `eventstream state get` on that host to check"
             ),
             Reason::Busy if address.contains(',') => format!(
-                "still waiting for {address} to {what}: the cluster may be busy, or have no leader. Run \
+                "{address} has yet to {what}: the cluster may be busy, or have no leader. Run \
                  `eventstream cluster status` on one of its nodes for details"
             ),
             Reason::Busy => format!(
-                "still waiting for {address} to {what}: the engine may be busy, its disk may be full, or its \
+                "{address} has yet to {what}: the engine may be busy, its disk may be full, or its \
                  cluster may have no leader. Run `eventstream status` on that host for details"
             ),
         }
