@@ -195,7 +195,7 @@ impl ReadAhead {
                 Err(error) => return Err(self.fail(&error)),
             };
             if !std::mem::take(&mut timeout).is_zero() && subscriber.log() != self.log {
-                return Err(self.fail(&"the engine that responded has a different event log"));
+                return Err(self.fail(&"the engine that responded has a different event log than before"));
             }
             // The group reports gaps when it reaches them.
             let Delivery::Event(event) = delivery else { continue };

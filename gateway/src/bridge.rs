@@ -203,9 +203,9 @@ impl BridgeRunner {
                     bridge = self.config.name,
                     from = current_log.as_deref(),
                     to = subscriber.log().as_deref(),
-                    "the engine has a different event log, because it is another node or its data directory was \
-                     replaced; the bridge resumes from the group's position in that log, or from `start` if the \
-                     group has no position"
+                    "the engine has a different event log, either because it is another node or because its data \
+                     directory was replaced; the bridge will resume from the group's position in the new log, or \
+                     from `start` if the group has no position"
                 );
                 (current_log, stream) = (subscriber.log(), stream_of(subscriber));
                 ahead = ReadAhead::new(current_log.clone(), stream.clone());
@@ -260,7 +260,8 @@ impl BridgeRunner {
             tracing::warn!(
                 bridge = self.config.name,
                 error,
-                "cannot read ahead past events on topics that the target refuses; other topics are delayed"
+                "cannot read ahead past events on topics that the target refuses; events on other topics are \
+                 delayed"
             );
             false
         })
@@ -382,7 +383,8 @@ fn extend_deadlines(status: &Status, engine: &Handle, stop: &Stop, every: Durati
             let held = lane.held_long();
             for (engine, events) in held.chunks(EXTEND_BATCH_MAX).flat_map(|some| by_log(engine, some)) {
                 if let Err(error) = engine.working(&events) {
-                    tracing::warn!(bridge = status.name, %error, "cannot extend the ack deadline of held events");
+                    tracing::warn!(bridge = status.name, %error, "cannot extend the ack deadline of events \
+                                                                  awaiting delivery");
                     return;
                 }
             }

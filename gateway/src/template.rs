@@ -131,7 +131,7 @@ impl Naming {
                 Err(format!("{self:?} allows at most {} bytes in a name", self.bytes_max()))
             }
             None if self == Self::Nats && text.split('.').any(is_wildcard) => {
-                Err("a subject cannot have wildcards".to_owned())
+                Err("a subject cannot contain wildcards".to_owned())
             }
             None if self == Self::Elasticsearch && template.prefix().starts_with(['_', '-', '+']) => {
                 Err("an index name cannot start with `_`, `-` or `+`".to_owned())

@@ -151,7 +151,7 @@ impl Subscription {
                 )
             }
             PositionOwner::Client | PositionOwner::Durable(_) if self.is_for_group => {
-                "by_topic, ack_wait_ms and max_deliveries require a consumer group: set a group name".into()
+                "`by_topic`, `ack_wait_ms` and `max_deliveries` require a consumer group: set a group name".into()
             }
             PositionOwner::Client if self.max_in_flight.is_some() => {
                 "max_in_flight limits unacknowledged events, so it requires a durable subscription or a group".into()

@@ -239,9 +239,9 @@ fn next(ours: &Founding, others: &BTreeMap<u64, Result<Founding, String>>) -> Bo
         let why = match theirs {
             Err(why) => why.clone(),
             Ok(theirs) if theirs.protocol != ours.protocol => {
-                format!("it uses protocol {}, but this node uses protocol {}", theirs.protocol, ours.protocol)
+                format!("the peer uses protocol {}, but this node uses protocol {}", theirs.protocol, ours.protocol)
             }
-            Ok(theirs) if theirs.node != *other => format!("its address belongs to node {}", theirs.node),
+            Ok(theirs) if theirs.node != *other => format!("the configured address belongs to node {}", theirs.node),
             Ok(theirs) if theirs.nodes != ours.nodes => "its configuration lists different nodes".to_owned(),
             Ok(_) => continue,
         };

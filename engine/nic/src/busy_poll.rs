@@ -112,7 +112,7 @@ fn set_option(socket: BorrowedFd<'_>, option: c_int, value: c_int) -> Result<(),
     let error = io::Error::last_os_error();
     Err(match error.raw_os_error() {
         Some(libc::ENOPROTOOPT) => {
-            "the kernel does not support preferred busy polling, which needs Linux 5.11".to_owned()
+            "the kernel does not support preferred busy polling, which needs Linux 5.11 or later".to_owned()
         }
         _ => format!("cannot set the socket's busy polling options: {}", describe(&error)),
     })

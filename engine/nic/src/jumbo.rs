@@ -66,7 +66,7 @@ impl JumboLimit {
 impl fmt::Display for JumboLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Kernel => "the kernel does not support multi-buffer AF_XDP, which needs Linux 6.6",
+            Self::Kernel => "the kernel does not support multi-buffer AF_XDP, which needs Linux 6.6 or later",
             Self::Driver => "the driver does not support multi-buffer XDP",
             Self::ZeroCopy => "the driver has no multi-buffer support in zero-copy mode",
         })

@@ -77,7 +77,7 @@ pub(super) fn steer<'a>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut Xdp, S
 fn refusal(error: &ProgramError) -> String {
     let ProgramError::LoadError { io_error, verifier_log } = error else { return describe(error) };
     let log = verifier_log.to_string();
-    tracing::debug!(target: LOG_TARGET, %log, "the verifier refused the steering program");
+    tracing::debug!(target: LOG_TARGET, %log, "the eBPF verifier refused the steering program");
     match verifier_cause(&log) {
         Some(cause) => format!("{}: {cause}", describe(io_error)),
         None => describe(io_error),

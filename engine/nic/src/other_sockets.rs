@@ -70,7 +70,8 @@ impl OtherSockets {
                 let error = describe(&error);
                 tracing::warn!(
                     target: LOG_TARGET, %error,
-                    "cannot list UDP sockets: other services on the engine's UDP port will lose their datagrams"
+                    "cannot list UDP sockets: any other service on the engine's UDP port will not receive its \
+                     datagrams"
                 );
             }
             Err(_) => {}

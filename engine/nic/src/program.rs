@@ -149,7 +149,7 @@ impl SteerProgram {
             tracing::info!(
                 target: LOG_TARGET, %interface, %address,
                 "the loopback UDP address only applies to the kernel socket: datagrams to all other addresses are \
-                 steered"
+                 still steered to the engine by XDP"
             );
         }
         let mut program = Self {

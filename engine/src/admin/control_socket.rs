@@ -228,8 +228,9 @@ async fn execute(request: Request, control: &Control) -> Result<Value, String> {
         Request::State => Ok(json!(control.state().name())),
         Request::SetState { state } => {
             let known = State::ALL.into_iter().find(|known| known.name() == state);
-            let known =
-                known.ok_or_else(|| format!("unknown state `{state}`; use running, paused, dropping or emergency"))?;
+            let known = known.ok_or_else(|| {
+                format!("unknown state `{state}`; use `running`, `paused`, `dropping` or `emergency`")
+            })?;
             control.set_state(known)?;
             Ok(json!(control.state().name()))
         }

@@ -65,7 +65,7 @@ impl EventLine {
         match (self.payload.take(), self.payload_base64.take()) {
             (Some(text), None) => Ok(text.into_bytes()),
             (None, Some(text)) => BASE64.decode(text).map_err(|error| format!("payload_base64: {error}")),
-            _ => Err("exactly one of payload and payload_base64 is required".to_owned()),
+            _ => Err("exactly one of `payload` and `payload_base64` is required".to_owned()),
         }
     }
 }

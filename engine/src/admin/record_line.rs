@@ -149,15 +149,15 @@ impl Line {
             (None, Some(text)) => ("payload_base64", text),
             _ => {
                 return Err(
-                    "exactly one of payload and payload_base64 is required, and its value must be base64; use \
-                     --text to read payload as text"
+                    "exactly one of `payload` and `payload_base64` is required, and its value must be base64; use \
+                     --text to read `payload` as text"
                         .to_owned(),
                 );
             }
         };
         STANDARD
             .decode(text)
-            .map_err(|error| format!("{key} is not base64: {error}; use --text to read payload as text"))
+            .map_err(|error| format!("{key} is not base64: {error}; use --text to read `payload` as text"))
     }
 
     /// Returns whether the payload is probably plain text that happens to be valid base64.

@@ -29,9 +29,9 @@ pub fn parse(text: &str) -> Result<u64, String> {
     };
     let time_ns = time_ns.ok_or_else(|| {
         format!(
-            "`{text}` is not a time; use a duration (1h means an hour ago), a date (2026-11-24 means midnight \
-             UTC), a timestamp (2026-11-24T10:30:00Z, or with an offset such as +01:00), or @ followed by seconds \
-             or nanoseconds since 1970"
+            "`{text}` is not a valid time; use a duration (1h means an hour ago), a date (2026-11-24 means \
+             midnight UTC), a timestamp (2026-11-24T10:30:00Z, or with an offset such as +01:00), or @ followed \
+             by seconds or nanoseconds since 1970"
         )
     })?;
     time_ns.try_into().map_err(|_| format!("`{text}` is out of range: times must be between the years 1970 and 2554"))

@@ -79,7 +79,10 @@ pub(super) fn read_hosts(s: &mut Section<'_, '_>) -> Vec<String> {
         let name = item.text()?;
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if name.is_empty() || !name.bytes().all(is_allowed) {
-            item.error(format!("`{}` is not a host name such as engine.example, without scheme or port", shown(name)));
+            item.error(format!(
+                "`{}` is not a host name; write a name such as engine.example, without scheme or port",
+                shown(name)
+            ));
         }
         Some(name.to_owned())
     });

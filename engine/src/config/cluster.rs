@@ -183,7 +183,7 @@ pub(super) fn check(config: &Config, findings: &Findings) {
     if storage.directory.is_none() {
         findings.conflict(
             &["cluster.topics", "storage.directory"],
-            "replicated topics are stored on disk: set storage.directory",
+            "replicated topics are stored on disk, so you must set storage.directory",
         );
     }
     if cluster.own_address().is_none() {

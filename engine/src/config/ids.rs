@@ -180,9 +180,10 @@ impl Config {
             if options.scope.is_none() && input.topic.has_source() {
                 let example = if input.id == Some(InputId::Payload) { "payload: true" } else { "at: ..., bytes: ..." };
                 warnings.push(format!(
-                    "{place} has no scope, although the topic has {{source}}: all senders of input {} share one id space, so their \
-                     messages are dropped as duplicates of each other. Set `id: {{{example}, scope: sender}}`, or `scope: topic` if \
-                     they send copies of one feed",
+                    "{place} has no scope, although the topic contains {{source}}: all senders of input {} share \
+                     one id space, so their messages are dropped as duplicates of each other. Set `id: \
+                     {{{example}, scope: sender}}`, or use `scope: topic` if the senders send copies of the same \
+                     feed",
                     input.name
                 ));
             }
@@ -195,7 +196,8 @@ impl Config {
             if let Some(other) = self.inputs[..index].iter().find(differs) {
                 warnings.push(format!(
                     "the options of {place} differ from the id options of input {}, which has the same topic, so \
-                     the two inputs are not treated as one feed. Give both the same scope, sequence and reset",
+                     the two inputs are not treated as one feed. Use the same `scope`, `sequence` and `reset` \
+                     values for both",
                     other.name
                 ));
             }

@@ -181,7 +181,7 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
     let address = s.optional_text("address", "an IPv4 or IPv6 address", ip_address);
     let format = s.word("format", InputFormat::Datagram);
     if !s.has("format") {
-        s.error("format", "is missing; each input needs a format, datagram or lines");
+        s.error("format", "is missing; each input needs a format, either `datagram` or `lines`");
     } else if tcp_port.is_some() && format == InputFormat::Datagram {
         s.error("format", "a TCP input cannot use the datagram format; use lines");
     }
@@ -203,7 +203,10 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
     {
         s.error(
             "topic",
-            format!("can expand to {longest} bytes, but the limit is {topic_bytes} (limits.topic_bytes, at most 255)"),
+            format!(
+                "can expand to {longest} bytes, but the limit is {topic_bytes} (limits.topic_bytes, which can be at \
+             most 255)"
+            ),
         );
     }
     let priority = s.word("priority", Priority::Medium);
@@ -241,7 +244,8 @@ fn check_name(name: &str) -> Result<Box<str>, String> {
         Ok(name.into())
     } else {
         Err(format!(
-            "name `{}` must be 1 to {NAME_BYTES_MAX} characters long and contain only letters, digits, -, _ and .",
+            "name `{}` must be 1 to {NAME_BYTES_MAX} characters long and contain only letters, digits, `-`, `_` \
+             and `.`",
             shown(name)
         ))
     }

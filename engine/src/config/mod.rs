@@ -237,7 +237,8 @@ impl Config {
         let address = std::net::SocketAddr::new(input.address.unwrap_or(default), input.port());
         let is_local = input.address.is_none() && default.is_loopback();
         let hint = if is_local {
-            " (this host only; to accept other hosts, change the address under `listen` or in the input)"
+            " (this host only; to accept traffic from other hosts, change the address under `listen` or in the \
+             input's settings)"
         } else {
             ""
         };

@@ -93,8 +93,8 @@ pub fn refused_move(old: &Config, new: &Config) -> Option<String> {
         };
         Some(format!(
             "topic `{name}` {has} and cannot move from {from} to {to}, because new events would overtake queued \
-             ones; first reload with {without}, then move the topic once its queued events have completed, or \
-             restart"
+             ones; first reload with {without}, then move the topic once its queued events have completed. \
+             Alternatively, restart the engine"
         ))
     })
 }

@@ -87,7 +87,7 @@ fn check_ingest(config: &Config, findings: &Findings) {
     if !xdp.zero_copy && xdp.require == XdpRequire::Zerocopy {
         findings.conflict(
             &["xdp.zero_copy", "xdp.require"],
-            "xdp.require is zerocopy, but xdp.zero_copy is false".to_owned(),
+            "xdp.require is `zerocopy`, but xdp.zero_copy is false".to_owned(),
         );
     }
     if tcp.enabled && tcp.agents > tcp.max_connections {

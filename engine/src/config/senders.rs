@@ -48,7 +48,7 @@ impl Network {
         }
         match address {
             IpAddr::V6(v6) if prefix_bits >= 96 && v6.to_ipv4_mapped().is_some() => {
-                Err(format!("value `{}`: write it as an IPv4 network", shown(text)))
+                Err(format!("value `{}` is an IPv4-mapped IPv6 network; write it as an IPv4 network", shown(text)))
             }
             _ => Ok(network),
         }

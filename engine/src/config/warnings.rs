@@ -27,7 +27,7 @@ impl Config {
             let open = |OpenPort { key, clients_may, .. }| {
                 format!(
                     "{} is not a loopback address and authentication is disabled, so any host that can reach the \
-                     port may {clients_may}. Set access.users_file, or set access.allow_anonymous: true if this \
+                     port may {clients_may}. Set access.users_file, or set `access.allow_anonymous: true` if this \
                      is intended",
                     self.places.of(key)
                 )
@@ -38,7 +38,7 @@ impl Config {
         if self.access.is_on() && self.dedup.scope.is_none() {
             warnings.push(format!(
                 "{} is set and dedup.scope is not, so a user can cause other users' events to be treated as \
-                 duplicates by publishing their ids first. Set dedup.scope: topic, or dedup.scope: global if \
+                 duplicates by publishing their ids first. Set `dedup.scope: topic`, or `dedup.scope: global` if \
                  users trust each other",
                 self.places.of("access.users_file")
             ));

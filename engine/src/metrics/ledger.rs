@@ -454,7 +454,7 @@ impl Ledger {
                 e.accepted + e.replayed,
                 s.waiting_at_ingest + s.ingest_queue + s.dispatcher_taken,
             ),
-            ("taken by dispatchers = dispatched + dead-lettered + lost there", s.dispatcher_taken, dispatched),
+            ("taken by dispatchers = dispatched + dead-lettered + lost in dispatchers", s.dispatcher_taken, dispatched),
             (
                 "from nodes = waiting + ended before the worker + admitted",
                 e.from_nodes,
@@ -466,12 +466,12 @@ impl Ledger {
                 on_rings,
             ),
             (
-                "taken by workers = outcomes there + waiting for retry or in windows",
+                "taken by workers = outcomes in workers + waiting for retry or in windows",
                 s.taken.total(),
                 (outcomes + s.waiting_for_retry).saturating_sub(before_workers),
             ),
             (
-                "dead-lettered + dead-lettered by groups = received + on the way",
+                "dead-lettered + dead-lettered by groups = received + in transit",
                 dead + self.subscriptions.dead_lettered,
                 self.dlq.received + s.dead_letter_queues,
             ),
@@ -485,7 +485,7 @@ impl Ledger {
                 self.subscriptions.matched + self.subscriptions.redelivered,
                 self.subscriptions.delivered + sum(&self.subscriptions.dropped) + self.subscriptions.waiting,
             ),
-            ("acks asked = sent + undeliverable + outstanding", self.acks.asked, {
+            ("acks requested = sent + undeliverable + outstanding", self.acks.asked, {
                 self.acks.sent + self.acks.undeliverable + self.acks.outstanding
             }),
         ]

@@ -159,8 +159,8 @@ impl Admission {
                 tracing::error!(
                     target: LOG_TARGET,
                     bytes,
-                    "cannot parse the events that another node forwarded; they are lost. This is a bug, please \
-                     report it"
+                    "cannot parse the events that another node forwarded; these events are lost. This is a bug, \
+                     please report it"
                 );
                 forwarded.answer(Vec::new().into());
                 continue;

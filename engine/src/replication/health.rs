@@ -122,7 +122,10 @@ fn trouble(report: &ClusterReport, waits_for: Option<String>, is_stalled: bool) 
             ),
         )
     } else if !is_member {
-        ("not_member", "this node was removed from the cluster, or was added and is still receiving the log".to_owned())
+        (
+            "not_member",
+            "this node was removed from the cluster, or was recently added and is still receiving the log".to_owned(),
+        )
     } else if report.leader.is_none() {
         let unreachable = report.members.iter().filter(|member| !member.connected).map(|member| {
             let cause = member.trouble.as_deref().unwrap_or("not connected");

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// which a single slow write can cause.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(1500);
 
-const RECOVERING: &str = "lost the end of its log, and does not vote until it has caught up with a leader";
+const RECOVERING: &str = "lost the end of its log and does not vote until it has caught up with a leader";
 
 /// A cluster member and the state that it reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -260,7 +260,10 @@ fn explain_missing_leader(nodes: &[ClusterNodeReport]) -> String {
     let needed = (there.len() + away.len()) / 2 + 1;
     if there.len() >= needed {
         return match leader_among(nodes) {
-            Some(leader) => format!("node {leader} is the leader, but cannot reach this node or has removed it"),
+            Some(leader) => format!(
+                "node {leader} is the leader, but it either cannot reach this node or has removed this node from the \
+             cluster"
+            ),
             None => "there is no leader: an election is in progress".to_owned(),
         };
     }

@@ -212,7 +212,7 @@ fn describe(reason: MalformedReason) -> &'static str {
         MalformedReason::TopicWildcard => "a published topic has a wildcard (`+` or `#`) as a level",
         MalformedReason::ReservedFlag => "a reserved flag is set",
         MalformedReason::MissingField => "the frame is too short to contain a field that its flags declare",
-        MalformedReason::ReservedTopic => "the topic is reserved, but not defined by the protocol",
+        MalformedReason::ReservedTopic => "the topic is reserved for the protocol but is not a known control topic",
         MalformedReason::StreamTruncated => "the stream ended in the middle of a frame",
         MalformedReason::ControlPayload => "the payload is not valid for its topic",
         // These reasons apply only to datagrams.

@@ -226,7 +226,7 @@ fn authenticate(
     // Do not pass on the parser's error message, because it may quote the token.
     let auth = Some(payload).filter(|payload| payload.len() <= PAYLOAD_BYTES_MAX).map(serde_json::from_slice::<Auth>);
     let Some(Ok(Auth { token })) = auth else {
-        let message = "$esc/auth: expected a JSON object with a string field named token".to_owned();
+        let message = "$esc/auth: expected a JSON object with a string field named `token`".to_owned();
         return Err(Fault { code: "bad_request", message, at_byte });
     };
     let address = address_of(connection);
@@ -429,7 +429,7 @@ impl TcpBackend {
                         connection,
                         intake,
                         self.now,
-                        "the client's user has been removed",
+                        "the client's user account has been removed",
                     );
                     self.lists.push(List::Ready, index);
                 }

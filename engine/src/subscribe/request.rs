@@ -277,7 +277,8 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
             let alone = wire.max_in_flight.is_some() || wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some();
             return match wire.key.is_some() || alone {
                 true => {
-                    Err("max_in_flight, ack_wait_ms, max_deliveries and key require a durable subscription or a group"
+                    Err("`max_in_flight`, `ack_wait_ms`, `max_deliveries` and `key` require a durable subscription or \
+                     a group"
                         .into())
                 }
                 false => Ok(None),
@@ -292,7 +293,7 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
         ));
     }
     if !is_group && (wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some() || wire.key.is_some()) {
-        return Err("ack_wait_ms, max_deliveries and key apply only to groups".into());
+        return Err("`ack_wait_ms`, `max_deliveries` and `key` apply only to groups".into());
     }
     let within = |key: &str, value: Option<u32>, default: u32, range: std::ops::RangeInclusive<u32>| match value {
         None => Ok(default),

@@ -113,8 +113,8 @@ pub fn only_stream(asked: &Subscribe) -> Option<&str> {
 
 fn lagging(stream: &str, wanted: Position, end: Position) -> Refusal {
     let message = format!(
-        "this node has stream `{stream}` only up to epoch {}, offset {}, and has not reached epoch {}, offset {}: \
-         try again, or use another node",
+        "this node's copy of stream `{stream}` ends at epoch {}, offset {}, and has not reached epoch {}, offset \
+         {}: try again, or use another node",
         end.epoch, end.offset, wanted.epoch, wanted.offset
     );
     Refusal::new(NOT_LEADER, message)

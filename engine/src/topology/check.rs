@@ -150,7 +150,7 @@ fn links_have_ends(plan: &Plan, config: &Config) -> Result<(), PlanError> {
 fn thread_names_are_valid(plan: &Plan, config: &Config) -> Result<(), PlanError> {
     for (index, runner) in plan.runners.iter().enumerate() {
         if runner.name.len() > NAME_BYTES_MAX || plan.runners[..index].iter().any(|other| other.name == runner.name) {
-            let message = format!("thread name {} is longer than 15 bytes or used twice", runner.name);
+            let message = format!("thread name {} is longer than 15 bytes or is not unique", runner.name);
             return Err(PlanError::new(config, &key_of(config, runner, "name"), message));
         }
     }

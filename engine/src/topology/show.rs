@@ -123,7 +123,7 @@ impl fmt::Display for Described {
 
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = if self.is_this_system { "machine" } else { "machine (described, not this one)" };
+        let kind = if self.is_this_system { "machine" } else { "machine (from a description, not this host)" };
         let count = |of: &dyn Fn(&super::Cpu) -> u32| {
             let mut numbers: Vec<u32> = self.cpus.iter().map(of).collect();
             numbers.sort_unstable();

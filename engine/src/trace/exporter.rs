@@ -53,8 +53,7 @@ impl Exporter {
         let (shutdown, shutdown_signal) = mpsc::channel();
         let run = move || {
             if let Err(error) = confine(&cpus) {
-                tracing::warn!(%error, "cannot exclude the trace exporter thread from the data threads' CPUs; \
-                    latency may increase");
+                tracing::warn!(%error, "cannot keep the trace exporter thread off the data threads' CPUs; latency may increase");
             }
             threads::begin(ThreadWork::Files);
             let agent = agent(url.starts_with("https:"), provider);

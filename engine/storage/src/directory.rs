@@ -202,8 +202,8 @@ impl DataDirectory {
         match std::fs::read_to_string(&path) {
             Ok(text) if is_identity(text.trim()) => Ok(text.trim().to_owned()),
             Ok(_) => {
-                let rule = "it must contain 32 hexadecimal digits; remove the file to generate a new \
-                    identity (bridges will then treat all events as new)";
+                let rule = "the file must contain 32 hexadecimal digits; remove it to generate a new log identity \
+                            (bridges will then treat all events as new)";
                 Err(StorageError::invalid(&path, "use", rule))
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {

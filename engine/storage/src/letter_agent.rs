@@ -264,7 +264,7 @@ impl LetterAgent {
         {
             tracing::error!(
                 target: LOG_TARGET, %error,
-                "dead letter write failed; retrying, and buffering dead letters in memory until the buffer is full"
+                "dead letter write failed; retrying, and keeping dead letters in memory until the buffer is full"
             );
         }
         if writable && !self.writable {
@@ -303,8 +303,9 @@ impl LetterAgent {
         if lacks_reserve && !self.lacks_reserve {
             tracing::warn!(
                 target: LOG_TARGET,
-                "too little free disk space to reserve a segment for dead letters; they cannot be stored if the \
-                 disk fills up. Free up space, or lower dlq.failed_disk_bytes and dlq.shed_disk_bytes"
+                "too little free disk space to reserve a segment for dead letters; new dead letters cannot be \
+                 stored if the disk fills up. Free up space, or lower dlq.failed_disk_bytes and \
+                 dlq.shed_disk_bytes"
             );
         }
         self.lacks_reserve = lacks_reserve;

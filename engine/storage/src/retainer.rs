@@ -218,7 +218,8 @@ impl Retainer {
         if self.shortfall_bytes > 0 && self.shortfall_warning.admits(now) {
             tracing::warn!(
                 target: LOG_TARGET, min_free_bytes, missing_bytes = self.shortfall_bytes,
-                "free disk space is below storage.min_free_bytes, and the event log has no old segment left to delete"
+                "free disk space is below storage.min_free_bytes, and the event log has no old segments left to \
+                 delete"
             );
         }
     }
@@ -231,7 +232,7 @@ fn progress(logs: &[EventLog]) -> (u64, u64) {
 
 fn note(disk_errors: &DiskTroubles, what: &str, outcome: &Result<(), StorageError>) {
     if let (Err(error), Change::Fails) = (outcome, disk_errors.note(what, outcome)) {
-        tracing::warn!(target: LOG_TARGET, %error, "retention failed; retrying every second");
+        tracing::warn!(target: LOG_TARGET, %error, "retention cleanup failed; retrying every second");
     }
 }
 

@@ -6,6 +6,9 @@ use crate::yaml::shown;
 pub fn star_warning(topic: &str) -> Option<String> {
     topic.contains('*').then(|| {
         let topic = shown(topic);
-        format!("`*` in `{topic}` is not a wildcard, and matches only itself. Filters use + for one level and # for the rest")
+        format!(
+            "`*` in `{topic}` is not a wildcard and matches only itself. Filters use + for one level and # for the \
+         rest of the topic"
+        )
     })
 }

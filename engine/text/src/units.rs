@@ -49,7 +49,8 @@ pub fn plain(text: &str) -> Option<u64> {
 pub fn duration(text: &str) -> Result<Duration, String> {
     // `humantime` parses `5M` as five months, but the user may mean minutes.
     let parsed = humantime::parse_duration(text).ok().filter(|_| !text.contains('M'));
-    parsed.ok_or_else(|| "write a duration with us, ms, s, m, h, d or w, such as 250ms, 7d or 1h30m".to_owned())
+    parsed
+        .ok_or_else(|| "write a duration with a unit (us, ms, s, m, h, d or w), such as 250ms, 7d or 1h30m".to_owned())
 }
 
 /// Parses a size such as `10GiB`, `1.5 MB` or `64Ki`, and rounds it down to whole bytes.

@@ -79,9 +79,11 @@ pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
                              the named curve P-256 or P-384, or Ed25519";
     let text = read(path)?;
     if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
-        return Err("the key has a password, and a service cannot prompt for one: remove the password with `openssl \
-             pkey`, and make the file readable only by the service"
-            .to_owned());
+        return Err(
+            "the key has a password, and a service cannot prompt for one: remove the password with `openssl pkey`, \
+         and make the file readable only by the service"
+                .to_owned(),
+        );
     }
     let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
         pem::Error::NoItemsFound if text.contains("BEGIN DSA PRIVATE KEY") => SUPPORTED.to_owned(),

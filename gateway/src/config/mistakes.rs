@@ -91,7 +91,7 @@ fn origin_mistake(origin: &str) -> Option<&'static str> {
     if host.contains('*') {
         Some("wildcards are not supported; list each origin, or use `*` alone")
     } else if host.is_empty() || !host.bytes().all(is_host_byte) {
-        Some("write only the host, in lowercase ASCII, and optionally a port")
+        Some("specify only the host (in lowercase ASCII) and, optionally, a port")
     } else if port == Some(if scheme == "https" { "443" } else { "80" }) {
         Some("browsers omit the default port, so remove it")
     } else {

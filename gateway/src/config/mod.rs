@@ -248,8 +248,8 @@ impl Config {
             warnings.extend(star_warning(&bridge.filter).map(|warning| format!("bridge {name}: filter: {warning}")));
             if let Some(first) = self.bridges[..index].iter().find(|other| other.group() == group) {
                 warnings.push(format!(
-                    "bridges {} and {name} have the same group {group:?}, so each gets only a share of the events: \
-                     give each its own `group` if both need all events",
+                    "bridges {} and {name} have the same group {group:?}, so each receives only some of the \
+                     events: give each its own `group` if both need all events",
                     first.name
                 ));
             }

@@ -185,8 +185,8 @@ impl ServeConfig {
         config.log.directives()?;
         if config.engine.tls.as_ref().is_some_and(|tls| tls.certificate_file.is_some() || tls.key_file.is_some()) {
             return Err(
-                "engine.tls.certificate_file: not allowed, because the gateway has no permissions of its own; callers \
-             authenticate with their own tokens"
+                "engine.tls.certificate_file: not allowed, because the gateway has no permissions of its own; \
+                 callers authenticate with their own tokens"
                     .to_owned(),
             );
         }

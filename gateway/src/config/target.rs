@@ -42,8 +42,8 @@ impl Target {
                 // `rd_kafka_transport_ssl_set_endpoint_id` always uses the broker's address, and the Rust bindings
                 // expose no verification callback.
                 let refused = "target.kafka.tls.server_name: not supported, because librdkafka verifies each broker \
-                               against its own address; remove this key, and add the names in `brokers` and the \
-                               brokers' advertised names to their certificates";
+                               against its own address; remove this key, and add each broker's configured \
+                               (`brokers`) and advertised names to its certificate";
                 if has_name { Err(refused.to_owned()) } else { Ok(()) }
             }
             Self::Nats(nats) => {
@@ -63,7 +63,7 @@ impl Target {
             Self::Postgres(postgres) => {
                 within("target.postgres.timeout_ms", postgres.timeout_ms, (1, 3_600_000))?;
                 if postgres.url.ssl_mode == Some(SslMode::Disable) && postgres.tls.is_some() {
-                    return Err("target.postgres: sslmode=disable contradicts `tls`; remove one of them".to_owned());
+                    return Err("target.postgres: sslmode=disable conflicts with `tls`; remove one of them".to_owned());
                 }
                 check_tls("postgres", &postgres.tls)
             }
@@ -168,7 +168,7 @@ impl HttpTarget {
         within("max_line_bytes", self.max_line_bytes as u64, (1, 2 << 20))?;
         self.header_map()?;
         if self.uri()?.scheme_str() != Some("https") && self.server_name.is_some() {
-            return Err("server_name: this key requires an https:// url".to_owned());
+            return Err("server_name: this key requires an https:// URL".to_owned());
         }
         // https://grafana.com/docs/loki/latest/get-started/labels/#label-format
         let is_label = |name: &str| {
@@ -243,7 +243,8 @@ impl KafkaTarget {
         let is_set = |(name, value): &(&str, &str)| self.settings.get(*name).is_some_and(|set| set == value);
         if let Some((name, value)) = unconfirmed.into_iter().find(is_set) {
             return Err(format!(
-                "settings.{name}: the brokers do not confirm events when this is set to {value}; remove it"
+                "settings.{name}: the brokers do not acknowledge events when this is set to {value}; remove this \
+                 setting"
             ));
         }
         Naming::Kafka.check(&self.topic).map_err(|error| format!("topic: {error}"))

@@ -132,8 +132,8 @@ impl<O: Outcomes> Policy<O> {
         self.hold_reason.clone().or_else(|| {
             let reason = &self.suspects.last().filter(|_| is_overdue)?.failure.reason;
             Some(format!(
-                "the target rejects nearly all events, so they are held for retry instead of being dead-lettered: \
-             {reason}"
+                "the target rejects nearly all events, so the events are held for retry instead of being \
+                 dead-lettered: {reason}"
             ))
         })
     }

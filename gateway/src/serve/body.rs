@@ -47,7 +47,7 @@ impl Encoding {
                     "gzip" | "x-gzip" if found == Self::Identity => found = Self::Gzip,
                     _ => {
                         let message = format!(
-                            "{name}: `{value}` is not supported; send the body uncompressed, or compress once \
+                            "{name}: `{value}` is not supported; send the body uncompressed, or compress it once \
                              with gzip"
                         );
                         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported_encoding", message));

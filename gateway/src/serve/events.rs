@@ -128,7 +128,9 @@ async fn logged(
             return Ok(restarted);
         }
         if resumed.is_ok() {
-            return Err(Problem::busy("another engine node responded while the subscription was resuming; try again"));
+            return Err(Problem::busy(
+                "the connection switched to another engine node while the subscription was resuming; try again",
+            ));
         }
     }
     match resumed {

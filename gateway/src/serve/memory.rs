@@ -58,7 +58,7 @@ impl Memory {
 
 fn exhausted() -> Problem {
     Problem::busy(
-        "not enough memory for this request: other requests have used up the buffer memory \
+        "not enough memory for this request: other requests have used up either the shared buffer memory \
          (limits.buffered_bytes) or this token's quota (half of that limit)",
     )
 }

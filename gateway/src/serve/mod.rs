@@ -119,7 +119,8 @@ pub async fn run(path: &Path, config: ServeConfig, end: impl Future<Output = ()>
     let (listener, address) =
         bound.await.map_err(|error| in_file(&format!("listen.address {}: {error}", listen.address)))?;
     if tls.is_none() && !address.ip().is_loopback() {
-        tracing::warn!(%address, "client tokens are sent over the network in the clear; set listen.tls");
+        tracing::warn!(%address, "client tokens are sent over the network in the clear; set listen.tls to \
+                                  encrypt them");
     }
     let (stop, is_stopping) = watch::channel(false);
     let gateway = Arc::new(Gateway {

@@ -119,7 +119,7 @@ pub async fn event(
     let Some(acknowledgement) = outcomes.await?.pop().transpose()? else { return Err(Error::Closed.into()) };
     let status = match (acknowledgement.status, acknowledgement.reason.as_deref()) {
         (Status::Lost, Some("not_allowed")) => {
-            let message = "this token's user may not publish to the topic";
+            let message = "the user that owns this token is not allowed to publish to the topic";
             return Err(Problem::new(StatusCode::FORBIDDEN, "not_allowed", message));
         }
         (Status::Lost, reason) => {

@@ -67,7 +67,7 @@ pub async fn subscribe(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, Problem> {
     let upgrade = upgrade.map_err(|rejected| {
-        let message = format!("this endpoint requires a WebSocket: {}", rejected.body_text());
+        let message = format!("this endpoint requires a WebSocket connection: {}", rejected.body_text());
         Problem::new(StatusCode::UPGRADE_REQUIRED, "no_websocket", message)
     })?;
     gateway.engine.authenticate(&caller).await?;
@@ -160,7 +160,7 @@ impl CloseReason {
         use tungstenite::error::{CapacityError, Error, ProtocolError};
         match error.into_inner().downcast::<Error>().map(|error| *error) {
             Ok(Error::Capacity(CapacityError::MessageTooLong { max_size, .. })) => {
-                let rule = format!("the lower of limits.body_bytes and {REQUEST_BYTES_MAX}");
+                let rule = format!("which is the lower of limits.body_bytes and {REQUEST_BYTES_MAX}");
                 Problem::too_large(format!("the message is larger than {max_size} bytes, {rule}")).into()
             }
             Ok(Error::Io(error)) if error.kind() == std::io::ErrorKind::OutOfMemory => {

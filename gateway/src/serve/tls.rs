@@ -38,8 +38,8 @@ impl Tls {
                 let days = left.as_secs() / 86_400;
                 current.logged = (left < EXPIRES_SOON).then(|| {
                     format!(
-                        "listen.tls.certificate_file expires in {days} days, after which clients will reject it: \
-                     replace the file"
+                        "the certificate (listen.tls.certificate_file) expires in {days} days, after which \
+                         clients will reject it: replace the file"
                     )
                 });
                 if let Some(warning) = current.logged.as_ref().filter(|_| current.logged != logged) {

@@ -174,7 +174,7 @@ pub fn entries(items: &[Arc<Item>], is_json: bool, line_bytes_max: usize) -> Res
         let bytes = lines.body.len() - start;
         if bytes > line_bytes_max {
             return Err(format!(
-                "the entry is {bytes} bytes long, and VictoriaLogs drops entries larger than max_line_bytes \
+                "the entry is {bytes} bytes long, but VictoriaLogs drops entries larger than max_line_bytes \
                  ({line_bytes_max})"
             ));
         }
@@ -259,7 +259,7 @@ pub fn bulk_response(text: &str, count: usize) -> Response {
                 Response::unavailable(format!("the response has {} items for {count} documents", results.len()))
             }
         }
-        Err(error) => Response::unavailable(format!("the response is not a bulk response: {error}")),
+        Err(error) => Response::unavailable(format!("the server's reply is not a valid bulk response: {error}")),
     }
 }
 

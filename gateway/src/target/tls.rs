@@ -18,7 +18,7 @@ pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<CertificateDer<'static>
     let Some(path) = ca_file else {
         let system = rustls_native_certs::load_native_certs().certs;
         return if system.is_empty() {
-            Err("no trusted CAs were found on this system: set ca_file".to_owned())
+            Err("no trusted CAs were found on this system: set `ca_file`".to_owned())
         } else {
             Ok(system)
         };

@@ -52,7 +52,8 @@ impl fmt::Display for Error {
             Self::Unsupported(feature) => {
                 write!(
                     f,
-                    "this engine does not support `{feature}`; use a newer engine, or do not acknowledge the event"
+                    "this engine does not support `{feature}`; use a newer engine, or leave the event \
+                     unacknowledged"
                 )
             }
             Self::AccessRefused { code, message } => {
@@ -109,7 +110,9 @@ fn advice(code: &str) -> &'static str {
         }
         "no_such_stream" => "use `default` or a stream listed in the engine's `storage.streams`",
         "not_allowed" => "narrow the subscription, or have the permission added to the engine's users file",
-        "realtime_not_logged" => "realtime events are not logged: remove that class, or use a live subscription",
+        "realtime_not_logged" => {
+            "realtime events are not logged: remove the `realtime` class, or use a live subscription"
+        }
         "taken_over" => "another client has taken over the subscription; use a consumer group to share the work",
         "too_many_subscriptions" => "close unused subscriptions",
         "truncated" => "the position is no longer in the log: resume from `first_valid` or from the earliest event",

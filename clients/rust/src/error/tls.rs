@@ -36,8 +36,8 @@ fn engine_is_refused(error: &CertificateError) -> String {
         }
         // `openssl req -x509` creates a CA certificate by default.
         CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
-            "the engine's certificate is a CA certificate, which a server may not use: sign a server certificate \
-             with it, or recreate it with basicConstraints=CA:FALSE"
+            "the engine's certificate is a CA certificate, which cannot be used as a server certificate: sign a \
+             server certificate with it, or recreate it with basicConstraints=CA:FALSE"
                 .to_owned()
         }
         error => format!("the engine's certificate was rejected: {error}"),
@@ -46,7 +46,9 @@ fn engine_is_refused(error: &CertificateError) -> String {
 
 fn client_is_refused(alert: AlertDescription) -> String {
     let why = match alert {
-        AlertDescription::CertificateRequired => "a client certificate is required: provide one with its key",
+        AlertDescription::CertificateRequired => {
+            "a client certificate is required: provide a certificate and its private key"
+        }
         AlertDescription::CertificateExpired => "this client's certificate has expired",
         AlertDescription::UnknownCA => "this client's certificate is signed by a CA that the engine does not trust",
         AlertDescription::ProtocolVersion => "the client and the engine have no TLS version in common",

@@ -28,7 +28,8 @@ const STABLE_TIME: Duration = Duration::from_secs(10);
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 /// Free space needed, in addition to a new segment, for the small files written when the log is opened.
 const SPARE_BYTES: u64 = 128 << 10;
-const REPLACE: &str = "no repair is possible; if this persists, replace the node with `eventstream cluster replace`";
+const REPLACE: &str =
+    "the log cannot be repaired; if this persists, replace the node with `eventstream cluster replace`";
 
 /// Holds the parameters needed to open and reopen a node.
 pub struct Opener<R> {
@@ -131,7 +132,7 @@ impl<R: Records + Clone> Outage<'_, R> {
         for extent in archive.extents().iter().rev().take_while(|_| !self.repairer.is_stopping()) {
             let results = self.repairer.repair(archive, extent.number);
             if results.iter().any(Result::is_ok) {
-                return (true, "the node is repairing it".to_owned());
+                return (true, "the node is repairing the log".to_owned());
             }
             advice = advice.or(results.into_iter().find_map(Result::err));
         }
@@ -162,7 +163,7 @@ impl<R: Records + Clone> Outage<'_, R> {
         let failed = trim().err().map_or_else(String::new, |error| format!(" (retention failed: {error})"));
         format!(
             "the node will rejoin once {} bytes are free: free up disk space, or lower cluster.retention_bytes \
-             and reload{failed}",
+             and reload the configuration{failed}",
             options.segment_bytes + SPARE_BYTES
         )
     }

@@ -7,9 +7,9 @@ use crate::node::{Node, Records, Role};
 use crate::transport::{PeerStatus, Peers, Transport};
 
 /// The [failure](Status::failure) message reported by a node that has lost entries from the end of its log.
-pub const CATCHING_UP: &str = "the end of this node's replicated log is missing or corrupt, so the node does not vote \
-    until it has fetched those entries from a leader. Start all other nodes; if they can never form a majority, run \
-    `eventstream cluster recover`";
+pub const CATCHING_UP: &str = "the end of this node's replicated log is missing or corrupt, so the node \
+    does not vote until it has fetched the lost entries from a leader. Start all other nodes; if they can never \
+    form a majority, run `eventstream cluster recover`";
 /// The role reported to operators by a node that has lost the end of its log.
 pub const RECOVERING_ROLE: &str = "recovering";
 /// Prefix of the error returned for operator requests while the node's log is closed.

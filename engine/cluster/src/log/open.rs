@@ -41,13 +41,13 @@ impl fmt::Display for OpenError {
         match self {
             Self::Io(error) => write!(f, "cannot read or write the replicated log: {error}"),
             Self::NoIdentity => {
-                f.write_str("the directory has no node identity; the node has to join the cluster as a new member")
+                f.write_str("the directory has no node identity file; the node has to join the cluster as a new member")
             }
             Self::Corrupt(what) => {
                 write!(f, "the replicated log is corrupt ({what})")
             }
             Self::LaterVersion(version) => {
-                write!(f, "the replicated log uses format {version}, which this version does not support")
+                write!(f, "the replicated log uses format {version}, which this engine version does not support")
             }
         }
     }
@@ -97,7 +97,7 @@ fn read_vote(disk: &dyn Disk) -> Result<Vote, OpenError> {
         let count = disk.read(VOTE_FILE, position, &mut bytes)?;
         newest = newest.max(Vote::decode(&bytes[..count]));
     }
-    newest.map_or_else(|| corrupt("both copies of the vote"), Ok)
+    newest.map_or_else(|| corrupt("both copies of the vote record"), Ok)
 }
 
 impl Log {

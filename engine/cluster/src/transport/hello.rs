@@ -38,7 +38,7 @@ pub fn rejection_reason(ours: &Hello, theirs: &Hello, members: &Members) -> Opti
     }
     if us == them {
         let is_same = ours.directory == theirs.directory;
-        let why = if is_same { "another node's address points to it" } else { "two nodes have the same id" };
+        let why = if is_same { "another node's address points to this node" } else { "two nodes have the same id" };
         return Some(format!("node {us} cannot connect to itself: {why}"));
     }
     if members.get(&them).is_some_and(|member| member.directory != theirs.directory) {

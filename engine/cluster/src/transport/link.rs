@@ -49,7 +49,7 @@ impl LinkState {
         let mut known = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
         if *known != last_error {
             match &last_error {
-                Some(why) => tracing::warn!(node, address, "cannot reach a cluster node, retrying: {why}"),
+                Some(why) => tracing::warn!(node, address, "cannot reach a cluster node: {why}; retrying"),
                 None => tracing::info!(node, address, "connected to a cluster node"),
             }
             *known = last_error;
@@ -150,7 +150,7 @@ impl Caller {
 
     fn explain(&self, status: &Status) -> String {
         match status.code() {
-            Code::FailedPrecondition => format!("it refused this node: {}", status.message()),
+            Code::FailedPrecondition => format!("the peer refused this node: {}", status.message()),
             _ => format!("the call failed: {}", status.message()),
         }
     }

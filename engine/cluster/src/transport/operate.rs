@@ -139,8 +139,8 @@ impl TransportState {
         // A node reports members only if it already belongs to a cluster.
         if theirs.members.is_some_and(|members| members.cluster != self.hello.cluster) {
             return Err(format!(
-                "node {node} belongs to another cluster: list this cluster's nodes in its cluster.nodes, and \
-                 start it with an empty data directory"
+                "node {node} belongs to another cluster: set cluster.nodes on that node to this cluster's nodes, \
+                 and start it with an empty data directory"
             ));
         }
         Ok(theirs.directory)

@@ -28,7 +28,9 @@ pub enum DedupError {
 impl std::fmt::Display for DedupError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Zero => "the deduplication capacity, window and number of claimers must all be greater than zero",
+            Self::Zero => {
+                "the deduplication capacity, window and number of claiming threads must all be greater than zero"
+            }
             Self::TooLarge => {
                 "deduplication is limited to 2^30 ids, after rounding the capacity up to a multiple of the number \
                  of claimers"

@@ -243,7 +243,9 @@ impl fmt::Display for LostSlot {
         }
         let made = |f: &mut fmt::Formatter<'_>, how| write!(f, ", {how} with {events} events since {arrival_ns} ns");
         match ownership {
-            Ownership::Free | Ownership::Kernel => write!(f, ", returned, but {holders} values refer to it"),
+            Ownership::Free | Ownership::Kernel => {
+                write!(f, ", returned to the pool, but {holders} values still refer to it")
+            }
             Ownership::Held => write!(f, ", its token was neither returned nor used"),
             Ownership::Open => {
                 made(f, "open")?;

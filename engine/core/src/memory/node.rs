@@ -61,7 +61,9 @@ impl std::fmt::Display for Placement {
             (Policy::Preferred, Some(node)) => {
                 write!(f, "{pages}, node {node} preferred but not bound: not enough free memory")
             }
-            (Policy::Anywhere(reason), Some(node)) => write!(f, "{pages}, requested node {node}: {reason}"),
+            (Policy::Anywhere(reason), Some(node)) => {
+                write!(f, "{pages}; not bound to the requested NUMA node {node}: {reason}")
+            }
             (_, None) => f.write_str(&pages),
         }
     }

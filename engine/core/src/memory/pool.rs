@@ -206,7 +206,7 @@ impl FramePool {
     /// Panics if the pool is already shared with a `Frames` or has slots in use, because those would keep the old
     /// index.
     pub fn renumber(&mut self, index: u8) {
-        assert!(self.in_flight == 0, "pool {} has slots in use", self.shared.index);
+        assert!(self.in_flight == 0, "pool {} still has slots in use", self.shared.index);
         Arc::get_mut(&mut self.shared).expect("a pool must be renumbered before it is shared").index = index;
         self.shared.leak_checker().number(index);
     }

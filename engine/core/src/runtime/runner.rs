@@ -290,7 +290,7 @@ impl Runner {
                 Err(error) => {
                     tracing::warn!(
                         target: LOG_TARGET, runner = %self.spec.name, %error,
-                        "cannot poll new file descriptors; the thread may handle their events up to 100 ms late"
+                        "cannot poll new file descriptors; their I/O events may be handled up to 100 ms late"
                     )
                 }
             }

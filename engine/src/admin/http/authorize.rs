@@ -75,7 +75,7 @@ async fn authorize(
     if identity.may_administer(action) {
         return next.run(request).await;
     }
-    let text = format!("user {} does not have `admin: [{action}]`\n", identity.name());
+    let text = format!("user {} does not have the `admin: [{action}]` permission\n", identity.name());
     (StatusCode::FORBIDDEN, text).into_response()
 }
 
@@ -88,7 +88,7 @@ fn refused_change(identity: &Identity, headers: &HeaderMap) -> Option<String> {
     let origin = origin.map(|origin| origin.split_once("://").map_or(origin, |(_, host)| host));
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     if !identity.may_control() {
-        return Some(format!("user {} does not have `admin: [control]`\n", identity.name()));
+        return Some(format!("user {} does not have the `admin: [control]` permission\n", identity.name()));
     }
     (origin.is_some() && origin != host).then(|| "cross-origin requests may not modify the engine\n".to_owned())
 }
@@ -108,7 +108,7 @@ fn identify(access: &AccessControl, peer: &Peer, request: &Request) -> Result<Ar
 fn refusal(denied: Denied) -> Response {
     match denied {
         Denied::UnknownToken => {
-            let text = "authentication required: send a valid token in the header Authorization: Bearer TOKEN\n";
+            let text = "authentication required: send a valid token in the header `Authorization: Bearer TOKEN`\n";
             // Offering `Basic` makes a browser prompt for a password.
             let offers = ["Bearer", "Basic realm=\"token as password\""].map(|offer| (WWW_AUTHENTICATE, offer));
             (StatusCode::UNAUTHORIZED, AppendHeaders(offers), text).into_response()

@@ -74,7 +74,10 @@ fn changes(control: &Control) -> Router<Control> {
     let levels = match control.access() {
         Some(_) => put(put_log_level),
         None => put(|| async {
-            (StatusCode::FORBIDDEN, "this request requires a user with `admin: [control]`; see access.users_file\n")
+            (
+                StatusCode::FORBIDDEN,
+                "this request requires a user with the `admin: [control]` permission; see access.users_file\n",
+            )
         }),
     };
     Router::new().route("/log/level", levels)

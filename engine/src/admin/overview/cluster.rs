@@ -33,7 +33,10 @@ fn unavailable(trouble: &ClusterTrouble) -> Finding {
             "This node is not a cluster member",
             "If the node was removed, move its clients to another node and stop it.",
         ),
-        "stalled" => ("Replication is stalled", "Check the disks; `eventstream cluster status` shows each node's log."),
+        "stalled" => (
+            "Replication is stalled",
+            "Check the disks; `eventstream cluster status` shows the state of each node's log.",
+        ),
         "no_leader" => (
             "The cluster has no leader",
             "Start the missing nodes. If a node has moved, correct its address in cluster.nodes and restart.",
@@ -44,7 +47,7 @@ fn unavailable(trouble: &ClusterTrouble) -> Finding {
             return problem("The replicated log is corrupt".into(), trouble.message.clone(), remedy);
         }
         "failed" if trouble.message == CATCHING_UP => {
-            let remedy = "Start all other nodes, so that they can elect a leader.";
+            let remedy = "Start all other nodes so that they can elect a leader.";
             return problem("This node has lost the end of its log".into(), trouble.message.clone(), remedy);
         }
         _ => {

@@ -42,7 +42,8 @@ pub(super) fn of(overview: &Overview, report: &Report) -> Vec<Finding> {
     found.extend(state(&overview.state));
     found.extend(overview.disk_troubles.iter().map(|trouble| {
         let what = if trouble.disk_full { "The disk is full" } else { "The disk is failing" };
-        let detail = format!("{}: {}. Publishers that wait for the log are blocked.", trouble.what, trouble.error);
+        let detail =
+            format!("{}: {}. Publishers that wait for the log to be written are blocked.", trouble.what, trouble.error);
         problem(
             what.to_owned(),
             detail,

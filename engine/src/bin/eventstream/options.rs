@@ -59,10 +59,9 @@ pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
     }
     if let Some(cpus) = &options.cpus {
         if config.layout.mode == LayoutMode::Explicit {
-            return Err(
-                "--cpus cannot be combined with layout.mode explicit, which already assigns a CPU to each thread"
-                    .into(),
-            );
+            return Err("--cpus cannot be combined with `layout.mode: explicit`, which already assigns a CPU to each \
+                 thread"
+                .into());
         }
         config.layout.cpus = cpus.clone();
         config.places.override_by("layout.cpus", "--cpus");

@@ -86,7 +86,7 @@ fn parse_start(text: &str) -> Result<Start, String> {
     }
     // A small number is probably meant as an offset. As a time, it would print the whole log.
     if text.parse::<u64>().is_ok_and(|number| number < 1_000_000_000) {
-        return Err(format!("use EPOCH:{text} for an offset, or @{text} for seconds since 1970"));
+        return Err(format!("ambiguous number; use EPOCH:{text} for an offset, or @{text} for seconds since 1970"));
     }
     // Without this check, a time with no UTC offset would be parsed as STREAM:EPOCH:OFFSET.
     let has_date = text.get(..10).is_some_and(|date| date.contains('-') && parse_time(date).is_ok())
@@ -337,7 +337,9 @@ fn describe_notice(notice: &Delivery) -> String {
             )
         }
         Delivery::Dropped(count) => format!("the engine dropped {count} events because they were not read in time"),
-        Delivery::Reconnected { .. } => "reconnected; events published while disconnected may be missing".to_owned(),
+        Delivery::Reconnected { .. } => {
+            "reconnected; events published while the client was disconnected may be missing".to_owned()
+        }
         Delivery::Event(event) => event.topic.clone(),
     }
 }

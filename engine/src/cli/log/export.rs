@@ -95,8 +95,8 @@ impl Export {
         }
         if self.stream.is_none() && !streams.is_empty() {
             eprintln!(
-                "eventstream: exporting only the stream {wanted}; skipping: {others}. Use --all-streams or \
-                 --stream NAME"
+                "eventstream: exporting only the stream {wanted}; skipping: {others}. To export other streams, \
+                 use --all-streams or --stream NAME"
             );
         }
         Ok(vec![wanted.to_owned()])

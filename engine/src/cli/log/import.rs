@@ -194,7 +194,7 @@ impl Sink {
     fn open(directory: &DataDirectory, stream: &str, sync_each: bool) -> Result<Self, String> {
         let named = stream.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         if !named || stream.is_empty() {
-            return Err(format!("`{}` is not a stream name: use letters, digits, - and _", stream.escape_debug()));
+            return Err(format!("`{}` is not a stream name: use only letters, digits, - and _", stream.escape_debug()));
         }
         Self::check_not_replicated(directory, stream)?;
         let options = LogOptions { fsync: Fsync::Always, ..LogOptions::new(stream) };

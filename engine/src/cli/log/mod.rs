@@ -131,7 +131,7 @@ impl Summary {
             writeln!(out, "  MISSING: {}", offsets(missing.from, missing.until))?;
         }
         for file in headers {
-            writeln!(out, "  DAMAGE: the header of {file}; the engine uses the file's name instead")?;
+            writeln!(out, "  DAMAGE: the header of {file} is corrupt; the engine relies on the file name instead")?;
         }
         for file in discarded.iter().chain(superseded) {
             writeln!(out, "  unused leftover file: {file}")?;

@@ -108,7 +108,7 @@ impl UsersFile {
                 Ok(())
             }
             _ => Err(format!(
-                "{}: cannot edit the list automatically because of its formatting; {by_hand}",
+                "{}: cannot edit the user list automatically because of its formatting; {by_hand}",
                 self.path.display()
             )),
         }

@@ -148,7 +148,7 @@ impl UserCommand {
             Self::Remove { name, file } => {
                 let mut users = file.open(false)?;
                 users.remove(name)?;
-                eprintln!("eventstream: removed `{name}`; run `eventstream reload` to close its connections");
+                eprintln!("eventstream: removed `{name}`; run `eventstream reload` to close that user's connections");
                 Ok(true)
             }
             Self::Check { name, publish, subscribe, file } => {
@@ -199,7 +199,7 @@ impl NewUser {
         eprintln!(
             "eventstream: added `{}` to {path}. If the engine was started with access.users_file, run \
              `eventstream reload` to apply the change. Otherwise set that key and restart the engine; until then, \
-             it accepts clients without a token",
+             the engine accepts clients without a token",
             self.name
         );
         Ok(())

@@ -386,7 +386,7 @@ impl ClusterNode {
         link: NodeLink,
         forwarded: Sender<ForwardedEvents>,
     ) -> Result<Self, EngineError> {
-        let spawn_error = |error| EngineError(format!("cannot start the cluster's thread: {error}"));
+        let spawn_error = |error| EngineError(format!("cannot start the cluster thread: {error}"));
         let listener = options.listener.try_clone().map_err(spawn_error)?;
         let bootstrap =
             BootstrapOptions { directory: options.directory.clone(), node, nodes, listener, tls: options.tls.clone() };

@@ -15,8 +15,7 @@ pub(super) fn retain_if_low(config: &Config, directory: &DataDirectory) -> Resul
     if disk.free_bytes(directory.path()).is_some_and(|free| free < headroom_bytes(storage))
         && let Err(error) = retain_offline(&disk, directory, storage, storage.min_free_bytes)
     {
-        tracing::warn!(target: LOG_TARGET, %error, "cannot apply retention before startup; will retry \
-            once the engine is running");
+        tracing::warn!(target: LOG_TARGET, %error, "cannot apply the retention limits during startup; will retry once the engine is running");
     }
     Ok(())
 }

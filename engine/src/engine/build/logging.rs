@@ -119,7 +119,7 @@ impl Logging {
         let mut shed = letters(LetterQueue::Shed, context.config.dlq.shed_disk_bytes)?;
         if last.is_crash() {
             let removed = remove_replayed(&streams, &mut Queues { failed: &mut failed, shed: &mut shed })?;
-            tracing::info!(target: LOG_TARGET, removed, "removed dead letters that were replayed before the crash");
+            tracing::info!(target: LOG_TARGET, removed, "removed dead letters that had already been replayed before the crash");
         }
         disk_space::warn_if_disk_is_too_small(context.config);
         let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
@@ -386,8 +386,8 @@ fn warn_about_removed_stream(view: &View) {
     tracing::warn!(
         target: LOG_TARGET,
         %stream, records, folder = %view.directory.display(),
-        "this stream is no longer listed in storage.streams; its records stay readable and are never deleted. Add \
-         the stream back to the configuration, or delete its directory"
+        "this stream is no longer listed in storage.streams; its records remain readable but are never deleted \
+         automatically. Add the stream back to the configuration, or delete its directory"
     );
 }
 

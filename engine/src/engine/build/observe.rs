@@ -162,7 +162,7 @@ impl Observers {
         if !placement.is_as_wanted() {
             tracing::warn!(
                 target: LOG_TARGET, %owner, %placement,
-                "a frame pool's memory is not on its NUMA node; access is slower"
+                "a frame pool's memory is not on the intended NUMA node, so access is slower"
             );
         }
         let policy = match placement.policy {

@@ -117,8 +117,8 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
         let queues: Vec<u32> = same.iter().map(|queue| queue.queue).collect();
         tracing::warn!(
             target: LOG_TARGET, %interface, ?queues, reason = %same[0].reason,
-            "XDP is configured but not in use; falling back to the kernel's UDP socket, which is slower. Run `eventstream doctor`, or \
-             set xdp.require: native to make this an error"
+            "XDP is configured but not in use; falling back to the kernel's UDP socket, which is slower. Run \
+             `eventstream doctor`, or set `xdp.require: native` to make this an error"
         );
     }
     if let Some(reason) = &setup.jumbo_fallback {
@@ -130,7 +130,7 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
     if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {
         tracing::info!(
             target: LOG_TARGET, %interface, %reason,
-            "no XDP timestamps; rx_to_handler starts at the ingest agent"
+            "no XDP timestamps are available; the rx_to_handler latency is measured from the ingest agent instead"
         );
     }
     Ok(Some(setup))

@@ -19,7 +19,7 @@ pub(crate) fn spawn(shared: Arc<ControlPlane>, tasks: Receiver<ControlTask>) -> 
         if let Err(error) = topology::confine(shared.control_cpus()) {
             tracing::warn!(
                 target: LOG_TARGET, %error,
-                "cannot exclude the control thread from the data threads' CPUs; latency may increase"
+                "cannot keep the control thread off the data threads' CPUs; latency may increase"
             );
         }
         threads::begin(ThreadWork::Control);

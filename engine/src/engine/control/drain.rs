@@ -81,7 +81,7 @@ impl ControlPlane {
         if lost > 0 {
             tracing::error!(
                 target: LOG_TARGET, events = lost,
-                "events were lost because event log writes kept failing until shutdown"
+                "events were lost because event log writes were still failing at shutdown"
             );
         }
         Drained { report: self.report_with(&mut guarded), lost_slots: self.observers.log_lost_slots(all_ended) }

@@ -81,9 +81,9 @@ impl WatchedFeed {
             } else {
                 tracing::warn!(
                     target: LOG_TARGET, inputs = names(), sender = %reset.sender, restarted_at = reset.number, resets,
-                    "sequence reset: messages that reuse a number within the deduplication window \
-                     (dedup.window_ms) are dropped as duplicates. To keep them, set `reset: true` in the `id` \
-                     setting, or `scope: sender` if each sender has its own sequence"
+                    "sequence reset: messages that reuse a number from the previous sequence within the \
+                     deduplication window (dedup.window_ms) are dropped as duplicates. To keep them, set `reset: \
+                     true` in the `id` setting, or `scope: sender` if each sender has its own sequence"
                 );
             }
         }

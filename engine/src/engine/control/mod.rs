@@ -417,7 +417,7 @@ impl ControlPlane {
 
     fn set_state(&self, state: State) -> Result<(), String> {
         if !super::is_operator_state(state) {
-            return Err("the state cannot be set to draining; shut down the engine to drain it".into());
+            return Err("the state cannot be set to `draining`; shut down the engine to drain it".into());
         }
         let mut guarded = self.lock();
         if guarded.controller.state() == State::Draining {
@@ -453,8 +453,8 @@ impl ControlPlane {
         for runner in guarded.runners.iter().filter(|runner| runner.is_finished()) {
             tracing::error!(
                 target: LOG_TARGET, runner = %runner.name,
-                "a data thread exited unexpectedly; its events are stuck until a restart. This is a bug, please \
-                 report it"
+                "a data thread exited unexpectedly; its events will not be processed until the engine restarts. \
+                 This is a bug, please report it"
             );
         }
     }

@@ -69,7 +69,7 @@ fn queues_below_require(guarded: &ControlState) -> impl Iterator<Item = Obstacle
     modes.filter(move |queue| !require.is_met_by(queue.mode)).map(move |queue| {
         let (interface, number, mode) = (&queue.interface, queue.queue, queue.mode.name());
         let (require, reason) = (require.name(), &queue.reason);
-        let message = format!("queue {interface}:{number} has mode {mode}, but xdp.require is {require}: {reason}");
+        let message = format!("queue {interface}:{number} is in {mode} mode, but xdp.require is {require}: {reason}");
         obstacle("queue_below_require", message)
     })
 }

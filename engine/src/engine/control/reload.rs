@@ -35,8 +35,8 @@ impl ControlPlane {
         for (class, wanted) in Class::ALL.iter().zip(claiming(&config)) {
             if wanted && !self.claiming[*class as usize] {
                 return Err(ReloadError(format!(
-                    "enabling deduplication for a {class} topic needs a restart, because no {class} topic used it \
-                     at startup"
+                    "enabling deduplication for a {class} topic needs a restart, because no {class} topic used \
+                     deduplication at startup"
                 )));
             }
         }

@@ -56,8 +56,8 @@ impl UnknownSenders {
                 tracing::warn!(
                     target: LOG_TARGET,
                     %sender, port, likely,
-                    "the native frame port received datagrams that are not frames; send them to a separate port \
-                     and configure that port with `inputs: [{input}]`"
+                    "the native frame port received datagrams that are not frames; send such datagrams to a \
+                     separate port, configured with `inputs: [{input}]`"
                 );
             }
         }

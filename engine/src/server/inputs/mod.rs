@@ -91,7 +91,7 @@ impl TcpBackend {
                 let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
                 if let Err(error) = epoll::add(&self.epoll, new.listener.as_fd(), data, flags) {
                     let port = new.listener.port();
-                    return tracing::error!(target: LOG_TARGET, port, %error, "cannot poll the port of an input; the input will not accept connections");
+                    return tracing::error!(target: LOG_TARGET, port, %error, "cannot poll an input's port; the input will not accept connections");
                 }
                 if index == self.line_listeners.len() {
                     self.line_listeners.push(None);

@@ -69,8 +69,8 @@ impl Settings {
             tracing::warn!(
                 target: LOG_TARGET,
                 days,
-                "the certificate in {section}.cert_file expires soon, and clients will then reject it: replace \
-                 the file, then run `eventstream reload`"
+                "the certificate in {section}.cert_file expires soon, and clients will reject it once it has \
+                 expired; replace the file, then run `eventstream reload`"
             );
         }
     }

@@ -194,7 +194,7 @@ pub(crate) fn spawn_thread(
         if let Err(error) = confine(&cpus) {
             tracing::warn!(
                 target: LOG_TARGET, %error,
-                "cannot exclude a TLS thread from the data threads' CPUs; latency may increase"
+                "cannot keep a TLS thread off the data threads' CPUs; latency may increase"
             );
         }
         threads::begin(ThreadWork::Data);

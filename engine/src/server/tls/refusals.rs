@@ -85,8 +85,8 @@ fn reason(refused: &Refused, section: &str) -> String {
     match refused {
         Refused::TooSlow => {
             format!(
-                "the client's TLS handshake took longer than {section}.handshake_timeout_ms, or was evicted by \
-                 newer handshakes"
+                "the client's TLS handshake timed out ({section}.handshake_timeout_ms) or was aborted to make \
+                 room for newer handshakes"
             )
         }
         Refused::Busy => "too many clients connected at once, or the engine is draining".to_owned(),

@@ -22,7 +22,7 @@ const AUTH_REQUIRED: &str = "auth_required";
 pub(super) fn check_permissions(client: &Client, filter: &TopicFilter, name: Option<&str>) -> Result<(), Refusal> {
     let Some(identity) = &client.identity else { return Ok(()) };
     if identity.is_removed() {
-        return Err(Refusal::new(AUTH_REQUIRED, "authentication failed: this client's user has been removed"));
+        return Err(Refusal::new(AUTH_REQUIRED, "authentication failed: this client's user account has been removed"));
     }
     let user = identity.name();
     if !identity.may_subscribe(filter) {

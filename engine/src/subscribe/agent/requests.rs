@@ -131,7 +131,9 @@ impl DeliveryAgent {
         if client.subs.contains_key(&sub) {
             return Err(Refusal::new(
                 "sub_in_use",
-                format!("this connection already has a subscription {sub}; use another subscription number"),
+                format!(
+                    "this connection already has a subscription with number {sub}; use another subscription number"
+                ),
             ));
         }
         let limit = self.spec.limits.subs_per_connection;

@@ -147,7 +147,7 @@ impl DeliveryAgent {
     #[cold]
     pub(super) fn disk_failed(&mut self, error: &StorageError) {
         if !std::mem::replace(&mut self.disk_fails, true) {
-            tracing::error!(%error, "event log reads failed; pausing subscribers of logged events and retrying");
+            tracing::error!(%error, "event log reads failed; pausing subscribers that read from the event log and retrying");
         }
         self.disk_retry_at = self.now + DISK_RETRY_NS;
     }

@@ -308,8 +308,8 @@ impl DurableConsumers {
             }
             Err(error) => {
                 if !std::mem::replace(&mut self.is_failing, true) {
-                    tracing::error!(%error, "subscription position writes are failing; retrying. Until they recover, \
-                        a crash will cause more events to be redelivered");
+                    tracing::error!(%error, "subscription position writes are failing; retrying. Until writes recover, a crash will cause \
+                     more events to be redelivered");
                 }
                 self.save_due = Some(now + SAVE_RETRY_NS);
             }

@@ -57,7 +57,8 @@ impl DurableConsumers {
         match self.store.as_ref().map(|store| store.read_owners()) {
             Some(Ok(owners)) => self.restore_owners(owners, false),
             Some(Err(error)) => {
-                tracing::error!(%error, "cannot read the owners of durable subscriptions; they will not count against any user's quota")
+                tracing::error!(%error, "cannot read the owners of durable subscriptions; existing subscriptions will not count against \
+                 any user's quota")
             }
             None => {}
         }

@@ -173,8 +173,8 @@ impl DurableConsumers {
                         self.insert(Consumer { is_shared: true, is_dirty: false, ..consumer }, now);
                     }
                     Err(name) => {
-                        tracing::error!(%name, "the cluster has a subscription position that this version cannot read; that subscription \
-                         starts over")
+                        tracing::error!(%name, "the cluster has a subscription position that this engine version cannot read; that \
+                         subscription will start over")
                     }
                 }
             }

@@ -116,7 +116,7 @@ impl Store {
             if damaged > 0 {
                 tracing::error!(
                     damaged, file = %directory.join(ADDED).display(),
-                    "the entries of some new subscriptions are corrupt; these subscriptions start over"
+                    "the saved entries of some new subscriptions are corrupt; these subscriptions will start over"
                 );
             }
         }

@@ -93,14 +93,16 @@ impl DurableConsumers {
                     if is_open {
                         letters.answer(Returned::Taken(number));
                     } else {
-                        tracing::warn!(%group, "a dead letter stays in the queue, because its group or its record no longer exists");
+                        tracing::warn!(%group, "cannot replay a dead letter because its group or its log record no longer exists; the \
+                         dead letter stays in the queue");
                         letters.keep(number);
                     }
                 }
             }
             Err(_) if now < state.deadline => state.retry_at = now + RETRY_NS,
             Err(error) => {
-                tracing::warn!(%error, "cannot replay dead letters to their groups through the cluster's leader; they stay in the queue");
+                tracing::warn!(%error, "cannot replay dead letters to their groups through the cluster's leader; the dead letters stay \
+                 in the queue");
                 state.waiting.drain(..).for_each(|(number, _)| letters.keep(number));
             }
         }

@@ -305,7 +305,8 @@ impl Reader {
             step @ (Step::Corruption { .. } | Step::Tail { .. })
                 if self.repair.waits(&open.segment, step, self.offset) =>
             {
-                let why = format!("offset {} is corrupt, and is being repaired from another node", self.offset);
+                let why =
+                    format!("the event at offset {} is corrupt and is being repaired from another node", self.offset);
                 let error = StorageError::invalid(&path(), "read", why);
                 self.open = None;
                 Err(error)

@@ -184,7 +184,7 @@ impl SegmentInspector<'_> {
         let mut bytes = [0; HEADER_BYTES];
         file.pread(&mut bytes, 0).map_err(StorageError::at(&path, "read"))?;
         if SegmentHeader::is_of_another_version(&bytes) {
-            return Err(StorageError::invalid(&path, "read", "its format is not supported by this version"));
+            return Err(StorageError::invalid(&path, "read", "its format is not supported by this engine version"));
         }
         let header = SegmentHeader::decode(&bytes).filter(|header| header.name == self.name);
         let is_header_corrupt = header.is_none();

@@ -41,7 +41,7 @@ fn pasted(line: &str) -> Option<String> {
             '\u{a0}' | '\u{2007}' | '\u{202f}' => ("a no-break space", "replace it with a plain space"),
             '\u{2000}'..='\u{200a}' | '\u{3000}' => ("a typographic space", "replace it with a plain space"),
             '\u{200b}'..='\u{200d}' | '\u{2060}' | '\u{feff}' => ("an invisible character", "delete it"),
-            '\u{2018}'..='\u{201e}' => ("a typographic quote", "replace it with a plain one"),
+            '\u{2018}'..='\u{201e}' => ("a typographic quote", "replace it with a straight quote"),
             _ => return None,
         };
         Some(format!("there is {what} (U+{:04X}): {fix}", u32::from(c)))

@@ -103,7 +103,7 @@ impl Node {
             // A request for a token also shows that the engine is running.
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no response within {PROBE_TIMEOUT:?}; it may be frozen, paused or overloaded"),
+            Err(_) => format!("no response within {PROBE_TIMEOUT:?}; the engine may be frozen, paused or overloaded"),
         };
         Err(format!("cannot reach the engine at {}: {why}\n", self.address))
     }

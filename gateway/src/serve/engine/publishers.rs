@@ -42,8 +42,8 @@ impl PooledPublisher {
         if events > 0 {
             tracing::warn!(
                 events,
-                "events were resent after the engine's deduplication window (dedup.window_ms) had expired, and may be \
-             stored twice"
+                "events were resent after the engine's deduplication window (dedup.window_ms) had expired, so \
+                 they may be stored twice"
             );
         }
     }

@@ -193,7 +193,7 @@ fn warn_without_payload(table: &Table) {
     if table.columns.iter().all(|column| column.source != Source::Payload) {
         tracing::warn!(
             table = %table.name,
-            "the table has no column named `payload` in lower case, so events are stored without their payloads"
+            "the table has no column named `payload` in lowercase, so events are stored without their payloads"
         );
     }
 }
@@ -252,7 +252,7 @@ fn failure(error: &Error, table: &Table, method: Method) -> Failure {
     let mut reason = describe(error);
     if method == Method::Insert && fault == Fault::UNAVAILABLE && *details.code() == SqlState::INSUFFICIENT_PRIVILEGE {
         reason += &format!(
-            "; with several unique keys, the user needs GRANT SELECT ({}) ON {}",
+            "; because the table has several unique keys, the user needs GRANT SELECT ({}) ON {}",
             table.key_list(),
             table.name
         );

@@ -153,7 +153,9 @@ impl Table {
 
     fn of(table: &str, rows: &[Row]) -> Result<Self, String> {
         if rows.is_empty() {
-            return Err(format!("there is no table {table}; see docs/bridges.md for the command that creates it"));
+            return Err(format!(
+                "there is no table named {table}; see docs/bridges.md for the command that creates it"
+            ));
         }
         let mut columns = Vec::new();
         for (index, (name, source, allowed)) in COLUMNS.into_iter().enumerate() {

@@ -30,7 +30,11 @@ impl Frames {
     /// Panics if a pool's index differs from its position in `pools`. The topology assigns the indices.
     pub fn new(pools: &[&FramePool]) -> Self {
         for (place, pool) in pools.iter().enumerate() {
-            assert!(usize::from(pool.index()) == place, "pool {} is at position {place}", pool.index());
+            assert!(
+                usize::from(pool.index()) == place,
+                "pool {} is at the wrong position ({place}) in the pool list",
+                pool.index()
+            );
         }
         let shared: Box<[_]> = pools.iter().map(|pool| pool.shared()).collect();
         let extents = std::array::from_fn(|pool| shared.get(pool).map_or(Extent::NONE, |pool| pool.region.extent()));

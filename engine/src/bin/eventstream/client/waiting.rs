@@ -144,7 +144,7 @@ impl MonitorState {
         for address in self.address.split(',').map(str::trim) {
             match self.probe_address(address) {
                 Reason::Busy => return Reason::Busy,
-                Reason::Paused => causes.push(format!("{address}: paused, frozen or still starting")),
+                Reason::Paused => causes.push(format!("{address}: the engine is paused, frozen or still starting")),
                 Reason::NoEngine(why) => causes.push(format!("{address}: {why}")),
             }
         }

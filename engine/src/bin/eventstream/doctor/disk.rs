@@ -37,7 +37,7 @@ pub fn checks(config: &Config) -> Vec<Check> {
         Err(error) => {
             let fix = match error.kind() {
                 ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-                    "free up disk space, or lower retention".to_owned()
+                    "free up disk space, or lower the retention limits".to_owned()
                 }
                 _ => format!(
                     "give the engine's user write permission, for example with chown, or use a directory other \
@@ -84,7 +84,7 @@ fn syncs(times: &[Duration]) -> Check {
         return Check::ok("disk", found);
     }
     Check::advice("disk", found, "each `durable` acknowledgement has to wait for a sync")
-        .with_fix("put storage.directory on a disk with a power-safe write cache")
+        .with_fix("put storage.directory on a disk with power-loss protection for its write cache")
 }
 
 fn size(bytes: u64) -> String {
@@ -153,7 +153,7 @@ fn free_space(config: &Config, disk: DiskSpace) -> Option<Check> {
     let (min_free_bytes, headroom_bytes) = (config.storage.min_free_bytes, headroom_bytes(&config.storage));
     let fix = |bytes: u64| format!("storage.min_free_bytes: {bytes}");
     let suggested = suggested_min_free_bytes(config, disk);
-    let kept = format!("retention keeps {} free", size(min_free_bytes));
+    let kept = format!("retention keeps {} of disk space free", size(min_free_bytes));
     if min_free_bytes > max_min_free_bytes(config, disk) {
         let found = format!("storage.min_free_bytes leaves no space for events: {kept}");
         return Some(

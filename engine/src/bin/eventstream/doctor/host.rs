@@ -59,12 +59,13 @@ fn kernel(config: &Config) -> Check {
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     let found = format!("Linux {release}");
     if config.xdp.interface.is_none() {
-        let without = format!("{found}; no xdp.interface is configured, so all datagrams use the kernel's UDP socket");
+        let without =
+            format!("{found}; no xdp.interface is configured, so all datagrams go through the kernel's UDP socket");
         return Check::advice("kernel", without, "every datagram goes through the kernel's network stack")
             .with_fix("set xdp.interface or --iface to the interface that receives the datagrams");
     }
     if version < KERNEL_MIN {
-        let costs = "all datagrams use the slower kernel UDP socket";
+        let costs = "all datagrams go through the slower kernel UDP socket";
         return Check::problem("kernel", found, costs).with_fix("upgrade to Linux 5.10 or later");
     }
     if number("/proc/sys/net/core/bpf_jit_enable") == Some(0) {
@@ -115,7 +116,7 @@ fn required_capabilities(config: &Config, service: Option<&Service>) -> Check {
     let names = missing.join(",").to_lowercase();
     let costs = match (xdp, missing.contains(&"CAP_NET_BIND_SERVICE")) {
         (_, true) => "the engine cannot bind ports below 1024",
-        _ => "all datagrams use the slower kernel UDP socket",
+        _ => "all datagrams go through the slower kernel UDP socket",
     };
     let fix = match service {
         None => format!("setcap {names}+ep {program} # or run the engine as root"),
@@ -231,7 +232,7 @@ fn cpu_limit(plan: &Plan, percent: u64) -> Check {
     let threads = plan.runners.len() as u64;
     let spinning = plan.runners.iter().filter(|runner| runner.idle != IdleStrategy::Backoff).count() as u64;
     let found =
-        format!("the cgroup's CPU quota is {percent}% of one CPU; data threads: {threads}, spinning: {spinning}");
+        format!("the cgroup's CPU quota is {percent}% of one CPU; data threads: {threads} ({spinning} spinning)");
     // Allow one extra CPU for the event log, subscribers and the control plane.
     let wanted = threads + 1;
     let fix = format!(

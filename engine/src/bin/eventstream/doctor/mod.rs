@@ -88,7 +88,7 @@ fn layout(config: &Config, plan: &Result<Plan, String>) -> Vec<Check> {
     let warnings = config.warnings().into_iter().map(|warning| {
         let (costs, remedy) = match warning.contains("has no effect") {
             true => ("the setting is ignored", "remove the key, or set storage.directory"),
-            false => ("see the warning", "change the configuration as described in the warning"),
+            false => ("see the warning for details", "change the configuration as described in the warning"),
         };
         Check::advice("configuration", warning, costs).with_fix(remedy)
     });

@@ -66,7 +66,7 @@ fn program(interface: &Interface) -> Option<Check> {
         Hook::Generic => "xdpgeneric",
         Hook::Hardware => "xdpoffload",
     };
-    let costs = "all datagrams use the slower kernel UDP socket";
+    let costs = "all datagrams go through the slower kernel UDP socket";
     Some(Check::problem("nic program", found, costs).with_fix(format!("ip link set dev {} {hook} off", interface.name)))
 }
 
@@ -110,7 +110,7 @@ fn busy_polling(interface: &Interface, is_root: bool) -> Check {
         Err(reason) => Check::problem(CHECK, reason, COSTS).with_fix("set xdp.busy_poll: false"),
         Ok(missing) if !is_root && !missing.is_empty() => {
             let command = |(file, value): &(&str, &str)| format!("echo {value} > /sys/class/net/{name}/{file}");
-            let found = format!("{name} does not defer interrupts, and only root can change that");
+            let found = format!("{name} does not defer interrupts, and only root can change this setting");
             Check::problem(CHECK, found, COSTS).with_fix(missing.iter().map(command).collect::<Vec<_>>().join("; "))
         }
         Ok(_) if interface.is_virtual() => {
@@ -154,7 +154,9 @@ fn ring(name: &str, settings: &Settings) -> Option<Check> {
     let (now, max) = settings.ring?;
     (now < RING_MIN.min(max)).then(|| {
         let found = format!("the receive rings of {name} have {now} descriptors (the maximum is {max})");
-        let costs = format!("at one million packets per second, a ring fills in {now} µs and the NIC drops packets");
+        let costs = format!(
+            "at one million packets per second, a ring fills up in {now} µs, after which the NIC drops packets"
+        );
         Check::advice("nic ring", found, costs).with_fix(format!("ethtool -G {name} rx {}", max.min(2 * RING_MIN)))
     })
 }

@@ -63,7 +63,7 @@ pub fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Serv
     if config.process.user.is_some() {
         // Drop privileges in the same way as the engine does at startup.
         let refused = Privileges::take(&config, config_file, None).err();
-        let fix = "correct process.user or that path, and start the engine as root or as that user";
+        let fix = "correct process.user or the path's permissions, and start the engine as root or as that user";
         checks.extend(refused.map(|reason| Check::problem("user", reason, NO_START).with_fix(fix)));
     } else if !capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::DAC_OVERRIDE)) {
         let denied = files::needing_capabilities(files::of_run(&config, config_file, None));

@@ -40,7 +40,7 @@ pub fn announcement(
         steered |= queue.mode != "socket";
     }
     if steered {
-        let _ = writeln!(text, "note: firewall rules and tcpdump do not see steered datagrams");
+        let _ = writeln!(text, "note: datagrams steered into AF_XDP bypass firewall rules and tcpdump");
     }
     for input in &config.inputs {
         let _ = writeln!(text, "{}", config.describe_input(input));

@@ -195,7 +195,8 @@ async fn serve(
     if let Some(refused) = privileges.refused() {
         tracing::warn!(
             %refused,
-            "the kernel did not allow the process to drop some privileges; continuing without dropping them"
+            "the kernel did not allow the process to drop some privileges; continuing without dropping those \
+             privileges"
         );
     }
     // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.

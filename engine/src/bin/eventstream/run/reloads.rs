@@ -18,7 +18,7 @@ pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layo
 /// Reloads the configuration. Returns the changed keys that need a restart.
 fn reload(control: &Control, layout: &LayoutOptions) -> Result<Vec<String>, String> {
     let reloaded = match &layout.config {
-        None => Err("the engine was started without --config, so it has no file to reload".to_owned()),
+        None => Err("the engine was started without --config, so it has no configuration file to reload".to_owned()),
         // Reapply the command-line overrides, or they would be seen as changes.
         Some(_) => {
             configured(layout).and_then(|config| control.reload_from_file(config).map_err(|error| error.to_string()))

@@ -20,7 +20,7 @@ pub fn check(path: &Path) -> Result<(), String> {
         // Opening a FIFO would block until it has a reader.
         Ok(_) => access(path, Access::WRITE_OK).map_err(io::Error::from),
     };
-    tried.map_err(|error| format!("cannot write --report {}: {error}", path.display()))
+    tried.map_err(|error| format!("cannot write the --report file {}: {error}", path.display()))
 }
 
 pub fn save(report: &Report, path: Option<&Path>) -> Result<(), String> {

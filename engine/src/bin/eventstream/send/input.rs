@@ -20,7 +20,7 @@ impl SendOptions {
             Some(path) => Box::new(BufReader::new(File::open(path).map_err(fail)?)),
             None => Box::new(io::stdin().lock()),
         };
-        let missing = || "specify a topic, or use --json with a topic in each line".to_owned();
+        let missing = || "specify a topic, or use --json with a topic on each line".to_owned();
         if self.json {
             return self.read_json(Lines::new(input, self.encoding).map_err(fail)?, sending);
         }

@@ -158,8 +158,8 @@ impl<'o> Sending<'o> {
             && let late @ 1.. = publisher.late_resends()
         {
             eprintln!(
-                "eventstream: warning: {late} events may have been stored twice, because they were resent after the \
-                 engine's deduplication window; increase dedup.window_ms"
+                "eventstream: warning: {late} events may have been stored twice because they were resent after \
+                 the engine's deduplication window had expired; increase dedup.window_ms"
             );
         }
         let Self { sent, failed, skipped, options, .. } = self;
