@@ -1,7 +1,7 @@
 //! Connects a queue's rings to its frame pool: refills the fill ring, receives packets and wakes the kernel.
 //!
 //!
-//! - **Thread**: the ingest agent's. **In**: free slots of the pool, and rx descriptors. **Out**: slots that hold a
+//! - **Thread**: the ingest thread. **In**: free slots of the pool, and rx descriptors. **Out**: slots that hold a
 //!   packet.
 //! - **Overload**: if no slot is free, the fill ring runs empty and the kernel drops packets. The caller must then poll
 //!   again soon ([`XskQueue::is_starving`]), because no file descriptor signals the release of a slot.

@@ -1,7 +1,7 @@
 //! Measures how long packets waited in the rx ring. The steering program writes a timestamp in front of a sample of the
 //! packets.
 //!
-//! - **Thread**: the ingest agent's. **In**: the bytes in front of sampled packets. **Out**: the wait time of each
+//! - **Thread**: the ingest thread. **In**: the bytes in front of sampled packets. **Out**: the wait time of each
 //!   timestamped packet.
 //! - **Invariant**: a stale timestamp in a reused frame is never attributed to a later packet. A timestamp is accepted
 //!   only if it is newer than both the last accepted timestamp and the arrival of the frame's previous packet. The

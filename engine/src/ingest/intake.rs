@@ -1,6 +1,6 @@
 //! Turns the bytes in a slot into events in the dispatcher's queue. All backends use this module.
 //!
-//! - **Thread**: the ingest agent's. **In**: filled slots. **Out**: events, in the order received.
+//! - **Thread**: the ingest thread. **In**: filled slots. **Out**: events, in the order received.
 //! - **Overload**: if a chunk of events does not fit in the queue, the remaining events wait here and the backend stops
 //!   receiving.
 //! - **Invariant**: a datagram is fully validated, and its events are counted, before the first event is published.

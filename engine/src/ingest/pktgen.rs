@@ -1,6 +1,6 @@
 //! Turns datagrams from pktgen, the kernel's packet generator, into events.
 //!
-//! - **Thread**: the ingest agent's. **In**: a datagram that is not a valid frame. **Out**: the same bytes, with a
+//! - **Thread**: the ingest thread. **In**: a datagram that is not a valid frame. **Out**: the same bytes, with a
 //!   frame header in front.
 //! - **Invariant**: a valid frame cannot be mistaken for pktgen, because the magic number exceeds the maximum frame
 //!   length.

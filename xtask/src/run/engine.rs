@@ -110,7 +110,7 @@ impl Engine {
         serde_json::from_str(&text).map_err(|error| Error::failed(format!("cannot parse the engine's status: {error}")))
     }
 
-    /// Shuts down the engine gracefully, and waits for it to exit and for its remaining output.
+    /// Shuts down the engine gracefully, waits for it to exit, and reads its remaining output.
     pub fn stop(mut self) -> Result<ExitStatus> {
         let status = process::terminate(&mut self.child, DRAIN_TIMEOUT)?;
         Ok(status)

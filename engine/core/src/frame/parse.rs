@@ -1,6 +1,6 @@
 //! The zero-copy frame parser, which validates frames in place.
 //!
-//! - **Thread**: the ingest agent's.
+//! - **Thread**: the ingest thread.
 //! - **Input**: the bytes of a datagram or stream.
 //! - **Output**: the position and header of each frame.
 //! - **Invariant**: an accepted frame lies entirely within the input, has only known flags, and contains every field

@@ -1,6 +1,6 @@
 //! Collects the frames of multi-buffer packets, and copies each packet to contiguous memory.
 //!
-//! - **Thread**: the ingest agent's.
+//! - **Thread**: the ingest thread.
 //! - **Invariant**: a multi-buffer packet keeps its position in the batch. Its entry there is a *placeholder*: the first
 //!   frame with a length of zero. That fails to parse, so single-buffer packets need no additional check.
 

@@ -32,7 +32,7 @@ pub struct Finding {
 const FULL_LINK: f64 = 50.0;
 /// Share of the total load above which a single queue or sender is reported as dominant.
 const LARGE_SHARE: f64 = 0.6;
-/// Minimum rate, per second, at which an uneven load is reported.
+/// An uneven load is reported only if the traffic per second is at least this high.
 const MIN_RATE_PER_S: f64 = 1_000.0;
 /// Number of seconds without progress after which a consumer with events in flight is considered stalled.
 const STALLED_S: f64 = 5.0;

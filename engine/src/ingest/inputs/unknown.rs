@@ -1,7 +1,7 @@
 //! Samples datagrams that arrive on the native port but contain no frames, so that the control thread can report them
 //! to the operator.
 //!
-//! - **Thread**: the ingest agent's.
+//! - **Thread**: the ingest thread.
 //! - **Overload**: each sender is sampled at most once a minute, and only a few samples are buffered. The counters
 //!   include every datagram.
 
