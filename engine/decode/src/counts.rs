@@ -1,0 +1,184 @@
+//! The ledger of one input, down to records.
+//!
+//! - datagrams = intact + undecodable by reason
+//! - decoded = kept + filtered + sampled out + summarized only + waiting + dropped by reason
+//!
+//! The number of records in a flow set is unknown without its template, so a held set counts as one record. When the
+//! template arrives, the set's first record takes its place.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+macro_rules! named {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:literal,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum $name { $($(#[$variant_doc])* $variant,)* }
+
+        impl $name {
+            /// All variants.
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            /// Returns the name for metrics and reports.
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$variant => $text,)* }
+            }
+        }
+    };
+}
+
+named! {
+    /// A counter without a reason.
+    Counter {
+        /// Datagrams or lines that were processed to their end.
+        Datagrams = "datagrams",
+        /// Datagrams without an error.
+        Intact = "intact",
+        /// Records found.
+        Decoded = "decoded",
+        /// Records that became events.
+        Kept = "kept",
+        /// Records that did not match the input's filter.
+        Filtered = "filtered",
+        /// Records discarded by `keep: 1/N`.
+        SampledOut = "sampled_out",
+        /// Records that matched but are not events of their own: `keep: none`, and statsd values.
+        SummarizedOnly = "summarized_only",
+        /// Flow sets that started to wait for their template.
+        Held = "held",
+        /// Flow sets that stopped waiting, whatever the outcome.
+        Released = "released",
+        /// Kept syslog messages that were shortened to fit into an event.
+        Shortened = "shortened",
+        /// Options records, and sFlow samples that are not flows. They are outside the ledger.
+        Metadata = "metadata",
+        /// Datagrams from exporters beyond the limit.
+        ExportersRefused = "exporters_refused",
+        /// Templates beyond a limit.
+        TemplatesRefused = "templates_refused",
+        /// Sampling rates and boot times beyond the limit.
+        OptionsRefused = "options_refused",
+    }
+}
+
+named! {
+    /// The reason for dropping a record.
+    Dropped {
+        /// The event would exceed the maximum size.
+        TooLarge = "too_large",
+        /// The template did not arrive in time, or before shutdown.
+        NoTemplate = "no_template",
+        /// There was no capacity to hold a set until its template arrives.
+        HeldLimit = "held_limit",
+        /// A held set turned out to contain no flows, for example only options.
+        NoFlows = "no_flows",
+        /// The set's exporter is beyond the limit.
+        ExporterLimit = "exporter_limit",
+        /// The statsd series is beyond the limit.
+        SeriesLimit = "series_limit",
+        /// There was no capacity for a timer's value or a set's member.
+        ValueLimit = "value_limit",
+        /// A statsd line is invalid.
+        Malformed = "malformed",
+        /// A DogStatsD event or service check.
+        Unsupported = "unsupported",
+    }
+}
+
+named! {
+    /// The reason why all or part of a datagram could not be decoded.
+    Undecodable {
+        /// The datagram has no content.
+        Empty = "empty",
+        /// The datagram ends before a length in it says.
+        Truncated = "truncated",
+        /// The datagram starts with an unknown version number.
+        UnknownVersion = "unknown_version",
+        /// A length is impossible.
+        BadLength = "bad_length",
+        /// A template is invalid.
+        BadTemplate = "bad_template",
+        /// The text is not valid JSON or statsd.
+        Syntax = "syntax",
+        /// The JSON is nested too deeply.
+        TooDeep = "too_deep",
+    }
+}
+
+const DROPPED: usize = Counter::ALL.len();
+const UNDECODABLE: usize = DROPPED + Dropped::ALL.len();
+const COUNTERS: usize = UNDECODABLE + Undecodable::ALL.len();
+
+/// Values of all counters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts([u64; COUNTERS]);
+
+impl Counts {
+    /// Returns the value of a counter.
+    pub fn get(&self, counter: Counter) -> u64 {
+        self.0[counter as usize]
+    }
+
+    /// Returns the number of records dropped for `reason`.
+    pub fn dropped(&self, reason: Dropped) -> u64 {
+        self.0[DROPPED + reason as usize]
+    }
+
+    /// Returns the number of datagrams that were undecodable for `reason`.
+    pub fn undecodable(&self, reason: Undecodable) -> u64 {
+        self.0[UNDECODABLE + reason as usize]
+    }
+
+    /// Returns the number of flow sets that are waiting for a template. Meaningful only in the sum over all agents.
+    pub fn waiting(&self) -> u64 {
+        self.get(Counter::Held).saturating_sub(self.get(Counter::Released))
+    }
+
+    /// Returns whether both equations hold. They do in the sum over all agents, between datagrams.
+    pub fn is_balanced(&self) -> bool {
+        let outcomes = [Counter::Kept, Counter::Filtered, Counter::SampledOut, Counter::SummarizedOnly];
+        let outcomes: u64 = outcomes.iter().map(|&counter| self.get(counter)).sum();
+        let dropped: u64 = self.0[DROPPED..UNDECODABLE].iter().sum();
+        let undecodable: u64 = self.0[UNDECODABLE..].iter().sum();
+        self.get(Counter::Decoded) == outcomes + self.waiting() + dropped
+            && self.get(Counter::Datagrams) == self.get(Counter::Intact) + undecodable
+    }
+
+    #[inline(always)]
+    pub(crate) fn count(&mut self, counter: Counter) {
+        self.0[counter as usize] += 1;
+    }
+
+    pub(crate) fn count_dropped(&mut self, reason: Dropped) {
+        self.0[DROPPED + reason as usize] += 1;
+    }
+
+    #[inline]
+    pub(crate) fn count_datagram(&mut self, error: Option<Undecodable>) {
+        self.count(Counter::Datagrams);
+        self.0[error.map_or(Counter::Intact as usize, |reason| UNDECODABLE + reason as usize)] += 1;
+    }
+}
+
+/// The counts of all agents.
+#[derive(Debug, Default)]
+pub struct Totals([AtomicU64; COUNTERS]);
+
+impl Totals {
+    /// Adds one agent's counts.
+    pub fn add(&self, counts: &Counts) {
+        // Inflows come before their outcomes in the array. Release: pairs with the Acquire in `read`.
+        for (total, &count) in self.0.iter().zip(&counts.0).filter(|(_, count)| **count > 0) {
+            total.fetch_add(count, Ordering::Release);
+        }
+    }
+
+    /// Returns the current totals.
+    pub fn read(&self) -> Counts {
+        let mut counts = Counts::default();
+        // Outcomes are read before inflows. Acquire: pairs with the Release in `add`.
+        for (total, count) in self.0.iter().zip(&mut counts.0).rev() {
+            *count = total.load(Ordering::Acquire);
+        }
+        counts
+    }
+}

@@ -1,0 +1,77 @@
+//! Splits a filter into tokens.
+
+/// A byte position in the filter, and a message.
+pub(super) type Error = (usize, String);
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Token<'a> {
+    /// A keyword, field name, number or address.
+    Word(&'a str),
+    /// A field name in backticks.
+    Name(&'a str),
+    Text(String),
+    Symbol(&'static str),
+    End,
+}
+
+const SYMBOLS: [&str; 15] = ["==", "!=", "<=", ">=", "&&", "||", "..", "<", ">", "!", "(", ")", "{", "}", ","];
+
+/// Returns the tokens with their positions. The last one is [`Token::End`].
+pub(super) fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, Error> {
+    let mut tokens = Vec::new();
+    let mut rest = text.trim_start();
+    while let Some(first) = rest.chars().next() {
+        let position = text.len() - rest.len();
+        let (token, length) = token(rest, first).map_err(|message| (position, message))?;
+        tokens.push((position, token));
+        rest = rest[length..].trim_start();
+    }
+    tokens.push((text.len(), Token::End));
+    Ok(tokens)
+}
+
+fn token(text: &str, first: char) -> Result<(Token<'_>, usize), String> {
+    if let Some(symbol) = SYMBOLS.into_iter().find(|symbol| text.starts_with(symbol)) {
+        return Ok((Token::Symbol(symbol), symbol.len()));
+    }
+    let is_word = |letter: char| letter.is_alphanumeric() || "_.:/-+@$".contains(letter);
+    match first {
+        '"' | '\'' => string(text, first),
+        '`' => {
+            let (name, _) = text[1..].split_once('`').ok_or("the field name has no closing backtick")?;
+            Ok((Token::Name(name), name.len() + 2))
+        }
+        '=' => Err("unknown operator `=`; did you mean `==`?".into()),
+        '&' => Err("unknown operator `&`; did you mean `and`?".into()),
+        '|' => Err("unknown operator `|`; did you mean `or`?".into()),
+        '~' => Err("unknown operator `~`; did you mean `matches`?".into()),
+        '[' => Err("unexpected `[`; write a set as {80, 443}".into()),
+        _ if is_word(first) => {
+            let word = &text[..text.find(|letter| !is_word(letter)).unwrap_or(text.len())];
+            let word = word.split_once("..").map_or(word, |(low, _)| low);
+            Ok((Token::Word(word), word.len()))
+        }
+        _ => Err(format!("unexpected character `{}`", first.escape_debug())),
+    }
+}
+
+/// Reads a quoted string. Unknown escapes keep their backslash, so that `"\d+"` works as a regular expression.
+fn string(text: &str, quote: char) -> Result<(Token<'_>, usize), String> {
+    let mut value = String::new();
+    let mut letters = text.char_indices().skip(1);
+    while let Some((index, letter)) = letters.next() {
+        match letter {
+            _ if letter == quote => return Ok((Token::Text(value), index + 1)),
+            '\\' => match letters.next().map(|(_, letter)| letter) {
+                Some('n') => value.push('\n'),
+                Some('r') => value.push('\r'),
+                Some('t') => value.push('\t'),
+                Some(letter @ ('\\' | '"' | '\'')) => value.push(letter),
+                Some(letter) => value.extend(['\\', letter]),
+                None => break,
+            },
+            _ => value.push(letter),
+        }
+    }
+    Err(format!("the string has no closing {quote}"))
+}

@@ -1,0 +1,311 @@
+//! Parses a filter, checks its types, and enforces the limits on its size and cost.
+
+use std::cmp::Ordering;
+
+use memchr::memmem::Finder;
+use regex_automata::Anchored;
+use regex_automata::dfa::{Automaton, StartKind, dense};
+use regex_automata::nfa::thompson;
+use regex_automata::util::{start, syntax};
+
+use super::lexer::{Error, Token, tokens};
+use super::{Filter, Literal, Test};
+use crate::schema::{Kind, Schema, shown, suggest};
+use crate::value::{Address, Value};
+use crate::{flow, syslog, time};
+
+const BYTES_MAX: usize = 4096;
+const TESTS_MAX: usize = 64;
+const DEPTH_MAX: usize = 32;
+const REGEXES_MAX: usize = 4;
+/// Limit for each stage of compiling a regular expression. It bounds the compile time too.
+const REGEX_BYTES_MAX: usize = 128 * 1024;
+
+const OPERATORS: [&str; 9] = ["==", "!=", "<", "<=", ">", ">=", "in", "contains", "matches"];
+
+type Range = (Literal, Literal);
+
+pub(super) fn parse(text: &str, schema: &mut Schema) -> Result<Filter, Error> {
+    if text.len() > BYTES_MAX {
+        return Err((BYTES_MAX, format!("the filter has {} bytes; the limit is {BYTES_MAX}", text.len())));
+    }
+    let mut parser = Parser { tokens: tokens(text)?, index: 0, schema, test_count: 0, regex_count: 0 };
+    let filter = parser.any(0)?;
+    match parser.peek() {
+        Token::End => Ok(filter),
+        _ => Err(parser.expected("`and`, `or` or the end of the filter")),
+    }
+}
+
+struct Parser<'a> {
+    tokens: Vec<(usize, Token<'a>)>,
+    index: usize,
+    schema: &'a mut Schema,
+    test_count: usize,
+    regex_count: usize,
+}
+
+impl<'a> Parser<'a> {
+    fn peek(&self) -> Token<'a> {
+        self.tokens[self.index].1.clone()
+    }
+
+    fn error(&self, message: String) -> Error {
+        (self.tokens[self.index].0, message)
+    }
+
+    fn expected(&self, what: &str) -> Error {
+        let found = match self.peek() {
+            Token::Word(text) | Token::Name(text) | Token::Symbol(text) => format!("`{}`", shown(text)),
+            Token::Text(text) => format!("\"{}\"", shown(&text)),
+            Token::End => "the end of the filter".into(),
+        };
+        self.error(format!("expected {what}, found {found}"))
+    }
+
+    /// Consumes the next token if it is one of `words`.
+    fn accept(&mut self, words: &[&'static str]) -> Option<&'static str> {
+        let (Token::Word(text) | Token::Symbol(text)) = self.peek() else { return None };
+        let word = words.iter().find(|word| word.eq_ignore_ascii_case(text))?;
+        self.index += 1;
+        Some(word)
+    }
+
+    fn any(&mut self, depth: usize) -> Result<Filter, Error> {
+        let mut filters = vec![self.all(depth)?];
+        while self.accept(&["or", "||"]).is_some() {
+            filters.push(self.all(depth)?);
+        }
+        Ok(if filters.len() == 1 { filters.remove(0) } else { Filter::Any(filters) })
+    }
+
+    fn all(&mut self, depth: usize) -> Result<Filter, Error> {
+        let mut filters = vec![self.unary(depth)?];
+        while self.accept(&["and", "&&"]).is_some() {
+            filters.push(self.unary(depth)?);
+        }
+        Ok(if filters.len() == 1 { filters.remove(0) } else { Filter::All(filters) })
+    }
+
+    fn unary(&mut self, depth: usize) -> Result<Filter, Error> {
+        if depth > DEPTH_MAX {
+            return Err(self.error(format!("the filter is nested more than {DEPTH_MAX} levels deep")));
+        }
+        match self.accept(&["not", "!", "("]) {
+            Some("(") => {
+                let filter = self.any(depth + 1)?;
+                self.accept(&[")"]).map(|_| filter).ok_or_else(|| self.expected("`)`"))
+            }
+            Some(_) => Ok(Filter::Not(Box::new(self.unary(depth + 1)?))),
+            None => self.test(),
+        }
+    }
+
+    fn test(&mut self) -> Result<Filter, Error> {
+        let is_keyword = |word: &str| ["and", "or"].iter().any(|keyword| keyword.eq_ignore_ascii_case(word));
+        let name = match self.peek() {
+            Token::Word(name) if !is_keyword(name) && !name.starts_with(|first: char| first.is_ascii_digit()) => name,
+            Token::Name(name) => name,
+            _ => return Err(self.expected("a field name")),
+        };
+        self.test_count += 1;
+        if self.test_count > TESTS_MAX {
+            return Err(self.error(format!("the filter has more than {TESTS_MAX} conditions; use `in` with a set")));
+        }
+        let (field, kind) = self.schema.resolve(name).map_err(|message| self.error(message))?;
+        self.index += 1;
+        let test = match self.accept(&OPERATORS).or_else(|| self.accept(&["not"])) {
+            None => match self.peek() {
+                Token::Word(word) if !is_keyword(word) => {
+                    let advice = suggest(word, OPERATORS.into_iter().chain(["and", "or"]));
+                    return Err(self.error(format!("unknown operator `{}`; {advice}", shown(word))));
+                }
+                _ => Test::Present,
+            },
+            Some(operator @ ("==" | "!=")) => {
+                Test::In { sets: vec![vec![self.literal(name, kind)?]], is_negated: operator == "!=" }
+            }
+            Some("in") => Test::In { sets: self.set(name, kind)?, is_negated: false },
+            Some("not") => {
+                self.accept(&["in"]).ok_or_else(|| self.expected("`in`"))?;
+                Test::In { sets: self.set(name, kind)?, is_negated: true }
+            }
+            Some(operator @ ("contains" | "matches")) => self.search(name, kind, operator)?,
+            Some(operator) => {
+                let (low, high) = self.literal(name, kind)?;
+                let results = [operator.contains('<'), operator.contains('='), operator.contains('>')];
+                Test::Order(results, if matches!(operator, "<" | ">=") { low } else { high })
+            }
+        };
+        Ok(Filter::Test(field, test))
+    }
+
+    fn search(&mut self, name: &str, kind: Kind, operator: &str) -> Result<Test, Error> {
+        if !matches!(kind, Kind::Text | Kind::Any) {
+            self.index -= 1;
+            return Err(self.error(format!("`{operator}` needs a text field; compare `{name}` with `==` or `in`")));
+        }
+        let Token::Text(text) = self.peek() else { return Err(self.expected("text in quotes")) };
+        self.regex_count += usize::from(operator == "matches");
+        let test = match operator {
+            "contains" => Ok(Test::Contains(Box::new(Finder::new(&text).into_owned()))),
+            _ if self.regex_count > REGEXES_MAX => {
+                Err(format!("the filter has more than {REGEXES_MAX} regular expressions; combine them with `|`"))
+            }
+            _ => regex(&text),
+        };
+        let test = test.map_err(|message| self.error(message))?;
+        self.index += 1;
+        Ok(test)
+    }
+
+    fn set(&mut self, name: &str, kind: Kind) -> Result<Vec<Vec<Range>>, Error> {
+        if self.accept(&["{"]).is_none() {
+            return Ok(vec![vec![self.range(name, kind)?]]);
+        }
+        let mut sets: Vec<Vec<Range>> = Vec::new();
+        loop {
+            let range = self.range(name, kind)?;
+            match sets.iter_mut().find(|set| order(&set[0].0, &range.0).is_some()) {
+                Some(set) => set.push(range),
+                None => sets.push(vec![range]),
+            }
+            if self.accept(&[",", "}"]).ok_or_else(|| self.expected("`,` or `}`"))? == "}" {
+                break;
+            }
+        }
+        for set in &mut sets {
+            set.sort_by(|a, b| order(&a.0, &b.0).unwrap_or(Ordering::Equal));
+            set.dedup_by(|next, previous| {
+                let overlaps = order(&next.0, &previous.1).is_some_and(Ordering::is_le);
+                if overlaps && order(&next.1, &previous.1) == Some(Ordering::Greater) {
+                    previous.1 = next.1.clone();
+                }
+                overlaps
+            });
+        }
+        Ok(sets)
+    }
+
+    fn range(&mut self, name: &str, kind: Kind) -> Result<Range, Error> {
+        let position = self.tokens[self.index].0;
+        let (low, mut high) = self.literal(name, kind)?;
+        if self.accept(&[".."]).is_some() {
+            high = self.literal(name, kind)?.1;
+        }
+        match order(&low, &high) {
+            Some(Ordering::Greater) => Err((position, "the range is empty; put the lower value first".into())),
+            None => Err((position, "the ends of the range have different types".into())),
+            _ => Ok((low, high)),
+        }
+    }
+
+    /// Parses a value into the range that it covers. Only a network covers more than one value.
+    fn literal(&mut self, name: &str, kind: Kind) -> Result<Range, Error> {
+        let token = self.peek();
+        let (text, is_quoted) = match &token {
+            Token::Word(word) => (*word, false),
+            Token::Text(text) => (text.as_str(), true),
+            _ => return Err(self.expected("a value")),
+        };
+        let allows = |wanted| kind == wanted || kind == Kind::Any;
+        // In JSON, quotes decide between text and other types. A typed field accepts either spelling.
+        let parses_as = |wanted| kind == wanted || (kind == Kind::Any && !is_quoted);
+        let single = |literal: Literal| (literal.clone(), literal);
+        let scalar = |value| single(Literal::Scalar(value));
+        let names = value_names(name);
+        let named = names.iter().find(|(known, _)| known.eq_ignore_ascii_case(text));
+        let number = named.map(|&(_, number)| Value::Unsigned(number)).or_else(|| number(text));
+        let range = if let Some(number) = number.filter(|_| parses_as(Kind::Number)) {
+            scalar(number)
+        } else if let Some(network) = network(text).filter(|_| parses_as(Kind::Address)) {
+            network
+        } else if let Some(time_ns) = time::rfc3339(text.as_bytes()).filter(|_| allows(Kind::Time)) {
+            scalar(Value::Time(time_ns))
+        } else if let Some(mac) = mac(text).filter(|_| parses_as(Kind::Mac)) {
+            let as_text = text.to_ascii_lowercase().replace('-', ":").into_bytes();
+            if kind == Kind::Mac { scalar(Value::Mac(mac)) } else { single(Literal::Text(as_text.into())) }
+        } else if let Some(boolean) = text.parse().ok().filter(|_| kind == Kind::Any && !is_quoted) {
+            scalar(Value::Bool(boolean))
+        } else if is_quoted && allows(Kind::Text) {
+            single(Literal::Text(text.as_bytes().into()))
+        } else {
+            let (position, message) = self.expected(match kind {
+                Kind::Number => "a number",
+                Kind::Address => "an address, or a network such as 10.0.0.0/8",
+                Kind::Mac => "a MAC address such as 00:00:5e:00:53:01",
+                Kind::Time => "a time such as 2026-03-14T09:26:53Z",
+                Kind::Text => "text in quotes",
+                Kind::Any => "a number, an address, `true`, `false` or text in quotes",
+            });
+            let advice = match kind {
+                Kind::Text | Kind::Any => format!("; did you mean \"{}\"?", shown(text)),
+                _ if names.is_empty() => String::new(),
+                _ => format!("; {}", suggest(text, names.iter().map(|(name, _)| *name))),
+            };
+            return Err((position, message + &advice));
+        };
+        self.index += 1;
+        Ok(range)
+    }
+}
+
+fn order(a: &Literal, b: &Literal) -> Option<Ordering> {
+    match (a.value(), b.value()) {
+        // Converting a large integer to a float would make the order inconsistent.
+        (Value::Unsigned(_), Value::Float(b)) if b >= u64::MAX as f64 => Some(Ordering::Less),
+        (Value::Float(a), Value::Unsigned(_)) if a >= u64::MAX as f64 => Some(Ordering::Greater),
+        (a, b) => a.compare(b),
+    }
+}
+
+fn value_names(field: &str) -> &'static [(&'static str, u64)] {
+    match field {
+        "severity" => syslog::SEVERITIES,
+        "facility" => syslog::FACILITIES,
+        "protocol" => flow::PROTOCOLS,
+        _ => &[],
+    }
+}
+
+fn number(text: &str) -> Option<Value<'static>> {
+    match text.strip_prefix("0x") {
+        Some(digits) => u64::from_str_radix(digits, 16).ok().map(Value::Unsigned),
+        None => Some(Value::parse_number(text.as_bytes())).filter(|number| !number.is_absent()),
+    }
+}
+
+fn network(text: &str) -> Option<Range> {
+    let bits: u32 = if text.contains(':') { 128 } else { 32 };
+    let (address, host_bits) = match text.split_once('/') {
+        Some((address, prefix)) => (address, bits.checked_sub(prefix.parse().ok()?)?),
+        None => (text, 0),
+    };
+    let (address, hosts) = (Address::parse(address.as_bytes())?.0, u128::MAX.unbounded_shr(128 - host_bits));
+    Some([address & !hosts, address | hosts].map(|end| Literal::Scalar(Value::Address(Address(end)))).into())
+}
+
+fn mac(text: &str) -> Option<u64> {
+    let push = |mac: u64, pair: &str| Some(mac << 8 | u64::from_str_radix(pair, 16).ok().filter(|_| pair.len() == 2)?);
+    text.split([':', '-']).try_fold(0, push).filter(|_| text.len() == 17)
+}
+
+fn regex(pattern: &str) -> Result<Test, String> {
+    let too_complex =
+        || format!("the regular expression needs more than {REGEX_BYTES_MAX} bytes; shorten its repetitions");
+    let tree = syntax::parse_with(pattern, &syntax::Config::new().unicode(false).utf8(false).nest_limit(32));
+    // The parser's message repeats the pattern, and ends with the reason.
+    let tree = tree.map_err(|error| {
+        let reason = error.to_string();
+        format!("invalid regular expression: {}", shown(reason.rsplit("error: ").next().unwrap_or_default()))
+    })?;
+    let limit = Some(REGEX_BYTES_MAX);
+    let config =
+        thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None).nfa_size_limit(limit);
+    let nfa = thompson::Compiler::new().configure(config).build_from_hir(&tree).map_err(|_| too_complex())?;
+    let config = dense::Config::new().start_kind(StartKind::Unanchored).accelerate(false);
+    let config = config.dfa_size_limit(limit).determinize_size_limit(limit);
+    let dfa = dense::Builder::new().configure(config).build_from_nfa(&nfa).map_err(|_| too_complex())?;
+    let start = dfa.start_state(&start::Config::new().anchored(Anchored::No)).map_err(|error| error.to_string())?;
+    Ok(Test::Matches(Box::new(dfa), start))
+}

@@ -1,0 +1,238 @@
+//! The fields of a flow, and their JSON form.
+
+use super::layout::{Element, ElementType, Slot, View};
+use super::{FlowFormat, Header};
+use crate::schema::Kind;
+use crate::value::{Address, FieldId, Record, Value, split_before};
+use crate::writer::{MinuteCache, Writer, key};
+
+#[rustfmt::skip]
+pub(crate) const PROTOCOLS: &[(&str, u64)] = &[
+    ("icmp", 1), ("igmp", 2), ("tcp", 6), ("udp", 17), ("gre", 47), ("esp", 50), ("ah", 51), ("icmpv6", 58),
+    ("ospf", 89), ("sctp", 132),
+];
+
+/// Seconds from 1900, where NTP time starts, to the Unix epoch.
+const NTP_EPOCH_SECONDS: u32 = 2_208_988_800;
+
+pub(crate) struct Flow<'a> {
+    pub(super) view: View<'a>,
+    pub(super) header: &'a Header,
+    pub(super) elements: &'a [Element],
+    /// 0 if the rate is unknown.
+    pub(super) sampling_rate: u64,
+}
+
+/// Defines the schema, lookup by id and rendering from one list, so that they cannot disagree.
+macro_rules! fields {
+    ($flow:ident; $($name:ident: $kind:ident = $value:expr,)*) => {
+        #[allow(non_camel_case_types)]
+        enum Id { source, $($name,)* Configured }
+
+        pub(crate) const FIELDS: [(&str, Kind); Id::Configured as usize] =
+            [("source", Kind::Address), $((stringify!($name), Kind::$kind),)*];
+
+        impl Flow<'_> {
+            #[inline(always)]
+            fn field(&self, field: FieldId) -> Value<'_> {
+                let $flow = self;
+                match field {
+                    _ if field == Id::source as usize => Value::Address(self.header.key.source),
+                    $(_ if field == Id::$name as usize => $value,)*
+                    _ => self.configured(field - Id::Configured as usize),
+                }
+            }
+
+            #[inline(always)]
+            fn render_standard(&self, out: &mut Writer<'_>, cache: &mut MinuteCache) {
+                let $flow = self;
+                out.member(b"{\"source\":", Value::Address(self.header.key.source), cache);
+                $(out.member(key!(stringify!($name)), $value, cache);)*
+            }
+        }
+    };
+}
+
+fields! { flow;
+    format: Text = Value::Text(flow.header.key.format.name().as_bytes()),
+    exporter: Address = Value::Address(specified(flow.view.address(Slot::Exporter)).unwrap_or(flow.header.key.agent)),
+    domain: Number = Value::Unsigned(flow.header.key.domain.into()),
+    start: Time = flow.time(Slot::Start),
+    end: Time = flow.time(Slot::End),
+    src_addr: Address = address(flow.view.address(flow.by_family(Slot::Src4, Slot::Src6))),
+    dst_addr: Address = address(flow.view.address(flow.by_family(Slot::Dst4, Slot::Dst6))),
+    src_port: Number = flow.number(Slot::SrcPort),
+    dst_port: Number = flow.number(Slot::DstPort),
+    protocol: Number = flow.number(Slot::Protocol),
+    bytes: Number = unsigned(flow.bytes()),
+    packets: Number = unsigned(flow.packets()),
+    sampling_rate: Number = unsigned(Some(flow.sampling_rate).filter(|rate| *rate > 0)),
+    in_if: Number = flow.number(Slot::InIf),
+    out_if: Number = flow.number(Slot::OutIf),
+    tcp_flags: Number = flow.number(Slot::TcpFlags),
+    tos: Number = unsigned(flow.view.number(Slot::Tos).or_else(|| Some(flow.view.number(Slot::Ipv6Start)? >> 4 & 255))),
+    icmp_type: Number = unsigned(flow.icmp(Slot::IcmpType, 8)),
+    icmp_code: Number = unsigned(flow.icmp(Slot::IcmpCode, 0)),
+    src_as: Number = flow.number(Slot::SrcAs),
+    dst_as: Number = flow.number(Slot::DstAs),
+    src_mask: Number = flow.number(flow.by_family(Slot::SrcMask4, Slot::SrcMask6)),
+    dst_mask: Number = flow.number(flow.by_family(Slot::DstMask4, Slot::DstMask6)),
+    next_hop: Address = address(flow.next_hop()),
+    src_mac: Mac = flow.view.number(Slot::SrcMac).map_or(Value::Absent, Value::Mac),
+    dst_mac: Mac = flow.view.number(Slot::DstMac).map_or(Value::Absent, Value::Mac),
+    vlan: Number = unsigned(flow.view.number(Slot::Vlan).map(|tag| tag & 0xfff)),
+    direction: Number = flow.number(Slot::Direction),
+    reverse_bytes: Number = flow.number(Slot::ReverseBytes),
+    reverse_packets: Number = flow.number(Slot::ReversePackets),
+}
+
+impl Record for Flow<'_> {
+    #[inline]
+    fn get(&self, field: FieldId) -> Value<'_> {
+        self.field(field)
+    }
+
+    #[inline(always)]
+    fn measure(&self, field: FieldId) -> Value<'_> {
+        let counter = match field {
+            _ if field == Id::bytes as usize => self.bytes(),
+            _ if field == Id::packets as usize => self.packets(),
+            _ if field == Id::reverse_bytes as usize => self.view.number(Slot::ReverseBytes),
+            _ if field == Id::reverse_packets as usize => self.view.number(Slot::ReversePackets),
+            _ => return self.get(field),
+        };
+        unsigned(counter.map(|counter| counter.saturating_mul(self.sampling_rate.max(1))))
+    }
+}
+
+impl Flow<'_> {
+    /// Renders the flow as one of `one_in` flows. `keys` holds the rendered keys of the configured elements.
+    #[inline(always)]
+    pub(crate) fn render(&self, out: &mut Writer<'_>, cache: &mut MinuteCache, one_in: u64, keys: &[Box<[u8]>]) {
+        let sampling_rate =
+            if one_in > 1 { self.sampling_rate.max(1).saturating_mul(one_in) } else { self.sampling_rate };
+        Flow { sampling_rate, ..*self }.render_standard(out, cache);
+        for (index, key) in keys.iter().enumerate() {
+            out.member(key, self.configured(index), cache);
+        }
+        out.raw(b"}");
+    }
+
+    #[inline(always)]
+    fn number(&self, slot: Slot) -> Value<'static> {
+        unsigned(self.view.number(slot))
+    }
+
+    #[inline(always)]
+    fn bytes(&self) -> Option<u64> {
+        self.view.number(Slot::Bytes).or_else(|| self.view.number(Slot::FrameBytes))
+    }
+
+    #[inline(always)]
+    fn packets(&self) -> Option<u64> {
+        self.view.number(Slot::Packets).or(self.view.spans.is_packet.then_some(1))
+    }
+
+    /// Chooses between the IPv4 and the IPv6 slot for a value.
+    #[inline(always)]
+    fn by_family(&self, v4: Slot, v6: Slot) -> Slot {
+        if self.view.spans.has(v6) && (!self.view.spans.has(v4) || self.is_ipv6()) { v6 } else { v4 }
+    }
+
+    /// Decides the family of a record that has both: the one that is not all zeros, or else the first.
+    #[inline(never)]
+    fn is_ipv6(&self) -> bool {
+        let is_used = |slots: [Slot; 2]| slots.iter().any(|&slot| specified(self.view.address(slot)).is_some());
+        is_used([Slot::Src6, Slot::Dst6]) && (self.view.spans.is_ipv6_first || !is_used([Slot::Src4, Slot::Dst4]))
+    }
+
+    #[inline(always)]
+    fn next_hop(&self) -> Option<Address> {
+        let (v4, v6) = (self.view.address(Slot::NextHop4), self.view.address(Slot::NextHop6));
+        if v6.is_none() { v4 } else { specified(v4).or(specified(v6)).or(v4).or(v6) }
+    }
+
+    /// Reads the ICMP type or code. Exporters without elements for them use the destination port.
+    #[inline(always)]
+    fn icmp(&self, slot: Slot, shift: u32) -> Option<u64> {
+        self.view.number(Slot::Protocol).filter(|protocol| matches!(protocol, 1 | 58))?;
+        let element = self.view.number(Slot::IcmpTypeCode);
+        let both = element.filter(|both| *both > 0).or(self.view.number(Slot::DstPort)).or(element);
+        self.view.number(slot).or(both.map(|both| both >> shift & 255))
+    }
+
+    #[inline(always)]
+    fn time(&self, slot: Slot) -> Value<'static> {
+        self.time_ns(slot).map_or(Value::Absent, Value::Time)
+    }
+
+    #[inline(always)]
+    fn time_ns(&self, slot: Slot) -> Option<i64> {
+        let export_ms = self.header.export_ms;
+        if self.header.key.format == FlowFormat::Sflow5 {
+            return export_ms.checked_mul(1_000_000);
+        }
+        let number = self.view.number(slot)?;
+        match self.view.spans.time_elements[usize::from(slot == Slot::End)] {
+            21 | 22 => {
+                let since_boot = |boot_ms: u64| (export_ms as u64).wrapping_sub(boot_ms) as u32;
+                let uptime_ms = self.view.number(Slot::BootTime).map(since_boot).or(self.header.uptime_ms)?;
+                // The signed difference survives a wrap of the uptime, and flows that end after the header's time.
+                (export_ms - i64::from(uptime_ms.wrapping_sub(number as u32) as i32)).checked_mul(1_000_000)
+            }
+            152 | 153 | 323 => scaled(number, 1_000_000),
+            150 | 151 | 322 => scaled(number, 1_000_000_000),
+            158 | 159 => export_ms.checked_mul(1_000_000)?.checked_sub(scaled(number, 1000)?),
+            element => {
+                let seconds = ((number >> 32) as u32).wrapping_sub(NTP_EPOCH_SECONDS);
+                let fraction_ns = ((number & 0xffff_ffff) * 1_000_000_000 + (1 << 31)) >> 32;
+                let is_micros = matches!(element, 154 | 155 | 324);
+                let fraction_ns = if is_micros { (fraction_ns + 500) / 1000 * 1000 } else { fraction_ns };
+                Some(i64::from(seconds) * 1_000_000_000 + fraction_ns as i64)
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn configured(&self, index: usize) -> Value<'_> {
+        let slot = Slot::Configured as usize + index;
+        let read = || {
+            let (bytes, number) = (self.view.at(slot)?, self.view.number_at(slot));
+            Some(match self.elements[index].element_type {
+                ElementType::Unsigned => Value::Unsigned(number?),
+                ElementType::Signed => {
+                    let (number, unused) = (number?, 64 - 8 * bytes.len());
+                    let signed = (number << unused) as i64 >> unused;
+                    u64::try_from(signed).map_or(Value::Float(signed as f64), Value::Unsigned)
+                }
+                ElementType::Float => Value::number(self.view.float_at(slot)?),
+                ElementType::Address => Value::Address(Address::read(bytes)?),
+                ElementType::Mac => Value::Mac(number.filter(|_| bytes.len() == 6)?),
+                ElementType::String => Value::Text(split_before(bytes, |byte| byte == 0).0),
+                ElementType::Seconds => Value::Time(scaled(number?, 1_000_000_000)?),
+                ElementType::Milliseconds => Value::Time(scaled(number?, 1_000_000)?),
+            })
+        };
+        read().unwrap_or(Value::Absent)
+    }
+}
+
+#[inline(always)]
+fn scaled(number: u64, factor: i64) -> Option<i64> {
+    i64::try_from(number).ok()?.checked_mul(factor)
+}
+
+#[inline(always)]
+fn specified(address: Option<Address>) -> Option<Address> {
+    address.filter(|address| address.0 != 0 && address.v4() != Some(0))
+}
+
+#[inline(always)]
+fn unsigned(number: Option<u64>) -> Value<'static> {
+    number.map_or(Value::Absent, Value::Unsigned)
+}
+
+#[inline(always)]
+fn address(address: Option<Address>) -> Value<'static> {
+    address.map_or(Value::Absent, Value::Address)
+}

@@ -1,0 +1,43 @@
+//! Decodes, filters and summarizes the payloads of inputs. This crate does no I/O and reads no clock.
+//!
+//! 1. The control thread compiles an input's [`Spec`] into a [`Plan`].
+//! 2. Each ingest agent runs a [`Processor`] for the plan. It decodes a datagram, applies the filter, updates the
+//!    agent's [`Partial`] tables, samples, and renders the kept records as JSON.
+//! 3. At the end of an interval, the agents swap their tables for empty ones, and a [`Merger`] off the data path
+//!    combines them into a [`Report`].
+//!
+//! The agents share only the [`Exporters`] of a flow input. Subscriptions use [`PayloadFilter`].
+//!
+//! **Invariant**: every record has exactly one outcome in [`Counts`], and so does every datagram.
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs, unreachable_pub)]
+
+mod aggregation;
+mod counts;
+mod filter;
+mod flow;
+mod json;
+mod plan;
+mod processor;
+mod schema;
+mod spec;
+mod statsd;
+mod summary;
+mod syslog;
+mod time;
+mod topic;
+mod value;
+mod writer;
+
+pub use aggregation::{Aggregation, Cell, Column, Merger, Partial, Report, Role, Row, Window};
+pub use counts::{Counter, Counts, Dropped, Totals, Undecodable};
+pub use filter::{FilterError, PayloadFilter};
+pub use flow::{
+    ColdPath, Element, ElementType, ExporterInfo, Exporters, FlowFormat, FlowLimits, OptionInfo, OptionKey, Template,
+    TemplateField,
+};
+pub use plan::{Plan, SpecError};
+pub use processor::{Processor, Step};
+pub use spec::{Decoder, Keep, Spec, SummarySpec};
+pub use syslog::TimeZone;

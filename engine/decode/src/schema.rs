@@ -1,0 +1,73 @@
+//! The names and types of a decoder's fields, against which filters, summaries and topics are compiled.
+
+use crate::spec::Decoder;
+use crate::value::FieldId;
+use crate::{flow, statsd, syslog};
+
+/// Maximum number of fields in a schema. The JSON scanner keeps one bit for each.
+pub(crate) const FIELDS_MAX: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Number,
+    Text,
+    Address,
+    Mac,
+    Time,
+    /// A JSON field, whose type varies between records.
+    Any,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Schema {
+    pub(crate) fields: Vec<(String, Kind)>,
+    /// Prefix and type of the fields that are added when they are first used: JSON paths and statsd tags.
+    open: Option<(&'static str, Kind)>,
+}
+
+impl Schema {
+    pub(crate) fn new(decoder: Decoder) -> Self {
+        let (fields, open): (&[_], _) = match decoder {
+            Decoder::Syslog => (&syslog::FIELDS, None),
+            Decoder::Flow => (&flow::FIELDS, None),
+            Decoder::Statsd => (&statsd::FIELDS, Some((statsd::TAG_PREFIX, Kind::Text))),
+            Decoder::Json => (&[("source", Kind::Any)], Some(("", Kind::Any))),
+        };
+        Self { fields: fields.iter().map(|&(name, kind)| (name.to_owned(), kind)).collect(), open }
+    }
+
+    pub(crate) fn resolve(&mut self, name: &str) -> Result<(FieldId, Kind), String> {
+        if let Some(field) = self.fields.iter().position(|(known, _)| known == name) {
+            return Ok((field, self.fields[field].1));
+        }
+        match self.open {
+            Some((prefix, kind)) if name.len() > prefix.len() && name.starts_with(prefix) => {
+                if self.fields.len() == FIELDS_MAX {
+                    return Err(format!("`{}` exceeds the limit of {FIELDS_MAX} different fields", shown(name)));
+                }
+                self.fields.push((name.to_owned(), kind));
+                Ok((self.fields.len() - 1, kind))
+            }
+            _ => Err(format!("unknown field `{}`; {}", shown(name), suggest(name, self.names()))),
+        }
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> + Clone {
+        self.fields.iter().map(|(name, _)| name.as_str())
+    }
+}
+
+/// Proposes the closest of `known`, or lists all of them if none is close.
+pub(crate) fn suggest<'a>(word: &str, known: impl Iterator<Item = &'a str> + Clone) -> String {
+    let word = shown(word).to_lowercase();
+    let scored = known.clone().map(|name| (strsim::jaro_winkler(&word, name), name));
+    match scored.max_by(|a, b| a.0.total_cmp(&b.0)) {
+        Some((score, name)) if score > 0.8 => format!("did you mean `{name}`?"),
+        _ => format!("use one of {}", known.collect::<Vec<_>>().join(", ")),
+    }
+}
+
+/// Shortens user text for an error message, and replaces its control characters.
+pub(crate) fn shown(text: &str) -> String {
+    text.chars().take(64).map(|letter| if letter.is_control() { '?' } else { letter }).collect()
+}

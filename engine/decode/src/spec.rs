@@ -1,0 +1,138 @@
+//! The settings of a decoding input, as the configuration gives them.
+
+use std::time::Duration;
+
+use crate::flow::Element;
+use crate::schema::shown;
+use crate::syslog::TimeZone;
+
+/// The format of an input's payloads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decoder {
+    /// One syslog message per payload.
+    Syslog,
+    /// NetFlow v5 and v9, IPFIX and sFlow v5.
+    Flow,
+    /// Lines of statsd or DogStatsD.
+    Statsd,
+    /// One JSON value per payload.
+    Json,
+}
+
+/// The share of matching records that become events.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Keep {
+    /// Every record.
+    #[default]
+    All,
+    /// No record. They only count in summaries.
+    None,
+    /// One random record from each run of this many.
+    OneIn(u32),
+}
+
+impl Keep {
+    /// Parses `all`, `none` or `1/N`.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        match (text, text.strip_prefix("1/").and_then(|count| count.parse().ok())) {
+            ("all", _) | (_, Some(1)) => Ok(Self::All),
+            ("none", _) => Ok(Self::None),
+            (_, Some(count @ 2..)) => Ok(Self::OneIn(count)),
+            _ => Err(format!("expected all, none or a fraction such as 1/100, found `{}`", shown(text))),
+        }
+    }
+}
+
+/// The settings of one input.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Spec {
+    /// The format of the payloads.
+    pub decoder: Decoder,
+    /// Replaces `{input}` in topics.
+    pub name: String,
+    /// Replaces `{port}` in topics.
+    pub port: u16,
+    /// Topic of the kept records, with fields in braces.
+    pub topic: String,
+    /// Maximum length of a topic.
+    pub topic_bytes_max: usize,
+    /// Maximum length of an event's topic and payload together.
+    pub event_bytes_max: usize,
+    /// The `where` filter.
+    pub filter: Option<String>,
+    /// The share of records to keep.
+    pub keep: Keep,
+    /// The summaries.
+    pub summaries: Vec<SummarySpec>,
+    /// Syslog: the zone of timestamps without an offset.
+    pub time_zone: TimeZone,
+    /// Flow: additional elements.
+    pub elements: Vec<Element>,
+    /// Flow: the sampling rate if the exporter reports none.
+    pub default_sampling_rate: Option<u32>,
+    /// Flow: the sampling rate, whatever the exporter reports.
+    pub override_sampling_rate: Option<u32>,
+    /// statsd: the flush interval.
+    pub flush: Duration,
+    /// statsd: maximum number of series per agent and flush.
+    pub max_series: usize,
+    /// statsd: timer values and set members that are stored one by one, and again the number of different ones after that.
+    pub max_values: usize,
+}
+
+impl Spec {
+    /// Returns the default settings.
+    pub fn new(decoder: Decoder, topic: &str) -> Self {
+        Self {
+            decoder,
+            name: String::new(),
+            port: 0,
+            topic: topic.to_owned(),
+            topic_bytes_max: 255,
+            event_bytes_max: 65_000,
+            filter: None,
+            keep: Keep::All,
+            summaries: Vec::new(),
+            time_zone: TimeZone::default(),
+            elements: Vec::new(),
+            default_sampling_rate: None,
+            override_sampling_rate: None,
+            flush: Duration::from_secs(10),
+            max_series: 100_000,
+            max_values: 900_000,
+        }
+    }
+}
+
+/// The settings of one summary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SummarySpec {
+    /// Topic of the rows. It may contain the fields in `by`.
+    pub topic: String,
+    /// Length of a window.
+    pub every: Duration,
+    /// The summary's own `where` filter.
+    pub filter: Option<String>,
+    /// The fields of the key.
+    pub by: Vec<String>,
+    /// Fields to add up. The first one ranks the rows. Without any, the count does.
+    pub sum: Vec<String>,
+    /// Fields whose minimum is reported.
+    pub min: Vec<String>,
+    /// Fields whose maximum is reported.
+    pub max: Vec<String>,
+    /// Fields whose different values are counted approximately.
+    pub distinct: Vec<String>,
+    /// Number of rows to report, besides `other`.
+    pub top: Option<usize>,
+    /// Maximum number of keys in a table.
+    pub max_keys: usize,
+}
+
+impl SummarySpec {
+    /// Returns a summary that only counts records.
+    pub fn new(topic: &str, every: Duration) -> Self {
+        let (filter, by, sum, min, max, distinct, top) = Default::default();
+        Self { topic: topic.to_owned(), every, filter, by, sum, min, max, distinct, top, max_keys: 16_384 }
+    }
+}

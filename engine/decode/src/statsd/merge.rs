@@ -1,0 +1,133 @@
+//! Merges the agents' statsd series and computes their statistics, off the data path.
+
+use std::sync::Arc;
+
+use foldhash::HashMap;
+
+use super::table::Measures;
+use super::{Metric, MetricType, SeriesPlan, SeriesTable};
+use crate::aggregation::{Row, RowWriter, Window};
+use crate::value::{Address, Record, Value};
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Key {
+    name: Vec<u8>,
+    /// Sorted, because the order in which a client sends tags has no meaning.
+    tags: Vec<u8>,
+    metric_type: MetricType,
+    source: Address,
+}
+
+/// One table's share of a series.
+struct Share {
+    key: Key,
+    measures: Measures,
+    /// The bits of a value or the hash of a member, and how often it occurred.
+    values: Vec<(u64, u64)>,
+}
+
+pub(crate) struct SeriesMerger {
+    pub(crate) plan: Arc<SeriesPlan>,
+    shares: Vec<Share>,
+    /// The value of each gauge, and the time of its last update.
+    gauges: HashMap<Key, (f64, i64)>,
+}
+
+impl SeriesMerger {
+    pub(crate) fn new(plan: Arc<SeriesPlan>) -> Self {
+        Self { plan, shares: Vec::new(), gauges: HashMap::default() }
+    }
+
+    pub(crate) fn inherit(&mut self, previous: Self) {
+        self.gauges = previous.gauges;
+    }
+
+    pub(crate) fn absorb(&mut self, table: &mut SeriesTable) {
+        let first = self.shares.len();
+        self.shares.extend(table.series.iter().map(|series| {
+            let (name, tags) = table.name_and_tags(series);
+            let mut tags: Vec<_> = tags.split(|&byte| byte == b',').filter(|tag| !tag.is_empty()).collect();
+            tags.sort_unstable();
+            tags.dedup();
+            let key = Key {
+                name: name.to_vec(),
+                tags: tags.join(&b','),
+                metric_type: series.metric_type,
+                source: series.source,
+            };
+            Share { key, measures: series.measures, values: Vec::new() }
+        }));
+        table.values().for_each(|(index, bits, count)| self.shares[first + index].values.push((bits, count)));
+        table.clear();
+    }
+
+    pub(crate) fn finish(&mut self, window: Window) -> Vec<Row> {
+        let (plan, mut shares) = (self.plan.clone(), std::mem::take(&mut self.shares));
+        shares.retain(|share| share.measures.count > 0.0);
+        shares.sort_by(|a, b| a.key.cmp(&b.key));
+        let mut writer = RowWriter::new(&plan.topic, &plan.columns, window);
+        let row = |shares: &[Share]| {
+            let Key { ref name, ref tags, metric_type, source } = shares[0].key;
+            let metric =
+                Metric { schema: &plan.schema, source, name, tags, metric_type, text: &[], value: 0.0, weight: 1.0 };
+            let mut values = [Value::Absent; 12];
+            (usize::from(!plan.is_per_source)..4).for_each(|field| values[field] = metric.get(field));
+            match metric_type {
+                MetricType::Counter => values[4] = Value::number(shares.iter().map(|share| share.measures.sum).sum()),
+                MetricType::Gauge => values[4] = Value::number(self.gauge(shares)),
+                MetricType::Set => values[4] = Value::Unsigned(member_count(shares)),
+                MetricType::Timer => values[5..].copy_from_slice(&timer(shares).map(Value::number)),
+            }
+            writer.row(&values, &metric, false)
+        };
+        let rows = shares.chunk_by(|a, b| a.key == b.key).map(row).collect();
+        if self.gauges.len() > plan.max_series {
+            let mut gauges: Vec<_> = self.gauges.drain().collect();
+            gauges.select_nth_unstable_by_key(plan.max_series, |(_, (_, updated_ns))| std::cmp::Reverse(*updated_ns));
+            self.gauges.extend(gauges.into_iter().take(plan.max_series));
+        }
+        rows
+    }
+
+    /// Applies the latest absolute value, and the relative changes that were not all before it.
+    fn gauge(&mut self, shares: &[Share]) -> f64 {
+        let measures = shares.iter().map(|share| &share.measures);
+        let (value, updated_ns) = self.gauges.entry(shares[0].key.clone()).or_default();
+        let latest =
+            measures.clone().filter(|measures| measures.set_ns.is_some()).max_by_key(|measures| measures.set_ns);
+        let set_ns = latest.and_then(|latest| latest.set_ns);
+        let changes =
+            measures.clone().filter(|measures| measures.set_ns.is_none() && Some(measures.updated_ns) >= set_ns);
+        *value = latest.map_or(*value, |latest| latest.sum) + changes.map(|measures| measures.sum).sum::<f64>();
+        *updated_ns = measures.map(|measures| measures.updated_ns).fold(0, i64::max);
+        *value
+    }
+}
+
+fn member_count(shares: &[Share]) -> u64 {
+    let mut members: Vec<u64> = shares.iter().flat_map(|share| &share.values).map(|(hash, _)| *hash).collect();
+    members.sort_unstable();
+    members.dedup();
+    members.len() as u64
+}
+
+/// Returns the count, sum, minimum, maximum and three quantiles. The ranks are those of the reference statsd.
+fn timer(shares: &[Share]) -> [f64; 7] {
+    let merge = |[count, sum, min, max]: [f64; 4], Share { measures, .. }: &Share| {
+        [count + measures.count, sum + measures.sum, min.min(measures.min), max.max(measures.max)]
+    };
+    let [count, sum, min, max] = shares.iter().fold([0.0, 0.0, f64::MAX, f64::MIN], merge);
+    let values = shares.iter().flat_map(|share| &share.values);
+    let mut values: Vec<_> = values.map(|&(bits, count)| (f64::from_bits(bits), count)).collect();
+    values.sort_unstable_by(|a, b| a.0.total_cmp(&b.0));
+    let total: u64 = values.iter().map(|(_, count)| count).sum();
+    let quantile = |percent: u64| {
+        let (rank, mut seen) = ((total * percent + 50) / 100, 0);
+        let found = values.iter().find(|(_, count)| {
+            seen += count;
+            seen >= rank
+        });
+        found.map_or(max, |(value, _)| value.clamp(min, max))
+    };
+    [count, sum, min, max, quantile(50), quantile(90), quantile(99)]
+}

@@ -1,0 +1,87 @@
+//! Merges the agents' tables and ranks the rows, off the data path.
+
+use std::sync::Arc;
+
+use foldhash::HashMap;
+
+use super::{Summary, SummaryTable, distinct, extreme_value, key, sum_value};
+use crate::aggregation::{Row, RowWriter, Window};
+use crate::value::{FieldId, Record, Value};
+
+struct Measures {
+    words: Vec<u64>,
+    sketches: Vec<u8>,
+}
+
+impl Measures {
+    fn new(summary: &Summary) -> Self {
+        Self { words: vec![0; summary.measure_words()], sketches: vec![0; summary.sketch_bytes()] }
+    }
+
+    fn add(&mut self, summary: &Summary, words: &[u64], sketches: &[u8]) {
+        summary.combine(&mut self.words, words);
+        distinct::combine(&mut self.sketches, sketches);
+    }
+
+    /// Returns the values in the order of the columns.
+    fn values<'a>(&self, summary: &Summary) -> impl Iterator<Item = Value<'a>> {
+        let (sums, extremes) = self.words[1..].as_chunks().0.split_at(summary.sums.len());
+        let estimates = self.sketches.chunks(summary.register_count).map(distinct::estimate).map(Value::Unsigned);
+        let numbers =
+            sums.iter().map(|sum| sum_value(sum)).chain(extremes.iter().map(|extreme| extreme_value(extreme)));
+        std::iter::once(Value::Unsigned(self.words[0])).chain(numbers).chain(estimates)
+    }
+
+    fn rank(&self, summary: &Summary) -> f64 {
+        self.values(summary).nth(summary.sums.len().min(1)).and_then(Value::as_f64).unwrap_or(0.0)
+    }
+}
+
+pub(crate) struct SummaryMerger {
+    pub(crate) summary: Arc<Summary>,
+    /// The `other` row has the empty key.
+    rows: HashMap<Vec<u64>, Measures>,
+}
+
+impl SummaryMerger {
+    pub(crate) fn new(summary: Arc<Summary>) -> Self {
+        Self { summary, rows: HashMap::default() }
+    }
+
+    pub(crate) fn absorb(&mut self, table: &mut SummaryTable) {
+        for (key, words, sketches) in table.rows() {
+            let row = self.rows.entry(key.to_vec()).or_insert_with(|| Measures::new(&self.summary));
+            row.add(&self.summary, words, sketches);
+        }
+        table.clear();
+    }
+
+    pub(crate) fn finish(&mut self, window: Window) -> Vec<Row> {
+        let summary = &*self.summary;
+        let mut other = self.rows.remove(&Vec::new()).unwrap_or_else(|| Measures::new(summary));
+        let mut ranked: Vec<_> = self.rows.drain().map(|(key, row)| (row.rank(summary), key, row)).collect();
+        ranked.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then_with(|| a.1.cmp(&b.1)));
+        for (_, _, row) in ranked.drain(summary.top.min(ranked.len())..) {
+            other.add(summary, &row.words, &row.sketches);
+        }
+        let mut writer = RowWriter::new(&summary.topic, &summary.columns, window);
+        let mut render = |key: &[u64], row: &Measures, is_other| {
+            let bytes: Vec<u8> = key.iter().flat_map(|word| word.to_le_bytes()).collect();
+            let mut values = key::decode(key, &bytes, summary.by.len());
+            values.extend(row.values(summary));
+            writer.row(&values, &Values(&values), is_other)
+        };
+        let mut rows: Vec<_> = ranked.iter().map(|(_, key, row)| render(key, row, false)).collect();
+        rows.extend((other.words[0] > 0).then(|| render(&[0], &other, true)));
+        rows
+    }
+}
+
+/// A row as a record whose fields are its columns.
+struct Values<'a>(&'a [Value<'a>]);
+
+impl Record for Values<'_> {
+    fn get(&self, field: FieldId) -> Value<'_> {
+        self.0[field]
+    }
+}

@@ -1,0 +1,174 @@
+//! Summaries: count, sum, minimum, maximum and distinct count per key.
+//!
+//! A row's measures are plain words, so that tables can be preallocated. Zeros are the empty state, and
+//! [`Summary::combine`] merges two rows.
+
+mod distinct;
+mod key;
+mod merge;
+mod table;
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) use self::merge::SummaryMerger;
+pub(crate) use self::table::SummaryTable;
+use crate::aggregation::{Aggregation, Column, Role, Source};
+use crate::filter::Filter;
+use crate::plan::{SpecError, check_range, compile_filter};
+use crate::schema::{Kind, Schema, shown};
+use crate::spec::{Spec, SummarySpec};
+use crate::topic::Topic;
+use crate::value::{FieldId, Value};
+
+const LIST_MAX: usize = 8;
+const KEYS_MAX: usize = 4_000_000;
+const TABLE_BYTES_MAX: usize = 1 << 30;
+/// Memory for one distinct count over all keys of a table. It determines the precision.
+const DISTINCT_BYTES: usize = 32 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Summary {
+    filter: Option<Filter>,
+    by: Vec<FieldId>,
+    sums: Vec<FieldId>,
+    /// The minimums and maximums, each with the order in which a new value replaces the old one.
+    extremes: Vec<(FieldId, Ordering)>,
+    distinct: Vec<FieldId>,
+    /// HyperLogLog registers per distinct count. A power of two.
+    register_count: usize,
+    key_words: usize,
+    max_keys: usize,
+    top: usize,
+    /// Random, so that senders cannot choose colliding keys. All tables of a summary must share it.
+    seed: [u64; 2],
+    topic: Topic,
+    columns: Vec<Column>,
+}
+
+impl Summary {
+    pub(crate) fn compile(spec: &SummarySpec, input: &Spec, schema: &mut Schema) -> Result<Aggregation, SpecError> {
+        check_interval("every", spec.every)?;
+        check_range("max_keys", spec.max_keys, 1..=KEYS_MAX)?;
+        check_range("top", spec.top.unwrap_or(1), 1..=spec.max_keys)?;
+        let filter = compile_filter(spec.filter.as_deref(), schema)?;
+        let mut columns: Vec<Column> = Vec::new();
+        let mut list = |key: &'static str, names: &[String], role| {
+            check_range(key, names.len(), 0..=LIST_MAX)?;
+            let mut fields = Vec::new();
+            for name in names {
+                let (field, kind) = schema.resolve(name).map_err(|message| SpecError::new(key, message))?;
+                if matches!(key, "sum" | "min" | "max") && !matches!(kind, Kind::Number | Kind::Any) {
+                    return Err(SpecError::new(key, format!("`{}` is not a number", shown(name))));
+                } else if fields.contains(&field) {
+                    return Err(SpecError::new(key, format!("`{}` is listed twice", shown(name))));
+                }
+                let mut name = if matches!(key, "by" | "sum") { name.clone() } else { format!("{key}_{name}") };
+                let reserved = ["start", "end", "count", "other", "partial"];
+                while reserved.contains(&name.as_str()) || columns.iter().any(|column| column.name == name) {
+                    name = format!("{key}_{name}");
+                }
+                columns.push(Column { name, role });
+                fields.push(field);
+            }
+            Ok(fields)
+        };
+        let (by, sums) = (list("by", &spec.by, Role::Key)?, list("sum", &spec.sum, Role::Total)?);
+        let minimums = list("min", &spec.min, Role::Statistic)?.into_iter().map(|field| (field, Ordering::Less));
+        let maximums = list("max", &spec.max, Role::Statistic)?.into_iter().map(|field| (field, Ordering::Greater));
+        let distinct = list("distinct", &spec.distinct, Role::Statistic)?;
+        columns.insert(by.len(), Column { name: "count".into(), role: Role::Total });
+        let topic = Topic::compile(&spec.topic, input, |name| {
+            let index = spec.by.iter().position(|known| known == name);
+            index.map(|index| (index, Kind::Any)).ok_or_else(|| format!("`{}` is not in `by`", shown(name)))
+        })?;
+        let max_keys = if by.is_empty() { 1 } else { spec.max_keys };
+        let summary = Self {
+            filter,
+            key_words: 1 + by.iter().map(|&field| key::words_max(schema.fields[field].1)).sum::<usize>(),
+            by,
+            sums,
+            extremes: minimums.chain(maximums).collect(),
+            distinct,
+            register_count: 1 << (DISTINCT_BYTES / max_keys).ilog2().clamp(10, 14),
+            max_keys,
+            top: spec.top.unwrap_or(max_keys),
+            seed: std::array::from_fn(|index| std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), index)),
+            topic,
+            columns: columns.clone(),
+        };
+        let row_bytes = 8 * (table::HEAD_WORDS + summary.measure_words() + summary.key_words) + summary.sketch_bytes();
+        if row_bytes * max_keys > TABLE_BYTES_MAX {
+            let message = format!("a table would exceed 1 GiB; use at most {}", TABLE_BYTES_MAX / row_bytes);
+            return Err(SpecError::new("max_keys", message));
+        }
+        Ok(Aggregation {
+            topic: spec.topic.clone(),
+            every: spec.every,
+            columns,
+            source: Source::Summary(Arc::new(summary)),
+        })
+    }
+
+    /// Returns the size of a row's measures: the count, then a pair of words for each sum and each extreme.
+    #[inline(always)]
+    fn measure_words(&self) -> usize {
+        1 + 2 * (self.sums.len() + self.extremes.len())
+    }
+
+    #[inline(always)]
+    fn sketch_bytes(&self) -> usize {
+        self.distinct.len() * self.register_count
+    }
+
+    fn combine(&self, target: &mut [u64], source: &[u64]) {
+        target[0] += source[0];
+        let mut pairs = target[1..].as_chunks_mut().0.iter_mut().zip(source[1..].as_chunks::<2>().0);
+        for (sum, [whole, rest]) in pairs.by_ref().take(self.sums.len()) {
+            add(sum, Value::Unsigned(*whole));
+            add(sum, Value::Float(f64::from_bits(*rest)));
+        }
+        for ((extreme, other), (_, order)) in pairs.zip(&self.extremes) {
+            improve(extreme, extreme_value(other), *order);
+        }
+    }
+}
+
+pub(crate) fn check_interval(key: &'static str, interval: Duration) -> Result<(), SpecError> {
+    let is_valid = (Duration::from_millis(100)..=Duration::from_secs(86_400)).contains(&interval);
+    if is_valid { Ok(()) } else { Err(SpecError::new(key, format!("{interval:?} is outside 100ms to 24h"))) }
+}
+
+/// Adds to a sum. Whole numbers are exact in its first word. Everything else goes to a float in the second.
+#[inline(always)]
+fn add([whole, rest]: &mut [u64; 2], value: Value<'_>) {
+    match value {
+        Value::Unsigned(number) if number <= u64::MAX - *whole => *whole += number,
+        _ => *rest = (f64::from_bits(*rest) + value.as_f64().unwrap_or(0.0)).to_bits(),
+    }
+}
+
+fn sum_value(&[whole, rest]: &[u64; 2]) -> Value<'static> {
+    if rest == 0 { Value::Unsigned(whole) } else { Value::number(whole as f64 + f64::from_bits(rest)) }
+}
+
+#[inline]
+fn improve(extreme: &mut [u64; 2], value: Value<'_>, order: Ordering) {
+    if value.compare(extreme_value(extreme)).is_none_or(|found| found == order) {
+        match value {
+            Value::Unsigned(number) => *extreme = [1, number],
+            Value::Float(number) => *extreme = [2, number.to_bits()],
+            _ => {}
+        }
+    }
+}
+
+#[inline]
+fn extreme_value(extreme: &[u64; 2]) -> Value<'static> {
+    match *extreme {
+        [1, number] => Value::Unsigned(number),
+        [2, bits] => Value::Float(f64::from_bits(bits)),
+        _ => Value::Absent,
+    }
+}

@@ -1,0 +1,90 @@
+//! Builds topics from fields. A value stays within one topic level, whatever the sender puts in it.
+
+use crate::plan::SpecError;
+use crate::schema::{Kind, shown};
+use crate::spec::Spec;
+use crate::syslog::floor_char_boundary;
+use crate::value::{FieldId, Record, Value};
+use crate::writer::{MinuteCache, Writer, utf8_sequence};
+
+const VALUE_BYTES_MAX: usize = 128;
+/// Enough for any value that is not text. The longest is an IPv6 address.
+const VALUE_BYTES_MIN: usize = 39;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Topic {
+    /// Literal text, and the field that follows it.
+    parts: Vec<(Vec<u8>, FieldId)>,
+    suffix: Vec<u8>,
+    value_bytes_max: usize,
+}
+
+impl Topic {
+    pub(crate) fn compile(
+        pattern: &str,
+        spec: &Spec,
+        mut resolve: impl FnMut(&str) -> Result<(FieldId, Kind), String>,
+    ) -> Result<Self, SpecError> {
+        let error = |problem: String| SpecError::new("topic", format!("topic `{}`: {problem}", shown(pattern)));
+        let (mut parts, mut literal, mut rest) = (Vec::new(), Vec::new(), pattern);
+        while let Some(brace) = rest.find(['{', '}']) {
+            literal.extend_from_slice(&rest.as_bytes()[..brace]);
+            let placeholder = rest[brace..].strip_prefix('{').and_then(|rest| rest.split_once('}'));
+            let name;
+            (name, rest) = placeholder.ok_or_else(|| error("its braces do not match".into()))?;
+            match name {
+                "port" => literal.extend_from_slice(spec.port.to_string().as_bytes()),
+                "input" => literal.extend_from_slice(spec.name.as_bytes()),
+                _ => parts.push((std::mem::take(&mut literal), resolve(name).map_err(error)?.0)),
+            }
+        }
+        literal.extend_from_slice(rest.as_bytes());
+        let literal_bytes = literal.len() + parts.iter().map(|(text, _)| text.len()).sum::<usize>();
+        let needed = literal_bytes + parts.len() * VALUE_BYTES_MIN;
+        if !(1..=spec.topic_bytes_max).contains(&needed) {
+            return Err(error(format!("it needs {needed} bytes, outside 1..={}", spec.topic_bytes_max)));
+        }
+        let value_bytes_max = ((spec.topic_bytes_max - literal_bytes) / parts.len().max(1)).min(VALUE_BYTES_MAX);
+        Ok(Self { parts, suffix: literal, value_bytes_max })
+    }
+
+    pub(crate) fn fields(&self) -> impl Iterator<Item = FieldId> {
+        self.parts.iter().map(|(_, field)| *field)
+    }
+
+    /// Writes the topic to the start of `buffer`. Returns its length, or `None` if it does not fit.
+    #[inline]
+    pub(crate) fn render(&self, record: &impl Record, buffer: &mut [u8], cache: &mut MinuteCache) -> Option<usize> {
+        let mut out = Writer::new(buffer);
+        for (text, field) in &self.parts {
+            out.raw(text);
+            self.level(record.get(*field), &mut out, cache);
+        }
+        out.raw(&self.suffix);
+        out.finish()
+    }
+
+    #[inline(never)]
+    fn level(&self, value: Value<'_>, out: &mut Writer<'_>, cache: &mut MinuteCache) {
+        let text = match value {
+            Value::Absent | Value::Text(b"" | b"." | b"..") => return out.raw(b"_"),
+            Value::Text(text) => text,
+            _ => return out.bare(value, cache),
+        };
+        let mut rest = &text[..floor_char_boundary(text, self.value_bytes_max)];
+        while let Some(first) = rest.first() {
+            let safe: &[u8] = match first {
+                0..=b' ' | 0x7f | b'/' | b'+' | b'#' | b'$' => b"_",
+                0..0x80 => {
+                    out.raw(&[*first]);
+                    rest = &rest[1..];
+                    continue;
+                }
+                // The first pattern is the C1 control characters.
+                _ => utf8_sequence(rest).filter(|sequence| !matches!(sequence, [0xc2, ..0xa0])).unwrap_or(b"_"),
+            };
+            out.raw(safe);
+            rest = &rest[safe.len()..];
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Field values, borrowed from the datagram that they were decoded from.
+
+use std::cmp::Ordering;
+use std::net::IpAddr;
+
+/// Index of a field in its schema.
+pub(crate) type FieldId = usize;
+
+/// Every decoder's first field: the sender's address.
+pub(crate) const SOURCE: FieldId = 0;
+
+const IPV4_PREFIX: u128 = 0xffff << 32;
+
+/// An IP address. IPv4 addresses are in their IPv6-mapped form.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Address(pub(crate) u128);
+
+impl Address {
+    /// Reads an address of 4 or 16 bytes in network order.
+    #[inline(always)]
+    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
+        match <[u8; 4]>::try_from(bytes) {
+            Ok(v4) => Some(Self(IPV4_PREFIX | u128::from(u32::from_be_bytes(v4)))),
+            Err(_) => Some(Self(u128::from_be_bytes(bytes.try_into().ok()?))),
+        }
+    }
+
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        str::from_utf8(text).ok()?.parse::<IpAddr>().ok().map(Self::from)
+    }
+
+    #[inline(always)]
+    pub(crate) fn v4(self) -> Option<u32> {
+        (self.0 >> 32 == 0xffff).then_some(self.0 as u32)
+    }
+
+    pub(crate) fn ip(self) -> IpAddr {
+        IpAddr::V6(self.0.into()).to_canonical()
+    }
+}
+
+impl From<IpAddr> for Address {
+    fn from(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(v4) => Self(IPV4_PREFIX | u128::from(v4.to_bits())),
+            IpAddr::V6(v6) => Self(v6.to_bits()),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Value<'a> {
+    Absent,
+    Unsigned(u64),
+    /// Any other finite number. Build it with [`Value::number`], so that equal numbers are equal keys.
+    Float(f64),
+    /// UTF-8, except that invalid bytes are read as Latin-1.
+    Text(&'a [u8]),
+    Address(Address),
+    Mac(u64),
+    /// Nanoseconds since the Unix epoch.
+    Time(i64),
+    Bool(bool),
+}
+
+impl Value<'_> {
+    pub(crate) fn number(number: f64) -> Self {
+        if number < u64::MAX as f64 && number as u64 as f64 == number {
+            Self::Unsigned(number as u64)
+        } else if number.is_finite() {
+            Self::Float(number)
+        } else {
+            Self::Absent
+        }
+    }
+
+    /// Parses a decimal number. Returns `Absent` for any other text.
+    #[inline]
+    pub(crate) fn parse_number(text: &[u8]) -> Self {
+        let float = || str::from_utf8(text).ok()?.parse().ok().map(Self::number);
+        decimal(text).map(Self::Unsigned).or_else(float).unwrap_or(Self::Absent)
+    }
+
+    #[inline]
+    pub(crate) fn as_f64(self) -> Option<f64> {
+        match self {
+            Self::Unsigned(number) => Some(number as f64),
+            Self::Float(number) => Some(number),
+            _ => None,
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_absent(self) -> bool {
+        matches!(self, Self::Absent)
+    }
+
+    /// Orders two values. Returns `None` if their types differ.
+    #[inline(always)]
+    pub(crate) fn compare(self, other: Value<'_>) -> Option<Ordering> {
+        match (self, other) {
+            (Self::Unsigned(a), Value::Unsigned(b)) | (Self::Mac(a), Value::Mac(b)) => Some(a.cmp(&b)),
+            (Self::Text(a), Value::Text(b)) => Some(a.cmp(b)),
+            (Self::Address(a), Value::Address(b)) => Some(a.cmp(&b)),
+            (Self::Time(a), Value::Time(b)) => Some(a.cmp(&b)),
+            (Self::Bool(a), Value::Bool(b)) => Some(a.cmp(&b)),
+            _ => self.as_f64()?.partial_cmp(&other.as_f64()?),
+        }
+    }
+}
+
+/// Parses text that consists only of digits.
+#[inline]
+pub(crate) fn decimal(text: &[u8]) -> Option<u64> {
+    let push = |number: u64, byte: &u8| {
+        let digit = byte.is_ascii_digit().then(|| byte - b'0')?;
+        number.checked_mul(10)?.checked_add(digit.into())
+    };
+    text.iter().try_fold(0, push).filter(|_| !text.is_empty())
+}
+
+/// Splits `text` before the first byte for which `is_end` holds, or at its end.
+#[inline(always)]
+pub(crate) fn split_before(text: &[u8], is_end: impl Fn(u8) -> bool) -> (&[u8], &[u8]) {
+    text.split_at(text.iter().position(|&byte| is_end(byte)).unwrap_or(text.len()))
+}
+
+/// A record whose fields are decoded on demand.
+pub(crate) trait Record {
+    fn get(&self, field: FieldId) -> Value<'_>;
+
+    /// Returns a field as summaries add it up: flow counters are scaled by the sampling rate.
+    #[inline(always)]
+    fn measure(&self, field: FieldId) -> Value<'_> {
+        self.get(field)
+    }
+}
