@@ -12,7 +12,7 @@ use crate::value::{Address, Value};
 pub(crate) const SLACK_BYTES: usize = 32;
 
 /// A length beyond any buffer, so that all writes after a failed one fail too.
-const OVERFLOWED: usize = usize::MAX / 2;
+const OVERFLOWED: u32 = u32::MAX / 2;
 const HEX: &[u8; 16] = b"0123456789abcdef";
 const ONES: u64 = u64::from_ne_bytes([1; 8]);
 
@@ -63,7 +63,8 @@ impl MinuteCache {
 
 pub(crate) struct Writer<'a> {
     buffer: &'a mut [u8],
-    length: usize,
+    /// Narrower than `usize`, so that the compiler needs no overflow check when it adds a length.
+    length: u32,
 }
 
 impl<'a> Writer<'a> {
@@ -75,16 +76,17 @@ impl<'a> Writer<'a> {
     /// Returns the length of the output, or `None` if it did not fit.
     #[inline(always)]
     pub(crate) fn finish(self) -> Option<usize> {
-        (self.length <= self.buffer.len()).then_some(self.length)
+        Some(self.length as usize).filter(|length| *length <= self.buffer.len())
     }
 
     /// Writes all of `bytes`, and keeps the first `used`.
     #[inline(always)]
     fn put(&mut self, bytes: &[u8], used: usize) {
-        match self.buffer.get_mut(self.length..self.length + bytes.len()) {
+        let start = self.length as usize;
+        match self.buffer.get_mut(start..start + bytes.len()) {
             Some(target) => {
                 target.copy_from_slice(bytes);
-                self.length += used;
+                self.length += used as u32;
             }
             None => self.length = OVERFLOWED,
         }
@@ -126,10 +128,16 @@ impl<'a> Writer<'a> {
     #[inline(always)]
     pub(crate) fn address(&mut self, address: Address) {
         let Some(v4) = address.v4() else { return self.outlined(|writer| writer.ipv6(address.0)) };
-        for (index, octet) in v4.to_be_bytes().into_iter().enumerate() {
+        let start = self.length as usize;
+        let Some(target) = self.buffer.get_mut(start..start + 32) else { return self.length = OVERFLOWED };
+        let mut at = 0;
+        for octet in v4.to_be_bytes() {
             let (text, length) = &OCTETS[usize::from(octet)];
-            self.put(text, usize::from(*length) - usize::from(index == 3));
+            target[at..at + 4].copy_from_slice(text);
+            // The mask changes nothing, but removes the bounds checks.
+            at += usize::from(length & 7);
         }
+        self.length += at as u32 - 1;
     }
 
     /// Writes the canonical form of RFC 5952.

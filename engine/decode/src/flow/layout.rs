@@ -147,15 +147,15 @@ impl<'a> View<'a> {
 
     #[inline(always)]
     pub(super) fn number_at(self, index: usize) -> Option<u64> {
-        let range = self.spans.range(index);
-        let length = range.end - range.start;
-        if !(1..=8).contains(&length) {
+        let (offset, length) = self.spans.spans[index];
+        let (start, length) = (usize::from(offset), usize::from(length));
+        if length == 0 || length > 8 {
             return None;
         }
         // One load and a shift serve every length, except at the very end of the datagram.
-        match self.bytes.get(range.start..range.start + 8).and_then(<[u8]>::first_chunk) {
+        match self.bytes.get(start..start + 8).and_then(<[u8]>::first_chunk) {
             Some(word) => Some(u64::from_be_bytes(*word) >> (64 - 8 * length)),
-            None => short_number(self.bytes.get(range)),
+            None => short_number(self.bytes.get(start..start + length)),
         }
     }
 
@@ -187,7 +187,7 @@ impl<'a> View<'a> {
     }
 }
 
-#[inline(never)]
+#[cold]
 fn short_number(bytes: Option<&[u8]>) -> Option<u64> {
     Some(bytes?.iter().fold(0, |number, &byte| number << 8 | u64::from(byte)))
 }

@@ -33,7 +33,7 @@ macro_rules! fields {
             [("source", Kind::Address), $((stringify!($name), Kind::$kind),)*];
 
         impl Flow<'_> {
-            #[inline(always)]
+            #[inline(never)]
             fn field(&self, field: FieldId) -> Value<'_> {
                 let $flow = self;
                 match field {
@@ -87,9 +87,14 @@ fields! { flow;
 }
 
 impl Record for Flow<'_> {
-    #[inline]
+    #[inline(always)]
     fn get(&self, field: FieldId) -> Value<'_> {
-        self.field(field)
+        // The most common keys avoid the call, which returns its value through memory.
+        match field {
+            _ if field == Id::src_addr as usize => address(self.view.address(self.by_family(Slot::Src4, Slot::Src6))),
+            _ if field == Id::dst_addr as usize => address(self.view.address(self.by_family(Slot::Dst4, Slot::Dst6))),
+            _ => self.field(field),
+        }
     }
 
     #[inline(always)]
@@ -99,7 +104,7 @@ impl Record for Flow<'_> {
             _ if field == Id::packets as usize => self.packets(),
             _ if field == Id::reverse_bytes as usize => self.view.number(Slot::ReverseBytes),
             _ if field == Id::reverse_packets as usize => self.view.number(Slot::ReversePackets),
-            _ => return self.get(field),
+            _ => return self.field(field),
         };
         unsigned(counter.map(|counter| counter.saturating_mul(self.sampling_rate.max(1))))
     }

@@ -56,29 +56,54 @@ impl SummaryTable {
         if self.summary.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
             return;
         }
+        // A key of one number or IPv4 address is the common case. With its length known, the loops over it disappear.
+        if let [field] = self.summary.by[..] {
+            return match key::encode(record.get(field), &mut self.key[1..]) {
+                (tag, 1) => self.update(record, &[tag, self.key[1]]),
+                (tag, words) => self.update_any(record, tag, 1 + words),
+            };
+        }
         let (mut tags, mut length) = (0, 1);
         for (index, &field) in self.summary.by.iter().enumerate() {
             let (tag, words) = key::encode(record.get(field), &mut self.key[length..]);
             tags |= tag << (4 * index);
             length += words;
         }
-        self.key[0] = tags;
-        let bucket = self.bucket(&self.key[..length]);
+        self.update_any(record, tags, length);
+    }
+
+    #[inline(never)]
+    fn update_any(&mut self, record: &impl Record, tags: u64, length: usize) {
+        let mut key = std::mem::take(&mut self.key);
+        key[0] = tags;
+        self.update(record, &key[..length]);
+        self.key = key;
+    }
+
+    #[inline(always)]
+    fn update(&mut self, record: &impl Record, key: &[u64]) {
+        let bucket = self.bucket(key);
         let first = self.summary.sums.first().map_or(Value::Unsigned(1), |&field| record.measure(field));
         let weight = match first {
             Value::Unsigned(number) => number as f64,
             Value::Float(number) => number.abs(),
             _ => 0.0,
         };
-        let index = self.find(bucket, length).unwrap_or_else(|| self.insert(bucket, length, weight));
+        let index = self.find(bucket, key).unwrap_or_else(|| self.insert(bucket, key, weight));
 
         let summary = &*self.summary;
         let (head, measures) = self.words[index * self.row_words..][..self.key_offset].split_at_mut(HEAD_WORDS + 1);
         head[CREDIT] = (f64::from_bits(head[CREDIT]) + weight).to_bits();
         head[HEAD_WORDS] += 1;
         let (sums, extremes) = measures.as_chunks_mut().0.split_at_mut(summary.sums.len());
-        for (position, (sum, &field)) in sums.iter_mut().zip(&summary.sums).enumerate() {
-            if position == 0 { add(sum, first) } else { add(sum, record.measure(field)) }
+        if let [first_sum, sums @ ..] = sums {
+            add(first_sum, first);
+            for (sum, &field) in sums.iter_mut().zip(&summary.sums[1..]) {
+                add(sum, record.measure(field));
+            }
+        }
+        if extremes.is_empty() && summary.distinct.is_empty() {
+            return;
         }
         for (extreme, &(field, order)) in extremes.iter_mut().zip(&summary.extremes) {
             improve(extreme, record.measure(field), order);
@@ -95,22 +120,22 @@ impl SummaryTable {
     }
 
     #[inline(always)]
-    fn find(&self, bucket: usize, length: usize) -> Option<usize> {
+    fn find(&self, bucket: usize, key: &[u64]) -> Option<usize> {
         let mut index = self.buckets[bucket] as usize;
         while index != OTHER {
-            let row = &self.words[index * self.row_words..];
+            let start = index * self.row_words;
             // Keys describe their own length, so none is a prefix of another.
-            if row[self.key_offset..].iter().zip(&self.key[..length]).all(|(a, b)| a == b) {
+            if self.words[start + self.key_offset..][..key.len()].iter().zip(key).all(|(a, b)| a == b) {
                 return Some(index);
             }
-            index = row[NEXT] as usize;
+            index = self.words[start + NEXT] as usize;
         }
         None
     }
 
     /// Returns the row for a new key, which is `other` if it cannot replace one.
     #[inline(never)]
-    fn insert(&mut self, bucket: usize, length: usize, weight: f64) -> usize {
+    fn insert(&mut self, bucket: usize, key: &[u64], weight: f64) -> usize {
         let index = if self.key_count < self.summary.max_keys {
             self.key_count += 1;
             self.key_count
@@ -125,8 +150,8 @@ impl SummaryTable {
             self.hand
         };
         let row = &mut self.words[index * self.row_words..];
-        (row[NEXT], row[KEY_LENGTH]) = (self.buckets[bucket].into(), length as u64);
-        row[self.key_offset..][..length].copy_from_slice(&self.key[..length]);
+        (row[NEXT], row[KEY_LENGTH]) = (self.buckets[bucket].into(), key.len() as u64);
+        row[self.key_offset..][..key.len()].copy_from_slice(key);
         self.buckets[bucket] = index as u32;
         index
     }
