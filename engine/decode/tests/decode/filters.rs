@@ -1,0 +1,93 @@
+use eventstream_decode::*;
+use proptest::prelude::*;
+use serde_json::json;
+
+use crate::{Input, packets};
+
+/// A filter's text, and its result for each value of the field: 0 to 9, then absent.
+fn filter() -> impl Strategy<Value = (String, Vec<bool>)> {
+    let case =
+        |text: String, holds: &dyn Fn(u8) -> bool| (text, (0..=10).map(|n| n < 10 && holds(n)).collect::<Vec<_>>());
+    let comparison = (0..7_usize, 0..10_u8).prop_map(move |(operator, limit)| {
+        match ["==", "!=", "<", "<=", ">", ">="].get(operator) {
+            Some(text) => case(format!("a.n {text} {limit}"), &|n| {
+                [n == limit, n != limit, n < limit, n <= limit, n > limit, n >= limit][operator]
+            }),
+            None => case("a.n".into(), &|_| true),
+        }
+    });
+    let set = prop::collection::vec((0..10_u8, 0..4_u8), 1..5).prop_map(move |ranges| {
+        let items: Vec<_> = ranges.iter().map(|(low, more)| format!("{low}..{}", low + more)).collect();
+        case(format!("a.n in {{{}}}", items.join(", ")), &|n| {
+            ranges.iter().any(|&(low, more)| (low..=low + more).contains(&n))
+        })
+    });
+    prop_oneof![comparison, set].prop_recursive(3, 20, 3, |inner| {
+        (inner.clone(), inner.clone(), inner).prop_map(|(a, b, c)| {
+            (format!("({} or not {} and {})", a.0, b.0, c.0), (0..=10).map(|n| a.1[n] || (!b.1[n] && c.1[n])).collect())
+        })
+    })
+}
+
+proptest! {
+    #[test]
+    fn filters_agree_with_a_model((text, expected) in filter()) {
+        let mut filter = PayloadFilter::new(&text).unwrap();
+        for (n, expected) in expected.into_iter().enumerate() {
+            let payload = json!({"n": 3, "a": {"m": [{"n": 4}], "n": (n < 10).then_some(n)}});
+            prop_assert_eq!(filter.matches(payload.to_string().as_bytes()), expected, "{}", payload);
+        }
+    }
+
+    #[test]
+    fn json_validation_agrees_with_serde(text in r#"(\{"k":|\}|\[|\]|,|"a\\n"|"\\x"|-|0|1\.|5|true|null| |"){0,6}"#) {
+        let is_valid = serde_json::from_str::<serde_json::Value>(&text).is_ok();
+        prop_assert_eq!(PayloadFilter::new("not x").unwrap().matches(text.as_bytes()), is_valid);
+    }
+}
+
+#[test]
+fn json_values_are_compared_by_type() {
+    let payload = br#"{"ip":"10.1.2.3","t":"2026-03-14T10:00:00+01:00","m":"a\u00e4\ud83d\ude00 42","severity":3,"x.y":-1.5,"ok":false}"#;
+    for (text, expected) in [
+        ("ip in {\"x\", 5, 10.0.0.0/8}", true),
+        ("ip not in 10.1.0.0/16", false),
+        ("t == 2026-03-14T09:00:00Z", true),
+        ("m contains 'ä😀'", true),
+        (r#"m matches "(?i)^Aä.* \d+$""#, true),
+        (r#"m matches "\b4\b""#, false),
+        ("severity <= warning && `x.y` < -1 && ok == false", true),
+        ("severity == \"3\"", false),
+    ] {
+        assert_eq!(PayloadFilter::new(text).unwrap().matches(payload), expected, "{text}");
+    }
+}
+
+#[test]
+fn an_input_filters_on_typed_fields() {
+    let filter = Some("src_addr in 2001:db8::/32 and protocol == tcp and src_mac == 00:00:5E:00:53:02".into());
+    let mut input = Input::new(Spec { filter, ..Spec::new(Decoder::Flow, "flows") });
+    assert_eq!((input.send(packets::sflow()).len(), input.send(packets::v5(0, 2)).len()), (1, 0));
+    assert_eq!(input.counts().get(Counter::Filtered), 2);
+}
+
+#[test]
+fn errors_have_a_column_and_advice() {
+    for (text, column, advice) in [
+        ("app == 'ä' and sevrity < 3", 16, "did you mean `severity`?"),
+        ("severity < inf", 12, "did you mean `info`?"),
+        ("app = 'x'", 5, "did you mean `==`?"),
+        ("app == cron", 8, "did you mean \"cron\"?"),
+        ("app contain 'x'", 5, "did you mean `contains`?"),
+        ("(app", 5, "expected `)`"),
+        ("severity in 5..3", 13, "range is empty"),
+        ("app matches '('", 13, "unclosed group"),
+        ("app matches '(a|b)*a(a|b){20}'", 13, "needs more than"),
+        (&"(".repeat(4000), 34, "nested"),
+        (&"app or ".repeat(70), 449, "more than 64 conditions"),
+        (&" ".repeat(5000), 4097, "limit is 4096"),
+    ] {
+        let error = Plan::new(Spec { filter: Some(text.into()), ..Spec::new(Decoder::Syslog, "t") }).unwrap_err();
+        assert!(error.message.starts_with(&format!("column {column}:")) && error.message.contains(advice), "{error}");
+    }
+}

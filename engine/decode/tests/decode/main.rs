@@ -1,0 +1,101 @@
+//! Tests of the decoders, filters and summaries through the crate's public interface.
+
+mod filters;
+mod flows;
+mod packets;
+mod robustness;
+mod summaries;
+mod text;
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use eventstream_decode::{Counts, Decoder, Exporters, Merger, Plan, Processor, Spec, Step, Totals, Window};
+use serde_json::Value;
+
+/// 2026-03-14T09:26:53Z.
+const NOW_NS: i64 = 1_773_480_413_000_000_000;
+
+fn sender(host: u8) -> [u8; 16] {
+    Ipv4Addr::new(192, 0, 2, host).to_ipv6_mapped().octets()
+}
+
+/// An input with three agents.
+struct Input {
+    plan: Arc<Plan>,
+    exporters: Exporters,
+    agents: Vec<Processor>,
+    mergers: Vec<Merger>,
+    totals: Totals,
+    buffer_bytes: usize,
+    topics: Vec<String>,
+}
+
+impl Input {
+    fn of(decoder: Decoder) -> Self {
+        Self::new(Spec::new(decoder, "events"))
+    }
+
+    fn new(spec: Spec) -> Self {
+        Self::with_exporters(spec, Exporters::default())
+    }
+
+    fn with_exporters(spec: Spec, exporters: Exporters) -> Self {
+        let plan = Plan::new(spec).unwrap();
+        let agents = (0..3).map(|_| Processor::new(&plan, &exporters)).collect();
+        let mergers = plan.aggregations().iter().map(|aggregation| aggregation.merger()).collect();
+        Self { plan, exporters, agents, mergers, totals: Totals::default(), buffer_bytes: 2048, topics: Vec::new() }
+    }
+
+    fn send(&mut self, payload: impl AsRef<[u8]>) -> Vec<Value> {
+        self.send_to(0, 1, payload)
+    }
+
+    fn send_to(&mut self, agent: usize, host: u8, payload: impl AsRef<[u8]>) -> Vec<Value> {
+        let (agent, mut buffer, mut events) = (&mut self.agents[agent], vec![0; self.buffer_bytes], Vec::new());
+        agent.start(sender(host), NOW_NS);
+        loop {
+            let (topic, json) = match agent.next(payload.as_ref(), &mut buffer) {
+                Step::Event { topic_bytes, payload_bytes } => {
+                    buffer[..topic_bytes + payload_bytes].split_at(topic_bytes)
+                }
+                Step::Full { .. } => agent.take_pending().unwrap(),
+                Step::Done(_) => break,
+            };
+            self.topics.push(String::from_utf8(topic.to_vec()).unwrap());
+            events.push(serde_json::from_slice(json).unwrap());
+        }
+        self.totals.add(&agent.take_counts());
+        self.counts();
+        events
+    }
+
+    fn counts(&self) -> Counts {
+        let counts = self.totals.read();
+        assert!(counts.is_balanced(), "{counts:?}");
+        counts
+    }
+
+    /// Closes the window of the first aggregation, and returns its rows.
+    fn flush(&mut self) -> Vec<Value> {
+        let mut partial = self.plan.aggregations()[0].partial();
+        for agent in &mut self.agents {
+            assert!(agent.swap(&mut partial) && self.mergers[0].absorb(&mut partial));
+        }
+        let report = self.mergers[0].finish(Window::at(NOW_NS, Duration::from_secs(10)));
+        self.topics.extend(report.rows.iter().map(|row| row.topic.clone()));
+        report.rows.iter().map(|row| serde_json::from_slice(&row.payload).unwrap()).collect()
+    }
+}
+
+/// Asserts that there is one event for each expected object, with at least its fields. `null` stands for absent.
+#[track_caller]
+fn assert_fields(events: &[Value], expected: &[Value]) {
+    assert_eq!(events.len(), expected.len(), "{events:?}");
+    for (event, expected) in events.iter().zip(expected) {
+        for (key, value) in expected.as_object().unwrap() {
+            assert_eq!(&event[key], value, "{key} in {event}");
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! No sequence of datagrams makes a decoder panic, unbalance the ledger, or produce invalid JSON or a second topic level.
+//!
+//! The first byte selects the decoder. Datagrams are separated by the byte 0xfe.
+#![no_main]
+
+use std::time::Duration;
+
+use eventstream_decode::{Decoder, Exporters, FlowLimits, Plan, Processor, Spec, Step, SummarySpec, Window};
+use libfuzzer_sys::fuzz_target;
+
+const NOW_NS: i64 = 1_773_480_413_000_000_000;
+const DECODERS: [(Decoder, &str); 4] =
+    [(Decoder::Flow, "src_addr"), (Decoder::Syslog, "app"), (Decoder::Statsd, "name"), (Decoder::Json, "a.b")];
+
+fn check(topic: &[u8], payload: &[u8]) {
+    assert!(!str::from_utf8(topic).unwrap().contains(['/', '+', '#', '\0']));
+    serde_json::from_str::<&serde_json::value::RawValue>(str::from_utf8(payload).unwrap()).unwrap();
+}
+
+fuzz_target!(|bytes: &[u8]| {
+    let Some((&selector, bytes)) = bytes.split_first() else { return };
+    let (decoder, field) = DECODERS[usize::from(selector) % DECODERS.len()];
+    let (topic, every) = (format!("{{{field}}}"), Duration::from_secs(1));
+    let summaries = vec![SummarySpec { by: vec![field.into()], max_keys: 2, ..SummarySpec::new(&topic, every) }];
+    let spec = Spec { summaries, max_series: 4, max_values: 4, event_bytes_max: 1024, ..Spec::new(decoder, &topic) };
+    let plan = Plan::new(spec).unwrap();
+    let limits = FlowLimits { max_exporters: 2, max_templates: 4, max_held_bytes: 4096 };
+    let mut processor = Processor::new(&plan, &Exporters::new(limits, |step| step()));
+    let mut buffer = [0; 256];
+    for datagram in bytes.split(|&byte| byte == 0xfe) {
+        processor.start([1; 16], NOW_NS);
+        loop {
+            let (topic, payload) = match processor.next(datagram, &mut buffer) {
+                Step::Event { topic_bytes, payload_bytes } => {
+                    buffer[..topic_bytes + payload_bytes].split_at(topic_bytes)
+                }
+                Step::Full { .. } => processor.take_pending().unwrap(),
+                Step::Done(_) => break,
+            };
+            check(topic, payload);
+        }
+    }
+    assert!(processor.take_counts().is_balanced());
+    for (aggregation, mut partial) in plan.aggregations().iter().zip(processor.into_partials()) {
+        let mut merger = aggregation.merger();
+        assert!(merger.absorb(&mut partial));
+        merger.finish(Window::at(NOW_NS, every)).rows.iter().for_each(|row| check(row.topic.as_bytes(), &row.payload));
+    }
+});
