@@ -260,6 +260,16 @@ access:
 # for examples. Can be reloaded. Each entry has these keys:
 #   udp_port or tcp_port   the port. Like listen.udp_port, a UDP port uses XDP where possible
 #   format                 datagram: one event per datagram, without a copy. lines: one event per non-empty line
+#   decode                 syslog | flow | statsd | json: turns each record into a JSON event. `format` is then
+#                          optional, and `topic` can contain fields. docs/decoders.md explains these optional keys:
+#                            where      filter that records must match, such as 'severity <= info'
+#                            keep       all (default) | none | one record in N, such as 1/100
+#                            summaries  up to 16, each with topic and every, and optionally where, by, sum, min,
+#                                       max, distinct, top and max_keys
+#                            for syslog: time_zone
+#                            for flow: elements, default_sampling_rate, override_sampling_rate, max_exporters,
+#                                      max_templates, max_held_bytes
+#                            for statsd: flush, max_series, max_values
 #   framing                TCP only: auto (default) | newline | nul | octet_count. See docs/tcp-inputs.md
 #   tls                    TCP only: the same keys as `tls`, but min_version defaults to 1.2
 #   proxies                TCP only: networks whose connections start with a PROXY protocol header

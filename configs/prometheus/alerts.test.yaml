@@ -36,6 +36,36 @@ tests:
         eval_time: 7m
         exp_samples: [{labels: '{alertname="EventStreamInputRefusals", instance="bad"}', value: 1}]
 
+  - name: undecodable messages
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_input_undecodable_total{instance="bad", input="a", reason="truncated"}', values: '0+3x10'}
+      - {series: 'eventstream_input_undecodable_total{instance="good", input="a", reason="truncated"}', values: '7x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="EventStreamUndecodableMessages", instance="bad"}', value: 1}]
+
+  - name: dropped records
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_input_records_dropped_total{instance="bad", input="a", reason="no_template"}', values: '0+3x10'}
+      - {series: 'eventstream_input_records_dropped_total{instance="good", input="a", reason="no_template"}', values: '7x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="EventStreamRecordsDropped", instance="bad"}', value: 1}]
+
+  - name: dropped summary rows
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_input_rows_dropped_total{instance="bad", input="a"}', values: '0+3x10'}
+      - {series: 'eventstream_input_rows_dropped_total{instance="good", input="a"}', values: '7x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="EventStreamSummaryRowsDropped", instance="bad"}', value: 1}]
+
   - name: packets that reach no socket
     interval: 1m
     input_series:

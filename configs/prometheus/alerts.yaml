@@ -73,6 +73,28 @@ groups:
           summary: TCP input {{ $labels.input }} refused {{ $value | humanize }} messages or connections in 5 minutes.
           description: The engine's log shows the sender and the reason. See docs/tcp-inputs.md.
 
+      - alert: EventStreamUndecodableMessages
+        expr: increase(eventstream_input_undecodable_total[5m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Input {{ $labels.input }} keeps receiving messages that it cannot decode: {{ $labels.reason }}."
+          description: The dead letter queue has samples, with their senders. See docs/decoders.md.
+
+      - alert: EventStreamRecordsDropped
+        expr: increase(eventstream_input_records_dropped_total{reason!~"no_flows|unsupported"}[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Input {{ $labels.input }} dropped {{ $value | humanize }} records in 5 minutes: {{ $labels.reason }}."
+          description: docs/decoders.md explains the reasons and the limits behind them.
+
+      - alert: EventStreamSummaryRowsDropped
+        expr: increase(eventstream_input_rows_dropped_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Input {{ $labels.input }} dropped {{ $value | humanize }} summary rows in 5 minutes.
+          description: The pipeline did not accept earlier rows, or a row exceeds limits.frame_bytes. See the engine's log.
+
       - alert: EventStreamMalformedDatagrams
         expr: increase(eventstream_datagrams_malformed_total[5m]) > 0
         for: 5m

@@ -73,6 +73,7 @@ pub mod storage;
 #[doc(hidden)]
 pub mod topology;
 
+mod decoding;
 #[cfg(test)]
 mod fuzz;
 mod released;

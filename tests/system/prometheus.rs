@@ -51,7 +51,7 @@ fn start(dir: &DataDir) -> Engine {
     let [udp, tcp] = ports::free_ports();
     let inputs = format!(
         "inputs: [{{udp_port: {udp}, format: datagram, topic: a, id: {{bytes: 4}}, multicast_groups: [239.1.1.1], \
-         multicast_interface: lo}}, {{tcp_port: {tcp}, format: lines, topic: b}}]\n"
+         multicast_interface: lo}}, {{tcp_port: {tcp}, decode: syslog, topic: b}}]\n"
     );
     let engine = Setup::default().with_http().config(&(dir.storage("fsync: every") + &inputs)).start();
     drop(Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "group": "billing"})));

@@ -201,7 +201,7 @@ pub fn ledger_table(report: &Report) -> String {
     table.reasons("lost: ", &e.lost);
     table.row("in flight", e.in_flight);
     table.note("links to stalled workers", report.stalled_links);
-    for InputFlow { name, datagrams, events, sequence, lines_refused, stream, .. } in &ledger.inputs {
+    for InputFlow { name, datagrams, events, sequence, lines_refused, stream, records, .. } in &ledger.inputs {
         table.head(&format!("events from input {name}"), *events);
         if let Some(datagrams) = datagrams {
             table.note("datagrams", datagrams.received);
@@ -217,6 +217,18 @@ pub fn ledger_table(report: &Report) -> String {
             table.note("bytes refused", stream.refused_bytes);
             table.note("connections refused", stream.connections_refused);
             table.note("connections interrupted", stream.connections_interrupted);
+        }
+        if let Some(records) = records {
+            table.rows("undecodable: ", records.undecodable.iter().map(|(reason, count)| (reason.as_str(), *count)));
+            table.head(&format!("records decoded by input {name}"), records.decoded);
+            table.row("kept", records.kept);
+            table.row("filtered", records.filtered);
+            table.row("sampled out", records.sampled_out);
+            table.row("summarized only", records.summarized_only);
+            table.note("waiting for a template", records.waiting_for_template);
+            table.rows("dropped: ", records.dropped.iter().map(|(reason, count)| (reason.as_str(), *count)));
+            table.note("summary rows published", records.rows.published);
+            table.note("summary rows dropped", records.rows.dropped);
         }
     }
     let acks = &ledger.acks;

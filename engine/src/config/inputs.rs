@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
+use super::decoding::{self, Decoding};
 use super::document::{Value, shown};
 use super::ids::{self, IdOptions, InputId};
 use super::ingest::read_multicast_groups;
@@ -13,7 +14,7 @@ use super::reader::{Section, integer, ip_address};
 use super::senders::Senders;
 use super::stream::StreamOptions;
 use super::topics;
-use super::words::{InputFormat, Priority};
+use super::words::{Decoder, InputFormat, Priority};
 
 /// Maximum number of inputs. Each input has its own sockets, and one bit in a 64-bit readiness mask.
 pub const INPUTS_MAX: usize = 64;
@@ -69,6 +70,9 @@ pub struct Input {
     /// Framing, TLS and proxy settings for a TCP input.
     #[serde(flatten)]
     pub stream: StreamOptions,
+    /// Decoder, filter and summaries. With `None`, payloads are passed on unchanged.
+    #[serde(flatten)]
+    pub decoding: Option<Decoding>,
 }
 
 impl Input {
@@ -104,6 +108,11 @@ impl TopicPattern {
             return Err(format!("topic `{shown}` has an unknown placeholder; use {{source}}, {{port}} or {{input}}"));
         }
         topics::check_name(text, u16::MAX).map(|()| Self(text.into()))
+    }
+
+    /// Parses the pattern of an input with a decoder, whose placeholders can also name fields.
+    pub fn with_fields(text: &str) -> Result<Self, String> {
+        decoding::check_topic(text).map(|()| Self(text.into()))
     }
 
     /// Returns the pattern with its placeholders unexpanded.
@@ -180,9 +189,10 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
         s.optional_text("name", "text", check_name).unwrap_or_else(|| multicast::default_name(kind, port, earlier));
     let address = s.optional_text("address", "an IPv4 or IPv6 address", ip_address);
     let format = s.word("format", InputFormat::Datagram);
-    if !s.has("format") {
+    let decodes = s.has("decode");
+    if !s.has("format") && !decodes {
         s.error("format", "is missing; each input needs a format, either `datagram` or `lines`");
-    } else if tcp_port.is_some() && format == InputFormat::Datagram {
+    } else if s.has("format") && tcp_port.is_some() && format == InputFormat::Datagram {
         s.error("format", "a TCP input cannot use the datagram format; use lines");
     }
     let topic = s.value(
@@ -190,16 +200,33 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
         None,
         || "text".to_owned(),
         |value| match value {
+            Value::Text(text) if decodes => TopicPattern::with_fields(text).map(Some),
             Value::Text(text) => TopicPattern::parse(text).map(Some),
             other => Err(format!("expected a topic, found {other} (quote it to use it as a string)")),
         },
     );
-    if !s.has("topic") {
+    let text = topic.as_ref().map_or("{input}", TopicPattern::as_str);
+    let decoding = Decoding::read(s, text, &name, port.unwrap_or(0), topic_bytes);
+    let format = match &decoding {
+        Some(decoding) if !s.has("format") => decoding.default_format(tcp_port.is_some()),
+        _ => format,
+    };
+    if udp_port.is_some()
+        && format == InputFormat::Lines
+        && decoding.as_ref().is_some_and(|own| own.decode == Decoder::Flow)
+    {
+        s.error("format", "flow datagrams are binary, and cannot be split into lines; remove this key");
+    }
+    // An input that keeps no records needs no topic for them.
+    let keeps_none = decoding.as_ref().is_some_and(|decoding| decoding.keep == decoding::Keep::None);
+    let topic = topic.or_else(|| keeps_none.then(|| TopicPattern("{input}".into())));
+    if !s.has("topic") && !keeps_none {
         s.error("topic", "is missing; each input needs a topic for its events");
     }
     let topic_bytes = INPUT_TOPIC_BYTES_MAX.min(topic_bytes.into());
     if let Some(longest) = topic.as_ref().map(|topic| topic.bytes_max(port.unwrap_or(0), &name))
         && longest > topic_bytes
+        && !decodes
     {
         s.error(
             "topic",
@@ -235,6 +262,7 @@ fn read_input(s: &mut Section<'_, '_>, topic_bytes: u16, earlier: &[Input]) -> O
         multicast_interface,
         allow,
         stream,
+        decoding,
     })
 }
 

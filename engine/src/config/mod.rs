@@ -8,6 +8,7 @@
 mod access;
 mod batch;
 mod cluster;
+mod decoding;
 mod document;
 mod error;
 mod findings;
@@ -58,6 +59,7 @@ use reader::Section;
 pub use access::Access;
 pub use batch::{Batch, Window, WindowMemory};
 pub use cluster::{Cluster, ClusterNode, ClusterTls};
+pub use decoding::{Decoding, Element, Keep, Summary, TimeZone};
 pub use error::{ConfigError, ConfigErrors, Position};
 pub use eventstream_protocol::FRAME_BYTES_MAX;
 pub use ids::{IdOptions, InputId};
@@ -81,8 +83,9 @@ pub(crate) use users::{AdminRight, check_durable_name};
 pub use users::{TokenHash, User, check_name, hex_of, load_users, parse_users};
 pub(crate) use words::Word;
 pub use words::{
-    AdminAction, ChecksumPolicy, Class, DedupScope, Framing, FsyncPolicy, Gro, IdScope, Idle, InputFormat, LayoutMode,
-    LogFormat, LogLevel, Priority, SequenceFormat, TlsVersion, TopicOrder, XdpMode, XdpRequire,
+    AdminAction, ChecksumPolicy, Class, Decoder, DedupScope, ElementType, Framing, FsyncPolicy, Gro, IdScope, Idle,
+    InputFormat, LayoutMode, LogFormat, LogLevel, Priority, SequenceFormat, TlsVersion, TopicOrder, XdpMode,
+    XdpRequire,
 };
 
 /// The engine's complete configuration. `configs/default.yaml` documents the unit, range and default of every key.

@@ -74,6 +74,42 @@ impl Word for Priority {
 }
 
 words! {
+    /// The format that an input decodes.
+    Decoder {
+        /// Syslog messages in RFC 5424, RFC 3164 or a vendor's format.
+        Syslog = "syslog",
+        /// NetFlow v5 and v9, IPFIX and sFlow v5.
+        Flow = "flow",
+        /// Lines of statsd or DogStatsD.
+        Statsd = "statsd",
+        /// One JSON value per message.
+        Json = "json",
+    }
+}
+
+words! {
+    /// The type of an additional flow element.
+    ElementType {
+        /// An unsigned integer.
+        Unsigned = "unsigned",
+        /// A signed integer.
+        Signed = "signed",
+        /// A floating-point number.
+        Float = "float",
+        /// An IPv4 or IPv6 address.
+        Address = "address",
+        /// A MAC address.
+        Mac = "mac",
+        /// Text.
+        String = "string",
+        /// A time in seconds since the Unix epoch.
+        Seconds = "seconds",
+        /// A time in milliseconds since the Unix epoch.
+        Milliseconds = "milliseconds",
+    }
+}
+
+words! {
     /// Determines which of an input's senders share an id space.
     IdScope {
         /// All senders share one id space, across all inputs with the same topic pattern.

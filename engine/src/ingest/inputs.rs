@@ -16,7 +16,7 @@ mod head_cache;
 mod unknown;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
 
@@ -30,7 +30,8 @@ use self::head_cache::{HeadCache, Template};
 use self::unknown::Sampler;
 pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
 use super::framing::stream::{Refusal, StreamTotals};
-use crate::config::{Input, InputFormat};
+use crate::config::{Config, Input, InputFormat, Limits};
+use crate::decoding::{AgentDecoder, AgentDecoders, DecodingHub, DecodingState, InputDecoder};
 use crate::frame::{FLAG_DEDUP, ParsedFrame, Parser};
 use crate::memory::{Peer, off_data_path};
 use crate::metrics::{InputDatagrams, InputFlow, InputSequence};
@@ -47,6 +48,8 @@ pub struct InputTotals {
     pub sequence: Mutex<InputSequence>,
     pub lines_refused: AtomicU64,
     pub stream: StreamTotals,
+    /// Set once the input has had a decoder.
+    pub(crate) decoding: OnceLock<Arc<DecodingState>>,
 }
 
 /// Counts that one agent has not yet added to the totals.
@@ -81,11 +84,12 @@ pub struct InputEntry {
     pub input: Arc<Input>,
     pub totals: Arc<InputTotals>,
     pub(super) head: Arc<Head>,
+    pub(crate) decoder: Option<Arc<InputDecoder>>,
 }
 
 impl InputEntry {
     fn new(input: &Input, totals: Arc<InputTotals>, feed: Option<Arc<Feed>>) -> Self {
-        Self { input: Arc::new(input.clone()), totals, head: Arc::new(Head::new(input, feed)) }
+        Self { input: Arc::new(input.clone()), totals, head: Arc::new(Head::new(input, feed)), decoder: None }
     }
 
     /// Returns the input's sequence tracking state, or `None` if its ids are not sequence numbers.
@@ -116,7 +120,8 @@ impl InputEntry {
     pub fn flow(&self) -> InputFlow {
         // Acquire: pairs with the Release in `add`. The outcomes are read before the datagram count.
         let read = |total: &AtomicU64| total.load(Ordering::Acquire);
-        let InputTotals { datagrams, parsed, malformed, events, sequence, lines_refused, stream } = &*self.totals;
+        let InputTotals { datagrams, parsed, malformed, events, sequence, lines_refused, stream, decoding } =
+            &*self.totals;
         let (events, parsed, malformed) = (read(events), read(parsed), read(malformed));
         let datagrams = InputDatagrams { parsed, malformed, received: read(datagrams) };
         InputFlow {
@@ -128,6 +133,7 @@ impl InputEntry {
             sequence: self.feed().map(|_| *sequence.lock().unwrap_or_else(PoisonError::into_inner)),
             lines_refused: read(lines_refused),
             stream: self.input.tcp_port.map(|_| stream.read()),
+            records: decoding.get().map(|state| state.records()),
         }
     }
 
@@ -178,15 +184,22 @@ pub struct InputCell {
     /// Every input configured since startup, so that counters survive the removal of an input.
     known: Mutex<Vec<InputEntry>>,
     unknown: UnknownDatagrams,
+    pub(crate) decoding: Arc<DecodingHub>,
 }
 
 impl InputCell {
     pub fn new(inputs: &[Input]) -> Arc<Self> {
+        Self::with_limits(inputs, Config::default().limits)
+    }
+
+    /// Like [`new`](Self::new), with the limits that decoded events must keep to.
+    pub(crate) fn with_limits(inputs: &[Input], limits: Limits) -> Arc<Self> {
         let cell = Self {
             version: AtomicU64::new(0),
             current: ArcSwap::default(),
             known: Mutex::default(),
             unknown: UnknownDatagrams::default(),
+            decoding: DecodingHub::new(limits),
         };
         cell.publish(inputs);
         Arc::new(cell)
@@ -207,12 +220,19 @@ impl InputCell {
             let totals = before.map(|index| known[index].totals.clone()).unwrap_or_default();
             let peer = entries.iter().chain(current.entries()).find(|entry| is_same_feed(&entry.input, input));
             let feed = peer.and_then(|entry| entry.feed().cloned()).or_else(|| Feed::new(input).map(Arc::new));
-            let entry = InputEntry::new(input, totals, feed);
+            let previous = before.and_then(|index| known[index].decoder.as_ref());
+            let decoder = self.decoding.decoder(input, &totals.decoding, previous);
+            let entry = InputEntry { decoder, ..InputEntry::new(input, totals, feed) };
             match before {
                 Some(index) => known[index] = entry.clone(),
                 None => known.push(entry.clone()),
             }
             entries.push(entry);
+        }
+        for old in current.configured().iter().filter_map(|entry| entry.decoder.as_ref()) {
+            if !entries.iter().filter_map(|entry| entry.decoder.as_ref()).any(|new| Arc::ptr_eq(new, old)) {
+                old.retire();
+            }
         }
         let configured = entries.len();
         let port = |input: &Input| (input.udp_port.filter(|_| input.takes_unicast(inputs)), input.format);
@@ -257,6 +277,7 @@ pub struct InputReader {
     counts: Vec<InputCounts>,
     sources: Sources,
     heads: HeadCache,
+    decoders: AgentDecoders,
     /// The parser for input frames. Unlike the agent's parser, it does not cap priorities, because an input's priority
     /// is set by the operator.
     pub(super) parser: Parser,
@@ -267,8 +288,18 @@ impl InputReader {
     pub fn new(cell: Arc<InputCell>, frame_port: u16, parser: Parser) -> Self {
         let unknown = Sampler::new(cell.unknown());
         let (table, counts, sources) = (Arc::default(), Vec::new(), Sources::default());
-        let mut reader =
-            Self { cell, frame_port, version: 0, table, counts, sources, heads: HeadCache::default(), parser, unknown };
+        let mut reader = Self {
+            cell,
+            frame_port,
+            version: 0,
+            table,
+            counts,
+            sources,
+            heads: HeadCache::default(),
+            decoders: AgentDecoders::new(),
+            parser,
+            unknown,
+        };
         reader.refresh();
         reader
     }
@@ -324,7 +355,8 @@ impl InputReader {
         length: usize,
     ) -> Option<ParsedFrame> {
         let Some((input, InputFormat::Datagram)) = self.table.index_of(port) else { return None };
-        let head = Some(&*self.table.entries[input].head).filter(|head| !head.has_ids() && length > 0)?;
+        let entry = Some(&self.table.entries[input]).filter(|entry| entry.decoder.is_none())?;
+        let head = Some(&*entry.head).filter(|head| !head.has_ids() && length > 0)?;
         let template = Template { input, head, sources: &mut self.sources, parser: &self.parser };
         let frame = self.heads.write(template, address, headroom, length as u32)?;
         let counts = &mut self.counts[input];
@@ -336,6 +368,18 @@ impl InputReader {
 
     pub(super) fn count(&mut self, index: usize) -> &mut InputCounts {
         &mut self.counts[index]
+    }
+
+    #[inline]
+    pub(super) fn decodes(&self, index: usize) -> bool {
+        self.table.entries[index].decoder.is_some()
+    }
+
+    /// Returns an input's decoder, with its counts and the parser for its frames.
+    #[inline]
+    pub(super) fn decoder(&mut self, index: usize) -> Option<(&mut AgentDecoder, &mut InputCounts, &Parser)> {
+        let decoder = self.decoders.get(self.table.entries[index].decoder.as_ref()?)?;
+        Some((decoder, &mut self.counts[index], &self.parser))
     }
 
     /// See [`Head::write`].
@@ -362,12 +406,18 @@ impl InputReader {
 
     /// Publishes the counts, and switches to a newer table if there is one.
     pub(super) fn housekeeping(&mut self) {
-        self.publish_counts();
-        self.unknown.publish();
+        self.publish();
         // Acquire: paired with the Release in `publish`.
         if self.cell.version.load(Ordering::Acquire) != self.version {
             off_data_path(|| self.refresh());
         }
+    }
+
+    /// Publishes the counts, samples and summary tables. Indices into the table stay valid.
+    pub(super) fn publish(&mut self) {
+        self.publish_counts();
+        self.unknown.publish();
+        self.decoders.housekeeping();
     }
 
     fn publish_counts(&mut self) {

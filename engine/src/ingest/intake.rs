@@ -6,7 +6,9 @@
 //! - **Invariant**: a datagram is fully validated, and its events are counted, before the first event is published.
 
 mod jumbo;
+mod outbox;
 mod payloads;
+mod records;
 mod single_events;
 mod throttle;
 
@@ -14,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use self::jumbo::Jumbo;
+pub(crate) use self::outbox::OutboxReader;
 use self::payloads::Split;
 pub(super) use self::single_events::UnicastDatagram;
 pub use self::throttle::LaneOf;
@@ -74,6 +77,7 @@ pub struct Intake {
     scratch: Box<[u8]>,
     jumbo: Option<Box<Jumbo>>,
     throttle: Option<Throttle>,
+    outbox: Option<Box<OutboxReader>>,
     pub(super) realtime: RealtimeSampler,
 }
 
@@ -85,6 +89,7 @@ impl Intake {
             scratch: vec![0; spec.pool.slot_bytes()].into(),
             jumbo: None,
             throttle: None,
+            outbox: None,
             realtime: RealtimeSampler::default(),
             pool: spec.pool,
             counters: Counters::default(),
@@ -347,9 +352,13 @@ impl Intake {
         self.pending_gauge.store(self.pending.len() as u64, Ordering::Release);
         self.counters.flush();
         self.publish_kernel_drops();
-        if let Some(inputs) = &mut self.inputs {
-            inputs.housekeeping();
+        match &mut self.inputs {
+            // An unfinished split refers to its input by its index in the current table.
+            Some(inputs) if self.split.is_some() => inputs.publish(),
+            Some(inputs) => inputs.housekeeping(),
+            None => {}
         }
+        super::framing::stream::decoder_housekeeping();
     }
 }
 

@@ -153,6 +153,7 @@ impl<B: Backend> Agent for IngestAgent<B> {
     fn housekeeping(&mut self, now: Nanos) {
         self.backend.housekeeping(&mut self.intake, now);
         self.intake.pool.reclaim();
+        self.intake.publish_outbox(now);
         self.intake.pool.publish_gauges();
         self.intake.flush_counters();
         if self.last_state == State::Draining {

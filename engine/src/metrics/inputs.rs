@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::InputRecords;
+
 /// Counts for one input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -25,6 +27,9 @@ pub struct InputFlow {
     /// Bytes and connections of a TCP input. Absent for UDP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stream: Option<InputStream>,
+    /// Outcomes of the decoded records. Absent unless the input has a decoder.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub records: Option<InputRecords>,
 }
 
 impl InputFlow {
@@ -82,7 +87,7 @@ pub struct InputDatagrams {
 pub struct InputStream {
     /// Bytes read from all connections.
     pub received_bytes: u64,
-    /// Bytes in the payloads of accepted events.
+    /// Bytes in the payloads of accepted events, or in the messages that a decoder has read.
     pub event_bytes: u64,
     /// Bytes of delimiters, octet counts and empty lines.
     pub framing_bytes: u64,

@@ -413,6 +413,8 @@ impl Ledger {
             .map(|(name, left, right)| format!("{name}: {left} is not {right}"))
             .collect();
         self.imbalances.extend(self.inputs.iter().filter_map(InputFlow::imbalance));
+        let of_records = |input: &InputFlow| Some(input.records.as_ref()?.imbalances(&input.name));
+        self.imbalances.extend(self.inputs.iter().filter_map(of_records).flatten());
         if self.events.in_flight > 0 {
             self.imbalances.push(format!("{} events are still in flight", self.events.in_flight));
         }
@@ -427,6 +429,7 @@ impl Ledger {
         let sum = |reasons: &ByReason| reasons.values().sum::<u64>();
         let (d, t, e, s) = (&self.datagrams, &self.tcp_frames, &self.events, &self.stages);
         let dead = sum(&e.dead_lettered);
+        let samples: u64 = self.inputs.iter().filter_map(|input| Some(input.records.as_ref()?.dead_lettered)).sum();
         let kernel = d.kernel.rx_dropped + d.kernel.rx_ring_full + d.kernel.redirect_failed;
         let outcomes = e.processed.total() + e.duplicate + dead + sum(&e.lost) + e.forwarded + e.returned;
         let at_dispatcher = s.dispatcher_dead_lettered + s.dispatcher_lost;
@@ -471,8 +474,8 @@ impl Ledger {
                 (outcomes + s.waiting_for_retry).saturating_sub(before_workers),
             ),
             (
-                "dead-lettered + dead-lettered by groups = received + in transit",
-                dead + self.subscriptions.dead_lettered,
+                "dead-lettered + dead-lettered by groups + undecodable samples = received + in transit",
+                dead + self.subscriptions.dead_lettered + samples,
                 self.dlq.received + s.dead_letter_queues,
             ),
             (

@@ -5,6 +5,7 @@
 mod inputs;
 mod latency;
 mod ledger;
+mod records;
 mod report;
 
 #[doc(hidden)]
@@ -16,6 +17,8 @@ pub use latency::{Latencies, Rx, Span, Spans};
 pub use ledger::{
     Acks, ByReason, Datagrams, DeadLetters, Events, KernelDrops, Ledger, Processed, Subscriptions, TcpFrames, Totals,
 };
+pub(crate) use records::LIMITS as FLOW_LIMITS;
+pub use records::{InputRecords, InputRows};
 pub use report::{
     ClusterMember, ClusterReport, ClusterTrouble, DedupLevels, FrameLevels, IngestReport, InterfaceReport,
     MemoryReport, NapiReport, PoolLevels, QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare,

@@ -6,6 +6,7 @@
 //!   manual     keeps the tables in docs/metrics.md in sync with the code
 //! ```
 
+mod decoding;
 #[cfg(test)]
 mod manual;
 mod readings;

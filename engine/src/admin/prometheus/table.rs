@@ -70,16 +70,26 @@ pub fn all() -> impl Iterator<Item = Metric> {
         };
         Metric { name, kind, labels: &[], help, source }
     });
-    METRICS.iter().copied().chain(plain)
+    METRICS.iter().chain(super::decoding::METRICS).copied().chain(plain)
 }
 
 type Read = fn(&Readings<'_>, &mut Samples<'_>);
 
-const fn counter(name: &'static str, labels: &'static [&'static str], help: &'static str, read: Read) -> Metric {
+pub(super) const fn counter(
+    name: &'static str,
+    labels: &'static [&'static str],
+    help: &'static str,
+    read: Read,
+) -> Metric {
     Metric { name, kind: Kind::Counter, labels, help, source: Source::Read(read) }
 }
 
-const fn gauge(name: &'static str, labels: &'static [&'static str], help: &'static str, read: Read) -> Metric {
+pub(super) const fn gauge(
+    name: &'static str,
+    labels: &'static [&'static str],
+    help: &'static str,
+    read: Read,
+) -> Metric {
     Metric { name, kind: Kind::Gauge, labels, help, source: Source::Read(read) }
 }
 

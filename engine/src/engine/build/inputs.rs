@@ -69,6 +69,7 @@ impl InputPorts {
                 .filter(|input| binds(input, old))
                 .find(|old| (old.udp_port, old.tcp_port) == (input.udp_port, input.tcp_port))
         };
+        new.inputs.iter().try_for_each(|input| self.cell.decoding.check(input))?;
         let certificates = self.handshakes.prepare(new)?;
         let mut bound = Vec::new();
         for input in new.inputs.iter().filter(|input| binds(input, &new.inputs)) {

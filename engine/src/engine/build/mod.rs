@@ -3,6 +3,7 @@
 mod backpressure;
 pub(super) mod cluster;
 mod dead_letters;
+mod decoding;
 pub(super) mod disk_space;
 pub(super) mod inputs;
 mod logging;
@@ -32,6 +33,7 @@ use self::topics::{claiming, limits, topic_entries};
 use super::EngineError;
 use crate::acks::{AckSender, AckStatus};
 use crate::config::{Config, LayoutMode, Window};
+use crate::decoding::SummaryThread;
 use crate::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
 use crate::dispatch::{
     Dispatcher, DispatcherSpec, Link, LinkSpec, ReplicatedRoute, Sampler, SourceAccount, SpillPool, TopicTableCell,
@@ -106,6 +108,7 @@ pub(crate) struct Built {
     /// Admission control for TCP clients.
     pub admission: Admission,
     pub inputs: InputPorts,
+    pub summaries: SummaryThread,
     /// Whether the workers of each class can deduplicate. A reload cannot enable this for another class.
     pub claiming: [bool; 3],
     /// Whether memory for event windows was allocated at startup. If it was not, a reload cannot enable windows.
@@ -133,7 +136,7 @@ impl<'a> Context<'a> {
             state: StateCell::new(crate::runtime::State::Running),
             admission: Admission::default(),
             clock,
-            inputs: InputCell::new(&config.inputs),
+            inputs: InputCell::with_limits(&config.inputs, config.limits.clone()),
             senders: Arc::new(SenderRules::new(config)),
             handshakes: Default::default(),
             // Senders choose the topics, so they must not be able to predict the topic hash.
@@ -261,7 +264,8 @@ pub(crate) fn build<F: HandlerFactory>(
     let mut inputs = sources.input_ports(&mut context);
     inputs.open(context.config).map_err(EngineError)?;
     let mut datagram_sources = DatagramSources::new(topics.clone());
-    let ports = sources.start(&mut context, &mut producers, &mut agents, &mut datagram_sources);
+    let (summaries, outbox) = decoding::start(&mut context, &mut letters, log.as_ref(), &frames)?;
+    let ports = sources.start(&mut context, &mut producers, &mut agents, &mut datagram_sources, outbox);
     if let Some(clustering) = &mut clustering {
         clustering.connect_acks(&mut acks);
     }
@@ -356,6 +360,7 @@ pub(crate) fn build<F: HandlerFactory>(
         relayed,
         admission: context.admission,
         inputs,
+        summaries,
         claiming,
         windowing,
         dead_letters,

@@ -14,6 +14,7 @@ use crate::dispatch::{SourceAccount, TopicTableCell};
 use crate::engine::EngineError;
 use crate::frame::{Priority, Transport};
 use crate::ingest::inputs::InputReader;
+use crate::ingest::intake::OutboxReader;
 use crate::ingest::udp::{UdpOptions, UdpPorts};
 use crate::ingest::xdp::XdpBackend;
 use crate::ingest::{Backend, IngestAgent, Intake, IntakeSpec};
@@ -367,6 +368,7 @@ impl Sources {
         queues: &mut [Vec<mpsc::Producer<Event>>],
         agents: &mut HashMap<String, Box<dyn Agent>>,
         datagram_sources: &mut DatagramSources,
+        mut outbox: Option<OutboxReader>,
     ) -> Ports {
         let ports = Ports {
             udp: self.udp.first().map_or(0, |(backend, _)| backend.socket().local_port()),
@@ -392,6 +394,7 @@ impl Sources {
                 let parser = context.parser(transport, Priority::Critical);
                 let intake = intake.with_inputs(InputReader::new(context.inputs.clone(), ports.udp, parser));
                 let intake = datagram_sources.connect(context, &plan, &dispatchers[dispatcher], intake);
+                let intake = intake.with_outbox(outbox.take_if(|_| plan.role == Role::Udp));
                 let agent = make(context, &plan, intake);
                 agents.insert(plan.name, agent);
             };

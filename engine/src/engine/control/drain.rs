@@ -20,6 +20,9 @@ const TLS_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for sending the last traces to the collector at shutdown.
 const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Minimum time allowed for publishing the open summary windows at shutdown.
+const SUMMARY_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The result of a drain.
 pub struct Drained {
     pub report: Report,
@@ -54,6 +57,15 @@ impl ControlPlane {
                     target: LOG_TARGET, %agent,
                     "the agent did not drain within the timeout (drain.timeout_ms); its unread datagrams and \
                      stream data are lost"
+                );
+            }
+        }
+        if let Some(summaries) = guarded.summaries.take() {
+            summaries.close();
+            if !wait_until(left().max(SUMMARY_FLUSH_TIMEOUT), || summaries.is_flushed()) {
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    "the open summary windows were not published within drain.timeout_ms; their rows are lost"
                 );
             }
         }
@@ -144,6 +156,7 @@ impl ControlPlane {
         detach(&mut guarded);
         self.stop_runners(&mut guarded);
         guarded.tls = None;
+        guarded.summaries = None;
         guarded.inputs.handshakes.stop();
     }
 }

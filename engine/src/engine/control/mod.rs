@@ -41,6 +41,7 @@ use super::build::inputs::InputPorts;
 use super::build::observe::{Observers, Progress};
 use super::build::sources::Ports;
 use crate::config::{Config, refused_file};
+use crate::decoding::SummaryThread;
 use crate::metrics::{Counter, Ledger, MemoryReport, NapiReport, QueueReport, Report, RunnerReport};
 use crate::nic::{NapiThreads, NicSetup, SteerProgram, Switch};
 use crate::publish::{self, PublishError, Publisher};
@@ -86,6 +87,8 @@ struct ControlState {
     nic: Option<NicSetup>,
     links: links::Links,
     inputs: InputPorts,
+    /// The thread that merges summaries. Taken at shutdown.
+    summaries: Option<SummaryThread>,
     /// The threads that serve TLS clients.
     tls: Option<TlsThreads>,
     unknown_senders: UnknownSenders,
@@ -313,6 +316,7 @@ impl ControlPlane {
             refused_senders: RefusedSenders::default(),
             feeds: FeedWatch::default(),
             inputs: built.inputs,
+            summaries: Some(built.summaries),
             tls,
             runners: built.runners,
             progress: Progress::default(),

@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 
+use super::records::Progress;
 use super::throttle::Throttle;
 use super::{Arrival, Intake};
 use crate::config::InputFormat;
@@ -22,16 +23,18 @@ use crate::runtime::clock::Nanos;
 /// Progress in splitting one slot's payloads into events.
 pub(super) struct Split {
     /// The slot that contains the payloads, or `None` once they have moved to the intake's scratch buffer.
-    slot: Option<Slot>,
+    pub slot: Option<Slot>,
     /// Position in the slot after the last payload.
     end: usize,
-    payloads: Payloads,
+    pub payloads: Payloads,
     /// Index of the input in the input table.
-    index: usize,
-    arrival: Arrival,
-    peer: Peer,
+    pub index: usize,
+    pub arrival: Arrival,
+    pub peer: Peer,
     /// Whether the current datagram has produced an event.
-    is_parsed: bool,
+    pub is_parsed: bool,
+    /// Position of the message that a decoder has started and not finished.
+    pub message: Option<Range<usize>>,
 }
 
 impl Split {
@@ -69,11 +72,20 @@ impl Intake {
             return self.datagram_with_prefetch(slot, bytes.start, bytes.len(), arrival, peer, prefetch_next);
         };
         self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
-        if format == InputFormat::Datagram && !bytes.is_empty() {
+        if format == InputFormat::Datagram && !bytes.is_empty() && !self.decodes(index) {
             return self.in_place(index, slot, bytes, arrival, peer, prefetch_next);
         }
         let (end, payloads) = (bytes.end, Payloads::new(format, bytes, 0));
-        self.split_payloads(Split { slot: Some(slot), end, payloads, index, arrival, peer, is_parsed: false })
+        self.split_payloads(Split {
+            slot: Some(slot),
+            end,
+            payloads,
+            index,
+            arrival,
+            peer,
+            is_parsed: false,
+            message: None,
+        })
     }
 
     /// Ingests coalesced datagrams received on an input's port. See [`segments`](Self::segments).
@@ -92,10 +104,24 @@ impl Intake {
             Some((index, format)) if is_run => {
                 self.counters.add(Counter::BYTES_RECEIVED, bytes.len() as u64);
                 let (end, payloads) = (bytes.end, Payloads::new(format, bytes, segment_bytes));
-                self.split_payloads(Split { slot: Some(slot), end, payloads, index, arrival, peer, is_parsed: false })
+                self.split_payloads(Split {
+                    slot: Some(slot),
+                    end,
+                    payloads,
+                    index,
+                    arrival,
+                    peer,
+                    is_parsed: false,
+                    message: None,
+                })
             }
             _ => self.payload(to, slot, bytes, arrival, peer, |_| {}),
         }
+    }
+
+    #[inline]
+    fn decodes(&self, index: usize) -> bool {
+        self.inputs.as_ref().is_some_and(|inputs| inputs.decodes(index))
     }
 
     /// Turns a datagram into an event without copying it.
@@ -168,13 +194,18 @@ impl Intake {
         let mut events = 0;
         while !self.throttle.as_ref().is_some_and(Throttle::is_far_ahead) {
             let Some(target) = self.pool.acquire().or_else(|| self.vacate(&mut split)) else { break };
-            let (used, is_done) = self.copy_payloads(&mut split, target);
+            let (used, progress) = if self.decodes(split.index) {
+                self.decode_payloads(&mut split, target)
+            } else {
+                let (used, is_done) = self.copy_payloads(&mut split, target);
+                (used, if is_done { Progress::Done } else { Progress::SlotFull })
+            };
             events += used;
-            if is_done {
+            if progress == Progress::Done {
                 split.slot.into_iter().for_each(|slot| self.pool.give_back(slot));
                 return events;
             }
-            if !self.pending.is_empty() {
+            if !self.pending.is_empty() || progress == Progress::Blocked {
                 break;
             }
         }

@@ -25,6 +25,7 @@ use self::buffer::Buffer;
 pub(crate) use self::splitter::Refusal;
 use self::splitter::{End, Part, Splitter};
 pub use self::totals::StreamTotals;
+use crate::decoding::{AgentDecoders, Output, unix_now_ns};
 use crate::frame::ParsedFrame;
 use crate::ingest::inputs::{HEAD_BYTES_MAX, InputEntry, Sources};
 use crate::memory::Peer;
@@ -34,6 +35,13 @@ pub const LINE_BYTES_MAX: usize = 65_000;
 
 thread_local! {
     static SOURCES: RefCell<Sources> = RefCell::default();
+    /// The decoders that this thread's connections share. A message is always decoded in one step.
+    static DECODERS: RefCell<AgentDecoders> = const { RefCell::new(AgentDecoders::new()) };
+}
+
+/// Runs the housekeeping of this thread's decoders for TCP inputs.
+pub(crate) fn decoder_housekeeping() {
+    DECODERS.with_borrow_mut(AgentDecoders::housekeeping);
 }
 
 /// A handle to a relay thread that decrypts the sender's connection and writes the plaintext to the socket that
@@ -156,8 +164,10 @@ impl Lines {
     pub(crate) fn note_events(&mut self, frames: &mut [ParsedFrame]) {
         let bytes: u64 = frames.iter().map(|frame| u64::from(frame.length) - frame.shape.payload_start() as u64).sum();
         self.entry.note_events(frames);
-        self.totals().event_bytes.fetch_add(bytes, Relaxed);
         self.pending_count -= frames.len() as u64;
+        // A decoded event differs in size from its message, so the last pending one settles the difference.
+        let bytes = if self.pending_count == 0 { self.pending_bytes } else { bytes.min(self.pending_bytes) };
+        self.totals().event_bytes.fetch_add(bytes, Relaxed);
         self.pending_bytes -= bytes;
         self.report_buffered();
     }
@@ -207,6 +217,7 @@ impl Lines {
     /// Encodes buffered messages as frames until the frame buffer is full.
     fn encode(&mut self) {
         let mut framing_bytes = 0;
+        let decode_at_ns = self.entry.decoder.is_some().then(unix_now_ns);
         self.needs_bytes = loop {
             let bytes = self.read.filled();
             if bytes.is_empty() {
@@ -215,7 +226,12 @@ impl Lines {
             let before = self.splitter;
             match self.splitter.next(bytes, self.end) {
                 Part::Message { payload, next } => {
-                    if !payload.is_empty() && !self.write(payload.clone()) {
+                    let is_written = payload.is_empty()
+                        || match decode_at_ns {
+                            Some(now_ns) => self.decode(payload.clone(), now_ns).is_some(),
+                            None => self.write(payload.clone()),
+                        };
+                    if !is_written {
                         self.splitter = before;
                         break false;
                     }
@@ -244,6 +260,29 @@ impl Lines {
             self.entry.totals.lines_refused.fetch_add(1, Relaxed);
             self.totals().warn(&self.entry.input.name, self.peer, reason);
         }
+    }
+
+    /// Decodes a message, and appends its frame if it is kept. Returns `None` if the buffer may be too full for that.
+    fn decode(&mut self, payload: Range<usize>, now_ns: i64) -> Option<()> {
+        let Self { entry, peer, read, frames, .. } = self;
+        let (message, spare) = (&read.filled()[payload], frames.spare());
+        let used = DECODERS.with_borrow_mut(|decoders| {
+            let decoder = decoders.get(entry.decoder.as_ref()?)?;
+            (spare.len() >= decoder.frame_bytes_max(message.len())).then(|| decoder.start(*peer, now_ns))?;
+            let mut used = 0;
+            while let Output::Frame(bytes) = decoder.next(message, &mut spare[used..]) {
+                used += bytes;
+            }
+            Some(used)
+        })?;
+        frames.commit(used);
+        if used == 0 {
+            entry.totals.stream.event_bytes.fetch_add(message.len() as u64, Relaxed);
+        } else {
+            self.pending_count += 1;
+            self.pending_bytes += message.len() as u64;
+        }
+        Some(())
     }
 
     /// Encodes a message as a frame and appends it to the buffer. Returns false if the buffer is full.

@@ -1,0 +1,67 @@
+//! Defines the metrics of inputs that have a decoder.
+
+use std::collections::BTreeMap;
+
+use eventstream_decode::{Dropped, Undecodable};
+
+use super::table::{Metric, counter, gauge};
+use super::{Readings, Samples};
+use crate::metrics::{FLOW_LIMITS, InputRecords};
+
+pub(super) const METRICS: &[Metric] = &[
+    counter("input_messages", &["input"], "Datagrams or lines that an input's decoder has read.", |all, out| {
+        inputs(all).for_each(|(input, records)| out.add(&[input], records.messages));
+    }),
+    counter("input_undecodable", &["input", "reason"], "Messages that could not be decoded completely.", |all, out| {
+        by_label(all, out, Undecodable::ALL.iter().map(|reason| reason.name()), |records| &records.undecodable);
+    }),
+    counter("input_records_decoded", &["input"], "Records that an input's decoder has found.", |all, out| {
+        inputs(all).for_each(|(input, records)| out.add(&[input], records.decoded));
+    }),
+    counter(
+        "input_records",
+        &["input", "outcome"],
+        "Records by outcome: `kept`, `filtered`, `sampled_out` or `summarized_only`.",
+        |all, out| {
+            for (input, records) in inputs(all) {
+                out.add(&[input, "kept"], records.kept);
+                out.add(&[input, "filtered"], records.filtered);
+                out.add(&[input, "sampled_out"], records.sampled_out);
+                out.add(&[input, "summarized_only"], records.summarized_only);
+            }
+        },
+    ),
+    counter("input_records_dropped", &["input", "reason"], "Records that a decoder has dropped.", |all, out| {
+        by_label(all, out, Dropped::ALL.iter().map(|reason| reason.name()), |records| &records.dropped);
+    }),
+    gauge("input_records_waiting", &["input"], "Sets of flow data that are waiting for their template.", |all, out| {
+        inputs(all).for_each(|(input, records)| out.add(&[input], records.waiting_for_template));
+    }),
+    counter(
+        "input_flow_refusals",
+        &["input", "limit"],
+        "Times that a flow input reached its limit on `exporters`, `templates` or `options`.",
+        |all, out| by_label(all, out, FLOW_LIMITS.iter().map(|(limit, _)| *limit), |records| &records.refused),
+    ),
+    counter("input_rows_published", &["input"], "Summary rows and statsd series that became events.", |all, out| {
+        inputs(all).for_each(|(input, records)| out.add(&[input], records.rows.published));
+    }),
+    counter("input_rows_dropped", &["input"], "Summary rows and statsd series that were dropped.", |all, out| {
+        inputs(all).for_each(|(input, records)| out.add(&[input], records.rows.dropped));
+    }),
+];
+
+fn inputs<'a>(all: &'a Readings<'_>) -> impl Iterator<Item = (&'a str, &'a InputRecords)> {
+    all.report.ledger.inputs.iter().filter_map(|input| Some((input.name.as_str(), input.records.as_ref()?)))
+}
+
+fn by_label(
+    all: &Readings<'_>,
+    out: &mut Samples<'_>,
+    labels: impl Iterator<Item = &'static str>,
+    counts: fn(&InputRecords) -> &BTreeMap<String, u64>,
+) {
+    for label in labels {
+        inputs(all).for_each(|(input, records)| out.add(&[input, label], counts(records).get(label).unwrap_or(&0)));
+    }
+}

@@ -1,0 +1,137 @@
+//! An ingest agent's decoders, which turn messages into frames.
+//!
+//! - **Thread**: the ingest agent's.
+//! - **Overload**: a frame that does not fit in the caller's buffer waits here, and decoding pauses.
+//! - **Invariant**: only a decoder's first message, its retirement and the rare outbox entries allocate or lock.
+
+use std::sync::Arc;
+
+use eventstream_decode::{Processor, Step};
+
+use super::exchange::Exchange;
+use super::{Content, DecodingHub, InputDecoder, lock};
+use crate::frame::{HEADER_BYTES, LENGTH_BYTES};
+use crate::memory::{Peer, off_data_path};
+
+/// Size of the header in front of a decoded event's topic.
+pub(crate) const FRAME_HEADER_BYTES: usize = LENGTH_BYTES + HEADER_BYTES;
+
+/// The decoders that an agent has used.
+#[derive(Default)]
+pub(crate) struct AgentDecoders(Vec<AgentDecoder>);
+
+/// One agent's state for one decoder.
+pub(crate) struct AgentDecoder {
+    input: Arc<InputDecoder>,
+    pub hub: Arc<DecodingHub>,
+    processor: Processor,
+    exchange: Arc<Exchange>,
+    peer: Peer,
+    /// Whether a message has been started and not finished.
+    is_busy: bool,
+    /// Whether a message has been started since the last housekeeping.
+    was_used: bool,
+}
+
+/// The result of [`AgentDecoder::next`].
+pub(crate) enum Output {
+    /// The buffer now starts with a frame of this many bytes.
+    Frame(usize),
+    /// The next frame does not fit in the buffer.
+    Full,
+    /// The message has no more frames.
+    Done,
+}
+
+impl AgentDecoders {
+    pub const fn new() -> Self {
+        Self(Vec::new())
+    }
+
+    /// Returns the agent's state for `input`, or `None` if the engine no longer exists.
+    #[inline]
+    pub fn get(&mut self, input: &Arc<InputDecoder>) -> Option<&mut AgentDecoder> {
+        let known = self.0.iter().position(|decoder| Arc::ptr_eq(&decoder.input, input));
+        let index = known.or_else(|| off_data_path(|| self.add(input)))?;
+        self.0.get_mut(index)
+    }
+
+    #[cold]
+    fn add(&mut self, input: &Arc<InputDecoder>) -> Option<usize> {
+        let (hub, exchange) = (input.hub.upgrade()?, Arc::<Exchange>::default());
+        lock(&hub.new_exchanges).push((input.clone(), exchange.clone()));
+        hub.wake_thread();
+        let (processor, input) = (Processor::new(&input.plan, &input.state.exporters), input.clone());
+        self.0.push(AgentDecoder { input, hub, processor, exchange, peer: Peer::NONE, is_busy: false, was_used: true });
+        Some(self.0.len() - 1)
+    }
+
+    /// Publishes the counts, swaps the requested tables, and releases the retired decoders that are no longer in use.
+    pub fn housekeeping(&mut self) {
+        for index in (0..self.0.len()).rev() {
+            let decoder = &mut self.0[index];
+            let is_in_use = std::mem::take(&mut decoder.was_used) || decoder.is_busy;
+            // A message that finished after the last housekeeping may have started before it.
+            decoder.was_used = decoder.is_busy;
+            decoder.exchange.respond(&mut decoder.processor);
+            if is_in_use {
+                decoder.input.state.counts.add(&decoder.processor.take_counts());
+            } else if decoder.input.is_retired(&decoder.hub) {
+                off_data_path(|| {
+                    let AgentDecoder { hub, processor, exchange, .. } = self.0.swap_remove(index);
+                    exchange.close(processor);
+                    hub.wake_thread();
+                });
+            }
+        }
+    }
+}
+
+impl AgentDecoder {
+    /// Starts a message. The previous one must have reached [`Output::Done`].
+    #[inline]
+    pub fn start(&mut self, peer: Peer, unix_ns: i64) {
+        (self.peer, self.is_busy, self.was_used) = (peer, true, true);
+        self.processor.start(peer.address, unix_ns);
+    }
+
+    /// Decodes `message` up to its next event, and writes that to `buffer` as a frame.
+    #[inline]
+    pub fn next(&mut self, message: &[u8], buffer: &mut [u8]) -> Output {
+        let (header, body) = buffer.split_at_mut(FRAME_HEADER_BYTES.min(buffer.len()));
+        match self.processor.next(message, body) {
+            Step::Event { topic_bytes, payload_bytes } => {
+                let [a, b, c, d] = ((HEADER_BYTES + topic_bytes + payload_bytes) as u32).to_be_bytes();
+                let [e, f] = (topic_bytes as u16).to_be_bytes();
+                header.copy_from_slice(&[a, b, c, d, self.input.priority as u8, e, f]);
+                Output::Frame(FRAME_HEADER_BYTES + topic_bytes + payload_bytes)
+            }
+            Step::Full { .. } => Output::Full,
+            Step::Done(error) => {
+                self.is_busy = false;
+                if let Some(reason) = error {
+                    self.input.sample(&self.hub, message, self.peer, reason);
+                }
+                Output::Done
+            }
+        }
+    }
+
+    /// Sends the event that caused [`Output::Full`] through the outbox, because it exceeds the agent's slots. Returns
+    /// `false` if it must wait.
+    #[cold]
+    pub fn divert(&mut self) -> bool {
+        let outbox = &self.hub.outbox;
+        let Some((topic, payload)) = outbox.has_capacity().then(|| self.processor.take_pending()).flatten() else {
+            return false;
+        };
+        off_data_path(|| outbox.push_event(Content::Record, self.peer, self.input.priority, topic, payload));
+        true
+    }
+
+    /// Returns an upper bound on the size of the frame for a syslog or JSON message. Escaping turns a byte into at
+    /// most six.
+    pub fn frame_bytes_max(&self, message_bytes: usize) -> usize {
+        FRAME_HEADER_BYTES + self.input.plan.spec().event_bytes_max.min(6 * message_bytes + 1024)
+    }
+}

@@ -1,0 +1,225 @@
+//! The `summaries` thread. It closes windows, merges the agents' tables, and expires flow templates.
+//!
+//! - **Thread**: its own, on the control plane's CPUs. **In**: the agents' tables. **Out**: rows, to the outbox.
+//! - **Overload**: a window closes without the table of an agent that does not respond in time. Those records count
+//!   in a later window, so totals stay exact.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use eventstream_decode::{Merger, Partial, Window};
+
+use super::exchange::Exchange;
+use super::{DecodingHub, DecodingState, InputDecoder, lock, unix_now_ns};
+use crate::runtime::clock::Clock;
+use crate::runtime::threads::{self, ThreadWork};
+use crate::runtime::waker::Waker;
+
+const LOG_TARGET: &str = "eventstream::engine::decoding";
+
+/// Time that a window waits for the agents' tables.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Maximum time between two rounds, which bounds the effect of a step of the wall clock.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A handle to the `summaries` thread. Dropping it makes the thread exit without waiting for the agents.
+pub(crate) struct SummaryThread {
+    hub: Arc<DecodingHub>,
+    thread: JoinHandle<()>,
+    /// The thread exits when this is dropped.
+    _owner: Arc<()>,
+}
+
+impl SummaryThread {
+    /// Starts the thread on `cpus`. `agents` wake the ingest agents.
+    pub fn start(hub: Arc<DecodingHub>, agents: Vec<Waker>, clock: Clock, cpus: Vec<u32>) -> Result<Self, String> {
+        hub.unix_offset_ns.store(clock.to_unix_at_first(), Ordering::Relaxed);
+        let mut merging = Merging { hub: hub.clone(), agents, clock, decoders: Vec::new(), gauges: Vec::new() };
+        let owner = Arc::new(());
+        let is_owned = Arc::downgrade(&owner);
+        let run = move || {
+            // The control thread uses the same CPUs, and warns if this fails.
+            let _ = crate::runtime::confine(&cpus);
+            threads::begin(ThreadWork::Data);
+            merging.run(|| is_owned.strong_count() > 0);
+        };
+        let thread = std::thread::Builder::new().name("summaries".into()).spawn(run);
+        let thread = thread.map_err(|error| format!("cannot start the summaries thread: {error}"))?;
+        hub.thread.get_or_init(|| thread.thread().clone());
+        Ok(Self { hub, thread, _owner: owner })
+    }
+
+    /// Starts closing all windows as partial. Call this once the ingest agents have drained.
+    pub fn close(&self) {
+        self.hub.is_closing.store(true, Ordering::Relaxed);
+        self.hub.wake_thread();
+    }
+
+    /// Returns whether all rows have been published after [`close`](Self::close).
+    pub fn is_flushed(&self) -> bool {
+        self.hub.outbox.wake();
+        self.thread.is_finished() && self.hub.outbox.is_empty()
+    }
+}
+
+struct Merging {
+    hub: Arc<DecodingHub>,
+    agents: Vec<Waker>,
+    clock: Clock,
+    decoders: Vec<OpenWindows>,
+    /// The statsd mergers of retired decoders, whose gauges the input's next decoder continues.
+    gauges: Vec<(Arc<DecodingState>, Merger)>,
+}
+
+/// The open windows of one decoder, and the agents that contribute to them.
+struct OpenWindows {
+    input: Arc<InputDecoder>,
+    exchanges: Vec<Arc<Exchange>>,
+    /// One entry for each aggregation of the plan.
+    windows: Vec<(Window, Merger)>,
+}
+
+impl Merging {
+    fn run(&mut self, is_owned: impl Fn() -> bool) {
+        let mut next_expiry = Instant::now() + EXPIRY_INTERVAL;
+        while is_owned() {
+            let is_closing = self.hub.is_closing.load(Ordering::Relaxed);
+            self.clock
+                .to_unix()
+                .into_iter()
+                .for_each(|offset| self.hub.unix_offset_ns.store(offset, Ordering::Relaxed));
+            self.add_exchanges();
+            self.close_due_windows();
+            self.close_retired_decoders();
+            if is_closing && self.decoders.is_empty() {
+                lock(&self.hub.inputs).iter().for_each(|state| state.counts.add(&state.exporters.drop_held()));
+                return;
+            }
+            if Instant::now() >= next_expiry {
+                next_expiry = Instant::now() + EXPIRY_INTERVAL;
+                self.expire();
+            }
+            self.wait();
+        }
+    }
+
+    fn add_exchanges(&mut self) {
+        let added = std::mem::take(&mut *lock(&self.hub.new_exchanges));
+        for (input, exchange) in added {
+            match self.decoders.iter_mut().find(|open| Arc::ptr_eq(&open.input, &input)) {
+                Some(open) => open.exchanges.push(exchange),
+                None => self.decoders.push(OpenWindows::new(input, exchange)),
+            }
+        }
+    }
+
+    fn close_due_windows(&mut self) {
+        let now_ns = unix_now_ns();
+        let mut due = Vec::new();
+        for (decoder, OpenWindows { input, exchanges, windows }) in self.decoders.iter_mut().enumerate() {
+            for (index, (window, merger)) in windows.iter_mut().enumerate() {
+                // A step of the wall clock can also move the time to before the window.
+                if !(window.start_ns..window.end_ns).contains(&now_ns) {
+                    let allocate = || input.plan.aggregations()[index].partial();
+                    exchanges.iter().for_each(|agent| agent.request(index, allocate, |table| absorb(merger, table)));
+                    due.push((decoder, index));
+                }
+            }
+        }
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let is_pending = |open: &OpenWindows| open.exchanges.iter().any(|agent| agent.is_pending());
+        while due.iter().any(|(decoder, _)| is_pending(&self.decoders[*decoder])) && Instant::now() < deadline {
+            self.agents.iter().for_each(Waker::wake);
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        self.decoders.iter_mut().for_each(OpenWindows::absorb_closed_exchanges);
+        for (decoder, index) in due {
+            let open = &mut self.decoders[decoder];
+            let (window, merger) = &mut open.windows[index];
+            open.exchanges.iter().for_each(|agent| agent.collect(index, |table| absorb(merger, table)));
+            let ended = std::mem::replace(window, Window::at(now_ns, open.input.plan.aggregations()[index].every));
+            self.publish(decoder, index, ended);
+        }
+    }
+
+    /// Publishes the partial windows of the decoders that no agent uses any more.
+    fn close_retired_decoders(&mut self) {
+        while let Some(decoder) = self.decoders.iter().position(|open| open.exchanges.is_empty()) {
+            for index in 0..self.decoders[decoder].windows.len() {
+                let window = self.decoders[decoder].windows[index].0;
+                let end_ns = unix_now_ns().clamp(window.start_ns, window.end_ns);
+                self.publish(decoder, index, Window { end_ns, is_partial: true, ..window });
+            }
+            let OpenWindows { input, mut windows, .. } = self.decoders.remove(decoder);
+            if input.plan.aggregations().last().is_some_and(|last| last.is_statsd()) {
+                self.gauges.retain(|(state, _)| !Arc::ptr_eq(state, &input.state));
+                self.gauges.extend(windows.pop().map(|(_, merger)| (input.state.clone(), merger)));
+            }
+        }
+    }
+
+    fn publish(&mut self, decoder: usize, index: usize, window: Window) {
+        let OpenWindows { input, windows, .. } = &mut self.decoders[decoder];
+        let (aggregation, merger) = (&input.plan.aggregations()[index], &mut windows[index].1);
+        let previous = self.gauges.iter().position(|(state, _)| Arc::ptr_eq(state, &input.state));
+        if let Some(previous) = previous.filter(|_| aggregation.is_statsd()) {
+            merger.inherit(self.gauges.swap_remove(previous).1);
+        }
+        let report = merger.finish(window);
+        let rows = self.hub.outbox.push_rows(input, &report.rows);
+        if rows > 0 {
+            tracing::warn!(
+                target: LOG_TARGET, input = %input.plan.spec().name, topic = %aggregation.topic, rows,
+                "dropped rows, because they exceed limits.frame_bytes or the pipeline has not accepted earlier rows"
+            );
+        }
+    }
+
+    fn expire(&self) {
+        let inputs = lock(&self.hub.inputs).clone();
+        for state in inputs {
+            state.counts.add(&state.exporters.expire(unix_now_ns()));
+            state.undecodable_count.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Sleeps until the next window ends. While an agent has work to do for this thread, wakes it and polls instead.
+    fn wait(&self) {
+        if !self.hub.outbox.is_empty() || self.decoders.iter().any(|open| open.input.is_retired(&self.hub)) {
+            self.agents.iter().for_each(Waker::wake);
+            return std::thread::park_timeout(POLL_INTERVAL);
+        }
+        let end_ns = self.decoders.iter().flat_map(|open| &open.windows).map(|(window, _)| window.end_ns).min();
+        let left = end_ns.map(|end_ns| Duration::from_nanos((end_ns - unix_now_ns()).max(0) as u64));
+        std::thread::park_timeout(left.unwrap_or(IDLE_INTERVAL).min(IDLE_INTERVAL));
+    }
+}
+
+impl OpenWindows {
+    fn new(input: Arc<InputDecoder>, exchange: Arc<Exchange>) -> Self {
+        let now_ns = unix_now_ns();
+        let windows = input.plan.aggregations().iter().map(|aggregation| {
+            let whole = Window::at(now_ns, aggregation.every);
+            let start_ns = input.created_ns.clamp(whole.start_ns, now_ns);
+            (Window { start_ns, is_partial: start_ns > whole.start_ns, ..whole }, aggregation.merger())
+        });
+        Self { windows: windows.collect(), exchanges: vec![exchange], input }
+    }
+
+    fn absorb_closed_exchanges(&mut self) {
+        self.exchanges.retain(|exchange| {
+            let Some(tables) = exchange.take_if_closed() else { return true };
+            tables.into_iter().for_each(|(index, mut table)| absorb(&mut self.windows[index].1, &mut table));
+            false
+        });
+    }
+}
+
+fn absorb(merger: &mut Merger, table: &mut Partial) {
+    let is_absorbed = merger.absorb(table);
+    debug_assert!(is_absorbed, "the table belongs to another aggregation");
+}

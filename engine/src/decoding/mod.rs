@@ -1,0 +1,199 @@
+//! Runs the decoders, filters and summaries of inputs.
+//!
+//! ```text
+//!   ingest agents ─ kept records ──────────────────────────────────────────────► dispatcher
+//!     (agent)  │                                                                     ▲
+//!              └─ partial tables ─► `summaries` thread ─ rows ─► outbox ─► first UDP agent
+//!                   (exchange)          (merging)
+//! ```
+//!
+//! - **Threads**: the control thread creates an [`InputDecoder`] for each version of an input's settings. An ingest
+//!   agent allocates its tables for one when it receives the first message.
+//! - **Invariant**: every table that an agent has filled is merged exactly once, also across a reload.
+
+mod agent;
+mod exchange;
+mod merging;
+mod outbox;
+
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use eventstream_decode::{Exporters, FlowLimits, Plan, Totals, Undecodable};
+
+pub(crate) use self::agent::{AgentDecoder, AgentDecoders, FRAME_HEADER_BYTES, Output};
+use self::exchange::Exchange;
+pub(crate) use self::merging::SummaryThread;
+pub(crate) use self::outbox::{Content, Outbox};
+use crate::config::{Input, Limits};
+use crate::frame::{HEADER_BYTES, Priority};
+use crate::memory::{Peer, off_data_path};
+use crate::metrics::{InputRecords, InputRows};
+use crate::runtime::clock::{Nanos, unix_now};
+
+/// Maximum number of undecodable messages per input and minute that become dead letters.
+const SAMPLES_PER_MINUTE: u64 = 10;
+
+/// The state that connects all decoding inputs of an engine with the `summaries` thread.
+pub(crate) struct DecodingHub {
+    limits: Limits,
+    pub outbox: Outbox,
+    /// The state of every input that has had a decoder since startup.
+    inputs: Mutex<Vec<Arc<DecodingState>>>,
+    /// The exchanges that the `summaries` thread has not picked up yet.
+    new_exchanges: Mutex<Vec<(Arc<InputDecoder>, Arc<Exchange>)>>,
+    thread: OnceLock<std::thread::Thread>,
+    /// Offset from the engine's clock to Unix time.
+    unix_offset_ns: AtomicI64,
+    /// Set at shutdown, which retires all decoders.
+    is_closing: AtomicBool,
+}
+
+/// The counters and templates of a decoding input, which are preserved across reloads.
+#[derive(Debug)]
+pub(crate) struct DecodingState {
+    counts: Totals,
+    exporters: Exporters,
+    /// Undecodable messages in the current minute.
+    undecodable_count: AtomicU64,
+    pub dead_lettered: AtomicU64,
+    rows: Mutex<InputRows>,
+}
+
+/// One version of an input's decoding settings.
+pub(crate) struct InputDecoder {
+    plan: Arc<Plan>,
+    priority: Priority,
+    state: Arc<DecodingState>,
+    hub: std::sync::Weak<DecodingHub>,
+    created_ns: i64,
+    /// Set once a reload has replaced these settings or removed the input.
+    is_retired: AtomicBool,
+}
+
+impl std::fmt::Debug for InputDecoder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.plan.spec().fmt(f)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn unix_now_ns() -> i64 {
+    unix_now() as i64
+}
+
+impl DecodingHub {
+    pub fn new(limits: Limits) -> Arc<Self> {
+        Arc::new(Self {
+            limits,
+            outbox: Outbox::default(),
+            inputs: Mutex::default(),
+            new_exchanges: Mutex::default(),
+            thread: OnceLock::new(),
+            unix_offset_ns: AtomicI64::new(0),
+            is_closing: AtomicBool::new(false),
+        })
+    }
+
+    /// Checks that an input's settings compile under the running engine's limits, which a reload cannot change.
+    pub fn check(&self, input: &Input) -> Result<(), String> {
+        let plan = input.decoder_spec(&self.limits).map(Plan::new).transpose();
+        plan.map(drop).map_err(|error| format!("input {}: {error}", input.name))
+    }
+
+    /// Returns the decoder for `input`, if it has one. That is `previous` if the settings have not changed, so that its
+    /// windows stay open.
+    pub fn decoder(
+        self: &Arc<Self>,
+        input: &Input,
+        state: &OnceLock<Arc<DecodingState>>,
+        previous: Option<&Arc<InputDecoder>>,
+    ) -> Option<Arc<InputDecoder>> {
+        let (spec, flow_limits) = (input.decoder_spec(&self.limits)?, input.decoding.as_ref()?.flow_limits());
+        let state = state.get_or_init(|| {
+            let state = Arc::new(DecodingState::new());
+            lock(&self.inputs).push(state.clone());
+            state
+        });
+        state.exporters.set_limits(flow_limits);
+        let is_same = |old: &&Arc<InputDecoder>| {
+            !old.is_retired.load(Ordering::Relaxed) && *old.plan.spec() == spec && old.priority == input.priority
+        };
+        previous.filter(is_same).cloned().or_else(|| {
+            Some(Arc::new(InputDecoder {
+                plan: Plan::new(spec).ok()?,
+                priority: input.priority,
+                state: state.clone(),
+                hub: Arc::downgrade(self),
+                created_ns: unix_now_ns(),
+                is_retired: AtomicBool::new(false),
+            }))
+        })
+    }
+
+    /// Converts a time on the engine's clock to Unix time.
+    #[inline]
+    pub fn unix_ns(&self, time_ns: Nanos) -> i64 {
+        (time_ns as i64).wrapping_add(self.unix_offset_ns.load(Ordering::Relaxed))
+    }
+
+    fn wake_thread(&self) {
+        self.thread.get().into_iter().for_each(std::thread::Thread::unpark);
+    }
+}
+
+impl DecodingState {
+    fn new() -> Self {
+        Self {
+            counts: Totals::default(),
+            exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)),
+            undecodable_count: AtomicU64::new(0),
+            dead_lettered: AtomicU64::new(0),
+            rows: Mutex::default(),
+        }
+    }
+
+    /// Returns the input's counts for the ledger.
+    pub fn records(&self) -> InputRecords {
+        let (rows, dead_lettered) = (*lock(&self.rows), self.dead_lettered.load(Ordering::Relaxed));
+        InputRecords { rows, dead_lettered, ..InputRecords::from(&self.counts.read()) }
+    }
+
+    /// Counts waiting rows that have become events.
+    pub fn count_published(&self, sent_count: u64, accepted_count: u64) {
+        let mut rows = lock(&self.rows);
+        rows.waiting -= sent_count;
+        rows.published += accepted_count;
+    }
+}
+
+impl InputDecoder {
+    /// Makes the agents hand over their tables, which closes the open windows early.
+    pub fn retire(&self) {
+        // Relaxed: the flag publishes no other data.
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    fn is_retired(&self, hub: &DecodingHub) -> bool {
+        self.is_retired.load(Ordering::Relaxed) || hub.is_closing.load(Ordering::Relaxed)
+    }
+
+    /// Queues an undecodable message for the dead letter queue, unless the input has had enough samples this minute.
+    #[cold]
+    fn sample(&self, hub: &DecodingHub, message: &[u8], peer: Peer, reason: Undecodable) {
+        if self.state.undecodable_count.fetch_add(1, Ordering::Relaxed) >= SAMPLES_PER_MINUTE {
+            return;
+        }
+        off_data_path(|| {
+            let spec = self.plan.spec();
+            let mut topic = format!("undecodable/{}", spec.name);
+            topic.truncate(spec.topic_bytes_max.min(spec.event_bytes_max - HEADER_BYTES));
+            let message = &message[..message.len().min(spec.event_bytes_max - topic.len())];
+            let content = Content::Undecodable(self.state.clone(), reason);
+            hub.outbox.push_event(content, peer, self.priority, topic.as_bytes(), message);
+        });
+    }
+}

@@ -1,0 +1,107 @@
+//! Queues frames that were built off the data path. The first UDP agent publishes them, because its slots fit any
+//! event.
+//!
+//! - **Overload**: rows beyond [`ROW_BYTES_MAX`] are dropped and counted. An agent with an oversized record waits.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use eventstream_decode::{Row, Undecodable};
+
+use super::{DecodingState, FRAME_HEADER_BYTES, InputDecoder, lock};
+use crate::config::SOCKET_SLOT_BYTES;
+use crate::frame::{FrameHeader, Priority, encode};
+use crate::memory::Peer;
+use crate::runtime::waker::Waker;
+
+/// Backlog at which a window's rows are dropped. It holds about three flushes of 100,000 statsd series.
+const ROW_BYTES_MAX: usize = 64 << 20;
+/// Backlog at which oversized records wait.
+const RECORD_BYTES_MAX: usize = 4 << 20;
+
+/// Frames that fit in one slot.
+pub(crate) struct Batch {
+    pub content: Content,
+    pub peer: Peer,
+    pub frames: Vec<u8>,
+}
+
+pub(crate) enum Content {
+    /// This many rows of an input.
+    Rows(Arc<DecodingState>, u64),
+    /// A record that is larger than the slots of the agent that decoded it.
+    Record,
+    /// A sample for the dead letter queue.
+    Undecodable(Arc<DecodingState>, Undecodable),
+}
+
+#[derive(Default)]
+pub(crate) struct Outbox {
+    batches: Mutex<VecDeque<Batch>>,
+    /// Total size of `batches`. Relaxed, because the mutex orders the batches themselves.
+    bytes: AtomicUsize,
+    /// Wakes the agent that publishes the batches.
+    pub waker: OnceLock<Waker>,
+}
+
+impl Outbox {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) == 0
+    }
+
+    pub(super) fn has_capacity(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) < RECORD_BYTES_MAX
+    }
+
+    pub fn wake(&self) {
+        self.waker.get().into_iter().for_each(Waker::wake);
+    }
+
+    /// Removes the oldest batch, unless another thread holds the lock.
+    pub fn try_pop(&self) -> Option<Batch> {
+        let batch = self.batches.try_lock().ok()?.pop_front()?;
+        self.bytes.fetch_sub(batch.frames.len(), Ordering::Relaxed);
+        Some(batch)
+    }
+
+    fn push(&self, batch: Batch) {
+        self.bytes.fetch_add(batch.frames.len(), Ordering::Relaxed);
+        lock(&self.batches).push_back(batch);
+        self.wake();
+    }
+
+    pub(super) fn push_event(&self, content: Content, peer: Peer, priority: Priority, topic: &[u8], payload: &[u8]) {
+        let mut frames = Vec::new();
+        encode(&mut frames, &FrameHeader::new(priority), topic, payload);
+        self.push(Batch { content, peer, frames });
+    }
+
+    /// Queues and counts the rows of one window. Returns the number of rows that were dropped.
+    pub(super) fn push_rows(&self, input: &InputDecoder, rows: &[Row]) -> u64 {
+        let has_capacity = self.bytes.load(Ordering::Relaxed) < ROW_BYTES_MAX;
+        let event_bytes = |row: &Row| row.topic.len() + row.payload.len();
+        let is_queued = |row: &&Row| has_capacity && event_bytes(row) <= input.plan.spec().event_bytes_max;
+        let queued_count = rows.iter().filter(is_queued).count() as u64;
+        let dropped_count = rows.len() as u64 - queued_count;
+        {
+            let mut counts = lock(&input.state.rows);
+            counts.produced += rows.len() as u64;
+            counts.waiting += queued_count;
+            counts.dropped += dropped_count;
+        }
+        let mut queued = rows.iter().filter(is_queued).peekable();
+        while queued.peek().is_some() {
+            let (mut frames, mut count) = (Vec::new(), 0);
+            while let Some(row) =
+                queued.next_if(|row| frames.len() + FRAME_HEADER_BYTES + event_bytes(row) <= SOCKET_SLOT_BYTES as usize)
+            {
+                encode(&mut frames, &FrameHeader::new(input.priority), row.topic.as_bytes(), &row.payload);
+                count += 1;
+            }
+            self.push(Batch { content: Content::Rows(input.state.clone(), count), peer: Peer::NONE, frames });
+        }
+        dropped_count
+    }
+}

@@ -1,0 +1,85 @@
+//! Publishes the decoders' outbox: summary rows, oversized records, and samples of undecodable messages.
+//!
+//! - **Thread**: the first UDP agent's, during housekeeping.
+//! - **Overload**: a batch stays in the outbox until there is a free slot and no event is waiting for the queue.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::{Arrival, Intake};
+use crate::decoding::{Content, DecodingHub};
+use crate::memory::{Frames, Releaser, Route, off_data_path};
+use crate::metrics::{Counters, DeadLetterReason};
+use crate::runtime::clock::Nanos;
+use crate::storage::{DeadLetterSender, Sent};
+
+/// Maximum number of batches per call, so that a large window does not delay incoming datagrams.
+const BATCHES_MAX: usize = 2;
+
+/// The receiving end of the outbox.
+pub(crate) struct OutboxReader {
+    hub: Arc<DecodingHub>,
+    dead_letters: DeadLetterSender,
+    releaser: Releaser,
+    /// Never read. Samples are not events, so they have their own term in the ledger.
+    sample_counters: Counters,
+}
+
+impl OutboxReader {
+    pub fn new(hub: Arc<DecodingHub>, dead_letters: DeadLetterSender, frames: Frames) -> Self {
+        Self { hub, dead_letters, releaser: Releaser::new(frames), sample_counters: Counters::default() }
+    }
+}
+
+impl Intake {
+    pub(crate) fn with_outbox(self, outbox: Option<OutboxReader>) -> Self {
+        Self { outbox: outbox.map(Box::new), ..self }
+    }
+
+    pub(in crate::ingest) fn publish_outbox(&mut self, now: Nanos) {
+        let Some(mut reader) = self.outbox.take_if(|reader| !reader.hub.outbox.is_empty()) else { return };
+        if (0..BATCHES_MAX).map_while(|_| off_data_path(|| self.publish_batch(&mut reader, now))).count() > 0 {
+            self.wake();
+            // The later stages may share this runner, which is about to block.
+            reader.hub.outbox.wake();
+        }
+        self.outbox = Some(reader);
+    }
+
+    #[cold]
+    fn publish_batch(&mut self, reader: &mut OutboxReader, now: Nanos) -> Option<()> {
+        let parser = &self.inputs.as_ref().filter(|_| self.pending.is_empty())?.parser;
+        let mut slot = self.pool.acquire()?;
+        let Some(batch) = reader.hub.outbox.try_pop() else {
+            self.pool.give_back(slot);
+            return None;
+        };
+        self.pool.bytes_mut(&mut slot)[..batch.frames.len()].copy_from_slice(&batch.frames);
+        let parsed = parser.datagram(&batch.frames, &mut self.frames);
+        debug_assert!(parsed.is_ok(), "{parsed:?}");
+        let Some(&frame) = self.frames.first() else {
+            self.pool.give_back(slot);
+            return None;
+        };
+        let arrival = Arrival { consumed_ns: now, waited_ns: 0 };
+        match batch.content {
+            Content::Record => _ = self.accept(slot, 0, arrival, batch.peer),
+            Content::Rows(input, count) => {
+                input.count_published(count, self.accept(slot, 0, arrival, batch.peer) as u64)
+            }
+            Content::Undecodable(input, reason) => {
+                let OutboxReader { dead_letters, releaser, sample_counters, .. } = reader;
+                let route = Route { shape: frame.shape, topic: frame.topic_hash, connection: 0, arrival_delta_ns: 0 };
+                let event = self.pool.seal(slot, 1, now, batch.peer).make(frame.offset, frame.length, route);
+                dead_letters.explain(reason.name());
+                let details = (frame.shape.priority().class(), DeadLetterReason::Rejected, None);
+                let is_lost =
+                    matches!(dead_letters.send(event, details, now, sample_counters, releaser), Sent::Lost(..));
+                input.dead_lettered.fetch_add(u64::from(!is_lost), Ordering::Relaxed);
+                dead_letters.publish();
+                releaser.flush();
+            }
+        }
+        Some(())
+    }
+}

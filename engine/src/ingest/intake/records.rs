@@ -1,0 +1,75 @@
+//! Turns the datagrams of a decoding input into events, one for each kept record.
+//!
+//! - **Overload**: as for [lines](super::payloads), the rest of a datagram waits for free slots, and the backend stops
+//!   receiving.
+//! - **Invariant**: a datagram counts as parsed unless it is empty. The decoder's own counts record what became of it.
+
+use super::Intake;
+use super::payloads::Split;
+use crate::decoding::Output;
+use crate::ingest::framing::datagram::Next;
+use crate::memory::Slot;
+use crate::metrics::{Counter, MalformedReason};
+
+impl Intake {
+    /// Fills one slot with decoded events. Returns their number, and the reason for stopping.
+    pub(super) fn decode_payloads(&mut self, split: &mut Split, mut target: Slot) -> (usize, Progress) {
+        let Split { slot, payloads, index, arrival, peer, is_parsed, message, .. } = split;
+        let Some((decoder, counts, parser)) = self.inputs.as_mut().and_then(|inputs| inputs.decoder(*index)) else {
+            self.pool.give_back(target);
+            return (0, Progress::Done);
+        };
+        let source = slot.as_ref().map_or(&*self.scratch, |slot| self.pool.bytes(slot));
+        let buffer = self.pool.bytes_mut(&mut target);
+        let mut used = 0;
+        let progress = loop {
+            if let Some(range) = message.clone() {
+                match decoder.next(&source[range], &mut buffer[used..]) {
+                    Output::Frame(bytes) => used += bytes,
+                    Output::Done => *message = None,
+                    Output::Full if used > 0 => break Progress::SlotFull,
+                    Output::Full if decoder.divert() => counts.events += 1,
+                    Output::Full => break Progress::Blocked,
+                }
+                continue;
+            }
+            match payloads.next(source) {
+                Next::Event(range) => {
+                    decoder.start(*peer, decoder.hub.unix_ns(arrival.consumed_ns));
+                    (*message, *is_parsed) = (Some(range), true);
+                }
+                Next::EndOfDatagram => {
+                    counts.datagrams += 1;
+                    if std::mem::take(is_parsed) {
+                        counts.parsed += 1;
+                        self.counters.add(Counter::DATAGRAMS_PARSED, 1);
+                    } else {
+                        counts.malformed += 1;
+                        self.counters.add(Counter::datagram_malformed(MalformedReason::EmptyDatagram), 1);
+                    }
+                }
+                Next::End => break Progress::Done,
+            }
+        };
+        if used == 0 {
+            self.pool.give_back(target);
+            return (0, progress);
+        }
+        let parsed = parser.datagram(&buffer[..used], &mut self.frames);
+        debug_assert!(parsed.is_ok(), "{parsed:?}");
+        if let Some(throttle) = &mut self.throttle {
+            throttle.note(buffer, self.frames.first());
+        }
+        counts.events += self.frames.len() as u64;
+        (self.accept(target, 0, *arrival, *peer), progress)
+    }
+}
+
+/// The reason why decoding stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    Done,
+    SlotFull,
+    /// An oversized record is waiting for capacity in the outbox.
+    Blocked,
+}
