@@ -66,6 +66,20 @@ tests:
         eval_time: 8m
         exp_samples: [{labels: '{alertname="EventStreamSummaryRowsDropped", instance="bad"}', value: 1}]
 
+  - name: an exporter's sequence has gaps, and templates cannot be saved
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_exporter_lost{instance="bad"}', values: '0+3x10'}
+      - {series: 'eventstream_exporter_lost{instance="good"}', values: '7x10'}
+      - {series: 'eventstream_templates_unsaved{instance="bad"}', values: '1x10'}
+      - {series: 'eventstream_templates_unsaved{instance="good"}', values: '0x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="EventStreamExporterLoss", instance="bad"}', value: 1}
+          - {labels: '{alertname="EventStreamTemplatesUnsaved", instance="bad"}', value: 1}
+
   - name: packets that reach no socket
     interval: 1m
     input_series:

@@ -95,6 +95,22 @@ groups:
           summary: Input {{ $labels.input }} dropped {{ $value | humanize }} summary rows in 5 minutes.
           description: The pipeline did not accept earlier rows, or a row exceeds limits.frame_bytes. See the engine's log.
 
+      - alert: EventStreamExporterLoss
+        expr: delta(eventstream_exporter_lost[5m]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Exporter {{ $labels.source }} is missing {{ $value | humanize }} {{ $labels.unit }} from the last 5 minutes."
+          description: If the engine reports no kernel drops, they were lost in the exporter or the network. See docs/decoders.md.
+
+      - alert: EventStreamTemplatesUnsaved
+        expr: eventstream_templates_unsaved > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The engine cannot save its flow templates.
+          description: After a restart, flows would wait for their templates. The engine's log shows the error.
+
       - alert: EventStreamMalformedDatagrams
         expr: increase(eventstream_datagrams_malformed_total[5m]) > 0
         for: 5m

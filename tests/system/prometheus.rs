@@ -48,13 +48,16 @@ fn metrics(engine: &Engine) -> String {
 
 /// Starts an engine that exports every metric that the alerts use.
 fn start(dir: &DataDir) -> Engine {
-    let [udp, tcp] = ports::free_ports();
+    let [udp, tcp, flows] = ports::free_ports();
     let inputs = format!(
         "inputs: [{{udp_port: {udp}, format: datagram, topic: a, id: {{bytes: 4}}, multicast_groups: [239.1.1.1], \
-         multicast_interface: lo}}, {{tcp_port: {tcp}, decode: syslog, topic: b}}]\n"
+         multicast_interface: lo}}, {{tcp_port: {tcp}, decode: syslog, topic: b}}, {{udp_port: {flows}, decode: flow, topic: c}}]\n"
     );
     let engine = Setup::default().with_http().config(&(dir.storage("fsync: every") + &inputs)).start();
     drop(Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "#", "group": "billing"})));
+    let empty_netflow5 = [&[0, 5][..], &[0; 22]].concat();
+    std::net::UdpSocket::bind("127.0.0.1:0").unwrap().send_to(&empty_netflow5, ("127.0.0.1", flows)).unwrap();
+    engine.wait_until("an exporter", |report| report["exporters"].is_array());
     engine
 }
 

@@ -66,6 +66,14 @@ pub enum Request {
     Cluster(ClusterRequest),
 }
 
+/// A request about the engine's decoders. It is a separate type because [`Request`] cannot get new variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
+pub enum DecodingRequest {
+    /// Lists the flow exporters of each input, with their templates.
+    Templates,
+}
+
 /// A filter for dead letters. A dead letter must match all of the conditions that are set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -202,7 +210,12 @@ async fn serve_connection(stream: UnixStream, control: Control, reloads: Reloads
         _ if !allowed => {
             Err("permission denied: only the engine's user and root may use its control socket".to_owned())
         }
-        Err(error) => Err(format!("invalid request: {error}")),
+        Err(error) => match serde_json::from_str(&line) {
+            Ok(DecodingRequest::Templates) => {
+                serde_json::to_value(control.decoding().exporters()).map_err(|error| error.to_string())
+            }
+            Err(_) => Err(format!("invalid request: {error}")),
+        },
         Ok(Request::DlqList(Listing { which, limit, whole })) => match Query::list(&which, limit, whole) {
             Ok(query) => send(query, &control, &mut write).await.map(Value::from),
             Err(error) => Err(error),
@@ -292,6 +305,15 @@ pub fn ask(
     request: &Request,
     each: impl FnMut(Value) -> Result<(), String>,
 ) -> Result<Value, String> {
+    send_request(paths, request, each)
+}
+
+/// Like [`ask`], for any type of request.
+pub fn send_request(
+    paths: impl IntoIterator<Item = PathBuf>,
+    request: &impl Serialize,
+    each: impl FnMut(Value) -> Result<(), String>,
+) -> Result<Value, String> {
     let mut refused = Vec::new();
     for path in paths {
         match std::os::unix::net::UnixStream::connect(&path) {
@@ -309,7 +331,7 @@ pub fn ask(
 
 fn exchange(
     mut stream: std::os::unix::net::UnixStream,
-    request: &Request,
+    request: &impl Serialize,
     mut each: impl FnMut(Value) -> Result<(), String>,
 ) -> Result<Value, String> {
     let text = |error: io::Error| error.to_string();

@@ -21,7 +21,7 @@ mod socket_paths;
 pub(crate) mod time;
 
 pub use cluster::ClusterRequest;
-pub use control_socket::{ControlSocket, Listing, Replay, Request, Which, ask};
+pub use control_socket::{ControlSocket, DecodingRequest, Listing, Replay, Request, Which, ask, send_request};
 pub use display::{StatusLine, json_for_stdout, ledger_table, short, status_page, time_table};
 pub use event_line::EventLine;
 pub use http::serve as serve_http;

@@ -1,18 +1,18 @@
-//! The `summaries` thread. It closes windows, merges the agents' tables, and expires flow templates.
+//! The `summaries` thread. It closes windows, merges the agents' tables, and saves and expires flow templates.
 //!
 //! - **Thread**: its own, on the control plane's CPUs. **In**: the agents' tables. **Out**: rows, to the outbox.
 //! - **Overload**: a window closes without the table of an agent that does not respond in time. Those records count
 //!   in a later window, so totals stay exact.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use eventstream_decode::{Merger, Partial, Window};
 
 use super::exchange::Exchange;
-use super::{DecodingHub, DecodingState, InputDecoder, lock, unix_now_ns};
+use super::{DecodingHub, DecodingState, InputDecoder, TemplateFile, lock, unix_now_ns};
 use crate::runtime::clock::Clock;
 use crate::runtime::threads::{self, ThreadWork};
 use crate::runtime::waker::Waker;
@@ -26,31 +26,50 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A handle to the `summaries` thread. Dropping it makes the thread exit without waiting for the agents.
+/// A handle to the `summaries` thread. Dropping it stops the thread without waiting for the agents.
 pub(crate) struct SummaryThread {
     hub: Arc<DecodingHub>,
     thread: JoinHandle<()>,
-    /// The thread exits when this is dropped.
-    _owner: Arc<()>,
+    is_stopped: Arc<AtomicBool>,
+}
+
+impl Drop for SummaryThread {
+    /// Waits briefly for the thread, because it keeps the data directory locked.
+    fn drop(&mut self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
+        self.hub.wake_thread();
+        let deadline = Instant::now() + 2 * RESPONSE_TIMEOUT;
+        while !self.thread.is_finished() && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
 }
 
 impl SummaryThread {
     /// Starts the thread on `cpus`. `agents` wake the ingest agents.
-    pub fn start(hub: Arc<DecodingHub>, agents: Vec<Waker>, clock: Clock, cpus: Vec<u32>) -> Result<Self, String> {
+    pub fn start(
+        hub: Arc<DecodingHub>,
+        agents: Vec<Waker>,
+        clock: Clock,
+        cpus: Vec<u32>,
+        templates: Option<TemplateFile>,
+    ) -> Result<Self, String> {
         hub.unix_offset_ns.store(clock.to_unix_at_first(), Ordering::Relaxed);
-        let mut merging = Merging { hub: hub.clone(), agents, clock, decoders: Vec::new(), gauges: Vec::new() };
-        let owner = Arc::new(());
-        let is_owned = Arc::downgrade(&owner);
+        let work = if templates.is_some() { ThreadWork::Files } else { ThreadWork::Data };
+        let mut merging =
+            Merging { hub: hub.clone(), agents, clock, templates, decoders: Vec::new(), gauges: Vec::new() };
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let stop_flag = is_stopped.clone();
         let run = move || {
             // The control thread uses the same CPUs, and warns if this fails.
             let _ = crate::runtime::confine(&cpus);
-            threads::begin(ThreadWork::Data);
-            merging.run(|| is_owned.strong_count() > 0);
+            threads::begin(work);
+            merging.run(&stop_flag);
         };
         let thread = std::thread::Builder::new().name("summaries".into()).spawn(run);
         let thread = thread.map_err(|error| format!("cannot start the summaries thread: {error}"))?;
         hub.thread.get_or_init(|| thread.thread().clone());
-        Ok(Self { hub, thread, _owner: owner })
+        Ok(Self { hub, thread, is_stopped })
     }
 
     /// Starts closing all windows as partial. Call this once the ingest agents have drained.
@@ -70,6 +89,8 @@ struct Merging {
     hub: Arc<DecodingHub>,
     agents: Vec<Waker>,
     clock: Clock,
+    /// `None` without a data directory.
+    templates: Option<TemplateFile>,
     decoders: Vec<OpenWindows>,
     /// The statsd mergers of retired decoders, whose gauges the input's next decoder continues.
     gauges: Vec<(Arc<DecodingState>, Merger)>,
@@ -84,9 +105,9 @@ struct OpenWindows {
 }
 
 impl Merging {
-    fn run(&mut self, is_owned: impl Fn() -> bool) {
+    fn run(&mut self, is_stopped: &AtomicBool) {
         let mut next_expiry = Instant::now() + EXPIRY_INTERVAL;
-        while is_owned() {
+        while !is_stopped.load(Ordering::Relaxed) {
             let is_closing = self.hub.is_closing.load(Ordering::Relaxed);
             self.clock
                 .to_unix()
@@ -97,12 +118,14 @@ impl Merging {
             self.close_retired_decoders();
             if is_closing && self.decoders.is_empty() {
                 lock(&self.hub.inputs).iter().for_each(|state| state.counts.add(&state.exporters.drop_held()));
+                self.templates.iter_mut().for_each(TemplateFile::close);
                 return;
             }
             if Instant::now() >= next_expiry {
                 next_expiry = Instant::now() + EXPIRY_INTERVAL;
                 self.expire();
             }
+            self.templates.iter_mut().for_each(TemplateFile::save_if_due);
             self.wait();
         }
     }

@@ -15,6 +15,7 @@ mod agent;
 mod exchange;
 mod merging;
 mod outbox;
+mod templates;
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -25,6 +26,7 @@ pub(crate) use self::agent::{AgentDecoder, AgentDecoders, FRAME_HEADER_BYTES, Ou
 use self::exchange::Exchange;
 pub(crate) use self::merging::SummaryThread;
 pub(crate) use self::outbox::{Content, Outbox};
+pub(crate) use self::templates::TemplateFile;
 use crate::config::{Input, Limits};
 use crate::frame::{HEADER_BYTES, Priority};
 use crate::memory::{Peer, off_data_path};
@@ -47,11 +49,15 @@ pub(crate) struct DecodingHub {
     unix_offset_ns: AtomicI64,
     /// Set at shutdown, which retires all decoders.
     is_closing: AtomicBool,
+    /// Whether the last attempt to save the templates failed.
+    pub has_unsaved_templates: AtomicBool,
 }
 
 /// The counters and templates of a decoding input, which are preserved across reloads.
 #[derive(Debug)]
 pub(crate) struct DecodingState {
+    /// The input's current name, under which its templates are saved.
+    name: Mutex<String>,
     counts: Totals,
     exporters: Exporters,
     /// Undecodable messages in the current minute.
@@ -95,6 +101,7 @@ impl DecodingHub {
             thread: OnceLock::new(),
             unix_offset_ns: AtomicI64::new(0),
             is_closing: AtomicBool::new(false),
+            has_unsaved_templates: AtomicBool::new(false),
         })
     }
 
@@ -119,6 +126,7 @@ impl DecodingHub {
             state
         });
         state.exporters.set_limits(flow_limits);
+        *lock(&state.name) = input.name.to_string();
         let is_same = |old: &&Arc<InputDecoder>| {
             !old.is_retired.load(Ordering::Relaxed) && *old.plan.spec() == spec && old.priority == input.priority
         };
@@ -148,6 +156,7 @@ impl DecodingHub {
 impl DecodingState {
     fn new() -> Self {
         Self {
+            name: Mutex::default(),
             counts: Totals::default(),
             exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)),
             undecodable_count: AtomicU64::new(0),

@@ -2,6 +2,7 @@
 //!
 //! The control thread builds both from the counters that the data threads publish.
 
+mod exporters;
 mod inputs;
 mod latency;
 mod ledger;
@@ -12,6 +13,7 @@ mod report;
 pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram};
 pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};
 pub use eventstream_storage::DiskTrouble;
+pub use exporters::ExporterReport;
 pub use inputs::{InputDatagrams, InputFlow, InputSequence, InputStream};
 pub use latency::{Latencies, Rx, Span, Spans};
 pub use ledger::{

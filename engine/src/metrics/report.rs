@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DiskTrouble, Latencies, Ledger};
+use super::{DiskTrouble, ExporterReport, Latencies, Ledger};
 
 /// The mode of a receive queue, and the reason if it is not the fastest mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -333,6 +333,12 @@ pub struct Report {
     pub workers: Vec<WorkerReport>,
     /// Busiest topics and senders, estimated from recent samples.
     pub traffic: Traffic,
+    /// Flow exporters, in descending order of their losses. At most 256 are listed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exporters: Vec<ExporterReport>,
+    /// Whether the last attempt to save the flow templates in the data directory failed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_unsaved_templates: bool,
     /// Number of heap allocations and frees on the data path. `None` without the `counting-allocator` feature.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_path_allocations: Option<u64>,

@@ -6,6 +6,7 @@
 //!   identity        the log's permanent id
 //!   log/STREAM/     segments of each stream of the event log
 //!   dlq/QUEUE/      segments of the failed and shed dead letter queues
+//!   templates       the templates and options of flow exporters
 //!   subscriptions/  positions of durable subscriptions and consumer groups
 //! ```
 
@@ -181,7 +182,7 @@ impl DataDirectory {
     }
 
     /// Replaces a file's contents atomically.
-    fn replace(&self, name: &str, text: &str) -> Result<(), StorageError> {
+    pub fn replace(&self, name: &str, text: &str) -> Result<(), StorageError> {
         let path = self.path.join(name);
         let written = || {
             let new = self.path.join(format!("{name}.new"));

@@ -7,6 +7,7 @@ mod formats;
 mod reload;
 mod steered;
 mod streams;
+mod templates;
 
 use eventstream_tests::engine_process::Engine;
 use serde_json::Value;

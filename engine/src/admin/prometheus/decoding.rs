@@ -49,6 +49,20 @@ pub(super) const METRICS: &[Metric] = &[
     counter("input_rows_dropped", &["input"], "Summary rows and statsd series that were dropped.", |all, out| {
         inputs(all).for_each(|(input, records)| out.add(&[input], records.rows.dropped));
     }),
+    gauge(
+        "exporter_lost",
+        &["input", "source", "agent", "format", "domain", "unit"],
+        "Records or datagrams missing from a flow exporter's sequence, for the 256 exporters with the most loss.",
+        |all, out| {
+            for one in &all.report.exporters {
+                let domain = one.domain.to_string();
+                out.add(&[&one.input, &one.source, &one.agent, &one.format, &domain, &one.lost_unit], one.lost);
+            }
+        },
+    ),
+    gauge("templates_unsaved", &[], "1 if the last attempt to save the flow templates failed.", |all, out| {
+        out.add(&[], u8::from(all.report.has_unsaved_templates));
+    }),
 ];
 
 fn inputs<'a>(all: &'a Readings<'_>) -> impl Iterator<Item = (&'a str, &'a InputRecords)> {

@@ -28,6 +28,15 @@ pub fn ask_for_letters(
     config: Option<&Path>,
     each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
 ) -> Result<serde_json::Value, String> {
+    self::request(request, config, each)
+}
+
+/// Sends any type of request, and calls `each` for every dead letter in the response.
+pub fn request(
+    request: &impl serde::Serialize,
+    config: Option<&Path>,
+    each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
+) -> Result<serde_json::Value, String> {
     let config = load_for_control(config)?;
     let own: Vec<PathBuf> = socket_paths(&config, admin::existing_private_folder).collect();
     let may_be_a_service = config.control.socket.is_none() && rustix::process::geteuid().is_root();
@@ -35,7 +44,7 @@ pub fn ask_for_letters(
         let others: Vec<PathBuf> = admin::sockets_of_users().into_iter().filter(is_served).collect();
         match &others[..] {
             [] => {}
-            [one] => return admin::ask([one.clone()], request, each),
+            [one] => return admin::send_request([one.clone()], request, each),
             several => {
                 let paths: Vec<String> = several.iter().map(|path| path.display().to_string()).collect();
                 let paths = paths.join(", ");
@@ -46,7 +55,7 @@ pub fn ask_for_letters(
             }
         }
     }
-    admin::ask(own, request, each)
+    admin::send_request(own, request, each)
 }
 
 fn is_served(path: &PathBuf) -> bool {

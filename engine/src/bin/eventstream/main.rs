@@ -15,6 +15,7 @@ mod send;
 mod state;
 mod status;
 mod tail;
+mod templates;
 mod top;
 mod topology;
 
@@ -90,6 +91,15 @@ enum Command {
     /// Shows a live view of a running engine: problems, rates and losses per stage, queues, threads, topics, senders
     /// and consumers.
     Top(TopOptions),
+    /// Lists the flow exporters that send to a running engine, with their losses and templates.
+    Templates {
+        /// Print the list as JSON on one line. It also includes the sampling rates.
+        #[arg(long)]
+        json: bool,
+        /// The running engine's configuration file. Required if it sets control.socket.
+        #[arg(long)]
+        config: Option<PathBuf>,
+    },
     /// Shows or sets the state of a running engine.
     State {
         #[command(subcommand)]
@@ -149,6 +159,7 @@ fn main() -> ExitCode {
         Command::Topology { layout, json } => topology::run(&layout, json),
         Command::Doctor(options) => doctor::run(&options),
         Command::Status { json, config } => status::run(json, config.as_deref()),
+        Command::Templates { json, config } => templates::run(json, config.as_deref()),
         Command::Top(options) => top::run(&options),
         Command::State { action, config } => state::run(&action, config.as_deref()),
         Command::Reload { config, strict } => ask(&Request::Reload, config.as_deref()).and_then(|response| {

@@ -3,7 +3,7 @@
 use super::Context;
 use super::dead_letters::DeadLetterLinks;
 use super::logging::Logging;
-use crate::decoding::SummaryThread;
+use crate::decoding::{SummaryThread, TemplateFile};
 use crate::engine::EngineError;
 use crate::ingest::intake::OutboxReader;
 use crate::memory::Frames;
@@ -22,6 +22,7 @@ pub(super) fn start(
         OutboxReader::new(hub.clone(), letters.sender(context, log, &agent.name), frames.clone())
     });
     let agents = context.agents(Role::is_ingest).iter().map(|agent| context.waker_of(&agent.name)).collect();
-    let thread = SummaryThread::start(hub, agents, context.clock.clone(), context.plan.control_cpus.clone());
+    let templates = log.map(|log| TemplateFile::restore(hub.clone(), log.directory()));
+    let thread = SummaryThread::start(hub, agents, context.clock.clone(), context.plan.control_cpus.clone(), templates);
     Ok((thread.map_err(EngineError)?, outbox))
 }

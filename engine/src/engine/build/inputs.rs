@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::multicast::{self, Groups};
 use super::{sources, udp_sockets};
 use crate::config::{Config, Input};
+use crate::decoding::DecodingHub;
 use crate::ingest::Changes;
 use crate::ingest::inputs::{InputCell, InputTable, UnknownDatagrams};
 use crate::ingest::senders::SenderRules;
@@ -155,6 +156,10 @@ impl InputPorts {
     /// The queues that carry input changes to the UDP agents. The `tcp` field is the equivalent for the TCP agents.
     pub fn flows(&self) -> Vec<InputFlow> {
         self.cell.known().iter().map(|entry| entry.flow()).collect()
+    }
+
+    pub fn decoding(&self) -> Arc<DecodingHub> {
+        self.cell.decoding.clone()
     }
 }
 

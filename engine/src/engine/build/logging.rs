@@ -163,6 +163,10 @@ impl Logging {
         DeadLetterSender::new(link, budget, Some(self.waker.clone())).to_disk(self.refusing.clone())
     }
 
+    pub fn directory(&self) -> Arc<DataDirectory> {
+        self.directory.clone()
+    }
+
     /// Returns the handle through which operator commands access the dead letter queues.
     pub fn letter_control(&self) -> LetterControl {
         self.control.0.clone()

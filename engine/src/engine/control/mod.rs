@@ -41,7 +41,7 @@ use super::build::inputs::InputPorts;
 use super::build::observe::{Observers, Progress};
 use super::build::sources::Ports;
 use crate::config::{Config, refused_file};
-use crate::decoding::SummaryThread;
+use crate::decoding::{DecodingHub, SummaryThread};
 use crate::metrics::{Counter, Ledger, MemoryReport, NapiReport, QueueReport, Report, RunnerReport};
 use crate::nic::{NapiThreads, NicSetup, SteerProgram, Switch};
 use crate::publish::{self, PublishError, Publisher};
@@ -117,6 +117,7 @@ pub(super) struct ControlPlane {
     started: Instant,
     state: StateCell,
     observers: Observers,
+    decoding: Arc<DecodingHub>,
     topics: Arc<crate::dispatch::TopicTableCell>,
     shutdown: Shutdown,
     ports: Ports,
@@ -245,6 +246,10 @@ impl Control {
         self.0.access.as_ref()
     }
 
+    pub(crate) fn decoding(&self) -> &DecodingHub {
+        &self.0.decoding
+    }
+
     /// Returns the admin port's TLS tasks, if it uses TLS.
     pub(crate) fn admin_tls(&self) -> Option<&TlsTasks> {
         self.0.admin_tls.as_ref()
@@ -305,6 +310,7 @@ impl ControlPlane {
         let data_directory = config.storage.directory.clone();
         let admin_hosts = config.admin.hosts.as_slice().into();
         let is_steered = nic.as_ref().is_some_and(|nic| nic.program.is_some());
+        let decoding = built.inputs.decoding();
         let guarded = ControlState {
             controller: Controller::new(&config.control),
             config,
@@ -336,6 +342,7 @@ impl ControlPlane {
             started: Instant::now(),
             state,
             observers: built.observers,
+            decoding,
             topics: built.topics,
             shutdown: built.shutdown,
             ports: built.ports,

@@ -1,9 +1,10 @@
 //! Builds the live report: the ledger and the other metrics that operators see.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::{ControlPlane, ControlState};
-use crate::metrics::{Counter, Ledger, QueueReport, Rates, Report, RunnerReport};
+use crate::metrics::{Counter, ExporterReport, Ledger, QueueReport, Rates, Report, RunnerReport};
 use crate::nic::NicSetup;
 use crate::replication::NodeLink;
 use crate::runtime::{RunnerHandle, RunnerLoad};
@@ -105,6 +106,8 @@ impl ControlPlane {
             capacities: self.observers.capacities(),
             ingest: self.observers.ingest(),
             workers: self.observers.workers(),
+            exporters: ExporterReport::with_most_loss(&self.decoding.exporters()),
+            has_unsaved_templates: self.decoding.has_unsaved_templates.load(Ordering::Relaxed),
             traffic: guarded.traffic.shown().clone(),
             data_path_allocations: crate::memory::data_path_allocations(),
             ledger,

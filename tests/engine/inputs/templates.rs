@@ -1,0 +1,61 @@
+//! Flow templates survive a crash, and each exporter's losses are reported.
+
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::ports::free_ports;
+use serde_json::json;
+
+use super::decoding::{logged, netflow5, records, send, wait_for_messages};
+
+/// An IPFIX template set that defines template 256 as a source address and a byte count.
+const TEMPLATE: &[u8] = &[0, 2, 0, 16, 1, 0, 0, 2, 0, 8, 0, 4, 0, 1, 0, 4];
+const DATA: &[u8] = &[1, 0, 0, 12, 10, 0, 0, 7, 0, 0, 0, 99];
+
+fn ipfix(set: &[u8]) -> Vec<u8> {
+    [&[0, 10, 0, 16 + set.len() as u8][..], &[0; 12], set].concat()
+}
+
+#[test]
+fn templates_survive_a_crash_and_a_corrupt_file_is_ignored() {
+    let ([port], dir) = (free_ports(), DataDir::new());
+    let input = format!("inputs: [{{udp_port: {port}, decode: flow, topic: flows, name: routers}}]\n");
+    let setup = Setup::default().config(&(dir.storage("") + &input));
+    let file = dir.path().join("templates");
+    let engine = setup.start();
+    send(port, &ipfix(TEMPLATE));
+    engine.wait_until("the saved templates", |_| file.exists());
+    let listed = engine.ask(&["templates"]);
+    assert!(listed.contains("routers: 127.0.0.1 ipfix") && listed.contains("template 256: 8[4] 1[4]"), "{listed}");
+    engine.kill();
+
+    let engine = setup.start();
+    send(port, &ipfix(DATA));
+    wait_for_messages(&engine, 0, 1);
+    engine.drain().assert_balanced();
+    let [(_, flow)] = &logged(&dir)[..] else { panic!("expected one event") };
+    assert_eq!([&flow["src_addr"], &flow["bytes"]], [&json!("10.0.0.7"), &json!(99)]);
+
+    std::fs::write(&file, "{\"routers\":[{").unwrap();
+    let engine = setup.start();
+    send(port, &ipfix(DATA));
+    assert_eq!(records(&wait_for_messages(&engine, 0, 1), 0)["waiting_for_template"], 1);
+    let exited = engine.drain();
+    exited.assert_balanced();
+    assert_eq!(records(&exited.report, 0)["dropped"], json!({"no_template": 1}));
+    assert!(exited.log.iter().any(|line| line.contains("cannot read the saved flow templates")), "{:#?}", exited.log);
+}
+
+#[test]
+fn a_sequence_gap_is_reported_for_its_exporter() {
+    let [port] = free_ports();
+    let engine =
+        Setup::default().config(&format!("inputs: [{{udp_port: {port}, decode: flow, keep: none}}]\n")).start();
+    for (count, sequence) in (1..).zip([0, 10, 50]) {
+        send(port, &netflow5(sequence, 0..10));
+        wait_for_messages(&engine, 0, count);
+    }
+    let exited = engine.drain();
+    exited.assert_balanced();
+    let exporter = ["source", "lost", "lost_unit"].map(|key| &exited.report["exporters"][0][key]);
+    assert_eq!(json!(exporter), json!(["127.0.0.1", 30, "records"]));
+}
