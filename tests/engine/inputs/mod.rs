@@ -1,6 +1,7 @@
 //! Raw inputs: datagrams, lines and streams of lines arrive by port, get the right topic, and are all counted.
 
 mod bursts;
+mod captures;
 mod decoding;
 mod feeds;
 mod formats;

@@ -3,6 +3,7 @@
 mod cgroup;
 mod client;
 mod control_socket;
+mod decode;
 mod doctor;
 #[cfg(test)]
 mod documented;
@@ -29,6 +30,7 @@ use eventstream::cli::{ClusterOptions, DlqCommand, LogCommand, SubscriptionsComm
 use eventstream::config::LogFormat;
 
 use control_socket::{ask, ask_for_letters};
+use decode::DecodeOptions;
 use doctor::DoctorOptions;
 use options::LayoutOptions;
 use run::RunOptions;
@@ -56,6 +58,10 @@ enum Command {
     Send(SendOptions),
     /// Subscribes to events and prints them.
     Tail(TailOptions),
+    /// Runs a packet capture through a configuration's decoders, filters and summaries, without an engine.
+    ///
+    /// Prints the events to standard output as lines of JSON, and the counts to standard error.
+    Decode(DecodeOptions),
     /// Prints a completion script for a shell.
     Completions {
         /// The shell to generate the script for.
@@ -149,6 +155,7 @@ fn main() -> ExitCode {
         Command::Run(options) => run::run(&options),
         Command::Send(options) => options.run(),
         Command::Tail(options) => options.run(),
+        Command::Decode(options) => options.run(),
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "eventstream", &mut std::io::stdout());
             Ok(ExitCode::SUCCESS)

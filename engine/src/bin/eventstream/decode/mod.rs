@@ -1,0 +1,178 @@
+//! `eventstream decode`: runs a capture through the decoders, filters and summaries of a configuration, offline.
+
+mod capture;
+mod datagram;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{BufReader, BufWriter, ErrorKind, StdoutLock, Write as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use eventstream::config::{Config, Input, InputFormat};
+use eventstream::metrics::{InputRecords, InputRows};
+use eventstream::text::escape::escaped_json;
+use eventstream_decode::{Aggregation, Exporters, Merger, Partial, Plan, Processor, Step, Totals, Window};
+use serde_json::json;
+
+use self::datagram::Datagram;
+
+#[derive(clap::Args)]
+pub struct DecodeOptions {
+    /// The capture file, in pcap or pcapng format.
+    capture: PathBuf,
+    /// The configuration file whose inputs decode the capture.
+    #[arg(long)]
+    config: PathBuf,
+    /// Pass all UDP datagrams to this input. By default, each goes to the input that has its destination port.
+    #[arg(long, value_name = "NAME")]
+    input: Option<String>,
+}
+
+impl DecodeOptions {
+    pub fn run(&self) -> Result<ExitCode, String> {
+        let config = Config::load(&self.config).map_err(|errors| errors.to_string())?;
+        let is_selected =
+            |input: &&Input| self.input.as_deref().map_or(input.udp_port.is_some(), |name| name == &*input.name);
+        let inputs = config.inputs.iter().filter(is_selected).filter_map(|input| OfflineInput::new(input, &config));
+        let mut inputs: Vec<_> = inputs.collect::<Result<_, _>>()?;
+        if inputs.is_empty() {
+            let wanted = self.input.as_ref().map_or("UDP input".to_owned(), |name| format!("input `{name}`"));
+            return Err(format!("{} has no {wanted} with a `decode` key", self.config.display()));
+        }
+        let in_capture = |error: String| format!("{}: {error}", self.capture.display());
+        let file = File::open(&self.capture).map_err(|error| in_capture(error.to_string()))?;
+        let mut out = Events(BufWriter::new(std::io::stdout().lock()));
+        let (mut packet_count, mut skipped) = (0_u64, BTreeMap::<&str, u64>::new());
+        let read = capture::read(BufReader::new(file), |packet| {
+            packet_count += 1;
+            let routed = datagram::find(packet.link_type, packet.bytes).and_then(|datagram| {
+                let receives = |one: &OfflineInput<'_>| self.input.is_some() || one.input.port() == datagram.port;
+                Ok((inputs.iter().position(receives).ok_or("other_port")?, datagram))
+            });
+            match routed {
+                Ok((index, datagram)) => inputs[index].decode(&datagram, packet.time_ns, &mut out)?,
+                Err(reason) => *skipped.entry(reason).or_default() += 1,
+            }
+            Ok(())
+        });
+        // A capture that was interrupted still has results up to that point.
+        let records = inputs.into_iter().map(|one| Ok((&*one.input.name, one.finish(&mut out)?)));
+        let records: BTreeMap<&str, InputRecords> = records.collect::<Result<_, String>>()?;
+        written(out.0.flush())?;
+        if read.is_ok() || packet_count > 0 {
+            eprintln!("{:#}", json!({"packets": packet_count, "skipped": skipped, "inputs": records}));
+        }
+        read.map_err(in_capture)?;
+        if packet_count > 0 && skipped.values().sum::<u64>() == packet_count {
+            return Err(in_capture("no packet is a UDP datagram for an input's port; try --input NAME".to_owned()));
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Prints events as lines of JSON.
+struct Events(BufWriter<StdoutLock<'static>>);
+
+impl Events {
+    fn print(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), String> {
+        // In valid JSON, these characters can only be whitespace between tokens.
+        let payload = String::from_utf8_lossy(payload).replace(['\n', '\r', '\t'], " ");
+        let line = format!("{{\"topic\":{},\"payload\":{payload}}}", json!(String::from_utf8_lossy(topic)));
+        written(writeln!(self.0, "{}", escaped_json(line)))
+    }
+}
+
+/// Exits successfully on a broken pipe, as with `head`.
+fn written(result: std::io::Result<()>) -> Result<(), String> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
+        result => result.map_err(|error| format!("cannot write to standard output: {error}")),
+    }
+}
+
+/// An input whose clock is the capture's timestamps.
+struct OfflineInput<'a> {
+    input: &'a Input,
+    processor: Processor,
+    exporters: Exporters,
+    summaries: Vec<OfflineSummary>,
+    row_count: u64,
+    now_ns: i64,
+}
+
+struct OfflineSummary {
+    aggregation: Aggregation,
+    spare: Partial,
+    merger: Merger,
+    /// `None` before the first datagram.
+    window: Option<Window>,
+}
+
+impl<'a> OfflineInput<'a> {
+    /// Returns `None` if the input has no decoder.
+    fn new(input: &'a Input, config: &Config) -> Option<Result<Self, String>> {
+        let exporters = Exporters::new(input.decoding.as_ref()?.flow_limits(), |step| step());
+        let plan = Plan::new(input.decoder_spec(&config.limits)?);
+        Some(plan.map_err(|error| format!("input {}: {error}", input.name)).map(|plan| {
+            let summaries = plan.aggregations().iter().map(|aggregation| OfflineSummary {
+                aggregation: aggregation.clone(),
+                spare: aggregation.partial(),
+                merger: aggregation.merger(),
+                window: None,
+            });
+            let processor = Processor::new(&plan, &exporters);
+            Self { input, processor, exporters, summaries: summaries.collect(), row_count: 0, now_ns: 0 }
+        }))
+    }
+
+    fn decode(&mut self, datagram: &Datagram<'_>, time_ns: i64, out: &mut Events) -> Result<(), String> {
+        // Packets from several interfaces can be slightly out of order.
+        self.now_ns = self.now_ns.max(time_ns);
+        for index in 0..self.summaries.len() {
+            let summary = &mut self.summaries[index];
+            let current = Window::at(self.now_ns, summary.aggregation.every);
+            let is_partial = self.now_ns > current.start_ns;
+            let window = *summary.window.get_or_insert(Window { start_ns: self.now_ns, is_partial, ..current });
+            if self.now_ns >= window.end_ns {
+                summary.window = Some(current);
+                self.close_window(index, window, out)?;
+            }
+        }
+        let has_lines = self.input.format == InputFormat::Lines;
+        for message in datagram.payload.split_inclusive(|byte| has_lines && *byte == b'\n') {
+            let line = message.strip_suffix(b"\r\n").or(message.strip_suffix(b"\n"));
+            let message = line.filter(|_| has_lines).unwrap_or(message);
+            if !message.is_empty() {
+                self.processor.start(datagram.source, self.now_ns);
+                while let Step::Full { .. } = self.processor.next(message, &mut []) {
+                    self.processor.take_pending().map_or(Ok(()), |(topic, payload)| out.print(topic, payload))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn close_window(&mut self, index: usize, window: Window, out: &mut Events) -> Result<(), String> {
+        let OfflineSummary { spare, merger, .. } = &mut self.summaries[index];
+        let is_merged = self.processor.swap(spare) && merger.absorb(spare);
+        debug_assert!(is_merged, "the table belongs to another aggregation");
+        let rows = merger.finish(window).rows;
+        self.row_count += rows.len() as u64;
+        rows.iter().try_for_each(|row| out.print(row.topic.as_bytes(), &row.payload))
+    }
+
+    /// Prints the open windows as partial, and returns the input's counts.
+    fn finish(mut self, out: &mut Events) -> Result<InputRecords, String> {
+        for index in 0..self.summaries.len() {
+            if let Some(window) = self.summaries[index].window {
+                self.close_window(index, Window { end_ns: self.now_ns, is_partial: true, ..window }, out)?;
+            }
+        }
+        let totals = Totals::default();
+        totals.add(&self.processor.take_counts());
+        totals.add(&self.exporters.drop_held());
+        let rows = InputRows { produced: self.row_count, published: self.row_count, ..InputRows::default() };
+        Ok(InputRecords { rows, ..InputRecords::from(&totals.read()) })
+    }
+}

@@ -1,0 +1,84 @@
+//! `eventstream decode` reads pcap and pcapng files, and closes windows by their timestamps.
+
+use std::process::{Command, Output};
+
+use eventstream_tests::binaries;
+use serde_json::{Value, json};
+
+use super::decoding::netflow5;
+
+/// The capture time in seconds and the destination port of each packet.
+const PACKETS: [(u32, u16); 4] = [(100, 2055), (101, 53), (109, 2055), (125, 2055)];
+
+fn ipv4_packet(port: u16) -> Vec<u8> {
+    let payload = netflow5(0, 0..2);
+    let ip = [0x45, 0, 0, 28 + payload.len() as u8, 0, 0, 0, 0, 64, 17, 0, 0, 192, 0, 2, 1, 192, 0, 2, 2];
+    [&ip[..], &[0, 9], &port.to_be_bytes(), &[0, 8 + payload.len() as u8, 0, 0], &payload].concat()
+}
+
+/// Builds a big-endian pcap file of Ethernet frames with a VLAN tag.
+fn pcap() -> Vec<u8> {
+    let mut file = [0xa1b2_c3d4, 0x0002_0004, 0, 0, 65_535, 1].map(u32::to_be_bytes).concat();
+    for (seconds, port) in PACKETS {
+        let frame = [&[0; 12][..], &[0x81, 0, 0, 5, 8, 0], &ipv4_packet(port)].concat();
+        file.extend([seconds, 0, frame.len() as u32, frame.len() as u32].map(u32::to_be_bytes).concat());
+        file.extend(frame);
+    }
+    file
+}
+
+/// Builds a little-endian pcapng file of raw IP packets, with timestamps in milliseconds.
+fn pcapng() -> Vec<u8> {
+    let block = |block_type: u32, words: &[u32], data: &[u8]| {
+        let length = (12 + 4 * words.len() + data.len()) as u32;
+        let words = [&[block_type, length][..], words].concat().into_iter().flat_map(u32::to_le_bytes);
+        words.chain(data.iter().copied()).chain(length.to_le_bytes()).collect::<Vec<u8>>()
+    };
+    let mut file = block(0x0a0d_0d0a, &[0x1a2b_3c4d, 1, u32::MAX, u32::MAX], &[]);
+    file.extend(block(1, &[101, 65_535, 0x0001_0009, 3, 0], &[]));
+    for (seconds, port) in PACKETS {
+        let packet = ipv4_packet(port);
+        file.extend(block(6, &[0, 0, seconds * 1000, packet.len() as u32, packet.len() as u32], &packet));
+    }
+    file
+}
+
+fn decode(capture: &[u8]) -> Output {
+    let dir = tempfile::tempdir().unwrap();
+    let config = "inputs: [{udp_port: 2055, decode: flow, topic: 'flows/{source}', where: 'src_addr == 10.0.0.1', \
+                  summaries: [{topic: total, every: 10s, sum: [bytes]}]}]";
+    std::fs::write(dir.path().join("engine.yaml"), config).unwrap();
+    std::fs::write(dir.path().join("capture"), capture).unwrap();
+    let arguments = ["decode", "capture", "--config", "engine.yaml"];
+    Command::new(binaries::engine()).current_dir(dir.path()).args(arguments).output().unwrap()
+}
+
+#[test]
+fn a_capture_is_decoded_filtered_and_summarized() {
+    for capture in [pcap(), pcapng()] {
+        let output = decode(&capture);
+        assert!(output.status.success(), "{output:?}");
+        let events = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>().map(Result::unwrap);
+        let events =
+            events.map(|event| json!([event["topic"], event["payload"]["bytes"], event["payload"]["partial"]]));
+        let flow = json!(["flows/192.0.2.1", 100, null]);
+        assert_eq!(Value::from_iter(events), json!([flow, flow, ["total", 200, null], flow, ["total", 100, true]]));
+        let counts: Value = serde_json::from_slice(&output.stderr).unwrap();
+        assert_eq!([&counts["skipped"]["other_port"], &counts["inputs"]["udp-2055"]["filtered"]], [1, 3]);
+    }
+}
+
+#[test]
+fn an_invalid_capture_is_an_error() {
+    let oversized = [&pcap()[..32], &[0xff; 8]].concat();
+    for (capture, expected) in [
+        (&b"this is not a capture"[..], "capture: not a pcap or pcapng file"),
+        (&pcap()[..50], "at byte 24: the file is truncated"),
+        (&pcapng()[..40], "at byte 28: the file is truncated"),
+        (&oversized[..], "at byte 24: record length"),
+    ] {
+        let output = decode(capture);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && error.contains(expected), "{error}");
+    }
+}
