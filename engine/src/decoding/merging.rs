@@ -194,6 +194,7 @@ impl Merging {
         }
         let report = merger.finish(window);
         let rows = self.hub.outbox.push_rows(input, &report.rows);
+        self.hub.set_last_window(input, index, report);
         if rows > 0 {
             tracing::warn!(
                 target: LOG_TARGET, input = %input.plan.spec().name, topic = %aggregation.topic, rows,

@@ -13,6 +13,7 @@
 
 mod agent;
 mod exchange;
+mod last_window;
 mod merging;
 mod outbox;
 mod templates;
@@ -24,6 +25,7 @@ use eventstream_decode::{Exporters, FlowLimits, Plan, Totals, Undecodable};
 
 pub(crate) use self::agent::{AgentDecoder, AgentDecoders, FRAME_HEADER_BYTES, Output};
 use self::exchange::Exchange;
+pub(crate) use self::last_window::LastWindow;
 pub(crate) use self::merging::SummaryThread;
 pub(crate) use self::outbox::{Content, Outbox};
 pub(crate) use self::templates::TemplateFile;
@@ -44,6 +46,7 @@ pub(crate) struct DecodingHub {
     inputs: Mutex<Vec<Arc<DecodingState>>>,
     /// The exchanges that the `summaries` thread has not picked up yet.
     new_exchanges: Mutex<Vec<(Arc<InputDecoder>, Arc<Exchange>)>>,
+    last_windows: Mutex<Vec<Arc<LastWindow>>>,
     thread: OnceLock<std::thread::Thread>,
     /// Offset from the engine's clock to Unix time.
     unix_offset_ns: AtomicI64,
@@ -98,6 +101,7 @@ impl DecodingHub {
             outbox: Outbox::default(),
             inputs: Mutex::default(),
             new_exchanges: Mutex::default(),
+            last_windows: Mutex::default(),
             thread: OnceLock::new(),
             unix_offset_ns: AtomicI64::new(0),
             is_closing: AtomicBool::new(false),

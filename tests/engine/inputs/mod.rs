@@ -8,6 +8,7 @@ mod formats;
 mod reload;
 mod steered;
 mod streams;
+mod summary_metrics;
 mod templates;
 
 use eventstream_tests::engine_process::Engine;

@@ -33,7 +33,7 @@ pub(super) fn guarded(router: Router, access: Arc<AccessControl>) -> Router {
 /// require the same permission as the report.
 const fn action_of(path: &str) -> AdminAction {
     match path.as_bytes() {
-        b"/metrics" => AdminAction::Metrics,
+        b"/metrics" | b"/metrics/summaries" => AdminAction::Metrics,
         b"/health" | b"/readyz" => AdminAction::Health,
         _ => AdminAction::Report,
     }
@@ -53,7 +53,7 @@ fn token_in(header: &HeaderValue) -> Option<String> {
 async fn authorize(
     State(access): State<Arc<AccessControl>>,
     Extension(peer): Extension<Peer>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     if matches!(request.uri().path(), OPEN_PATH | READY_PATH) {
@@ -73,6 +73,7 @@ async fn authorize(
     }
     let action = action_of(request.uri().path());
     if identity.may_administer(action) {
+        request.extensions_mut().insert(identity);
         return next.run(request).await;
     }
     let text = format!("user {} does not have the `admin: [{action}]` permission\n", identity.name());

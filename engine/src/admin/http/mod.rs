@@ -13,6 +13,7 @@ mod connections;
 mod hosts;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State as Extract;
@@ -20,7 +21,7 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::{get, put};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use connections::ConnectionSlots;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -28,6 +29,7 @@ use tokio::sync::Semaphore;
 use super::page;
 use super::prometheus::{self, Readings, SlowReadings};
 use crate::engine::Control;
+use crate::server::access::Identity;
 
 /// How long a scrape waits for metrics that need disk access. Prometheus's default scrape timeout is 10 s.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,8 +41,10 @@ static DISK: Semaphore = Semaphore::const_new(1);
 pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, String> {
     let listener = TcpListener::bind(address).await.map_err(|error| format!("cannot bind {address}: {error}"))?;
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
+    let is_loopback = bound.ip().to_canonical().is_loopback();
     let router = Router::new()
         .route("/metrics", get(metrics))
+        .route("/metrics/summaries", get(move |control, user| summaries(control, user, is_loopback)))
         .route("/report", get(report))
         .route("/health", get(|Extract(control): Extract<Control>| async move { control.state().name() }))
         .route(authorize::OPEN_PATH, get(|| async { "alive" }))
@@ -53,9 +57,7 @@ pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, 
     let router = match control.access() {
         Some(access) => authorize::guarded(router, access.clone()),
         // With TLS, the browser checks the name against the certificate.
-        None if bound.ip().to_canonical().is_loopback() && control.admin_tls().is_none() => {
-            hosts::guarded(router, control.admin_hosts())
-        }
+        None if is_loopback && control.admin_tls().is_none() => hosts::guarded(router, control.admin_hosts()),
         None => router,
     };
     let slots = ConnectionSlots::new(control.access().is_some());
@@ -104,6 +106,22 @@ async fn metrics(Extract(control): Extract<Control>) -> Result<impl IntoResponse
     let slow = slow.ok().and_then(Result::ok).unwrap_or_default();
     let text = run_blocking(move || prometheus::text(&Readings::with(&control.report(), slow))).await?;
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
+}
+
+/// Serves summary rows. They are event data, so a user sees only the topics that it may subscribe to. Without users,
+/// they are served only on loopback.
+async fn summaries(
+    Extract(control): Extract<Control>,
+    user: Option<Extension<Arc<Identity>>>,
+    is_loopback: bool,
+) -> Result<impl IntoResponse, StatusCode> {
+    if user.is_none() && !is_loopback {
+        let text = "summaries are event data; set access.users_file, or set admin.address to a loopback address\n";
+        return Ok((StatusCode::FORBIDDEN, text).into_response());
+    }
+    let may_read = move |topic: &str| user.as_ref().is_none_or(|user| user.may_read(topic.as_bytes()));
+    let text = run_blocking(move || prometheus::summaries::text(&control.decoding().last_windows(), may_read)).await?;
+    Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }
 
 async fn report(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //!   table      the name, type, labels, help text and source of every metric
+//!   decoding   the part of the table for inputs with a decoder
+//!   summaries  a separate page with the rows of summaries
 //!   readings   the data from which metric values are read
 //!   manual     keeps the tables in docs/metrics.md in sync with the code
 //! ```
@@ -10,6 +12,7 @@ mod decoding;
 #[cfg(test)]
 mod manual;
 mod readings;
+pub(super) mod summaries;
 mod table;
 
 use std::fmt::Display;

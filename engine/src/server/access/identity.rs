@@ -108,6 +108,11 @@ impl Identity {
         self.is_unlimited || self.publish.iter().any(|filter| filter.matches(topic))
     }
 
+    /// Returns whether the user may subscribe to `topic`.
+    pub fn may_read(&self, topic: &[u8]) -> bool {
+        self.is_unlimited || self.subscribe.iter().any(|filter| filter.matches(topic))
+    }
+
     /// Returns the number of events that the rate limits allow now, assuming events of `event_bytes` each.
     pub fn credit(&self, event_bytes: u32, now: Nanos) -> u64 {
         let by_bytes = |rate: &Rate| match rate.left(now) {

@@ -1,0 +1,59 @@
+//! `/metrics/summaries` serves summary rows and statsd series, but only to clients that may read them.
+
+use std::cell::RefCell;
+
+use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::http::{get, get_as};
+use eventstream_tests::ports::free_ports;
+use eventstream_tests::users::Users;
+
+use super::decoding::send;
+
+const PATH: &str = "/metrics/summaries";
+
+fn input(port: u16) -> String {
+    format!(
+        "inputs: [{{udp_port: {port}, name: apps, decode: statsd, topic: 'm/{{name}}', flush: 200ms, \
+         summaries: [{{topic: envs, every: 200ms, by: [tags.env], max: [value]}}]}}]\n"
+    )
+}
+
+/// Keeps sending until the page contains all of `expected`, and returns that page.
+fn page_with(engine: &Engine, port: u16, expected: &[&str], read: impl Fn() -> String) -> String {
+    let page = RefCell::new(String::new());
+    engine.wait_until(&format!("{expected:?}"), |_| {
+        send(port, b"public:7|g|#env:a\"b\nsecret:1|g");
+        page.replace(read());
+        expected.iter().all(|line| page.borrow().contains(line))
+    });
+    page.into_inner()
+}
+
+#[test]
+fn without_users_rows_are_served_only_on_loopback() {
+    let [port] = free_ports();
+    let engine = Setup::default().with_http().config(&input(port)).start();
+    let expected = [
+        r#"eventstream_statsd_value{input="apps",topic="m/public",name="public",type="gauge",tags="env:a\"b"} 7"#,
+        r#"eventstream_summary_max_value{input="apps",summary="0",topic="envs",tags_env="a\"b"} 7"#,
+    ];
+    page_with(&engine, port, &expected, || get(engine.http_port(), PATH).unwrap().body);
+    assert!(!get(engine.http_port(), "/metrics").unwrap().body.contains("m/public"));
+    engine.drain().assert_balanced();
+
+    let engine = Setup::default().with_http().admin("address: 0.0.0.0").config(&input(port)).start();
+    assert_eq!(get(engine.http_port(), PATH).unwrap().status, 403);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_user_sees_only_the_rows_that_it_may_subscribe_to() {
+    let ([port], users) = (free_ports(), Users::new());
+    let scraper = users.add("scraper", &["--admin", "metrics", "--subscribe", "m/public"]);
+    let subscriber = users.add("subscriber", &["--subscribe", "#"]);
+    let engine = Setup::default().with_http().config(&(users.section("") + &input(port))).start();
+    let page = page_with(&engine, port, &["m/public"], || get_as(engine.http_port(), PATH, &scraper).unwrap().body);
+    assert!(!page.contains("secret") && !page.contains("envs"), "{page}");
+    assert_eq!(get_as(engine.http_port(), PATH, &subscriber).unwrap().status, 403);
+    engine.drain().assert_balanced();
+}
