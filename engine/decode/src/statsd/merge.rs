@@ -43,17 +43,19 @@ impl SeriesMerger {
     }
 
     pub(crate) fn absorb(&mut self, table: &mut SeriesTable) {
+        let outcome = table.apply_queue();
+        debug_assert!(outcome.is_ok(), "only values that cannot be dropped stay in the queue");
         let first = self.shares.len();
         self.shares.extend(table.series.iter().map(|series| {
-            let (name, tags) = table.name_and_tags(series);
+            let (name, tags) = table.name_and_tags(&series.key);
             let mut tags: Vec<_> = tags.split(|&byte| byte == b',').filter(|tag| !tag.is_empty()).collect();
             tags.sort_unstable();
             tags.dedup();
             let key = Key {
                 name: name.to_vec(),
                 tags: tags.join(&b','),
-                metric_type: series.metric_type,
-                source: series.source,
+                metric_type: series.key.metric_type,
+                source: series.key.source,
             };
             Share { key, measures: series.measures, values: Vec::new() }
         }));

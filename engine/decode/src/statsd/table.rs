@@ -3,9 +3,13 @@
 //! Timer values and set members are appended to a log, which causes no cache misses. Once the log is full they are
 //! counted in a hash map, timer values by logarithmic bucket, so memory no longer depends on the rate.
 //!
+//! A lookup misses the cache three times: at the bucket, the series and its name. Values are therefore queued, and the
+//! memory for a whole queue is loaded at once.
+//!
 //! **Overload**: values beyond the limits are dropped and counted.
 
 use std::hash::{BuildHasher, Hasher};
+use std::hint::black_box;
 use std::sync::Arc;
 
 use foldhash::HashMap;
@@ -22,6 +26,8 @@ const KEY_BYTES: usize = 160;
 const CELL_BITS: u32 = 40;
 /// Keeping 6 of a float's 52 mantissa bits puts a bucket's middle within 0.8 % of all its values.
 const BUCKET_SHIFT: u32 = 46;
+const QUEUE_VALUES: usize = 64;
+const QUEUE_TEXT_BYTES: usize = 4 * SERIES_BYTES_MAX;
 
 /// The aggregated values of a series.
 #[derive(Clone, Copy, Debug)]
@@ -36,16 +42,41 @@ pub(super) struct Measures {
     pub(super) updated_ns: i64,
 }
 
-pub(super) struct Series {
+/// Identifies a series. Its name and tags are in the text of the table or of the queue.
+#[derive(Clone, Copy)]
+pub(super) struct Key {
     pub(super) source: Address,
     pub(super) metric_type: MetricType,
-    /// Positions of the name and the tags in the table's text.
     start: u32,
     name_bytes: u16,
     tags_bytes: u16,
+}
+
+impl Key {
+    /// Returns the name, directly followed by the tags.
+    #[inline(always)]
+    fn text<'a>(&self, text: &'a [u8]) -> &'a [u8] {
+        &text[self.start as usize..][..usize::from(self.name_bytes + self.tags_bytes)]
+    }
+}
+
+pub(super) struct Series {
+    pub(super) key: Key,
     /// The next series in the bucket, counting from 1.
     next: u32,
     pub(super) measures: Measures,
+}
+
+/// A value that has not been added to its series yet.
+#[derive(Clone, Copy)]
+struct QueuedValue {
+    key: Key,
+    bucket: usize,
+    /// The bits of the value, or the hash of a set's member.
+    bits: u64,
+    weight: f64,
+    is_relative: bool,
+    arrival_ns: i64,
 }
 
 pub(crate) struct SeriesTable {
@@ -58,6 +89,8 @@ pub(crate) struct SeriesTable {
     /// A series index, and the bits of a value or the hash of a member.
     log: Vec<(u32, u64)>,
     cells: HashMap<u64, u64>,
+    queue: Vec<QueuedValue>,
+    queued_text: Vec<u8>,
 }
 
 impl SeriesTable {
@@ -69,80 +102,111 @@ impl SeriesTable {
             text: Vec::with_capacity(plan.max_series * KEY_BYTES + SERIES_BYTES_MAX),
             log: Vec::with_capacity(plan.max_values),
             cells: HashMap::with_capacity_and_hasher(plan.max_values, RandomState::default()),
+            queue: Vec::with_capacity(QUEUE_VALUES),
+            queued_text: Vec::with_capacity(QUEUE_TEXT_BYTES),
             plan,
         }
     }
 
     #[inline]
-    pub(crate) fn add(&mut self, metric: &Metric<'_>, now_ns: i64) -> Result<(), Dropped> {
+    pub(crate) fn add(&mut self, metric: &Metric<'_>, arrival_ns: i64) -> Result<(), Dropped> {
+        let Metric { name, tags, metric_type, weight, .. } = *metric;
         let source = if self.plan.is_per_source { metric.source } else { Address::default() };
+        let (start, name_bytes, tags_bytes) = (self.queued_text.len() as u32, name.len() as u16, tags.len() as u16);
+        self.queued_text.extend_from_slice(name);
+        self.queued_text.extend_from_slice(tags);
         let mut hasher = self.hasher.build_hasher();
-        hasher.write(metric.name);
-        hasher.write(metric.tags);
+        hasher.write(name);
+        hasher.write(tags);
         hasher.write_u128(source.0);
-        let bucket = hasher.finish() as usize & (self.buckets.len() - 1);
-        let index = self.find(bucket, source, metric).map_or_else(|| self.insert(bucket, source, metric), Ok)?;
-        match metric.metric_type {
-            MetricType::Timer => self.store(index, metric.value.to_bits(), BUCKET_SHIFT)?,
-            MetricType::Set => self.store(index, FixedState::default().hash_one(metric.text) >> (64 - CELL_BITS), 0)?,
+        self.queue.push(QueuedValue {
+            key: Key { source, metric_type, start, name_bytes, tags_bytes },
+            bucket: hasher.finish() as usize & (self.buckets.len() - 1),
+            bits: match metric_type {
+                MetricType::Set => FixedState::default().hash_one(metric.text) >> (64 - CELL_BITS),
+                _ => metric.value.to_bits(),
+            },
+            weight,
+            is_relative: matches!(metric.text, [b'+' | b'-', ..]),
+            arrival_ns,
+        });
+        let is_full = self.queue.len() == QUEUE_VALUES || self.queued_text.len() + SERIES_BYTES_MAX > QUEUE_TEXT_BYTES;
+        // The caller counts the outcome now, so a value stays in the queue only if it cannot be dropped.
+        let is_near_limit = self.series.len() + self.queue.len() > self.plan.max_series
+            || self.text.len() + self.queued_text.len() > self.text.capacity()
+            || self.log.len() + self.cells.len() + self.queue.len() > 2 * self.plan.max_values;
+        if is_full || is_near_limit { self.apply_queue() } else { Ok(()) }
+    }
+
+    /// Adds the queued values to their series. Returns the outcome of the last one.
+    #[inline(never)]
+    pub(super) fn apply_queue(&mut self) -> Result<(), Dropped> {
+        // No unpredictable branch depends on these loads, so the CPU overlaps their cache misses.
+        let links = || self.queue.iter().map(|value| self.buckets[value.bucket] as usize);
+        let series = || links().filter_map(|link| self.series.get(link.saturating_sub(1)));
+        black_box(links().sum::<usize>());
+        black_box(series().fold(0, |loaded, series| loaded ^ series.measures.updated_ns ^ i64::from(series.key.start)));
+        black_box(series().fold(0, |loaded, series| loaded ^ self.text[series.key.start as usize]));
+        let outcome = (0..self.queue.len()).fold(Ok(()), |_, index| self.apply(self.queue[index]));
+        self.queue.clear();
+        self.queued_text.clear();
+        outcome
+    }
+
+    #[inline(always)]
+    fn apply(&mut self, queued: QueuedValue) -> Result<(), Dropped> {
+        let QueuedValue { key, bucket, bits, weight, is_relative, arrival_ns } = queued;
+        let index = self.find(bucket, &key).map_or_else(|| self.insert(bucket, key), Ok)?;
+        match key.metric_type {
+            MetricType::Timer => self.store(index, bits, BUCKET_SHIFT)?,
+            MetricType::Set => self.store(index, bits, 0)?,
             MetricType::Counter | MetricType::Gauge => {}
         }
-        let measures = &mut self.series[index].measures;
-        match metric.metric_type {
-            MetricType::Counter => measures.sum += metric.value * metric.weight,
-            MetricType::Gauge if !matches!(metric.text, [b'+' | b'-', ..]) => {
-                (measures.sum, measures.set_ns) = (metric.value, Some(now_ns));
+        let (measures, value) = (&mut self.series[index].measures, f64::from_bits(bits));
+        match key.metric_type {
+            MetricType::Counter => measures.sum += value * weight,
+            MetricType::Gauge if !is_relative => (measures.sum, measures.set_ns) = (value, Some(arrival_ns)),
+            MetricType::Gauge => measures.sum += value,
+            MetricType::Timer => {
+                measures.sum += value;
+                (measures.min, measures.max) = (measures.min.min(value), measures.max.max(value));
             }
-            _ => measures.sum += metric.value,
+            MetricType::Set => {}
         }
-        measures.count += metric.weight;
-        measures.min = measures.min.min(metric.value);
-        measures.max = measures.max.max(metric.value);
-        measures.updated_ns = now_ns;
+        measures.count += weight;
+        measures.updated_ns = arrival_ns;
         Ok(())
     }
 
-    #[inline(always)]
-    pub(super) fn name_and_tags(&self, series: &Series) -> (&[u8], &[u8]) {
-        let (name, rest) = self.text[series.start as usize..].split_at(series.name_bytes.into());
-        (name, &rest[..series.tags_bytes.into()])
+    pub(super) fn name_and_tags(&self, key: &Key) -> (&[u8], &[u8]) {
+        key.text(&self.text).split_at(key.name_bytes.into())
     }
 
     #[inline(always)]
-    fn find(&self, bucket: usize, source: Address, metric: &Metric<'_>) -> Option<usize> {
+    fn find(&self, bucket: usize, queued: &Key) -> Option<usize> {
         let mut link = self.buckets[bucket];
         loop {
             let index = link.checked_sub(1)? as usize;
-            let series = &self.series[index];
-            let is_same_kind = series.metric_type == metric.metric_type && series.source == source;
-            if is_same_kind && self.name_and_tags(series) == (metric.name, metric.tags) {
+            let Series { key, next, .. } = &self.series[index];
+            let kind = |key: &Key| (key.metric_type, key.source, key.name_bytes);
+            if kind(key) == kind(queued) && key.text(&self.text) == queued.text(&self.queued_text) {
                 return Some(index);
             }
-            link = series.next;
+            link = *next;
         }
     }
 
     #[inline(never)]
-    fn insert(&mut self, bucket: usize, source: Address, metric: &Metric<'_>) -> Result<usize, Dropped> {
-        let Metric { name, tags, metric_type, .. } = *metric;
-        if self.series.len() == self.plan.max_series || self.text.len() + name.len() + tags.len() > self.text.capacity()
-        {
+    fn insert(&mut self, bucket: usize, queued: Key) -> Result<usize, Dropped> {
+        let text = queued.text(&self.queued_text);
+        if self.series.len() == self.plan.max_series || self.text.len() + text.len() > self.text.capacity() {
             return Err(Dropped::SeriesLimit);
         }
         let measures = Measures { sum: 0.0, count: 0.0, min: f64::MAX, max: f64::MIN, set_ns: None, updated_ns: 0 };
-        let (start, name_bytes, tags_bytes) = (self.text.len() as u32, name.len() as u16, tags.len() as u16);
-        self.series.push(Series {
-            source,
-            metric_type,
-            start,
-            name_bytes,
-            tags_bytes,
-            next: self.buckets[bucket],
-            measures,
-        });
+        let key = Key { start: self.text.len() as u32, ..queued };
+        self.series.push(Series { key, next: self.buckets[bucket], measures });
         self.buckets[bucket] = self.series.len() as u32;
-        self.text.extend_from_slice(name);
-        self.text.extend_from_slice(tags);
+        self.text.extend_from_slice(text);
         Ok(self.series.len() - 1)
     }
 
@@ -166,7 +230,7 @@ impl SeriesTable {
         let cells = self.cells.iter().map(|(cell, &count)| {
             let (index, bits) = ((cell >> CELL_BITS) as usize, cell & ((1 << CELL_BITS) - 1));
             let middle = if bits == 0 { 0 } else { bits << BUCKET_SHIFT | 1 << (BUCKET_SHIFT - 1) };
-            (index, if self.series[index].metric_type == MetricType::Timer { middle } else { bits }, count)
+            (index, if self.series[index].key.metric_type == MetricType::Timer { middle } else { bits }, count)
         });
         self.log.iter().map(|&(index, bits)| (index as usize, bits, 1)).chain(cells)
     }

@@ -7,16 +7,25 @@ use foldhash::quality::FixedState;
 use super::key;
 use crate::value::Value;
 
-pub(super) fn insert(registers: &mut [u8], value: Value<'_>, seed: [u64; 2]) {
+/// The hash of an absent value, which is not counted.
+const ABSENT: u64 = 0;
+
+pub(super) fn hash(value: Value<'_>, seed: [u64; 2]) -> u64 {
     let mut words = [0; 3];
     match value {
-        Value::Absent => return,
+        Value::Absent => return ABSENT,
         Value::Text(text) => words[1] = FixedState::with_seed(seed[0]).hash_one(text),
         _ => words[0] = key::encode(value, &mut words[1..]).0,
     }
-    let hash = key::hash(&words, seed);
-    let register = &mut registers[hash as usize & (registers.len() - 1)];
-    *register = (*register).max(hash.leading_zeros() as u8 + 1);
+    key::hash(&words, seed)
+}
+
+#[inline]
+pub(super) fn insert(registers: &mut [u8], hash: u64) {
+    if hash != ABSENT {
+        let register = &mut registers[hash as usize & (registers.len() - 1)];
+        *register = (*register).max(hash.leading_zeros() as u8 + 1);
+    }
 }
 
 pub(super) fn combine(target: &mut [u8], source: &[u8]) {

@@ -49,6 +49,7 @@ impl SummaryMerger {
     }
 
     pub(crate) fn absorb(&mut self, table: &mut SummaryTable) {
+        table.apply_queue();
         for (key, words, sketches) in table.rows() {
             let row = self.rows.entry(key.to_vec()).or_insert_with(|| Measures::new(&self.summary));
             row.add(&self.summary, words, sketches);

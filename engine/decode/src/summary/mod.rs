@@ -122,6 +122,7 @@ impl Summary {
         self.distinct.len() * self.register_count
     }
 
+    #[inline(always)]
     fn combine(&self, target: &mut [u64], source: &[u64]) {
         target[0] += source[0];
         let mut pairs = target[1..].as_chunks_mut().0.iter_mut().zip(source[1..].as_chunks::<2>().0);

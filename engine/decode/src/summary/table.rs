@@ -1,14 +1,18 @@
 //! One agent's table for one summary. It never allocates after it is created.
 //!
+//! A lookup misses the cache twice, at the bucket and at the row. Records are therefore queued, and the memory for a
+//! whole queue is loaded at once.
+//!
 //! **Overload**: each row has a credit that grows with its records' weights. In a full table, a record with a new key
 //! takes its weight from the credit of the next row in turn, and replaces that row once the credit is used up. Random
 //! keys therefore spread their damage evenly, and a key with more than `1 / max_keys` of the weight outgrows it.
 //! Replaced rows and refused records are added to `other`, so totals stay exact.
 
+use std::hint::black_box;
 use std::sync::Arc;
 
 use super::{Summary, add, distinct, improve, key};
-use crate::value::{Record, Value};
+use crate::value::Record;
 
 /// A row starts with the link to the next row in its bucket, its key's length and its credit. Its measures and its key
 /// follow.
@@ -18,6 +22,10 @@ const KEY_LENGTH: usize = 1;
 const CREDIT: usize = 2;
 /// The index of the `other` row. It is in no bucket, so this also ends a chain.
 const OTHER: usize = 0;
+/// A queued record has the layout of a row, with its bucket in place of the link. The hashes for its distinct counts
+/// follow.
+const BUCKET: usize = NEXT;
+const QUEUE_RECORDS: usize = 64;
 
 pub(crate) struct SummaryTable {
     pub(crate) summary: Arc<Summary>,
@@ -30,19 +38,23 @@ pub(crate) struct SummaryTable {
     key_count: usize,
     /// The row that was charged last.
     hand: usize,
-    /// The current record's key.
-    key: Vec<u64>,
+    queue: Vec<u64>,
+    record_words: usize,
+    queued_count: usize,
 }
 
 impl SummaryTable {
     pub(crate) fn new(summary: Arc<Summary>) -> Self {
         let (key_offset, row_count) = (HEAD_WORDS + summary.measure_words(), summary.max_keys + 1);
         let row_words = key_offset + summary.key_words;
+        let record_words = row_words + summary.distinct.len();
         Self {
             buckets: vec![0; (4 * summary.max_keys).next_power_of_two()],
             words: vec![0; row_count * row_words],
             sketches: vec![0; row_count * summary.sketch_bytes()],
-            key: vec![0; summary.key_words],
+            queue: vec![0; QUEUE_RECORDS * record_words],
+            record_words,
+            queued_count: 0,
             row_words,
             key_offset,
             key_count: 0,
@@ -53,70 +65,69 @@ impl SummaryTable {
 
     #[inline]
     pub(crate) fn add(&mut self, record: &impl Record) {
-        if self.summary.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
+        let summary = &*self.summary;
+        if summary.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
             return;
         }
-        // A key of one number or IPv4 address is the common case. With its length known, the loops over it disappear.
-        if let [field] = self.summary.by[..] {
-            return match key::encode(record.get(field), &mut self.key[1..]) {
-                (tag, 1) => self.update(record, &[tag, self.key[1]]),
-                (tag, words) => self.update_any(record, tag, 1 + words),
-            };
-        }
+        let queued = &mut self.queue[self.queued_count * self.record_words..][..self.record_words];
+        let (row, hashes) = queued.split_at_mut(self.row_words);
+        let (row, key) = row.split_at_mut(self.key_offset);
         let (mut tags, mut length) = (0, 1);
-        for (index, &field) in self.summary.by.iter().enumerate() {
-            let (tag, words) = key::encode(record.get(field), &mut self.key[length..]);
+        for (index, &field) in summary.by.iter().enumerate() {
+            let (tag, words) = key::encode(record.get(field), &mut key[length..]);
             tags |= tag << (4 * index);
             length += words;
         }
-        self.update_any(record, tags, length);
-    }
-
-    #[inline(never)]
-    fn update_any(&mut self, record: &impl Record, tags: u64, length: usize) {
-        let mut key = std::mem::take(&mut self.key);
         key[0] = tags;
-        self.update(record, &key[..length]);
-        self.key = key;
-    }
-
-    #[inline(always)]
-    fn update(&mut self, record: &impl Record, key: &[u64]) {
-        let bucket = self.bucket(key);
-        let first = self.summary.sums.first().map_or(Value::Unsigned(1), |&field| record.measure(field));
-        let weight = match first {
-            Value::Unsigned(number) => number as f64,
-            Value::Float(number) => number.abs(),
-            _ => 0.0,
-        };
-        let index = self.find(bucket, key).unwrap_or_else(|| self.insert(bucket, key, weight));
-
-        let summary = &*self.summary;
-        let (head, measures) = self.words[index * self.row_words..][..self.key_offset].split_at_mut(HEAD_WORDS + 1);
-        head[CREDIT] = (f64::from_bits(head[CREDIT]) + weight).to_bits();
-        head[HEAD_WORDS] += 1;
+        let (head, measures) = row.split_at_mut(HEAD_WORDS + 1);
         let (sums, extremes) = measures.as_chunks_mut().0.split_at_mut(summary.sums.len());
-        if let [first_sum, sums @ ..] = sums {
-            add(first_sum, first);
-            for (sum, &field) in sums.iter_mut().zip(&summary.sums[1..]) {
-                add(sum, record.measure(field));
-            }
-        }
-        if extremes.is_empty() && summary.distinct.is_empty() {
-            return;
+        for (sum, &field) in sums.iter_mut().zip(&summary.sums) {
+            *sum = [0; 2];
+            add(sum, record.measure(field));
         }
         for (extreme, &(field, order)) in extremes.iter_mut().zip(&summary.extremes) {
+            *extreme = [0; 2];
             improve(extreme, record.measure(field), order);
         }
-        for (position, &field) in summary.distinct.iter().enumerate() {
-            let start = index * summary.sketch_bytes() + position * summary.register_count;
-            distinct::insert(&mut self.sketches[start..][..summary.register_count], record.get(field), summary.seed);
+        for (hash, &field) in hashes.iter_mut().zip(&summary.distinct) {
+            *hash = distinct::hash(record.get(field), summary.seed);
+        }
+        let weight = sums.first().map_or(1.0, |&[whole, rest]| whole as f64 + f64::from_bits(rest).abs());
+        let bucket = key::hash(&key[..length], summary.seed) & (self.buckets.len() as u64 - 1);
+        head.copy_from_slice(&[bucket, length as u64, weight.to_bits(), 1]);
+        self.queued_count += 1;
+        if self.queued_count == QUEUE_RECORDS {
+            self.apply_queue();
         }
     }
 
+    /// Adds the queued records to their rows.
+    #[inline(never)]
+    pub(super) fn apply_queue(&mut self) {
+        let (queue, count) = (std::mem::take(&mut self.queue), std::mem::take(&mut self.queued_count));
+        let records = queue.chunks_exact(self.record_words).take(count);
+        // No branch depends on these loads, so the CPU overlaps their cache misses.
+        black_box(records.clone().fold(0, |loaded, record| loaded ^ self.buckets[record[BUCKET] as usize]));
+        black_box(records.clone().fold(0, |loaded, record| {
+            let start = self.buckets[record[BUCKET] as usize] as usize * self.row_words;
+            loaded ^ self.words[start] ^ self.words[start + self.key_offset + record[KEY_LENGTH] as usize - 1]
+        }));
+        records.for_each(|record| self.apply(record));
+        self.queue = queue;
+    }
+
     #[inline(always)]
-    fn bucket(&self, key: &[u64]) -> usize {
-        key::hash(key, self.summary.seed) as usize & (self.buckets.len() - 1)
+    fn apply(&mut self, record: &[u64]) {
+        let (bucket, weight) = (record[BUCKET] as usize, f64::from_bits(record[CREDIT]));
+        let key = &record[self.key_offset..][..record[KEY_LENGTH] as usize];
+        let index = self.find(bucket, key).unwrap_or_else(|| self.insert(bucket, key, weight));
+        let (summary, row) = (&*self.summary, &mut self.words[index * self.row_words..][..self.key_offset]);
+        row[CREDIT] = (f64::from_bits(row[CREDIT]) + weight).to_bits();
+        summary.combine(&mut row[HEAD_WORDS..], &record[HEAD_WORDS..self.key_offset]);
+        for (position, &hash) in record[self.row_words..].iter().enumerate() {
+            let start = index * summary.sketch_bytes() + position * summary.register_count;
+            distinct::insert(&mut self.sketches[start..][..summary.register_count], hash);
+        }
     }
 
     #[inline(always)]
@@ -157,7 +168,8 @@ impl SummaryTable {
     }
 
     fn evict(&mut self, index: usize) {
-        let (bucket, next) = (self.bucket(self.row(index).0), self.words[index * self.row_words + NEXT]);
+        let bucket = key::hash(self.row(index).0, self.summary.seed) as usize & (self.buckets.len() - 1);
+        let next = self.words[index * self.row_words + NEXT];
         let mut previous = self.buckets[bucket] as usize;
         if previous == index {
             self.buckets[bucket] = next as u32;
