@@ -21,7 +21,7 @@ mod templates;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use eventstream_decode::{Exporters, FlowLimits, Plan, Totals, Undecodable};
+use eventstream_decode::{Decoder, Exporters, FlowLimits, Keep, Plan, Totals, Undecodable};
 
 pub(crate) use self::agent::{AgentDecoder, AgentDecoders, FRAME_HEADER_BYTES, Output};
 use self::exchange::Exchange;
@@ -184,6 +184,12 @@ impl DecodingState {
 }
 
 impl InputDecoder {
+    /// Returns whether no record becomes an event of its own.
+    pub fn only_aggregates(&self) -> bool {
+        let spec = self.plan.spec();
+        spec.keep == Keep::None || spec.decoder == Decoder::Statsd
+    }
+
     /// Makes the agents hand over their tables, which closes the open windows early.
     pub fn retire(&self) {
         // Relaxed: the flag publishes no other data.

@@ -6,8 +6,8 @@
 //!
 //! - **Thread**: the ingest agent's thread.
 //! - **Overload**: if a read does not empty the source, the next read follows immediately.
-//! - **Invariant**: the delay is at most `layout.coalesce_us`, and is short enough to avoid overflowing the kernel's
-//!   buffer.
+//! - **Invariant**: no event is delayed by more than `layout.coalesce_us`, and the delay is short enough to avoid
+//!   overflowing the kernel's buffer.
 
 use super::Intake;
 use crate::frame::{Class, FrameView, ParsedFrame, Shape};
@@ -19,6 +19,8 @@ const BATCH_MIN: u64 = 4;
 const BATCH_MAX: u64 = 256;
 /// Minimum delay. This is the kernel's default timer slack.
 const DELAY_MIN_NS: Nanos = 50_000;
+/// Factor by which the delay may be longer if the datagrams are only aggregated, and so do not become events.
+const AGGREGATED_FACTOR: u64 = 5;
 /// Minimum time over which the arrival rate is measured.
 const WINDOW_NS: Nanos = 4_000_000;
 /// How long coalescing stays disabled for a source after it delivers a realtime event.
@@ -48,6 +50,8 @@ pub(super) struct Coalescer {
     /// Whether any datagram has arrived since the source was last empty.
     has_arrivals: bool,
     realtime_until_ns: Nanos,
+    /// Whether the source's datagrams only count in summaries or statsd series.
+    pub is_aggregated: bool,
 }
 
 impl Coalescer {
@@ -106,6 +110,7 @@ impl Coalescer {
         if elapsed_ns >= WINDOW_NS {
             let gap_ns = elapsed_ns / std::mem::take(&mut self.window_count).max(1);
             let batch = BATCH_MAX.min(self.capacity / 4);
+            let budget_ns = if self.is_aggregated { AGGREGATED_FACTOR * budget_ns } else { budget_ns };
             let delay_ns = budget_ns.min(self.fill_ns).min(gap_ns.saturating_mul(batch));
             let pays = delay_ns >= DELAY_MIN_NS.max(gap_ns.saturating_mul(BATCH_MIN)) && now >= self.realtime_until_ns;
             self.delay_ns = if pays { delay_ns } else { 0 };
@@ -193,6 +198,12 @@ mod tests {
         assert_eq!(largest_read(&mut Coalescer::for_ring(4096), 1_000), BATCH_MAX);
         assert_eq!(largest_read(&mut Coalescer::for_socket(100 * DATAGRAM_BUFFER_BYTES), 10_000), 20);
         assert_eq!(largest_read(&mut Coalescer::for_ring(64), 10_000), 1);
+    }
+
+    #[test]
+    fn datagrams_that_are_only_aggregated_wait_longer() {
+        let mut coalescer = Coalescer { is_aggregated: true, ..Coalescer::for_socket(16 << 20) };
+        assert_eq!(largest_read(&mut coalescer, 100_000), 50);
     }
 
     #[test]

@@ -375,6 +375,11 @@ impl InputReader {
         self.table.entries[index].decoder.is_some()
     }
 
+    pub(super) fn only_aggregates(&mut self, to: Destination<'_>) -> bool {
+        let decoder = self.find(to).and_then(|(index, _)| self.table.entries[index].decoder.as_ref());
+        decoder.is_some_and(|decoder| decoder.only_aggregates())
+    }
+
     /// Returns an input's decoder, with its counts and the parser for its frames.
     #[inline]
     pub(super) fn decoder(&mut self, index: usize) -> Option<(&mut AgentDecoder, &mut InputCounts, &Parser)> {

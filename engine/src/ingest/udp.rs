@@ -330,6 +330,7 @@ impl Backend for UdpBackend {
         self.waits_for = self.waits_for.filter(|lane| intake.is_congested(*lane));
         let reads = self.waits_for.is_none() && self.pending.is_empty() && self.is_due(state, cycle);
         if reads {
+            self.coalescer.is_aggregated = self.input().is_some_and(|to| intake.only_aggregates(to));
             self.coalescer.before_read(intake);
             let read = self.read(intake);
             done = read - self.pending.len(); // truncated datagrams and copies

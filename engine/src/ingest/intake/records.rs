@@ -8,10 +8,16 @@ use super::Intake;
 use super::payloads::Split;
 use crate::decoding::Output;
 use crate::ingest::framing::datagram::Next;
+use crate::ingest::inputs::Destination;
 use crate::memory::Slot;
 use crate::metrics::{Counter, MalformedReason};
 
 impl Intake {
+    /// Returns whether datagrams for `to` only count in summaries or statsd series.
+    pub(in crate::ingest) fn only_aggregates(&mut self, to: Destination<'_>) -> bool {
+        self.inputs.as_mut().is_some_and(|inputs| inputs.only_aggregates(to))
+    }
+
     /// Fills one slot with decoded events. Returns their number, and the reason for stopping.
     pub(super) fn decode_payloads(&mut self, split: &mut Split, mut target: Slot) -> (usize, Progress) {
         let Split { slot, payloads, index, arrival, peer, is_parsed, message, .. } = split;
