@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use eventstream_support::process::{capture, cargo, target_directory, tool, visible};
+use eventstream_support::process::{capture, cargo, target_directory, tool, visible, workspace_root};
 use eventstream_support::{PROGRAMS_VARIABLE, Result};
 
 use crate::setup::{Installer, Purpose};
@@ -59,7 +59,7 @@ pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
     static HAS_CLIPPY: LazyLock<bool> = LazyLock::new(|| capture(tool("clippy-driver").arg("--version")).is_ok());
     let mut command = cargo();
     command.args(verb).args(["--workspace", "--features", features]);
-    command.envs(HAS_CLIPPY.then_some(("RUSTC_WORKSPACE_WRAPPER", "clippy-driver")));
+    command.envs(HAS_CLIPPY.then(|| ("RUSTC_WORKSPACE_WRAPPER", workspace_root().join("xtask/clippy-wrapper"))));
     command
 }
 

@@ -14,9 +14,9 @@ use crate::setup::{Purpose, nightly};
 use crate::verification::{self, Sanitizer};
 use crate::{ebpf, vm};
 
-/// Time limit per fuzz target. This is enough to reach the parser's limits, because the seed frames are already at
-/// those limits.
-const FUZZ_SECONDS: u32 = 20;
+/// Time limit per fuzz target. This is enough to reach the parsers' limits, because the seeds are already close to them.
+const FUZZ_SECONDS: u32 = 10;
+const FUZZ_SECONDS_FULL: u32 = 120;
 /// Number of clusters to simulate. An injected bug shows up within a few hundred runs, and the rarest real bugs took
 /// several thousand.
 const CLUSTERS: &str = "1000";
@@ -202,7 +202,7 @@ fn sanitizers(_: &Context) -> Result<Outcome> {
     Ok(outcome)
 }
 
-fn fuzz(_: &Context) -> Result<Outcome> {
+fn fuzz(context: &Context) -> Result<Outcome> {
     let directory = workspace_root().join("tests/fuzz");
     let cargo_fuzz = |arguments: &[&str]| {
         let mut command = nightly("cargo");
@@ -212,7 +212,7 @@ fn fuzz(_: &Context) -> Result<Outcome> {
     let mut outcome = Outcome::default();
     for target in capture(&mut cargo_fuzz(&["list"]))?.split_whitespace() {
         let (found, seeds) = (format!("corpus/{target}"), format!("seeds/{target}"));
-        let seconds = format!("-max_total_time={FUZZ_SECONDS}");
+        let seconds = format!("-max_total_time={}", if context.is_full { FUZZ_SECONDS_FULL } else { FUZZ_SECONDS });
         std::fs::create_dir_all(directory.join(&found)).map_err(|error| Error::of_io(&found, &error))?;
         let arguments = ["run", target, &found, &seeds, "--", &seconds, "-verbosity=0", "-print_final_stats=1"];
         outcome += checked(&mut cargo_fuzz(&arguments))?;

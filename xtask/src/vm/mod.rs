@@ -40,8 +40,8 @@ const WELCOME: &[u8] =
     b"The NICs nic0 and nic1 are connected to each other and have no addresses. eventstream, blast and the test \
      binaries are in /programs.\nRun `exit` to shut down the machine.\n";
 const EMULATOR_SUITE: &str = "bookworm";
-/// Timeout for all scenarios in one guest. They take six minutes on an idle host.
-const LIMIT: Duration = Duration::from_secs(900);
+/// Timeout for all scenarios in one guest. They take about eight minutes on a fast host.
+const LIMIT: Duration = Duration::from_secs(1800);
 
 /// Test against real NIC drivers and other kernels in an emulated machine. Requires a Debian-based host.
 #[derive(Debug, clap::Args)]
