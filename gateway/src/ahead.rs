@@ -159,13 +159,13 @@ impl ReadAhead {
     }
 
     /// Opens the subscription, unless it is open or has failed recently.
-    pub fn open(&mut self, endpoint: &Endpoint, filter: &str) -> Result<(), String> {
+    pub fn open(&mut self, endpoint: &Endpoint, selection: Subscription) -> Result<(), String> {
         if self.is_open() || Instant::now() < self.retry_at {
             return Ok(());
         }
         let (epoch, offset) = self.group_position;
         let start = Start::At(Position { stream: self.stream.clone(), epoch, offset: offset + 1 });
-        let subscriber = Subscriber::connect(endpoint, Subscription::new(filter).start(start), Some(GIVE_UP_AFTER));
+        let subscriber = Subscriber::connect(endpoint, selection.start(start), Some(GIVE_UP_AFTER));
         let subscriber = subscriber.map_err(|error| self.fail(&error))?;
         self.pass = Some(Pass { subscriber, skipped_topics: HashSet::default() });
         Ok(())

@@ -255,7 +255,7 @@ impl BridgeRunner {
             return true;
         }
         let read =
-            ahead.open(&self.endpoint, &self.config.filter).and_then(|()| ahead.read(&refused, capacity, events));
+            ahead.open(&self.endpoint, self.config.selection()).and_then(|()| ahead.read(&refused, capacity, events));
         read.unwrap_or_else(|error| {
             tracing::warn!(
                 bridge = self.config.name,

@@ -73,6 +73,19 @@ fn a_durable_subscription_keeps_unacknowledged_events() {
 }
 
 #[test]
+fn a_filtered_subscription_receives_only_matching_events() {
+    let engine = Engine::builder().config(config("")).start().unwrap();
+    let control = engine.control();
+    let refused = control.events(Subscription::to("#").where_("n = 1")).unwrap_err();
+    assert!(refused.to_string().starts_with("where: column 3: "), "{refused}");
+    let mut events = control.events(Subscription::to("#").where_("n matches 'b'")).unwrap();
+    publish(&control, "a", &[r#"{"n":"a"}"#, r#"{"n":"b"}"#]);
+    assert_eq!(next_payload(&mut events), r#"{"n":"b"}"#);
+    drop(events);
+    assert!(engine.drain().ledger.balanced);
+}
+
+#[test]
 fn members_of_a_group_share_events_and_reject_them() {
     let dir = DataDir::new();
     let engine = Engine::builder().config(config(&dir.storage("fsync: always"))).start().unwrap();

@@ -10,5 +10,6 @@ mod live_page;
 mod openapi;
 mod package;
 mod prometheus;
+mod references;
 mod releases;
 mod senders;

@@ -248,6 +248,17 @@ class Subscriptions(unittest.TestCase):
         payloads = [item.payload for item in items if isinstance(item, Event)]
         self.assertEqual(payloads, [payload(number) for number in range(300 * ROUNDS)])
 
+    def test_where_selects_events_in_the_engine(self) -> None:
+        with Engine() as engine, Client(port=engine.port) as client:
+            with self.assertRaisesRegex(SubscriptionRefused, "column 3: .*did you mean `==`"):
+                client.subscribe("t", where="n = 1")
+            with client.subscribe("t", where="severity <= err") as subscription:
+                for severity in (6, 3):
+                    client.publish("t", b'{"severity": %d}' % severity)
+                (item,) = taken(subscription, 1)
+        assert isinstance(item, Event)
+        self.assertEqual(item.payload, b'{"severity": 3}')
+
     def test_a_live_one_says_when_it_was_away(self) -> None:
         with Engine() as engine, Client(port=engine.port) as client, subscribe(client, "t") as subscription:
             engine.kill()

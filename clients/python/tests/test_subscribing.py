@@ -285,6 +285,20 @@ class Later(Core):
         self.state.receive(LATER)
         self.assertEqual(self.offsets(), [1])
 
+    def test_a_filter_needs_the_feature_and_resumes_at_the_reported_position(self) -> None:
+        with self.assertRaisesRegex(Unsupported, "`where`"):
+            self.greeted(LATER, where="a > 1")
+        greeting = fake.control("$esc/ok", version=1, features=["subscribe", "resume", "where"])
+        frames = self.greeted(greeting, where="a > 1", start="earliest")
+        self.assertEqual(json.loads(frames[1].payload)["where"], "a > 1")
+        self.state.receive(fake.control("$esc/ok", sub=1, streams=[{"name": "default"}]))
+        self.state.receive(fake.control("$esc/position", sub=1, stream="default", epoch=2, offset=90))
+        self.state.connection_lost()
+        self.state.connection_made()
+        self.state.receive(greeting)
+        frames = wire.Decoder().feed(self.state.take_output())
+        self.assertEqual(json.loads(frames[1].payload)["resume"], {"default": [2, 90]})
+
     def test_a_name_is_taken_over_by_the_first_connection_only(self) -> None:
         frames = self.greeted(GREETING, durable="d", take_over=True)
         self.assertNotIn("take_over", json.loads(frames[1].payload))

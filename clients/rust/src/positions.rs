@@ -136,6 +136,16 @@ impl Positions {
         true
     }
 
+    /// Advances the position past the events that the `where` filter removed. `notice` is the payload of `$esc/position`.
+    pub fn skip_filtered(&mut self, notice: &[u8]) -> Result<(), Error> {
+        let notice = Value::Object(crate::wire::decode_json(notice)?);
+        let epoch = notice["epoch"].as_u64().and_then(|epoch| u32::try_from(epoch).ok());
+        if let Some((_, progress)) = self.current.iter_mut().find(|(stream, _)| notice["stream"] == stream.name) {
+            progress.next = epoch.zip(notice["offset"].as_u64()).or(progress.next);
+        }
+        Ok(())
+    }
+
     /// Advances the position past a gap.
     pub fn skip(&mut self, gap: &Gap) {
         match self.current.iter_mut().find(|(stream, _)| stream.untagged_name() == gap.stream) {

@@ -24,7 +24,7 @@ use crate::error::{Error, Failure};
 use crate::heartbeat::{self, Heartbeats, UNAVAILABLE, Watch};
 use crate::logs::Logs;
 use crate::positions::Positions;
-use crate::subscription::{PositionOwner, SUB, Start, Subscription};
+use crate::subscription::{PositionOwner, SUB, Start, Subscription, WHERE};
 use crate::types::{Delivery, Event, Gap};
 use crate::wire::{self, Decoder, Frame};
 
@@ -141,8 +141,8 @@ impl Subscribing {
     pub fn connection_made(&mut self, token: Option<Secret>) -> Result<(), Error> {
         self.positions.check_resumable()?;
         let heartbeats = Heartbeats::new(self.watch);
-        let is_subscribe_deferred =
-            token.is_some() || self.takes_over() || self.request.is_logged() || heartbeats.is_probing();
+        let needs_features = self.takes_over() || self.request.is_logged() || self.request.is_filtered();
+        let is_subscribe_deferred = token.is_some() || needs_features || heartbeats.is_probing();
         self.connection = Connection { token, is_subscribe_deferred, heartbeats, ..Connection::default() };
         wire::encode_hello(&mut self.connection.output)?;
         if is_subscribe_deferred { Ok(()) } else { self.subscribe() }
@@ -356,6 +356,10 @@ impl Subscribing {
             self.connection.has_authenticated = true;
             return wire::encode_auth(&mut self.connection.output, &token);
         }
+        // An engine that requires authentication lists no other features.
+        if self.request.is_filtered() && !self.supports(WHERE) && self.connection.features != ["auth"] {
+            return Err(Error::Unsupported(WHERE.to_owned()));
+        }
         self.connection.is_greeted = true;
         self.log = payload.get("log").and_then(Value::as_str).map(Arc::from);
         let max_frame = payload.get("max_frame").and_then(Value::as_u64).and_then(|bytes| usize::try_from(bytes).ok());
@@ -443,6 +447,7 @@ impl Subscribing {
                 let message = "another client has taken over the durable subscription".to_owned();
                 return Err(Error::SubscriptionRefused { code: "taken_over".to_owned(), message, first_valid: None });
             }
+            wire::POSITION => return self.positions.skip_filtered(&frame.payload),
             wire::GAP | wire::DROPPED | wire::ACK => {}
             _ if wire::is_notice(frame) => return Ok(()), // Ignore unknown notices from a newer engine.
             _ => {}

@@ -9,6 +9,8 @@ use crate::types::{Class, Position};
 /// a slow subscription from delaying the others.
 pub(crate) const SUB: u32 = 1;
 const NAME_BYTES_MAX: usize = 64;
+/// The request key for a payload filter, and the engine feature that enables it.
+pub(crate) const WHERE: &str = "where";
 
 /// Where a subscription starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,6 +69,13 @@ impl Subscription {
             is_for_group: false,
             more: Map::new(),
         }
+    }
+
+    /// Receives only events whose JSON payload matches `filter`, such as `severity <= err`. The engine evaluates the
+    /// filter. Subscribing fails with the code `bad_where` if it is invalid, and with [`Error::Unsupported`] if the engine
+    /// is too old.
+    pub fn where_(self, filter: &str) -> Self {
+        self.with(WHERE, filter.into())
     }
 
     pub fn start(self, start: Start) -> Self {
@@ -167,6 +176,10 @@ impl Subscription {
             },
         };
         Err(Error::Usage(message))
+    }
+
+    pub(crate) fn is_filtered(&self) -> bool {
+        self.more.contains_key(WHERE)
     }
 
     pub(crate) fn is_kept_by_engine(&self) -> bool {

@@ -27,6 +27,8 @@ pub const ERROR: &str = "$esc/error";
 pub const ACK: &str = "$esc/ack";
 /// Notification that some events are no longer in the log.
 pub const GAP: &str = "$esc/gap";
+/// Notification of how far a subscription with a `where` filter has read.
+pub const POSITION: &str = "$esc/position";
 /// Notification that live events were dropped because the subscriber was too slow.
 pub const DROPPED: &str = "$esc/dropped";
 /// Heartbeat, sent once per second to clients that negotiated the `heartbeat` feature.

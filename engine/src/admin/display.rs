@@ -239,11 +239,12 @@ pub fn ledger_table(report: &Report) -> String {
         table.row("outstanding", acks.outstanding);
     }
     let subscriptions = &ledger.subscriptions;
-    if subscriptions.matched + subscriptions.overflowed > 0 {
+    if subscriptions.matched + subscriptions.filtered + subscriptions.overflowed > 0 {
         table.head("events for subscriptions", subscriptions.matched + subscriptions.redelivered);
         table.row("delivered", subscriptions.delivered);
         table.reasons("dropped: ", &subscriptions.dropped);
         table.row("waiting", subscriptions.waiting);
+        table.note("filtered out by `where`", subscriptions.filtered);
         table.note("live events dropped for all subscribers", subscriptions.overflowed);
     }
     table.head("dead letters held", ledger.dlq.held);

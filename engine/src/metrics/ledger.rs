@@ -15,8 +15,11 @@ use crate::frame::Class;
 pub type ByReason = BTreeMap<&'static str, u64>;
 
 /// Reasons for dropping an event for a subscription: the client was too slow, or had disconnected.
-const SUBSCRIPTION_DROPS: [(&str, Counter); 2] =
-    [("slow", Counter::SUBSCRIPTION_DROPPED_SLOW), ("gone", Counter::SUBSCRIPTION_DROPPED_GONE)];
+const SUBSCRIPTION_DROPS: [(&str, Counter); 3] = [
+    ("slow", Counter::SUBSCRIPTION_DROPPED_SLOW),
+    ("gone", Counter::SUBSCRIPTION_DROPPED_GONE),
+    ("filter_time", Counter::SUBSCRIPTION_DROPPED_FILTER_TIME),
+];
 
 /// Deserializes counts by reason. Unknown reasons from a newer engine are counted as `other`.
 fn by_known_reason<'de, D: Deserializer<'de>>(from: D) -> Result<ByReason, D::Error> {
@@ -174,6 +177,8 @@ pub struct DeadLetters {
 pub struct Subscriptions {
     /// Events that matched a subscription.
     pub matched: u64,
+    /// Events on a subscription's topics that did not pass its `where` filter. Not included in `matched`.
+    pub filtered: u64,
     /// Number of redeliveries.
     pub redelivered: u64,
     /// Events sent to a subscriber.
@@ -331,6 +336,7 @@ impl Totals<'_> {
             dropped: reasons(&SUBSCRIPTION_DROPS, |(name, counter)| (name, self.sum(counter))),
             redelivered: self.sum(Counter::SUBSCRIPTION_REDELIVERED),
             matched: self.sum(Counter::SUBSCRIPTION_MATCHED),
+            filtered: self.sum(Counter::SUBSCRIPTION_FILTERED),
             waiting: 0,
             overflowed: self.sum(Counter::SUBSCRIPTION_OVERFLOWED),
             dead_lettered: self.sum(Counter::SUBSCRIPTION_DEAD_LETTERED),

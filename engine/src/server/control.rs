@@ -28,14 +28,17 @@ const DETAIL_BYTES_MAX: usize = 200;
 /// Maximum size of a request payload. No valid request is larger. Oversized payloads are refused without being parsed,
 /// because parsing runs on a data thread.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 4096;
+/// Like [`PAYLOAD_BYTES_MAX`], for `$esc/subscribe`. JSON escapes can triple the 4096 bytes of a `where` filter.
+const SUBSCRIBE_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 
 /// The protocol features that the engine advertises. The first release supported only `ack` and `subscribe`.
 ///
 /// - `announce`: a client may send a second `$esc/hello` to list the optional notices that it supports.
 /// - `reject`, `working`: the `$esc/reject` and `$esc/working` requests are supported.
-/// - `take_over`, `resume`: `$esc/subscribe` accepts these keys.
+/// - `take_over`, `resume`, `where`: `$esc/subscribe` accepts these keys.
 /// - `heartbeat`: a client may opt in to heartbeats.
-const FEATURES: [&str; 8] = ["ack", "subscribe", "announce", "reject", "working", "take_over", "resume", "heartbeat"];
+const FEATURES: [&str; 9] =
+    ["ack", "subscribe", "announce", "reject", "working", "take_over", "resume", "heartbeat", "where"];
 /// The feature name for `$esc/auth`. Advertised only if access control is enabled.
 const AUTH_FEATURE: &str = "auth";
 
@@ -143,7 +146,7 @@ pub(super) fn request(topic: &[u8], payload: &[u8]) -> Request {
     match topic {
         HELLO => hello(payload).map_or_else(Request::Bad, Request::Hello),
         topic if UNSUPPORTED.contains(&topic) => Request::Unsupported,
-        topic if SUBSCRIPTION.contains(&topic) && payload.len() > PAYLOAD_BYTES_MAX => {
+        topic if SUBSCRIPTION.contains(&topic) && payload.len() > payload_bytes_max(topic) => {
             Request::Bad(payload_too_long(topic))
         }
         topic => client_request::read(topic, payload).map_or(Request::Unknown, Request::Subscription),
@@ -155,15 +158,19 @@ pub(super) fn request(topic: &[u8], payload: &[u8]) -> Request {
 pub(super) fn request_begun(topic: &[u8], payload_bytes: usize) -> Option<Request> {
     match topic {
         topic if topic == HELLO || SUBSCRIPTION.contains(&topic) => {
-            (payload_bytes > PAYLOAD_BYTES_MAX).then(|| Request::Bad(payload_too_long(topic)))
+            (payload_bytes > payload_bytes_max(topic)).then(|| Request::Bad(payload_too_long(topic)))
         }
         topic if topic == DONE || UNSUPPORTED.contains(&topic) => None,
         _ => Some(Request::Unknown),
     }
 }
 
+fn payload_bytes_max(topic: &[u8]) -> usize {
+    if topic == SUBSCRIBE { SUBSCRIBE_BYTES_MAX } else { PAYLOAD_BYTES_MAX }
+}
+
 fn payload_too_long(topic: &[u8]) -> String {
-    format!("the payload of {} exceeds {PAYLOAD_BYTES_MAX} bytes", String::from_utf8_lossy(topic))
+    format!("the payload of {} exceeds {} bytes", String::from_utf8_lossy(topic), payload_bytes_max(topic))
 }
 
 /// Parses the payload of `$esc/hello`. Ignores unknown keys, which newer clients may send.

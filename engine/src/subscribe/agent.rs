@@ -11,6 +11,7 @@
 //! - **Invariant**: `matched = delivered + dropped + waiting`. Within a subscription, events are delivered in the order
 //!   in which they completed or were appended.
 
+mod compiling;
 mod permissions;
 mod requests;
 mod sending;
@@ -23,9 +24,11 @@ use std::sync::mpsc::Receiver;
 
 use rustix::event::{Timespec, epoll};
 
+use self::compiling::Compiler;
 use super::client::Client;
 use super::durable::{DurableConsumers, DurableSpec};
 use super::fan_out::{FanOuts, Rendered};
+use super::filter::{FilterBudget, PAUSE};
 use super::interest::Interest;
 use super::link::{ConnectionKey, Message};
 use super::live::LiveConsumer;
@@ -75,6 +78,10 @@ pub struct DeliveryAgent {
     fan_outs: FanOuts,
     cursors: HashMap<(ConnectionKey, u32), Cursor>,
     durable: DurableConsumers,
+    compiler: Compiler,
+    filter_budget: FilterBudget,
+    /// Whether a log reader is waiting because its filter is out of time.
+    has_paused_reader: bool,
     /// The connections that have output to write.
     listed: Vec<ConnectionKey>,
     /// Whether a write was deferred because the TCP agent held the write lock.
@@ -106,6 +113,9 @@ impl DeliveryAgent {
             clients: HashMap::new(),
             fan_outs: FanOuts::default(),
             cursors: HashMap::new(),
+            compiler: Compiler::default(),
+            filter_budget: FilterBudget::new(),
+            has_paused_reader: false,
             listed: Vec::new(),
             waits_for_write_lock: false,
             disk_retry_at: 0,
@@ -130,6 +140,7 @@ impl DeliveryAgent {
     }
 
     fn close(&mut self, connection: ConnectionKey) {
+        self.compiler.cancel(connection);
         let Some(client) = self.clients.get(&connection) else { return };
         let subs: Vec<u32> = client.subs.keys().copied().collect();
         for sub in subs {
@@ -180,7 +191,8 @@ impl Agent for DeliveryAgent {
         self.now = cycle.now;
         // The delivery agent is not on the data path, so it may allocate.
         off_data_path(|| {
-            let mut work = self.take_requests();
+            let mut work = self.take_requests() + self.take_compiled();
+            self.has_paused_reader = false;
             if let Some(readers) = &self.spec.readers {
                 readers.set(!self.clients.is_empty());
             }
@@ -194,6 +206,7 @@ impl Agent for DeliveryAgent {
             self.send_fan_outs();
             read += self.step_cursors();
             read += self.step_durable();
+            self.has_paused_reader = self.filter_budget.take_paused();
             if self.disk_fails && read > 0 && self.disk_retry_at <= self.now {
                 self.disk_works();
             }
@@ -217,7 +230,8 @@ impl Agent for DeliveryAgent {
         let turn = self.waits_for_write_lock.then_some(self.now + WRITE_LOCK_RETRY_NS);
         let disk = is_failing.then_some(self.disk_retry_at);
         let kept = self.durable.due().map(|due| if is_failing { due.max(self.disk_retry_at) } else { due });
-        match turn.into_iter().chain(disk).chain(kept).min() {
+        let filters = (self.has_paused_reader || self.compiler.is_busy()).then(|| self.now + PAUSE.as_nanos() as Nanos);
+        match turn.into_iter().chain(disk).chain(kept).chain(filters).min() {
             Some(due) => Blocking::Until(due),
             None => Blocking::Allowed,
         }
@@ -233,7 +247,9 @@ impl Agent for DeliveryAgent {
         loop {
             let now = self.spec.clock.now();
             let work = self.duty_cycle(&Cycle { now, busy: true });
-            let waits = self.has_more || self.clients.values().any(|client| client.waiting_bytes() > 0);
+            let waits = self.has_more
+                || self.has_paused_reader
+                || self.clients.values().any(|client| client.waiting_bytes() > 0);
             if now >= deadline || (work == 0 && !waits) {
                 break;
             }

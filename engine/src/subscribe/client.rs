@@ -6,12 +6,13 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use rustix::io::Errno;
 use rustix::net::{SendFlags, Shutdown};
 
 use super::client_request::Notices;
+use super::filter::Share;
 use super::matcher::Place;
 use super::request::Slow;
 use super::write_lock::{WriteLock, Writer};
@@ -40,13 +41,15 @@ pub struct Sub {
     pub fan_out: Place,
     pub feed: LogFeed,
     pub slow: Slow,
+    /// Whether the subscription has a `where` filter.
+    pub is_filtered: bool,
     pub delivered: u64,
     pub dropped: u64,
     pub waiting: u64,
     /// Number of dropped events that have not been reported to the client yet.
     pub unreported: u64,
-    /// Number of dropped events with unknown topics that have not been reported yet. They may or may not have matched
-    /// this subscription.
+    /// Number of dropped events that have not been reported yet, and that may or may not have matched this
+    /// subscription.
     pub unreported_unknown: u64,
 }
 
@@ -80,6 +83,8 @@ pub struct Client {
     /// The client's read permissions. `None` allows everything.
     pub identity: Option<Arc<dyn Permissions>>,
     pub subs: HashMap<u32, Sub>,
+    /// The connection's share of the time for filters, while it has any.
+    pub filter_share: Weak<Share>,
     out: Vec<u8>,
     /// Number of bytes at the start of `out` that have been sent.
     sent: usize,
@@ -105,6 +110,7 @@ impl Client {
             notices: Notices::default(),
             identity: None,
             subs: HashMap::new(),
+            filter_share: Weak::new(),
             out: Vec::new(),
             sent: 0,
             appended_total: 0,

@@ -33,6 +33,16 @@ pub enum ClientRequest {
 }
 
 impl ClientRequest {
+    /// Returns the subscription that the request opens, if any.
+    pub fn subscription(&self) -> Option<&Subscribe> {
+        match self {
+            Self::Released(Request::Subscribe(subscribe)) | Self::TakeOver(subscribe) | Self::Resume(subscribe, _) => {
+                Some(subscribe)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the number of the subscription that the request refers to.
     pub fn sub(&self) -> u32 {
         match self {

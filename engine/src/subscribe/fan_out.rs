@@ -1,11 +1,13 @@
 //! Fan-outs, which group the subscriptions that receive identical bytes. A fan-out encodes each event once, regardless
 //! of how many members it has.
 //!
-//! Its members have the same subscription number, filter and classes, as instances of the same client usually do.
+//! Its members have the same subscription number, filters and classes, as instances of the same client usually do.
 //! Events are sent at the end of the cycle, so each member costs one system call per cycle instead of one per event.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
+use super::filter::{MeteredFilter, Withheld};
 use super::frames::{self, Made, Origin};
 use super::link::ConnectionKey;
 use super::matcher::{Matcher, Place};
@@ -19,6 +21,8 @@ pub const RENDERED_MAX: usize = 256 << 10;
 pub struct Kind {
     pub sub: u32,
     pub filter: TopicFilter,
+    /// The text of the `where` filter.
+    pub payload_filter: Option<Arc<str>>,
     pub classes: [bool; 3],
     /// Whether logged events carry the index of their stream.
     pub tags_streams: bool,
@@ -54,6 +58,17 @@ pub struct FanOut {
     pub live: Rendered,
     /// The encoded events that were read from the log.
     pub logged: Rendered,
+    /// The `where` filter for live events. Members with a filter read logged events with their own cursors.
+    pub filter: Option<MeteredFilter>,
+}
+
+impl FanOut {
+    /// Returns whether there are no frames to send and no withheld events to count.
+    fn is_idle(&self) -> bool {
+        self.live.frames == 0
+            && self.logged.frames == 0
+            && self.filter.as_ref().is_none_or(|filter| filter.withheld == Withheld::default())
+    }
 }
 
 #[derive(Default)]
@@ -85,7 +100,7 @@ impl FanOuts {
         self.at_tail
     }
 
-    pub fn add(&mut self, kind: Kind, connection: ConnectionKey) -> Place {
+    pub fn add(&mut self, kind: Kind, filter: Option<&MeteredFilter>, connection: ConnectionKey) -> Place {
         let place = match self.places.get(&kind) {
             Some(place) => *place,
             None => {
@@ -95,8 +110,9 @@ impl FanOuts {
                 });
                 self.matcher.add(&kind.filter, place);
                 self.places.insert(kind.clone(), place);
-                let (live, logged) = (Rendered::default(), Rendered::default());
-                self.fan_outs[place as usize] = Some(FanOut { kind, members: Vec::new(), at_tail: 0, live, logged });
+                let (live, logged, filter) = (Rendered::default(), Rendered::default(), filter.cloned());
+                self.fan_outs[place as usize] =
+                    Some(FanOut { kind, members: Vec::new(), at_tail: 0, live, logged, filter });
                 place
             }
         };
@@ -135,12 +151,12 @@ impl FanOuts {
     /// [`RENDERED_MAX`] and should be sent.
     #[inline]
     pub fn render_live(&mut self, class: Class, made: &Made<'_>) -> bool {
-        self.render(made.topic(), class, false, |kind, out| made.copy_for(kind.sub, out))
+        self.render(made.topic(), class, Some(made), |kind, out| made.copy_for(kind.sub, out))
     }
 
     /// Like [`render_live`](Self::render_live), for a logged event. `body` is the frame without its length field.
     pub fn render_logged(&mut self, topic: &[u8], stream: u16, origin: &Origin, body: &[u8]) -> bool {
-        self.render(topic, origin.class, true, |kind, out| {
+        self.render(topic, origin.class, None, |kind, out| {
             frames::tagged_event(out, kind.sub, kind.tags_streams.then_some(stream), origin, body)
         })
     }
@@ -150,17 +166,20 @@ impl FanOuts {
         &mut self,
         topic: &[u8],
         class: Class,
-        in_log: bool,
+        live: Option<&Made<'_>>,
         mut render: impl FnMut(&Kind, &mut Vec<u8>),
     ) -> bool {
-        let mut should_send = false;
+        let (mut should_send, in_log) = (false, live.is_none());
         for place in self.matcher.find(topic) {
             let Some(fan_out) = self.fan_outs.get_mut(*place as usize).and_then(Option::as_mut) else { continue };
             if !fan_out.kind.classes[class as usize] || (in_log && fan_out.at_tail == 0) {
                 continue;
             }
-            if fan_out.live.frames == 0 && fan_out.logged.frames == 0 {
+            if fan_out.is_idle() {
                 self.touched.push(*place);
+            }
+            if fan_out.filter.as_mut().zip(live).is_some_and(|(filter, made)| !filter.passes_live(made.payload())) {
+                continue;
             }
             let rendered = if in_log { &mut fan_out.logged } else { &mut fan_out.live };
             render(&fan_out.kind, &mut rendered.bytes);
@@ -206,15 +225,15 @@ mod tests {
     use crate::frame::{FrameHeader, Priority, encode};
 
     fn kind(sub: u32, filter: &str, classes: [bool; 3]) -> Kind {
-        Kind { sub, filter: TopicFilter::parse(filter).unwrap(), classes, tags_streams: false }
+        Kind { sub, filter: TopicFilter::parse(filter).unwrap(), payload_filter: None, classes, tags_streams: false }
     }
 
     #[test]
     fn an_event_is_rendered_once_for_each_kind_that_wants_it() {
         let mut fan_outs = FanOuts::default();
-        let all = fan_outs.add(kind(1, "#", [true; 3]), 10);
-        assert_eq!(fan_outs.add(kind(1, "#", [true; 3]), 11), all);
-        let other = fan_outs.add(kind(2, "a", [true, false, false]), 10);
+        let all = fan_outs.add(kind(1, "#", [true; 3]), None, 10);
+        assert_eq!(fan_outs.add(kind(1, "#", [true; 3]), None, 11), all);
+        let other = fan_outs.add(kind(2, "a", [true, false, false]), None, 10);
         let mut frame = Vec::new();
         encode(&mut frame, &FrameHeader::new(Priority::High), b"a", b"x");
         let origin = |class| Origin { class, epoch: 0, offset: 0, received_ns: 0 };

@@ -88,6 +88,11 @@ impl<'a> Made<'a> {
         self.bytes.get(at..at + usize::from(length)).unwrap_or_default()
     }
 
+    #[inline]
+    pub fn payload(&self) -> &'a [u8] {
+        self.bytes.get(self.sub_at + DELIVERY_BYTES + self.topic().len()..).unwrap_or_default()
+    }
+
     /// Appends a copy of the frame with the subscription number `sub`.
     #[inline]
     pub fn copy_for(&self, sub: u32, out: &mut Vec<u8>) {
@@ -220,6 +225,12 @@ pub struct GapNotice<'a> {
 
 pub fn gap(out: &mut Vec<u8>, gap: &GapNotice<'_>) {
     control(out, control::GAP.as_bytes(), gap);
+}
+
+/// Appends a notice that the subscription has received all its events before `next` in `stream`.
+pub fn position(out: &mut Vec<u8>, sub: u32, stream: &str, next: crate::storage::Position) {
+    let notice = serde_json::json!({"sub": sub, "stream": stream, "epoch": next.epoch, "offset": next.offset});
+    control(out, control::POSITION.as_bytes(), &notice);
 }
 
 /// Appends a notice of events that were dropped because the subscriber or the engine could not keep up. `at_most` means

@@ -12,6 +12,7 @@
 //!   burst. With subscribers, it queries [`interest`] and copies the events that may match.
 //! - **Live events**: events of classes that are not logged come directly from the workers that completed them.
 //! - **Logged events**: these are read from the log once they are durable, in offset order.
+//! - **Filters**: the delivery agent evaluates `where`, within a time budget; see [`filter`].
 //! - **Overload**: the engine never blocks on a subscriber; see [`agent`].
 #![forbid(unsafe_code)]
 
@@ -21,6 +22,7 @@ pub(crate) mod client_request;
 #[doc(hidden)]
 pub mod durable;
 mod fan_out;
+mod filter;
 pub(crate) mod frames;
 mod interest;
 mod link;

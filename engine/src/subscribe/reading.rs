@@ -11,8 +11,10 @@
 use std::sync::Arc;
 
 use super::fan_out::{FanOuts, Kind, Rendered};
+use super::filter::MeteredFilter;
 use super::frames::{self, GapNotice, Origin};
 use crate::frame::LENGTH_BYTES;
+use crate::runtime::clock::Nanos;
 use crate::storage::TopicFilter;
 use crate::storage::format::RecordView;
 use crate::storage::log::{Gap, Item, Position, Reader, Start, View};
@@ -22,6 +24,8 @@ use crate::storage::{DEFAULT_STREAM, StorageError, is_logged};
 const TAIL_RECORDS: usize = 4_096;
 /// Maximum number of records that a cursor scans per cycle, whether or not they match.
 const CURSOR_RECORDS: usize = 4_096;
+/// Minimum interval between the position notices of one subscription.
+const POSITION_INTERVAL_NS: Nanos = 1_000_000_000;
 
 /// One stream of the log.
 pub struct Stream {
@@ -53,6 +57,12 @@ pub(super) fn origin(record: &RecordView<'_>) -> Origin {
 
 pub(super) fn body<'r>(record: &RecordView<'r>) -> &'r [u8] {
     record.frame.get(LENGTH_BYTES..).unwrap_or_default()
+}
+
+/// Returns whether a record has one of `classes` and passes the `where` filter.
+pub(super) fn is_wanted(record: &RecordView<'_>, classes: [bool; 3], filter: &mut Option<MeteredFilter>) -> bool {
+    classes[record.class as usize]
+        && filter.as_mut().is_none_or(|filter| filter.passes_logged(record.event().payload()))
 }
 
 impl Streams {
@@ -269,6 +279,11 @@ pub struct Cursor {
     readers: Vec<Option<Reader>>,
     only: Option<usize>,
     tags_streams: bool,
+    /// The `where` filter. A cursor with a filter never joins the tail, so that it can pause without delaying others.
+    pub filter: Option<MeteredFilter>,
+    /// The offset in each stream that was last sent in a position notice.
+    reported: Vec<u64>,
+    report_at: Nanos,
 }
 
 /// The result of advancing a cursor.
@@ -284,7 +299,16 @@ impl Cursor {
     /// Creates a cursor. `readers` has an entry for each stream. `only` is the index of the stream that the
     /// subscription is limited to, if any.
     pub fn new(kind: &Kind, readers: Vec<Option<Reader>>, only: Option<usize>) -> Self {
-        Self { classes: kind.classes, readers, only, tags_streams: kind.tags_streams }
+        let reported = readers.iter().map(|reader| reader.as_ref().map_or(0, Reader::offset)).collect();
+        Self {
+            classes: kind.classes,
+            readers,
+            only,
+            tags_streams: kind.tags_streams,
+            filter: None,
+            reported,
+            report_at: 0,
+        }
     }
 
     /// Reads up to the tails' offsets, and appends the matching records to `out`. Returns the cursor's state and the
@@ -302,9 +326,12 @@ impl Cursor {
             let end = stream.tail.as_ref().map_or_else(|| stream.view.end_offset(), Reader::offset);
             let mut left = CURSOR_RECORDS;
             while reader.offset() < end && left > 0 && out.bytes.len() < room {
+                if !self.filter.as_mut().is_none_or(MeteredFilter::may_read) {
+                    break;
+                }
                 let before = reader.offset();
                 match reader.read_before(end)? {
-                    Some(Item::Record(record)) if self.classes[record.class as usize] => {
+                    Some(Item::Record(record)) if is_wanted(&record, self.classes, &mut self.filter) => {
                         let tag = self.tags_streams.then_some(index);
                         frames::tagged_event(&mut out.bytes, sub, tag, &origin(&record), body(&record));
                         out.frames += 1;
@@ -322,8 +349,23 @@ impl Cursor {
             is_behind |= reader.offset() < end;
         }
         // A cursor that is limited to one stream never joins the tail, which covers all streams.
-        let is_done = !is_behind && self.only.is_none();
+        let is_done = !is_behind && self.only.is_none() && self.filter.is_none();
         Ok((if is_done { Got::CaughtUp } else { Got::On }, count))
+    }
+
+    /// Appends position notices for a client that resumes by position, because a filter may deliver nothing for a long
+    /// time.
+    pub fn report_positions(&mut self, sub: u32, streams: &Streams, now: Nanos, out: &mut Vec<u8>) {
+        if self.filter.is_none() || !self.tags_streams || now < self.report_at {
+            return;
+        }
+        self.report_at = now + POSITION_INTERVAL_NS;
+        for ((reader, reported), Stream { view, .. }) in self.readers.iter().zip(&mut self.reported).zip(&streams.0) {
+            if let Some(offset) = reader.as_ref().map(Reader::offset).filter(|offset| offset > reported) {
+                *reported = offset;
+                frames::position(out, sub, &view.stream, view.position(offset));
+            }
+        }
     }
 
     /// Returns whether the cursor is ahead of any stream's tail reader. This can happen if that reader was opened while
@@ -338,6 +380,9 @@ impl Cursor {
 
     /// Returns whether any records are available to read now.
     pub fn has_more(&self, streams: &Streams) -> bool {
+        if self.filter.as_ref().is_some_and(MeteredFilter::is_paused) {
+            return false;
+        }
         self.readers.iter().zip(&streams.0).any(|(reader, stream)| {
             let end = stream.tail.as_ref().map_or_else(|| stream.view.end_offset(), Reader::offset);
             reader.as_ref().is_some_and(|reader| reader.offset() < end)
@@ -387,7 +432,7 @@ mod tests {
         append(&mut log, 3);
         let mut streams = Streams::new([log.view()]);
         let filter = TopicFilter::parse("#").unwrap();
-        let kind = Kind { sub: 1, filter, classes: [true; 3], tags_streams: false };
+        let kind = Kind { sub: 1, filter, payload_filter: None, classes: [true; 3], tags_streams: false };
         let cursor = || Cursor::new(&kind, vec![log.view().reader(Start::Earliest, None).ok()], None);
         let (mut first, mut second) = (cursor(), cursor());
         assert_eq!(step(&mut first, &streams), (Got::CaughtUp, 3));

@@ -1,5 +1,6 @@
 //! Strictly parses and validates the subscription requests of clients.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use eventstream_protocol::control;
@@ -66,6 +67,8 @@ pub struct ConsumerOptions {
 pub struct Subscribe {
     pub sub: u32,
     pub filter: TopicFilter,
+    /// The text of the `where` filter. It is compiled later, because requests are parsed on a data thread.
+    pub payload_filter: Option<Arc<str>>,
     /// The requested classes, or `None` if the request did not specify any.
     pub classes: Option<[bool; 3]>,
     pub from: StartFrom,
@@ -141,6 +144,8 @@ fn done(payload: &[u8]) -> Result<Request, Refused> {
 struct Wire {
     sub: u32,
     filter: String,
+    #[serde(rename = "where")]
+    payload_filter: Option<String>,
     classes: Option<Vec<ClassName>>,
     start: Option<Start>,
     stream: Option<String>,
@@ -264,7 +269,8 @@ pub(super) fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refus
     }
     let extensions = Extensions { take_over: wire.take_over, resume: wire.resume };
     let (stream, slow) = (wire.stream, wire.slow.unwrap_or_default());
-    Ok((Subscribe { sub, filter, classes, from, stream, kept, slow }, extensions))
+    let payload_filter = wire.payload_filter.map(Arc::from);
+    Ok((Subscribe { sub, filter, payload_filter, classes, from, stream, kept, slow }, extensions))
 }
 
 /// Validates and returns the options of a durable subscription or group, if the request specifies one.
@@ -329,7 +335,7 @@ mod tests {
         let Ok(Request::Subscribe(subscribe)) = ask(r#"{"sub":7,"filter":"a/+"}"#) else { panic!("refused") };
         let filter = TopicFilter::parse("a/+").unwrap();
         let (from, stream, kept, slow) = (StartFrom::Live, None, None, Slow::Drop);
-        let wanted = Subscribe { sub: 7, filter, classes: None, from, stream, kept, slow };
+        let wanted = Subscribe { sub: 7, filter, payload_filter: None, classes: None, from, stream, kept, slow };
         assert_eq!(*subscribe, wanted);
         let Ok(Request::Subscribe(subscribe)) = ask(r#"{"sub":7,"filter":"a","group":"g"}"#) else { panic!("refused") };
         let kept = subscribe.kept.unwrap();

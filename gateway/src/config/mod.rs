@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use eventstream_client::{Endpoint, Start, Subscription};
+use eventstream_decode::PayloadFilter;
 use eventstream_text::topic::star_warning;
 use eventstream_text::yaml;
 use serde::Deserialize;
@@ -69,6 +70,9 @@ pub struct Bridge {
     /// The name used in log messages and metrics. It is also the default consumer group name.
     pub name: String,
     pub filter: String,
+    /// A filter on the fields of JSON payloads, which the engine evaluates.
+    #[serde(rename = "where")]
+    payload_filter: Option<String>,
     group: Option<String>,
     /// The event log stream to read. Defaults to the stream that stores the filter's topics.
     stream: Option<String>,
@@ -151,12 +155,18 @@ impl Bridge {
         self.group.as_ref().unwrap_or(&self.name)
     }
 
+    /// Returns a subscription to the bridge's events, outside its consumer group.
+    pub fn selection(&self) -> Subscription {
+        self.payload_filter.iter().fold(Subscription::new(&self.filter), |all, text| all.where_(text))
+    }
+
     pub fn subscription(&self) -> Subscription {
         let start = match self.start {
             From::Earliest => Start::Earliest,
             From::Latest => Start::Latest,
         };
-        let subscription = Subscription::new(&self.filter)
+        let subscription = self
+            .selection()
             .group(self.group())
             .start(start)
             .max_in_flight(self.in_flight() as u32)
@@ -199,6 +209,11 @@ impl Bridge {
 
     fn check(&self) -> Result<(), String> {
         eventstream_protocol::TopicFilter::parse(&self.filter).map_err(|error| format!("filter: {error}"))?;
+        self.payload_filter
+            .as_deref()
+            .map(PayloadFilter::new)
+            .transpose()
+            .map_err(|error| format!("where: {error}"))?;
         within("lanes", self.lanes as u64, (1, LANES_MAX as u64))?;
         within("batch.events", self.batch.events as u64, (1, IN_FLIGHT_MAX as u64))?;
         within("batch.bytes", self.batch.bytes as u64, (1, 1 << 30))?;
@@ -307,6 +322,7 @@ mod tests {
         for (from, to, named) in [
             ("lanes: 2", "lanes: 0", "bridge a: lanes: value 0 is outside the range 1..=64"),
             ("lanes: 2", "lane: 2", "lane"),
+            ("lanes: 2", "where: a = 1", "bridge a: where: column 3: unknown operator `=`; did you mean `==`?"),
             ("http://127", "127", "must start with http:// or https://"),
             ("http: {url: 'http://127.0.0.1:1'}", "postgres: {url: 'x=', table: a}", "invalid database address"),
             ("http: {url: 'http://127.0.0.1:1'}", "http: {url: 'http://a', index: 'a-{host}'}", "{host}"),

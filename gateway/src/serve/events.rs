@@ -20,9 +20,8 @@ use tokio::time::Instant;
 
 use super::Gateway;
 use super::caller::Caller;
-use super::engine::feeds::Topics;
 use super::engine::upstream::Upstream;
-use super::parameters::{Parameters, check_text};
+use super::parameters::Parameters;
 use super::problem::Problem;
 use super::source::{Source, SubscriptionOptions, position};
 use super::text;
@@ -37,6 +36,8 @@ const NO_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 #[serde(deny_unknown_fields)]
 pub struct EventsParameters {
     filter: String,
+    #[serde(rename = "where")]
+    payload_filter: Option<String>,
     start: Option<String>,
     stream: Option<String>,
     classes: Option<String>,
@@ -58,8 +59,8 @@ pub async fn subscribe(
     headers: HeaderMap,
     Parameters(parameters): Parameters<EventsParameters>,
 ) -> Result<Response, Problem> {
-    let EventsParameters { filter, start, stream, classes, for_ms } = parameters;
-    let wanted = SubscriptionOptions { filter, start, stream, classes };
+    let EventsParameters { filter, payload_filter, start, stream, classes, for_ms } = parameters;
+    let wanted = SubscriptionOptions { filter, payload_filter, start, stream, classes };
     gateway.engine.authenticate(&caller).await?;
     let slot = gateway.subscription_slot()?;
     let mut first = b": subscribed\n\n".to_vec();
@@ -72,11 +73,7 @@ pub async fn subscribe(
             }
             Source::own(upstream, true)
         }
-        false => {
-            check_text("filter", &wanted.filter)?;
-            let topics = Topics { classes: wanted.classes()?, filter: wanted.filter };
-            Source::Shared(gateway.engine.listen(&caller, topics).await?)
-        }
+        false => Source::Shared(gateway.engine.listen(&caller, wanted.topics()?).await?),
     };
     let end = for_ms.and_then(|for_ms| Instant::now().checked_add(Duration::from_millis(for_ms)));
     let events = Events { source, first: Some(first.into()), end, gateway, _slot: slot };

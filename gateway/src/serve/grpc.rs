@@ -223,6 +223,8 @@ impl EventStream for Service {
         if let Some(streams) = left_out.parse().ok().filter(|_| !left_out.is_empty()) {
             response.metadata_mut().insert("eventstream-left-out", streams);
         }
+        // Older gateways ignore the field `where`, so a client needs a way to tell that its filter applies.
+        response.metadata_mut().insert("eventstream-features", tonic::metadata::MetadataValue::from_static("where"));
         Ok(response)
     }
 }
@@ -310,9 +312,15 @@ fn answer(outcome: engine::Outcome) -> Answer {
 }
 
 async fn subscribe(engine: &Engine, caller: &Caller, wanted: Subscription) -> Result<Upstream, Problem> {
-    let Subscription { filter, start, stream, classes, keeper, take_over, .. } = wanted;
+    let Subscription { filter, r#where, start, stream, classes, keeper, take_over, .. } = wanted;
     let given = |text: String| Some(text).filter(|text| !text.is_empty());
-    let place = SubscriptionOptions { filter, start: given(start), stream: given(stream), classes: given(classes) };
+    let place = SubscriptionOptions {
+        filter,
+        payload_filter: given(r#where),
+        start: given(start),
+        stream: given(stream),
+        classes: given(classes),
+    };
     let mut subscription = place.subscription()?;
     subscription = match &keeper {
         Some(Keeper::Durable(name)) => subscription.durable(name),

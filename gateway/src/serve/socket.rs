@@ -19,8 +19,7 @@ use super::Gateway;
 use super::body::BODY_TIMEOUT;
 use super::caller::{Caller, SUBPROTOCOL};
 use super::connection::Connection;
-use super::engine::feeds::Topics;
-use super::parameters::{Parameters, check_text};
+use super::parameters::Parameters;
 use super::problem::{Body, Problem};
 use super::source::{Source, SubscriptionOptions};
 use super::text;
@@ -38,6 +37,8 @@ const BUFFER_BYTES: usize = 4 << 10;
 #[serde(deny_unknown_fields)]
 pub struct SocketParameters {
     filter: String,
+    #[serde(rename = "where")]
+    payload_filter: Option<String>,
     start: Option<String>,
     stream: Option<String>,
     classes: Option<String>,
@@ -83,15 +84,13 @@ pub async fn subscribe(
 }
 
 async fn source(gateway: &Gateway, caller: &Caller, parameters: SocketParameters) -> Result<(Source, String), Problem> {
-    let SocketParameters { filter, start, stream, classes, durable, group, .. } = parameters;
-    let wanted = SubscriptionOptions { filter, start, stream, classes };
+    let SocketParameters { filter, payload_filter, start, stream, classes, durable, group, .. } = parameters;
+    let wanted = SubscriptionOptions { filter, payload_filter, start, stream, classes };
     let is_kept = durable.is_some() || group.is_some();
     let has_options = parameters.take_over
         || parameters.max_in_flight.or(parameters.ack_wait_ms).or(parameters.max_deliveries).is_some();
     if !is_kept && !wanted.is_logged() && !has_options {
-        check_text("filter", &wanted.filter)?;
-        let topics = Topics { classes: wanted.classes()?, filter: wanted.filter };
-        let listener = gateway.engine.listen(caller, topics).await?;
+        let listener = gateway.engine.listen(caller, wanted.topics()?).await?;
         return Ok((Source::Shared(listener), json!({"subscribed": {}}).to_string()));
     }
     let mut subscription = wanted.subscription()?;

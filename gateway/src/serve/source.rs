@@ -4,7 +4,7 @@ use axum::body::Bytes;
 use axum::http::StatusCode;
 use eventstream_client::{Class, Position, Start, Subscription};
 
-use super::engine::feeds::Listener;
+use super::engine::feeds::{Listener, Topics};
 use super::engine::upstream::Upstream;
 use super::parameters::check_text;
 use super::problem::Problem;
@@ -74,6 +74,8 @@ impl Source {
 /// The options common to all kinds of subscription.
 pub struct SubscriptionOptions {
     pub filter: String,
+    /// The `where` filter.
+    pub payload_filter: Option<String>,
     pub start: Option<String>,
     pub stream: Option<String>,
     pub classes: Option<String>,
@@ -90,7 +92,7 @@ impl SubscriptionOptions {
         self.stream.as_deref().unwrap_or(STREAM)
     }
 
-    pub fn classes(&self) -> Result<Vec<Class>, Problem> {
+    fn classes(&self) -> Result<Vec<Class>, Problem> {
         let Some(names) = &self.classes else { return Ok(Vec::new()) };
         let class = |name: &str| {
             let known = Class::ALL.into_iter().find(|class| class.as_str() == name);
@@ -117,9 +119,18 @@ impl SubscriptionOptions {
         })
     }
 
-    pub fn subscription(&self) -> Result<Subscription, Problem> {
+    pub fn topics(&self) -> Result<Topics, Problem> {
         check_text("filter", &self.filter)?;
-        Ok(Subscription::new(&self.filter).classes(&self.classes()?).start(self.start()?))
+        check_text("where", self.payload_filter.as_deref().unwrap_or_default())?;
+        Ok(Topics {
+            filter: self.filter.clone(),
+            payload_filter: self.payload_filter.clone(),
+            classes: self.classes()?,
+        })
+    }
+
+    pub fn subscription(&self) -> Result<Subscription, Problem> {
+        Ok(self.topics()?.subscription().start(self.start()?))
     }
 }
 
@@ -142,8 +153,13 @@ mod tests {
     #[test]
     fn starts_are_words_positions_or_times() {
         let start = |text: &str| {
-            let wanted =
-                SubscriptionOptions { filter: "a".into(), start: Some(text.into()), stream: None, classes: None };
+            let wanted = SubscriptionOptions {
+                filter: "a".into(),
+                payload_filter: None,
+                start: Some(text.into()),
+                stream: None,
+                classes: None,
+            };
             wanted.start().map_err(|problem| problem.message)
         };
         assert_eq!(start("3:17"), Ok(Start::At(Position { stream: STREAM.into(), epoch: 3, offset: 17 })));

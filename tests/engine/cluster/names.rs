@@ -91,6 +91,25 @@ fn ports_and_addresses(cluster: &Cluster) -> (Vec<u16>, String) {
 }
 
 #[test]
+fn a_filtered_group_keeps_its_filter_with_a_new_leader() {
+    let cluster = Cluster::of(3);
+    let (_, addresses) = ports_and_addresses(&cluster);
+    let subscription = Subscription::new("orders/#").start(Start::Earliest).where_("n >= 8");
+    let mut subscribers = [subscription.clone().group("billing"), subscription]
+        .map(|wanted| Subscriber::new(&addresses, wanted).unwrap());
+    transfer_leadership(&cluster);
+    let events = (0..10).map(|n| ("orders/new".to_owned(), format!("{{\"n\":{n}}}").into_bytes()));
+    eventstream_tests::bridge::publish_to(cluster.engine(cluster.leader()), events);
+    for subscriber in &mut subscribers {
+        let delivery = subscriber.next_within(WAIT_TIMEOUT).unwrap();
+        assert!(matches!(&delivery, Some(Delivery::Event(event)) if event.payload == br#"{"n":8}"#), "{delivery:?}");
+    }
+    assert_eq!(listed(&cluster)[0]["where"], "n >= 8");
+    drop(subscribers);
+    cluster.drain().iter().for_each(|exited| exited.assert_balanced());
+}
+
+#[test]
 fn a_group_resumes_with_each_new_leader() {
     let mut cluster = Cluster::of(3);
     let (ports, addresses) = ports_and_addresses(&cluster);

@@ -5,6 +5,7 @@ mod captures;
 mod decoding;
 mod feeds;
 mod formats;
+mod model;
 mod reload;
 mod steered;
 mod streams;

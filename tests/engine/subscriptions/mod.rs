@@ -1,6 +1,7 @@
 //! Subscriptions by topic and class, live and from the log. Slow subscribers do not affect others, and the ledger
 //! accounts for every delivery.
 
+mod filtered;
 mod live;
 mod logged;
 mod refusals;

@@ -3,6 +3,7 @@
 mod brokers;
 mod check;
 mod conformance;
+mod filtered;
 mod http;
 mod kafka;
 mod opensearch;

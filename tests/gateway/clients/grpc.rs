@@ -53,6 +53,8 @@ struct Subscription {
     start: String,
     #[prost(string, tag = "5")]
     durable: String,
+    #[prost(string, tag = "11")]
+    r#where: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -121,7 +123,12 @@ fn unacknowledged_events_are_redelivered_over_grpc() {
     let gateway = Gateway::start(&engine, "");
     assert_eq!(gateway.post("/v1/events/lines", &lines((0..10).map(|number| number.to_string()))).status, 200);
     Runtime::new().unwrap().block_on(async {
-        let wanted = Subscription { filter: "orders/#".into(), start: "earliest".into(), durable: "billing".into() };
+        let wanted = Subscription {
+            filter: "orders/#".into(),
+            start: "earliest".into(),
+            durable: "billing".into(),
+            r#where: String::new(),
+        };
         for first in [0, 6] {
             let (say, reported) = tokio::sync::mpsc::unbounded_channel();
             say.send(SubscribeRequest { subscription: Some(wanted.clone()), done: None }).unwrap();
@@ -153,6 +160,36 @@ fn unacknowledged_events_are_redelivered_over_grpc() {
             });
         }
     });
+}
+
+#[test]
+fn where_filters_events_over_grpc_sse_and_websocket() {
+    let dir = DataDir::new();
+    let engine = engine(&dir);
+    let gateway = Gateway::start(&engine, "");
+    let query = |filter: &str| format!("filter=orders/%23&where={filter}");
+    let mut feeds = ["n==1", "n==2"].map(|filter| gateway.subscribe(&format!("/v1/events?{}", query(filter)), &[]));
+    assert_eq!(gateway.post("/v1/events/lines", &lines((0..5).map(|n| format!("{{\"n\":{n}}}")))).status, 200);
+    assert_eq!(feeds.each_mut().map(|feed| feed.next().unwrap().data["offset"].clone()), [1, 2]);
+    let mut socket = super::socket::Socket::open(&gateway, &(query("n==3") + "&group=g&start=earliest"));
+    assert_eq!([socket.next(), socket.next()][1]["offset"], 3);
+    let (head, body) = gateway.get(&format!("/v1/events?{}", query("n=1")), &[]);
+    let body = std::io::read_to_string(body).unwrap();
+    assert!(head.contains(" 400 ") && body.contains("bad_where") && body.contains("column 2"), "{head}{body}");
+    Runtime::new().unwrap().block_on(async {
+        let mut client = Client::connect(&gateway).await;
+        let mut subscribe = async |filter: &str| {
+            let (r#where, start) = (filter.to_owned(), "earliest".to_owned());
+            let subscription = Some(Subscription { filter: "orders/#".into(), start, durable: "d".into(), r#where });
+            let requests = stream::iter([SubscribeRequest { subscription, done: None }]).chain(stream::pending());
+            client.call::<_, SubscribeResponse>("eventstream.v1.EventStream/Subscribe", requests).await
+        };
+        let status = subscribe("n = 4").await.unwrap_err();
+        assert!(status.code() == Code::InvalidArgument && status.message().contains("column 3"), "{status:?}");
+        let response = subscribe("n == 4").await.unwrap().message().await.unwrap().unwrap();
+        assert_eq!(response.events[0].offset, Some(4));
+    });
+    engine.drain().assert_balanced();
 }
 
 #[test]

@@ -49,6 +49,9 @@ impl fmt::Display for Error {
                 "{what}; check that the address belongs to an engine, and that the client and engine versions are \
              compatible"
             ),
+            Self::Unsupported(feature) if feature == crate::subscription::WHERE => {
+                f.write_str("this engine does not support `where`; use a newer engine, or subscribe without it")
+            }
             Self::Unsupported(feature) => {
                 write!(
                     f,
@@ -97,6 +100,7 @@ fn advice(code: &str) -> &'static str {
         "auth_required" => "set a token or a client certificate",
         "bad_filter" => "correct the filter: `+` must be an entire topic level, and `#` must come last",
         "bad_request" => "the engine does not understand the request: use compatible client and engine versions",
+        "bad_where" => "correct the `where` filter",
         "durable_in_use" => {
             "another connection is using this durable subscription: close it, or use a consumer group to share the \
          work"

@@ -346,6 +346,25 @@ fn the_announcement_is_sent_only_to_engines_that_support_it() {
 }
 
 #[test]
+fn a_filter_is_never_sent_to_an_engine_without_the_feature() {
+    let mut core = Core::new(subscription().where_("a > 1"));
+    core.0.connection_made(None).unwrap();
+    assert_eq!(core.0.receive(&later_greeting()), Err(Failure::Final(Error::Unsupported("where".into()))));
+    assert!(!String::from_utf8_lossy(&core.0.take_output()).contains("subscribe"));
+}
+
+#[test]
+fn a_filtered_subscription_resumes_at_the_reported_position() {
+    let greeting = control("$esc/ok", &json!({"version": 1, "features": ["subscribe", "resume", "where"]}));
+    let mut core = Core::new(subscription().start(Start::Earliest).where_("a > 1"));
+    assert_eq!(sent_frames(&mut core, &greeting)[1].1["where"], "a > 1");
+    core.receive(&control("$esc/ok", &json!({"sub": 1, "streams": [{"name": "default"}]})));
+    core.receive(&control("$esc/position", &json!({"sub": 1, "stream": "default", "epoch": 2, "offset": 90})));
+    core.0.connection_lost();
+    assert_eq!(sent_frames(&mut core, &greeting)[1].1["resume"], json!({"default": [2, 90]}));
+}
+
+#[test]
 fn a_name_is_taken_over_by_the_first_connection_only() {
     let mut core = Core::new(subscription().durable("d").take_over());
     assert_eq!(sent_frames(&mut core, &greeting())[1].1.get("take_over"), None);

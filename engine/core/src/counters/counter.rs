@@ -193,6 +193,8 @@ named! {
         SubscribersDisconnected = "subscribers_disconnected",
         /// Events matched by subscriptions. An event is counted once for each matching subscription.
         SubscriptionMatched = "subscription_matched",
+        /// Events on a subscription's topics that did not pass its `where` filter. They are not counted as matched.
+        SubscriptionFiltered = "subscription_filtered",
         /// Events redelivered because the consumer did not acknowledge them.
         SubscriptionRedelivered = "subscription_redelivered",
         /// Events fully written to a subscriber's socket.
@@ -201,6 +203,8 @@ named! {
         SubscriptionDroppedSlow = "subscription_dropped_slow",
         /// Events dropped because the subscriber had disconnected.
         SubscriptionDroppedGone = "subscription_dropped_gone",
+        /// Live events dropped because the subscription's `where` filter had used up its time.
+        SubscriptionDroppedFilterTime = "subscription_dropped_filter_time",
         /// Live events dropped for all subscribers because the sending thread's queue was full. Not included in any
         /// other counter.
         SubscriptionOverflowed = "subscription_overflowed",
@@ -318,10 +322,12 @@ scalars! {
     SUBSCRIPTIONS_FELL_BEHIND = SubscriptionsFellBehind;
     SUBSCRIBERS_DISCONNECTED = SubscribersDisconnected;
     SUBSCRIPTION_MATCHED = SubscriptionMatched;
+    SUBSCRIPTION_FILTERED = SubscriptionFiltered;
     SUBSCRIPTION_REDELIVERED = SubscriptionRedelivered;
     SUBSCRIPTION_DELIVERED = SubscriptionDelivered;
     SUBSCRIPTION_DROPPED_SLOW = SubscriptionDroppedSlow;
     SUBSCRIPTION_DROPPED_GONE = SubscriptionDroppedGone;
+    SUBSCRIPTION_DROPPED_FILTER_TIME = SubscriptionDroppedFilterTime;
     SUBSCRIPTION_OVERFLOWED = SubscriptionOverflowed;
     SUBSCRIPTION_NAMES_REFUSED = SubscriptionNamesRefused;
     SUBSCRIPTION_DEAD_LETTERED = SubscriptionDeadLettered;

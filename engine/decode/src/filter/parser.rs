@@ -239,6 +239,9 @@ impl<'a> Parser<'a> {
                 Kind::Any => "a number, an address, `true`, `false` or text in quotes",
             });
             let advice = match kind {
+                Kind::Any if !names.is_empty() => {
+                    format!("; {} (text needs quotes)", suggest(text, names.iter().map(|(name, _)| *name)))
+                }
                 Kind::Text | Kind::Any => format!("; did you mean \"{}\"?", shown(text)),
                 _ if names.is_empty() => String::new(),
                 _ => format!("; {}", suggest(text, names.iter().map(|(name, _)| *name))),

@@ -40,6 +40,27 @@ proptest! {
     }
 
     #[test]
+    fn text_conditions_agree_with_a_model_on_records_and_their_json(
+        app in prop::option::of("[ab]{1,3}"),
+        text in "[ab]{1,2}",
+        operator in 0..6_usize,
+        (severity, limit) in (0..8_usize, 0..8_usize),
+    ) {
+        let name = ["emerg", "alert", "crit", "err", "warning", "notice", "info", "debug"][limit];
+        let condition = ["== '", "!= '", "< '", ">= '", "contains '", "matches '^"][operator];
+        let filter = format!("app {condition}{text}' and source in 192.0.2.0/24 or not severity <= {name}");
+        let holds = |app: &String| {
+            [*app == text, *app != text, *app < text, *app >= text, app.contains(&text), app.starts_with(&text)][operator]
+        };
+        let expected = app.as_ref().is_some_and(holds) || severity > limit;
+        let message = format!("<{severity}>1 - host {} - - - text", app.as_deref().unwrap_or("-"));
+        let mut input = Input::new(Spec { filter: Some(filter.clone()), ..Spec::new(Decoder::Syslog, "t") });
+        prop_assert_eq!(input.send(&message).len(), usize::from(expected), "{}", filter);
+        let payload = Input::of(Decoder::Syslog).send(&message)[0].to_string();
+        prop_assert_eq!(PayloadFilter::new(&filter).unwrap().matches(payload.as_bytes()), expected, "{}", filter);
+    }
+
+    #[test]
     fn json_validation_agrees_with_serde(text in r#"(\{"k":|\}|\[|\]|,|"a\\n"|"\\x"|-|0|1\.|5|true|null| |"){0,6}"#) {
         let is_valid = serde_json::from_str::<serde_json::Value>(&text).is_ok();
         prop_assert_eq!(PayloadFilter::new("not x").unwrap().matches(text.as_bytes()), is_valid);

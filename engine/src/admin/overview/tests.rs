@@ -144,6 +144,7 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
         kind: NameKind::Group,
         name: "billing".into(),
         filter: "#".into(),
+        payload_filter: None,
         classes: Vec::new(),
         stream: "default".into(),
         by_topic: false,

@@ -14,6 +14,7 @@ use eventstream::admin::{EventLine, json_for_stdout, parse_time};
 use eventstream::text::escape::escaped;
 use eventstream::text::topic::star_warning;
 use eventstream_client::{Class, Delivery, Error, Event, Gap, Handle, Position, Start, Subscriber, Subscription};
+use eventstream_decode::{FilterError, PayloadFilter};
 use serde_json::json;
 
 use crate::client::endpoint::TokenOptions;
@@ -30,6 +31,9 @@ pub struct TailOptions {
     /// Topic filters to subscribe to. + matches one level, and a trailing # matches all remaining levels.
     #[arg(required = true)]
     filters: Vec<String>,
+    /// Print only events whose JSON payload matches this filter, such as 'severity <= err'. The engine evaluates it.
+    #[arg(long = "where", value_name = "FILTER", value_parser = parse_where)]
+    payload_filter: Option<String>,
     /// The engine's TCP address. For a cluster, list the addresses of all nodes, separated by commas.
     #[arg(long, value_name = "HOST:PORT", default_value = ADDRESS)]
     address: String,
@@ -70,6 +74,10 @@ pub struct TailOptions {
     tls: TlsOptions,
     #[command(flatten)]
     token: TokenOptions,
+}
+
+fn parse_where(text: &str) -> Result<String, FilterError> {
+    PayloadFilter::new(text).map(|_| text.to_owned())
 }
 
 fn parse_class(text: &str) -> Result<Class, String> {
@@ -165,6 +173,7 @@ impl TailOptions {
 
     fn subscription(&self, filter: &str) -> Subscription {
         let subscription = Subscription::new(filter).start(self.start.clone()).classes(&self.classes);
+        let subscription = self.payload_filter.iter().fold(subscription, |all, text| all.where_(text));
         let subscription = match &self.stream {
             Some(stream) => subscription.stream(stream),
             None => subscription,

@@ -79,7 +79,7 @@ impl DeliveryAgent {
         if is_limited && matches!(refusal.code, "group_mismatch" | "durable_mismatch") {
             return Refusal::new(
                 refusal.code,
-                "the name is already in use with a different filter, key, stream or set of classes",
+                "the name is already in use with a different filter, `where`, key, stream or set of classes",
             );
         }
         refusal

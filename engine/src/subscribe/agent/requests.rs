@@ -1,8 +1,10 @@
 //! Handles client requests, which create, query and remove subscriptions.
 
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::time::Duration;
 
+use eventstream_decode::PayloadFilter;
 use rustix::event::epoll;
 use rustix::net::sockopt;
 
@@ -10,6 +12,7 @@ use super::super::client::{Client, LogFeed, Sub};
 use super::super::client_request::ClientRequest;
 use super::super::durable::{IN_USE, Joined, Joining, Key, NOT_LEADER};
 use super::super::fan_out::{Kind, wants_logged};
+use super::super::filter::MeteredFilter;
 use super::super::frames::{self, Count, Refusal};
 use super::super::link::{ConnectionKey, Message, NameCommand};
 use super::super::matcher::Place;
@@ -32,6 +35,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(15);
 /// Number of unanswered keepalive probes after which the connection closes. This takes 15 minutes, like the timeout for
 /// unacknowledged data.
 const PROBES_MAX: u32 = 60;
+/// Maximum number of subscriptions with a `where` filter on one connection.
+const FILTERS_MAX: usize = 32;
 /// Maximum number of requests handled per duty cycle.
 const CYCLE_REQUESTS: usize = 256;
 
@@ -52,9 +57,9 @@ impl DeliveryAgent {
                     self.clients.insert(connection, client);
                 }
                 Message::Asked { connection, at_byte, asked } => {
-                    self.answer(connection, at_byte, asked.map(ClientRequest::Released));
+                    self.receive(connection, at_byte, asked.map(ClientRequest::Released));
                 }
-                Message::Requested { connection, at_byte, request } => self.answer(connection, at_byte, request),
+                Message::Requested { connection, at_byte, request } => self.receive(connection, at_byte, request),
                 Message::Announced { connection, notices } => {
                     if let Some(client) = self.clients.get_mut(&connection) {
                         client.notices = notices;
@@ -69,7 +74,14 @@ impl DeliveryAgent {
         count
     }
 
-    fn answer(&mut self, connection: ConnectionKey, at_byte: u64, asked: Result<ClientRequest, Refused>) {
+    /// Handles a request. `filter` is its compiled `where`, if it has one.
+    pub(super) fn answer(
+        &mut self,
+        connection: ConnectionKey,
+        at_byte: u64,
+        asked: Result<ClientRequest, Refused>,
+        filter: Option<PayloadFilter>,
+    ) {
         if !self.clients.contains_key(&connection) {
             return;
         }
@@ -79,11 +91,11 @@ impl DeliveryAgent {
         };
         let answered = match asked {
             Ok(ClientRequest::Released(Request::Subscribe(subscribe))) => {
-                self.subscribe(connection, &subscribe, false, None)
+                self.subscribe(connection, &subscribe, filter, false, None)
             }
-            Ok(ClientRequest::TakeOver(subscribe)) => self.subscribe(connection, &subscribe, true, None),
+            Ok(ClientRequest::TakeOver(subscribe)) => self.subscribe(connection, &subscribe, filter, true, None),
             Ok(ClientRequest::Resume(subscribe, positions)) => {
-                self.subscribe(connection, &subscribe, false, Some(&positions))
+                self.subscribe(connection, &subscribe, filter, false, Some(&positions))
             }
             Ok(ClientRequest::Released(Request::Unsubscribe(sub))) => self.unsubscribe(connection, sub),
             Ok(ClientRequest::Released(Request::Count(sub))) => self.count(connection, sub),
@@ -122,10 +134,11 @@ impl DeliveryAgent {
         &mut self,
         connection: ConnectionKey,
         asked: &Subscribe,
+        filter: Option<PayloadFilter>,
         takes_over: bool,
         positions: Option<&ResumePositions>,
     ) -> Result<(), Refusal> {
-        let Some(client) = self.clients.get(&connection) else { return Ok(()) };
+        let Some(client) = self.clients.get_mut(&connection) else { return Ok(()) };
         check_permissions(client, &asked.filter, asked.kept.as_ref().map(|options| options.name.as_str()))?;
         let sub = asked.sub;
         if client.subs.contains_key(&sub) {
@@ -144,8 +157,18 @@ impl DeliveryAgent {
             );
             return Err(Refusal::new("too_many_subscriptions", message));
         }
+        if filter.is_some() && client.subs.values().filter(|sub| sub.is_filtered).count() >= FILTERS_MAX {
+            let message =
+                format!("the limit of {FILTERS_MAX} subscriptions with `where` on this connection has been reached");
+            return Err(Refusal::new("too_many_subscriptions", message));
+        }
+        let filter = filter.map(|filter| {
+            let share = client.filter_share.upgrade().unwrap_or_else(|| self.filter_budget.share());
+            client.filter_share = Arc::downgrade(&share);
+            MeteredFilter::new(filter, share)
+        });
         if asked.kept.is_some() {
-            return self.subscribe_durable(connection, asked, takes_over);
+            return self.subscribe_durable(connection, asked, filter.as_ref(), takes_over);
         }
         let is_live = asked.from == StartFrom::Live && asked.stream.is_none();
         let default = if is_live { [true; 3] } else { self.spec.logged };
@@ -157,10 +180,15 @@ impl DeliveryAgent {
             return Err(Refusal::new("no_log", message));
         }
         let follows = has_log && wants_logged(classes);
-        let kind = Kind { sub, filter: asked.filter.clone(), classes, tags_streams: positions.is_some() };
+        let (payload_filter, tags_streams) = (asked.payload_filter.clone(), positions.is_some());
+        let kind = Kind { sub, filter: asked.filter.clone(), payload_filter, classes, tags_streams };
         let open = || resume::open_cursor(&self.spec.streams, asked, &kind, positions, self.durable.is_leader());
-        let (cursor, starts) = (!is_live).then(open).transpose()?.unzip();
-        let fan_out = self.fan_outs.add(kind, connection);
+        let has_cursor = !is_live || (follows && filter.is_some());
+        let (mut cursor, starts) = has_cursor.then(open).transpose()?.unzip();
+        let fan_out = self.fan_outs.add(kind, filter.as_ref(), connection);
+        if let Some(cursor) = &mut cursor {
+            cursor.filter = filter;
+        }
         self.spec.interest.add(&asked.filter, self.live_classes(classes));
         let feed = match (follows, &cursor) {
             (false, _) => LogFeed::None,
@@ -185,9 +213,20 @@ impl DeliveryAgent {
     pub(super) fn opened(&mut self, connection: ConnectionKey, asked: &Subscribe, fan_out: Place, feed: LogFeed) {
         if let Some(client) = self.clients.get_mut(&connection) {
             self.serial += 1;
-            let (serial, sub, slow) = (self.serial, asked.sub, asked.slow);
+            let (serial, sub, slow, is_filtered) = (self.serial, asked.sub, asked.slow, asked.payload_filter.is_some());
             let (delivered, dropped, waiting, unreported, unreported_unknown) = (0, 0, 0, 0, 0);
-            let new = Sub { serial, fan_out, feed, slow, delivered, dropped, waiting, unreported, unreported_unknown };
+            let new = Sub {
+                serial,
+                fan_out,
+                feed,
+                slow,
+                is_filtered,
+                delivered,
+                dropped,
+                waiting,
+                unreported,
+                unreported_unknown,
+            };
             client.subs.insert(sub, new);
         }
         self.counters.add(Counter::SUBSCRIPTIONS_OPENED, 1);
@@ -198,6 +237,7 @@ impl DeliveryAgent {
         &mut self,
         connection: ConnectionKey,
         asked: &Subscribe,
+        filter: Option<&MeteredFilter>,
         takes_over: bool,
     ) -> Result<(), Refusal> {
         let Some(options) = &asked.kept else { return Ok(()) };
@@ -205,12 +245,12 @@ impl DeliveryAgent {
         let key = (connection, asked.sub);
         let identity = self.clients.get(&connection).and_then(|client| client.identity.clone());
         let user = identity.as_deref().filter(|identity| !identity.is_unlimited());
-        let joining = Joining { asked, options, classes, streams: &self.spec.streams, user };
+        let joining = Joining { asked, filter, options, classes, streams: &self.spec.streams, user };
         let mut joined = self.durable.join(key, &joining, self.now, &mut self.counters);
         if joined.as_ref().is_err_and(|refusal| refusal.code == IN_USE) {
             let holder = self.durable.holder(&joining).filter(|(holder, _)| *holder != connection);
             if self.evict_holder(holder, &options.name, takes_over) {
-                let joining = Joining { asked, options, classes, streams: &self.spec.streams, user };
+                let joining = Joining { asked, filter, options, classes, streams: &self.spec.streams, user };
                 joined = self.durable.join(key, &joining, self.now, &mut self.counters);
             }
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::super::client::{Client, LogFeed, Written};
 use super::super::durable::DeliveryContext;
+use super::super::filter::Withheld;
 use super::super::frames;
 use super::super::link::ConnectionKey;
 use super::super::missed::Missed;
@@ -88,8 +89,9 @@ impl DeliveryAgent {
             let Some(client) = self.clients.get_mut(connection) else { continue };
             let Some(sub) = client.subs.get_mut(sub) else { continue };
             sub.dropped += count + others;
-            sub.unreported += count;
-            sub.unreported_unknown += others;
+            let certain = if sub.is_filtered { 0 } else { *count };
+            sub.unreported += certain;
+            sub.unreported_unknown += count + others - certain;
         }
         for ((connection, _), ..) in notified {
             // If the socket has no backlog, send the notice now, so that it precedes the following events.
@@ -167,6 +169,8 @@ impl DeliveryAgent {
         for place in &touched {
             let Some(fan_out) = self.fan_outs.get_mut(*place) else { continue };
             let number = fan_out.kind.sub;
+            let Withheld { filtered, skipped } =
+                fan_out.filter.as_mut().map(|filter| std::mem::take(&mut filter.withheld)).unwrap_or_default();
             for member in &fan_out.members {
                 let Some(client) = self.clients.get_mut(&member.connection) else { continue };
                 if fan_out.live.frames > 0 {
@@ -176,8 +180,19 @@ impl DeliveryAgent {
                     if has_room {
                         client.send(number, fan_out.live.frames, &fan_out.live.bytes);
                     } else {
-                        drop_live(client, number, fan_out.live.frames.into(), &mut self.counters);
+                        drop_live(
+                            client,
+                            number,
+                            fan_out.live.frames.into(),
+                            Counter::SUBSCRIPTION_DROPPED_SLOW,
+                            &mut self.counters,
+                        );
                     }
+                }
+                self.counters.add(Counter::SUBSCRIPTION_FILTERED, filtered);
+                if skipped > 0 {
+                    matched += skipped;
+                    drop_live(client, number, skipped, Counter::SUBSCRIPTION_DROPPED_FILTER_TIME, &mut self.counters);
                 }
                 if member.is_at_tail && fan_out.logged.frames > 0 {
                     if client.waiting_bytes() > backlog / 2 {
@@ -188,7 +203,7 @@ impl DeliveryAgent {
                     }
                 }
                 self.counters.add(Counter::SUBSCRIPTION_DELIVERED, client.take_delivered());
-                if client.waiting_bytes() > 0 {
+                if client.waiting_bytes() > 0 || skipped > 0 {
                     blocked.push(member.connection);
                 }
             }
@@ -245,8 +260,12 @@ impl DeliveryAgent {
                 Ok((Got::On, passed)) => count += passed,
                 Err(error) => failed = Some(error),
             }
+            if let Some(filter) = &mut cursor.filter {
+                self.counters.add(Counter::SUBSCRIPTION_FILTERED, std::mem::take(&mut filter.withheld).filtered);
+            }
+            cursor.report_positions(*sub, &self.spec.streams, self.now, &mut rendered.bytes);
             if rendered.frames == 0 {
-                // There are no events, but there may be gap notices.
+                // There are no events, but there may be notices.
                 client.push_control(|out| out.extend_from_slice(&rendered.bytes));
             } else {
                 self.counters.add(Counter::SUBSCRIPTION_MATCHED, rendered.frames.into());
@@ -322,11 +341,15 @@ impl DeliveryAgent {
 
 /// Applies the slow-subscriber policy. Drops the events, and also disconnects the subscriber if it chose that policy.
 #[cold]
-fn drop_live(client: &mut Client, sub: u32, frames: u64, counters: &mut Counters) {
-    counters.add(Counter::SUBSCRIPTION_DROPPED_SLOW, frames);
+fn drop_live(client: &mut Client, sub: u32, frames: u64, reason: Counter, counters: &mut Counters) {
+    counters.add(reason, frames);
     let Some(of) = client.subs.get_mut(&sub) else { return };
     of.dropped += frames;
-    of.unreported += frames;
+    if reason == Counter::SUBSCRIPTION_DROPPED_SLOW {
+        of.unreported += frames;
+    } else {
+        of.unreported_unknown += frames;
+    }
     if of.slow == Slow::Disconnect && !client.is_gone() {
         counters.add(Counter::SUBSCRIBERS_DISCONNECTED, 1);
         client.disconnect();

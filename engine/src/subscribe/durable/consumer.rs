@@ -10,6 +10,7 @@ use super::{Listed, truncated, unreadable};
 use crate::runtime::clock::Nanos;
 use crate::storage::TopicFilter;
 use crate::storage::log::{Gap, Item, Position, Reader, Start, Truncated, View};
+use crate::subscribe::filter::MeteredFilter;
 use crate::subscribe::frames::Refusal;
 use crate::subscribe::reading::Streams;
 use crate::subscribe::request::StartFrom;
@@ -21,6 +22,10 @@ pub(super) struct Consumer {
     /// The user that created the consumer, if that user is subject to a quota.
     pub owner: Option<String>,
     pub filter: TopicFilter,
+    /// The text of the `where` filter.
+    pub payload_filter: Option<String>,
+    /// The compiled `where` filter, which the first member supplies. `None` while there are no members.
+    pub compiled_filter: Option<MeteredFilter>,
     pub classes: [bool; 3],
     pub stream: String,
     pub by_topic: bool,
@@ -75,13 +80,15 @@ pub(super) fn start(joining: &Joining<'_>, index: usize, view: &Arc<View>) -> Re
 
 /// Creates a new consumer that starts at offset `next`.
 pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64) -> Consumer {
-    let Joining { asked, options, classes, streams, user } = joining;
+    let Joining { asked, options, classes, streams, user, .. } = joining;
     let is_shared = streams.find(&view.stream).is_some_and(|index| streams.is_replicated(index));
     Consumer {
         kind,
         name: options.name.as_str().into(),
         owner: user.map(|user| user.name().to_owned()),
         filter: asked.filter.clone(),
+        payload_filter: asked.payload_filter.as_deref().map(str::to_owned),
+        compiled_filter: None,
         classes: *classes,
         stream: view.stream.clone(),
         by_topic: options.by_topic,
@@ -103,7 +110,7 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
 /// Restores a consumer from its saved state. If the saved filter is invalid, returns the consumer's name as the error.
 pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, String> {
     let Ok(filter) = TopicFilter::parse(&saved.filter) else { return Err(saved.name) };
-    let Saved { kind, name, classes, stream, by_topic, mut epoch, mut next, mut undone, .. } = saved;
+    let Saved { kind, name, payload_filter, classes, stream, by_topic, mut epoch, mut next, mut undone, .. } = saved;
     let mut cut = None;
     if let Some(view) = streams.find(&stream).and_then(|index| streams.view(index)) {
         if let Err(Truncated { first_valid }) = view.reader(Start::At(Position { epoch, offset: next }), None) {
@@ -120,6 +127,8 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         name,
         owner: None,
         filter,
+        payload_filter,
+        compiled_filter: None,
         classes,
         stream,
         by_topic,
@@ -143,6 +152,7 @@ pub(super) fn saved(consumer: &Consumer) -> Saved {
         kind: consumer.kind,
         name: consumer.name.to_string(),
         filter: consumer.filter.to_string(),
+        payload_filter: consumer.payload_filter.clone(),
         classes: consumer.classes,
         stream: consumer.stream.clone(),
         by_topic: consumer.by_topic,
@@ -161,6 +171,7 @@ pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Liste
         kind: consumer.kind,
         name: consumer.name.to_string(),
         filter: consumer.filter.to_string(),
+        payload_filter: consumer.payload_filter.clone(),
         classes: classes.map(|class| class.to_string()).collect(),
         stream: consumer.stream.clone(),
         by_topic: consumer.by_topic,

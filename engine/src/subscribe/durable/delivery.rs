@@ -13,9 +13,10 @@ use crate::storage::format::RecordView;
 use crate::storage::log::{Gap, Item, Reader, Start, View};
 use crate::storage::{ConsumerLetter, ConsumerLetters, StorageError};
 use crate::subscribe::client::Client;
+use crate::subscribe::filter::MeteredFilter;
 use crate::subscribe::frames::{self, GapNotice};
 use crate::subscribe::link::ConnectionKey;
-use crate::subscribe::reading::{body, origin};
+use crate::subscribe::reading::{body, is_wanted, origin};
 
 /// Maximum number of records scanned per cycle, whether or not they match the consumer.
 pub(super) const CYCLE_RECORDS: u64 = 4_096;
@@ -96,9 +97,12 @@ impl Consumer {
     }
 
     /// Returns whether the consumer can use a shared reader. It must have capacity for new records, and no records
-    /// waiting to be delivered or dead-lettered.
+    /// waiting to be delivered or dead-lettered. A consumer with a `where` filter keeps its own reader, which can pause.
     pub fn may_share_reader(&self) -> bool {
-        self.pending.may_read() && !self.pending.has_ready() && self.pending.next_to_dead_letter().is_none()
+        self.payload_filter.is_none()
+            && self.pending.may_read()
+            && !self.pending.has_ready()
+            && self.pending.next_to_dead_letter().is_none()
     }
 
     /// Delivers the records that were read earlier and are waiting for delivery or redelivery.
@@ -136,11 +140,14 @@ impl Consumer {
             if passed >= CYCLE_RECORDS {
                 return Ok(Stepped { records, has_more: true });
             }
+            if !self.compiled_filter.as_mut().is_none_or(MeteredFilter::may_read) {
+                break;
+            }
             let before = reader.offset();
             let (mut gap, mut found) = (None, true);
             // Also bound the number of non-matching records that one call skips.
             match reader.read_before(end.min(before + CYCLE_RECORDS - passed))? {
-                Some(Item::Record(record)) if self.classes[record.class as usize] => {
+                Some(Item::Record(record)) if is_wanted(&record, self.classes, &mut self.compiled_filter) => {
                     records += 1;
                     deliver_new(&mut self.pending, &record, context);
                 }
@@ -224,6 +231,9 @@ impl Consumer {
 
     /// Sends the encoded frames. Returns whether any member hit the per-cycle size limit but can accept more.
     pub fn send(&mut self, context: &mut DeliveryContext<'_>) -> bool {
+        if let Some(filter) = &mut self.compiled_filter {
+            context.counters.add(Counter::SUBSCRIPTION_FILTERED, std::mem::take(&mut filter.withheld).filtered);
+        }
         let mut takes_more = false;
         for member in self.pending.members_mut().iter_mut().filter(|member| member.out.frames > 0) {
             let (connection, sub) = member.key;

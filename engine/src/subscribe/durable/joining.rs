@@ -9,6 +9,7 @@ use crate::metrics::{Counter, Counters};
 use crate::runtime::clock::Nanos;
 use crate::storage::log::Start;
 use crate::subscribe::Permissions;
+use crate::subscribe::filter::MeteredFilter;
 use crate::subscribe::frames::Refusal;
 use crate::subscribe::reading::Streams;
 use crate::subscribe::request::{ConsumerOptions, StartFrom, Subscribe};
@@ -16,6 +17,8 @@ use crate::subscribe::request::{ConsumerOptions, StartFrom, Subscribe};
 /// A request to join a durable subscription or consumer group.
 pub struct Joining<'a> {
     pub asked: &'a Subscribe,
+    /// The request's compiled `where` filter.
+    pub filter: Option<&'a MeteredFilter>,
     pub options: &'a ConsumerOptions,
     pub classes: [bool; 3],
     pub streams: &'a Streams,
@@ -55,8 +58,8 @@ impl Joining<'_> {
             && consumer.classes == *classes
             && asked.stream.as_ref().is_none_or(|stream| consumer.stream == *stream)
             && consumer.by_topic == options.by_topic;
+        let code = if options.is_group { "group_mismatch" } else { "durable_mismatch" };
         if !is_same {
-            let code = if options.is_group { "group_mismatch" } else { "durable_mismatch" };
             let message = format!(
                 "{} `{}` already exists with a different filter, key, stream or set of classes: its filter is \
                  `{}` and its stream is `{}`",
@@ -64,6 +67,15 @@ impl Joining<'_> {
                 consumer.name,
                 consumer.filter,
                 consumer.stream
+            );
+            return Err(Refusal::new(code, message));
+        }
+        if consumer.payload_filter.as_deref() != asked.payload_filter.as_deref() {
+            let stored = consumer.payload_filter.as_ref().map_or("none".to_owned(), |text| format!("{text:?}"));
+            let message = format!(
+                "{} `{}` already exists with a different `where` ({stored}); use the same text, or another name",
+                consumer.kind.as_str(),
+                consumer.name
             );
             return Err(Refusal::new(code, message));
         }
@@ -157,6 +169,7 @@ impl DurableConsumers {
         if consumer.pending.members().is_empty() {
             let position = view.position(consumer.pending.next());
             consumer.reader = Some(view.reader(Start::At(position), Some(consumer.filter.clone())).map_err(truncated)?);
+            consumer.compiled_filter = joining.filter.cloned();
             self.shared_readers.matcher.add(&consumer.filter, id);
         }
         let ack_wait = options.is_group.then_some(options.ack_wait.as_nanos() as Nanos);

@@ -113,6 +113,9 @@ pub struct Listed {
     pub kind: NameKind,
     pub name: String,
     pub filter: String,
+    /// The text of the `where` filter.
+    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+    pub payload_filter: Option<String>,
     pub classes: Vec<String>,
     pub stream: String,
     pub by_topic: bool,
@@ -225,7 +228,7 @@ impl DurableConsumers {
         consumer.pending.leave(key);
         consumer.is_dirty = true;
         if consumer.pending.members().is_empty() {
-            (consumer.reader, consumer.again) = (None, None);
+            (consumer.reader, consumer.again, consumer.compiled_filter) = (None, None, None);
             self.shared_readers.matcher.remove(&consumer.filter, id);
         }
         self.save_due.get_or_insert(now + SAVE_AFTER_NS);

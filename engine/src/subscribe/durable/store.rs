@@ -55,6 +55,9 @@ pub struct Saved {
     pub kind: NameKind,
     pub name: String,
     pub filter: String,
+    /// The text of the `where` filter. Omitted if there is none, because older versions reject unknown keys.
+    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+    pub payload_filter: Option<String>,
     pub classes: [bool; 3],
     pub stream: String,
     pub by_topic: bool,
@@ -253,6 +256,7 @@ mod tests {
             kind: NameKind::Group,
             name: name.into(),
             filter: "a/#".into(),
+            payload_filter: None,
             classes: [false, true, true],
             stream: "default".into(),
             by_topic: true,

@@ -36,6 +36,7 @@ fn saved(next: u64, undone: Vec<(u64, u8)>, epoch: u32) -> Saved {
         kind,
         name: "d".into(),
         filter: "a".into(),
+        payload_filter: None,
         classes,
         stream: "default".into(),
         by_topic,
@@ -74,7 +75,14 @@ impl Fixture {
         let asked = read(SUBSCRIBE, asked.as_bytes()).unwrap().unwrap();
         let Request::Subscribe(asked) = asked else { panic!("{asked:?}") };
         let kept = asked.kept.clone().unwrap();
-        let joining = Joining { asked: &asked, options: &kept, classes: CLASSES, streams: &self.streams, user: None };
+        let joining = Joining {
+            asked: &asked,
+            filter: None,
+            options: &kept,
+            classes: CLASSES,
+            streams: &self.streams,
+            user: None,
+        };
         let joined = self.names.join((connection, asked.sub), &joining, self.now, &mut self.counters);
         joined.map_err(|refusal| refusal.code)?;
         self.clients.entry(connection).or_insert_with(|| {

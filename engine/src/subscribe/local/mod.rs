@@ -52,6 +52,12 @@ impl Subscription {
         self
     }
 
+    /// Receives only events whose JSON payload matches `filter`, such as `severity <= err`. An invalid filter is refused
+    /// with the code `bad_where`.
+    pub fn where_(self, filter: impl Into<String>) -> Self {
+        self.with("where", filter.into())
+    }
+
     /// Starts at the oldest record in the event log.
     pub fn from_earliest(self) -> Self {
         self.with("start", "earliest")

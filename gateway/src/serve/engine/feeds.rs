@@ -32,7 +32,16 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Topics {
     pub filter: String,
+    /// The `where` filter.
+    pub payload_filter: Option<String>,
     pub classes: Vec<Class>,
+}
+
+impl Topics {
+    pub fn subscription(&self) -> Subscription {
+        let all = Subscription::new(&self.filter).classes(&self.classes);
+        self.payload_filter.iter().fold(all, |all, text| all.where_(text))
+    }
 }
 
 type Key = (Option<Token>, Topics);
@@ -87,8 +96,7 @@ impl Engine {
         loop {
             let cell = self.feeds.lock().entry(key.clone()).or_default().clone();
             let begun = cell.get_or_try_init(|| async {
-                let subscription = Subscription::new(&key.1.filter).classes(&key.1.classes);
-                let upstream = self.subscribe(caller, subscription).await?;
+                let upstream = self.subscribe(caller, key.1.subscription()).await?;
                 let feed = Arc::new(Feed(Mutex::new(State { sender: Some(Sender::new(TEXTS)), next: 0 })));
                 let (engine, of_feed, key, cell) = (self.clone(), feed.clone(), key.clone(), Arc::downgrade(&cell));
                 tokio::spawn(async move {
