@@ -179,23 +179,22 @@ mod tests {
         let budget = FilterBudget::new();
         let [mut costly, mut cheap] =
             [(); 2].map(|()| MeteredFilter::new(PayloadFilter::new("a").unwrap(), budget.share()));
-        // Stop the refills, so that the test does not depend on its own speed.
-        let (frozen, later) = (Instant::now(), Instant::now() + Duration::from_secs(3600));
-        lock(&budget.0).bucket = Bucket { seconds: 0.0, refilled_at: later };
-        costly.share.charge(0.1, 0.0, frozen);
-        *lock(&costly.share.bucket) = Bucket { seconds: -3600.0, refilled_at: frozen };
-        let empty_pool = |seconds| lock(&budget.0).bucket = Bucket { seconds, refilled_at: later };
+        // Suppress the next refill, so that the test does not depend on its own speed.
+        let later = Instant::now() + Duration::from_secs(3600);
+        let set_pool = |seconds| lock(&budget.0).bucket = Bucket { seconds, refilled_at: later };
+        set_pool(0.0);
+        costly.share.charge(3600.0, 0.0, Instant::now());
 
-        empty_pool(-0.1);
+        set_pool(-0.1);
         assert!(!costly.passes_live(br#"{"a":1}"#));
-        empty_pool(-0.1);
+        set_pool(-0.1);
         assert!(!costly.may_read() && budget.take_paused());
-        empty_pool(-0.1);
+        set_pool(-0.1);
         assert!(cheap.passes_live(br#"{"a":1}"#) && !cheap.passes_live(b"a") && cheap.may_read());
         assert!(!budget.take_paused());
-        empty_pool(-3600.0);
+        set_pool(-3600.0);
         assert!(!cheap.passes_live(br#"{"a":1}"#));
-        empty_pool(POOL_SECONDS);
+        set_pool(POOL_SECONDS);
         assert!(costly.passes_live(br#"{"a":1}"#));
         assert_eq!(costly.withheld, Withheld { filtered: 0, skipped: 1 });
         assert_eq!(cheap.withheld, Withheld { filtered: 1, skipped: 1 });

@@ -116,17 +116,41 @@ fn invalid_and_excess_filters_are_refused_in_request_order() {
     engine.drain().assert_balanced();
 }
 
+/// Returns a filter that compares each key of a [`large_event`] with many field names.
+fn costly_filter() -> String {
+    Vec::from_iter((0..63).map(|field| format!("b{field}"))).join(" or ")
+}
+
+fn large_event(priority: Priority, last_key: &str) -> Vec<u8> {
+    event(priority, "a", format!("{{{}\"{last_key}\":1}}", "\"a\":1,".repeat(10_000)).as_bytes())
+}
+
+#[test]
+fn costly_filters_miss_no_logged_events() {
+    let dir = DataDir::new();
+    let engine = engine(&dir);
+    let mut consumers = [json!({}), json!({"durable": "d"})]
+        .map(|keys| Consumer::subscribed(engine.tcp_port(), request(&costly_filter(), keys)));
+    let frames = [large_event(Priority::Low, "n").repeat(19), large_event(Priority::Low, "b0")].concat();
+    connect(engine.tcp_port()).write_all(&frames.repeat(3)).unwrap();
+    for consumer in &mut consumers {
+        assert_eq!([(); 3].map(|()| consumer.event().unwrap().offset), [19, 39, 59]);
+    }
+    let exited = engine.drain();
+    exited.assert_balanced();
+    assert_eq!(exited.count("/subscriptions/filtered"), 2 * 57);
+}
+
 #[test]
 fn costly_filters_lose_live_events_and_other_subscribers_do_not() {
     let engine = Setup::default().start();
     let mut costly = Consumer::connect(engine.tcp_port());
     for sub in 0..32 {
-        let filter = Vec::from_iter((0..63).map(|field| format!("a{sub}.b{field}"))).join(" or ");
-        costly.ask(SUBSCRIBE, &json!({"sub": sub, "filter": "a", "where": filter})).unwrap();
+        costly.ask(SUBSCRIBE, &json!({"sub": sub, "filter": "a", "where": costly_filter()})).unwrap();
     }
     let mut cheap = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "b", "where": "n"}));
     let mut unfiltered = Consumer::subscribed(engine.tcp_port(), json!({"sub": 1, "filter": "a"}));
-    let large = event(Priority::Critical, "a", format!("{{{}\"n\":1}}", "\"a\":1,".repeat(10_000)).as_bytes());
+    let large = large_event(Priority::Critical, "n");
     let frames = [large, event(Priority::Critical, "b", br#"{"n":1}"#)].concat();
     let mut publisher = connect(engine.tcp_port());
     let notice = (0..10_000).find_map(|_| {

@@ -22,6 +22,8 @@ use crate::metrics::Counter;
 const INLINE_BYTES_MAX: usize = 512;
 /// Number of requests that may wait for a filter, in addition to one per allowed subscription.
 const EXTRA_REQUESTS_MAX: usize = 1024;
+/// Priority of the thread. It must not keep the raised priority that it inherits, or it would compete with data threads.
+const NICENESS: i32 = 5;
 
 type Compiled = Result<PayloadFilter, Refusal>;
 /// A filter's text, which expires if the connection closes, and the channel for the result.
@@ -60,6 +62,8 @@ impl Compiler {
         let jobs = self.jobs.get_or_insert_with(|| {
             let (jobs, queue) = channel::<Job>();
             let run = move || {
+                // On Linux, this applies to the calling thread. Lowering the priority needs no privilege.
+                let _ = rustix::process::setpriority_process(None, NICENESS);
                 for (text, result) in queue {
                     // The connection may close at any time, and then nothing waits for the result.
                     let _ = text.upgrade().map(|text| result.send(compile(&text)).is_ok());
