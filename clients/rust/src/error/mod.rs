@@ -49,7 +49,7 @@ impl fmt::Display for Error {
                 "{what}; check that the address belongs to an engine, and that the client and engine versions are \
              compatible"
             ),
-            Self::Unsupported(feature) if feature == crate::subscription::WHERE => {
+            Self::Unsupported(feature) if feature == "where" => {
                 f.write_str("this engine does not support `where`; use a newer engine, or subscribe without it")
             }
             Self::Unsupported(feature) => {
