@@ -42,10 +42,15 @@ pub(crate) struct Timestamp {
 impl Timestamp {
     /// Parses `2026-03-14T09:26:53.5+01:00`, also with a space for the `T` or without an offset. Returns the rest too.
     pub(crate) fn parse(text: &[u8]) -> Option<(Self, &[u8])> {
-        let [a, b, c, d, b'-', e, f, b'-', g, h, b'T' | b't' | b' ', rest @ ..] = text else { return None };
-        let year = Some(pair(*a, *b)? * 100 + pair(*c, *d)?);
-        let mut timestamp = Self { year, month: pair(*e, *f)?, day: pair(*g, *h)?, ..Self::default() };
-        let rest = timestamp.parse_clock(rest)?;
+        let &[a, b, c, d, b'-', e, f, b'-', g, h, b'T' | b't' | b' ', ref rest @ ..] = text else { return None };
+        Self::on_date([a, b, c, d, e, f, g, h], rest)
+    }
+
+    /// Parses `clock` as a time on the date whose digits are `YYYYMMDD`. Returns the rest too.
+    pub(crate) fn on_date([a, b, c, d, e, f, g, h]: [u8; 8], clock: &[u8]) -> Option<(Self, &[u8])> {
+        let year = Some(pair(a, b)? * 100 + pair(c, d)?);
+        let mut timestamp = Self { year, month: pair(e, f)?, day: pair(g, h)?, ..Self::default() };
+        let rest = timestamp.parse_clock(clock)?;
         Some((timestamp, rest))
     }
 
@@ -58,9 +63,10 @@ impl Timestamp {
         }
         // Unix time has no leap seconds.
         self.seconds = hour * 3600 + minute * 60 + second.min(59);
-        if let [b'.', fraction @ ..] = rest {
+        // ISO 8601 allows a comma, and H3C puts a colon before the milliseconds.
+        if let [b'.', ..] | [b',', b'0'..=b'9', ..] | [b':', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9', b' ', ..] = rest {
             let digits;
-            (digits, rest) = split_before(fraction, |byte| !byte.is_ascii_digit());
+            (digits, rest) = split_before(&rest[1..], |byte| !byte.is_ascii_digit());
             let digits = &digits[..digits.len().min(9)];
             self.fraction_ns = decimal(digits)? as i64 * 10_i64.pow(9 - digits.len() as u32);
         }

@@ -165,7 +165,8 @@ impl Merging {
             let (window, merger) = &mut open.windows[index];
             open.exchanges.iter().for_each(|agent| agent.collect(index, |table| absorb(merger, table)));
             let ended = std::mem::replace(window, Window::at(now_ns, open.input.plan.aggregations()[index].every));
-            self.publish(decoder, index, ended);
+            let was_paused = self.hub.accepting_since_ns.load(Ordering::Relaxed) > ended.start_ns;
+            self.publish(decoder, index, Window { is_partial: ended.is_partial || was_paused, ..ended });
         }
     }
 

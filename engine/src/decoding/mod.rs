@@ -50,6 +50,8 @@ pub(crate) struct DecodingHub {
     thread: OnceLock<std::thread::Thread>,
     /// Offset from the engine's clock to Unix time.
     unix_offset_ns: AtomicI64,
+    /// Unix time at which the last pause ended, or `i64::MAX` during a pause.
+    accepting_since_ns: AtomicI64,
     /// Set at shutdown, which retires all decoders.
     is_closing: AtomicBool,
     /// Whether the last attempt to save the templates failed.
@@ -104,6 +106,7 @@ impl DecodingHub {
             last_windows: Mutex::default(),
             thread: OnceLock::new(),
             unix_offset_ns: AtomicI64::new(0),
+            accepting_since_ns: AtomicI64::new(0),
             is_closing: AtomicBool::new(false),
             has_unsaved_templates: AtomicBool::new(false),
         })
@@ -150,6 +153,10 @@ impl DecodingHub {
     #[inline]
     pub fn unix_ns(&self, time_ns: Nanos) -> i64 {
         (time_ns as i64).wrapping_add(self.unix_offset_ns.load(Ordering::Relaxed))
+    }
+
+    pub fn note_accepting(&self, is_accepting: bool) {
+        self.accepting_since_ns.store(if is_accepting { unix_now_ns() } else { i64::MAX }, Ordering::Relaxed);
     }
 
     fn wake_thread(&self) {

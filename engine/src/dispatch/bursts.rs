@@ -18,6 +18,7 @@ use super::link::{Link, TICK_MAX_NS};
 use super::routes::{Destinations, RUN};
 use super::shedding::Shedding;
 use super::topic_table::TopicTable;
+use crate::frame::FLAG_SUMMARY;
 use crate::memory::Event;
 use crate::metrics::Counter;
 use crate::queue::spsc::Peek;
@@ -143,7 +144,7 @@ impl Bursts {
     pub fn may_wait(&mut self, event: &Event, link: &Link, now: Nanos) -> bool {
         let Some(source) = self.source(event.pool()).filter(|_| link.is_draining()) else { return false };
         source.overloaded_at = now;
-        !source.is_overloaded
+        !source.is_overloaded || event.shape().has(FLAG_SUMMARY)
     }
 
     /// Records that an event was shed, which keeps its source marked as overloaded. This is needed because shed events

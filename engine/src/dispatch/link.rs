@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::pins::Pins;
 use super::routes::RUN;
-use crate::frame::{Class, Priority};
+use crate::frame::{Class, FLAG_SUMMARY, Priority};
 use crate::memory::{Event, EventSlot, Frames, SlotCounter};
 use crate::queue::picks::Picks;
 use crate::queue::spsc;
@@ -24,7 +24,7 @@ pub(super) const TICK_MAX_NS: Nanos = 200_000_000;
 pub enum AdmissionPriority {
     /// A UDP or XDP event, which may be dead-lettered if the ring is full.
     Lossy,
-    /// A UDP or XDP event with critical priority.
+    /// A UDP or XDP event with critical priority, or a summary row.
     Critical,
     /// An event from a source with credit-based flow control.
     Reliable,
@@ -35,7 +35,7 @@ impl AdmissionPriority {
     pub fn of(slot: &EventSlot, event: &Event) -> Self {
         if slot.is_reliable() {
             Self::Reliable
-        } else if event.shape().priority() == Priority::Critical {
+        } else if event.shape().priority() == Priority::Critical || event.shape().has(FLAG_SUMMARY) {
             Self::Critical
         } else {
             Self::Lossy

@@ -1,6 +1,6 @@
 //! Load shedding rules, which determine the events that are dead-lettered in each overload state.
 
-use crate::frame::Priority;
+use crate::frame::{FLAG_SUMMARY, Priority};
 use crate::memory::Event;
 use crate::metrics::DeadLetterReason;
 use crate::runtime::State;
@@ -23,6 +23,6 @@ impl Shedding {
 
     #[inline]
     pub(super) fn hits(self, event: &Event) -> bool {
-        event.shape().priority() < self.below
+        event.shape().priority() < self.below && !event.shape().has(FLAG_SUMMARY)
     }
 }

@@ -126,6 +126,9 @@ impl<B: Backend> Agent for IngestAgent<B> {
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         let state = self.state.get();
         if state != self.last_state {
+            if state.takes_in() != self.last_state.takes_in() {
+                self.intake.note_accepting(state.takes_in());
+            }
             self.last_state = state;
             self.backend.state_changed(&mut self.intake, state);
             self.drain.set(false);

@@ -145,6 +145,25 @@ fn summaries_stay_exact_across_sockets_windows_reloads_and_shutdown() {
 }
 
 #[test]
+fn rows_are_not_shed_and_a_pause_makes_them_partial() {
+    let ([port], dir) = (free_ports(), DataDir::new());
+    let input = format!("{{udp_port: {port}, decode: flow, topic: flows, summaries: [{{topic: rows, every: 500ms}}]}}");
+    let engine = Setup::default().config(&format!("{}inputs: [{input}]\n", dir.storage(""))).start();
+    // There are several rounds, because a window can end between the pause and the datagram.
+    for round in 1..=4 {
+        engine.ask(&["state", "set", "paused"]);
+        engine.ask(&["state", "set", "emergency"]);
+        let is_published = |report: &Value| records(report, 0)["rows"]["published"] == round;
+        send(port, &netflow5(round * 10, 0..10));
+        engine.wait_until("a closed window", is_published);
+    }
+    engine.drain().assert_balanced();
+    let events = logged(&dir);
+    assert!(events.len() == 4 && events.iter().all(|(topic, row)| topic == "rows" && row["count"] == 10), "{events:?}");
+    assert!(events[1..].iter().any(|(_, row)| row["partial"] == true), "{events:?}");
+}
+
+#[test]
 fn statsd_series_are_flushed_at_shutdown_and_gauges_survive_a_reload() {
     let ([port], dir) = (free_ports(), DataDir::new());
     let config = |topic: &str| {

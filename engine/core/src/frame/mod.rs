@@ -34,7 +34,10 @@ pub use view::FrameView;
 /// clients cannot set it.
 #[doc(hidden)]
 pub const FLAG_DEDUP: u8 = 0x10;
-const _: () = assert!(FLAG_DEDUP & FLAGS_RESERVED != 0);
+/// Internal [`Shape`] flag for summary rows and statsd series, which are never shed. It also uses a reserved bit.
+#[doc(hidden)]
+pub const FLAG_SUMMARY: u8 = 0x08;
+const _: () = assert!(FLAG_DEDUP | FLAG_SUMMARY == FLAGS_RESERVED);
 
 /// Number of hash buckets shared by topics that have no configuration entry. Must be a power of two.
 #[doc(hidden)]

@@ -64,8 +64,8 @@ pub(super) enum Slot {
     Src4, Dst4, Src6, Dst6, NextHop4, NextHop6, SrcMask4, DstMask4, SrcMask6, DstMask6, Exporter,
     SrcPort, DstPort, Protocol, TcpFlags, Tos, Ipv6Start, IcmpTypeCode, IcmpType, IcmpCode,
     Bytes, Packets, ReverseBytes, ReversePackets, InIf, OutIf, SrcAs, DstAs, SrcMac, DstMac, Vlan, Direction,
-    Start, End, BootTime, Sampler, Interval, PacketInterval, PacketSpace, SampleSize, Population, Probability,
-    Frame, FrameBytes, IpPacket, Configured,
+    Start, End, DurationMs, DurationUs, BootTime, Sampler, Interval, PacketInterval, PacketSpace, SampleSize,
+    Population, Probability, Frame, FrameBytes, IpPacket, Configured,
 }
 
 const SLOT_COUNT: usize = Slot::Configured as usize + ELEMENTS_MAX;
@@ -84,6 +84,7 @@ const ELEMENTS: &[(Slot, &[u16])] = {
         (DstMac, &[80, 57]), (Vlan, &[58, 243, 59]), (Direction, &[61]),
         (Start, &[152, 154, 156, 150, 158, 22, 323, 324, 325, 322]),
         (End, &[153, 155, 157, 151, 159, 21, 323, 324, 325, 322]), (BootTime, &[160]),
+        (DurationMs, &[161]), (DurationUs, &[162]),
         (Sampler, &[48, 302]), (Interval, &[34, 50]), (PacketInterval, &[305]), (PacketSpace, &[306]),
         (SampleSize, &[309]), (Population, &[310]), (Probability, &[311]),
         (Frame, &[315]), (FrameBytes, &[312]), (IpPacket, &[313]),

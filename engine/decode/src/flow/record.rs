@@ -168,7 +168,18 @@ impl Flow<'_> {
 
     #[inline(always)]
     fn time(&self, slot: Slot) -> Value<'static> {
-        self.time_ns(slot).map_or(Value::Absent, Value::Time)
+        self.time_ns(slot).or_else(|| self.time_from_duration(slot)).map_or(Value::Absent, Value::Time)
+    }
+
+    /// Derives the start from the end, or the end from the start.
+    #[inline(never)]
+    fn time_from_duration(&self, slot: Slot) -> Option<i64> {
+        let duration = |slot, unit_ns| scaled(self.view.number(slot)?, unit_ns);
+        let duration_ns = duration(Slot::DurationUs, 1000).or_else(|| duration(Slot::DurationMs, 1_000_000))?;
+        match slot {
+            Slot::Start => self.time_ns(Slot::End)?.checked_sub(duration_ns),
+            _ => self.time_ns(Slot::Start)?.checked_add(duration_ns),
+        }
     }
 
     #[inline(always)]

@@ -1,7 +1,7 @@
 //! Derives an exporter's losses from its sequence numbers. Any agent may report to it, in any order.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 /// A larger step forward is a restart, not a loss.
 const GAP_MAX: i32 = 1 << 24;
@@ -16,6 +16,8 @@ pub(super) struct Sequence {
     state: AtomicU64,
     /// The number that follows the last unexplained message from the past. If it comes next, the exporter restarted.
     candidate: AtomicU64,
+    /// The number that followed the latest gap. A repeated message from there on is a duplicate, not a late one.
+    gap_end: AtomicU32,
     /// Whether the exporter includes a message's own records in its number, contrary to RFC 7011.
     is_inclusive: AtomicBool,
     pub(super) lost: AtomicU64,
@@ -33,6 +35,7 @@ impl Sequence {
         match self.state.fetch_update(Relaxed, Relaxed, |state| is_ahead(state).then_some(next)) {
             Ok(state) if state & KNOWN != 0 && gap(state) > 0 => {
                 self.lost.fetch_add(gap(state) as u64, Relaxed);
+                self.gap_end.store(number, Relaxed);
             }
             Ok(_) => {}
             Err(state) => self.behind(number, count, gap(state), state, next),
@@ -49,7 +52,8 @@ impl Sequence {
         }
         let is_duplicate = next == state;
         let is_recent = (-REORDER_MAX..0).contains(&gap) && number > 1;
-        let take_back = |lost: u64| lost.checked_sub(count.into());
+        let may_be_late = (number.wrapping_sub(self.gap_end.load(Relaxed)) as i32) < 0;
+        let take_back = |lost: u64| lost.checked_sub(count.into()).filter(|_| may_be_late);
         if is_duplicate || (is_recent && self.lost.fetch_update(Relaxed, Relaxed, take_back).is_ok()) {
             return;
         }

@@ -8,7 +8,8 @@ use crate::value::Address;
 const FLOW_SAMPLE: u32 = 1;
 const EXPANDED_FLOW_SAMPLE: u32 = 3;
 const RAW_HEADER: u32 = 1;
-/// Stands for the device itself. Larger values mean a discarded packet, or several interfaces.
+/// Stands for the device itself. Larger values mean a discarded packet, or several interfaces. An expanded sample has
+/// a separate word for those, and uses `u32::MAX` for the device.
 const INTERNAL_INTERFACE: u32 = 0x3fff_ffff;
 
 impl FlowDecoder {
@@ -76,7 +77,12 @@ fn locate(sample: &[u8], is_expanded: bool, spans: &mut Spans) -> Option<u32> {
     spans.is_packet = true;
     let (rate_at, in_at, out_at) = if is_expanded { (12, 28, 36) } else { (8, 20, 24) };
     for (slot, at) in [(Slot::InIf, in_at), (Slot::OutIf, out_at)] {
-        if be32(sample, at)? < INTERNAL_INTERFACE && (!is_expanded || be32(sample, at - 4)? == 0) {
+        let index = be32(sample, at)?;
+        let is_interface = match is_expanded {
+            true => be32(sample, at - 4)? == 0 && index != INTERNAL_INTERFACE && index != u32::MAX,
+            false => index < INTERNAL_INTERFACE,
+        };
+        if is_interface {
             spans.fill(slot, at, 4);
         }
     }

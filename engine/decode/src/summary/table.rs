@@ -5,7 +5,7 @@
 //!
 //! **Overload**: each row has a credit that grows with its records' weights. In a full table, a record with a new key
 //! takes its weight from the credit of the next row in turn, and replaces that row once the credit is used up. Random
-//! keys therefore spread their damage evenly, and a key with more than `1 / max_keys` of the weight outgrows it.
+//! keys therefore wear all rows down evenly, and a key with more than `1 / max_keys` of the weight outgrows it.
 //! Replaced rows and refused records are added to `other`, so totals stay exact.
 
 use std::hint::black_box;

@@ -1,13 +1,11 @@
 //! Parses what follows the priority: RFC 5424, RFC 3164, and the variants that devices send.
 
-use super::{BYTE_ORDER_MARK, FACILITIES};
+use super::{BYTE_ORDER_MARK, FACILITIES, timestamp};
 use crate::time::Timestamp;
-use crate::value::{Address, decimal, split_before};
+use crate::value::{Address, split_before};
 
 /// Longest word that is accepted as a header field.
 const WORD_BYTES_MAX: usize = 255;
-const MONTHS: [[u8; 3]; 12] =
-    [*b"jan", *b"feb", *b"mar", *b"apr", *b"may", *b"jun", *b"jul", *b"aug", *b"sep", *b"oct", *b"nov", *b"dec"];
 
 /// The fields of a message. Absent fields are empty.
 #[derive(Debug, Default)]
@@ -26,7 +24,8 @@ impl<'a> Header<'a> {
         while let [rest @ .., 0 | b'\n' | b'\r'] = text {
             text = rest;
         }
-        Self::rfc5424(text).or_else(|| Self::cisco(text)).unwrap_or_else(|| Self::rfc3164(text))
+        let variant = || Self::cisco(text).or_else(|| Self::cisco_without_counter(text)).or_else(|| Self::meraki(text));
+        Self::rfc5424(text).or_else(variant).unwrap_or_else(|| Self::rfc3164(text))
     }
 
     fn rfc5424(text: &'a [u8]) -> Option<Self> {
@@ -52,7 +51,7 @@ impl<'a> Header<'a> {
         let mut rest = split_before(text, |byte| !byte.is_ascii_digit()).1.strip_prefix(b":")?.trim_ascii_start();
         let mut header = Self::default();
         for _ in 0..4 {
-            if let Some((timestamp, after)) = timestamp(rest) {
+            if let Some((timestamp, after)) = timestamp::any(rest) {
                 (header.timestamp, rest) = (Some(timestamp), after);
                 header.tag_and_message(rest);
                 return Some(header);
@@ -71,10 +70,27 @@ impl<'a> Header<'a> {
         None
     }
 
+    /// Parses NX-OS's `switch1: 2026 Mar 14 09:26:53 UTC: %ETHPORT-5-IF_UP: text`. Wireless controllers have `*task: `
+    /// before the time.
+    fn cisco_without_counter(text: &'a [u8]) -> Option<Self> {
+        let (hostname, rest) = word(text);
+        let hostname = hostname.strip_suffix(b":").filter(|name| is_hostname(name))?;
+        let after_task = || timestamp::any(word(rest.strip_prefix(b"*")?).1);
+        let (timestamp, message) = timestamp::any(rest).or_else(after_task)?;
+        is_mnemonic(message).then(|| Self { timestamp: Some(timestamp), hostname, message, ..Self::default() })
+    }
+
+    /// Parses `1 1773480413.123456789 MX84 flows text`.
+    fn meraki(text: &'a [u8]) -> Option<Self> {
+        let (time, rest) = word(text.strip_prefix(b"1 ")?);
+        let (timestamp, (hostname, message)) = (Some(timestamp::unix(time)?), word(rest));
+        is_hostname(hostname).then(|| Self { timestamp, hostname, message, ..Self::default() })
+    }
+
     fn rfc3164(text: &'a [u8]) -> Self {
         let mut header = Self::default();
         let mut rest = text;
-        if let Some((timestamp, after)) = timestamp(text.trim_ascii_start()) {
+        if let Some((timestamp, after)) = timestamp::any(text.trim_ascii_start()) {
             (header.timestamp, rest) = (Some(timestamp), after);
         }
         let (first, after) = word(rest);
@@ -83,10 +99,16 @@ impl<'a> Header<'a> {
             let is_unusual_word = first.iter().any(|byte| !byte.is_ascii_alphabetic());
             is_mnemonic(skip(after, b": ")) || tag(after).is_some_and(|tag| is_unusual_word || !tag.1.is_empty())
         };
-        if !after.is_empty() && is_hostname(first) && (header.timestamp.is_some() || is_header()) {
+        // AIX inserts this text in place of the host.
+        if let Some((host, after)) = rest.strip_prefix(b"Message forwarded from ").map(word)
+            && let Some(host) = host.strip_suffix(b":").filter(|host| is_hostname(host))
+        {
+            (header.hostname, rest) = (host, after);
+        } else if !after.is_empty() && is_hostname(first) && (header.timestamp.is_some() || is_header()) {
             (header.hostname, rest) = (first, skip(after.trim_ascii_start(), b": "));
         } else if rest.starts_with(b"date=") || rest.starts_with(b"logver=") {
             header.hostname = fortinet_device(rest).unwrap_or_default();
+            header.timestamp = header.timestamp.or_else(|| timestamp::fortinet(rest));
         }
         header.tag_and_message(rest);
         header
@@ -142,41 +164,6 @@ fn fortinet_device(text: &[u8]) -> Option<&[u8]> {
     Some(split_before(value, |byte| matches!(byte, b'"' | b' ' | b',')).0).filter(|name| is_hostname(name))
 }
 
-/// Parses a timestamp in any known form, and returns the text after it and its separator.
-fn timestamp(text: &[u8]) -> Option<(Timestamp, &[u8])> {
-    let (mut timestamp, mut rest) = Timestamp::parse(text).or_else(|| bsd_timestamp(text))?;
-    if let [b' ', after @ ..] = rest {
-        let (zone, after) = split_before(after, |byte| !byte.is_ascii_uppercase());
-        // Other abbreviations are ambiguous, and look like a tag unless a Cisco mnemonic follows.
-        if matches!(zone, b"UTC" | b"GMT") && matches!(after, [b':' | b' ', ..]) {
-            (timestamp.offset, rest) = (timestamp.offset.or(Some(0)), after);
-        } else if (3..=5).contains(&zone.len()) && after.starts_with(b": %") {
-            rest = after;
-        }
-    }
-    matches!(rest, [] | [b' ' | b':', ..]).then(|| (timestamp, skip(rest, b":").trim_ascii_start()))
-}
-
-/// Parses `Mar 14 09:26:53`, with an optional year before the month, after the day or after the time.
-fn bsd_timestamp(text: &[u8]) -> Option<(Timestamp, &[u8])> {
-    let mut timestamp = Timestamp::default();
-    let mut year = |text| {
-        let (digits, rest) = <[u8]>::split_first_chunk::<4>(text)?;
-        let year = decimal(digits).filter(|year| (1970..2200).contains(year) && matches!(rest, [b' ' | b':', ..]))?;
-        timestamp.year.is_none().then(|| timestamp.year = Some(year as i64)).map(|()| rest)
-    };
-    // Cisco marks a clock that is not synchronized with `*` or `.`.
-    let text = skip(skip(text, b"*"), b".");
-    let (month, rest) = year(text).unwrap_or(text).trim_ascii_start().split_first_chunk::<3>()?;
-    let month = MONTHS.iter().position(|name| *name == month.map(|letter| letter | 0x20))? as i64 + 1;
-    let (day, rest) = word(rest.strip_prefix(b" ")?.trim_ascii_start());
-    let day = decimal(day).filter(|day| (1..=31).contains(day))? as i64;
-    let mut clock = Timestamp { month, day, ..Timestamp::default() };
-    let rest = clock.parse_clock(year(rest).unwrap_or(rest).trim_ascii_start())?;
-    let rest = rest.strip_prefix(b" ").and_then(year).unwrap_or(rest);
-    Some((Timestamp { year: timestamp.year, ..clock }, rest))
-}
-
 /// Returns the length of the complete structured data elements at the start of `text`.
 fn structured_data_bytes(text: &[u8]) -> usize {
     let (mut end, mut at, mut is_quoted) = (0, 0, false);
@@ -193,12 +180,12 @@ fn structured_data_bytes(text: &[u8]) -> usize {
 }
 
 /// Splits `text` around its first space.
-fn word(text: &[u8]) -> (&[u8], &[u8]) {
+pub(super) fn word(text: &[u8]) -> (&[u8], &[u8]) {
     let (word, rest) = split_before(text, |byte| byte == b' ');
     (word, skip(rest, b" "))
 }
 
 #[inline(always)]
-fn skip<'a>(text: &'a [u8], prefix: &[u8]) -> &'a [u8] {
+pub(super) fn skip<'a>(text: &'a [u8], prefix: &[u8]) -> &'a [u8] {
     text.strip_prefix(prefix).unwrap_or(text)
 }

@@ -3,6 +3,7 @@
 //! Only the priority is parsed up front, so a message that is filtered by severity costs almost nothing.
 
 mod header;
+mod timestamp;
 mod zone;
 
 use std::cell::OnceCell;

@@ -28,6 +28,14 @@ impl TimeZone {
         match time::offset(text.as_bytes()) {
             Some((standard, [])) => Ok(Self { standard, daylight: None }),
             _ if text == "UTC" => Ok(Self::default()),
+            _ if matches!(
+                text.as_bytes(),
+                [b'U', b'T', b'C', b'+' | b'-', ..] | [b'G', b'M', b'T', b'+' | b'-', ..]
+            ) =>
+            {
+                let advice = "POSIX reverses its sign; write an offset such as +02:00 for a zone east of Greenwich";
+                Err(format!("time zone `{}` is ambiguous, because {advice}", shown(text)))
+            }
             _ => Self::posix(text.as_bytes()).ok_or_else(|| {
                 format!("time zone `{}` is not UTC, an offset such as +05:30, or a POSIX TZ rule", shown(text))
             }),
@@ -65,14 +73,18 @@ impl TimeZone {
                 in_year(year).filter(is_near).or_else(nearest)?
             }
         };
-        timestamp.with_fraction(local - timestamp.offset.unwrap_or_else(|| self.offset(year, local)))
+        timestamp.with_fraction(local - timestamp.offset.unwrap_or_else(|| self.offset(year, local, now)))
     }
 
-    fn offset(&self, year: i64, local: i64) -> i64 {
+    fn offset(&self, year: i64, local: i64, now: i64) -> i64 {
         let Some((daylight, start, end)) = &self.daylight else { return self.standard };
         let (start, end) = (start.local_seconds(year), end.local_seconds(year));
         let is_daylight = if start < end { (start..end).contains(&local) } else { !(end..start).contains(&local) };
-        if is_daylight { *daylight } else { self.standard }
+        // The last hour of daylight saving time occurs twice. The arrival time decides.
+        let distance = |offset: i64| (local - offset - now).abs();
+        let is_repeated = (end - (daylight - self.standard)..end).contains(&local);
+        let is_second_time = is_repeated && distance(self.standard) < distance(*daylight);
+        if is_daylight && !is_second_time { *daylight } else { self.standard }
     }
 }
 

@@ -112,6 +112,19 @@ fn sequence_numbers_reveal_loss_but_not_reordering_or_restarts() {
 }
 
 #[test]
+fn duplicates_do_not_hide_loss() {
+    let mut input = Input::of(Decoder::Flow);
+    [0, 30, 40, 50, 40, 50].into_iter().for_each(|sequence| _ = input.send(v5(sequence, 10)));
+    assert_eq!(input.exporters.list()[0].lost, 20);
+}
+
+#[test]
+fn a_duration_gives_the_missing_end() {
+    let sets = [set(2, &shorts(&[256, 2, 150, 4, 161, 4])), set(256, &words(&[1_773_480_413, 1500]))];
+    assert_fields(&Input::of(Decoder::Flow).send(ipfix(1, 0, &sets)), &[json!({"end": "2026-03-14T09:26:54.500Z"})]);
+}
+
+#[test]
 fn keep_corrects_the_rate_and_summaries_see_every_flow() {
     let summary = SummarySpec { sum: vec!["bytes".into()], ..SummarySpec::new("total", Duration::from_secs(10)) };
     let mut input =

@@ -1,4 +1,4 @@
-//! Damaged input, and allocations.
+//! Corrupt input, and allocations.
 
 use std::time::Duration;
 

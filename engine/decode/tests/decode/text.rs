@@ -36,18 +36,46 @@ fn syslog_headers_are_recognized() {
 }
 
 #[test]
+fn vendor_headers_give_the_host_and_the_time() {
+    let mut input = Input::of(Decoder::Syslog);
+    for (text, hostname, fraction, message) in [
+        ("Mar 14 09:26:53 2001:db8::1 sshd[1]: x", "2001:db8::1", "", "x"),
+        ("Mar 14 09:26:53 CST 2026 h app[10]: x", "h", "", "x"),
+        ("Mar 14 09:26:53:123 2026 h SHELL/6/CMD: x", "h", ".123", "x"),
+        ("Mar 14 09:26:53 Message forwarded from h: sshd[1]: x", "h", "", "x"),
+        ("h: 2026 Mar 14 09:26:53 UTC: %ETHPORT-5-IF_UP: x", "h", "", "%ETHPORT-5-IF_UP: x"),
+        ("h: *task_0: Mar 14 09:26:53.295: %APF-6-X: x", "h", ".295", "%APF-6-X: x"),
+        ("12: h RP/0/RSP0/CPU0:Mar 14 09:26:53.295 : ifmgr[201]: x", "h", ".295", "x"),
+        ("1 1773480413.5 h flows x", "h", ".500", "flows x"),
+        ("2026:03:14-09:26:53 h ulogd[45]: x", "h", "", "x"),
+        (" 03/14/2026:09:26:53 GMT h x y", "h", "", "x y"),
+        ("2026-03-14 09:26:53,123 h a: x", "h", ".123", "x"),
+    ] {
+        let time = format!("2026-03-14T09:26:53{fraction}Z");
+        let expected = json!({"hostname": hostname, "time": time, "message": message});
+        assert_fields(&input.send(format!("<134>{text}")), &[expected]);
+    }
+    let fortinet = r#"<189>date=2026-03-14 time=05:26:53 devname="fw" eventtime=1 tz="-0400""#;
+    assert_fields(&input.send(fortinet), &[json!({"hostname": "fw", "time": "2026-03-14T09:26:53Z"})]);
+}
+
+#[test]
 fn local_times_follow_the_zone() {
     let berlin = "CET-1CEST,M3.5.0,M10.5.0/3";
     for (zone, local, utc) in [
         (berlin, "Mar 29 01:59:00", "2026-03-29T00:59:00Z"),
         (berlin, "Mar 29 03:00:00", "2026-03-29T01:00:00Z"),
         ("AEST-10AEDT,M10.1.0,M4.1.0/3", "Jan  5 12:00:00", "2026-01-05T01:00:00Z"),
+        // Both hours occur twice. The one that is nearer to the arrival time applies.
+        (berlin, "Oct 26 02:30:00", "2025-10-26T01:30:00Z"),
+        ("AEST-10AEDT,M10.1.0,M4.1.0/3", "Apr  5 02:30:00", "2026-04-04T15:30:00Z"),
         ("-03:30", "Mar 14 12:00:00", "2026-03-14T15:30:00Z"),
     ] {
         let mut input =
             Input::new(Spec { time_zone: TimeZone::parse(zone).unwrap(), ..Spec::new(Decoder::Syslog, "t") });
         assert_fields(&input.send(format!("<1>{local} h a: m")), &[json!({"time": utc})]);
     }
+    assert!(TimeZone::parse("UTC+2").unwrap_err().contains("reverses its sign"));
 }
 
 #[test]

@@ -50,7 +50,7 @@ pub(in crate::admin) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str
                 add(format!("eventstream_{kind}_{name}"), help, &labels, value);
             }
         }
-        if !seen.is_empty() {
+        if !seen.is_empty() || (window.report.rows.is_empty() && may_read(&window.aggregation.topic)) {
             let seconds = (window.report.window.end_ns - window.report.window.start_ns) as f64 / 1e9;
             add("eventstream_window_seconds".to_owned(), "Length of the last window.", &common, seconds);
             let help = "Rows of the last window that exceed the limit of this page.";

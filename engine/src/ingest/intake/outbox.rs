@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use super::{Arrival, Intake};
 use crate::decoding::{Content, DecodingHub};
+use crate::frame::FLAG_SUMMARY;
 use crate::memory::{Frames, Releaser, Route, off_data_path};
 use crate::metrics::{Counters, DeadLetterReason};
 use crate::runtime::clock::Nanos;
@@ -34,6 +35,11 @@ impl OutboxReader {
 impl Intake {
     pub(crate) fn with_outbox(self, outbox: Option<OutboxReader>) -> Self {
         Self { outbox: outbox.map(Box::new), ..self }
+    }
+
+    /// Records that the engine has stopped or resumed accepting datagrams, which makes the open windows partial.
+    pub(in crate::ingest) fn note_accepting(&self, is_accepting: bool) {
+        self.outbox.iter().for_each(|reader| reader.hub.note_accepting(is_accepting));
     }
 
     pub(in crate::ingest) fn publish_outbox(&mut self, now: Nanos) {
@@ -65,6 +71,7 @@ impl Intake {
         match batch.content {
             Content::Record => _ = self.accept(slot, 0, arrival, batch.peer),
             Content::Rows(input, count) => {
+                self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_SUMMARY));
                 input.count_published(count, self.accept(slot, 0, arrival, batch.peer) as u64)
             }
             Content::Undecodable(input, reason) => {
