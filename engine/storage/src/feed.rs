@@ -12,7 +12,7 @@
 //!   batch that no client waits for, which may [linger](LogProducer::with_linger).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use eventstream_core::clock::Nanos;
 use eventstream_core::frame::Class;
@@ -137,6 +137,8 @@ pub struct LogProducer {
     waker: Option<Waker>,
     linger_ns: Nanos,
     linger: Linger,
+    /// Time since which any worker's batch has been lingering, or zero. Relaxed, because it publishes no other data.
+    linger_start: Arc<AtomicU64>,
     polls: Arc<AtomicBool>,
 }
 
@@ -201,6 +203,7 @@ pub fn feed(
         waker: writer,
         linger_ns: 0,
         linger: Linger::NotStarted,
+        linger_start: Arc::default(),
         polls: polls.clone(),
     };
     (sender, LogConsumer { full: filled, empty: back, settled: settled_in, waker: worker, polls })
@@ -211,6 +214,12 @@ impl LogProducer {
     /// wakes up once per sync instead of once per event. The writer deducts this time from its sync interval.
     pub fn with_linger(self, linger_ns: Nanos) -> Self {
         Self { linger_ns, ..self }
+    }
+
+    /// Makes the batches of all workers with the same `linger_start` due together. Otherwise an event could be logged
+    /// before one that another worker handled earlier.
+    pub fn with_linger_start(self, linger_start: Arc<AtomicU64>) -> Self {
+        Self { linger_start, ..self }
     }
 
     /// Returns a flag that is set while the worker is waiting for the log. A worker in that state is not considered
@@ -316,18 +325,27 @@ impl LogProducer {
         let is_urgent = is_awaited || self.current.bytes.len() >= LINGER_BYTES || self.spare.is_none();
         let since = match self.linger {
             Linger::Since(since) => since,
+            Linger::NotStarted if !is_urgent => self.join_linger(now),
             Linger::NotStarted | Linger::Over => now,
         };
         if !is_urgent && self.linger != Linger::Over && now < since + self.linger_ns {
             self.linger = Linger::Since(since);
             return;
         }
-        self.current.lingered_ns = self.current.lingered_ns.max(now - since);
+        if now >= since + self.linger_ns {
+            let _ = self.linger_start.compare_exchange(since, 0, Ordering::Relaxed, Ordering::Relaxed);
+        }
+        self.current.lingered_ns = self.current.lingered_ns.max(now.saturating_sub(since));
         // Relaxed: publishing the batch orders this store before the writer's check for that batch. The flag is clear if
         // the writer has no empty batch to return, because the worker must then retry as soon as it has one.
         self.polls.store(!is_urgent && self.empty.available(1) > 0, Ordering::Relaxed);
         self.linger = Linger::Over;
         self.publish();
+    }
+
+    /// Returns the time since which batches have been lingering, which is `now` for the first.
+    fn join_linger(&self, now: Nanos) -> Nanos {
+        self.linger_start.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed).err().unwrap_or(now)
     }
 
     /// Returns the time by which the worker must call [`publish_when_due`](Self::publish_when_due) and
@@ -456,6 +474,18 @@ mod tests {
         inlet.settled.publish();
         assert_eq!((sender.take_settled(), sender.take_settled()), (Some(settled), None));
         assert_eq!(sender.fits(std::iter::repeat_n(4, 100)), 3);
+    }
+
+    #[test]
+    fn the_batches_of_all_workers_are_due_together() {
+        let start = Arc::<AtomicU64>::default();
+        let mut workers = [Class::Batch, Class::Transactional]
+            .map(|class| feed(class, 100, None, None).0.with_linger(5).with_linger_start(start.clone()));
+        for (index, now, due) in [(0, 10, 15), (1, 13, 15), (0, 15, 15 + OUTCOME_POLL_NS), (0, 17, 22)] {
+            workers[index].append(b"\0\0\x01t", None);
+            workers[index].publish_when_due(now, false);
+            assert_eq!(workers[index].due_ns(now), Some(due));
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
 
 use super::sources::AckRings;
 use super::{Context, disk_space};
@@ -126,13 +127,14 @@ impl Logging {
         let never = policies.into_iter().any(|policy| policy.fsync == FsyncPolicy::Never);
         let waker = Waker::new().map_err(|error| EngineError(format!("cannot create an eventfd: {error}")))?;
         let (mut senders, mut inlets) = (HashMap::new(), Vec::new());
+        let linger_start = Arc::<AtomicU64>::default();
         for worker in context.agents(|role| matches!(role, Role::Worker(class) if is_logged(class))) {
             let Role::Worker(class) = worker.role else { continue };
             let frame_bytes = context.config.limits.frame_bytes as usize;
             let wakers = (Some(waker.clone()), Some(context.waker_of(&worker.name)));
             let (sender, inlet) = feed(class, frame_bytes, wakers.0, wakers.1);
             let linger_ns = linger_ns(storage, context.coalescing_ns(&worker.name));
-            senders.insert(worker.name, sender.with_linger(linger_ns));
+            senders.insert(worker.name, sender.with_linger(linger_ns).with_linger_start(linger_start.clone()));
             inlets.push(inlet);
         }
         let done = if never { AckStatus::WRITTEN } else { AckStatus::DURABLE };
