@@ -1,11 +1,14 @@
 //! Command-line options of `blast` and their validation.
 
+mod content;
+
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use eventstream_steer::blast::{SHARE_ONE, TOPIC_PREFIX};
 
+pub use self::content::{ContentArgs, DeviceArgs};
 use crate::guard;
 use crate::mix::{Content, Layout, Mix};
 use crate::pace::{RATE_MAX, Rate};
@@ -98,27 +101,6 @@ pub struct MalformedArgs {
     /// Fraction of datagrams that are made malformed by setting a reserved flag in the last frame, from 0 to 1.
     #[arg(long, value_name = "SHARE", default_value = "0", value_parser = parse_share)]
     pub malformed: u32,
-}
-
-/// Options for generators that can send unframed datagrams.
-#[derive(Clone, Debug, Args)]
-pub struct ContentArgs {
-    /// Send this text in each datagram instead of frames. Use it with an engine input port or a third-party receiver.
-    #[arg(long, value_name = "TEXT", conflicts_with = "pktgen")]
-    pub text: Option<String>,
-    /// Send packets in the kernel's pktgen format instead of frames. --frame-bytes sets their size.
-    #[arg(long)]
-    pub pktgen: bool,
-}
-
-impl ContentArgs {
-    pub fn content(&self) -> Content {
-        match &self.text {
-            Some(text) => Content::Text(text.clone()),
-            None if self.pktgen => Content::Pktgen,
-            None => Content::Frames,
-        }
-    }
 }
 
 /// Options for generators that build raw Ethernet packets.
@@ -236,6 +218,8 @@ pub struct TcpArgs {
     pub socket: SocketArgs,
     #[command(flatten)]
     pub rate: RateArgs,
+    #[command(flatten)]
+    pub devices: DeviceArgs,
     #[arg(long, value_name = "PORT", default_value_t = 8081)]
     pub port: u16,
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]

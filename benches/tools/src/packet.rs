@@ -20,29 +20,38 @@ pub struct Endpoints {
     pub destination_port: u16,
 }
 
-/// Precomputed headers for a fixed-size payload.
+/// Precomputed headers for one payload size.
 #[derive(Clone, Debug)]
 pub struct Headers {
     bytes: Vec<u8>,
     /// Offset of the UDP checksum, and the sum of the pseudo-header. `None` for IPv4, where the optional checksum is
     /// omitted to avoid reading the whole payload.
     checksum: Option<(usize, u32)>,
+    endpoints: Endpoints,
 }
 
 impl Headers {
     /// Builds the headers. Returns `None` if the address families differ or the payload is too large for UDP.
     pub fn new(endpoints: &Endpoints, payload_bytes: usize) -> Option<Self> {
+        let bytes = Vec::with_capacity(ETHERNET_BYTES + IPV6_BYTES + UDP_BYTES);
+        let mut headers = Self { bytes, checksum: None, endpoints: *endpoints };
+        headers.resize(payload_bytes).map(|()| headers)
+    }
+
+    /// Rebuilds the headers for another payload size, without allocating. Fails like [`Headers::new`].
+    pub fn resize(&mut self, payload_bytes: usize) -> Option<()> {
         let udp_bytes = u16::try_from(payload_bytes + UDP_BYTES).ok()?;
-        let mut bytes = Vec::with_capacity(ETHERNET_BYTES + IPV6_BYTES + UDP_BYTES);
+        let Self { bytes, endpoints, .. } = self;
+        bytes.clear();
         bytes.extend(endpoints.destination_mac);
         bytes.extend(endpoints.source_mac);
         let mut pseudo_header = None;
         match (endpoints.source, endpoints.destination) {
             (IpAddr::V4(source), IpAddr::V4(destination)) => {
-                write_ipv4(&mut bytes, source, destination, udp_bytes)?;
+                write_ipv4(bytes, source, destination, udp_bytes)?;
             }
             (IpAddr::V6(source), IpAddr::V6(destination)) => {
-                write_ipv6(&mut bytes, source, destination, udp_bytes);
+                write_ipv6(bytes, source, destination, udp_bytes);
                 let addresses = sum(&source.octets()) + sum(&destination.octets());
                 pseudo_header = Some(addresses + u32::from(udp_bytes) + u32::from(PROTOCOL_UDP));
             }
@@ -53,7 +62,8 @@ impl Headers {
         bytes.extend(udp_bytes.to_be_bytes());
         bytes.extend([0, 0]);
         let checksum_at = bytes.len() - 2;
-        Some(Self { bytes, checksum: pseudo_header.map(|sum| (checksum_at, sum)) })
+        self.checksum = pseudo_header.map(|sum| (checksum_at, sum));
+        Some(())
     }
 
     pub fn bytes(&self) -> &[u8] {

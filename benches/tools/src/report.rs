@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::devices::Totals;
 use crate::mix::{PRIORITY_COUNT, Tally};
 
 /// The result of a run, printed as a JSON object. Its keys are stable.
@@ -35,7 +36,11 @@ pub struct Report {
     pub link_dropped: Option<u64>,
     pub rate_datagrams_per_s: f64,
     pub rate_events_per_s: f64,
+    /// Size of each datagram. For the traffic of devices, the average.
     pub bytes_per_datagram: usize,
+    /// The content that simulated devices sent. Present only with `--devices`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub devices: Option<Totals>,
     /// Number of scheduled datagrams that were not sent because the sender could not keep up.
     pub behind_datagrams: u64,
     /// Counts per flow (queue, connection or CPU).
@@ -102,6 +107,7 @@ impl Report {
             sum += flow.tally;
         }
         let seconds = run_info.elapsed.as_secs_f64();
+        let average_bytes = sum.devices.payload_bytes.checked_div(sum.devices.datagrams);
         Self {
             kind: run_info.kind,
             seconds,
@@ -114,7 +120,8 @@ impl Report {
             link_dropped: run_info.link_dropped,
             rate_datagrams_per_s: sum.datagrams as f64 / seconds,
             rate_events_per_s: sum.events as f64 / seconds,
-            bytes_per_datagram: run_info.bytes_per_datagram,
+            bytes_per_datagram: average_bytes.map_or(run_info.bytes_per_datagram, |bytes| bytes as usize),
+            devices: average_bytes.map(|_| sum.devices),
             behind_datagrams: run_info.behind_datagrams,
             flows: outcome.flows.into_iter().map(Flow::from).collect(),
             interrupted: run_info.interrupted,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rustix::thread::{CpuSet, sched_setaffinity};
 
+use crate::devices::Traffic;
 use crate::link::Link;
 use crate::mix::{Content, Layout};
 use crate::options::{
@@ -49,7 +50,10 @@ fn testrun(args: &TestrunArgs) -> Result<Report, String> {
 
 fn afxdp(args: &AfxdpArgs) -> Result<Report, String> {
     let layout = args.common.layout_of(args.content.content(), args.malformed.malformed)?;
-    let rate = args.rate.rate(layout.mix().events_per_datagram)?;
+    if args.queues.0.len() > 1 && has_flows(&layout) {
+        return Err("--queues: use one queue for flows, because each exporter has one sequence".to_owned());
+    }
+    let rate = args.rate.rate(layout.events_per_datagram())?;
     let link = raw_link(&args.raw, &args.common)?;
     let headers = headers(&endpoints(&args.raw, &args.common, &link)?, &layout, &link)?;
     pin(args.common.cpu)?;
@@ -86,7 +90,10 @@ fn pktgen(args: &PktgenArgs) -> Result<Report, String> {
 
 fn udp(kind: &'static str, args: &UdpArgs) -> Result<Report, String> {
     let layout = args.common.layout_of(args.content.content(), args.malformed.malformed)?;
-    let rate = args.rate.rate(layout.mix().events_per_datagram)?;
+    if kind == "gso" && matches!(layout.mix().content, Content::Devices(_)) {
+        return Err("--devices: segmentation offload needs datagrams of equal size; use udp or afxdp".to_owned());
+    }
+    let rate = args.rate.rate(layout.events_per_datagram())?;
     let remote = args.common.destination(args.port)?;
     let link = socket_link(&args.socket)?;
     let local = local_address(&args.socket, remote, args.src_port)?;
@@ -99,14 +106,21 @@ fn udp(kind: &'static str, args: &UdpArgs) -> Result<Report, String> {
 }
 
 fn tcp(args: &TcpArgs) -> Result<Report, String> {
-    let layout = args.common.layout(0)?;
-    let rate = args.rate.rate(args.common.events_per_datagram)?;
+    let layout = args.common.layout_of(args.devices.content(), 0)?;
+    if has_flows(&layout) {
+        return Err("--devices: flows cannot be sent over TCP; use udp or afxdp".to_owned());
+    }
+    let rate = args.rate.rate(layout.events_per_datagram())?;
     let remote = args.common.destination(args.port)?;
     let link = socket_link(&args.socket)?;
     let local = args.socket.src.map(|_| local_address(&args.socket, remote, 0)).transpose()?;
     let flows = TcpFlows { local, remote, connections: args.connections as usize };
     pin(args.common.cpu)?;
     measured("tcp", link.as_ref(), &layout, || send::tcp(flows, &layout, || schedule(&args.common, rate)))
+}
+
+fn has_flows(layout: &Layout) -> bool {
+    matches!(layout.mix().content, Content::Devices(Traffic::Flows(_)))
 }
 
 /// Runs `send`, reading the link's drop counter before and after, and builds the report.

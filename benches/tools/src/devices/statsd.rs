@@ -1,13 +1,13 @@
 //! statsd from applications. Of every 20 series, 10 are counters, 5 timers, 4 gauges and 1 is a set.
 
-use super::{Random, Totals, decimal};
+use super::{DATAGRAM_BYTES_MAX, Random, Totals, decimal};
 
 /// Settings of the statsd traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Statsd {
     /// Number of different names.
     pub series: u32,
-    /// Number of lines in a datagram, from 1 to 16.
+    /// Number of lines in a datagram. It is reduced to the number that always fits, which is 37 by default.
     pub lines: u32,
     /// Whether lines have DogStatsD tags. They follow from the name, so they do not add series.
     pub has_tags: bool,
@@ -20,6 +20,7 @@ impl Default for Statsd {
 }
 
 const SERVICES: [&str; 7] = ["checkout", "catalog", "search", "payments", "accounts", "images", "shipping"];
+const TAGS: [&str; 2] = ["|#env:prod,zone:fra1", "|#env:prod,zone:ams2"];
 #[rustfmt::skip]
 const METRICS: [(&str, &str); 20] = [
     ("http.requests", "c"), ("http.latency", "ms"), ("cache.hits", "c"), ("queue.depth", "g"), ("db.queries", "c"),
@@ -30,7 +31,10 @@ const METRICS: [(&str, &str); 20] = [
 
 impl Statsd {
     pub(super) fn values_per_datagram(&self) -> usize {
-        self.lines.clamp(1, 16) as usize
+        let pod_digits = (self.series as usize / (METRICS.len() * SERVICES.len())).max(10).ilog10() as usize + 1;
+        let longest = "checkout.pod.jobs.duration:999.99|ms\n".len() + pod_digits;
+        let tag_bytes = if self.has_tags { TAGS[0].len() } else { 0 };
+        (self.lines as usize).clamp(1, DATAGRAM_BYTES_MAX / (longest + tag_bytes))
     }
 
     pub(super) fn write(&self, out: &mut Vec<u8>, random: &mut Random) -> Totals {
@@ -58,7 +62,7 @@ impl Statsd {
             out.push(b'|');
             out.extend(kind.as_bytes());
             if self.has_tags {
-                out.extend(if process % 2 == 0 { b"|#env:prod,zone:fra1" } else { b"|#env:prod,zone:ams2" });
+                out.extend(TAGS[process % TAGS.len()].as_bytes());
             }
             out.push(b'\n');
             totals.records += 1;

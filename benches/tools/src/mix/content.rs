@@ -1,9 +1,10 @@
-//! Unframed datagram payloads: plain text, and packets in the kernel's `pktgen` format.
+//! Unframed datagram payloads: plain text, the traffic of simulated devices, and packets in the kernel's `pktgen` format.
 //!
-//! The engine treats each datagram as one event. Text must be sent to an input port, while `pktgen` packets are
+//! Text and device traffic must be sent to an input port, while `pktgen` packets are
 //! recognized on any port by their magic number.
 
 use super::{PRIORITY_COUNT, Stamped};
+use crate::devices::Traffic;
 
 /// Magic number at the start of every `pktgen` payload.
 const PKTGEN_MAGIC: u32 = 0xbe9b_e955;
@@ -18,6 +19,8 @@ pub enum Content {
     Text(String),
     /// A `pktgen` header (magic number, sequence number and timestamp), followed by padding.
     Pktgen,
+    /// Syslog, flows or statsd. These datagrams vary in size, and each record counts as one event.
+    Devices(Traffic),
 }
 
 impl Content {
@@ -41,7 +44,7 @@ impl Content {
         }
         let mut priorities = [0; PRIORITY_COUNT];
         priorities[Self::PRIORITY] = 1;
-        Stamped { priorities, ..Stamped::default() }
+        Stamped { bytes: datagram.len(), priorities, ..Stamped::default() }
     }
 }
 

@@ -187,7 +187,11 @@ impl Mix {
     }
 
     fn layout_without_frames(&self) -> Result<Layout, MixError> {
-        let frame_bytes = if let Content::Text(text) = &self.content { text.len() } else { self.frame_bytes };
+        let frame_bytes = match &self.content {
+            Content::Text(text) => text.len(),
+            Content::Devices(_) => crate::devices::DATAGRAM_BYTES_MAX,
+            Content::Frames | Content::Pktgen => self.frame_bytes,
+        };
         let least = self.content.least_bytes();
         if frame_bytes < least {
             return Err(MixError::FrameBytes(frame_bytes, least));
@@ -205,7 +209,15 @@ impl Layout {
         &self.mix
     }
 
-    /// Returns the size of each datagram, in bytes.
+    /// Returns the number of events or records in each datagram.
+    pub fn events_per_datagram(&self) -> usize {
+        match &self.mix.content {
+            Content::Devices(traffic) => traffic.records_per_datagram(),
+            _ => self.mix.events_per_datagram,
+        }
+    }
+
+    /// Returns the size of each datagram, in bytes. For the traffic of devices, this is the maximum.
     pub fn datagram_bytes(&self) -> usize {
         self.mix.events_per_datagram * self.mix.frame_bytes
     }
@@ -227,7 +239,7 @@ impl Layout {
         match &self.mix.content {
             Content::Frames => {}
             Content::Text(text) => return text.clone().into_bytes(),
-            Content::Pktgen => return datagram,
+            Content::Pktgen | Content::Devices(_) => return datagram,
         }
         let prefix = self.mix.topic_prefix.as_bytes();
         for frame in datagram.chunks_exact_mut(self.mix.frame_bytes) {

@@ -9,6 +9,7 @@ use eventstream_core::frame::FLAGS_RESERVED;
 use eventstream_steer::blast::{self, DUPLICATE_DISTANCE, FLAG_RESERVED, PRODUCER_MALFORMED, SHARE_ONE, TOPIC_DIGITS};
 
 use super::{Content, FLAGS_AT, ID_AT, Layout, PRIORITY_COUNT, TIME_BYTES};
+use crate::devices::{Generator, Totals};
 
 const _: () =
     assert!(FLAG_RESERVED & !FLAGS_RESERVED == 0, "the flag that marks a frame as malformed must be a reserved flag");
@@ -16,6 +17,10 @@ const _: () =
 /// Summary of one stamped datagram. Add it to a [`Tally`] once the kernel has accepted the datagram.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamped {
+    /// Length of the datagram.
+    pub bytes: usize,
+    /// The content, if a simulated device wrote the datagram.
+    pub devices: Totals,
     pub is_malformed: bool,
     /// Number of duplicate events.
     pub duplicates: u16,
@@ -36,6 +41,7 @@ pub struct Tally {
     pub duplicates: u64,
     /// Breakdown of `events` by priority.
     pub priorities: [u64; PRIORITY_COUNT],
+    pub devices: Totals,
 }
 
 impl Tally {
@@ -44,6 +50,7 @@ impl Tally {
     pub fn count(&mut self, stamped: &Stamped) {
         let events: u64 = stamped.priorities.iter().map(|count| u64::from(*count)).sum();
         self.datagrams += 1;
+        self.devices += stamped.devices;
         if stamped.is_malformed {
             self.malformed_datagrams += 1;
             self.events_in_malformed += events;
@@ -60,6 +67,7 @@ impl Tally {
 impl AddAssign for Tally {
     fn add_assign(&mut self, other: Self) {
         self.datagrams += other.datagrams;
+        self.devices += other.devices;
         self.malformed_datagrams += other.malformed_datagrams;
         self.events += other.events;
         self.events_in_malformed += other.events_in_malformed;
@@ -80,6 +88,7 @@ pub struct Stamper {
     random: u64,
     duplicate_threshold: u64,
     malformed_threshold: u64,
+    devices: Option<Generator>,
 }
 
 /// State carried from event to event while stamping one datagram.
@@ -107,6 +116,10 @@ impl Stamper {
             random: 0,
             duplicate_threshold: threshold(layout.mix.duplicates),
             malformed_threshold: threshold(layout.mix.malformed),
+            devices: match layout.mix.content {
+                Content::Devices(traffic) => Some(Generator::new(traffic, producer)),
+                _ => None,
+            },
         }
     }
 
@@ -130,6 +143,9 @@ impl Stamper {
         assert_eq!(datagram.len(), self.layout.datagram_bytes(), "the buffer size does not match the layout");
         if self.layout.mix.content != Content::Frames {
             self.sequence += 1;
+            if let Some(devices) = &mut self.devices {
+                return copy_next(devices, datagram, sent_time_ns);
+            }
             return self.layout.mix.content.number(datagram, self.sequence - 1, sent_time_ns);
         }
         let random = advance(self.random);
@@ -138,7 +154,7 @@ impl Stamper {
             producer: self.producer.to_be_bytes(),
             next: self.sequence,
             random,
-            stamped: Stamped { is_malformed, ..Stamped::default() },
+            stamped: Stamped { bytes: datagram.len(), is_malformed, ..Stamped::default() },
         };
         if is_malformed {
             numbering.producer = (self.producer | PRODUCER_MALFORMED).to_be_bytes();
@@ -158,6 +174,14 @@ impl Stamper {
         }
         numbering.stamped
     }
+}
+
+fn copy_next(devices: &mut Generator, datagram: &mut [u8], sent_time_ns: u64) -> Stamped {
+    let (payload, content) = devices.next(sent_time_ns);
+    datagram[..payload.len()].copy_from_slice(payload);
+    let mut priorities = [0; PRIORITY_COUNT];
+    priorities[Content::PRIORITY] = content.records as u16;
+    Stamped { bytes: payload.len(), devices: content, priorities, ..Stamped::default() }
 }
 
 impl Numbering {

@@ -75,7 +75,7 @@ pub fn afxdp(
         opened.push(queue.map_err(|error| format!("AF_XDP on {} queue {number}: {error}", link.name()))?);
     }
     let mut schedule = schedule();
-    let mut failure = run(&mut opened, batch, headers, &mut schedule).err();
+    let mut failure = run(&mut opened, batch, &mut headers.clone(), &mut schedule).err();
     schedule.stop();
     for queue in &mut opened {
         failure = failure.or(queue.settle().err());
@@ -84,7 +84,7 @@ pub fn afxdp(
     Ok((Outcome { flows, failure }, schedule))
 }
 
-fn run(queues: &mut [Queue], batch: usize, headers: &Headers, schedule: &mut Schedule) -> Result<(), String> {
+fn run(queues: &mut [Queue], batch: usize, headers: &mut Headers, schedule: &mut Schedule) -> Result<(), String> {
     loop {
         let index = next_queue(queues);
         let queue = &mut queues[index];
@@ -173,21 +173,27 @@ impl Queue {
     }
 
     /// Stamps `count` free frames. Call [`Queue::wait_for_frames`] first.
-    fn stamp(&mut self, count: usize, headers: &Headers, time_ns: impl Fn(usize) -> u64) {
+    fn stamp(&mut self, count: usize, headers: &mut Headers, time_ns: impl Fn(usize) -> u64) {
         let payload_at = headers.bytes().len();
         self.pending.clear();
         self.to_send.clear();
         for index in 0..count {
             let Some(number) = self.free.pop() else { break };
-            let frame = &mut self.frames[number as usize];
+            // A copy, because the stored descriptor must keep the full length.
+            let mut frame = self.frames[number as usize];
             // SAFETY: `frame` belongs to this UMEM and came from `free`, so it was either never submitted or has
             // completed.
-            let mut data = unsafe { self.umem.data_mut(frame) };
+            let mut data = unsafe { self.umem.data_mut(&mut frame) };
             let packet = data.contents_mut();
             let stamped = self.stamper.stamp(&mut packet[payload_at..], time_ns(index));
-            headers.finish(packet);
-            self.pending.push((*frame, stamped));
-            self.to_send.push(*frame);
+            let packet_bytes = payload_at + stamped.bytes;
+            if stamped.devices.datagrams > 0 && headers.resize(stamped.bytes).is_some() {
+                packet[..payload_at].copy_from_slice(headers.bytes());
+            }
+            headers.finish(&mut packet[..packet_bytes]);
+            data.cursor().set_pos(packet_bytes);
+            self.pending.push((frame, stamped));
+            self.to_send.push(frame);
         }
     }
 

@@ -1,9 +1,10 @@
-//! TCP generator that sends a continuous stream of frames.
+//! TCP generator that sends a continuous stream of frames, or the messages of simulated devices as lines.
 //!
 //! One thread serves all connections, each of which has its own producer number and buffer. When the engine applies
 //! backpressure, the connection is skipped until it is writable again, and the report shows the shortfall. Partially
 //! written frames are completed before closing.
 
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsFd;
@@ -34,10 +35,11 @@ struct Connection {
     stream: TcpStream,
     stamper: Stamper,
     buffer: Vec<u8>,
-    pending: Vec<Stamped>,
     /// Number of stamped bytes in `buffer`. The kernel has accepted the first `written` of them.
     filled: usize,
     written: usize,
+    /// The groups in `buffer` that are not completely written, each with its end position.
+    pending: VecDeque<(usize, Stamped)>,
     tally: Tally,
     is_blocked: bool,
 }
@@ -59,7 +61,7 @@ pub fn tcp(
     schedule.stop();
     let deadline = Instant::now() + FINISH;
     for connection in &mut connections {
-        let finished = if failure.is_none() { connection.finish(group_bytes, deadline) } else { Ok(()) };
+        let finished = if failure.is_none() { connection.finish(deadline) } else { Ok(()) };
         failure = failure.or(finished.err());
     }
     let outcomes = connections.iter().enumerate().map(|(index, connection)| {
@@ -98,15 +100,20 @@ fn run(connections: &mut [Connection], group_bytes: usize, schedule: &mut Schedu
         turn = index + 1;
         let connection = &mut connections[index];
         if connection.written == connection.filled {
-            let Some(batch) = schedule.next(connection.pending.len()) else { break };
-            connection.filled = batch.count * group_bytes;
-            connection.written = 0;
+            let Some(batch) = schedule.next(connection.buffer.len() / group_bytes) else { break };
+            (connection.filled, connection.written) = (0, 0);
             for group in 0..batch.count {
-                let bytes = &mut connection.buffer[group * group_bytes..][..group_bytes];
-                connection.pending[group] = connection.stamper.stamp(bytes, batch.time_ns(group));
+                let bytes = &mut connection.buffer[connection.filled..][..group_bytes];
+                let stamped = connection.stamper.stamp(bytes, batch.time_ns(group));
+                connection.filled += stamped.bytes;
+                if stamped.devices.datagrams > 0 {
+                    bytes[stamped.bytes] = b'\n';
+                    connection.filled += 1;
+                }
+                connection.pending.push_back((connection.filled, stamped));
             }
         }
-        connection.write(group_bytes)?;
+        connection.write()?;
     }
     Ok(())
 }
@@ -141,7 +148,7 @@ impl Connection {
             stream,
             stamper,
             buffer: layout.template().repeat(groups),
-            pending: vec![Stamped::default(); groups],
+            pending: VecDeque::with_capacity(groups),
             filled: 0,
             written: 0,
             tally: Tally::default(),
@@ -150,12 +157,12 @@ impl Connection {
     }
 
     /// Writes as much as the kernel accepts, and counts the groups of frames that were written completely.
-    fn write(&mut self, group_bytes: usize) -> Result<(), String> {
+    fn write(&mut self) -> Result<(), String> {
         match self.stream.write(&self.buffer[self.written..self.filled]) {
             Ok(bytes) => {
-                let whole = self.written / group_bytes..(self.written + bytes) / group_bytes;
-                self.pending[whole].iter().for_each(|stamped| self.tally.count(stamped));
                 self.written += bytes;
+                let whole_count = self.pending.partition_point(|(end, _)| *end <= self.written);
+                self.pending.drain(..whole_count).for_each(|(_, stamped)| self.tally.count(&stamped));
                 self.is_blocked = self.written < self.filled;
                 Ok(())
             }
@@ -170,13 +177,13 @@ impl Connection {
 
     /// Flushes the buffer, shuts down the write side and waits for the peer to close, which indicates that it has read
     /// everything. If the peer stays open past the deadline, the data is assumed to be delivered.
-    fn finish(&mut self, group_bytes: usize, deadline: Instant) -> Result<(), String> {
+    fn finish(&mut self, deadline: Instant) -> Result<(), String> {
         while self.written < self.filled {
             if Instant::now() > deadline {
                 let rest = self.filled - self.written;
                 return Err(format!("the peer did not read the last {rest} bytes within {} s", FINISH.as_secs()));
             }
-            self.write(group_bytes)?;
+            self.write()?;
             if self.is_blocked {
                 wait_until_writable(std::slice::from_mut(self)).map_err(during("waiting for a connection"))?;
             }

@@ -207,6 +207,7 @@ fn flow_of(cpu: usize, state: &BlastState, mix: &Mix) -> FlowOutcome {
             events_in_malformed: state.malformed_datagrams * mix.events_per_datagram as u64,
             duplicates: state.duplicates,
             priorities: state.priorities,
+            ..Tally::default()
         },
         completed: None,
     }

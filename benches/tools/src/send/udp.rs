@@ -74,7 +74,10 @@ fn run(socket: &UdpSocket, mode: Mode, flow: UdpFlow, layout: &Layout, mut sched
             let rest = &buffer[sent * datagram_bytes..batch.count * datagram_bytes];
             let result = match mode {
                 Mode::Segmented => socket.send(rest).map(|bytes| bytes / datagram_bytes),
-                Mode::Messages => messages.send(socket, rest, datagram_bytes),
+                Mode::Messages => {
+                    let slots = rest.chunks_exact(datagram_bytes).zip(&pending[sent..]);
+                    messages.send(socket, slots.map(|(slot, stamped)| &slot[..stamped.bytes]))
+                }
             };
             match result {
                 Ok(count) => {
@@ -134,17 +137,17 @@ impl Messages {
         Self { parts: vec![part; most], headers: vec![header; most] }
     }
 
-    /// Splits `bytes` into datagrams and sends them. Returns the number that the kernel accepted.
-    fn send(&mut self, socket: &UdpSocket, bytes: &[u8], datagram_bytes: usize) -> io::Result<usize> {
+    /// Sends the datagrams. Returns the number that the kernel accepted.
+    fn send<'a>(&mut self, socket: &UdpSocket, datagrams: impl Iterator<Item = &'a [u8]>) -> io::Result<usize> {
         let mut count = 0;
         let vectors = self.parts.iter_mut().zip(&mut self.headers);
-        for ((part, header), datagram) in vectors.zip(bytes.chunks_exact(datagram_bytes)) {
+        for ((part, header), datagram) in vectors.zip(datagrams) {
             *part = libc::iovec { iov_base: datagram.as_ptr().cast_mut().cast(), iov_len: datagram.len() };
             header.msg_hdr.msg_iov = &raw mut *part;
             header.msg_hdr.msg_iovlen = 1;
             count += 1;
         }
-        // SAFETY: The first `count` headers point to iovecs in `self`, which point into `bytes`. Both stay borrowed
+        // SAFETY: The first `count` headers point to iovecs in `self`, which point to `datagrams`. Both stay borrowed
         // during the call, and the kernel only reads the payloads.
         let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), self.headers.as_mut_ptr(), count, 0) };
         usize::try_from(sent).map_err(|_| io::Error::last_os_error())

@@ -41,6 +41,10 @@ pub struct Sent {
     pub duplicates: u64,
     pub malformed_datagrams: u64,
     pub link_dropped: u64,
+    /// With `--devices`: syslog messages with the severity `debug`.
+    pub debug_records: u64,
+    /// With `--devices`: the sum of the flows' byte counters.
+    pub flow_bytes: u64,
     pub seconds: f64,
     pub events_per_s: f64,
 }
@@ -53,6 +57,8 @@ impl AddAssign for Sent {
         self.duplicates += other.duplicates;
         self.malformed_datagrams += other.malformed_datagrams;
         self.link_dropped += other.link_dropped;
+        self.debug_records += other.debug_records;
+        self.flow_bytes += other.flow_bytes;
         self.seconds = self.seconds.max(other.seconds);
         self.events_per_s += other.events_per_s;
     }
@@ -75,6 +81,8 @@ impl Sent {
             duplicates: count("sent_duplicates"),
             malformed_datagrams: datagrams("sent_malformed_datagrams"),
             link_dropped: datagrams("link_dropped"),
+            debug_records: value["devices"]["debug_records"].as_u64().unwrap_or(0),
+            flow_bytes: value["devices"]["flow_bytes"].as_u64().unwrap_or(0),
             seconds: value["seconds"].as_f64().unwrap_or(0.0),
             events_per_s: value["rate_events_per_s"].as_f64().unwrap_or(0.0),
         })
