@@ -1,13 +1,17 @@
 //! The web page, in a real browser.
 
 use std::io::Write as _;
+use std::net::UdpSocket;
 use std::process::Command;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
 use eventstream_support::process::capture;
 use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::ports::free_ports;
 use eventstream_tests::{browser, http, skipped};
 
 /// Returns the page's DOM after a few seconds of virtual time.
@@ -48,9 +52,44 @@ fn the_page_shows_findings_and_escapes_sender_input() {
 }
 
 #[test]
+fn the_page_charts_summaries_and_escapes_their_keys() {
+    let profile = tempfile::tempdir().unwrap();
+    let browser = match browser::command(profile.path()) {
+        Ok(browser) => browser,
+        Err(reason) => return skipped("the_page_charts_summaries_and_escapes_their_keys", reason),
+    };
+    let [port] = free_ports();
+    let summary = "{topic: words, every: 1s, by: [message]}";
+    let input = format!("inputs: [{{udp_port: {port}, decode: syslog, keep: none, summaries: [{summary}]}}]\n");
+    let engine = Setup::default().with_http().config(&input).start();
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let send = || socket.send_to(b"<13>1 - host app - - - <img src=x>", ("127.0.0.1", port)).unwrap();
+    let is_done = AtomicBool::new(false);
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let shown = std::thread::scope(|scope| {
+        // Keep sending, so that the last window has a row whenever the browser asks.
+        scope.spawn(|| {
+            while !is_done.load(Relaxed) && Instant::now() < deadline + WAIT_TIMEOUT {
+                send();
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        });
+        engine.wait_until("a row", |report| report["ledger"]["inputs"][0]["records"]["rows"]["published"] != 0);
+        let shown = page(browser, &engine);
+        is_done.store(true, Relaxed);
+        shown
+    });
+    for part in ["<h3>words</h3>", "<bdi>&lt;img src=x&gt;</bdi></td>", r#"<path class="color-0" d="M"#, "decodes"] {
+        assert!(shown.contains(part), "{part} in {shown}");
+    }
+    assert!(!shown.contains("><img") && !shown.contains("NaN"), "{shown}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn the_page_loads_nothing_from_elsewhere() {
     let engine = Setup::default().with_http().start();
-    for path in ["/", "/page.css", "/page.js"] {
+    for path in ["/", "/page.css", "/page.js", "/summaries.css", "/summaries.js"] {
         let answer = http::get(engine.http_port(), path).unwrap();
         assert_eq!(answer.status, 200, "{path}");
         let others = answer.body.matches("http").count() - answer.body.matches("http://www.w3.org/2000/svg").count();

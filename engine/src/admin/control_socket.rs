@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use super::cluster::ClusterRequest;
 use super::letter_lines::{Query, send};
 use super::reload_request::{ReloadRequest, Reloads};
+use super::summary_tables;
 use crate::engine::Control;
 use crate::runtime::{State, descriptors};
 use crate::storage::ReplayOrder;
@@ -72,6 +73,8 @@ pub enum Request {
 pub enum DecodingRequest {
     /// Lists the flow exporters of each input, with their templates.
     Templates,
+    /// Returns the last window of each summary as a table.
+    Summaries,
 }
 
 /// A filter for dead letters. A dead letter must match all of the conditions that are set.
@@ -213,6 +216,10 @@ async fn serve_connection(stream: UnixStream, control: Control, reloads: Reloads
         Err(error) => match serde_json::from_str(&line) {
             Ok(DecodingRequest::Templates) => {
                 serde_json::to_value(control.decoding().exporters()).map_err(|error| error.to_string())
+            }
+            Ok(DecodingRequest::Summaries) => {
+                let tables = summary_tables::tables(&control.decoding().last_windows(), |_| true);
+                serde_json::to_value(tables).map_err(|error| error.to_string())
             }
             Err(_) => Err(format!("invalid request: {error}")),
         },

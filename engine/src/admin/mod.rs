@@ -18,6 +18,7 @@ mod released;
 mod reload_request;
 mod signals;
 mod socket_paths;
+mod summary_tables;
 pub(crate) mod time;
 
 pub use cluster::ClusterRequest;
@@ -25,11 +26,15 @@ pub use control_socket::{ControlSocket, DecodingRequest, Listing, Replay, Reques
 pub use display::{StatusLine, json_for_stdout, ledger_table, short, status_page, time_table};
 pub use event_line::EventLine;
 pub use http::serve as serve_http;
-pub use overview::{Consumer, Finding, Ingest, LinkLevel, Loss, Overview, Severity, Stage, ThreadLoad, Watcher};
+pub use overview::{
+    Consumer, DecoderRates, ExporterLoss, Finding, Ingest, LinkLevel, Loss, Overview, Severity, Stage, ThreadLoad,
+    Watcher,
+};
 pub use prometheus::prometheus;
 #[cfg(feature = "cli")]
 pub use released::*;
 pub use reload_request::ReloadRequest;
 pub use signals::{Signal, Signals};
 pub use socket_paths::{existing_private_folder, private_folder, sockets_of_users};
+pub use summary_tables::{SummaryLine, SummaryRow, SummaryTable};
 pub use time::parse as parse_time;

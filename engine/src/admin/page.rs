@@ -60,6 +60,8 @@ pub(super) fn routes(control: Control) -> Router {
         .route("/", file("text/html; charset=utf-8", include_str!("page/index.html")))
         .route("/page.css", file("text/css; charset=utf-8", include_str!("page/page.css")))
         .route("/page.js", file("text/javascript; charset=utf-8", include_str!("page/page.js")))
+        .route("/summaries.css", file("text/css; charset=utf-8", include_str!("page/summaries.css")))
+        .route("/summaries.js", file("text/javascript; charset=utf-8", include_str!("page/summaries.js")))
         .route("/overview", get(overview))
         .with_state(cache)
 }

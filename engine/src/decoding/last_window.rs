@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use eventstream_decode::{Aggregation, Report};
 
+use super::history::History;
 use super::{DecodingHub, InputDecoder, lock};
 
 /// Maximum number of rows kept per summary, besides `other`.
@@ -20,6 +21,8 @@ pub(crate) struct LastWindow {
     pub report: Report,
     /// Number of rows that were removed from `report`.
     pub omitted_count: usize,
+    /// This window and the previous ones.
+    pub history: History,
     decoder: Arc<InputDecoder>,
 }
 
@@ -37,9 +40,12 @@ impl DecodingHub {
         let omitted_count = report.rows.extract_if(limit.min(report.rows.len()).., |row| !row.is_other).count();
         report.rows.shrink_to_fit();
         let input = decoder.plan.spec().name.clone();
-        let window = LastWindow { input, index, aggregation, report, omitted_count, decoder: decoder.clone() };
         let is_replaced = |old: &LastWindow| Arc::ptr_eq(&old.decoder, decoder) && old.index == index;
         let mut windows = lock(&self.last_windows);
+        let mut history =
+            windows.iter().find(|old| is_replaced(old)).map(|old| old.history.clone()).unwrap_or_default();
+        history.push(&aggregation, &report);
+        let window = LastWindow { input, index, aggregation, report, omitted_count, history, decoder: decoder.clone() };
         windows.retain(|old| !is_replaced(old) && !old.decoder.is_retired(self));
         windows.push(Arc::new(window));
     }

@@ -13,6 +13,7 @@
 
 mod agent;
 mod exchange;
+pub(crate) mod history;
 mod last_window;
 mod merging;
 mod outbox;

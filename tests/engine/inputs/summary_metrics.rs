@@ -1,7 +1,11 @@
-//! `/metrics/summaries` serves summary rows and statsd series, but only to clients that may read them.
+//! `/metrics/summaries`, `/summaries` and `top` show summary rows and statsd series, but only to clients that may read them.
 
 use std::cell::RefCell;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
+use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::http::{get, get_as};
 use eventstream_tests::ports::free_ports;
@@ -10,6 +14,7 @@ use eventstream_tests::users::Users;
 use super::decoding::send;
 
 const PATH: &str = "/metrics/summaries";
+const TABLES_PATH: &str = "/summaries";
 
 fn input(port: u16) -> String {
     format!(
@@ -43,6 +48,7 @@ fn without_users_rows_are_served_only_on_loopback() {
 
     let engine = Setup::default().with_http().admin("address: 0.0.0.0").config(&input(port)).start();
     assert_eq!(get(engine.http_port(), PATH).unwrap().status, 403);
+    assert_eq!(get(engine.http_port(), TABLES_PATH).unwrap().status, 403);
     engine.drain().assert_balanced();
 }
 
@@ -55,5 +61,44 @@ fn a_user_sees_only_the_rows_that_it_may_subscribe_to() {
     let page = page_with(&engine, port, &["m/public"], || get_as(engine.http_port(), PATH, &scraper).unwrap().body);
     assert!(!page.contains("secret") && !page.contains("envs"), "{page}");
     assert_eq!(get_as(engine.http_port(), PATH, &subscriber).unwrap().status, 403);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn tables_and_charts_have_only_the_keys_that_a_user_may_subscribe_to() {
+    let ([port], users) = (free_ports(), Users::new());
+    let viewer = users.add("viewer", &["--admin", "report", "--subscribe", "names/public"]);
+    let input = input(port).replace("topic: envs", "topic: 'names/{name}'").replace("[tags.env]", "[name]");
+    let engine = Setup::default().with_http().config(&(users.section("") + &input)).start();
+    let expected = [r#""cells":["public","#, r#""label":"public""#];
+    let page = page_with(&engine, port, &expected, || get_as(engine.http_port(), TABLES_PATH, &viewer).unwrap().body);
+    assert!(!page.contains("secret") && !page.contains("m/{name}"), "{page}");
+    assert_eq!(get(engine.http_port(), TABLES_PATH).unwrap().status, 401);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn top_shows_rows_as_text_and_reports_undecodable_messages() {
+    let [port] = free_ports();
+    let engine = Setup::default().config(&input(port).replace("200ms", "1s")).start();
+    let is_done = AtomicBool::new(false);
+    let (expected, deadline) =
+        (["envs (apps, 1 s)", r"\u{1b}[2J", "Input apps cannot decode"], Instant::now() + WAIT_TIMEOUT);
+    let screen = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Relaxed) && Instant::now() < deadline {
+                send(port, b"a:7|g|#env:\x1b[2J\nnonsense|x");
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        });
+        loop {
+            let screen = engine.ask(&["top", "--once"]);
+            if expected.iter().all(|text| screen.contains(text)) || Instant::now() > deadline {
+                is_done.store(true, Relaxed);
+                return screen;
+            }
+        }
+    });
+    assert!(expected.iter().all(|text| screen.contains(text)) && !screen.contains('\x1b'), "{screen}");
     engine.drain().assert_balanced();
 }

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use axum::extract::State as Extract;
 use axum::http::StatusCode;
-use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Extension, Json, Router};
 use connections::ConnectionSlots;
@@ -45,6 +45,7 @@ pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, 
     let router = Router::new()
         .route("/metrics", get(metrics))
         .route("/metrics/summaries", get(move |control, user| summaries(control, user, is_loopback)))
+        .route("/summaries", get(move |control, user| summary_tables(control, user, is_loopback)))
         .route("/report", get(report))
         .route("/health", get(|Extract(control): Extract<Control>| async move { control.state().name() }))
         .route(authorize::OPEN_PATH, get(|| async { "alive" }))
@@ -108,20 +109,37 @@ async fn metrics(Extract(control): Extract<Control>) -> Result<impl IntoResponse
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
 }
 
-/// Serves summary rows. They are event data, so a user sees only the topics that it may subscribe to. Without users,
-/// they are served only on loopback.
+/// Returns a test for the topics whose event data the client may see: those that its user may subscribe to. Without
+/// users, event data is served only on loopback.
+fn readable_topics(
+    user: Option<Extension<Arc<Identity>>>,
+    is_loopback: bool,
+) -> Result<impl Fn(&str) -> bool + Send + 'static, (StatusCode, &'static str)> {
+    if user.is_none() && !is_loopback {
+        let text = "summaries are event data; set access.users_file, or set admin.address to a loopback address\n";
+        return Err((StatusCode::FORBIDDEN, text));
+    }
+    Ok(move |topic: &str| user.as_ref().is_none_or(|user| user.may_read(topic.as_bytes())))
+}
+
 async fn summaries(
     Extract(control): Extract<Control>,
     user: Option<Extension<Arc<Identity>>>,
     is_loopback: bool,
-) -> Result<impl IntoResponse, StatusCode> {
-    if user.is_none() && !is_loopback {
-        let text = "summaries are event data; set access.users_file, or set admin.address to a loopback address\n";
-        return Ok((StatusCode::FORBIDDEN, text).into_response());
-    }
-    let may_read = move |topic: &str| user.as_ref().is_none_or(|user| user.may_read(topic.as_bytes()));
+) -> axum::response::Result<Response> {
+    let may_read = readable_topics(user, is_loopback)?;
     let text = run_blocking(move || prometheus::summaries::text(&control.decoding().last_windows(), may_read)).await?;
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
+}
+
+async fn summary_tables(
+    Extract(control): Extract<Control>,
+    user: Option<Extension<Arc<Identity>>>,
+    is_loopback: bool,
+) -> axum::response::Result<Response> {
+    let may_read = readable_topics(user, is_loopback)?;
+    let tables = run_blocking(move || super::summary_tables::tables(&control.decoding().last_windows(), may_read));
+    Ok(([(CACHE_CONTROL, "no-store")], Json(tables.await?)).into_response())
 }
 
 async fn report(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {

@@ -3,9 +3,8 @@
 use serde::Serialize;
 
 use super::stages::{CONNECTIONS_REFUSED, LINES_REFUSED, NOT_ALLOWED, SOURCE_OVER_RATE, SOURCE_REFUSED};
-use super::{Consumer, Ingest, Loss, Overview, cluster, network};
+use super::{Consumer, Ingest, Loss, Overview, Step, cluster, decoders, network};
 use crate::admin::display::short;
-use crate::metrics::Report;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -37,7 +36,7 @@ const MIN_RATE_PER_S: f64 = 1_000.0;
 /// Number of seconds without progress after which a consumer with events in flight is considered stalled.
 const STALLED_S: f64 = 5.0;
 
-pub(super) fn of(overview: &Overview, report: &Report) -> Vec<Finding> {
+pub(super) fn of(overview: &Overview, step: &Step<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     found.extend(state(&overview.state));
     found.extend(overview.disk_troubles.iter().map(|trouble| {
@@ -60,8 +59,9 @@ pub(super) fn of(overview: &Overview, report: &Report) -> Vec<Finding> {
     found.extend(refused_sources(overview));
     found.extend(flooding_sender(overview));
     found.extend(overview.consumers.iter().filter_map(stalled_consumer));
-    found.extend(rejected(overview));
-    found.extend(network::findings(report));
+    found.extend(rejected(overview, step.rejects_only_samples()));
+    found.extend(decoders::findings(step, &overview.exporter_losses));
+    found.extend(network::findings(step.now));
     found.sort_by_key(|finding| finding.severity);
     found
 }
@@ -238,7 +238,7 @@ fn stalled_consumer(consumer: &Consumer) -> Option<Finding> {
 }
 
 /// Reports unauthorized, refused or malformed input, and handler failures.
-fn rejected(overview: &Overview) -> Vec<Finding> {
+fn rejected(overview: &Overview, rejects_only_samples: bool) -> Vec<Finding> {
     let losses = |place: usize| overview.stages.get(place).into_iter().flat_map(|stage| &stage.losses);
     let of = |losses: &mut dyn Iterator<Item = &Loss>| {
         let now: Vec<&Loss> = losses.filter(|loss| loss.per_s > 0.0).collect();
@@ -269,6 +269,7 @@ fn rejected(overview: &Overview) -> Vec<Finding> {
         ));
     }
     let by_handlers = ["rejected", "retries_exhausted", "handler_panic", "retry_overflow"];
+    let by_handlers = &by_handlers[usize::from(rejects_only_samples)..];
     let (failed, why) = of(&mut losses(3).filter(|loss| by_handlers.contains(&loss.reason.as_str())));
     if failed > 0.0 {
         let detail = format!("{} events/s are being dead-lettered: {why}.", short(failed));

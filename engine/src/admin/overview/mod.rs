@@ -7,6 +7,7 @@
 //! ```
 
 mod cluster;
+mod decoders;
 mod findings;
 mod network;
 mod stages;
@@ -15,6 +16,7 @@ use std::collections::HashMap;
 
 use serde::Serialize;
 
+pub use decoders::{DecoderRates, ExporterLoss};
 pub use findings::{Finding, Severity};
 pub use stages::{Loss, Stage};
 
@@ -40,6 +42,10 @@ pub struct Overview {
     pub latency_p50_ns: u64,
     pub latency_p99_ns: u64,
     pub ingest: Vec<Ingest>,
+    /// The inputs that have a decoder.
+    pub decoders: Vec<DecoderRates>,
+    /// The flow exporters that have lost data, in descending order of their losses.
+    pub exporter_losses: Vec<ExporterLoss>,
     pub links: Vec<LinkLevel>,
     pub threads: Vec<ThreadLoad>,
     pub traffic: Traffic,
@@ -126,6 +132,8 @@ impl Watcher {
             latency_p50_ns: now.latency_ns.rx_to_handler.p50,
             latency_p99_ns: now.latency_ns.rx_to_handler.p99,
             ingest: step.ingest(),
+            decoders: step.decoders(),
+            exporter_losses: step.exporter_losses(),
             links: links(now),
             threads: step.threads(),
             traffic: now.traffic.clone(),
@@ -133,7 +141,7 @@ impl Watcher {
             disk_troubles: now.disk_troubles.clone(),
             cluster: now.cluster.clone(),
         };
-        overview.findings = findings::of(&overview, now);
+        overview.findings = findings::of(&overview, &step);
         self.before = Some(now.clone());
         overview
     }

@@ -210,3 +210,35 @@ fn refused_sources_are_not_overload_losses() {
     let fast = run.after(1.0, |report| report.ledger.datagrams.source_over_rate = 7);
     assert_eq!(Run::titles(&fast), ["Senders are exceeding udp.rate_per_source"]);
 }
+
+#[test]
+fn decoders_report_their_rates_and_current_losses() {
+    use crate::metrics::{ExporterReport, InputFlow, InputRecords};
+    fn records(report: &mut Report) -> &mut InputRecords {
+        report.ledger.inputs[0].records.get_or_insert_default()
+    }
+    let mut run = Run::new();
+    run.report.ledger.inputs = vec![InputFlow { name: "a".into(), ..InputFlow::default() }];
+    run.after(1.0, |report| records(report).filtered = 10);
+    let overview = run.after(2.0, |report| {
+        (records(report).filtered, records(report).waiting_for_template, records(report).dead_lettered) = (50, 1, 2);
+        records(report).undecodable.insert("truncated".into(), 4);
+        records(report).refused.insert("templates".into(), 1);
+        report.ledger.events.dead_lettered.insert("rejected", 2);
+        report.exporters = [0, 6].map(|lost| ExporterReport { domain: lost as u32, lost, ..Default::default() }).into();
+    });
+    assert_eq!((overview.decoders[0].filtered_per_s, overview.decoders[0].undecodable), (20.0, 4));
+    assert_eq!(Vec::from_iter(overview.exporter_losses.iter().map(|exporter| exporter.lost_per_s)), [3.0]);
+    let expected = [
+        "Input a has reached a limit: templates",
+        "Flows are being lost before they reach the decoder",
+        "Input a cannot decode some messages",
+        "Input a has flows without a template",
+    ];
+    assert_eq!(Run::titles(&overview), expected);
+    let overview = run.after(1.0, |report| {
+        records(report).waiting_for_template = 0;
+        report.ledger.events.dead_lettered.insert("rejected", 3);
+    });
+    assert_eq!(Run::titles(&overview), ["The handler is failing"]);
+}

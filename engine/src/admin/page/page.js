@@ -7,14 +7,14 @@ const HISTORY = 60;
 
 const $ = (id) => document.getElementById(id);
 
-function element(name, attributes = {}, ...children) {
+export function element(name, attributes = {}, ...children) {
   const made = document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
   made.append(...children);
   return made;
 }
 
-function short(value) {
+export function short(value) {
   if (value >= 1e9) return `${(value / 1e9).toFixed(2)}G`;
   if (value >= 1e6) return `${(value / 1e6).toFixed(2)}M`;
   if (value >= 1e4) return `${(value / 1e3).toFixed(1)}k`;
@@ -32,6 +32,16 @@ const percent = (value) => ({ text: `${value.toFixed(0)} %`, number: value, mete
 
 // Each table has column names and a function that builds its rows from an overview.
 const TABLES = {
+  'Records': {
+    columns: ['input', 'decoded/s', 'kept/s', 'filtered/s', 'sampled out/s', 'summarized only/s', 'waiting', 'dropped', 'undecodable'],
+    rows: (now) => now.decoders.map((one) => [one.input, ...[
+      one.decoded_per_s, one.kept_per_s, one.filtered_per_s, one.sampled_out_per_s, one.summarized_only_per_s, one.waiting, one.dropped, one.undecodable,
+    ].map(rate)]),
+  },
+  'Flow exporters with losses': {
+    columns: ['exporter', 'input', 'lost/s', 'lost', 'unit'],
+    rows: (now) => now.exporter_losses.map((one) => [one.name, one.input, rate(one.lost_per_s), rate(one.lost), one.unit]),
+  },
   'Queues and sockets': {
     columns: ['name', 'datagrams/s', 'events/s', 'lost/s', 'busy', 'mode'],
     rows: (now) => now.ingest.map((queue) => [
@@ -150,6 +160,7 @@ function showTables(now) {
 
 function show(now) {
   latest = now;
+  document.body.classList.toggle('decodes', now.decoders.length > 0);
   $('summary').textContent = `${now.state} for ${duration(now.seconds)} · ${(now.bits_per_s / 1e9).toFixed(2)} Gbit/s · ${short(now.in_flight)} in flight · `
     + `${short(now.dead_letters_held)} dead letters · latency p50 ${(now.latency_p50_ns / 1e3).toFixed(0)} µs, p99 ${(now.latency_p99_ns / 1e3).toFixed(0)} µs`;
   showFindings(now.findings);

@@ -9,6 +9,7 @@ use eventstream_decode::{Cell, Role, Row};
 use eventstream_text::prometheus::Family;
 
 use crate::decoding::LastWindow;
+use crate::decoding::history::key_text;
 
 type Labels = Vec<(String, String)>;
 
@@ -86,12 +87,7 @@ fn column_names(window: &LastWindow) -> Vec<String> {
 fn row_labels(window: &LastWindow, names: &[String], row: &Row) -> Labels {
     let cells = window.aggregation.columns.iter().zip(names).zip(&row.cells);
     let keys = cells.filter(|((column, _), _)| column.role == Role::Key).filter_map(|((_, name), cell)| {
-        let text = match cell {
-            Cell::Absent => return None,
-            Cell::Unsigned(number) => number.to_string(),
-            Cell::Float(number) => number.to_string(),
-            Cell::Text(text) => text.clone(),
-        };
+        let text = key_text(cell)?;
         // To Prometheus, an empty label is the same as none.
         (!text.is_empty()).then(|| (name.clone(), text))
     });

@@ -1,19 +1,20 @@
 //! The contents and sort order of the tables in `top`.
 
-use eventstream::admin::{Overview, short};
+use eventstream::admin::{
+    Consumer, DecoderRates, ExporterLoss, Ingest, LinkLevel, Overview, SummaryRow, SummaryTable, ThreadLoad, short,
+};
 use eventstream::metrics::TrafficShare;
 use eventstream::text::escape::escaped;
+use serde_json::Value;
 
-/// The tables, in tab order.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum PanelKind {
-    #[default]
-    Queues,
-    Threads,
-    Links,
-    Topics,
-    Senders,
-    Consumers,
+/// A table.
+#[derive(Clone, Debug, Default)]
+pub struct Panel {
+    /// Identifies the table while its contents change.
+    pub id: String,
+    pub title: String,
+    pub columns: Vec<String>,
+    pub rows: Vec<Vec<Cell>>,
 }
 
 /// A table cell. Numeric cells also hold the value to sort by.
@@ -46,98 +47,118 @@ fn count(number: u64) -> Cell {
     rate(number as f64)
 }
 
-impl PanelKind {
-    pub const ALL: [Self; 6] = [Self::Queues, Self::Threads, Self::Links, Self::Topics, Self::Senders, Self::Consumers];
+/// Formats a measurement, which can be negative or a fraction.
+fn measure(number: f64) -> Cell {
+    let text = match number.abs() {
+        size if size < 1_000.0 && size.fract() != 0.0 => format!("{number:.2}"),
+        size => format!("{}{}", if number < 0.0 { "-" } else { "" }, short(size)),
+    };
+    Cell { text, number: Some(number) }
+}
 
-    pub const fn title(self) -> &'static str {
-        match self {
-            Self::Queues => "Queues and sockets",
-            Self::Threads => "Threads",
-            Self::Links => "Links between threads",
-            Self::Topics => "Topics",
-            Self::Senders => "UDP senders",
-            Self::Consumers => "Durable subscriptions and groups",
+impl Panel {
+    fn new<T>(name: &str, columns: &[&str], items: &[T], row: impl Fn(&T) -> Vec<Cell>) -> Self {
+        Self {
+            id: name.to_owned(),
+            title: format!("{name} ({})", items.len()),
+            columns: columns.iter().map(|name| Cell::from(*name).text).collect(),
+            rows: items.iter().map(row).collect(),
         }
     }
 
-    pub const fn columns(self) -> &'static [&'static str] {
-        match self {
-            Self::Queues => &["name", "datagrams/s", "events/s", "lost/s", "busy", "mode"],
-            Self::Threads => &["name", "CPU", "busy", "in handlers"],
-            Self::Links => &["name", "events", "full"],
-            Self::Topics => &["topic", "events/s", "share"],
-            Self::Senders => &["address", "events/s", "share"],
-            Self::Consumers => &["name", "kind", "lag", "in flight", "members"],
-        }
-    }
-
-    /// Returns the table's rows, optionally sorted by a column. Numbers sort in descending order and text in ascending
-    /// order.
-    pub fn rows(self, overview: &Overview, sorted_by: Option<usize>) -> Vec<Vec<Cell>> {
-        let mut rows = self.unsorted(overview);
-        if let Some(column) = sorted_by {
-            rows.sort_by(|one, other| match (one[column].number, other[column].number) {
-                (Some(one), Some(other)) => other.total_cmp(&one),
-                _ => one[column].text.cmp(&other[column].text),
+    /// Sorts numbers in descending order, followed by text in ascending order.
+    pub fn sort_by(&mut self, column: usize) {
+        if column < self.columns.len() {
+            let number = |row: &[Cell]| row[column].number.unwrap_or(f64::NEG_INFINITY);
+            self.rows.sort_by(|one, other| {
+                number(other).total_cmp(&number(one)).then_with(|| one[column].text.cmp(&other[column].text))
             });
         }
-        rows
     }
+}
 
-    fn unsorted(self, overview: &Overview) -> Vec<Vec<Cell>> {
-        let shares = |shares: &[TrafficShare]| {
-            let all = overview.traffic.events_per_s.max(1.0);
-            let row = |share: &TrafficShare| {
-                vec![share.name.as_str().into(), rate(share.events_per_s), percent(share.events_per_s * 100.0 / all)]
-            };
-            shares.iter().map(row).collect()
+/// Returns the tables in tab order. Those about decoding come first, and only if they apply.
+pub fn all(overview: &Overview, summaries: &[SummaryTable]) -> Vec<Panel> {
+    let mut panels = vec![records(&overview.decoders), exporters(&overview.exporter_losses)];
+    panels.retain(|panel| !panel.rows.is_empty());
+    panels.extend(summaries.iter().map(summary));
+    let total = overview.traffic.events_per_s.max(1.0);
+    let share = |share: &TrafficShare| {
+        vec![share.name.as_str().into(), rate(share.events_per_s), percent(share.events_per_s * 100.0 / total)]
+    };
+    let link = |link: &LinkLevel| vec![link.name.as_str().into(), count(link.events), percent(link.percent)];
+    panels.extend([
+        queues(&overview.ingest),
+        Panel::new("Topics", &["topic", "events/s", "share"], &overview.traffic.topics, share),
+        threads(&overview.threads),
+        Panel::new("UDP senders", &["address", "events/s", "share"], &overview.traffic.senders, share),
+        Panel::new("Links between threads", &["name", "events", "full"], &overview.links, link),
+        consumers(&overview.consumers),
+    ]);
+    panels
+}
+
+fn records(decoders: &[DecoderRates]) -> Panel {
+    let rates = ["input", "decoded/s", "kept/s", "filtered/s", "sampled out/s", "summarized only/s"];
+    Panel::new("Records", &[&rates[..], &["waiting", "dropped", "undecodable"]].concat(), decoders, |one| {
+        let mut row = vec![one.input.as_str().into(), rate(one.decoded_per_s)];
+        row.extend([one.kept_per_s, one.filtered_per_s, one.sampled_out_per_s, one.summarized_only_per_s].map(rate));
+        row.extend([one.waiting, one.dropped, one.undecodable].map(count));
+        row
+    })
+}
+
+fn exporters(losses: &[ExporterLoss]) -> Panel {
+    Panel::new("Flow exporters with losses", &["exporter", "input", "lost/s", "lost", "unit"], losses, |one| {
+        let [name, input, unit] = [&one.name, &one.input, &one.unit].map(|text| Cell::from(text.as_str()));
+        vec![name, input, rate(one.lost_per_s), count(one.lost), unit]
+    })
+}
+
+fn summary(table: &SummaryTable) -> Panel {
+    let row = |row: &SummaryRow| {
+        let cell = |(column, value): (usize, &Value)| match value {
+            _ if row.is_other && column == 0 => "(other)".into(),
+            Value::String(text) => text.as_str().into(),
+            _ => value.as_f64().map_or("".into(), measure),
         };
-        match self {
-            Self::Queues => {
-                let row = |queue: &eventstream::admin::Ingest| {
-                    let rates = [queue.datagrams_per_s, queue.events_per_s, queue.dropped_per_s].map(rate);
-                    let mut row = vec![queue.name.as_str().into()];
-                    row.extend(rates);
-                    row.extend([percent(queue.busy_percent), queue.mode.as_str().into()]);
-                    row
-                };
-                overview.ingest.iter().map(row).collect()
-            }
-            Self::Threads => {
-                let cpu = |cpu: Option<u32>| cpu.map_or("any".into(), |cpu| count(cpu.into()));
-                let threads = overview.threads.iter();
-                let row = |load: &eventstream::admin::ThreadLoad| {
-                    vec![
-                        load.name.as_str().into(),
-                        cpu(load.cpu),
-                        percent(load.busy_percent),
-                        percent(load.work_percent),
-                    ]
-                };
-                threads.map(row).collect()
-            }
-            Self::Links => {
-                let links = overview.links.iter();
-                links.map(|link| vec![link.name.as_str().into(), count(link.events), percent(link.percent)]).collect()
-            }
-            Self::Topics => shares(&overview.traffic.topics),
-            Self::Senders => shares(&overview.traffic.senders),
-            Self::Consumers => {
-                let row = |consumer: &eventstream::admin::Consumer| {
-                    let members = match consumer.late_members {
-                        0 => count(consumer.members as u64),
-                        late => Cell {
-                            text: format!("{}, {late} late", consumer.members),
-                            number: Some(consumer.members as f64),
-                        },
-                    };
-                    let lag = consumer.lag.map_or("no stream".into(), count);
-                    vec![consumer.name.as_str().into(), consumer.kind.into(), lag, count(consumer.in_flight), members]
-                };
-                overview.consumers.iter().map(row).collect()
-            }
-        }
+        row.cells.iter().enumerate().map(cell).collect()
+    };
+    let seconds = (table.end_ms - table.start_ms) as f64 / 1e3;
+    let omitted = if table.omitted_count > 0 { format!(", {} rows not shown", table.omitted_count) } else { "".into() };
+    Panel {
+        id: format!("{}/{}", table.input, table.index),
+        title: Cell::from(format!("{} ({}, {seconds} s{omitted})", table.topic, table.input).as_str()).text,
+        ..Panel::new("", &Vec::from_iter(table.columns.iter().map(String::as_str)), &table.rows, row)
     }
+}
+
+fn queues(ingest: &[Ingest]) -> Panel {
+    Panel::new("Queues and sockets", &["name", "datagrams/s", "events/s", "lost/s", "busy", "mode"], ingest, |queue| {
+        let mut row = vec![queue.name.as_str().into()];
+        row.extend([queue.datagrams_per_s, queue.events_per_s, queue.dropped_per_s].map(rate));
+        row.extend([percent(queue.busy_percent), queue.mode.as_str().into()]);
+        row
+    })
+}
+
+fn threads(threads: &[ThreadLoad]) -> Panel {
+    Panel::new("Threads", &["name", "CPU", "busy", "in handlers"], threads, |load| {
+        let cpu = load.cpu.map_or("any".into(), |cpu| count(cpu.into()));
+        vec![load.name.as_str().into(), cpu, percent(load.busy_percent), percent(load.work_percent)]
+    })
+}
+
+fn consumers(consumers: &[Consumer]) -> Panel {
+    let columns = ["name", "kind", "lag", "in flight", "members"];
+    Panel::new("Durable subscriptions and groups", &columns, consumers, |consumer| {
+        let members = match consumer.late_members {
+            0 => count(consumer.members as u64),
+            late => Cell { text: format!("{}, {late} late", consumer.members), number: Some(consumer.members as f64) },
+        };
+        let lag = consumer.lag.map_or("no stream".into(), count);
+        vec![consumer.name.as_str().into(), consumer.kind.into(), lag, count(consumer.in_flight), members]
+    })
 }
 
 #[cfg(test)]
@@ -149,8 +170,10 @@ mod tests {
         let share = |name: &str, events_per_s| TrafficShare { name: name.to_owned(), events_per_s };
         let mut overview = Overview::default();
         overview.traffic.topics = vec![share("b", 9.0), share("a", 10.0), share("c", 1.0)];
-        let order = |column| {
-            PanelKind::Topics.rows(&overview, column).iter().map(|row| row[0].text.clone()).collect::<String>()
+        let order = |column: Option<usize>| {
+            let mut topics = all(&overview, &[]).remove(1);
+            column.into_iter().for_each(|column| topics.sort_by(column));
+            topics.rows.iter().map(|row| row[0].text.clone()).collect::<String>()
         };
         assert_eq!((order(None), order(Some(0)), order(Some(1))), ("bac".into(), "abc".into(), "abc".into()));
     }
@@ -159,7 +182,7 @@ mod tests {
     fn a_topic_cannot_control_the_terminal() {
         let mut overview = Overview::default();
         overview.traffic.topics = vec![TrafficShare { name: "a\x1b[2J\n".to_owned(), events_per_s: 1.0 }];
-        assert_eq!(PanelKind::Topics.rows(&overview, None)[0][0].text, r"a\u{1b}[2J\n");
+        assert_eq!(all(&overview, &[])[1].rows[0][0].text, r"a\u{1b}[2J\n");
     }
 
     #[test]

@@ -8,15 +8,15 @@ use ratatui::style::{Color, Modifier, Style, Stylize as _};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Paragraph, Row, Table, Wrap};
 
-use super::View;
-use super::panels::{Cell, PanelKind};
+use super::panels::{Cell, Panel};
+use super::{Snapshot, View, grid};
 
 /// Maximum number of findings to show. Any others are only counted.
 const FINDINGS: usize = 3;
-/// Minimum screen width, in columns, for showing tables side by side.
-const WIDE: u16 = 100;
+/// Maximum width of a column other than the first, so that one long key does not hide the rest.
+const COLUMN_WIDTH_MAX: usize = 40;
 
-pub fn draw(frame: &mut Frame<'_>, overview: &Overview, view: &mut View) {
+pub fn draw(frame: &mut Frame<'_>, Snapshot { overview, panels }: &Snapshot, view: &mut View) {
     let findings = findings(&overview.findings);
     let width = frame.area().width.max(1);
     // Long lines wrap, so compute the number of rows that each line needs.
@@ -36,8 +36,14 @@ pub fn draw(frame: &mut Frame<'_>, overview: &Overview, view: &mut View) {
     for (text, area) in stages.into_iter().zip(columns.iter()) {
         frame.render_widget(text, *area);
     }
-    draw_tables(frame, overview, view, tables);
-    frame.render_widget(Line::from("Tab: next table   s: sort by next column   ↑↓: scroll   q: quit").dim(), keys);
+    let selected = view.selected_index(panels);
+    let page = grid::page(panels, selected, tables);
+    for (index, area) in &page {
+        draw_table(frame, panels[*index].clone(), view, *index == selected, *area);
+    }
+    let more = if page.len() < panels.len() { format!(" ({} more)", panels.len() - page.len()) } else { String::new() };
+    let help = format!("Tab: next table{more}   s: sort by next column   ↑↓: scroll   q: quit");
+    frame.render_widget(Line::from(help).dim(), keys);
 }
 
 fn headline(overview: &Overview) -> Line<'static> {
@@ -107,42 +113,29 @@ fn stages(stages: &[Stage]) -> Vec<Text<'static>> {
     stages.iter().enumerate().map(text).collect()
 }
 
-/// Draws all tables in two columns, or only the selected table if the screen is too small.
-fn draw_tables(frame: &mut Frame<'_>, overview: &Overview, view: &mut View, area: Rect) {
-    let rows_each = area.height / 3;
-    if area.width < WIDE || rows_each < 5 {
-        return draw_table(frame, overview, view, view.selected, area);
-    }
-    let columns: [Rect; 2] = Layout::horizontal([Constraint::Fill(1); 2]).spacing(2).areas(area);
-    for (column, kinds) in columns.iter().zip(PanelKind::ALL.chunks(3)) {
-        let cells: [Rect; 3] = Layout::vertical([Constraint::Fill(1); 3]).areas(*column);
-        for (cell, kind) in cells.iter().zip(kinds) {
-            draw_table(frame, overview, view, *kind, *cell);
-        }
-    }
-}
-
-fn draw_table(frame: &mut Frame<'_>, overview: &Overview, view: &mut View, kind: PanelKind, area: Rect) {
-    let sorted_by = view.sorted_by[kind as usize];
-    let rows = kind.rows(overview, sorted_by);
-    let is_selected = kind == view.selected;
+fn draw_table(frame: &mut Frame<'_>, mut panel: Panel, view: &mut View, is_selected: bool, mut area: Rect) {
+    let sorted_by = view.sorted_by.get(&panel.id).copied();
+    sorted_by.into_iter().for_each(|column| panel.sort_by(column));
+    let Panel { title, columns, rows, .. } = panel;
+    // Leave a blank line below the table, unless that would hide its only row.
+    area.height -= u16::from(area.height > 3);
     let visible_rows = usize::from(area.height.saturating_sub(2));
     if is_selected {
         view.scroll = view.scroll.min(rows.len().saturating_sub(visible_rows));
     }
     let first = if is_selected { view.scroll } else { 0 };
-    let head = kind.columns().iter().enumerate().map(|(column, name)| {
+    let head = columns.iter().enumerate().map(|(column, name)| {
         let style = if sorted_by == Some(column) { Modifier::UNDERLINED } else { Modifier::DIM };
-        Span::styled(*name, Style::new().add_modifier(style))
+        Span::styled(name.as_str(), Style::new().add_modifier(style))
     });
     let width = |column: usize| {
-        let cells = rows.iter().map(|row| row[column].text.chars().count());
-        let widest = cells.chain([kind.columns()[column].len()]).max().unwrap_or(0);
+        let cells = rows.iter().map(|row| Span::raw(&row[column].text).width());
+        let widest = cells.chain([columns[column].len()]).max().unwrap_or(0).min(COLUMN_WIDTH_MAX);
         // The first column holds the name, and takes the remaining width.
         if column == 0 { Constraint::Min(widest.min(16) as u16) } else { Constraint::Max(widest as u16) }
     };
-    let widths: Vec<Constraint> = (0..kind.columns().len()).map(width).collect();
-    let title = Span::from(format!("{} ({})", kind.title(), rows.len()));
+    let widths: Vec<Constraint> = (0..columns.len()).map(width).collect();
+    let title = Span::from(title);
     let block = Block::new().title(if is_selected { title.bold().reversed() } else { title.bold() });
     let row = |row: &Vec<Cell>| Row::new(row.iter().map(|cell| cell.text.clone()).collect::<Vec<_>>());
     let table = Table::new(rows.iter().skip(first).map(row), widths).header(Row::new(head)).block(block);
