@@ -21,7 +21,7 @@ pub enum Bench {
     Micro(Arguments),
     /// Compare the engine's stages with a plain loop, on one thread with in-memory input. Takes about a minute.
     Core(Arguments),
-    /// Compare the whole engine with rsyslog, NATS, Redis and minimal receivers. Takes about eight minutes.
+    /// Compare the whole engine with other collectors, NATS, Redis and minimal receivers. Takes about twelve minutes.
     E2e(Arguments),
     /// Compare the gateway with the native protocol, and its bridges with each target's own client. Takes about a
     /// minute.

@@ -2,7 +2,8 @@
 //!
 //! If the arguments include a destination, they are passed to the load generator unchanged. Otherwise, the load goes to
 //! the engine started by `cargo xtask run` in another terminal (on its testbed or on loopback), or to a temporary
-//! engine. If no generator is named, the fastest available generator is used.
+//! engine. If no generator is named, the fastest available generator is used. The traffic of simulated
+//! devices needs an input, so it never goes to a temporary engine.
 
 use eventstream_support::cpus::allowed_cpus;
 use eventstream_support::load::generator::choose;
@@ -12,6 +13,7 @@ use eventstream_support::testbed::Link;
 use eventstream_support::{Error, Result, TCP_PORT, UDP_PORT};
 
 use crate::build::{self, Binaries, Tools};
+use crate::demo::default_port;
 use crate::run::run_one_load;
 use crate::setup::Installer;
 
@@ -44,6 +46,11 @@ pub fn blast(given: &[String], installer: Installer) -> Result<()> {
     let binaries = build()?;
     // Match only the demo's link by name, so that a running test's testbed never receives this load.
     let link = Link::living().into_iter().find(|link| link.namespace.starts_with("esc-demo-"));
+    if let Some(protocol) = value_of(rest, "--devices") {
+        let rest = merged(vec!["--port".to_owned(), default_port(protocol).to_string()], rest);
+        println!("Port {} must be an input, as in `cargo xtask demo`.", value_of(&rest, "--port").unwrap_or_default());
+        return at_running_engine(&binaries, kind.or(Some(Kind::Udp)), &rest, seconds, link);
+    }
     if link.is_some() || answers(&binaries.eventstream) {
         at_running_engine(&binaries, kind, rest, seconds, link)
     } else {

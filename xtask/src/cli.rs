@@ -6,7 +6,7 @@ use eventstream_support::{Error, Result};
 
 use crate::setup::{Installer, Purpose};
 use crate::verification::orderings;
-use crate::{bench, blast, checks, cluster, ebpf, package, run, screenshots, tidy, vm};
+use crate::{bench, blast, checks, cluster, demo, ebpf, package, run, screenshots, tidy, vm};
 
 /// Sets up, runs, benchmarks and tests EventStreamCore.
 #[derive(Debug, Parser)]
@@ -30,6 +30,8 @@ enum Command {
         #[arg(long)]
         tests: bool,
     },
+    /// Run an engine with simulated routers, hosts and applications, and print the address of its web page.
+    Demo,
     /// Build and run the engine, either on a network interface or under load on a test network.
     Run(run::Arguments),
     /// Build and run a three-node cluster on virtual hosts, and interactively kill, pause or disconnect nodes.
@@ -81,6 +83,7 @@ impl Cli {
                 purposes.extend(ebpf.then_some(Purpose::Ebpf));
                 installer.ensure(&purposes).map(|()| println!("All prerequisites are installed."))
             }
+            Command::Demo => demo::run(installer),
             Command::Run(arguments) => run::run(&arguments, installer),
             Command::Cluster(arguments) => cluster::run(&arguments, installer),
             Command::Blast { arguments } => blast::blast(&arguments, installer),

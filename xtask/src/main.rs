@@ -9,6 +9,7 @@ mod build;
 mod checks;
 mod cli;
 mod cluster;
+mod demo;
 mod ebpf;
 mod libtest;
 mod outcome;

@@ -7,7 +7,7 @@
 pub mod engine;
 mod phase;
 mod report;
-mod screen;
+pub mod screen;
 
 use std::fs;
 use std::path::{Path, PathBuf};

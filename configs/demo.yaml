@@ -1,0 +1,35 @@
+# The configuration of `cargo xtask demo`, which adds a temporary data directory and replaces ports that are in use.
+# docs/decoders.md explains the inputs' keys.
+listen:
+  udp_address: 127.0.0.1
+  udp_port: 8082
+  tcp_port: 8081
+admin:
+  port: 8080
+
+inputs:
+  # Show the top talkers, and keep a sample of the flows.
+  - name: routers
+    udp_port: 2055
+    decode: flow
+    topic: flows/sample
+    keep: 1/100
+    summaries:
+      - {topic: flows/talkers, every: 2s, by: [src_addr], sum: [bytes, packets], top: 20}
+      - {topic: flows/services, every: 2s, by: [dst_port, protocol], sum: [bytes], distinct: [src_addr]}
+
+  # Drop the debug noise, and keep the rest.
+  - name: servers
+    udp_port: 5514
+    decode: syslog
+    topic: 'syslog/{hostname}'
+    where: 'severity <= info'
+    summaries:
+      - {topic: logs/apps, every: 2s, by: [app], distinct: [hostname]}
+      - {topic: logs/warnings, every: 2s, where: 'severity <= warning', by: [hostname], top: 20}
+
+  - name: apps
+    udp_port: 8125
+    decode: statsd
+    topic: 'metrics/{name}'
+    flush: 2s
