@@ -73,6 +73,8 @@ pub struct Candidate {
     pub input: &'static str,
     /// Additional YAML for the engine.
     pub config: &'static str,
+    /// Further `blast` arguments for the traffic of simulated devices.
+    pub traffic: &'static str,
     /// Number of topics when frames are sent over UDP. A TCP load always uses one topic.
     pub topics: u32,
     /// Whether the topics are listed in the engine's configuration. Unlisted topics are routed by priority.
@@ -99,6 +101,7 @@ impl Candidate {
             persistence: Persistence::Nothing,
             input: "",
             config: "",
+            traffic: "",
             topics: 1_000,
             lists_topics: false,
             priorities: "0-4",
@@ -110,21 +113,21 @@ impl Candidate {
         }
     }
 
-    /// Returns the name of the third-party program and the flag that prints its version.
-    fn third_party(&self) -> Option<(&'static str, &'static str)> {
+    pub fn is_installed(&self) -> bool {
         match self.receiver {
-            Receiver::Server(server) => Some((server.program(), "--version")),
-            Receiver::Collector(collector) => Some((collector.program, collector.version_flag)),
-            _ => None,
+            Receiver::Server(server) => find_program(server.program()).is_some(),
+            Receiver::Collector(collector) => find_program(collector.program).is_some(),
+            _ => true,
         }
     }
 
-    pub fn is_installed(&self) -> bool {
-        self.third_party().is_none_or(|(program, _)| find_program(program).is_some())
-    }
-
+    /// Returns the name and version of a third-party program.
     pub fn version(&self) -> Option<String> {
-        self.third_party().map(|(program, flag)| program_version(program, flag))
+        match self.receiver {
+            Receiver::Server(server) => Some(program_version(server.program(), "--version")),
+            Receiver::Collector(collector) => Some((collector.version)()),
+            _ => None,
+        }
     }
 
     /// Describes the receiver and its non-default settings, in Markdown.
@@ -147,6 +150,7 @@ impl Candidate {
         }];
         parts.extend((!self.input.is_empty()).then(|| format!("input `{{{}}}`", self.input)));
         parts.extend((!self.config.is_empty()).then(|| format!("`{}`", self.config)));
+        parts.extend((!self.traffic.is_empty()).then(|| format!("`blast {}`", self.traffic)));
         parts.extend(match (self.receiver, self.persistence) {
             (Receiver::Engine(_), Persistence::Log) => Some("event log, synced every 5 ms".to_owned()),
             (Receiver::Engine(_), Persistence::Synced) => Some("event log with `fsync: always`".to_owned()),

@@ -2,6 +2,7 @@
 
 use super::candidate::{Backend, Candidate, Persistence, Receiver, Server, Writes};
 use super::collector::{RSYSLOG, RSYSLOG_TUNED};
+use super::decoding::{AGGREGATES, EXPORTERS, FILTERS, KEYS, STORES, SUMS, TEMPLATES, Work};
 use super::metric::{self, Metric};
 
 /// The content of each datagram.
@@ -29,6 +30,10 @@ pub enum Load {
     Datagrams { payload: Payload, per_s: Option<u64> },
     /// Datagrams sent over the link at a fixed rate. Each contains one event, stamped with its scheduled send time.
     Timed { per_s: u64 },
+    /// The traffic of simulated devices, sent over the link at a fixed number of records per second.
+    Records { work: Work, per_s: u64 },
+    /// The same traffic, at the highest rate that the receiver handles without loss.
+    Lossless(Work),
     /// Messages sent over TCP on loopback.
     Stream(Stream),
 }
@@ -126,6 +131,31 @@ pub const CASES: &[Case] = &[
     collectors("syslog_disk_50k", "50,000 syslog messages/s, written to disk.", SYSLOG, Some(50_000), SYSLOG_TO_DISK),
     collectors("syslog_100k", "100,000 syslog messages/s, not stored.", SYSLOG, Some(100_000), SYSLOG_DISCARDED),
     collectors("syslog_flood", "A flood of syslog messages, not stored.", SYSLOG, None, SYSLOG_DISCARDED),
+    decoding("decode_flow_sums", "200,000 flows/s, summed by 10,000 source addresses.", Work::SumFlows, SUMS),
+    decoding("decode_flow_log", "200,000 flows/s, written to disk.", Work::StoreFlows, STORES),
+    decoding(
+        "decode_syslog",
+        "100,000 messages/s. 10 % pass the filter and are written to disk.",
+        Work::FilterSyslog,
+        FILTERS,
+    ),
+    Case {
+        // A round is as long as the default flush interval, so that it includes one flush.
+        length: RunLength { rounds: 2, seconds: 10.0 },
+        ..decoding("decode_statsd", "100,000 values/s in 10,000 series, 37 per datagram.", Work::Statsd, AGGREGATES)
+    },
+    decoding("decode_10x_exporters", "200,000 flows/s, summed by source address.", Work::SumFlows, EXPORTERS),
+    decoding(
+        "decode_10x_templates",
+        "200,000 flows/s from 10 exporters, summed by source address.",
+        Work::SumFlows,
+        TEMPLATES,
+    ),
+    decoding("decode_10x_keys", "200,000 flows/s, summed by source address.", Work::SumFlows, KEYS),
+    lossless("decode_max_flow_sums", "The traffic of `decode_flow_sums`, at varying rates.", Work::SumFlows, SUMS),
+    lossless("decode_max_flow_log", "The traffic of `decode_flow_log`, at varying rates.", Work::StoreFlows, STORES),
+    lossless("decode_max_syslog", "The traffic of `decode_syslog`, at varying rates.", Work::FilterSyslog, FILTERS),
+    lossless("decode_max_statsd", "The traffic of `decode_statsd`, at varying rates.", Work::Statsd, AGGREGATES),
     flood("xdp_1ev", "A flood with one 64-byte event per datagram, on 1,000 topics.", 1, LOOPS),
     flood("xdp_23ev", "A flood with 23 events of 64 bytes per datagram, on 1,000 topics.", 23, LOOPS),
     flood("input_1ev", "A flood of 64-byte datagrams, received by an input or parsed as frames.", 1, FORMATS),
@@ -208,6 +238,18 @@ const fn collectors(
     use metric::{BUSY, CPU, DELIVERED, IDLE_MEMORY, KERNEL, MEMORY, PROCESS_CPU, THROUGHPUT};
     let metrics = &[THROUGHPUT, DELIVERED, CPU, KERNEL, PROCESS_CPU, IDLE_MEMORY, MEMORY, BUSY];
     Case { name, about, load: Load::Datagrams { payload, per_s }, candidates, metrics, length: LONG }
+}
+
+const fn decoding(name: &'static str, about: &'static str, work: Work, candidates: &'static [Candidate]) -> Case {
+    let per_s = if matches!(work, Work::SumFlows | Work::StoreFlows) { 200_000 } else { 100_000 };
+    let metrics = &[metric::PROCESS_TIME, metric::CPU, metric::DELIVERED, metric::MEMORY];
+    let length = RunLength { rounds: 3, seconds: 1.2 };
+    Case { name, about, load: Load::Records { work, per_s }, candidates, metrics, length }
+}
+
+const fn lossless(name: &'static str, about: &'static str, work: Work, candidates: &'static [Candidate]) -> Case {
+    let length = RunLength { rounds: 1, seconds: 0.6 };
+    Case { name, about, load: Load::Lossless(work), candidates, metrics: &[metric::LOSSLESS], length }
 }
 
 const fn flood(name: &'static str, about: &'static str, events: u32, candidates: &'static [Candidate]) -> Case {

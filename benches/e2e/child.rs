@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use eventstream_support::process::{child_command, find_program, shown, terminate, wait};
 use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result};
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 
 const READY: &str = "READY";
 /// Startup timeout. Loading an XDP program normally takes well under a second, but the verifier is slower on a busy
@@ -24,6 +24,8 @@ pub struct Process {
     child: Child,
     lines: Lines<String>,
     stdin: Option<ChildStdin>,
+    /// Whether the process ignores SIGTERM, and exits on SIGINT instead.
+    pub needs_sigint: bool,
 }
 
 impl Process {
@@ -66,7 +68,7 @@ impl Process {
                 let _ = line_sender.send(line);
             }
         });
-        Ok(Process { name, child, lines, stdin })
+        Ok(Process { name, child, lines, stdin, needs_sigint: false })
     }
 
     /// Waits until the process prints a line that starts with `word`.
@@ -108,8 +110,15 @@ impl Process {
 
     /// Terminates the process and returns its remaining output.
     pub fn terminate(mut self) -> Result<Vec<String>> {
-        let status = terminate(&mut self.child, EXIT_TIMEOUT)?;
+        let status = self.stop()?;
         self.collect_output(status)
+    }
+
+    fn stop(&mut self) -> Result<std::process::ExitStatus> {
+        if self.needs_sigint && matches!(self.child.try_wait(), Ok(None)) {
+            let _ = kill_process(self.pid(), Signal::INT);
+        }
+        terminate(&mut self.child, EXIT_TIMEOUT)
     }
 
     /// Waits for the process to exit and returns its remaining output.
@@ -130,7 +139,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         if let Ok(None) = self.child.try_wait() {
             // Terminate gracefully, so that the process can detach its XDP program from the interface.
-            let _ = terminate(&mut self.child, EXIT_TIMEOUT);
+            let _ = self.stop();
         }
     }
 }

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use eventstream_harness::program_version;
 use eventstream_support::process;
 use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result};
@@ -22,13 +23,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Collector {
     pub program: &'static str,
-    pub version_flag: &'static str,
+    /// Returns its name and version.
+    pub version: fn() -> String,
+    /// Whether it ignores SIGTERM, and exits on SIGINT instead.
+    pub needs_sigint: bool,
     /// A description of the configuration, in Markdown.
     pub settings: &'static str,
     /// Writes any configuration files, and adds the arguments that run the collector in the foreground.
-    configure: fn(&mut Command, &Setup<'_>) -> std::io::Result<()>,
-    /// Counts the events that the collector stored in its directory. Called after the collector has exited.
-    pub count_stored: fn(&Path) -> std::io::Result<u64>,
+    pub configure: fn(&mut Command, &Setup<'_>) -> std::io::Result<()>,
+    /// Reads the results in the collector's directory. Called after the collector has exited.
+    pub stored: fn(&Path) -> std::io::Result<Stored>,
+}
+
+/// The totals of a receiver's results, as far as they reveal them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Stored {
+    pub records: Option<u64>,
+    /// Sum of the flows' byte counters.
+    pub flow_bytes: Option<u64>,
 }
 
 /// Parameters for starting a collector.
@@ -42,29 +54,38 @@ pub struct Setup<'a> {
 
 pub const RSYSLOG: Collector = Collector {
     program: "rsyslogd",
-    version_flag: "-v",
+    version: || program_version("rsyslogd", "-v"),
+    needs_sigint: false,
     settings: "`imudp` with an 8 MiB socket buffer and `omfile`, otherwise default settings; never syncs",
-    configure: |command, setup| rsyslog(command, setup, ["", "", ""]),
-    count_stored: |directory| Ok(fs::read_to_string(directory.join("messages"))?.lines().count() as u64),
+    configure: |command, setup| rsyslog(command, setup, "", ["", "", ""]),
+    stored: |directory| {
+        let records = fs::read_to_string(directory.join("messages"))?.lines().count() as u64;
+        Ok(Stored { records: Some(records), flow_bytes: None })
+    },
 };
 
 /// An rsyslog configuration tuned for one CPU. It handles each message on the input thread and batches its writes.
 pub const RSYSLOG_TUNED: Collector = Collector {
     settings: "also `batchSize` 128, no main queue, and a 256 KiB output buffer that is written only when it is full",
-    configure: |command, setup| {
-        let output = r#"ioBufferSize="256k" flushOnTXEnd="off""#;
-        rsyslog(command, setup, [r#"batchSize="128""#, r#"main_queue(queue.type="Direct")"#, output])
-    },
+    configure: |command, setup| rsyslog(command, setup, "", RSYSLOG_TUNING),
     ..RSYSLOG
 };
 
-fn rsyslog(command: &mut Command, setup: &Setup<'_>, [input, queue, output]: [&str; 3]) -> std::io::Result<()> {
+pub const RSYSLOG_TUNING: [&str; 3] =
+    [r#"batchSize="128""#, r#"main_queue(queue.type="Direct")"#, r#"ioBufferSize="256k" flushOnTXEnd="off""#];
+
+pub fn rsyslog(
+    command: &mut Command,
+    setup: &Setup<'_>,
+    selector: &str,
+    [input, queue, output]: [&str; 3],
+) -> std::io::Result<()> {
     let Setup { address, directory, stores } = setup;
     let file = if *stores { directory.join("messages") } else { "/dev/null".into() };
     let config = format!(
         "{queue}\nmodule(load=\"imudp\" {input})\n\
          input(type=\"imudp\" address=\"{}\" port=\"{}\" rcvbufSize=\"8m\")\n\
-         action(type=\"omfile\" file=\"{}\" {output})\n",
+         {selector} action(type=\"omfile\" file=\"{}\" {output})\n",
         address.ip(),
         address.port(),
         file.display()
@@ -79,7 +100,10 @@ impl Collector {
         let mut command = pinned(self.program, Some(cpu))?;
         (self.configure)(&mut command, setup).map_err(|error| Error::of_io(self.program, &error))?;
         command.stderr(Stdio::null());
-        Process::start_when(command, || Socket::of(setup.address.port()).is_ok_and(|socket| socket.is_some()), stop)
+        let is_bound = || Socket::of(setup.address.port()).is_ok_and(|socket| socket.is_some());
+        let mut process = Process::start_when(command, is_bound, stop)?;
+        process.needs_sigint = self.needs_sigint;
+        Ok(process)
     }
 }
 

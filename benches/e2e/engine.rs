@@ -89,10 +89,14 @@ impl Engine<'_> {
     }
 
     /// Reads the report that the engine wrote on exit.
-    pub fn received(&self) -> Result<Received> {
+    pub fn report(&self) -> Result<Value> {
         let path = self.directory.join("report.json");
-        let text = fs::read_to_string(&path).map_err(|error| Error::of_io(&path.to_string_lossy(), &error))?;
-        received(&parsed(&text)?, self.backend(), self.candidate.persistence)
+        parsed(&fs::read_to_string(&path).map_err(|error| Error::of_io(&path.to_string_lossy(), &error))?)
+    }
+
+    /// Returns the counts in the final report.
+    pub fn received(&self) -> Result<Received> {
+        received(&self.report()?, self.backend(), self.candidate.persistence)
     }
 }
 

@@ -5,6 +5,7 @@
 //!   case ─► round ─► metric     a load and its candidates; one measurement; the figures computed from it
 //!            ├ engine, collector, server    the receivers, each a child process
 //!            └ meter                        CPU time and memory, measured the same way for all receivers
+//!   decoding                    the candidates of the cases that decode
 //!   nic                         the two sides of `bench nic`
 //! ```
 //!
@@ -15,6 +16,7 @@ mod candidate;
 mod case;
 mod child;
 mod collector;
+mod decoding;
 mod engine;
 mod meter;
 mod metric;

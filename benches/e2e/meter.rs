@@ -95,6 +95,17 @@ fn napi_threads(iface: &str) -> Vec<Pid> {
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(thread).collect()
 }
 
+/// Returns the child processes of `parents`, such as a collector's plugins.
+fn children(parents: &[Pid]) -> Vec<Pid> {
+    let child = |entry: fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let status = fs::read_to_string(entry.path().join("status")).ok()?;
+        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
+        parents.contains(&Pid::from_raw(parent)?).then_some(pid)
+    };
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(child).collect()
+}
+
 /// A measurement in progress.
 pub struct Meter {
     processes: Vec<Pid>,
@@ -114,6 +125,8 @@ impl Meter {
         let processes: Vec<Pid> = processes.into_iter().map(Process::pid).collect();
         let napi_threads = napi.iter().flat_map(|napi| &napi.threads).map(|(thread, _)| *thread).collect();
         let mut meter = Self { processes, napi_threads, before: [0.0; 2], idle_bytes: 0 };
+        meter.wait_until_idle(stop)?;
+        meter.processes.extend(children(&meter.processes));
         meter.before = meter.wait_until_idle(stop)?;
         meter.idle_bytes = meter.memory("VmRSS:")?;
         Ok(meter)

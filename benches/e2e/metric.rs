@@ -85,6 +85,7 @@ pub const THROUGHPUT: Metric = Metric {
     better: Better::More,
     of: |round| (!round.is_paced).then(|| round.received.events as f64 / round.seconds / 1e6),
 };
+pub const LOSSLESS: Metric = Metric { name: "lossless rate", ..THROUGHPUT };
 pub const DELIVERED: Metric = Metric {
     name: "delivered",
     unit: "%",
@@ -96,6 +97,8 @@ pub const KERNEL: Metric =
     cost("kernel receive", "ns/event", |round| Some(round.ns_per_event(round.usage?.kernel_seconds?)));
 pub const PROCESS_CPU: Metric =
     cost("process CPU", "% of a core", |round| Some(100.0 * round.usage?.process_seconds / round.seconds));
+pub const PROCESS_TIME: Metric =
+    cost("process time", "ns/event", |round| Some(round.ns_per_event(round.usage?.process_seconds)));
 pub const IDLE_MEMORY: Metric = cost("idle memory", "MiB", |round| Some(round.usage?.idle_bytes as f64 / MIB));
 pub const MEMORY: Metric = cost("memory", "MiB", |round| Some(round.usage?.peak_bytes as f64 / MIB));
 pub const BUSY: Metric = cost("busy time", "ns/event", |round| Some(round.ns_per_event(round.received.busy_seconds?)));

@@ -56,6 +56,21 @@ fn collectors_store_every_message() {
 }
 
 #[test]
+fn decoded_records_match_the_senders_totals() {
+    let _turn = veth::turn();
+    on_link("decoded_records_match_the_senders_totals", |environment| {
+        for case in ["decode_flow_sums", "decode_flow_log", "decode_syslog", "decode_statsd"].map(case::by_name) {
+            let Load::Records { work, .. } = case.load else { panic!("{case:?}") };
+            // The engine with AF_XDP, and the first collector.
+            for candidate in case.candidates[1..3].iter().filter(|candidate| candidate.is_installed()) {
+                let round = environment.measure(Load::Records { work, per_s: 11_200 }, candidate, TINY.seconds);
+                assert!(round.is_ok(), "{}, {}: {round:?}", case.name, candidate.name);
+            }
+        }
+    });
+}
+
+#[test]
 fn servers_are_measured_over_tcp() {
     let _turn = veth::turn();
     check(case::by_name("tcp_1conn"), &["throughput", "CPU"]);

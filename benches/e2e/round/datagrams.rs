@@ -13,7 +13,7 @@ use super::{Environment, Report};
 use crate::candidate::{Candidate, Persistence, Receiver};
 use crate::case::Payload;
 use crate::child::Process;
-use crate::collector::{self, Setup};
+use crate::collector::{self, Collector, Setup, Stored};
 use crate::engine::free_udp_port;
 use crate::meter::{Meter, Napi, Usage};
 use crate::metric::{Latency, Received, Round};
@@ -56,20 +56,10 @@ impl Environment<'_> {
                 (sent, usage, of_walk(&Report::of(&receiver.terminate()?))?)
             }
             Receiver::Collector(collector) => {
-                let stores = candidate.persistence != Persistence::Nothing;
-                let setup = Setup { address: (self.link.engine_ip, port).into(), directory: &self.directory, stores };
-                let receiver = collector.start(self.cpus.receiver, &setup, self.stop)?;
-                let ((sent, dropped), usage) =
-                    self.metered(&receiver, || Ok((send()?, collector::drain(port, self.stop)?)))?;
-                receiver.terminate()?;
-                let datagrams = sent.datagrams.saturating_sub(sent.link_dropped + dropped);
+                let (sent, usage, datagrams, stored) = self.collect(collector, candidate, port, send)?;
                 let events = datagrams * u64::from(events_per_datagram(payload));
-                if stores {
-                    let stored = (collector.count_stored)(&self.directory);
-                    let stored = stored.map_err(|error| Error::of_io("cannot read the collector's output", &error))?;
-                    if stored != events {
-                        return Err(Error::failed(format!("{events} events were received, but {stored} were stored")));
-                    }
+                if let Some(stored) = stored.records.filter(|stored| *stored != events) {
+                    return Err(Error::failed(format!("{events} events were received, but {stored} were stored")));
                 }
                 (sent, usage, Received { datagrams, events, ..Received::default() })
             }
@@ -78,8 +68,30 @@ impl Environment<'_> {
         Ok(Round { seconds: sent.seconds, is_paced: per_s.is_some(), sent_datagrams: sent.datagrams, received, usage })
     }
 
+    /// Measures a third-party collector. Also returns the number of datagrams that it read, and its results.
+    pub(super) fn collect(
+        &self,
+        collector: &Collector,
+        candidate: &Candidate,
+        port: u16,
+        send: impl FnOnce() -> Result<Sent>,
+    ) -> Result<(Sent, Option<Usage>, u64, Stored)> {
+        let stores = candidate.persistence != Persistence::Nothing;
+        let setup = Setup { address: (self.link.engine_ip, port).into(), directory: &self.directory, stores };
+        let receiver = collector.start(self.cpus.receiver, &setup, self.stop)?;
+        let ((sent, dropped), usage) = self.metered(&receiver, || Ok((send()?, collector::drain(port, self.stop)?)))?;
+        receiver.terminate()?;
+        let stored = if stores { (collector.stored)(&self.directory) } else { Ok(Stored::default()) };
+        let stored = stored.map_err(|error| Error::of_io("cannot read the collector's output", &error))?;
+        Ok((sent, usage, sent.datagrams.saturating_sub(sent.link_dropped + dropped), stored))
+    }
+
     /// Runs `load`, and measures the receiver's process and the NAPI thread.
-    fn metered<R>(&self, receiver: &Process, load: impl FnOnce() -> Result<R>) -> Result<(R, Option<Usage>)> {
+    pub(super) fn metered<R>(
+        &self,
+        receiver: &Process,
+        load: impl FnOnce() -> Result<R>,
+    ) -> Result<(R, Option<Usage>)> {
         let napi = Napi::pin(&self.link.iface, self.cpus.receiver)?;
         let meter = Meter::start([receiver], Some(&napi), self.stop)?;
         Ok((load()?, Some(meter.finish(self.stop)?)))
@@ -89,7 +101,7 @@ impl Environment<'_> {
         Target { link: Some(self.link.clone()), udp_port, tcp_port: 0 }
     }
 
-    fn arguments(
+    pub(super) fn arguments(
         &self,
         payload: Payload,
         per_s: Option<u64>,
@@ -122,7 +134,7 @@ impl Environment<'_> {
     }
 
     /// Runs the generator and waits for it to finish.
-    fn blast(&self, arguments: &[String], per_s: Option<u64>, seconds: f64) -> Result<Sent> {
+    pub(super) fn blast(&self, arguments: &[String], per_s: Option<u64>, seconds: f64) -> Result<Sent> {
         let mut command = self.link.command(&self.programs.blast);
         command.args(arguments);
         let (sent, failure) = Running::start_command(command, Kind::AfXdp, seconds)?.finish(self.stop)?;

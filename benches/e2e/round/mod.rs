@@ -1,6 +1,7 @@
 //! A single measurement: starts a receiver, sends load to it, and collects its counts and resource usage.
 
 mod datagrams;
+mod records;
 mod stream;
 
 use std::fs;
@@ -35,6 +36,8 @@ impl Environment<'_> {
         let round = match (load, candidate.receiver) {
             (Load::Datagrams { payload, per_s }, _) => self.datagrams(payload, per_s, false, candidate, seconds),
             (Load::Timed { per_s }, _) => self.datagrams(Payload::Frames(1), Some(per_s), true, candidate, seconds),
+            (Load::Records { work, per_s }, _) => self.records(work, per_s, candidate, seconds),
+            (Load::Lossless(work), _) => self.lossless(work, candidate, seconds),
             (Load::Stream(stream), Receiver::Disk(writes)) => self.disk(writes, &stream, seconds),
             (Load::Stream(stream), _) => self.stream(&stream, candidate, seconds),
         };

@@ -12,6 +12,10 @@ use super::table::rounded;
 pub type Line = (&'static str, &'static str, &'static str, &'static str);
 
 pub const HEADLINES: &[Line] = &[
+    ("flows summed by address, 200,000/s: CPU", "e2e/decode_flow_sums", "process time", "nfacctd"),
+    ("flows to disk as JSON, 200,000/s: CPU", "e2e/decode_flow_log", "process time", "nfcapd"),
+    ("syslog parsed and filtered, 100,000/s: CPU", "e2e/decode_syslog", "process time", "rsyslog"),
+    ("statsd, 100,000/s: CPU", "e2e/decode_statsd", "process time", "statsd"),
     ("syslog to disk, 1,000/s: CPU", "e2e/syslog_disk_1k", "process CPU", "rsyslog"),
     ("syslog to disk, 50,000/s: CPU", "e2e/syslog_disk_50k", "process CPU", "rsyslog"),
     ("syslog to disk, 50,000/s: memory", "e2e/syslog_disk_50k", "memory", "rsyslog"),
