@@ -24,6 +24,7 @@ pub mod nats;
 pub mod pipeline;
 pub mod ports;
 pub mod publisher;
+pub mod repeat;
 pub mod serve;
 pub mod subscriber;
 pub mod supervisor;

@@ -3,8 +3,6 @@
 use std::io::Write as _;
 use std::net::UdpSocket;
 use std::process::Command;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use eventstream::frame::Priority;
@@ -12,6 +10,7 @@ use eventstream_support::process::capture;
 use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::ports::free_ports;
+use eventstream_tests::repeat::while_sending;
 use eventstream_tests::{browser, http, skipped};
 
 /// Returns the page's DOM after a few seconds of virtual time.
@@ -34,8 +33,8 @@ fn the_page_shows_findings_and_escapes_sender_input() {
     let mut wait_for = |texts: [&str; 2]| {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            client.write_all(&frame.repeat(100)).unwrap();
-            let shown = page(browser::command(profile.path()).unwrap(), &engine);
+            let send = || client.write_all(&frame).unwrap();
+            let shown = while_sending(send, || page(browser::command(profile.path()).unwrap(), &engine));
             if texts.iter().all(|text| shown.contains(text)) {
                 return shown;
             }
@@ -63,21 +62,10 @@ fn the_page_charts_summaries_and_escapes_their_keys() {
     let input = format!("inputs: [{{udp_port: {port}, decode: syslog, keep: none, summaries: [{summary}]}}]\n");
     let engine = Setup::default().with_http().config(&input).start();
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let send = || socket.send_to(b"<13>1 - host app - - - <img src=x>", ("127.0.0.1", port)).unwrap();
-    let is_done = AtomicBool::new(false);
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    let shown = std::thread::scope(|scope| {
-        // Keep sending, so that the last window has a row whenever the browser asks.
-        scope.spawn(|| {
-            while !is_done.load(Relaxed) && Instant::now() < deadline + WAIT_TIMEOUT {
-                send();
-                std::thread::sleep(Duration::from_millis(50));
-            }
-        });
+    let send = || _ = socket.send_to(b"<13>1 - host app - - - <img src=x>", ("127.0.0.1", port)).unwrap();
+    let shown = while_sending(send, || {
         engine.wait_until("a row", |report| report["ledger"]["inputs"][0]["records"]["rows"]["published"] != 0);
-        let shown = page(browser, &engine);
-        is_done.store(true, Relaxed);
-        shown
+        page(browser, &engine)
     });
     for part in ["<h3>words</h3>", "<bdi>&lt;img src=x&gt;</bdi></td>", r#"<path class="color-0" d="M"#, "decodes"] {
         assert!(shown.contains(part), "{part} in {shown}");

@@ -1,14 +1,13 @@
 //! `/metrics/summaries`, `/summaries` and `top` show summary rows and statsd series, but only to clients that may read them.
 
 use std::cell::RefCell;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::http::{get, get_as};
 use eventstream_tests::ports::free_ports;
+use eventstream_tests::repeat::while_sending;
 use eventstream_tests::users::Users;
 
 use super::decoding::send;
@@ -81,24 +80,11 @@ fn tables_and_charts_have_only_the_keys_that_a_user_may_subscribe_to() {
 fn top_shows_rows_as_text_and_reports_undecodable_messages() {
     let [port] = free_ports();
     let engine = Setup::default().config(&input(port).replace("200ms", "1s")).start();
-    let is_done = AtomicBool::new(false);
-    let (expected, deadline) =
-        (["envs (apps, 1 s)", r"\u{1b}[2J", "Input apps cannot decode"], Instant::now() + WAIT_TIMEOUT);
-    let screen = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            while !is_done.load(Relaxed) && Instant::now() < deadline {
-                send(port, b"a:7|g|#env:\x1b[2J\nnonsense|x");
-                std::thread::sleep(Duration::from_millis(50));
-            }
-        });
-        loop {
-            let screen = engine.ask(&["top", "--once"]);
-            if expected.iter().all(|text| screen.contains(text)) || Instant::now() > deadline {
-                is_done.store(true, Relaxed);
-                return screen;
-            }
-        }
-    });
+    let expected = ["envs (apps, 1 s)", r"\u{1b}[2J", "Input apps cannot decode"];
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let is_final = |screen: &String| expected.iter().all(|text| screen.contains(text)) || Instant::now() > deadline;
+    let look = || std::iter::repeat_with(|| engine.ask(&["top", "--once"])).find(is_final).unwrap();
+    let screen = while_sending(|| send(port, b"a:7|g|#env:\x1b[2J\nnonsense|x"), look);
     assert!(expected.iter().all(|text| screen.contains(text)) && !screen.contains('\x1b'), "{screen}");
     engine.drain().assert_balanced();
 }

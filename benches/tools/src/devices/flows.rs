@@ -170,7 +170,7 @@ fn write_sets(out: &mut Vec<u8>, settings: &Flows, export: &Export, flows: impl 
     let (is_ipfix, count) = (settings.format == FlowFormat::Ipfix, FLOWS_PER_DATAGRAM as u64);
     let templates = u64::from(settings.templates.max(1));
     let template = export.sequence % templates;
-    let has_template = export.sequence / templates % TEMPLATE_REFRESH_DATAGRAMS == 0;
+    let has_template = (export.sequence / templates).is_multiple_of(TEMPLATE_REFRESH_DATAGRAMS);
     let order = (0..FIELDS.len()).map(|index| (index + template as usize) % FIELDS.len());
     if is_ipfix {
         put_words(out, [10 << 16, export.unix_ms / 1_000, export.sequence * count, export.domain]);

@@ -81,7 +81,7 @@ impl Syslog {
         out.extend(ROLES[host % ROLES.len()].as_bytes());
         out.push(b'-');
         decimal(out, (host / ROLES.len() + 1) as u64, 2);
-        out.extend(if host % 2 == 0 { b".fra1.lan " } else { b".ams2.lan " });
+        out.extend(if host.is_multiple_of(2) { b".fra1.lan " } else { b".ams2.lan " });
         out.extend(app.as_bytes());
         out.push(if is_rfc5424 { b' ' } else { b'[' });
         decimal(out, 300 + (host * 7_919 + app.len() * 613) as u64 % 30_000, 1);

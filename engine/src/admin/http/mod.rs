@@ -111,23 +111,22 @@ async fn metrics(Extract(control): Extract<Control>) -> Result<impl IntoResponse
 
 /// Returns a test for the topics whose event data the client may see: those that its user may subscribe to. Without
 /// users, event data is served only on loopback.
-fn readable_topics(
-    user: Option<Extension<Arc<Identity>>>,
-    is_loopback: bool,
-) -> Result<impl Fn(&str) -> bool + Send + 'static, (StatusCode, &'static str)> {
-    if user.is_none() && !is_loopback {
-        let text = "summaries are event data; set access.users_file, or set admin.address to a loopback address\n";
-        return Err((StatusCode::FORBIDDEN, text));
-    }
-    Ok(move |topic: &str| user.as_ref().is_none_or(|user| user.may_read(topic.as_bytes())))
+fn readable_topics(user: Option<Extension<Arc<Identity>>>, is_loopback: bool) -> Option<impl Fn(&str) -> bool> {
+    let may_read_any = user.is_some() || is_loopback;
+    may_read_any.then_some(move |topic: &str| user.as_ref().is_none_or(|user| user.may_read(topic.as_bytes())))
 }
+
+const SUMMARIES_REFUSED: (StatusCode, &str) = (
+    StatusCode::FORBIDDEN,
+    "summaries are event data; set access.users_file, or set admin.address to a loopback address\n",
+);
 
 async fn summaries(
     Extract(control): Extract<Control>,
     user: Option<Extension<Arc<Identity>>>,
     is_loopback: bool,
-) -> axum::response::Result<Response> {
-    let may_read = readable_topics(user, is_loopback)?;
+) -> Result<Response, StatusCode> {
+    let Some(may_read) = readable_topics(user, is_loopback) else { return Ok(SUMMARIES_REFUSED.into_response()) };
     let text = run_blocking(move || prometheus::summaries::text(&control.decoding().last_windows(), may_read)).await?;
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }
@@ -136,8 +135,8 @@ async fn summary_tables(
     Extract(control): Extract<Control>,
     user: Option<Extension<Arc<Identity>>>,
     is_loopback: bool,
-) -> axum::response::Result<Response> {
-    let may_read = readable_topics(user, is_loopback)?;
+) -> Result<Response, StatusCode> {
+    let Some(may_read) = readable_topics(user, is_loopback) else { return Ok(SUMMARIES_REFUSED.into_response()) };
     let tables = run_blocking(move || super::summary_tables::tables(&control.decoding().last_windows(), may_read));
     Ok(([(CACHE_CONTROL, "no-store")], Json(tables.await?)).into_response())
 }
