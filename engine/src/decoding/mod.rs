@@ -20,7 +20,7 @@ mod outbox;
 mod templates;
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use eventstream_decode::{Decoder, Exporters, FlowLimits, Keep, Plan, Totals, Undecodable};
 
@@ -64,6 +64,8 @@ pub(crate) struct DecodingHub {
 pub(crate) struct DecodingState {
     /// The input's current name, under which its templates are saved.
     name: Mutex<String>,
+    /// The input's latest decoder.
+    decoder: Mutex<Weak<InputDecoder>>,
     counts: Totals,
     exporters: Exporters,
     /// Undecodable messages in the current minute.
@@ -77,7 +79,7 @@ pub(crate) struct InputDecoder {
     plan: Arc<Plan>,
     priority: Priority,
     state: Arc<DecodingState>,
-    hub: std::sync::Weak<DecodingHub>,
+    hub: Weak<DecodingHub>,
     created_ns: i64,
     /// Set once a reload has replaced these settings or removed the input.
     is_retired: AtomicBool,
@@ -138,7 +140,7 @@ impl DecodingHub {
         let is_same = |old: &&Arc<InputDecoder>| {
             !old.is_retired.load(Ordering::Relaxed) && *old.plan.spec() == spec && old.priority == input.priority
         };
-        previous.filter(is_same).cloned().or_else(|| {
+        let decoder = previous.filter(is_same).cloned().or_else(|| {
             Some(Arc::new(InputDecoder {
                 plan: Plan::new(spec).ok()?,
                 priority: input.priority,
@@ -147,7 +149,9 @@ impl DecodingHub {
                 created_ns: unix_now_ns(),
                 is_retired: AtomicBool::new(false),
             }))
-        })
+        })?;
+        *lock(&state.decoder) = Arc::downgrade(&decoder);
+        Some(decoder)
     }
 
     /// Converts a time on the engine's clock to Unix time.
@@ -169,6 +173,7 @@ impl DecodingState {
     fn new() -> Self {
         Self {
             name: Mutex::default(),
+            decoder: Mutex::default(),
             counts: Totals::default(),
             exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)),
             undecodable_count: AtomicU64::new(0),

@@ -10,7 +10,7 @@ use eventstream_tests::ports::free_ports;
 use eventstream_tests::repeat::while_sending;
 use eventstream_tests::users::Users;
 
-use super::decoding::send;
+use super::decoding::{send, wait_for_messages};
 
 const PATH: &str = "/metrics/summaries";
 const TABLES_PATH: &str = "/summaries";
@@ -86,5 +86,25 @@ fn top_shows_rows_as_text_and_reports_undecodable_messages() {
     let look = || std::iter::repeat_with(|| engine.ask(&["top", "--once"])).find(is_final).unwrap();
     let screen = while_sending(|| send(port, b"a:7|g|#env:\x1b[2J\nnonsense|x"), look);
     assert!(expected.iter().all(|text| screen.contains(text)) && !screen.contains('\x1b'), "{screen}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn the_last_window_stays_after_a_reload_unless_its_summary_is_gone() {
+    let [port] = free_ports();
+    let config = |filter: &str, topic: &str| {
+        let summaries = format!("[{{topic: {topic}, every: 24h}}]");
+        format!("inputs: [{{udp_port: {port}, decode: json, keep: none, where: '{filter}', summaries: {summaries}}}]\n")
+    };
+    let engine = Setup::default().with_http().config(&config("n", "old")).start();
+    let page = || get(engine.http_port(), PATH).unwrap().body;
+    send(port, br#"{"n": 1}"#);
+    wait_for_messages(&engine, 0, 1);
+    engine.rewrite_config(&config("n > 0", "old"));
+    engine.ask(&["reload"]);
+    engine.wait_until("the partial window", |_| page().contains(r#"topic="old"} 1"#));
+    engine.rewrite_config(&config("n > 0", "new"));
+    engine.ask(&["reload"]);
+    assert_eq!(page(), "");
     engine.drain().assert_balanced();
 }
