@@ -15,7 +15,7 @@ mod verify;
 
 pub use cluster::ClusterOptions;
 pub use dlq::DlqCommand;
-pub use log::LogCommand;
+pub use log::{LogCommand, stream_views};
 pub use subscriptions::SubscriptionsCommand;
 pub use user::UserCommand;
 

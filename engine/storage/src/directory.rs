@@ -78,7 +78,7 @@ struct Run {
     ended_in_order: bool,
 }
 
-/// A data directory that this process has locked. Dropping it releases the lock.
+/// A data directory that this process has locked, unless it was opened read-only. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
@@ -99,6 +99,18 @@ impl DataDirectory {
         Self::lock_at(path, owner, false)
     }
 
+    /// Opens a data directory without locking it. An engine may be running on it, or start at any time.
+    pub fn open_read_only(path: &Path) -> Result<Self, StorageError> {
+        let lock = File::open(path.join("lock")).map_err(|error| lock_file_error(path, error))?;
+        Ok(Self { path: path.to_owned(), owner: Owner::this("a reader", ""), _lock: lock })
+    }
+
+    /// Returns whether a process holds the lock.
+    pub fn is_in_use(&self) -> bool {
+        let lock = File::open(self.path.join("lock"));
+        lock.is_ok_and(|lock| flock(&lock, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK))
+    }
+
     fn lock_at(path: &Path, owner: Owner, make: bool) -> Result<Self, StorageError> {
         let lock_path = path.join("lock");
         let is_new = make && !lock_path.exists();
@@ -111,13 +123,14 @@ impl DataDirectory {
         if is_new {
             keep_owner(&lock_path);
         }
-        let mut lock = opened.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => {
-                StorageError::invalid(path, "use", "it is not a data directory: it has no lock file")
-            }
-            _ => StorageError::new(&lock_path, "open", error),
-        })?;
-        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+        let mut lock = opened.map_err(|error| lock_file_error(path, error))?;
+        let try_lock = || flock(&lock, FlockOperation::NonBlockingLockExclusive);
+        // `is_in_use` holds the lock for an instant, which must not keep an engine from starting.
+        let retry = |_| {
+            std::thread::sleep(std::time::Duration::from_millis(20));
+            try_lock()
+        };
+        match try_lock().or_else(retry) {
             Ok(()) => {}
             Err(Errno::WOULDBLOCK) => {
                 let mut text = String::new();
@@ -248,6 +261,15 @@ impl DataDirectory {
         }
         names.sort();
         Ok(names)
+    }
+}
+
+fn lock_file_error(directory: &Path, error: std::io::Error) -> StorageError {
+    match error.kind() {
+        ErrorKind::NotFound => {
+            StorageError::invalid(directory, "use", "it is not a data directory: it has no lock file")
+        }
+        _ => StorageError::new(&directory.join("lock"), "open", error),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The set of topics in a segment, which lets a reader skip segments that its filter cannot match.
+//! The sets of topics in a segment and in a block, which let a reader skip what its filter cannot match.
 
 use std::fmt;
 
@@ -12,6 +12,7 @@ const PROBES: u64 = 4;
 /// A Bloom filter over a segment's topics and their prefixes at each level. It has no false negatives.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TopicSet {
+    /// Empty in a set that matches every topic.
     bits: Box<[u8]>,
     /// The most recently added topic, cached because consecutive events usually share a topic.
     last: Vec<u8>,
@@ -34,7 +35,7 @@ impl TopicSet {
 
     /// Returns a set that matches every topic.
     pub(super) fn of_any() -> Self {
-        Self { bits: vec![u8::MAX; SET_BYTES].into(), last: Vec::new() }
+        Self { bits: Box::default(), last: Vec::new() }
     }
 
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
@@ -42,35 +43,66 @@ impl TopicSet {
     }
 
     pub fn as_bytes(&self) -> &[u8] {
-        &self.bits
+        if self.bits.is_empty() { &[u8::MAX; SET_BYTES] } else { &self.bits }
     }
 
     pub fn add(&mut self, topic: &[u8]) {
-        if topic == self.last && !topic.is_empty() {
+        if topic == self.last && !topic.is_empty() || self.bits.is_empty() {
             return;
         }
         self.last.clear();
         self.last.extend_from_slice(topic);
-        for (end, byte) in topic.iter().enumerate() {
-            if *byte == b'/' {
-                self.set(key(&topic[..end]));
-            }
-        }
-        self.set(key(topic));
-    }
-
-    fn set(&mut self, key: u64) {
-        for bit in probes(key) {
-            self.bits[(bit / 8) as usize] |= 1 << (bit % 8);
-        }
+        insert::<SET_BITS>(&mut self.bits, topic);
     }
 
     /// Returns whether the set may contain a topic that matches `filter`. A result of `false` is definitive.
     pub fn may_match(&self, filter: &TopicFilter) -> bool {
-        filter.literal_prefix().is_none_or(|prefix| {
-            probes(key(prefix.as_bytes())).all(|bit| self.bits[(bit / 8) as usize] & 1 << (bit % 8) != 0)
-        })
+        self.bits.is_empty() || may_contain::<SET_BITS>(&self.bits, filter)
     }
+}
+
+/// A small Bloom filter over the topics of one compressed block. It is useful for up to about 100 topics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BlockTopics(pub [u8; Self::BYTES]);
+
+impl Default for BlockTopics {
+    fn default() -> Self {
+        Self([0; Self::BYTES])
+    }
+}
+
+impl BlockTopics {
+    pub const BYTES: usize = 64;
+    const BITS: u64 = Self::BYTES as u64 * 8;
+
+    pub fn add(&mut self, topic: &[u8]) {
+        insert::<{ Self::BITS }>(&mut self.0, topic);
+    }
+
+    pub fn union(&self, other: &Self) -> Self {
+        Self(std::array::from_fn(|index| self.0[index] | other.0[index]))
+    }
+
+    pub fn may_match(&self, filter: &TopicFilter) -> bool {
+        may_contain::<{ Self::BITS }>(&self.0, filter)
+    }
+}
+
+/// Adds a topic and its prefixes to a Bloom filter of `BITS` bits.
+fn insert<const BITS: u64>(bits: &mut [u8], topic: &[u8]) {
+    let mut set =
+        |prefix: &[u8]| probes::<BITS>(key(prefix)).for_each(|bit| bits[(bit / 8) as usize] |= 1 << (bit % 8));
+    for (end, byte) in topic.iter().enumerate() {
+        if *byte == b'/' {
+            set(&topic[..end]);
+        }
+    }
+    set(topic);
+}
+
+fn may_contain<const BITS: u64>(bits: &[u8], filter: &TopicFilter) -> bool {
+    let is_set = |bit: u64| bits[(bit / 8) as usize] & 1 << (bit % 8) != 0;
+    filter.literal_prefix().is_none_or(|prefix| probes::<BITS>(key(prefix.as_bytes())).all(is_set))
 }
 
 /// Hashes a topic or prefix. The hash must be stable across machines and runs, because the set is stored on disk.
@@ -81,9 +113,9 @@ fn key(bytes: &[u8]) -> u64 {
     key ^ (key >> 31)
 }
 
-fn probes(key: u64) -> impl Iterator<Item = u64> {
+fn probes<const BITS: u64>(key: u64) -> impl Iterator<Item = u64> {
     let step = (key >> 32) | 1;
-    (0..PROBES).map(move |probe| key.wrapping_add(probe.wrapping_mul(step)) % SET_BITS)
+    (0..PROBES).map(move |probe| key.wrapping_add(probe.wrapping_mul(step)) % BITS)
 }
 
 #[cfg(test)]

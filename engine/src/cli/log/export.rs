@@ -7,14 +7,15 @@ use std::sync::Arc;
 use clap::ValueEnum;
 
 use super::replicated::{self, Replicated};
+use super::{local_view, read_only};
 use crate::admin::record_line::Line;
 use crate::admin::{EventLine, json_for_stdout, time};
 use crate::cli::progress::Progress;
-use crate::cli::{Verdict, locked, parse_filter, printed};
+use crate::cli::{Verdict, parse_filter, printed};
+use crate::storage::DEFAULT_STREAM;
 use crate::storage::directory::DataDirectory;
-use crate::storage::log::{Gap, Item, Position, Start, Survey, Trust, View};
+use crate::storage::log::{Gap, Item, Position, Start, View};
 use crate::storage::topics::TopicFilter;
-use crate::storage::{DEFAULT_STREAM, disk};
 use crate::text::escape::escaped;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -66,7 +67,7 @@ impl Export {
         if self.text && self.format == Format::Frames {
             return Err("--text cannot be combined with --format frames".to_owned());
         }
-        let directory = locked(&self.directory, "log export")?;
+        let directory = read_only(&self.directory)?;
         let mut out = BufWriter::new(std::io::stdout().lock());
         // Hide the progress line if the records are going to the terminal too.
         let progress = Progress::shown_unless(std::io::stdout().is_terminal(), "records written");
@@ -166,7 +167,5 @@ fn view(directory: &DataDirectory, stream: &str) -> Result<Arc<View>, String> {
         replicated.note_uncommitted()?;
         return Ok(replicated.view);
     }
-    let (disk, dir) = (disk::for_process()?, directory.stream(stream));
-    let survey = Survey::of(&*disk, &dir, stream, Trust::Indexes).map_err(|error| error.to_string())?;
-    Ok(Arc::new(survey.into_view(disk, dir, stream).0))
+    local_view(directory, stream)
 }

@@ -7,6 +7,7 @@ mod unfinished;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::Subcommand;
 
@@ -19,7 +20,7 @@ use crate::cli::{Verdict, locked, printed};
 use crate::storage::directory::DataDirectory;
 use crate::storage::disk;
 use crate::storage::format::LetterQueue;
-use crate::storage::log::{Findings, Survey, Trust};
+use crate::storage::log::{Findings, Survey, Trust, View};
 
 #[derive(Subcommand)]
 pub enum LogCommand {
@@ -66,6 +67,26 @@ impl LogCommand {
             Self::Import(import) => import.run(),
         }
     }
+}
+
+fn read_only(directory: &Path) -> Result<DataDirectory, String> {
+    DataDirectory::open_read_only(directory).map_err(|error| error.to_string())
+}
+
+/// Returns a read-only view of a stream that is not replicated.
+fn local_view(directory: &DataDirectory, stream: &str) -> Result<Arc<View>, String> {
+    let (disk, dir) = (disk::for_process()?, directory.stream(stream));
+    let survey = Survey::of_live(&*disk, &dir, stream, Trust::Indexes).map_err(|error| error.to_string())?;
+    Ok(Arc::new(survey.into_view(disk, dir, stream).0))
+}
+
+/// Returns a read-only view of every stream in a data directory, whether or not an engine is running on it.
+#[doc(hidden)]
+pub fn stream_views(directory: &Path) -> Result<Vec<Arc<View>>, String> {
+    let directory = read_only(directory)?;
+    let streams = directory.streams().map_err(|error| error.to_string())?;
+    let replicated = replicated::stream_name(&directory).map(|name| Ok(Replicated::open(&directory, &name)?.view));
+    streams.iter().map(|stream| local_view(&directory, stream)).chain(replicated).collect()
 }
 
 /// A summary of one stream or dead letter queue.

@@ -8,6 +8,7 @@ pub const STREAM_NAME_BYTES_MAX: usize = 79;
 
 const MAGIC: [u8; 8] = *b"esc-seg\n";
 const VERSION: u32 = 2;
+const COMPRESSED_VERSION: u32 = 3;
 const CHECKED_BYTES: usize = HEADER_BYTES - 4;
 const _: () = assert!(8 + 4 + 4 + 8 + 8 + 8 + 4 + 1 + STREAM_NAME_BYTES_MAX + 4 == HEADER_BYTES);
 // Records are aligned only if the first one is.
@@ -65,11 +66,19 @@ impl SegmentName {
 
 impl SegmentHeader {
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
+        self.encode_as(VERSION)
+    }
+
+    pub(crate) fn encode_compressed(&self) -> [u8; HEADER_BYTES] {
+        self.encode_as(COMPRESSED_VERSION)
+    }
+
+    fn encode_as(&self, version: u32) -> [u8; HEADER_BYTES] {
         let SegmentName { number, base_offset, salt } = self.name;
         let stream = &self.stream.as_bytes()[..self.stream.len().min(STREAM_NAME_BYTES_MAX)];
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&VERSION.to_be_bytes());
+        bytes.extend_from_slice(&version.to_be_bytes());
         bytes.extend_from_slice(&self.epoch.to_be_bytes());
         for word in [number, base_offset, self.created_ns] {
             bytes.extend_from_slice(&word.to_be_bytes());
@@ -85,8 +94,16 @@ impl SegmentHeader {
         header
     }
 
-    /// Decodes a header. Returns `None` if it is truncated, corrupt or of an unsupported version.
+    /// Decodes the header of a plain segment. Returns `None` if it is truncated, corrupt or of another version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
+        Self::decode_as(bytes, VERSION)
+    }
+
+    pub(crate) fn decode_compressed(bytes: &[u8]) -> Option<Self> {
+        Self::decode_as(bytes, COMPRESSED_VERSION)
+    }
+
+    fn decode_as(bytes: &[u8], expected_version: u32) -> Option<Self> {
         let (checked, checksum) = bytes.first_chunk::<HEADER_BYTES>()?.split_at_checked(CHECKED_BYTES)?;
         if u32::from_be_bytes(checksum.try_into().ok()?) != crc32c::crc32c(checked) {
             return None;
@@ -99,7 +116,7 @@ impl SegmentHeader {
         let (created_ns, rest) = rest.split_first_chunk()?;
         let (salt, rest) = rest.split_first_chunk()?;
         let (stream_bytes, rest) = rest.split_first()?;
-        if *magic != MAGIC || u32::from_be_bytes(*version) != VERSION {
+        if *magic != MAGIC || u32::from_be_bytes(*version) != expected_version {
             return None;
         }
         Some(Self {
@@ -114,7 +131,7 @@ impl SegmentHeader {
         })
     }
 
-    /// Returns whether `bytes` holds an intact header of an unsupported format version.
+    /// Returns whether `bytes` holds an intact header of any format other than the plain one.
     pub fn is_of_another_version(bytes: &[u8]) -> bool {
         bytes.starts_with(&MAGIC)
             && bytes.get(8..12).is_some_and(|version| version != VERSION.to_be_bytes())

@@ -25,12 +25,17 @@
 //! Records start at multiples of 8, so that a reader can scan for the next record after a corrupt one. The salt is
 //! random, so a sender cannot craft a payload that would be mistaken for a record. The salt is stored in both the
 //! header and the file name, as is everything else needed to read a segment whose header is corrupt.
+//!
+//! A closed segment may be replaced by a compressed one with the same name; see `block.rs`.
 
+mod block;
+mod columns;
 mod header;
 mod position;
 mod reason;
 mod record;
 
+pub use block::Contents;
 pub use header::{HEADER_BYTES, STREAM_NAME_BYTES_MAX, SegmentHeader, SegmentName};
 pub use position::Position;
 pub use reason::{is_without_quorum, parse_reason, reason_name, reason_of, reason_of_letter, rejection_text};
@@ -39,4 +44,6 @@ pub use record::{
     RecordView, Reference, encode, encoded_bytes, event_bytes,
 };
 
+pub(super) use block::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockHeader, TRAILER_MAGIC};
+pub(super) use columns::{BlockDecoder, BlockEncoder, Records};
 pub(super) use record::{HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, place, topic_of};

@@ -11,7 +11,7 @@ pub const RECORD_ALIGN: usize = 8;
 /// Size of the fixed fields after the prefix: offset, time, epoch, class, kind, reason and flags.
 pub(crate) const HEAD_BYTES: usize = 24;
 /// Position of the class byte within a record. The kind, reason and flags follow it.
-const CLASS_AT: usize = PREFIX_BYTES + 20;
+pub(super) const CLASS_AT: usize = PREFIX_BYTES + 20;
 const ARRIVAL_BYTES: usize = 8;
 const REFERENCE_BYTES: usize = 16;
 /// Maximum length of a consumer group name, in bytes.

@@ -43,6 +43,7 @@ impl EventLog {
             1
         });
         appended.ok_or(Refused::Full)?;
+        self.contents.add(record.frame, record.reference.is_some());
         if !record.frame.is_empty() {
             self.topics.add(topic_of(record.frame));
         }
@@ -60,7 +61,7 @@ impl EventLog {
             let rest = &records[taken.bytes..];
             let most = self.pending.free().min(RecordRange::BYTES_MAX.max(first.bytes));
             let mut to = Place { offset: self.next_offset, epoch: self.view.epoch, time_ns, salt: self.salt };
-            let topics = &mut self.topics;
+            let (topics, contents) = (&mut self.topics, &mut self.contents);
             // Copy before parsing. Each record's position depends on the previous record, so parsing first would
             // serialize the cache misses.
             let appended = self.pending.append(first.bytes, time_ns, |out| {
@@ -71,6 +72,7 @@ impl EventLog {
                     let Some(record) = out.get_mut(at..at + prefix.bytes) else { break };
                     place(record, &to);
                     topics.add(topic_of(&record[RECORD_BYTES_MIN..]));
+                    contents.add(&record[RECORD_BYTES_MIN..], false);
                     at += prefix.bytes;
                     to.offset += 1;
                 }

@@ -9,7 +9,7 @@ use eventstream_core::counters::Histogram;
 
 use super::super::disk::{Disk, DiskFile};
 use super::super::error::StorageError;
-use super::super::format::{Prefix, RecordView, SegmentHeader, SegmentName, topic_of};
+use super::super::format::{Contents, Prefix, RecordView, SegmentHeader, SegmentName, topic_of};
 use super::super::topics::TopicSet;
 use super::files::Files;
 use super::index::Index;
@@ -57,6 +57,8 @@ pub struct EventLog {
     pub(super) pending: Pending,
     /// Topics of the records that are in the active segment or not yet written.
     pub(super) topics: TopicSet,
+    /// Optional fields of the same records.
+    pub(super) contents: Contents,
     pub(super) active: Option<Active>,
     pub(super) salt: u32,
     next_number: u64,
@@ -128,6 +130,7 @@ impl EventLog {
             counts: LogCounts::default(),
             pending: Pending::new(options.buffer_bytes),
             topics: TopicSet::default(),
+            contents: Contents::default(),
             options,
             active: None,
             salt: random_salt(),
@@ -144,6 +147,7 @@ impl EventLog {
             dates: SegmentDates::default(),
             pending_epoch,
         };
+        log.view.set_recovering(log.pending_epoch.is_some());
         Ok((log, Recovery { clean, epoch, next_offset, findings }))
     }
 
@@ -269,14 +273,19 @@ impl EventLog {
     }
 
     /// Closes the active segment. Its records are then durable, unless the policy is `never`.
-    fn roll(&mut self) -> Result<(), StorageError> {
+    pub(super) fn roll(&mut self) -> Result<(), StorageError> {
         if self.options.fsync != Fsync::Never {
             self.sync_all()?;
         }
         let Some(Active { file, segment, mut index, .. }) = self.active.take() else { return Ok(()) };
         std::mem::swap(&mut index.topics, &mut self.topics);
-        let topics = &mut self.topics;
-        self.pending.unwritten().for_each(|part| for_each_record(part, |record| topics.add(topic_of(record.frame))));
+        index.contents = std::mem::take(&mut self.contents);
+        for part in self.pending.unwritten() {
+            for_each_record(part, |record| {
+                self.topics.add(topic_of(record.frame));
+                self.contents.add(record.frame, record.reference.is_some());
+            });
+        }
         // Release the unused preallocated space. A failure only wastes space.
         let _ = file.truncate(index.end);
         if self.options.fsync != Fsync::Never {
@@ -320,7 +329,7 @@ impl EventLog {
         index.next_offset = confirmed.next_offset;
         index.records = confirmed.records;
         index.last_time_ns = confirmed.last_time_ns;
-        index.topics = self.topics.clone();
+        (index.topics, index.contents) = (self.topics.clone(), self.contents);
         if self.options.fsync != Fsync::Never {
             let _ = self.files.write_index(&index);
         }
@@ -354,31 +363,14 @@ impl EventLog {
         }
         self.write(now)?;
         self.roll_or_abandon(now)?;
-        for segment in self.view.segments().iter().filter(|segment| !segment.is_abandoned()) {
-            self.finish(segment)?;
+        for segment in self.view.segments().iter() {
+            self.view.seal(segment)?;
         }
         self.files.sync_directory()
     }
 
     pub(super) fn roll_or_abandon(&mut self, now: Nanos) -> Result<(), StorageError> {
         self.roll().inspect_err(|_| self.abandon_segment(now))
-    }
-
-    /// Writes a segment's index file, which marks the segment as durable.
-    fn finish(&self, segment: &Segment) -> Result<(), StorageError> {
-        let Some(index) = segment.index().filter(|index| !self.has_index_file(&index.header.name)) else {
-            return Ok(());
-        };
-        if self.options.fsync == Fsync::Never {
-            let path = self.files.path(&index.header.name);
-            let file = self.files.disk.open(&path).map_err(StorageError::at(&path, "open"))?;
-            file.fdatasync().map_err(StorageError::at(&path, "sync"))?;
-        }
-        self.files.write_index(index)
-    }
-
-    fn has_index_file(&self, name: &SegmentName) -> bool {
-        self.files.disk.open_to_read(&self.files.directory.join(name.index_file())).is_ok()
     }
 }
 

@@ -10,9 +10,13 @@ use super::super::format::{HEADER_BYTES, SegmentHeader, SegmentName};
 use super::index::Index;
 use super::options::LogOptions;
 use super::prewrite::{self, Prewriter};
+use super::view::{Segment, View};
 
 /// Name of the reserve file, which holds space for one segment in case the disk fills up.
 const RESERVE: &str = "reserve";
+
+/// Name of the temporary file that replaces a segment once it is complete.
+pub(super) const REPLACEMENT: &str = "replacement";
 
 /// Maximum time that startup waits for the first prewritten segment.
 const PREPARE_MAX: Duration = Duration::from_secs(2);
@@ -34,6 +38,7 @@ impl Files {
         if prewriter.is_none() {
             prewrite::clean_up(&*disk, directory, None);
         }
+        let _ = disk.remove(&directory.join(REPLACEMENT));
         let (directory, keeps_reserve) = (directory.to_owned(), options.keeps_reserve);
         Self { disk, directory, segment_bytes, keeps_reserve, lacks_reserve: false, prewriter }
     }
@@ -135,17 +140,19 @@ impl Files {
         self.sync_directory()
     }
 
-    /// Writes the index file of a closed segment. Call this only once the records are durable, because the file marks
-    /// them as such.
     pub fn write_index(&self, index: &Index) -> Result<(), StorageError> {
-        let path = self.directory.join(index.header.name.index_file());
-        // Any existing index file is corrupt or describes an earlier end of the segment.
-        let _ = self.disk.remove(&path);
-        let written = self.disk.create(&path).and_then(|file| {
-            file.pwrite_all(&index.encode(), 0)?;
-            file.fdatasync()
-        });
-        written.map_err(StorageError::at(&path, "write"))
+        write_index(&*self.disk, &self.directory, index)
+    }
+
+    /// Deletes the index files that a crash left behind for segments that are compressed or gone.
+    pub fn remove_leftovers(&self, segments: &[Arc<Segment>]) {
+        for file in self.disk.list(&self.directory).unwrap_or_default() {
+            let Some(name) = SegmentName::of_file(&file, SegmentName::INDEX) else { continue };
+            let found = segments.binary_search_by_key(&name.number, |segment| segment.header.name.number);
+            if found.map_or_else(|place| place == 0 && !segments.is_empty(), |found| segments[found].is_compressed()) {
+                let _ = self.disk.remove(&self.directory.join(file));
+            }
+        }
     }
 
     /// Deletes a segment. The index goes first, because a segment is usable without its index but not vice versa.
@@ -172,5 +179,37 @@ impl Files {
 
     pub fn sync_directory(&self) -> Result<(), StorageError> {
         self.disk.sync_directory(&self.directory).map_err(StorageError::at(&self.directory, "sync"))
+    }
+}
+
+/// Writes the index file of a closed segment. Call this only once the records are durable, because the file marks them
+/// as such.
+pub(crate) fn write_index(disk: &dyn Disk, directory: &Path, index: &Index) -> Result<(), StorageError> {
+    let path = directory.join(index.header.name.index_file());
+    // Any existing index file is corrupt or describes an earlier end of the segment.
+    let _ = disk.remove(&path);
+    let file = disk.create(&path).map_err(StorageError::at(&path, "write"))?;
+    file.pwrite_all(&index.encode(), 0).and_then(|()| file.fdatasync()).map_err(|error| {
+        let _ = disk.remove(&path);
+        StorageError::new(&path, "write", error)
+    })
+}
+
+impl View {
+    /// Syncs a closed plain segment that has no index file, and writes the file, so that startup need not scan it.
+    pub(crate) fn seal(&self, segment: &Segment) -> Result<(), StorageError> {
+        let is_plain = !segment.is_compressed() && segment.replacement.get().is_none();
+        let Some(index) = segment.index().filter(|_| is_plain && !segment.is_abandoned()) else { return Ok(()) };
+        if self.disk.open_to_read(&self.directory.join(index.header.name.index_file())).is_ok() {
+            return Ok(());
+        }
+        let path = self.directory.join(segment.file());
+        let file = self.disk.open(&path).map_err(StorageError::at(&path, "open"))?;
+        file.fdatasync().inspect_err(|_| segment.mark_abandoned()).map_err(StorageError::at(&path, "sync"))?;
+        write_index(&*self.disk, &self.directory, index)?;
+        if !self.has(segment) {
+            let _ = self.disk.remove(&self.directory.join(index.header.name.index_file()));
+        }
+        Ok(())
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! The index is kept in memory while a segment is written, and saved next to it when the segment is closed. The file is
 //! written only after the records are synced, so a segment with an index file does not need to be scanned at startup. A
-//! missing or corrupt index is rebuilt.
+//! missing or corrupt index is rebuilt. A compressed segment has no index file.
 
-use super::super::format::{HEADER_BYTES, RecordView, SegmentHeader};
+use super::super::format::{BlockHeader, Contents, HEADER_BYTES, RECORD_BYTES_MIN, RecordView, SegmentHeader};
 use super::super::topics::TopicSet;
 
 /// Distance between index entries, in bytes. It is about the size of one read, so a denser index would not save any
@@ -12,7 +12,8 @@ use super::super::topics::TopicSet;
 pub const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"esc-idx\n";
-const VERSION: u32 = 1;
+/// Version 1 lacks `step_back_ns` and `contents`. An engine that knows only that version rebuilds the index.
+const VERSION: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
@@ -70,7 +71,7 @@ impl RecordRange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Index {
     pub header: SegmentHeader,
-    /// Byte position of the end of the last record.
+    /// Byte position of the end of the last record, or the size of a compressed segment.
     pub end: u64,
     pub next_offset: u64,
     pub records: u64,
@@ -80,6 +81,11 @@ pub struct Index {
     pub entries: Vec<Entry>,
     pub quarantined: Vec<Quarantined>,
     pub topics: TopicSet,
+    /// The largest amount by which a record's timestamp is earlier than that of a preceding record.
+    pub step_back_ns: u64,
+    pub contents: Contents,
+    /// Whether the segment is compressed. Its entries and topics are then in the file's table of blocks instead.
+    pub is_compressed: bool,
 }
 
 impl Index {
@@ -95,7 +101,46 @@ impl Index {
             entries: Vec::with_capacity((bytes / INDEX_INTERVAL_BYTES) as usize + 2),
             quarantined: Vec::new(),
             topics: TopicSet::default(),
+            step_back_ns: 0,
+            contents: Contents::default(),
+            is_compressed: false,
         }
+    }
+
+    /// Creates the index of a compressed segment of `bytes` bytes. `summary` is `None` if no block is readable.
+    pub(super) fn of_compressed(header: SegmentHeader, summary: Option<&BlockHeader>, bytes: u64) -> Self {
+        let base = header.name.base_offset;
+        let summary = summary.copied().unwrap_or(BlockHeader { next_offset: base, ..BlockHeader::default() });
+        Self {
+            header,
+            end: bytes,
+            next_offset: summary.next_offset,
+            records: summary.next_offset.saturating_sub(base),
+            first_time_ns: summary.first_time_ns,
+            last_time_ns: summary.latest_ns,
+            entries: Vec::new(),
+            quarantined: Vec::new(),
+            topics: TopicSet::of_any(),
+            step_back_ns: summary.first_time_ns.saturating_sub(summary.earliest_ns),
+            contents: summary.contents,
+            is_compressed: true,
+        }
+    }
+
+    /// Returns a lower and an upper bound for the timestamps of the records.
+    pub(super) const fn time_bounds(&self) -> (u64, u64) {
+        (self.first_time_ns.saturating_sub(self.step_back_ns), self.last_time_ns)
+    }
+
+    /// Marks the offsets before `offset` that the index lacks as lost. Returns the size of the corrupt range that stands
+    /// for them.
+    pub(super) fn skip_to(&mut self, offset: u64) -> u64 {
+        let bytes = offset.saturating_sub(self.next_offset) * RECORD_BYTES_MIN as u64;
+        if bytes > 0 {
+            self.quarantined.push(Quarantined { position: self.end, bytes, from: self.next_offset, until: offset });
+            (self.end, self.next_offset) = (self.end + bytes, offset);
+        }
+        bytes
     }
 
     /// Adds a record and its topic to the index.
@@ -103,6 +148,7 @@ impl Index {
         self.end = position;
         self.next_offset = record.offset;
         self.add_range(&RecordRange { bytes, records: 1, time_ns: record.time_ns });
+        self.contents.add(record.frame, record.reference.is_some());
         if !record.frame.is_empty() {
             self.topics.add(record.event().topic_bytes());
         }
@@ -120,6 +166,7 @@ impl Index {
         }
         self.records += u64::from(records);
         self.last_time_ns = self.last_time_ns.max(time_ns);
+        self.step_back_ns = self.step_back_ns.max(self.last_time_ns - time_ns);
         self.next_offset += u64::from(records);
         self.end += bytes as u64;
     }
@@ -141,10 +188,11 @@ impl Index {
         bytes.extend_from_slice(&self.header.encode());
         let counts = [self.entries.len() as u64, self.quarantined.len() as u64];
         let facts = [self.end, self.next_offset, self.records, self.first_time_ns, self.last_time_ns];
+        let added = [self.step_back_ns, self.contents.0.into()];
         let entries = self.entries.iter().flat_map(|entry| [entry.offset, entry.position, entry.time_before_ns]);
         let quarantined =
             self.quarantined.iter().flat_map(|range| [range.position, range.bytes, range.from, range.until]);
-        for word in facts.into_iter().chain(counts).chain(entries).chain(quarantined) {
+        for word in facts.into_iter().chain(added).chain(counts).chain(entries).chain(quarantined) {
             bytes.extend_from_slice(&word.to_be_bytes());
         }
         bytes.extend_from_slice(self.topics.as_bytes());
@@ -161,7 +209,8 @@ impl Index {
         }
         let (magic, rest) = checked.split_first_chunk()?;
         let (version, rest) = rest.split_first_chunk()?;
-        if *magic != MAGIC || u32::from_be_bytes(*version) != VERSION {
+        let version = u32::from_be_bytes(*version);
+        if *magic != MAGIC || !(1..=VERSION).contains(&version) {
             return None;
         }
         let (header, mut rest) = rest.split_at_checked(HEADER_BYTES)?;
@@ -172,6 +221,8 @@ impl Index {
             Some(u64::from_be_bytes(*word))
         };
         let [end, next_offset, records, first_time_ns, last_time_ns] = [word()?, word()?, word()?, word()?, word()?];
+        let (step_back_ns, contents) =
+            if version == 1 { (u64::MAX, Contents::UNKNOWN) } else { (word()?, Contents(word()? as u32)) };
         let (entry_count, quarantined_count) = (word()?, word()?);
         let mut entries = Vec::new();
         for _ in 0..entry_count {
@@ -182,7 +233,20 @@ impl Index {
             quarantined.push(Quarantined { position: word()?, bytes: word()?, from: word()?, until: word()? });
         }
         let topics = TopicSet::from_bytes(rest)?;
-        Some(Self { header, end, next_offset, records, first_time_ns, last_time_ns, entries, quarantined, topics })
+        Some(Self {
+            header,
+            end,
+            next_offset,
+            records,
+            first_time_ns,
+            last_time_ns,
+            entries,
+            quarantined,
+            topics,
+            step_back_ns,
+            contents,
+            is_compressed: false,
+        })
     }
 }
 

@@ -13,6 +13,8 @@
 //! - **Invariant**: a record's offset never changes, and within an epoch an offset never refers to two records.
 
 mod append;
+mod compress;
+mod compressed;
 mod event_log;
 mod files;
 mod index;
@@ -25,6 +27,7 @@ mod repair_wait;
 mod replicated;
 mod retention;
 mod scan;
+mod search;
 mod sums;
 mod survey;
 mod syncer;
@@ -41,6 +44,7 @@ pub use reader::{Gap, Item, Reader, Start, Truncated};
 pub use replicated::{EventRecords, ReplicatedView, entries_of};
 pub use retention::AgeClock;
 pub(crate) use retention::Limit;
+pub use search::{Query, Search, SearchProgress, Searched};
 pub use survey::{Cut, Damaged, Findings, Missing, Survey, Surveyed, Trust};
 pub use view::{Segment, View};
 

@@ -5,6 +5,7 @@
 //! - **Invariant**: every returned record has been verified. Offsets only increase, and every skipped offset is either
 //!   reported in a gap or excluded by the filter.
 
+use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -12,8 +13,9 @@ use eventstream_core::clock::unix_now;
 
 use super::super::disk::DiskFile;
 use super::super::error::StorageError;
-use super::super::format::{HEADER_BYTES, RecordView};
+use super::super::format::{Contents, HEADER_BYTES, RecordView};
 use super::super::topics::TopicFilter;
+use super::compressed::BlockCursor;
 use super::index::{Index, Wanted};
 use super::repair_wait::RepairWait;
 use super::scan::{Scan, Step, Window};
@@ -67,16 +69,20 @@ pub struct Reader {
     /// Records are skipped until one has a timestamp in this range.
     begins_in: Option<RangeInclusive<u64>>,
     repair: RepairWait,
+    /// Segments and blocks that lack these fields are skipped.
+    needs: Contents,
 }
 
 struct OpenSegment {
     segment: Arc<Segment>,
-    file: Box<dyn DiskFile>,
+    file: Arc<dyn DiskFile>,
     position: u64,
     /// Offset of the record at `position`. It is below the reader's offset while scanning forward from an index entry.
     offset: u64,
     /// In the replicated stream, the byte position of the end of the current raft entry.
     entry_end: u64,
+    /// Set if the file is compressed. `position` is then 0, or `u64::MAX` at the end.
+    blocks: Option<Box<BlockCursor>>,
 }
 
 /// The result of one read step within a segment.
@@ -135,8 +141,7 @@ impl View {
                 first.map_or_else(|| self.end_offset(), |first| segments[first].base_offset())
             }
         };
-        let view = self.clone();
-        Ok(Reader { view, filter, open: None, window: Window::default(), offset, begins_in, repair: RepairWait::None })
+        Ok(Reader { filter, begins_in, ..Reader::at(self.clone(), offset) })
     }
 
     /// Validates `position` and returns its offset. Fails if the position is beyond the end of its epoch or the end of
@@ -152,6 +157,27 @@ impl View {
 }
 
 impl Reader {
+    fn at(view: Arc<View>, offset: u64) -> Self {
+        let (window, repair, needs) = (Window::default(), RepairWait::None, Contents::default());
+        Self { view, filter: None, open: None, window, offset, begins_in: None, repair, needs }
+    }
+
+    /// Creates a reader that reports corruption without waiting for a repair.
+    pub(super) fn for_search(view: Arc<View>) -> Self {
+        Self { repair: RepairWait::Never, ..Self::at(view, 0) }
+    }
+
+    pub(super) fn seek(&mut self, offset: u64) {
+        if offset != self.offset {
+            (self.offset, self.open) = (offset, None);
+        }
+    }
+
+    /// Lets the reader skip segments and blocks in which no record has the fields in `needs`.
+    pub fn needing(self, needs: Contents) -> Self {
+        Self { needs, ..self }
+    }
+
     /// Removes the reader's filters, keeping its position.
     pub fn without_filter(self) -> Self {
         // The filter may have skipped the last segment, without moving the reader's offset.
@@ -162,13 +188,15 @@ impl Reader {
     /// Creates another reader of the same stream, starting at `offset`. If that is this reader's offset, the new reader
     /// does not need to seek.
     pub fn fork(&self, offset: u64, filter: TopicFilter) -> Self {
-        let open = self.open.as_ref().filter(|_| offset == self.offset).and_then(|open| {
-            // If the file cannot be opened, the first read seeks to the offset and reports the error.
-            let file = self.view.disk.open_to_read(&self.view.directory.join(open.segment.file())).ok()?;
-            Some(OpenSegment { segment: open.segment.clone(), file, ..*open })
+        let open = self.open.as_ref().filter(|open| offset == self.offset && open.blocks.is_none());
+        // Share the file, because its name may now refer to a compressed segment.
+        let open = open.map(|open| OpenSegment {
+            segment: open.segment.clone(),
+            file: open.file.clone(),
+            blocks: None,
+            ..*open
         });
-        let (view, repair) = (self.view.clone(), RepairWait::None);
-        Self { view, filter: Some(filter), open, window: Window::default(), offset, begins_in: None, repair }
+        Self { filter: Some(filter), open, ..Self::at(self.view.clone(), offset) }
     }
 
     /// Returns the next offset to be read.
@@ -199,9 +227,16 @@ impl Reader {
     pub(crate) fn item(&self, located: Located) -> Option<Item<'_>> {
         match located {
             Located::Gap(gap) => Some(Item::Gap(gap)),
-            Located::Record { position, bytes } => {
-                RecordView::parse(self.window.peek(position, bytes)).map(Item::Record)
-            }
+            Located::Record { position, bytes } => RecordView::parse(self.peek(position, bytes)).map(Item::Record),
+        }
+    }
+
+    /// Returns the bytes of the record that was last located.
+    #[inline(always)]
+    pub(super) fn peek(&self, position: u64, bytes: usize) -> &[u8] {
+        match self.open.as_ref().and_then(|open| open.blocks.as_ref()) {
+            Some(blocks) => &blocks.records.bytes[position as usize..][..bytes],
+            None => self.window.peek(position, bytes),
         }
     }
 
@@ -209,9 +244,13 @@ impl Reader {
         self.find_before(u64::MAX)
     }
 
-    fn find_before(&mut self, end: u64) -> Result<Option<Located>, StorageError> {
+    pub(super) fn find_before(&mut self, end: u64) -> Result<Option<Located>, StorageError> {
         while self.offset < end {
-            let found = if self.open.is_none() { self.open_segment()? } else { self.step()? };
+            let found = match &self.open {
+                None => self.open_segment()?,
+                Some(OpenSegment { blocks: None, .. }) => self.step()?,
+                Some(_) => self.step_in_blocks(end)?,
+            };
             match found {
                 ReadStep::Item(located) => return Ok(Some(located)),
                 ReadStep::Nothing => {}
@@ -236,27 +275,78 @@ impl Reader {
             self.offset = segment.base_offset();
             return Ok(ReadStep::Item(Located::Gap(gap)));
         }
+        if let Some(index) = segment.index().filter(|index| !index.contents.includes(self.needs)) {
+            if self.offset >= index.next_offset {
+                return Ok(ReadStep::EndOfSegment);
+            }
+            self.skip_to(index.next_offset, index.last_time_ns);
+            return Ok(ReadStep::Nothing);
+        }
         let path = self.view.directory.join(segment.file());
-        let file = match self.view.disk.open_to_read(&path) {
-            Ok(file) => file,
+        let file: Arc<dyn DiskFile> = match self.view.disk.open_to_read(&path) {
+            Ok(file) => file.into(),
             // The segment was deleted after the list was loaded, so retry with the new list.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound && self.is_gone(segment) => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !self.view.has(segment) => {
                 return self.open_segment();
             }
             Err(error) => return Err(StorageError::new(&path, "open", error)),
         };
-        let (position, offset) = segment.before(match &self.begins_in {
-            Some(times) if self.offset == segment.base_offset() => Wanted::Time(*times.start()),
-            _ => Wanted::Offset(self.offset),
+        let blocks = segment.is_compressed_in(&*file).and_then(|is_compressed| {
+            is_compressed.then(|| BlockCursor::open(&*file, segment.header.name.salt).map(Box::new)).transpose()
         });
+        let blocks = blocks.map_err(StorageError::at(&path, "read"))?;
+        let (position, offset) = match &self.begins_in {
+            _ if blocks.is_some() => (0, self.offset),
+            Some(times) if self.offset == segment.base_offset() => segment.before(Wanted::Time(*times.start())),
+            _ => segment.before(Wanted::Offset(self.offset)),
+        };
         self.window.clear();
         self.offset = self.offset.max(offset);
-        self.open = Some(OpenSegment { segment: segment.clone(), file, position, offset, entry_end: position });
+        self.open = Some(OpenSegment { segment: segment.clone(), file, position, offset, entry_end: position, blocks });
         Ok(ReadStep::Nothing)
     }
 
-    fn is_gone(&self, segment: &Arc<Segment>) -> bool {
-        !self.view.segments().iter().any(|kept| Arc::ptr_eq(kept, segment))
+    /// Skips the records before `offset`. `latest_ns` is their latest timestamp.
+    fn skip_to(&mut self, offset: u64, latest_ns: u64) {
+        self.offset = offset;
+        self.begins_in.take_if(|times| times.contains(&latest_ns));
+    }
+
+    /// Takes one step in a compressed segment, without skipping past the offset `end`.
+    fn step_in_blocks(&mut self, end: u64) -> Result<ReadStep, StorageError> {
+        let Some(OpenSegment { segment, file, position, blocks: Some(blocks), .. }) = &mut self.open else {
+            return Ok(ReadStep::EndOfSegment);
+        };
+        let next_offset = segment.next_offset();
+        if self.offset >= next_offset {
+            *position = u64::MAX;
+            return Ok(ReadStep::EndOfSegment);
+        }
+        if let Some(range) = blocks.locate(self.offset) {
+            let (position, bytes) = (range.start as u64, range.len());
+            let is_wanted = self.wants(position, bytes);
+            return Ok(if is_wanted { ReadStep::Item(Located::Record { position, bytes }) } else { ReadStep::Nothing });
+        }
+        let block = match blocks.table.find(self.offset) {
+            Some(block) if block.header.first_offset <= self.offset => *block,
+            later => {
+                let until = later.map_or(next_offset, |block| block.header.first_offset.min(next_offset));
+                return Ok(gap(&mut self.offset, until));
+            }
+        };
+        let (header, until) = (&block.header, block.header.next_offset.min(next_offset));
+        if self.begins_in.as_ref().is_some_and(|times| header.latest_ns < *times.start())
+            || self.filter.as_ref().is_some_and(|filter| !header.topics.may_match(filter))
+            || !header.contents.includes(self.needs)
+        {
+            self.skip_to(until.min(end), header.latest_ns);
+            return Ok(ReadStep::Nothing);
+        }
+        match blocks.load(&**file, &block) {
+            Ok(true) => Ok(ReadStep::Nothing),
+            Ok(false) => Ok(gap(&mut self.offset, until)),
+            Err(error) => Err(StorageError::new(&self.view.directory.join(segment.file()), "read", error)),
+        }
     }
 
     /// Moves past the current segment if there is a later one, and returns whether there is.
@@ -340,12 +430,13 @@ impl Reader {
         if self.filter.is_none() && self.begins_in.is_none() {
             return true;
         }
-        let Some(record) = RecordView::parse(self.window.peek(position, bytes)) else { return false };
+        let Some(record) = RecordView::parse(self.peek(position, bytes)) else { return false };
         if self.begins_in.as_ref().is_some_and(|times| !times.contains(&record.time_ns)) {
             return false;
         }
+        let matches = self.filter.as_ref().is_none_or(|filter| filter.matches(record.event().topic_bytes()));
         self.begins_in = None;
-        self.filter.as_ref().is_none_or(|filter| filter.matches(record.event().topic_bytes()))
+        matches
     }
 }
 

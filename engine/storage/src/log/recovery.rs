@@ -53,6 +53,7 @@ impl EventLog {
             begun => begun?,
         }
         log.remove_superseded(&recovery.findings)?;
+        log.files.remove_leftovers(&log.view.segments());
         // Retention retries this if it fails.
         let _ = log.files.reserve();
         Ok((log, recovery))
@@ -98,6 +99,7 @@ impl EventLog {
         }
         self.files.sync_directory()?;
         self.pending_epoch = None;
+        self.view.set_recovering(false);
         if !self.pending.has_unwritten() {
             self.failures = 0;
         }

@@ -9,6 +9,8 @@ use super::view::Segment;
 
 pub(super) enum RepairWait {
     None,
+    /// The reader reports corruption immediately.
+    Never,
     /// A repair was requested for this offset.
     Requested(u64, RepairTicket),
     /// The repair could not restore this offset. The reader skips it if the next read also fails.
@@ -28,6 +30,7 @@ impl RepairWait {
             return false;
         }
         let verdict = match self {
+            Self::Never => return false,
             Self::Exhausted(at) if *at == offset => return false,
             Self::Requested(at, ticket) if *at == offset => ticket.get().copied(),
             _ => Some(false),

@@ -15,7 +15,7 @@ use eventstream_cluster::{EventId, Extent, Log, Records};
 use eventstream_core::clock::unix_now;
 
 use super::super::disk::{Disk, DiskFile};
-use super::super::format::{Place, Prefix, RecordView, SegmentHeader, SegmentName, place};
+use super::super::format::{Contents, Place, Prefix, RecordView, SegmentHeader, SegmentName, place};
 use super::super::log_readers::LogReaders;
 use super::super::topics::TopicSet;
 use super::index::{Entry, Index};
@@ -228,6 +228,9 @@ fn index_of(header: &SegmentHeader, extent: &Extent<'_>, next_ns: u64) -> Index 
         entries: extent.marks.iter().map(entry_of).collect(),
         quarantined: Vec::new(),
         topics: TopicSet::of_any(),
+        step_back_ns: CLOCK_STEP_NS,
+        contents: Contents::UNKNOWN,
+        is_compressed: false,
     }
 }
 

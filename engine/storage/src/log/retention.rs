@@ -13,7 +13,7 @@
 
 mod dates;
 
-use std::sync::Arc;
+use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
 use eventstream_core::clock::{Nanos, unix_now};
@@ -74,12 +74,22 @@ impl EventLog {
         now: Nanos,
         mut removed: impl FnMut(&Segment, Limit),
     ) -> Result<(), StorageError> {
+        self.adopt_replacements();
         // Delete first, because replacing the last segment needs free space.
         if self.remove_expired(time_ns, &mut removed)? {
             self.empty_last(now)?;
             self.remove_expired(time_ns, &mut removed)?;
         }
         self.files.reserve()
+    }
+
+    /// Puts the segments that have been compressed into the list, so that retention counts their new size.
+    fn adopt_replacements(&self) {
+        let segments = self.view.segments();
+        if segments.iter().any(|segment| segment.replacement.get().is_some()) {
+            let current = segments.iter().map(|segment| segment.replacement.get().unwrap_or(segment).clone());
+            self.view.replace_segments(current.collect());
+        }
     }
 
     /// Deletes the segments that exceed a limit, except the last one, without writing anything. Returns whether the
@@ -193,6 +203,11 @@ impl EventLog {
     /// Deletes the files in order, syncing after each, so that a power failure cannot leave a hole in the log. A file
     /// that cannot be deleted is retried on the next call, or reappears at the next startup.
     fn remove_pending_files(&mut self) -> Result<(), StorageError> {
+        // The lock's holder runs at a low priority, so do not wait for it.
+        let renaming = self.view.renaming.try_lock();
+        if matches!(renaming, Err(TryLockError::WouldBlock)) {
+            return Ok(());
+        }
         while let Some(name) = self.pending_removals.front() {
             self.files.remove(name)?;
             self.files.sync_directory()?;

@@ -13,6 +13,7 @@ use super::sums::Sums;
 
 /// Read size, large enough for nearly full disk throughput.
 const READ_BYTES: usize = 256 << 10;
+const ZEROS: [u8; 512] = [0; 512];
 
 /// A read buffer that caches one region of a file.
 #[derive(Debug, Default)]
@@ -135,6 +136,12 @@ impl Scan<'_> {
         let mut last_written = position;
         let mut at = position;
         while at < self.end {
+            // Skip quickly over the preallocated part of the file.
+            let run = window.get(self.file, at, (self.end - at).min(ZEROS.len() as u64) as usize, self.end)?;
+            if run == ZEROS {
+                at += ZEROS.len() as u64;
+                continue;
+            }
             let word_bytes = (self.end - at).min(RECORD_ALIGN as u64) as usize;
             let word = window.get(self.file, at, word_bytes, self.end)?;
             if word.is_empty() {

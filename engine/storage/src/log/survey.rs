@@ -2,15 +2,18 @@
 //!
 //! Segments are processed from newest to oldest, because each ends at the offset where the next one starts, regardless
 //! of any further data. A segment with an index file is trusted, and the others are scanned. Invalid data at the end of
-//! the last segment is a torn tail left by a crash. Invalid data before a valid record is corruption.
+//! the last segment is a torn tail left by a crash. Invalid data before a valid record is corruption. A compressed
+//! segment is trusted if its header and trailer are intact.
 
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::super::disk::{Disk, DiskFile};
 use super::super::error::StorageError;
 use super::super::format::{HEADER_BYTES, RecordView, SegmentHeader, SegmentName};
+use super::compressed::{self, BlockTable};
 use super::index::{Index, Quarantined};
 use super::scan::{Scan, Step, Window};
 use super::view::{Segment, View};
@@ -101,7 +104,7 @@ pub enum Trust {
 #[derive(Debug)]
 pub struct Surveyed {
     pub index: Index,
-    /// Whether the segment has a valid index file.
+    /// Whether the segment has a valid index file, or is compressed and needs none.
     pub has_index_file: bool,
 }
 
@@ -116,17 +119,45 @@ pub struct Survey {
 
 impl Survey {
     pub fn of(disk: &dyn Disk, directory: &Path, stream: &str, trust: Trust) -> Result<Self, StorageError> {
-        let files = disk.list(directory).map_err(StorageError::at(directory, "list"))?;
-        let mut names: Vec<SegmentName> =
-            files.iter().filter_map(|file| SegmentName::of_file(file, SegmentName::SEGMENT)).collect();
-        names.sort_by_key(|name| name.number);
+        Self::of_names(disk, directory, stream, trust, segment_names(disk, directory)?, false)
+    }
+
+    /// Like [`of`](Self::of), but tolerates an engine that writes, compresses and deletes segments meanwhile.
+    pub fn of_live(disk: &dyn Disk, directory: &Path, stream: &str, trust: Trust) -> Result<Self, StorageError> {
+        // A listing can miss a file that is created or renamed while it is taken.
+        let mut names = segment_names(disk, directory)?;
+        for _ in 0..LISTINGS_MAX {
+            if std::mem::replace(&mut names, segment_names(disk, directory)?) == names {
+                break;
+            }
+        }
+        Self::of_names(disk, directory, stream, trust, names, true)
+    }
+
+    fn of_names(
+        disk: &dyn Disk,
+        directory: &Path,
+        stream: &str,
+        trust: Trust,
+        names: Vec<SegmentName>,
+        is_live: bool,
+    ) -> Result<Self, StorageError> {
         let mut this = Self { last_number: names.last().map(|name| name.number), ..Self::default() };
         let mut next_base = None;
         for name in names.into_iter().rev() {
-            let inspector = SegmentInspector { disk, directory, stream, name, trust };
             if next_base.is_some_and(|next| next <= name.base_offset) {
                 this.findings.superseded.push(name.segment_file());
-            } else if let Some(surveyed) = inspector.segment(next_base, &mut this.findings)? {
+                continue;
+            }
+            let path = directory.join(name.segment_file());
+            let file = match disk.open_to_read(&path) {
+                // Retention deletes the oldest segments first. The last one can be deleted after a write error.
+                Err(error) if is_live && error.kind() == ErrorKind::NotFound && next_base.is_some() => break,
+                Err(error) if is_live && error.kind() == ErrorKind::NotFound => continue,
+                opened => opened.map_err(StorageError::at(&path, "open"))?,
+            };
+            let inspector = SegmentInspector { disk, directory, stream, name, trust, is_live, decodes: true };
+            if let Some(surveyed) = inspector.segment(&*file, next_base, &mut this.findings)? {
                 this.segments.push(surveyed);
                 next_base = Some(name.base_offset);
             } else {
@@ -164,6 +195,35 @@ impl Survey {
     }
 }
 
+/// Maximum number of times that a changing directory is listed again.
+const LISTINGS_MAX: usize = 20;
+
+/// Returns the names of the segments in a directory, oldest first.
+pub(crate) fn segment_names(disk: &dyn Disk, directory: &Path) -> Result<Vec<SegmentName>, StorageError> {
+    let files = disk.list(directory).map_err(StorageError::at(directory, "list"))?;
+    let mut names: Vec<_> = files.iter().filter_map(|file| SegmentName::of_file(file, SegmentName::SEGMENT)).collect();
+    names.sort_by_key(|name| name.number);
+    names.dedup();
+    Ok(names)
+}
+
+impl View {
+    /// Verifies the checksums in `file`, which holds a closed segment of this stream that ends at `next_offset`.
+    /// Returns the segment's rebuilt index, if it has one, and the problems found.
+    pub(crate) fn verify(
+        &self,
+        file: &dyn DiskFile,
+        name: SegmentName,
+        next_offset: u64,
+    ) -> Result<(Option<Index>, Findings), StorageError> {
+        let (disk, directory, stream, trust) = (&*self.disk, &*self.directory, &*self.stream, Trust::Nothing);
+        let inspector = SegmentInspector { disk, directory, stream, name, trust, is_live: false, decodes: false };
+        let mut findings = Findings::default();
+        let surveyed = inspector.segment(file, Some(next_offset), &mut findings)?;
+        Ok((surveyed.map(|surveyed| surveyed.index), findings))
+    }
+}
+
 /// Inspects one segment.
 struct SegmentInspector<'l> {
     disk: &'l dyn Disk,
@@ -171,22 +231,38 @@ struct SegmentInspector<'l> {
     stream: &'l str,
     name: SegmentName,
     trust: Trust,
+    /// Whether an engine may be appending to the segment.
+    is_live: bool,
+    /// Whether to decompress blocks in addition to verifying their checksums.
+    decodes: bool,
 }
 
 impl SegmentInspector<'_> {
     /// Inspects the segment. Returns `None` if it has neither a header nor records.
-    fn segment(&self, next_base: Option<u64>, findings: &mut Findings) -> Result<Option<Surveyed>, StorageError> {
+    fn segment(
+        &self,
+        file: &dyn DiskFile,
+        next_base: Option<u64>,
+        findings: &mut Findings,
+    ) -> Result<Option<Surveyed>, StorageError> {
         let path = self.directory.join(self.name.segment_file());
-        let file = self.disk.open_to_read(&path).map_err(StorageError::at(&path, "open"))?;
-        let length = file.length().map_err(StorageError::at(&path, "read"))?;
-        let indexed = self.index_file().filter(|index| index.end <= length);
-        let has_index_file = indexed.is_some();
         let mut bytes = [0; HEADER_BYTES];
         file.pread(&mut bytes, 0).map_err(StorageError::at(&path, "read"))?;
-        if SegmentHeader::is_of_another_version(&bytes) {
+        let compressed = SegmentHeader::decode_compressed(&bytes);
+        if compressed.is_none() && SegmentHeader::is_of_another_version(&bytes) {
             return Err(StorageError::invalid(&path, "read", "its format is not supported by this engine version"));
         }
         let header = SegmentHeader::decode(&bytes).filter(|header| header.name == self.name);
+        if header.is_none()
+            && let Some(index) =
+                self.compressed(file, compressed, next_base, findings).map_err(StorageError::at(&path, "read"))?
+        {
+            return Ok(Some(Surveyed { index, has_index_file: true }));
+        }
+        let indexed = self.index_file();
+        let length = file.length().map_err(StorageError::at(&path, "read"))?;
+        let indexed = indexed.filter(|index| index.end <= length);
+        let has_index_file = indexed.is_some();
         let is_header_corrupt = header.is_none();
         // Trust the index only if the header is intact, because the file's contents may have been lost since.
         if self.trust == Trust::Indexes
@@ -203,7 +279,7 @@ impl SegmentInspector<'_> {
         let header = header.or_else(|| indexed.as_ref().map(|index| index.header.clone()));
         // A closed segment ends where its index records. Any later data was never part of it.
         let end = indexed.as_ref().map_or(length, |index| index.end);
-        let (index, tail) = self.scan_records(&*file, header, (end, next_base), &path, findings)?;
+        let (index, tail) = self.scan_records(file, header, (end, next_base), &path, findings)?;
         findings.cut.extend(tail.filter(|_| indexed.is_none() && next_base.is_none()));
         if is_header_corrupt {
             // If the next segment starts at a higher offset, this one had records.
@@ -221,6 +297,40 @@ impl SegmentInspector<'_> {
             self.report_missing(index.next_offset, next_base, findings);
         }
         Ok(Some(Surveyed { index, has_index_file }))
+    }
+
+    /// Inspects the file as a compressed segment. `header` is `None` if it is corrupt. Returns `None` if nothing shows
+    /// that the file is compressed.
+    fn compressed(
+        &self,
+        file: &dyn DiskFile,
+        header: Option<SegmentHeader>,
+        next_base: Option<u64>,
+        findings: &mut Findings,
+    ) -> std::io::Result<Option<Index>> {
+        let length = file.length()?;
+        let trailer = compressed::trailer(file, length, self.name.salt)?;
+        let is_trusted = self.trust == Trust::Indexes && trailer.is_some();
+        let table = if is_trusted { None } else { Some(BlockTable::read(file, self.name.salt)?) };
+        let summary = trailer.or_else(|| table.as_ref()?.summary());
+        if header.is_none() && summary.is_none() {
+            return Ok(None);
+        }
+        let header = header.filter(|header| header.name == self.name).unwrap_or_else(|| {
+            findings.headers.push(self.name.segment_file());
+            let (epoch, created_ns) = summary.map_or((0, 0), |summary| (summary.epoch, summary.first_time_ns));
+            SegmentHeader { name: self.name, epoch, created_ns, stream: self.stream.to_owned() }
+        });
+        let mut index = Index::of_compressed(header, summary.as_ref(), length);
+        if let Some(table) = table {
+            index.quarantined = table.verify(file, &self.name, index.next_offset, self.decodes)?;
+        }
+        for range in &index.quarantined {
+            index.records = index.records.saturating_sub(range.until - range.from);
+            findings.quarantined.push(Damaged { segment: self.name.segment_file(), range: *range });
+        }
+        self.report_missing(index.next_offset, next_base, findings);
+        Ok(Some(index))
     }
 
     fn report_missing(&self, next_offset: u64, next_base: Option<u64>, findings: &mut Findings) {
@@ -260,7 +370,16 @@ impl SegmentInspector<'_> {
         let mut window = Window::default();
         let (mut position, mut offset) = (HEADER_BYTES as u64, self.name.base_offset);
         loop {
-            match scan.step(&mut window, position, offset).map_err(StorageError::at(path, "read"))? {
+            let mut step = scan.step(&mut window, position, offset).map_err(StorageError::at(path, "read"))?;
+            if self.is_live && next_base.is_none() && matches!(step, Step::Corruption { .. }) {
+                // The record may have been incomplete when it was read. A later record shows that it is complete now.
+                window.clear();
+                step = scan.step(&mut window, position, offset).map_err(StorageError::at(path, "read"))?;
+                if matches!(step, Step::Record { .. }) {
+                    step = Step::End;
+                }
+            }
+            match step {
                 Step::Record { bytes, .. } => {
                     if let Some(record) = RecordView::parse(window.peek(position, bytes)) {
                         index.header.epoch = record.epoch;

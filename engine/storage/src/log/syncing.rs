@@ -135,6 +135,7 @@ impl EventLog {
         self.pending.confirm(written.pending);
         self.failures = 0;
         if let Some(active) = &mut self.active {
+            active.segment.publish_step_back(active.index.step_back_ns);
             active.segment.publish(written.confirmed.end, written.confirmed.next_offset);
             active.segment.publish_index(&active.index.entries, |entry| *entry);
             active.confirmed = written.confirmed;

@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use arc_swap::ArcSwap;
 use eventstream_cluster::driver::Maintenance;
 
-use super::super::disk::Disk;
+use super::super::disk::{Disk, DiskFile};
 use super::super::format::{HEADER_BYTES, SegmentHeader};
+use super::compressed::is_compressed;
 use super::index::{Entry, Index, Wanted};
 pub(super) use crate::format::Position;
 
@@ -19,13 +20,17 @@ pub(super) use crate::format::Position;
 #[derive(Debug)]
 pub struct Segment {
     pub header: SegmentHeader,
-    /// Byte position of the end of the last readable record.
+    /// Byte position of the end of the last readable record, or the size of a compressed segment.
     end: AtomicU64,
     next_offset: AtomicU64,
     /// The segment's index, set when the segment is closed. `end` does not change after that.
     index: OnceLock<Arc<Index>>,
     /// The index entries before `end`, while the segment is open.
     open_index: Mutex<Vec<Entry>>,
+    /// The index's `step_back_ns`, while the segment is open.
+    step_back_ns: AtomicU64,
+    /// The compressed segment that has replaced this one on disk. The writer moves it into the list of segments.
+    pub(crate) replacement: OnceLock<Arc<Segment>>,
     /// Whether a write or sync has failed, in which case the file must not be synced again.
     abandoned: AtomicBool,
     /// Set only for segments of the replicated stream.
@@ -52,6 +57,8 @@ impl Segment {
             next_offset: AtomicU64::new(next),
             index: OnceLock::new(),
             open_index: Mutex::default(),
+            step_back_ns: AtomicU64::new(0),
+            replacement: OnceLock::new(),
             abandoned: AtomicBool::new(false),
             entries: None,
         }
@@ -67,7 +74,7 @@ impl Segment {
         Self { entries: Some(entries), ..Self::begun(header) }
     }
 
-    pub(super) fn file(&self) -> String {
+    pub(crate) fn file(&self) -> String {
         self.entries.as_ref().map_or_else(|| self.header.name.segment_file(), |entries| entries.file.to_string())
     }
 
@@ -83,6 +90,21 @@ impl Segment {
         // Release: pairs with the Acquire in `end`. A reader that sees this end also sees the offset and can read the
         // bytes.
         self.end.store(end, Ordering::Release);
+    }
+
+    /// Publishes the largest backward step of the timestamps. Call this before publishing the records.
+    pub(super) fn publish_step_back(&self, step_back_ns: u64) {
+        // Relaxed: the Release store that publishes the records orders this store too.
+        self.step_back_ns.store(step_back_ns, Ordering::Relaxed);
+    }
+
+    /// Returns the index entries, and the largest backward step of the timestamps.
+    pub(super) fn index_entries(&self) -> (Vec<Entry>, u64) {
+        let shown = self.open_index.lock().unwrap_or_else(PoisonError::into_inner);
+        match self.index() {
+            Some(index) => (index.entries.clone(), index.step_back_ns),
+            None => (shown.clone(), self.step_back_ns.load(Ordering::Relaxed)),
+        }
     }
 
     /// Publishes the index entries for all published records. Never blocks: if a reader holds the lock, the next call
@@ -107,8 +129,22 @@ impl Segment {
     }
 
     pub(super) fn abandon(&self, index: Index) {
-        self.abandoned.store(true, Ordering::Relaxed);
+        self.mark_abandoned();
         self.close(index);
+    }
+
+    pub(super) fn mark_abandoned(&self) {
+        self.abandoned.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_compressed(&self) -> bool {
+        self.index().is_some_and(|index| index.is_compressed)
+    }
+
+    /// Returns whether `file`, which was just opened under this segment's name, is compressed. A closed segment can be
+    /// replaced at any time, even by another process.
+    pub(super) fn is_compressed_in(&self, file: &dyn DiskFile) -> std::io::Result<bool> {
+        Ok(self.is_compressed() || self.entries.is_none() && is_compressed(file)?)
     }
 
     pub(super) fn is_abandoned(&self) -> bool {
@@ -137,7 +173,7 @@ impl Segment {
 
 /// The readers' view of a stream.
 pub struct View {
-    pub(super) disk: Arc<dyn Disk>,
+    pub(crate) disk: Arc<dyn Disk>,
     pub directory: PathBuf,
     pub stream: String,
     /// The stream's epoch when it was opened. Only the replicated stream's epoch can change later; see
@@ -146,6 +182,10 @@ pub struct View {
     last_epoch: AtomicU32,
     segments: ArcSwap<Vec<Arc<Segment>>>,
     end_offset: AtomicU64,
+    /// Held while a segment's file is replaced or deleted, so that a deleted segment cannot reappear.
+    pub(super) renaming: Mutex<()>,
+    /// Whether crash recovery may still truncate closed segments, which must not be replaced until then.
+    is_recovering: AtomicBool,
 }
 
 impl std::fmt::Debug for View {
@@ -162,7 +202,17 @@ impl View {
         end_offset: u64,
     ) -> Self {
         let (last_epoch, end_offset) = (AtomicU32::new(epoch), AtomicU64::new(end_offset));
-        Self { disk, directory, stream, epoch, last_epoch, segments: ArcSwap::from_pointee(segments), end_offset }
+        Self {
+            disk,
+            directory,
+            stream,
+            epoch,
+            last_epoch,
+            segments: ArcSwap::from_pointee(segments),
+            end_offset,
+            renaming: Mutex::default(),
+            is_recovering: AtomicBool::new(false),
+        }
     }
 
     /// Returns a view that contains only the given segments. Later changes to this view's segment list do not affect
@@ -176,6 +226,31 @@ impl View {
     /// Returns the segments, oldest first.
     pub fn segments(&self) -> Arc<Vec<Arc<Segment>>> {
         self.segments.load_full()
+    }
+
+    /// Returns whether the stream still has this segment, in either form.
+    pub(crate) fn has(&self, segment: &Segment) -> bool {
+        self.segments.load().iter().any(|kept| kept.header.name == segment.header.name)
+    }
+
+    /// Returns whether retention has deleted `offset`. A view without a writer learns that only from the directory.
+    pub fn has_expired(&self, offset: u64) -> bool {
+        let segments = self.segments();
+        let exists = |segment: &Arc<Segment>| {
+            let opened = self.disk.open_to_read(&self.directory.join(segment.file()));
+            !opened.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+        };
+        !segments.iter().take_while(|segment| segment.base_offset() <= offset).any(exists)
+    }
+
+    pub(super) fn set_recovering(&self, is_recovering: bool) {
+        // Release: paired with the Acquire in `is_recovering`.
+        self.is_recovering.store(is_recovering, Ordering::Release);
+    }
+
+    pub(crate) fn is_recovering(&self) -> bool {
+        // Acquire: paired with the Release in `set_recovering`.
+        self.is_recovering.load(Ordering::Acquire)
     }
 
     pub(super) fn replace_segments(&self, segments: Vec<Arc<Segment>>) {

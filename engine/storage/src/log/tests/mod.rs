@@ -1,10 +1,12 @@
 //! Tests the log's guarantees on healthy and faulty disks.
 
+mod compression;
 mod failing;
 mod model;
 mod power;
 mod prewriting;
 mod reading;
+mod searching;
 mod work;
 
 use std::path::{Path, PathBuf};
