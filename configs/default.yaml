@@ -589,6 +589,25 @@ subscriptions:
   # 1..=65536 (names)
   names: 1024
 
+# Limits for searches of the event log; see docs/search.md.
+search:
+  # Maximum number of searches that run at the same time, each on a low-priority thread. Others wait. One user gets at
+  # most half of them, rounded up.
+  # 1..=64 (searches)
+  concurrent: 4
+
+  # Memory that one search may use for its groups, or for the events of `--last`.
+  # 1048576..=68719476736 (bytes)
+  memory_bytes: 134217728
+
+  # Maximum number of events or rows that one search returns.
+  # 1..=1000000000000 (events or rows)
+  max_results: 10000000
+
+  # A search is stopped if its client does not read for this long.
+  # 100..=86400000 (ms)
+  stall_ms: 60000
+
 # Assigns agents to threads. The agents are xdp-N (one per steered queue), udp-N, tcp-N, dispatcher-N, realtime-N,
 # transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an explicit layout.
 layout:

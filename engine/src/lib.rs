@@ -69,6 +69,8 @@ pub mod dispatch;
 #[doc(hidden)]
 pub mod ingest;
 #[doc(hidden)]
+pub mod search;
+#[doc(hidden)]
 pub mod storage;
 #[doc(hidden)]
 pub mod topology;
@@ -79,6 +81,7 @@ mod fuzz;
 mod released;
 mod replication;
 mod server;
+mod time;
 mod trace;
 
 #[doc(hidden)]

@@ -34,6 +34,7 @@ mod readiness;
 mod recovery;
 mod report;
 mod resources;
+mod search;
 mod subscriptions;
 mod supervised;
 mod tls;

@@ -15,7 +15,7 @@ use tungstenite::{Message, WebSocket};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A headless Chromium that shows one page, which tests inspect over the DevTools WebSocket.
-struct Browser {
+pub struct Browser {
     child: Child,
     _profile: TempDir,
     socket: WebSocket<TcpStream>,
@@ -23,7 +23,7 @@ struct Browser {
 
 impl Browser {
     /// Opens `url`. The error explains why the browser is unavailable.
-    fn open(url: &str) -> Result<Self, &'static str> {
+    pub fn open(url: &str) -> Result<Self, &'static str> {
         let profile = TempDir::new().unwrap();
         let mut command = browser::command(profile.path())?;
         command.arg("--remote-debugging-port=0");
@@ -53,7 +53,7 @@ impl Browser {
     }
 
     /// Evaluates a JavaScript expression on the page.
-    fn evaluate(&mut self, expression: &str) -> Value {
+    pub fn evaluate(&mut self, expression: &str) -> Value {
         let request = json!({"id": 1, "method": "Runtime.evaluate", "params": {"expression": expression}});
         self.socket.send(Message::text(request.to_string())).unwrap();
         loop {
@@ -66,7 +66,7 @@ impl Browser {
         }
     }
 
-    fn wait_for(&mut self, expression: &str) {
+    pub fn wait_for(&mut self, expression: &str) {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while self.evaluate(expression) != true {
             let page = self.evaluate("document.body.innerText");

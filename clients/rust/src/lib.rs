@@ -39,6 +39,8 @@
 //! session      a subscription for callers that manage their own sockets
 //! publisher    the TCP publisher, with background threads
 //! subscriber   the TCP subscriber, driven by the calling thread
+//! search       a search of the event log, and its result
+//! searcher     runs a search, with or without I/O
 //! udp          the UDP publisher, which packs frames into datagrams
 //! ```
 #![forbid(unsafe_code)]
@@ -56,6 +58,8 @@ mod publisher;
 mod publishing;
 mod receipt;
 mod reconnect;
+mod search;
+mod searcher;
 mod session;
 mod signal;
 mod subscriber;
@@ -75,6 +79,8 @@ pub use error::Error;
 pub use message::Message;
 pub use publisher::{Options, Publisher};
 pub use receipt::Receipt;
+pub use search::{Omission, Search, SearchEnd, SearchError, SearchItem, SearchProgress, SearchStart};
+pub use searcher::{SearchSession, Searcher};
 pub use session::Session;
 pub use subscriber::{Handle, Subscriber};
 pub use subscription::{Start, Subscription};

@@ -112,7 +112,7 @@ fn append(out: &mut Vec<u8>, header: &Header, topic: &str, payload: &[u8], lengt
 
 const CONTROL: Header = Header { priority: Priority::Critical, id: None, sent_time_ns: None, flags: 0 };
 
-fn encode_control(out: &mut Vec<u8>, topic: &str, payload: &[u8]) -> Result<(), Error> {
+pub(crate) fn encode_control(out: &mut Vec<u8>, topic: &str, payload: &[u8]) -> Result<(), Error> {
     encode(out, &CONTROL, topic, payload)
 }
 

@@ -178,6 +178,22 @@ impl Scanner {
     }
 }
 
+/// Replaces `out` with `text`, with its escapes resolved. Returns `false` if `text` has no backslash.
+pub(crate) fn unescape(mut text: &[u8], out: &mut Vec<u8>) -> bool {
+    out.clear();
+    while let Some(at) = memchr::memchr(b'\\', text) {
+        let (letter, length) = escape(&text[at..]).unwrap_or(('\\', 1));
+        out.extend_from_slice(&text[..at]);
+        out.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+        text = &text[at + length..];
+    }
+    let has_escapes = !out.is_empty();
+    if has_escapes {
+        out.extend_from_slice(text);
+    }
+    has_escapes
+}
+
 /// Returns the character for the escape at the start of `text`, and the escape's length.
 fn escape(text: &[u8]) -> Option<(char, usize)> {
     let unit = |at: usize| {

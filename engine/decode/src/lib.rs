@@ -6,7 +6,8 @@
 //! 3. At the end of an interval, the agents swap their tables for empty ones, and a [`Merger`] off the data path
 //!    combines them into a [`Report`].
 //!
-//! The agents share only the [`Exporters`] of a flow input. Subscriptions use [`PayloadFilter`].
+//! The agents share only the [`Exporters`] of a flow input. Subscriptions use [`PayloadFilter`], and searches use
+//! [`PayloadQuery`].
 //!
 //! **Invariant**: every record has exactly one outcome in [`Counts`], and so does every datagram.
 
@@ -20,6 +21,7 @@ mod flow;
 mod json;
 mod plan;
 mod processor;
+mod query;
 mod schema;
 mod spec;
 mod statsd;
@@ -39,5 +41,6 @@ pub use flow::{
 };
 pub use plan::{Plan, SpecError};
 pub use processor::{Processor, Step};
+pub use query::{PayloadQuery, TextFilter};
 pub use spec::{Decoder, Keep, Spec, SummarySpec};
 pub use syslog::TimeZone;

@@ -19,6 +19,12 @@ pub const DONE: &str = "$esc/done";
 pub const REJECT: &str = "$esc/reject";
 /// Request that restarts a delivered event's ack timeout.
 pub const WORKING: &str = "$esc/working";
+/// Request that searches the event log.
+pub const SEARCH: &str = "$esc/search";
+/// The start, a row, the progress or the end of a search.
+pub const FOUND: &str = "$esc/found";
+/// The subscription number in the events and errors of a search.
+pub const SEARCH_SUB: u32 = u32::MAX;
 /// Response to a request that succeeded.
 pub const OK: &str = "$esc/ok";
 /// Response to a request that failed, or to a malformed frame.

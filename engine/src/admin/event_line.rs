@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use eventstream_client::Event;
 use serde::{Deserialize, Serialize};
 
 /// One event as a line of JSON. Unknown or inapplicable values are omitted or null. A payload that is not valid UTF-8
@@ -66,6 +67,29 @@ impl EventLine {
             (Some(text), None) => Ok(text.into_bytes()),
             (None, Some(text)) => BASE64.decode(text).map_err(|error| format!("payload_base64: {error}")),
             _ => Err("exactly one of `payload` and `payload_base64` is required".to_owned()),
+        }
+    }
+}
+
+impl From<Event> for EventLine {
+    fn from(event: Event) -> Self {
+        let (payload, payload_base64) = match String::from_utf8(event.payload) {
+            Ok(text) => (Some(text), None),
+            Err(error) => (None, Some(BASE64.encode(error.as_bytes()))),
+        };
+        Self {
+            topic: event.topic,
+            payload,
+            payload_base64,
+            class: Some(event.class.as_str().to_owned()),
+            priority: Some(event.priority.as_str().to_owned()),
+            id: event.id.map(|id| format!("{:032x}", u128::from_be_bytes(id))),
+            sent_time_ns: event.sent_time_ns,
+            received_time_ns: Some(event.received_time_ns),
+            epoch: event.offset.map(|_| event.epoch),
+            offset: event.offset,
+            delivery: Some(event.delivery_count),
+            ..Self::default()
         }
     }
 }

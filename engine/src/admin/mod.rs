@@ -19,7 +19,8 @@ mod reload_request;
 mod signals;
 mod socket_paths;
 mod summary_tables;
-pub(crate) mod time;
+
+pub(crate) use crate::time;
 
 pub use cluster::ClusterRequest;
 pub use control_socket::{ControlSocket, DecodingRequest, Listing, Replay, Request, Which, ask, send_request};

@@ -62,6 +62,10 @@ pub(super) fn routes(control: Control) -> Router {
         .route("/page.js", file("text/javascript; charset=utf-8", include_str!("page/page.js")))
         .route("/summaries.css", file("text/css; charset=utf-8", include_str!("page/summaries.css")))
         .route("/summaries.js", file("text/javascript; charset=utf-8", include_str!("page/summaries.js")))
+        .route("/events", file("text/html; charset=utf-8", include_str!("page/events.html")))
+        .route("/events.css", file("text/css; charset=utf-8", include_str!("page/events.css")))
+        .route("/events.js", file("text/javascript; charset=utf-8", include_str!("page/events.js")))
+        .route("/events-view.js", file("text/javascript; charset=utf-8", include_str!("page/events-view.js")))
         .route("/overview", get(overview))
         .with_state(cache)
 }

@@ -29,6 +29,7 @@ mod process;
 mod reader;
 mod reload;
 mod rules;
+mod search;
 mod senders;
 mod storage;
 mod stream;
@@ -72,6 +73,7 @@ pub use pipeline::{Dedup, Dlq, GapTracking, Queues, Retry, Spill, Workers};
 pub use places::Places;
 pub use process::Process;
 pub use reload::{ReloadDiff, diff_reload, refused_file, refused_move};
+pub use search::Search;
 pub use senders::{NETWORKS_MAX, Network, Senders};
 pub use storage::{Storage, Stream, StreamPolicy};
 pub use stream::StreamOptions;
@@ -134,6 +136,8 @@ pub struct Config {
     pub cluster: Cluster,
     /// Limits for subscribers.
     pub subscriptions: Subscriptions,
+    /// Limits for searches of the event log.
+    pub search: Search,
     /// Assignment of agents to threads and CPUs.
     pub layout: Layout,
     /// Load shedding thresholds and the control socket.
@@ -180,6 +184,7 @@ impl Default for Config {
             storage: Storage::default(),
             cluster: Cluster::default(),
             subscriptions: Subscriptions::default(),
+            search: Search::default(),
             layout: Layout::default(),
             control: Control::default(),
             admin: Admin::default(),
@@ -302,6 +307,7 @@ impl Config {
             storage: s.section("storage", Storage::read),
             cluster: s.section("cluster", Cluster::read),
             subscriptions: s.section("subscriptions", Subscriptions::read),
+            search: s.section("search", Search::read),
             layout: s.section("layout", Layout::read),
             control: s.section("control", Control::read),
             admin: s.section("admin", Admin::read),

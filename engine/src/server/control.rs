@@ -16,7 +16,7 @@ use super::gate::{AUTH, AUTH_REQUIRED};
 use crate::frame::{FrameHeader, Priority, encode};
 use crate::memory::off_data_path;
 use crate::metrics::MalformedReason;
-use crate::subscribe::client_request::{self, ClientRequest, Notices, REJECT, WORKING};
+use crate::subscribe::client_request::{self, ClientRequest, Notices, REJECT, SEARCH, WORKING};
 use crate::subscribe::request::{COUNT, DONE, Refused, SUBSCRIBE, UNSUBSCRIBE};
 
 /// Maximum size of a response. A message consists of fixed text, numbers, and serde's description of a JSON error. That
@@ -28,7 +28,8 @@ const DETAIL_BYTES_MAX: usize = 200;
 /// Maximum size of a request payload. No valid request is larger. Oversized payloads are refused without being parsed,
 /// because parsing runs on a data thread.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 4096;
-/// Like [`PAYLOAD_BYTES_MAX`], for `$esc/subscribe`. JSON escapes can triple the 4096 bytes of a `where` filter.
+/// Like [`PAYLOAD_BYTES_MAX`], for `$esc/subscribe` and `$esc/search`. JSON escapes can triple the 4096 bytes of a
+/// `where` filter.
 const SUBSCRIBE_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 
 /// The protocol features that the engine advertises. The first release supported only `ack` and `subscribe`.
@@ -37,8 +38,9 @@ const SUBSCRIBE_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 /// - `reject`, `working`: the `$esc/reject` and `$esc/working` requests are supported.
 /// - `take_over`, `resume`, `where`: `$esc/subscribe` accepts these keys.
 /// - `heartbeat`: a client may opt in to heartbeats.
-const FEATURES: [&str; 9] =
-    ["ack", "subscribe", "announce", "reject", "working", "take_over", "resume", "heartbeat", "where"];
+/// - `search`: the `$esc/search` request is supported.
+const FEATURES: [&str; 10] =
+    ["ack", "subscribe", "announce", "reject", "working", "take_over", "resume", "heartbeat", "where", "search"];
 /// The feature name for `$esc/auth`. Advertised only if access control is enabled.
 const AUTH_FEATURE: &str = "auth";
 
@@ -47,7 +49,7 @@ pub(super) const HELLO: &[u8] = control::HELLO.as_bytes();
 /// `$esc/auth` first.
 const UNSUPPORTED: [&[u8]; 2] = [AUTH, control::ACK.as_bytes()];
 /// The subscription requests that have a JSON payload.
-const SUBSCRIPTION: [&[u8]; 5] = [SUBSCRIBE, UNSUBSCRIBE, COUNT, REJECT, WORKING];
+const SUBSCRIPTION: [&[u8]; 6] = [SUBSCRIBE, UNSUBSCRIBE, COUNT, REJECT, WORKING, SEARCH];
 
 /// An error response to a malformed stream or a refused request.
 #[derive(Debug)]
@@ -166,7 +168,7 @@ pub(super) fn request_begun(topic: &[u8], payload_bytes: usize) -> Option<Reques
 }
 
 fn payload_bytes_max(topic: &[u8]) -> usize {
-    if topic == SUBSCRIBE { SUBSCRIBE_BYTES_MAX } else { PAYLOAD_BYTES_MAX }
+    if topic == SUBSCRIBE || topic == SEARCH { SUBSCRIBE_BYTES_MAX } else { PAYLOAD_BYTES_MAX }
 }
 
 fn payload_too_long(topic: &[u8]) -> String {

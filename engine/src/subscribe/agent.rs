@@ -14,6 +14,7 @@
 mod compiling;
 mod permissions;
 mod requests;
+mod searches;
 mod sending;
 
 use std::collections::HashMap;
@@ -82,6 +83,7 @@ pub struct DeliveryAgent {
     filter_budget: FilterBudget,
     /// Whether a log reader is waiting because its filter is out of time.
     has_paused_reader: bool,
+    searches: searches::ClientSearches,
     /// The connections that have output to write.
     listed: Vec<ConnectionKey>,
     /// Whether a write was deferred because the TCP agent held the write lock.
@@ -116,6 +118,7 @@ impl DeliveryAgent {
             compiler: Compiler::default(),
             filter_budget: FilterBudget::new(),
             has_paused_reader: false,
+            searches: searches::ClientSearches::default(),
             listed: Vec::new(),
             waits_for_write_lock: false,
             disk_retry_at: 0,
@@ -141,6 +144,7 @@ impl DeliveryAgent {
 
     fn close(&mut self, connection: ConnectionKey) {
         self.compiler.cancel(connection);
+        self.searches.cancel(connection);
         let Some(client) = self.clients.get(&connection) else { return };
         let subs: Vec<u32> = client.subs.keys().copied().collect();
         for sub in subs {
@@ -210,7 +214,7 @@ impl Agent for DeliveryAgent {
             if self.disk_fails && read > 0 && self.disk_retry_at <= self.now {
                 self.disk_works();
             }
-            work + read + self.flush_clients()
+            work + read + self.step_searches() + self.flush_clients()
         })
     }
 

@@ -11,6 +11,7 @@ use crate::storage::format::rejection_text;
 
 pub const REJECT: &[u8] = control::REJECT.as_bytes();
 pub const WORKING: &[u8] = control::WORKING.as_bytes();
+pub const SEARCH: &[u8] = control::SEARCH.as_bytes();
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientRequest {
@@ -30,6 +31,8 @@ pub enum ClientRequest {
         sub: u32,
         offset: u64,
     },
+    /// Searches the event log. The payload is parsed later, off the data threads.
+    Search(Box<[u8]>),
 }
 
 impl ClientRequest {
@@ -52,6 +55,7 @@ impl ClientRequest {
             Self::Released(Request::Unsubscribe(sub) | Request::Count(sub) | Request::Done { sub, .. })
             | Self::Reject { sub, .. }
             | Self::Working { sub, .. } => *sub,
+            Self::Search(_) => control::SEARCH_SUB,
         }
     }
 }
@@ -95,6 +99,7 @@ pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<ClientRequest, Refuse
             reason: rejection_text(&reason),
         }),
         WORKING => parse(topic, payload).map(|Working { sub, offset }| ClientRequest::Working { sub, offset }),
+        SEARCH => Ok(ClientRequest::Search(payload.into())),
         _ => return request::read(topic, payload).map(|read| read.map(ClientRequest::Released)),
     })
 }

@@ -30,7 +30,7 @@ use super::text;
 const HEARTBEAT: Duration = Duration::from_secs(20);
 const LAST_EVENT_ID: &str = "last-event-id";
 /// Header that disables response buffering in nginx.
-const NO_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+pub const NO_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -22,6 +22,7 @@
 //! source      a subscription's deliveries as text
 //! events      subscriptions over server-sent events
 //! socket      subscriptions over WebSocket, including durable ones and groups
+//! search      searches of the event log, as JSON lines
 //! grpc        the gRPC services
 //! origin      CORS and origin checks for browsers
 //! tls         the gateway's certificate
@@ -45,6 +46,7 @@ mod origin;
 mod parameters;
 mod problem;
 mod publish;
+mod search;
 mod socket;
 mod source;
 mod status;
@@ -186,6 +188,7 @@ fn routes() -> Vec<(&'static str, MethodRouter<Arc<Gateway>>)> {
         ("/v1/openapi.json", get(|| async { ([(CONTENT_TYPE, JSON)], include_str!("openapi.json")) })),
         ("/v1/events", post(publish::event).get(events::subscribe)),
         ("/v1/events/lines", post(publish::lines)),
+        ("/v1/search", get(search::search)),
         ("/v1/socket", get(socket::subscribe)),
     ]
 }

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use eventstream_client::Error;
+use eventstream_client::{Error, SearchError};
 use serde::Serialize;
 
 const UNREACHABLE: &str = "engine_unreachable";
@@ -92,6 +92,23 @@ impl From<Error> for Problem {
             _ => None,
         };
         Self { first_valid, ..Self::new(status, code, message) }
+    }
+}
+
+impl From<SearchError> for Problem {
+    fn from(error: SearchError) -> Self {
+        match error {
+            SearchError::Client(error) => error.into(),
+            SearchError::Refused { code, message } => {
+                let status = match code.as_str() {
+                    "busy" | "shutting_down" | "internal" => StatusCode::SERVICE_UNAVAILABLE,
+                    "unsupported" => StatusCode::NOT_IMPLEMENTED,
+                    code => status_of_refusal(code),
+                };
+                Self::new(status, &code, message)
+            }
+            error => Self::invalid(error.to_string()),
+        }
     }
 }
 

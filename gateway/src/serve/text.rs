@@ -56,11 +56,15 @@ pub fn append_event(out: &mut Vec<u8>, event: &Event, has_position: bool) {
     if let Some(offset) = event.offset.filter(|_| has_position) {
         out.extend_from_slice(format!("id: {}:{offset}\n", event.epoch).as_bytes());
     }
+    append_data(out, &event_line(event));
+}
+
+pub fn event_line(event: &Event) -> impl Serialize {
     let (payload, payload_base64) = match std::str::from_utf8(&event.payload) {
         Ok(text) => (Some(text), None),
         Err(_) => (None, Some(STANDARD.encode(&event.payload))),
     };
-    let line = EventLine {
+    EventLine {
         topic: &event.topic,
         payload,
         payload_base64,
@@ -72,8 +76,7 @@ pub fn append_event(out: &mut Vec<u8>, event: &Event, has_position: bool) {
         epoch: event.offset.map(|_| event.epoch),
         offset: event.offset,
         delivery: event.delivery_count,
-    };
-    append_data(out, &line);
+    }
 }
 
 fn append_data(out: &mut Vec<u8>, data: &impl Serialize) {

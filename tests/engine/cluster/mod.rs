@@ -12,6 +12,7 @@ mod nodes;
 mod operators;
 mod partition;
 mod recovery;
+mod searches;
 mod senders;
 
 use std::collections::BTreeSet;

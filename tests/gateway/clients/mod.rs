@@ -8,6 +8,7 @@ mod limits;
 mod origins;
 mod permissions;
 mod rates;
+mod search;
 mod socket;
 
 use std::time::Duration;

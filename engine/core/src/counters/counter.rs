@@ -212,6 +212,18 @@ named! {
         SubscriptionNamesRefused = "subscription_names_refused",
         /// Records dead-lettered because no consumer group member acknowledged them within `max_deliveries` deliveries.
         SubscriptionDeadLettered = "subscription_dead_lettered",
+        /// Searches accepted. Each later counts as complete, incomplete or stopped.
+        SearchesStarted = "searches_started",
+        /// Searches that returned their whole result.
+        SearchesComplete = "searches_complete",
+        /// Searches whose result lacks events, because of corruption, retention, a limit or topics that are not stored.
+        SearchesIncomplete = "searches_incomplete",
+        /// Searches stopped because the client disconnected, stopped reading or lost its permission, or at shutdown.
+        SearchesStopped = "searches_stopped",
+        /// Searches refused because they were invalid, there is no event log, or the user had too many waiting.
+        SearchesRefused = "searches_refused",
+        /// Records read by the searches that ran to their end.
+        SearchRecordsScanned = "search_records_scanned",
         /// Event traces accepted by the OpenTelemetry collector.
         TracesSent = "traces_sent",
         /// Event traces dropped because the OpenTelemetry collector was too slow or rejected them.
@@ -331,6 +343,12 @@ scalars! {
     SUBSCRIPTION_OVERFLOWED = SubscriptionOverflowed;
     SUBSCRIPTION_NAMES_REFUSED = SubscriptionNamesRefused;
     SUBSCRIPTION_DEAD_LETTERED = SubscriptionDeadLettered;
+    SEARCHES_STARTED = SearchesStarted;
+    SEARCHES_COMPLETE = SearchesComplete;
+    SEARCHES_INCOMPLETE = SearchesIncomplete;
+    SEARCHES_STOPPED = SearchesStopped;
+    SEARCHES_REFUSED = SearchesRefused;
+    SEARCH_RECORDS_SCANNED = SearchRecordsScanned;
     TRACES_SENT = TracesSent;
     TRACES_LOST = TracesLost;
     GAP_MISSING = GapMissing;

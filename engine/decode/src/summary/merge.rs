@@ -48,6 +48,10 @@ impl SummaryMerger {
         Self { summary, rows: HashMap::default() }
     }
 
+    pub(super) fn row_count(&self) -> usize {
+        self.rows.len()
+    }
+
     pub(crate) fn absorb(&mut self, table: &mut SummaryTable) {
         table.apply_queue();
         for (key, words, sketches) in table.rows() {

@@ -4,6 +4,7 @@
 //! [`Summary::combine`] merges two rows.
 
 mod distinct;
+mod growing;
 mod key;
 mod merge;
 mod table;
@@ -12,6 +13,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use self::growing::GrowingSummary;
 pub(crate) use self::merge::SummaryMerger;
 pub(crate) use self::table::SummaryTable;
 use crate::aggregation::{Aggregation, Column, Role, Source};

@@ -199,6 +199,11 @@ impl SummaryTable {
         (0..=self.key_count).map(|index| self.row(index))
     }
 
+    /// Returns whether another record might find no free row.
+    pub(super) fn is_full(&self) -> bool {
+        self.key_count + self.queued_count >= self.summary.max_keys
+    }
+
     pub(super) fn clear(&mut self) {
         if self.key_count > 0 {
             self.buckets.fill(0);

@@ -24,6 +24,10 @@ pub(super) const OPEN_PATH: &str = "/livez";
 /// Path of the readiness probe. It needs no authentication, because callers such as the kubelet cannot send a token.
 pub(super) const READY_PATH: &str = "/ready";
 
+/// The version of the user directory from before a request was authenticated. A long response stops when it changes.
+#[derive(Clone, Copy)]
+pub(super) struct UsersVersion(pub u32);
+
 /// Wraps `router` so that requests must be authenticated and authorized.
 pub(super) fn guarded(router: Router, access: Arc<AccessControl>) -> Router {
     router.layer(from_fn_with_state(access, authorize))
@@ -59,6 +63,7 @@ async fn authorize(
     if matches!(request.uri().path(), OPEN_PATH | READY_PATH) {
         return next.run(request).await;
     }
+    request.extensions_mut().insert(UsersVersion(access.version()));
     let identity = match identify(&access, &peer, &request) {
         Ok(identity) => identity,
         Err(denied) => return refusal(denied),

@@ -5,11 +5,13 @@
 //! ```text
 //!   connections   accepts clients, with or without TLS, and limits their resource use
 //!   authorize     authenticates and authorizes requests
+//!   events        serves searches and a live tail to the page's Events view
 //!   hosts         checks the Host header when authentication is disabled
 //! ```
 
 mod authorize;
 mod connections;
+mod events;
 mod hosts;
 
 use std::net::SocketAddr;
@@ -51,6 +53,7 @@ pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, 
         .route(authorize::OPEN_PATH, get(|| async { "alive" }))
         .route(authorize::READY_PATH, get(ready))
         .route("/readyz", get(readiness))
+        .merge(events::routes(is_loopback))
         .merge(changes(&control))
         .with_state(control.clone())
         // Merge the page before adding the guard, so that the guard covers it too.

@@ -25,6 +25,17 @@ fn blocks(language: &str) -> Vec<(String, String)> {
     found
 }
 
+/// Splits a command line into words, up to a comment, redirection or pipe. Text in single quotes stays in one word.
+fn words(line: &str) -> Vec<String> {
+    let mut is_quoted = false;
+    let words = line.split(move |letter: char| {
+        is_quoted ^= letter == '\'';
+        letter.is_whitespace() && !is_quoted
+    });
+    let words = words.filter(|word| !word.is_empty()).take_while(|word| !word.starts_with(['#', '>', '<', '|']));
+    words.map(|word| word.replace('\'', "")).collect()
+}
+
 #[test]
 fn documented_commands_exist() {
     let mut count = 0;
@@ -32,9 +43,8 @@ fn documented_commands_exist() {
         for line in block.lines() {
             let line = line.trim_start_matches("target/release/");
             let Some(arguments) = line.strip_prefix("eventstream ") else { continue };
-            let words = arguments.split_whitespace().take_while(|word| !word.starts_with(['#', '>', '<']));
-            let arguments = words.map(|word| word.trim_matches('\''));
-            if let Err(error) = Cli::try_parse_from(["eventstream"].into_iter().chain(arguments)) {
+            let arguments = words(arguments);
+            if let Err(error) = Cli::try_parse_from(["eventstream".to_owned()].into_iter().chain(arguments)) {
                 panic!("{page}: {line}: {error}");
             }
             count += 1;

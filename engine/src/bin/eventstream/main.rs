@@ -12,6 +12,7 @@ mod options;
 mod output;
 mod run;
 mod sandbox;
+mod search;
 mod send;
 mod state;
 mod status;
@@ -34,6 +35,7 @@ use decode::DecodeOptions;
 use doctor::DoctorOptions;
 use options::LayoutOptions;
 use run::RunOptions;
+use search::SearchOptions;
 use send::SendOptions;
 use state::StateAction;
 use tail::TailOptions;
@@ -58,6 +60,10 @@ enum Command {
     Send(SendOptions),
     /// Subscribes to events and prints them.
     Tail(TailOptions),
+    /// Searches the stored events of a running engine or a data directory, or adds them up.
+    ///
+    /// Exit codes: 0 if the result is complete, even if it is empty; 1 if it is incomplete; 2 if the search failed.
+    Search(Box<SearchOptions>),
     /// Runs a packet capture through a configuration's decoders, filters and summaries, without an engine.
     ///
     /// Prints the events to standard output as lines of JSON, and the counts to standard error.
@@ -155,6 +161,7 @@ fn main() -> ExitCode {
         Command::Run(options) => run::run(&options),
         Command::Send(options) => options.run(),
         Command::Tail(options) => options.run(),
+        Command::Search(options) => options.run(),
         Command::Decode(options) => options.run(),
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "eventstream", &mut std::io::stdout());

@@ -309,21 +309,7 @@ fn warn_of_streams(filter: &str, subscriber: &Subscriber) {
 }
 
 fn event_json(event: &Event) -> serde_json::Value {
-    let hex = |id: [u8; 16]| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let mut line = EventLine {
-        topic: event.topic.clone(),
-        class: Some(event.class.as_str().to_owned()),
-        priority: Some(event.priority.as_str().to_owned()),
-        id: event.id.map(hex),
-        sent_time_ns: event.sent_time_ns,
-        received_time_ns: Some(event.received_time_ns),
-        epoch: event.offset.map(|_| event.epoch),
-        offset: event.offset,
-        delivery: Some(event.delivery_count),
-        ..EventLine::default()
-    };
-    line.set_payload(&event.payload);
-    serde_json::to_value(line).unwrap_or_default()
+    serde_json::to_value(EventLine::from(event.clone())).unwrap_or_default()
 }
 
 fn notice_json(notice: &Delivery) -> serde_json::Value {

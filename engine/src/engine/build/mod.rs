@@ -11,6 +11,7 @@ pub(super) mod multicast;
 pub(super) mod observe;
 mod pools;
 mod queues;
+mod searches;
 pub(super) mod sources;
 mod subscriptions;
 pub(super) mod topics;
@@ -109,6 +110,7 @@ pub(crate) struct Built {
     pub admission: Admission,
     pub inputs: InputPorts,
     pub summaries: SummaryThread,
+    pub searches: Arc<crate::search::Searches>,
     /// Whether the workers of each class can deduplicate. A reload cannot enable this for another class.
     pub claiming: [bool; 3],
     /// Whether memory for event windows was allocated at startup. If it was not, a reload cannot enable windows.
@@ -253,6 +255,7 @@ pub(crate) fn build<F: HandlerFactory>(
     if let Some(subscribing) = &mut subscribing {
         subscribing.connect(&mut context, log.as_mut(), clustering.as_ref())?;
     }
+    let searches = searches::open(&mut context, log.as_ref(), clustering.as_ref());
     let mut rings = rings(&mut context, log.as_ref());
     let (mut producers, consumers) = ingest_queues(&mut context);
     let claiming = claiming(context.config);
@@ -336,7 +339,7 @@ pub(crate) fn build<F: HandlerFactory>(
     let mut runners = spawn(&mut context, agents, &shutdown)?;
     runners.extend(lane);
     if let Some(subscribing) = subscribing {
-        runners.push(subscribing.spawn(&mut context, &shutdown)?);
+        runners.push(subscribing.spawn(&mut context, searches.clone(), &shutdown)?);
     }
     let mut dead_letters = None;
     if let Some((log, letters)) = written {
@@ -361,6 +364,7 @@ pub(crate) fn build<F: HandlerFactory>(
         admission: context.admission,
         inputs,
         summaries,
+        searches,
         claiming,
         windowing,
         dead_letters,

@@ -14,6 +14,7 @@ use crate::engine::EngineError;
 use crate::frame::Class;
 use crate::runtime::waker::Waker;
 use crate::runtime::{IdleStrategy, RunnerHandle, RunnerSpec, Shutdown};
+use crate::search::Searches;
 use crate::storage::{LogReaders, is_logged};
 use crate::subscribe::{
     DeliveryAgent, DeliveryLimits, DeliverySpec, DurableSpec, Interest, LiveConsumer, LiveProducer, Message,
@@ -104,7 +105,12 @@ impl Subscribing {
     }
 
     /// Starts the delivery thread.
-    pub fn spawn(self, context: &mut Context<'_>, shutdown: &Shutdown) -> Result<RunnerHandle, EngineError> {
+    pub fn spawn(
+        self,
+        context: &mut Context<'_>,
+        searches: Arc<Searches>,
+        shutdown: &Shutdown,
+    ) -> Result<RunnerHandle, EngineError> {
         let Self { waker, requests, interest, ends, streams, durable, readers, .. } = self;
         let config = &context.config.subscriptions;
         let sender = DeliveryAgent::new(DeliverySpec {
@@ -122,7 +128,8 @@ impl Subscribing {
             readers,
             clock: context.clock.clone(),
         })
-        .map_err(EngineError)?;
+        .map_err(EngineError)?
+        .with_searches(searches, waker.clone());
         context.observers.blocks.push(sender.counters().block());
         context.observers.waiting.push(sender.waiting_gauge());
         let spec = RunnerSpec {

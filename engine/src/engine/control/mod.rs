@@ -48,6 +48,7 @@ use crate::publish::{self, PublishError, Publisher};
 use crate::replication::NodeLink;
 use crate::runtime::clock::{Clock, Nanos};
 use crate::runtime::{RunnerHandle, RunnerLoad, Shutdown, State, StateCell};
+use crate::search::Searches;
 use crate::server::Admission;
 use crate::server::access::AccessControl;
 use crate::server::tls::{TlsTasks, TlsThreads};
@@ -118,6 +119,7 @@ pub(super) struct ControlPlane {
     state: StateCell,
     observers: Observers,
     decoding: Arc<DecodingHub>,
+    searches: Arc<Searches>,
     topics: Arc<crate::dispatch::TopicTableCell>,
     shutdown: Shutdown,
     ports: Ports,
@@ -250,6 +252,10 @@ impl Control {
         &self.0.decoding
     }
 
+    pub(crate) fn searches(&self) -> &Arc<Searches> {
+        &self.0.searches
+    }
+
     /// Returns the admin port's TLS tasks, if it uses TLS.
     pub(crate) fn admin_tls(&self) -> Option<&TlsTasks> {
         self.0.admin_tls.as_ref()
@@ -343,6 +349,7 @@ impl ControlPlane {
             state,
             observers: built.observers,
             decoding,
+            searches: built.searches,
             topics: built.topics,
             shutdown: built.shutdown,
             ports: built.ports,

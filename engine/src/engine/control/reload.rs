@@ -87,6 +87,7 @@ impl ControlPlane {
             guarded.config.cluster.retention_bytes = config.cluster.retention_bytes;
         }
         guarded.config.topics = config.topics;
+        self.searches.reload(&guarded.config);
         // Keep the old values of settings that need a restart, so that every reload reports them until then.
         let socket = guarded.config.control.socket.take();
         guarded.config.control = config::Control { socket, burst: guarded.config.control.burst, ..config.control };

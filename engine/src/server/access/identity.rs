@@ -113,6 +113,11 @@ impl Identity {
         self.is_unlimited || self.subscribe.iter().any(|filter| filter.matches(topic))
     }
 
+    /// Returns the overlaps of `filter` with the filters that the user may subscribe to.
+    pub fn readable_parts(&self, filter: &TopicFilter) -> Vec<TopicFilter> {
+        self.subscribe.iter().filter_map(|own| own.intersection(filter)).collect()
+    }
+
     /// Returns the number of events that the rate limits allow now, assuming events of `event_bytes` each.
     pub fn credit(&self, event_bytes: u32, now: Nanos) -> u64 {
         let by_bytes = |rate: &Rate| match rate.left(now) {

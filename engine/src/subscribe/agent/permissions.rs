@@ -51,7 +51,7 @@ impl DeliveryAgent {
             let filter = of_fan_out.or_else(|| self.durable.filter_of((connection, *sub)))?;
             Some((*sub, check_permissions(client, filter, self.durable.joined_name((connection, *sub))).err()?))
         });
-        let Some((sub, refusal)) = refused else { return };
+        let Some((sub, refusal)) = refused.or_else(|| self.searches.refusal(connection, client)) else { return };
         let subs: Vec<u32> = client.subs.keys().copied().collect();
         if let Some(client) = self.clients.get_mut(&connection) {
             let is_mid_frame = client.waiting_bytes() > 0;

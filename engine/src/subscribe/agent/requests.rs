@@ -111,6 +111,7 @@ impl DeliveryAgent {
                 let is_durable = self.durable.working((connection, sub), offset, self.now);
                 self.consumer_result(connection, sub, is_durable)
             }
+            Ok(ClientRequest::Search(request)) => self.start_search(connection, &request),
             Err((_, refusal)) => Err(refusal),
         };
         if let Err(refusal) = answered

@@ -6,6 +6,7 @@
 //! publishers  one publishing connection per token
 //! upstream    a connection for a single subscription
 //! feeds       live subscriptions shared by many callers
+//! searches    a connection for a single search
 //! ```
 //!
 //! **Invariant**: every request to the engine uses the token of the caller that made it. Callers share a connection
@@ -15,6 +16,7 @@ mod attempts;
 pub mod connector;
 pub mod feeds;
 mod publishers;
+pub mod searches;
 pub mod upstream;
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Code shared by `send` and `tail`, which connect to an engine as TCP clients.
+//! Code shared by `send`, `tail` and `search`, which connect to an engine as TCP clients.
 
 pub mod endpoint;
 pub mod tls;

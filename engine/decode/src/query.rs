@@ -1,0 +1,161 @@
+//! Filters and summarizes stored payloads, for searches. Unlike the rest of this crate, it allocates as it runs.
+
+use memchr::memmem::Finder;
+
+use crate::aggregation::{Column, Row, Window};
+use crate::filter::Filter;
+use crate::json::{self, JsonRecord, Scanner};
+use crate::plan::{SpecError, compile_filter};
+use crate::schema::Schema;
+use crate::spec::{Decoder, SummarySpec};
+use crate::summary::GrowingSummary;
+use crate::value::{FieldId, Record, SOURCE, Value};
+
+const FLOW_FORMATS: [&[u8]; 4] = [b"netflow5", b"netflow9", b"ipfix", b"sflow5"];
+const FLOW_COUNTERS: [&str; 4] = ["bytes", "packets", "reverse_bytes", "reverse_packets"];
+/// The field that stands for the event's topic in a summary, unless the payload has a field of this name.
+const TOPIC: &str = "topic";
+
+/// Finds text in a payload, also where JSON has escaped it.
+#[derive(Clone, Debug)]
+pub struct TextFilter {
+    finder: Finder<'static>,
+    literal: Vec<u8>,
+    unescaped: Vec<u8>,
+}
+
+impl TextFilter {
+    /// Creates a filter for payloads that contain `text`. Case matters.
+    pub fn new(text: &str) -> Self {
+        // Besides what JSON requires, common encoders escape `/`, HTML's special characters, and all that is not ASCII.
+        let may_be_escaped = |byte: &u8| !(b' '..=b'~').contains(byte) || b"\"\\/<>&'+=`".contains(byte);
+        let literal = text.as_bytes().split(may_be_escaped).max_by_key(|run| run.len()).unwrap_or_default();
+        Self { finder: Finder::new(text).into_owned(), literal: literal.to_vec(), unescaped: Vec::new() }
+    }
+
+    /// Returns a part of the text that encoders do not escape. A search can skip data that does not contain it.
+    pub fn literal(&self) -> &[u8] {
+        &self.literal
+    }
+
+    /// Returns whether `payload` contains the text.
+    pub fn matches(&mut self, payload: &[u8]) -> bool {
+        if self.finder.find(payload).is_some() {
+            return true;
+        }
+        let is_json = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
+        is_json && json::unescape(payload, &mut self.unescaped) && self.finder.find(&self.unescaped).is_some()
+    }
+}
+
+/// A filter and an optional summary, which share one pass over each JSON payload.
+pub struct PayloadQuery {
+    schema: Schema,
+    /// `None` if the query uses no fields.
+    scanner: Option<Scanner>,
+    filter: Option<Filter>,
+    summary: Option<GrowingSummary>,
+    special: SpecialFields,
+    /// The query's fields that no payload has had so far.
+    unseen: Vec<FieldId>,
+    valid_count: u64,
+    invalid_count: u64,
+}
+
+#[derive(Default)]
+struct SpecialFields {
+    topic: Option<FieldId>,
+    counters: Vec<FieldId>,
+    /// The fields `format` and `sampling_rate`, if the summary uses flow counters.
+    sampling: Option<(FieldId, FieldId)>,
+}
+
+impl PayloadQuery {
+    /// Compiles a query. The summary uses about `memory_bytes` at most.
+    pub fn new(filter: Option<&str>, summary: Option<&SummarySpec>, memory_bytes: usize) -> Result<Self, SpecError> {
+        let mut schema = Schema::new(Decoder::Json);
+        let filter = compile_filter(filter, &mut schema)?;
+        let summary = summary.map(|spec| GrowingSummary::new(spec, &mut schema, memory_bytes)).transpose()?;
+        let field = |name: &str| schema.names().position(|known| known == name).filter(|_| summary.is_some());
+        let counters = FLOW_COUNTERS.into_iter().filter_map(field).collect();
+        let mut special = SpecialFields { topic: field(TOPIC), counters, sampling: None };
+        let unseen = (SOURCE + 1..schema.fields.len()).filter(|field| Some(*field) != special.topic).collect();
+        if !special.counters.is_empty() {
+            let mut resolve = |name| schema.resolve(name).map_err(|message| SpecError::new("sum", message));
+            special.sampling = Some((resolve("format")?.0, resolve("sampling_rate")?.0));
+        }
+        let uses_fields = filter.is_some() || summary.as_ref().is_some_and(|summary| summary.columns().len() > 1);
+        let scanner = uses_fields.then(|| Scanner::new(&schema, 0));
+        Ok(Self { schema, scanner, filter, summary, special, unseen, valid_count: 0, invalid_count: 0 })
+    }
+
+    /// Returns whether the event matches the filter, and if so, adds it to the summary. A payload that is not JSON
+    /// matches no filter, and has no fields in a summary.
+    pub fn process(&mut self, topic: &[u8], payload: &[u8]) -> bool {
+        let scanned = self.scanner.as_mut().map(|scanner| scanner.scan(payload, None));
+        self.invalid_count += u64::from(matches!(scanned, Some(Err(_))));
+        let json = scanned.and_then(Result::ok);
+        if let Some(json) = &json {
+            self.valid_count += 1;
+            self.unseen.retain(|field| json.get(*field).is_absent());
+        }
+        let is_match = self.filter.as_ref().is_none_or(|filter| json.as_ref().is_some_and(|json| filter.matches(json)));
+        if let Some(summary) = self.summary.as_mut().filter(|_| is_match) {
+            summary.add(&StoredRecord { topic, json, special: &self.special });
+        }
+        is_match
+    }
+
+    /// Returns the columns of the summary. Without a summary, there are none.
+    pub fn columns(&self) -> &[Column] {
+        self.summary.as_ref().map_or(&[], GrowingSummary::columns)
+    }
+
+    /// Returns the summary's rows for the events since the last call.
+    pub fn finish(&mut self, window: Window) -> Vec<Row> {
+        self.summary.as_mut().map(|summary| summary.finish(window)).unwrap_or_default()
+    }
+
+    /// Returns whether a summary had too many keys for its memory. Its totals are exact, but its rows can be too low.
+    pub fn has_overflowed(&self) -> bool {
+        self.summary.as_ref().is_some_and(|summary| summary.has_overflowed)
+    }
+
+    /// Returns the number of payloads whose fields were needed, but that were not JSON.
+    pub fn invalid_count(&self) -> u64 {
+        self.invalid_count
+    }
+
+    /// Returns the query's fields that were in none of the JSON payloads, and so may be misspelled.
+    pub fn unseen_fields(&self) -> impl Iterator<Item = &str> {
+        self.unseen.iter().filter(|_| self.valid_count > 0).map(|field| self.schema.fields[*field].0.as_str())
+    }
+}
+
+/// A stored event, as a summary sees it.
+struct StoredRecord<'a> {
+    topic: &'a [u8],
+    json: Option<JsonRecord<'a>>,
+    special: &'a SpecialFields,
+}
+
+impl Record for StoredRecord<'_> {
+    fn get(&self, field: FieldId) -> Value<'_> {
+        match self.json.as_ref().map_or(Value::Absent, |json| json.get(field)) {
+            Value::Absent if Some(field) == self.special.topic => Value::Text(self.topic),
+            value => value,
+        }
+    }
+
+    fn measure(&self, field: FieldId) -> Value<'_> {
+        let sampling = self.special.sampling.filter(|_| self.special.counters.contains(&field));
+        match (self.get(field), sampling.map(|(format, rate)| (self.get(format), self.get(rate)))) {
+            (Value::Unsigned(counter), Some((Value::Text(format), Value::Unsigned(rate))))
+                if FLOW_FORMATS.contains(&format) =>
+            {
+                Value::Unsigned(counter.saturating_mul(rate.max(1)))
+            }
+            (value, _) => value,
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! A summary off the data path, whose number of keys is limited by memory rather than by one table.
+//!
+//! A full table is moved into the merger, so rows are exact until the merger has used its half of the memory. After
+//! that, the table replaces light keys as it does on an input.
+
+use std::sync::Arc;
+
+use super::{Summary, SummaryMerger, SummaryTable, table};
+use crate::aggregation::{Column, Row, Source, Window};
+use crate::plan::SpecError;
+use crate::schema::Schema;
+use crate::spec::{Decoder, Spec, SummarySpec};
+use crate::value::Record;
+
+/// Memory of a merged row besides its key and measures: the hash table's entry, the allocator's headers, and the entry
+/// in the ranking.
+const MERGED_ROW_BYTES: usize = 256;
+
+pub(crate) struct GrowingSummary {
+    table: SummaryTable,
+    merger: SummaryMerger,
+    merged_bytes: usize,
+    merged_bytes_max: usize,
+    /// Whether a window had more keys than fit into the memory.
+    pub(crate) has_overflowed: bool,
+}
+
+impl GrowingSummary {
+    /// Compiles a summary of JSON records. Unlike on an input, `spec.top` may exceed `spec.max_keys`.
+    pub(crate) fn new(spec: &SummarySpec, schema: &mut Schema, memory_bytes: usize) -> Result<Self, SpecError> {
+        let unranked = SummarySpec { top: None, ..spec.clone() };
+        let Source::Summary(summary) = Summary::compile(&unranked, &Spec::new(Decoder::Json, ""), schema)?.source
+        else {
+            unreachable!("a summary compiles to a summary")
+        };
+        let mut summary = Arc::into_inner(summary).expect("the summary is not shared yet");
+        let row_bytes = 8 * (table::HEAD_WORDS + summary.measure_words() + summary.key_words) + summary.sketch_bytes();
+        // The last table is merged too, so it counts twice.
+        summary.max_keys = (memory_bytes / 4 / row_bytes).clamp(1, summary.max_keys);
+        summary.top = spec.top.unwrap_or(usize::MAX);
+        let summary = Arc::new(summary);
+        Ok(Self {
+            table: SummaryTable::new(summary.clone()),
+            merger: SummaryMerger::new(summary),
+            merged_bytes: 0,
+            merged_bytes_max: memory_bytes / 2,
+            has_overflowed: false,
+        })
+    }
+
+    pub(crate) fn columns(&self) -> &[Column] {
+        &self.table.summary.columns
+    }
+
+    pub(crate) fn add(&mut self, record: &impl Record) {
+        if self.table.is_full() && !self.table.summary.by.is_empty() && self.merged_bytes < self.merged_bytes_max {
+            self.merge_table();
+        }
+        self.table.add(record);
+    }
+
+    fn merge_table(&mut self) {
+        self.table.apply_queue();
+        let summary = &*self.merger.summary;
+        let key_words = self.table.rows().map(|(key, ..)| key.len()).sum::<usize>().div_ceil(summary.max_keys);
+        let row_bytes = MERGED_ROW_BYTES + 8 * (key_words + summary.measure_words()) + summary.sketch_bytes();
+        let row_count = self.merger.row_count();
+        self.merger.absorb(&mut self.table);
+        self.merged_bytes += (self.merger.row_count() - row_count) * row_bytes;
+    }
+
+    /// Returns the rows of the records that were added since the last call.
+    pub(crate) fn finish(&mut self, window: Window) -> Vec<Row> {
+        self.table.apply_queue();
+        // The first row is `other`, and its first measure is the count.
+        self.has_overflowed |= self.table.rows().next().is_some_and(|(_, measures, _)| measures[0] > 0);
+        self.merger.absorb(&mut self.table);
+        self.merged_bytes = 0;
+        self.merger.finish(window)
+    }
+}

@@ -1,0 +1,182 @@
+//! The data of the web page's Events view, as lines of JSON: searches, and a live tail.
+//!
+//! Events follow the rule for summaries: a user sees only the topics that it may subscribe to, and without users they
+//! are served only on loopback. The page is the only client, so these routes are not a stable interface.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, Bytes};
+use axum::extract::{Query, State};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Extension, Router};
+use eventstream_client::{Search, SearchEnd, SearchError, SearchItem, SearchProgress, SearchStart};
+use hyper::body::Frame;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::authorize::UsersVersion;
+use crate::admin::EventLine;
+use crate::engine::Control;
+use crate::runtime::clock::unix_now;
+use crate::search::{Job, Outbox, Plan, Results, code_and_message, parse_filter};
+use crate::server::access::Identity;
+use crate::subscribe::{Delivered, Item, Permissions as _, SubscribeError, Subscription};
+
+/// Interval at which a live tail sends its events.
+const TAIL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of events per interval, which is more than a person can read. The rest are only counted.
+const TAIL_EVENTS_MAX: usize = 100;
+
+#[derive(Deserialize)]
+struct Parameters {
+    /// A search, as in `$esc/search`.
+    search: String,
+    /// Whether to follow new events instead of searching stored ones.
+    #[serde(default)]
+    live: bool,
+}
+
+pub(super) fn routes(is_loopback: bool) -> Router<Control> {
+    let handler = move |State(control): State<Control>,
+                        user: Option<Extension<Arc<Identity>>>,
+                        version: Option<Extension<UsersVersion>>,
+                        headers: HeaderMap,
+                        Query(parameters): Query<Parameters>| async move {
+        // Another site could not read the response, but it could keep the engine searching.
+        let is_cross_site = headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site");
+        if is_cross_site {
+            return (StatusCode::FORBIDDEN, "other sites may not search events\n").into_response();
+        }
+        if user.is_none() && !is_loopback {
+            let text =
+                "this view shows event data; set access.users_file, or set admin.address to a loopback address\n";
+            return (StatusCode::FORBIDDEN, text).into_response();
+        }
+        let user = user.zip(version).map(|(Extension(user), Extension(version))| (user, version));
+        respond(control, user, &parameters).unwrap_or_else(|error| {
+            let (code, message) = code_and_message(error);
+            let status = if code == "not_allowed" { StatusCode::FORBIDDEN } else { StatusCode::BAD_REQUEST };
+            (status, message + "\n").into_response()
+        })
+    };
+    Router::new().route("/events/data", get(handler))
+}
+
+fn respond(
+    control: Control,
+    user: Option<(Arc<Identity>, UsersVersion)>,
+    parameters: &Parameters,
+) -> Result<Response, SearchError> {
+    let search: Search = serde_json::from_str(&parameters.search)
+        .map_err(|error| SearchError::refused("bad_request", format!("search: {error}")))?;
+    let filter = parse_filter(&search)?;
+    let searches = control.searches().clone();
+    let (mut outbox, results) = searches.outbox(append_line, None);
+    let mut job = Job { search, topics: vec![filter.clone()], user: None };
+    if let Some((user, UsersVersion(version))) = user {
+        if !user.may_subscribe(&filter) {
+            let message = format!("user `{}` may subscribe only to {}", user.name(), user.readable());
+            job.topics = user.readable_parts(&filter);
+            if job.topics.is_empty() {
+                return Err(SearchError::refused("not_allowed", message));
+            }
+            append_json(&mut outbox.buffer, &json!({"restricted": message}));
+        }
+        job.user = (!user.is_unlimited()).then(|| user.name().to_owned());
+        let access = control.access().cloned();
+        outbox.stop_if(Box::new(move || match access.as_ref().is_some_and(|access| access.version() != version) {
+            true => Err(SearchError::refused("reloaded", "the engine has reloaded its users; search again")),
+            false => Ok(()),
+        }));
+    }
+    match parameters.live {
+        true => searches.spawn(outbox, move |outbox| tail(&control, &job, outbox)),
+        false => searches.start(job, outbox),
+    }
+    let head =
+        [(CONTENT_TYPE, "application/x-ndjson"), (CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((head, Body::new(ResultBody(results))).into_response())
+}
+
+/// Sends new events until the browser disconnects. Each progress item counts all matching events so far.
+fn tail(control: &Control, job: &Job, outbox: &mut Outbox) -> Result<SearchEnd, SearchError> {
+    let failed = |error: SubscribeError| SearchError::refused("subscription_failed", error.to_string());
+    let mut plan = Plan::new(&job.search, control.searches().limits())?;
+    let mut events = control.events(Subscription::to(&job.search.filter)).map_err(failed)?;
+    outbox.send(SearchItem::Start(SearchStart { since_ns: Some(unix_now()), ..SearchStart::default() }))?;
+    let mut progress = SearchProgress::default();
+    loop {
+        let (deadline, mut sent_count, mut dropped_count) = (Instant::now() + TAIL_INTERVAL, 0, 0);
+        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+            match events.next_within(left) {
+                Ok(Item::Event(event)) => {
+                    let topic = event.topic.as_bytes();
+                    if job.topics.iter().any(|filter| filter.matches(topic)) && plan.process(topic, &event.payload) {
+                        progress.matched += 1;
+                        if sent_count < TAIL_EVENTS_MAX && outbox.buffer.len() < 1 << 20 {
+                            append_json(&mut outbox.buffer, &live_line(event));
+                            sent_count += 1;
+                        }
+                    }
+                }
+                Ok(Item::Dropped(count)) => dropped_count += count,
+                Ok(Item::Gap { from, to, .. }) => dropped_count += to - from,
+                Err(SubscribeError::Timeout) => {}
+                Err(error) => return Err(failed(error)),
+            }
+        }
+        if dropped_count > 0 {
+            append_json(&mut outbox.buffer, &json!({"dropped": dropped_count}));
+        }
+        outbox.send(SearchItem::Progress(progress))?;
+    }
+}
+
+fn live_line(event: Delivered) -> EventLine {
+    let mut line = EventLine {
+        topic: event.topic,
+        received_time_ns: Some(event.received_ns),
+        epoch: event.position.map(|position| position.epoch),
+        offset: event.position.map(|position| position.offset),
+        ..EventLine::default()
+    };
+    line.set_payload(&event.payload);
+    line
+}
+
+fn append_line(out: &mut Vec<u8>, item: Result<SearchItem, SearchError>) {
+    match item.map_err(code_and_message) {
+        Ok(SearchItem::Event(event)) => append_json(out, &EventLine::from(event)),
+        Ok(item) => append_json(out, &item),
+        Err((code, message)) => append_json(out, &json!({"error": {"code": code, "message": message}})),
+    }
+}
+
+fn append_json(out: &mut Vec<u8>, line: &impl Serialize) {
+    // Serializing these types to a `Vec` cannot fail.
+    let _ = serde_json::to_writer(&mut *out, line);
+    out.push(b'\n');
+}
+
+/// A response body. When the browser disconnects, it is dropped, which stops the search.
+struct ResultBody(Results);
+
+impl hyper::body::Body for ResultBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let frame = |bytes: Vec<u8>| Ok(Frame::data(bytes.into()));
+        self.0.poll_recv(context).map(|chunk| chunk.map(|mut chunk| frame(std::mem::take(&mut chunk.bytes))))
+    }
+}

@@ -1,0 +1,128 @@
+//! The streams to search, and the events that are known not to be in them.
+
+use std::sync::Arc;
+
+use eventstream_client::Omission;
+use eventstream_decode::Keep;
+
+use crate::config::Config;
+use crate::storage::log::{Item, Start, View};
+use crate::storage::{TopicFilter, is_logged};
+use crate::text::yaml::shown;
+
+const REALTIME: &str = "their class is realtime";
+
+/// One stream of the log.
+#[derive(Clone)]
+pub(crate) struct Stream {
+    pub view: Arc<View>,
+    /// The topics that are stored in this stream. Empty for the default stream, and if they are unknown.
+    pub topics: Vec<TopicFilter>,
+    /// For the replicated stream of a running engine, returns whether this node is up to date.
+    pub is_current: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+}
+
+/// The streams to search, and the topics that are not stored.
+#[derive(Clone, Default)]
+pub struct Catalog {
+    /// The configured streams in the order in which their topics are tried, followed by former streams.
+    pub(super) streams: Vec<Stream>,
+    unstored: Vec<(TopicFilter, &'static str)>,
+}
+
+pub(super) fn omission(reason: &str, message: String) -> Omission {
+    Omission { reason: reason.to_owned(), message }
+}
+
+fn overlaps(filter: &TopicFilter, others: &[TopicFilter]) -> bool {
+    others.iter().any(|other| filter.intersection(other).is_some())
+}
+
+impl Catalog {
+    /// Creates a catalog of streams whose configuration is unknown.
+    pub fn of_views(views: Vec<Arc<View>>) -> Self {
+        let stream = |view| Stream { view, topics: Vec::new(), is_current: None };
+        Self { streams: views.into_iter().map(stream).collect(), unstored: Vec::new() }
+    }
+
+    pub(crate) fn new(streams: Vec<Stream>, config: &Config) -> Self {
+        Self { streams, unstored: unstored_topics(config) }
+    }
+
+    /// Returns whether the configuration stores any of `topics` in the stream with this index. Former streams count
+    /// like the default stream.
+    fn stores(&self, index: usize, topics: &[TopicFilter]) -> bool {
+        let earlier = || self.streams[..index].iter().flat_map(|stream| &stream.topics);
+        let own = &self.streams[index].topics;
+        let mut remaining = topics.iter().filter(|filter| !earlier().any(|earlier| earlier.covers(filter)));
+        remaining.any(|filter| own.is_empty() || overlaps(filter, own))
+    }
+
+    /// Reports the events of `topics` that are missing at any time.
+    pub(super) fn omissions(&self, topics: &[TopicFilter]) -> Vec<Omission> {
+        let mut omissions = Vec::new();
+        let mut unstored = self.unstored.iter().filter(|(filter, _)| overlaps(filter, topics));
+        if let Some((filter, cause)) = unstored.next() {
+            let others = if unstored.next().is_some() { "; other topics are missing too" } else { "" };
+            let message = format!("the events of `{}` are not stored, because {cause}{others}", shown(filter.as_str()));
+            omissions.push(omission("not_stored", message));
+        }
+        let is_behind = |(index, stream): (usize, &Stream)| {
+            stream.is_current.as_ref().is_some_and(|is_current| !is_current()) && self.stores(index, topics)
+        };
+        if self.streams.iter().enumerate().any(is_behind) {
+            let message = "this node has no leader or is catching up, so it may lack the newest replicated events; try \
+                           another node";
+            omissions.push(omission("node_behind", message.to_owned()));
+        }
+        omissions
+    }
+
+    /// Returns the streams from which retention may have deleted events of `topics` since `since_ns`, each with the time
+    /// from which it is complete.
+    pub(super) fn expired(&self, topics: &[TopicFilter], since_ns: u64) -> Vec<(&str, u64)> {
+        let streams = self.streams.iter().enumerate().filter(|(index, _)| self.stores(*index, topics));
+        let expired = streams.filter_map(|(_, Stream { view, .. })| {
+            let created_ns = view.segments().first()?.header.created_ns;
+            if view.earliest().offset == 0 || created_ns <= since_ns {
+                return None;
+            }
+            // Imported records can be older than their segment.
+            let mut reader = view.reader(Start::Earliest, None).ok()?;
+            let first_ns = if let Ok(Some(Item::Record(first))) = reader.read() { first.time_ns } else { u64::MAX };
+            Some((view.stream.as_str(), created_ns.min(first_ns)))
+        });
+        expired.collect()
+    }
+}
+
+/// Returns filters for the topics that the configuration keeps out of the log, each with the cause.
+fn unstored_topics(config: &Config) -> Vec<(TopicFilter, &'static str)> {
+    let realtime = config.topics.iter().filter(|topic| !is_logged(topic.class));
+    let mut patterns: Vec<_> = realtime.map(|topic| (topic.name.to_string(), REALTIME)).collect();
+    for input in &config.inputs {
+        let port = input.udp_port.or(input.tcp_port).unwrap_or_default().to_string();
+        let expand = |pattern: &str| {
+            let pattern = pattern.replace("{port}", &port).replace("{input}", &input.name);
+            let levels = pattern.split('/').map(|level| if level.contains('{') { "+" } else { level });
+            levels.collect::<Vec<_>>().join("/")
+        };
+        let decoding = input.decoding.as_ref();
+        let keeps_none = decoding.is_some_and(|decoding| decoding.keep == Keep::None);
+        // Such an input needs no topic, and then has this one.
+        if keeps_none && input.topic.as_str() != "{input}" {
+            patterns.push((expand(input.topic.as_str()), "their input has `keep: none`"));
+        }
+        if !is_logged(input.priority.class()) {
+            let summaries = decoding.into_iter().flat_map(|decoding| &decoding.summaries);
+            let topics = summaries.map(|summary| &*summary.topic).chain((!keeps_none).then(|| input.topic.as_str()));
+            // An entry in `topics` overrides the input's priority.
+            let is_listed = |pattern: &String| config.topics.iter().any(|topic| *topic.name == **pattern);
+            patterns
+                .extend(topics.map(expand).filter(|pattern| !is_listed(pattern)).map(|pattern| (pattern, REALTIME)));
+        }
+    }
+    let filters = patterns.into_iter().filter_map(|(pattern, cause)| Some((TopicFilter::parse(&pattern).ok()?, cause)));
+    let is_replicated = |filter: &TopicFilter| config.cluster.topics.iter().any(|topics| topics.covers(filter));
+    filters.filter(|(filter, cause)| *cause != REALTIME || !is_replicated(filter)).collect()
+}

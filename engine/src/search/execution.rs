@@ -1,0 +1,270 @@
+//! Runs a search on the calling thread, which blocks on the disk and on the receiver of the result.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::time::{Duration, Instant};
+
+use eventstream_client::{Event, SearchEnd, SearchItem, SearchProgress};
+use eventstream_decode::{Role, Window};
+use eventstream_protocol::control::SEARCH_SUB;
+use serde_json::{Map, Value};
+
+use super::catalog::{Catalog, omission};
+use super::plan::{Output, Plan, ROWS_MAX};
+use super::scan::{Scan, Step};
+use crate::runtime::clock::unix_now;
+use crate::storage::format::RecordView;
+use crate::storage::log::{Gap, Query, Searched};
+use crate::time;
+
+/// Interval between progress items. Sending one also shows whether the client is still there.
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+struct Execution<'a, E> {
+    plan: Plan,
+    emit: &'a mut dyn FnMut(SearchItem) -> Result<(), E>,
+    end: SearchEnd,
+    /// Number of events or rows that have been emitted.
+    result_count: u64,
+    /// The events for `last`, newest first, and their size.
+    newest: Vec<Event>,
+    newest_bytes: usize,
+    /// The window of the rows that are being added up, once it has an event.
+    window: Option<Window>,
+    /// The number of unreadable records and the first of their offsets, by reason and stream.
+    gaps: BTreeMap<(&'static str, usize), (u64, u64)>,
+}
+
+impl Plan {
+    /// Runs the search, and passes its events or rows and its progress to `emit`. Stops as soon as `emit` fails.
+    pub fn run<E>(self, catalog: &Catalog, emit: &mut dyn FnMut(SearchItem) -> Result<(), E>) -> Result<SearchEnd, E> {
+        let query = Query {
+            times: self.since_ns.unwrap_or(0)..self.until_ns.unwrap_or(u64::MAX),
+            topics: self.topics.clone(),
+            text: self.text.as_ref().map(|text| text.literal().to_vec()).unwrap_or_default(),
+            newest_first: matches!(self.output, Output::Last(_)),
+        };
+        let mut scan = Scan::new(&catalog.streams, &query);
+        // This follows the start of the scan, which reports all later deletions.
+        let expired = self.since_ns.map(|since_ns| catalog.expired(&self.topics, since_ns)).unwrap_or_default();
+        let mut execution = Execution {
+            end: SearchEnd { incomplete: catalog.omissions(&self.topics), ..SearchEnd::default() },
+            plan: self,
+            emit,
+            result_count: 0,
+            newest: Vec::new(),
+            newest_bytes: 0,
+            window: None,
+            gaps: BTreeMap::new(),
+        };
+        let is_exhausted = execution.scan(&mut scan, catalog)?.is_continue();
+        execution.end.scanned = scan.progress().scanned_records;
+        // Once `last` has its events, older ones do not matter.
+        let needed_ns = execution.newest.last().filter(|_| !is_exhausted).map(|oldest| oldest.received_time_ns);
+        for (stream, start_ns) in expired {
+            if needed_ns.unwrap_or(query.times.start) < start_ns {
+                let start = time::shown(start_ns);
+                execution
+                    .omit("retention", format!("retention has deleted the events of stream {stream} before {start}"));
+            }
+        }
+        if is_exhausted {
+            execution.emit_last_rows()?;
+        }
+        execution.finish(catalog)
+    }
+}
+
+impl<E> Execution<'_, E> {
+    /// Processes records until the scan ends, or until no more are wanted.
+    fn scan(&mut self, scan: &mut Scan, catalog: &Catalog) -> Result<ControlFlow<()>, E> {
+        let mut reported_at = Instant::now();
+        while let Some(step) = scan.step() {
+            let (stream, searched) = match step {
+                Step::Record(record) => match self.process(&record)? {
+                    Break(()) => return Ok(Break(())),
+                    Continue(()) => continue,
+                },
+                Step::Read(stream, searched) => (stream, searched),
+            };
+            match searched {
+                Ok(Some(Searched::Block) | None) => {}
+                Ok(Some(Searched::Corrupt(gap))) => self.add_gap("corruption", stream, gap),
+                Ok(Some(Searched::Expired(gap))) => self.add_gap("retention", stream, gap),
+                Err(error) => {
+                    let stream = &catalog.streams[stream].view.stream;
+                    self.omit("unreadable", format!("cannot read the rest of stream {stream}: {error}"));
+                }
+            }
+            if reported_at.elapsed() >= PROGRESS_INTERVAL {
+                let (progress, matched) = (scan.progress(), self.end.matched);
+                let (done, total) = (progress.done_records, progress.total_records);
+                (self.emit)(SearchItem::Progress(SearchProgress { done, total, matched }))?;
+                reported_at = Instant::now();
+            }
+        }
+        Ok(Continue(()))
+    }
+
+    fn process(&mut self, record: &RecordView<'_>) -> Result<ControlFlow<()>, E> {
+        let time_ns = signed(record.time_ns);
+        let is_left = |window: &mut Window| !(window.start_ns..window.end_ns).contains(&time_ns);
+        if let Output::Rows { every: Some(_), .. } = self.plan.output
+            && let Some(window) = self.window.take_if(is_left)
+            && self.emit_rows(window)?.is_break()
+        {
+            return Ok(Break(()));
+        }
+        let frame = record.event();
+        if !self.plan.process(frame.topic_bytes(), frame.payload()) {
+            return Ok(Continue(()));
+        }
+        let flow = match self.plan.output {
+            Output::Events => self.emit_result(SearchItem::Event(event(record)))?,
+            Output::Last(count) => return Ok(self.keep_newest(event(record), count)),
+            Output::Rows { every, .. } => {
+                self.extend_window(time_ns, every);
+                Continue(())
+            }
+        };
+        self.end.matched += u64::from(flow.is_continue());
+        Ok(flow)
+    }
+
+    fn keep_newest(&mut self, event: Event, count: u64) -> ControlFlow<()> {
+        self.newest_bytes += size_of::<Event>() + event.topic.len() + event.payload.len();
+        if self.newest_bytes > self.plan.limits.memory_bytes {
+            let kept = self.newest.len();
+            self.omit("memory", format!("only the last {kept} events fit into search.memory_bytes; use a time range"));
+            return Break(());
+        }
+        self.reserve_result()?;
+        self.newest.push(event);
+        self.end.matched += 1;
+        if self.end.matched == count { Break(()) } else { Continue(()) }
+    }
+
+    fn extend_window(&mut self, time_ns: i64, every: Option<Duration>) {
+        let only_event = Window { start_ns: time_ns, end_ns: time_ns, is_partial: false };
+        let window = self.window.get_or_insert_with(|| every.map_or(only_event, |every| Window::at(time_ns, every)));
+        window.start_ns = window.start_ns.min(time_ns);
+        window.end_ns = window.end_ns.max(time_ns.saturating_add(1));
+    }
+
+    fn emit_rows(&mut self, mut window: Window) -> Result<ControlFlow<()>, E> {
+        let (since_ns, until_ns) = (self.plan.since_ns.map(signed), self.plan.until_ns.map(signed));
+        let Output::Rows { every, has_top } = self.plan.output else { return Ok(Continue(())) };
+        if every.is_some() {
+            window.is_partial = since_ns.is_some_and(|since_ns| since_ns > window.start_ns)
+                || until_ns.unwrap_or_else(|| signed(unix_now())) < window.end_ns;
+        } else {
+            (window.start_ns, window.end_ns) = (since_ns.unwrap_or(window.start_ns), until_ns.unwrap_or(window.end_ns));
+        }
+        let rows = self.plan.query.finish(window);
+        if !has_top && rows.len() as u64 > ROWS_MAX {
+            self.omit("rows", format!("the groups beyond the first {ROWS_MAX} are added up in the row `other`"));
+        }
+        for row in rows {
+            let row = serde_json::from_slice(&row.payload).unwrap_or_default();
+            if self.emit_result(SearchItem::Row(row))?.is_break() {
+                return Ok(Break(()));
+            }
+        }
+        Ok(Continue(()))
+    }
+
+    fn emit_last_rows(&mut self) -> Result<(), E> {
+        if let Some(window) = self.window.take() {
+            return self.emit_rows(window).map(drop);
+        }
+        // A total over no events is 0 rather than missing.
+        let columns = self.plan.query.columns();
+        if let Output::Rows { every: None, .. } = self.plan.output
+            && columns.iter().all(|column| column.role != Role::Key)
+        {
+            let totals = columns.iter().filter(|column| column.role == Role::Total);
+            let row: Map<_, _> = totals.map(|column| (column.name.clone(), Value::from(0))).collect();
+            (self.emit)(SearchItem::Row(row))?;
+        }
+        Ok(())
+    }
+
+    fn emit_result(&mut self, item: SearchItem) -> Result<ControlFlow<()>, E> {
+        let flow = self.reserve_result();
+        if flow.is_continue() {
+            (self.emit)(item)?;
+        }
+        Ok(flow)
+    }
+
+    /// Counts another event or row, unless it exceeds a limit.
+    fn reserve_result(&mut self) -> ControlFlow<()> {
+        let count = self.result_count;
+        if Some(count) == self.plan.limit {
+            self.omit("limit", format!("there are more results than the limit of {count}"));
+        } else if count == self.plan.limits.max_results {
+            self.omit("max_results", format!("the engine returns at most {count} results (search.max_results)"));
+        } else {
+            self.result_count += 1;
+            return Continue(());
+        }
+        Break(())
+    }
+
+    fn add_gap(&mut self, reason: &'static str, stream: usize, Gap { from, until }: Gap) {
+        let (count, first) = self.gaps.entry((reason, stream)).or_insert((0, from));
+        (*count, *first) = (*count + until.saturating_sub(from), from.min(*first));
+    }
+
+    fn omit(&mut self, reason: &str, message: String) {
+        let omission = omission(reason, message);
+        if !self.end.incomplete.contains(&omission) {
+            self.end.incomplete.push(omission);
+        }
+    }
+
+    fn finish(mut self, catalog: &Catalog) -> Result<SearchEnd, E> {
+        while let Some(event) = self.newest.pop() {
+            (self.emit)(SearchItem::Event(event))?;
+        }
+        for ((reason, stream), (count, first)) in std::mem::take(&mut self.gaps) {
+            let stream = &catalog.streams[stream].view.stream;
+            let cause = if reason == "retention" { "were deleted during the search" } else { "are corrupt or missing" };
+            self.omit(reason, format!("{count} records of stream {stream}, the first at offset {first}, {cause}"));
+        }
+        if self.plan.query.has_overflowed() {
+            let message = "the groups do not fit into search.memory_bytes, so rows can be too low by what is in the row \
+                           `other`; narrow the search";
+            self.omit("memory", message.to_owned());
+        }
+        let query = &self.plan.query;
+        self.end.warnings.extend(query.unseen_fields().map(|name| format!("no searched event has the field `{name}`")));
+        if let count @ 1.. = query.invalid_count() {
+            self.end.warnings.push(format!("{count} searched events have no fields, because they are not JSON"));
+        }
+        self.end.complete = self.end.incomplete.is_empty();
+        Ok(self.end)
+    }
+}
+
+fn signed(time_ns: u64) -> i64 {
+    i64::try_from(time_ns).unwrap_or(i64::MAX)
+}
+
+fn event(record: &RecordView<'_>) -> Event {
+    let frame = record.event();
+    Event {
+        topic: frame.topic().to_owned(),
+        payload: frame.payload().to_vec(),
+        id: frame.id(),
+        sent_time_ns: frame.sent_time_ns(),
+        priority: frame.priority(),
+        class: record.class,
+        delivery_count: 1,
+        node: 0,
+        epoch: record.epoch,
+        offset: Some(record.offset),
+        received_time_ns: record.time_ns,
+        sub: SEARCH_SUB,
+    }
+}

@@ -1,0 +1,30 @@
+//! Searches the event log, for clients of a running engine and for `eventstream search --directory`.
+//!
+//! ```text
+//!  request ─► plan ─► execution ◄─ scan ◄─ one storage search per stream
+//!                         │   ▲
+//!                         │   └─ catalog: what the log cannot contain
+//!                         ▼
+//!                       outbox ─► delivery agent, or admin port
+//! ```
+//!
+//! - **Threads**: in an engine, [`service`] gives each search a low-priority thread of its own.
+//! - **Overload**: searches beyond the limit wait, and are refused when too many are waiting. A client that reads slowly
+//!   slows down only its own search.
+//! - **Invariant**: the last item of a search is an error or a `SearchEnd`, which lists every known reason why the
+//!   result may lack events.
+
+mod catalog;
+mod execution;
+mod outbox;
+mod plan;
+mod scan;
+mod service;
+
+pub use catalog::Catalog;
+pub(crate) use catalog::Stream;
+pub(crate) use outbox::{Outbox, Results, code_and_message};
+pub(crate) use plan::parse_filter;
+pub use plan::{Limits, Plan};
+pub use service::lower_priority;
+pub(crate) use service::{Job, Searches};

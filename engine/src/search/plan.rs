@@ -1,0 +1,129 @@
+//! Validates and compiles a search.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use eventstream_client::{Search, SearchError, SearchStart};
+use eventstream_decode::{PayloadQuery, SummarySpec, TextFilter};
+
+use crate::storage::TopicFilter;
+use crate::text::units;
+use crate::time;
+
+/// Maximum number of rows per interval. They are all in memory when they are ranked.
+pub(super) const ROWS_MAX: u64 = 100_000;
+const INTERVALS: Range<Duration> = Duration::from_millis(1)..Duration::from_secs(367 * 86_400);
+
+/// The limits of one search.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Memory for the keys of an aggregate, or for the events of `last`.
+    pub memory_bytes: usize,
+    /// Maximum number of events or rows.
+    pub max_results: u64,
+}
+
+/// The kind of result.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Output {
+    Events,
+    /// This many of the newest events.
+    Last(u64),
+    Rows {
+        every: Option<Duration>,
+        has_top: bool,
+    },
+}
+
+/// A search that is ready to [run](Self::run).
+pub struct Plan {
+    /// An event's topic must match one of these filters.
+    pub(super) topics: Vec<TopicFilter>,
+    pub(super) since_ns: Option<u64>,
+    pub(super) until_ns: Option<u64>,
+    pub(super) text: Option<TextFilter>,
+    pub(super) query: PayloadQuery,
+    pub(super) output: Output,
+    pub(super) limit: Option<u64>,
+    pub(super) limits: Limits,
+}
+
+fn invalid(key: &str, message: impl std::fmt::Display) -> SearchError {
+    SearchError::refused("bad_request", format!("{key}: {message}"))
+}
+
+/// Parses the topic filter of a search.
+pub(crate) fn parse_filter(search: &Search) -> Result<TopicFilter, SearchError> {
+    TopicFilter::parse(&search.filter)
+        .map_err(|rule| SearchError::refused("bad_filter", format!("topic filter: {rule}")))
+}
+
+impl Plan {
+    /// Compiles a search. This can take milliseconds, because of regular expressions.
+    pub fn new(search: &Search, limits: Limits) -> Result<Self, SearchError> {
+        let topics = vec![parse_filter(search)?];
+        let parse_time = |key, text: &Option<String>| {
+            text.as_deref().map(time::parse).transpose().map_err(|error| invalid(key, error))
+        };
+        let (since_ns, until_ns) = (parse_time("since", &search.since)?, parse_time("until", &search.until)?);
+        if let Some((since_ns, until_ns)) = since_ns.zip(until_ns).filter(|(since, until)| since >= until) {
+            let (since, until) = (time::shown(since_ns), time::shown(until_ns));
+            return Err(invalid("until", format!("{until} is exclusive, and must be later than since, {since}")));
+        }
+        for (key, count, most) in
+            [("last", search.last, u64::MAX), ("limit", search.limit, u64::MAX), ("top", search.top, ROWS_MAX)]
+        {
+            match count {
+                Some(0) => return Err(invalid(key, "must be at least 1")),
+                Some(count) if count > most => return Err(invalid(key, format!("must be at most {most}"))),
+                _ => {}
+            }
+        }
+        let output = output(search)?;
+        let summary = matches!(output, Output::Rows { .. }).then(|| summary(search));
+        let query = PayloadQuery::new(search.condition.as_deref(), summary.as_ref(), limits.memory_bytes)
+            .map_err(|error| invalid(error.key, error.message))?;
+        let text = search.text.as_deref().map(TextFilter::new);
+        Ok(Self { topics, since_ns, until_ns, text, query, output, limit: search.limit, limits })
+    }
+
+    /// Returns the first item of the result.
+    pub fn start(&self) -> SearchStart {
+        let columns = self.query.columns().iter().map(|column| column.name.clone()).collect();
+        SearchStart { columns, since_ns: self.since_ns, until_ns: self.until_ns }
+    }
+
+    /// Returns whether an event passes `text` and `where`, and if so, adds it to the aggregate.
+    pub(crate) fn process(&mut self, topic: &[u8], payload: &[u8]) -> bool {
+        self.text.as_mut().is_none_or(|text| text.matches(payload)) && self.query.process(topic, payload)
+    }
+}
+
+fn output(search: &Search) -> Result<Output, SearchError> {
+    let Search { by, sum, min, max, distinct, .. } = search;
+    let has_fields = [by, sum, min, max, distinct].iter().any(|fields| !fields.is_empty());
+    let is_aggregate = has_fields || search.count || search.every.is_some();
+    let interval = |text: &str| match units::duration(text) {
+        Ok(every) if INTERVALS.contains(&every) => Ok(every),
+        Ok(_) => Err(invalid("every", "must be between 1ms and 366d")),
+        Err(error) => Err(invalid("every", error)),
+    };
+    match search.last {
+        _ if search.top.is_some() && by.is_empty() => Err(invalid("top", "ranks groups, so it needs `by`")),
+        Some(_) if is_aggregate => Err(invalid("last", "selects events, and cannot be combined with an aggregate")),
+        Some(_) if search.limit.is_some() => Err(invalid("last", "cannot be combined with `limit`")),
+        Some(count) => Ok(Output::Last(count)),
+        None if is_aggregate => {
+            let every = search.every.as_deref().map(interval).transpose()?;
+            Ok(Output::Rows { every, has_top: search.top.is_some() })
+        }
+        None => Ok(Output::Events),
+    }
+}
+
+fn summary(search: &Search) -> SummarySpec {
+    let Search { by, sum, min, max, distinct, top, .. } = search.clone();
+    let top = Some(top.unwrap_or(ROWS_MAX) as usize);
+    // A search publishes no rows, and closes its windows itself, so the topic and the interval do not matter.
+    SummarySpec { by, sum, min, max, distinct, top, ..SummarySpec::new("search", Duration::from_secs(1)) }
+}

@@ -1,0 +1,116 @@
+//! Searches of the event log: `GET /v1/search?filter=...`.
+//!
+//! The response has one JSON object per line. Its status is sent before the search runs, so the last line, `end` or
+//! `error`, shows whether the result is complete.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::response::{IntoResponse as _, Response};
+use eventstream_client::{Search, SearchItem};
+use futures_util::stream;
+use serde::Deserialize;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::caller::Caller;
+use super::engine::searches::RunningSearch;
+use super::events::NO_BUFFERING;
+use super::parameters::{Parameters, check_text};
+use super::problem::{self, Problem};
+use super::{Gateway, text};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SearchParameters {
+    filter: String,
+    since: Option<String>,
+    until: Option<String>,
+    #[serde(rename = "where")]
+    condition: Option<String>,
+    text: Option<String>,
+    last: Option<u64>,
+    limit: Option<u64>,
+    #[serde(default)]
+    count: bool,
+    every: Option<String>,
+    by: Option<String>,
+    sum: Option<String>,
+    min: Option<String>,
+    max: Option<String>,
+    distinct: Option<String>,
+    top: Option<u64>,
+}
+
+impl SearchParameters {
+    fn into_search(self) -> Result<Search, Problem> {
+        check_text("filter", &self.filter)?;
+        check_text("text", self.text.as_deref().unwrap_or_default())?;
+        let list =
+            |fields: Option<String>| fields.iter().flat_map(|fields| fields.split(',')).map(String::from).collect();
+        let mut search = Search::new(self.filter);
+        (search.since, search.until, search.every) = (self.since, self.until, self.every);
+        (search.condition, search.text) = (self.condition, self.text);
+        (search.last, search.limit, search.top, search.count) = (self.last, self.limit, self.top, self.count);
+        [search.by, search.sum, search.min, search.max, search.distinct] =
+            [self.by, self.sum, self.min, self.max, self.distinct].map(list);
+        Ok(search)
+    }
+}
+
+struct Lines {
+    search: RunningSearch,
+    first: Option<SearchItem>,
+    has_ended: bool,
+    gateway: Arc<Gateway>,
+    _slot: OwnedSemaphorePermit,
+}
+
+pub async fn search(
+    State(gateway): State<Arc<Gateway>>,
+    caller: Caller,
+    Parameters(parameters): Parameters<SearchParameters>,
+) -> Result<Response, Problem> {
+    let search = parameters.into_search()?;
+    gateway.engine.authenticate(&caller).await?;
+    let slot = gateway.subscription_slot()?;
+    let (search, first) = gateway.engine.search(&caller, &search).await?;
+    let lines = Lines { search, first: Some(first), has_ended: false, gateway, _slot: slot };
+    let body = stream::unfold(lines, |mut lines| async move {
+        let bytes = lines.next().await?;
+        Some((Ok::<_, Infallible>(bytes), lines))
+    });
+    let head = [(CONTENT_TYPE, "application/x-ndjson"), (CACHE_CONTROL, "no-store"), (NO_BUFFERING, "no")];
+    Ok((head, Body::from_stream(body)).into_response())
+}
+
+impl Lines {
+    /// Waits for an item, and returns its line together with those of all items that arrived with it.
+    async fn next(&mut self) -> Option<Bytes> {
+        if self.has_ended {
+            return None;
+        }
+        let mut next = Some(match self.first.take() {
+            Some(first) => Ok(first),
+            None => tokio::select! {
+                item = self.search.next() => item,
+                () = self.gateway.stopped() => Err(Problem::busy("the gateway is shutting down")),
+            },
+        });
+        let mut lines = Vec::new();
+        while let Some(item) = next {
+            // Serializing these types to a `Vec` cannot fail.
+            let _ = match &item {
+                Ok(SearchItem::Event(event)) => serde_json::to_writer(&mut lines, &text::event_line(event)),
+                Ok(item) => serde_json::to_writer(&mut lines, item),
+                Err(error) => serde_json::to_writer(&mut lines, &problem::Body { error }),
+            };
+            lines.push(b'\n');
+            self.has_ended = matches!(item, Ok(SearchItem::End(_)) | Err(_));
+            next = if self.has_ended { None } else { self.search.ready().transpose() };
+        }
+        Some(lines.into())
+    }
+}

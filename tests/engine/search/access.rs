@@ -1,0 +1,89 @@
+//! A search needs the same permissions as a subscription, and the page follows the rule for summaries.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+
+use eventstream_client::{Endpoint, Search, SearchItem, Searcher};
+use eventstream_tests::certificates::TestCa;
+use eventstream_tests::client::connect;
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::Setup;
+use eventstream_tests::http::{get, get_as};
+use eventstream_tests::users::Users;
+
+use super::{address, end_of, publish, publish_bulk, search};
+
+fn page_path(filter: &str) -> String {
+    format!("/events/data?search=%7B%22filter%22:%22{}%22%7D", filter.replace('#', "%23"))
+}
+
+#[test]
+fn a_search_needs_permission_for_its_whole_filter_until_its_end() {
+    let (dir, users, ca) = (DataDir::new(), Users::new(), TestCa::new());
+    let token = users.add("reader", &["--publish", "#", "--subscribe", "bulk", "--subscribe", "open/#"]);
+    let engine =
+        Setup::default().config(&(dir.storage("") + &users.section("") + &ca.sign("127.0.0.1").section(""))).start();
+    let (address, ca_file) = (address(&engine), ca.file());
+    let endpoint = Endpoint::new(&address).tls(ca.trusted()).token(&token);
+    publish(&endpoint, "open/a", ["visible"]);
+    publish(&endpoint, "secret", ["hidden"]);
+    let run = |filter: &str, identity: &[&str]| {
+        search(&[&[filter, "-p", "--address", &address, "--tls-ca", ca_file.to_str().unwrap()], identity].concat())
+    };
+    assert_eq!(run("open/+", &["--token", &token]).stdout, "visible\n");
+    for (filter, identity, code) in [
+        ("#", &["--token", &token][..], "not_allowed"),
+        ("secret", &["--token", &token], "not_allowed"),
+        ("open/a", &["--token", "esc_wrong"], "auth_failed"),
+        ("open/a", &[], "auth_required"),
+    ] {
+        let refused = run(filter, identity);
+        assert!(refused.code == Some(2) && refused.stdout.is_empty() && refused.stderr.contains(code), "{refused:?}");
+    }
+
+    let count = publish_bulk(&endpoint, "bulk");
+    let [kept, revoked] = [(); 2].map(|()| Searcher::connect(&endpoint, &Search::new("bulk")).unwrap());
+    engine.ask(&["reload"]);
+    assert_eq!(end_of(kept).unwrap().matched, count);
+    let text = std::fs::read_to_string(users.file()).unwrap();
+    std::fs::write(users.file(), text.replace("\"bulk\"", "\"other\"")).unwrap();
+    engine.ask(&["reload"]);
+    engine.wait_until("the connection to close", |report| report["counters"]["searches_stopped"] == 1);
+    let items: Vec<_> = revoked.collect();
+    let event_count = items.iter().filter(|item| matches!(item, Ok(SearchItem::Event(_)))).count() as u64;
+    assert!(event_count < count && items.last().unwrap().is_err(), "{event_count} events");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn the_page_shows_only_the_topics_that_the_user_may_subscribe_to() {
+    let (dir, users) = (DataDir::new(), Users::new());
+    let viewer = users.add("viewer", &["--admin", "report", "--publish", "#", "--subscribe", "open/#"]);
+    let subscriber = users.add("subscriber", &["--subscribe", "#"]);
+    let engine = Setup::default().with_http().config(&(dir.storage("") + &users.section(""))).start();
+    let (endpoint, port) = (Endpoint::new(address(&engine)).token(&viewer), engine.http_port());
+    let publish_both =
+        || [("secret", "classified"), ("open/a", "visible")].map(|(to, text)| publish(&endpoint, to, [text]));
+    publish_both();
+    let body = get_as(port, &page_path("#"), &viewer).unwrap().body;
+    assert!(body.contains("visible") && body.contains("restricted") && !body.contains("classified"), "{body}");
+    assert_eq!(get_as(port, &page_path("secret"), &viewer).unwrap().status, 403);
+    assert_eq!(get_as(port, &page_path("#"), &subscriber).unwrap().status, 403);
+    assert_eq!(get(port, &page_path("#")).unwrap().status, 401);
+
+    let mut browser = connect(port);
+    let request = format!("GET {}&live=true HTTP/1.0\r\nAuthorization: Bearer {viewer}\r\n\r\n", page_path("#"));
+    browser.write_all(request.as_bytes()).unwrap();
+    let mut lines =
+        BufReader::new(browser).lines().map(Result::unwrap).inspect(|line| assert!(!line.contains("classified")));
+    assert!(lines.any(|line| line.starts_with(r#"{"start""#)));
+    publish_both();
+    assert!(lines.any(|line| line.contains("visible")));
+    users.run(&["remove", "viewer"]);
+    engine.ask(&["reload"]);
+    assert!(lines.last().unwrap().contains("reloaded"));
+    engine.drain().assert_balanced();
+
+    let engine = Setup::default().with_http().admin("address: 0.0.0.0").config(&dir.storage("")).start();
+    assert_eq!(get(engine.http_port(), &page_path("#")).unwrap().status, 403);
+    engine.drain().assert_balanced();
+}

@@ -1,0 +1,75 @@
+//! A result that may lack events never looks complete.
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+
+use eventstream_client::Endpoint;
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::Setup;
+
+use super::{Printed, address, publish, search};
+
+#[track_caller]
+fn assert_incomplete(printed: &Printed, cause: &str) {
+    let is_reported = printed.stderr.contains("the result is incomplete") && printed.stderr.contains(cause);
+    assert!(printed.code == Some(1) && is_reported, "{:?}: {}", printed.code, printed.stderr);
+}
+
+#[test]
+fn limits_and_unstored_topics_make_a_result_incomplete() {
+    let dir = DataDir::new();
+    let config = dir.storage("") + "search: {max_results: 15000, memory_bytes: 1MiB}\n";
+    let engine = Setup::default().config(&config).start();
+    let address = address(&engine);
+    publish(&Endpoint::new(&address), "a", (0..20_000).map(|number| format!(r#"{{"n":{number}}}"#)));
+    let run = |options: &[&str]| search(&[&["#", "--address", &address], options].concat());
+    assert_eq!(run(&["--where", "n < 3", "--limit", "3"]).code, Some(0));
+    for (options, cause, line_count) in [
+        (&["--limit", "3"][..], "the limit of 3", 3..=3),
+        (&[], "search.max_results", 15_000..=15_000),
+        (&["--last", "14000"], "search.memory_bytes", 1000..=13_999),
+    ] {
+        let printed = run(options);
+        assert_incomplete(&printed, cause);
+        assert!(line_count.contains(&printed.stdout.lines().count()), "{options:?}");
+    }
+    let groups = run(&["--by", "n", "--top", "1", "--csv"]);
+    assert_incomplete(&groups, "search.memory_bytes");
+    assert!(groups.stdout.ends_with(",1,\n,19999,true\n"), "the total is exact: {}", groups.stdout);
+    // More keys than one table holds, but few enough for the memory.
+    let groups = run(&["--by", "n", "--where", "n < 2000", "--json"]);
+    assert_eq!((groups.code, groups.stdout.lines().count()), (Some(0), 2000));
+
+    engine.rewrite_config(&(config + "topics: [{name: ticks, class: realtime}]\n"));
+    engine.ask(&["reload"]);
+    assert_incomplete(&run(&["--count"]), "`ticks` are not stored");
+    assert_eq!(search(&["a", "--count", "--address", &address]).code, Some(0));
+    engine.drain().assert_balanced();
+
+    let engine = Setup::default().start();
+    let refused = search(&["#", "--address", &super::address(&engine)]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("no event log"), "{refused:?}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn retention_and_corruption_make_a_result_incomplete() {
+    let dir = DataDir::new();
+    let storage = dir.storage("segment_bytes: 2MiB, retention_bytes: 6MiB");
+    let engine = Setup::default().config(&storage).start();
+    let (address, directory) = (address(&engine), dir.path());
+    let incompressible = || std::iter::repeat_with(|| fastrand::u8(..)).take(10_000).collect::<Vec<_>>();
+    publish(&Endpoint::new(&address), "a", std::iter::repeat_with(incompressible).take(1200));
+    let run = |options: &[&str]| search(&[&["a", "--address", &address], options].concat());
+    engine.wait_until("retention", |_| run(&["--count", "--since", "1h"]).code == Some(1));
+    assert_incomplete(&run(&["--count", "--since", "1h"]), "retention has deleted");
+    // Neither of these requests the deleted events.
+    engine.wait_until("retention to finish", |_| run(&["--count"]).code == Some(0));
+    assert_eq!(run(&["--last", "2", "--since", "1h"]).code, Some(0));
+    engine.drain().assert_balanced();
+
+    let files = fs::read_dir(directory.join("log/default")).unwrap().map(|entry| entry.unwrap().path());
+    let segment = files.filter(|path| fs::metadata(path).unwrap().len() > 1 << 20).min().unwrap();
+    fs::File::options().write(true).open(segment).unwrap().write_all_at(b"corrupt", 500_000).unwrap();
+    assert_incomplete(&search(&["a", "--count", "--directory", directory.to_str().unwrap()]), "corrupt or missing");
+}
