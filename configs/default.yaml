@@ -510,6 +510,19 @@ storage:
   # 0..=1125899906842624 (bytes, 0: off)
   min_free_bytes: 0
 
+  # Compression of closed segments, on a background thread. Releases without this key cannot open a data directory that
+  # has compressed segments; `eventstream log decompress` converts it back. The replicated stream is not compressed.
+  # zstd | none
+  compression: zstd
+
+  # With compression, the engine closes a segment this long after its first event, once it has at least 1 MiB.
+  # 100..=31536000000 (ms)
+  compress_after_ms: 600000
+
+  # Rate at which the engine reads closed segments to detect corruption, after startup and then once a day.
+  # 0..=1099511627776 (bytes per second, 0: off)
+  scrub_bytes_per_s: 16777216
+
   # Additional streams, each with its own offsets, syncs and retention. A stream has a name and topic filters (`+`
   # matches one level, and `#` matches all remaining levels). It can override fsync, fsync_every_ms, retention_bytes and
   # retention_age_ms. An event goes to the first stream that matches its topic, or else to the stream `default`. For

@@ -195,6 +195,36 @@ tests:
         eval_time: 3m
         exp_samples: [{labels: '{alertname="EventStreamDiskFails", instance="bad"}', value: 1}]
 
+  - name: a corrupt segment
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_log_corrupt_segments{instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_log_corrupt_segments{instance="good"}', values: '0x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="EventStreamLogCorrupt", instance="bad"}', value: 1}]
+
+  - name: compression that fails
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_log_compression_failing{instance="bad"}', values: '1x15'}
+      - {series: 'eventstream_log_compression_failing{instance="good"}', values: '1x3 0x12'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="EventStreamCompressionFails", instance="bad"}', value: 1}]
+
+  - name: a compression backlog
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_log_compression_backlog_segments{instance="bad"}', values: '9x35'}
+      - {series: 'eventstream_log_compression_backlog_segments{instance="good"}', values: '2x35'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 32m
+        exp_samples: [{labels: '{alertname="EventStreamCompressionBehind", instance="bad"}', value: 1}]
+
   - name: a handler that does not return
     interval: 1m
     input_series:

@@ -196,6 +196,30 @@ groups:
           summary: The engine cannot write to its data directory.
           description: "`eventstream status` shows the error. TCP publishers are blocked until the disk works again."
 
+      - alert: EventStreamLogCorrupt
+        expr: eventstream_log_corrupt_segments > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The event log has {{ $value }} corrupt segments. Readers skip the affected events.
+          description: "Check the disk. `eventstream log verify` lists the lost offsets."
+
+      - alert: EventStreamCompressionFails
+        expr: eventstream_log_compression_failing > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The engine cannot compress the event log.
+          description: "`eventstream top` shows the error. Uncompressed segments reach the retention limit sooner."
+
+      - alert: EventStreamCompressionBehind
+        expr: eventstream_log_compression_backlog_segments > 8
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} segments of the event log are waiting for compression."
+          description: Compression uses only spare CPU time. Uncompressed segments reach the retention limit sooner.
+
       - alert: EventStreamWorkerStalled
         expr: eventstream_links_stalled > 0
         for: 1m

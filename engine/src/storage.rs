@@ -4,7 +4,7 @@ pub use eventstream_storage::*;
 
 use self::letters::LetterOptions;
 use self::log::{Fsync, LogOptions};
-use crate::config::{Config, FsyncPolicy, Storage, StreamPolicy};
+use crate::config::{Compression, Config, FsyncPolicy, Storage, StreamPolicy};
 
 fn fsync(policy: &StreamPolicy) -> Fsync {
     match policy.fsync {
@@ -19,6 +19,7 @@ pub fn log_options(name: &str, config: &Storage, policy: &StreamPolicy) -> LogOp
     LogOptions {
         fsync: fsync(policy),
         segment_bytes: config.segment_bytes,
+        close_after_ns: (config.compression != Compression::None).then_some(config.compress_after.as_nanos() as u64),
         retention_bytes: policy.retention_bytes,
         retention_age: policy.retention_age,
         buffer_bytes: config.buffer_bytes as usize,

@@ -31,6 +31,8 @@ pub enum Bench {
     /// Measure how the engine scales with ten times the topics, connections, subscriptions, durable subscriptions or
     /// log size. Takes about three minutes.
     Growth(Arguments),
+    /// Measure the disk use and the cost of compression, the startup time and searches. Takes about two minutes.
+    Storage(Arguments),
     /// Measure the lossless rate and the CPU time per packet between two hosts, for AF_XDP and for the socket.
     #[command(subcommand)]
     Nic(Nic),
@@ -126,6 +128,7 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
         Bench::Core(arguments) => (benchmark(&["bench", "--bench", "core"], None)?, arguments),
         Bench::Clients(arguments) => (benchmark(&["bench", "--bench", "clients"], Some(Tools::Blast))?, arguments),
         Bench::Growth(arguments) => (benchmark(&["bench", "--bench", "growth"], Some(Tools::Blast))?, arguments),
+        Bench::Storage(arguments) => (benchmark(&["bench", "--bench", "storage"], Some(Tools::Blast))?, arguments),
         Bench::E2e(arguments) => (benchmark(E2E, Some(Tools::All))?, arguments),
         Bench::Gateway(arguments) => (gateway_tests(arguments, installer)?, arguments),
         Bench::Nic(nic) => {

@@ -48,6 +48,14 @@ pub const TARGETS: &[Target] = &[
     ("e2e/log_1k", "throughput", AtLeast(0.8, "disk loop")),
     ("e2e/log_always", "throughput", AtLeast(50.0, "1 in flight")),
     ("e2e/log_always", "p50", AtMost(2.5, "disk loop")),
+    ("storage/size_raw_syslog", "disk use", AtMost(1.5, "zstd -3")),
+    ("storage/size_decoded_syslog", "disk use", AtMost(1.5, "zstd -3")),
+    ("storage/size_decoded_flows", "disk use", AtMost(1.25, "zstd -3")),
+    ("storage/ingest", "throughput", AtLeast(0.9, "uncompressed")),
+    ("storage/replay", "throughput", AtLeast(0.5, "uncompressed")),
+    ("storage/startup", "time to READY", AtMost(1.3, "a tenth of the log")),
+    ("storage/search", "CPU, whole day", AtMost(1.0, "zstd and grep")),
+    ("storage/search", "CPU, one minute", AtMost(0.02, "the whole day")),
 ];
 
 pub fn render(targets: &[Target], results: &Results) -> String {

@@ -1,8 +1,9 @@
 //! Commands whose types are part of the released library API. The other commands are in `bin/eventstream`.
 //!
-//! A command that operates on a data directory holds the directory's lock while it runs, and fails if the directory is
-//! already locked. It exits with 0 on success, 1 if data is corrupt or missing, and 2 if the command itself failed.
+//! A command that can modify a data directory holds the directory's lock while it runs, and fails if the directory is
+//! already locked. The exit code is 0 on success, 1 if data is corrupt or missing, and 2 if the command itself failed.
 
+mod backup;
 mod cluster;
 mod columns;
 mod dlq;
@@ -13,9 +14,10 @@ mod subscriptions;
 mod user;
 mod verify;
 
+pub use backup::back_up;
 pub use cluster::ClusterOptions;
 pub use dlq::DlqCommand;
-pub use log::{LogCommand, stream_views};
+pub use log::{LogCommand, decompress, stream_views};
 pub use subscriptions::SubscriptionsCommand;
 pub use user::UserCommand;
 

@@ -85,9 +85,9 @@ pub(crate) use users::{AdminRight, check_durable_name};
 pub use users::{TokenHash, User, check_name, hex_of, load_users, parse_users};
 pub(crate) use words::Word;
 pub use words::{
-    AdminAction, ChecksumPolicy, Class, Decoder, DedupScope, ElementType, Framing, FsyncPolicy, Gro, IdScope, Idle,
-    InputFormat, LayoutMode, LogFormat, LogLevel, Priority, SequenceFormat, TlsVersion, TopicOrder, XdpMode,
-    XdpRequire,
+    AdminAction, ChecksumPolicy, Class, Compression, Decoder, DedupScope, ElementType, Framing, FsyncPolicy, Gro,
+    IdScope, Idle, InputFormat, LayoutMode, LogFormat, LogLevel, Priority, SequenceFormat, TlsVersion, TopicOrder,
+    XdpMode, XdpRequire,
 };
 
 /// The engine's complete configuration. `configs/default.yaml` documents the unit, range and default of every key.

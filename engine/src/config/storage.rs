@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::document::{Value, shown};
 use super::limit::{Limit, range};
 use super::reader::{Item, Section};
-use super::words::FsyncPolicy;
+use super::words::{Compression, FsyncPolicy};
 use super::{millis, optional_millis};
 
 /// Settings of the data directory, which holds the event log, dead letters and durable subscription positions.
@@ -24,6 +24,13 @@ pub struct Storage {
     pub buffer_bytes: u64,
     /// Free disk space in bytes below which the oldest segments of all streams are deleted. 0 disables this.
     pub min_free_bytes: u64,
+    /// Compression of closed segments.
+    pub compression: Compression,
+    /// Age at which a segment is closed for compression even if it is not full.
+    #[serde(rename = "compress_after_ms", serialize_with = "millis")]
+    pub compress_after: Duration,
+    /// Rate at which closed segments are read in the background to detect corruption. 0 disables this.
+    pub scrub_bytes_per_s: u64,
     /// Policy for the stream `default`, which other streams inherit unless they override it.
     #[serde(flatten)]
     pub policy: StreamPolicy,
@@ -65,6 +72,9 @@ impl Default for Storage {
             segment_bytes: 128 << 20,
             buffer_bytes: 32 << 20,
             min_free_bytes: 0,
+            compression: Compression::Zstd,
+            compress_after: Duration::from_secs(600),
+            scrub_bytes_per_s: 16 << 20,
             policy: StreamPolicy {
                 fsync: FsyncPolicy::Every,
                 fsync_every: Duration::from_millis(5),
@@ -90,6 +100,13 @@ impl Storage {
             segment_bytes: s.integer("segment_bytes", range(1 << 20, 4 << 30, "bytes"), d.segment_bytes),
             buffer_bytes: s.integer("buffer_bytes", range(1 << 20, 4 << 30, "bytes"), d.buffer_bytes),
             min_free_bytes: s.integer("min_free_bytes", range(0, 1 << 50, "bytes, 0: off"), d.min_free_bytes),
+            compression: s.word("compression", d.compression),
+            compress_after: s.millis("compress_after_ms", range(100, 365 * 86_400_000, "ms"), d.compress_after),
+            scrub_bytes_per_s: s.integer(
+                "scrub_bytes_per_s",
+                range(0, 1 << 40, "bytes per second, 0: off"),
+                d.scrub_bytes_per_s,
+            ),
             streams: read_streams(s, &policy),
             policy,
         }

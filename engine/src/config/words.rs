@@ -215,6 +215,16 @@ words! {
 }
 
 words! {
+    /// How the closed segments of the event log are compressed.
+    Compression {
+        /// In blocks, with zstd.
+        Zstd = "zstd",
+        /// Not at all. Segments that are already compressed stay readable.
+        None = "none",
+    }
+}
+
+words! {
     /// When written records are synced to disk.
     FsyncPolicy {
         /// Syncs immediately after writing.

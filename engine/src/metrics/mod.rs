@@ -12,7 +12,7 @@ mod report;
 #[doc(hidden)]
 pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram};
 pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};
-pub use eventstream_storage::DiskTrouble;
+pub use eventstream_storage::{DiskTrouble, StorageReport};
 pub use exporters::ExporterReport;
 pub use inputs::{InputDatagrams, InputFlow, InputSequence, InputStream};
 pub use latency::{Latencies, Rx, Span, Spans};

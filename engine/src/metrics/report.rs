@@ -318,6 +318,9 @@ pub struct Report {
     /// Components that currently cannot write to disk, with their errors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disk_troubles: Vec<DiskTrouble>,
+    /// The size and health of the event log. Absent without a data directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<super::StorageReport>,
     /// The cluster's status. Absent if no topic is replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterReport>,

@@ -5,19 +5,22 @@
 //! disk                     the file system operations that storage needs
 //! format                   on-disk layout of segments and records
 //! topics                   topic filters, and the set of topics in a segment
-//! log                      the event log of one stream: writing, reading and recovery
+//! log                      the event log of one stream: writing, reading, searching and recovery
 //! streams                  maps topics to the streams of the event log
 //! feed, log_writer         carry records from the workers to the log, and outcomes back
 //! retainer                 retention for all streams, by size, age and free space
+//! maintenance              compresses and scrubs closed segments in the background
 //! letters, letter_agent    the on-disk dead letter queue
 //! consumer_letters         dead-letters events that a consumer group failed to process
 //! replay, letter_control   dead letter replay, and operator commands
 //! directory                the data directory: its lock, and how the last run exited
+//! backup                   copies a data directory while an engine runs
 //! ```
 //!
 //! This crate is internal. Use it through `eventstream::storage`.
 #![forbid(unsafe_code)]
 
+pub mod backup;
 mod byte_ring;
 mod consumer_letters;
 mod dead_letter;
@@ -33,6 +36,7 @@ pub mod letters;
 pub mod log;
 mod log_readers;
 mod log_writer;
+mod maintenance;
 mod replay;
 mod retainer;
 mod streams;
@@ -53,6 +57,7 @@ pub use letter_agent::{LetterAgent, LetterAgentSpec, letter_buffer_bytes, letter
 pub use letter_control::{HeldFor, LetterCommands, LetterControl, letter_control};
 pub use log_readers::LogReaders;
 pub use log_writer::{LogWriter, LogWriterSpec};
+pub use maintenance::{Maintenance, MaintenanceSpec, MaintenanceStatus, StorageReport};
 pub use replay::{Queues, REPLAYED_MAX, ReplayOrder, ReplaySource, ReplayStatus, Replays, of_other_queue};
 /// Returns whether events of `class` are stored in the event log.
 pub const fn is_logged(class: Class) -> bool {

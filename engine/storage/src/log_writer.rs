@@ -28,6 +28,7 @@ use super::feed::{Batch, LogConsumer, LogOutcome, OUTSTANDING_MAX, Part, Settled
 use super::format::{Prefix, Record, topic_of};
 use super::log::{Appended, EventLog, Refused};
 use super::log_readers::LogReaders;
+use super::maintenance::Maintenance;
 use super::replay::Replays;
 use super::retainer::{Retainer, RetentionUpdates};
 use super::streams::Streams;
@@ -125,6 +126,8 @@ pub struct LogWriterSpec {
 
 /// The agent that writes the event log.
 pub struct LogWriter {
+    /// Declared first, so that its threads stop before the data directory is unlocked.
+    maintenance: Option<Maintenance>,
     sources: Vec<Source>,
     streams: Streams,
     directory: Arc<DataDirectory>,
@@ -150,6 +153,7 @@ impl LogWriter {
         let LogWriterSpec { streams, directory, inlets, replays, state, drain_wait_ns } = spec;
         let source = |feed| Source { feed, batch: None, unsettled: VecDeque::new(), frames: 0 };
         Self {
+            maintenance: None,
             sources: inlets.into_iter().map(source).collect(),
             health: vec![Health::Works; streams.logs().len()],
             disk_errors: DiskTroubles::default(),
@@ -181,6 +185,11 @@ impl LogWriter {
     pub fn with_retention(mut self, updates: RetentionUpdates) -> Self {
         self.retainer.updates = updates;
         self
+    }
+
+    /// Takes ownership of the background threads, which must stop before the log is closed.
+    pub fn with_maintenance(self, maintenance: Maintenance) -> Self {
+        Self { maintenance: Some(maintenance), ..self }
     }
 
     pub fn counters(&self) -> &Counters {
@@ -229,6 +238,7 @@ impl LogWriter {
         let is_light = lingered_ns > 0 && received <= LIGHT_RECORDS;
         for (log, health) in self.streams.logs_mut().iter_mut().zip(&mut self.health) {
             let mut flushed = log.end_sync(self.now).and_then(|()| log.write(self.now));
+            flushed = flushed.and_then(|()| log.close_segment_if_due(self.now));
             log.start_sync_interval_at(self.now.saturating_sub(lingered_ns));
             if is_urgent {
                 log.expedite_sync(self.now);
@@ -411,6 +421,7 @@ impl Agent for LogWriter {
     }
 
     fn close(&mut self) {
+        self.maintenance = None;
         self.retainer.report(self.streams.logs(), self.now);
         let mut is_clean = !self.replays.were_cut_short();
         for log in self.streams.logs_mut() {

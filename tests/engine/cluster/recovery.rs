@@ -7,6 +7,7 @@ use eventstream::frame::Priority;
 use eventstream_client::{Delivery, Error, Position, Start, Subscriber, Subscription};
 use eventstream_tests::acks::{Reader, frame_with_ack};
 use eventstream_tests::client::connect;
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Engine;
 use eventstream_tests::publisher::{DUPLICATE, DURABLE, payload_of};
 
@@ -81,6 +82,45 @@ fn a_recovered_node_keeps_its_state_and_rejects_the_old_nodes() {
         let lost = first(1, 350);
         assert!(matches!(lost, Err(Error::SubscriptionRefused { first_valid: Some((2, 300)), .. })), "{lost:?}");
     }
+    let durable = Subscription::new("orders/#").durable("billing");
+    assert_eq!(first_event(cluster.engine(cluster.leader()), durable).unwrap(), (1, 120));
+    cluster.drain().iter().for_each(|ended| ended.assert_balanced());
+}
+
+#[test]
+fn a_cluster_is_restored_from_a_backup_of_its_leader() {
+    let mut cluster = Cluster::with(3, MANY_IDS);
+    cluster.transfer_leadership_to(0);
+    publish(cluster.engine(0), 0..300);
+    first_event(cluster.engine(0), from(1, 120).stream("replicated").durable("billing")).unwrap();
+    let backup = DataDir::new();
+    let mut acknowledged = 300;
+    for _ in 0..3 {
+        let engine = cluster.engine(0);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                (0..20).for_each(|batch| {
+                    assert_eq!(publish(engine, acknowledged + batch * 200..acknowledged + (batch + 1) * 200), 0)
+                })
+            });
+            engine.ask(&["backup", backup.path().to_str().unwrap()]);
+            let (code, text) = outcome(cluster.log_command(0, &["verify"]));
+            assert_eq!(code, Some(0), "{text}");
+        });
+        acknowledged += 4000;
+    }
+    let before_backup = acknowledged - 4000;
+
+    (0..3).for_each(|node| cluster.kill(node));
+    std::fs::remove_dir_all(cluster.directory(0)).unwrap();
+    std::fs::rename(backup.path(), cluster.directory(0)).unwrap();
+    let (code, text) = outcome(cluster.offline(0, &RECOVER));
+    assert!(code == Some(0) && text.contains("epoch 2 begins"), "{text}");
+    cluster.start(0);
+    assert_eq!(publish(cluster.engine(0), 0..before_backup) as u64, before_backup);
+    publish(cluster.engine(0), before_backup..acknowledged);
+    cluster.add();
+    cluster.wait_for_all(&(0..acknowledged).collect::<Vec<_>>());
     let durable = Subscription::new("orders/#").durable("billing");
     assert_eq!(first_event(cluster.engine(cluster.leader()), durable).unwrap(), (1, 120));
     cluster.drain().iter().for_each(|ended| ended.assert_balanced());

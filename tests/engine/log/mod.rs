@@ -1,7 +1,9 @@
 //! Events that were acknowledged as durable are in the event log exactly once, despite kills, power cuts, and full,
 //! slow or failing disks.
 
+mod backups;
 mod clock;
+mod compression;
 mod crashes;
 mod dead_disk;
 mod disk_space;

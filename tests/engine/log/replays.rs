@@ -14,7 +14,7 @@ use super::failures::{counter, grows};
 use super::{TOPICS, config, times_logged};
 use crate::power_cut::power_cut;
 
-const LETTERS: u64 = 2000;
+pub(super) const LETTERS: u64 = 2000;
 /// A replay rate low enough that the replay outlasts the faults.
 const PER_SECOND: &str = "150";
 
@@ -24,7 +24,7 @@ fn start(dir: &mut DataDir, policy: &str) -> Engine {
 }
 
 /// Makes the engine shed events, in chunks that fit the socket buffer.
-fn fill(engine: &Engine) {
+pub(super) fn fill(engine: &Engine) {
     engine.set_state("dropping");
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     for id in 0..LETTERS {

@@ -107,7 +107,7 @@ fn corruption_is_reported_and_sets_the_exit_code() {
 }
 
 #[test]
-fn a_locked_or_missing_directory_is_rejected() {
+fn a_locked_directory_can_only_be_read_and_a_missing_one_is_rejected() {
     let scratch = TempDir::new().unwrap();
     let nothing = run("log info", &scratch.path().join("nothing"));
     assert!(nothing.code == 2 && nothing.err.contains("not a data directory"), "{}", nothing.err);
@@ -118,7 +118,11 @@ fn a_locked_or_missing_directory_is_rejected() {
     let mut response = [0; 9];
     std::io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut response).unwrap();
     assert_eq!(&response, b"durable 0");
-    for words in ["log info", "log verify", "log export", "log import", "dlq list", "dlq purge --all", "dlq stats"] {
+    for words in ["log info", "log verify", "log export"] {
+        let read = run(words, scratch.path());
+        assert!(read.code == 0 && !read.out.is_empty() && !read.out.contains("not closed"), "{words}: {}", read.err);
+    }
+    for words in ["log import", "log decompress", "dlq list", "dlq purge --all", "dlq stats"] {
         let refused = run(words, scratch.path());
         let expected = format!("in use by eventstream log import, pid {}", holder.id());
         assert!(refused.code == 2 && refused.err.contains(&expected), "{words}: {}", refused.err);

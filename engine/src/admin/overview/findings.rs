@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::stages::{CONNECTIONS_REFUSED, LINES_REFUSED, NOT_ALLOWED, SOURCE_OVER_RATE, SOURCE_REFUSED};
-use super::{Consumer, Ingest, Loss, Overview, Step, cluster, decoders, network};
+use super::{Consumer, Ingest, Loss, Overview, Step, cluster, decoders, network, storage};
 use crate::admin::display::short;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -62,6 +62,7 @@ pub(super) fn of(overview: &Overview, step: &Step<'_>) -> Vec<Finding> {
     found.extend(rejected(overview, step.rejects_only_samples()));
     found.extend(decoders::findings(step, &overview.exporter_losses));
     found.extend(network::findings(step.now));
+    found.extend(storage::findings(step.now));
     found.sort_by_key(|finding| finding.severity);
     found
 }

@@ -11,6 +11,7 @@ mod decoders;
 mod findings;
 mod network;
 mod stages;
+mod storage;
 
 use std::collections::HashMap;
 

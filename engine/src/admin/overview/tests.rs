@@ -64,6 +64,17 @@ fn a_full_queue_is_blamed_on_the_handler_unless_the_disk_failed() {
 }
 
 #[test]
+fn corruption_and_compression_problems_are_reported() {
+    let titles = |storage| Run::titles(&Run::new().after(1.0, |report| report.storage = Some(storage))).join(", ");
+    let behind = crate::metrics::StorageReport { compression_backlog_segments: 9, ..Default::default() };
+    assert_eq!(titles(Default::default()), "");
+    assert_eq!(titles(behind.clone()), "Compression is behind");
+    let (compression_error, corruption) = (Some("no space".into()), vec!["stream default".into()]);
+    let failing = crate::metrics::StorageReport { compression_error, corruption, ..behind };
+    assert_eq!(titles(failing), "The event log is corrupt, Compression is failing");
+}
+
+#[test]
 fn unreachable_nodes_are_reported() {
     let member = |node, connected| ClusterMember { node, connected, address: "b:1".into(), ..ClusterMember::default() };
     let cluster = |leader: Option<u64>| ClusterReport {

@@ -326,6 +326,52 @@ const METRICS: &[Metric] = &[
     gauge("disk_full", &[], "1 if a component cannot write because the disk is full, otherwise 0.", |all, out| {
         out.add(&[], u8::from(all.report.disk_troubles.iter().any(|trouble| trouble.disk_full)));
     }),
+    gauge("log_size_bytes", &[], "Size of the event log, without the replicated stream.", |all, out| {
+        all.report.storage.iter().for_each(|log| out.add(&[], log.log_bytes));
+    }),
+    gauge(
+        "log_compression_backlog_bytes",
+        &[],
+        "Size of the closed segments that are waiting for compression.",
+        |all, out| {
+            all.report.storage.iter().for_each(|log| out.add(&[], log.compression_backlog_bytes));
+        },
+    ),
+    gauge(
+        "log_compression_backlog_segments",
+        &[],
+        "Number of closed segments that are waiting for compression.",
+        |all, out| {
+            all.report.storage.iter().for_each(|log| out.add(&[], log.compression_backlog_segments));
+        },
+    ),
+    counter("log_compression_saved_bytes", &[], "Disk space freed by compressing segments.", |all, out| {
+        all.report.storage.iter().for_each(|log| out.add(&[], log.compression_saved_bytes));
+    }),
+    gauge(
+        "log_compression_failing",
+        &[],
+        "1 if the last attempt to compress a segment failed, otherwise 0.",
+        |all, out| {
+            all.report.storage.iter().for_each(|log| out.add(&[], u8::from(log.compression_error.is_some())));
+        },
+    ),
+    counter(
+        "log_scrubbed_bytes",
+        &[],
+        "Bytes of closed segments read in the background to detect corruption.",
+        |all, out| {
+            all.report.storage.iter().for_each(|log| out.add(&[], log.scrubbed_bytes));
+        },
+    ),
+    gauge(
+        "log_corrupt_segments",
+        &[],
+        "Number of retained segments that are known to be corrupt or unreadable.",
+        |all, out| {
+            all.report.storage.iter().for_each(|log| out.add(&[], log.corrupt_segments));
+        },
+    ),
     gauge(
         "links_stalled",
         &[],

@@ -1,5 +1,6 @@
 //! The `eventstream` command.
 
+mod backup;
 mod cgroup;
 mod client;
 mod control_socket;
@@ -7,6 +8,7 @@ mod decode;
 mod doctor;
 #[cfg(test)]
 mod documented;
+mod log;
 mod logging;
 mod options;
 mod output;
@@ -27,12 +29,14 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use eventstream::admin::{ReloadRequest, Request};
-use eventstream::cli::{ClusterOptions, DlqCommand, LogCommand, SubscriptionsCommand, UserCommand, Verdict};
+use eventstream::cli::{ClusterOptions, DlqCommand, SubscriptionsCommand, UserCommand, Verdict};
 use eventstream::config::LogFormat;
 
+use backup::BackupOptions;
 use control_socket::{ask, ask_for_letters};
 use decode::DecodeOptions;
 use doctor::DoctorOptions;
+use log::LogAction;
 use options::LayoutOptions;
 use run::RunOptions;
 use search::SearchOptions;
@@ -132,10 +136,15 @@ enum Command {
         #[arg(long)]
         strict: bool,
     },
-    /// Reads, verifies, exports or imports the event log in a data directory that is not in use by an engine.
+    /// Copies an engine's event log, dead letters and subscription positions, even while it runs. A later backup to the
+    /// same directory copies only what is new.
+    ///
+    /// Exit codes: 0 if the backup is complete, 1 if corrupt data was found, 2 if the backup failed.
+    Backup(BackupOptions),
+    /// Reads, verifies, exports, imports or decompresses the event log in a data directory.
     Log {
         #[command(subcommand)]
-        command: LogCommand,
+        command: LogAction,
     },
     /// Lists or deletes the durable subscriptions and consumer groups of a running engine.
     Subscriptions {
@@ -181,6 +190,7 @@ fn main() -> ExitCode {
             print(response)?;
             Ok(ExitCode::from(u8::from(strict && ReloadRequest::needs_restart(response))))
         }),
+        Command::Backup(options) => options.run().map(code),
         Command::Log { command } => command.run().map(code),
         Command::Subscriptions { command } => command.run(ask).map(|()| ExitCode::SUCCESS),
         Command::Cluster(options) => options.run(ask).map(|is_healthy| ExitCode::from(u8::from(!is_healthy))),

@@ -1,5 +1,6 @@
 //! `eventstream log`: inspects, exports and imports the event log in a data directory.
 
+mod decompress;
 mod export;
 mod import;
 mod replicated;
@@ -11,12 +12,13 @@ use std::sync::Arc;
 
 use clap::Subcommand;
 
+pub use self::decompress::decompress;
 use self::export::Export;
 use self::import::Import;
 use self::replicated::Replicated;
 use crate::admin::time;
 use crate::cli::progress::Progress;
-use crate::cli::{Verdict, locked, printed};
+use crate::cli::{Verdict, printed};
 use crate::storage::directory::DataDirectory;
 use crate::storage::disk;
 use crate::storage::format::LetterQueue;
@@ -50,7 +52,7 @@ pub enum LogCommand {
 /// Selects the streams that a command reads.
 #[derive(clap::Args)]
 pub struct Of {
-    /// The data directory (storage.directory). It must not be in use by an engine.
+    /// The data directory (storage.directory). An engine may be running on it.
     #[arg(long)]
     directory: PathBuf,
     /// Read only this stream.
@@ -61,8 +63,8 @@ pub struct Of {
 impl LogCommand {
     pub fn run(&self) -> Result<Verdict, String> {
         match self {
-            Self::Info { of, json } => summarize(of, Trust::Indexes, *json, "log info"),
-            Self::Verify { of, json } => summarize(of, Trust::Nothing, *json, "log verify"),
+            Self::Info { of, json } => summarize(of, Trust::Indexes, *json),
+            Self::Verify { of, json } => summarize(of, Trust::Nothing, *json),
             Self::Export(export) => export.run(),
             Self::Import(import) => import.run(),
         }
@@ -103,6 +105,9 @@ struct Summary {
     last_time_ns: u64,
     /// Whether the stream was closed cleanly. If not, the engine recovers it at the next start.
     closed: bool,
+    /// Whether a process is writing to the data directory.
+    in_use: bool,
+    compressed_segments: usize,
     #[serde(flatten)]
     findings: Findings,
 }
@@ -110,7 +115,7 @@ struct Summary {
 impl Summary {
     fn of(name: String, dir: &Path, trust: Trust) -> Result<Self, String> {
         let disk = disk::for_process()?;
-        let survey = Survey::of(&*disk, dir, &name, trust).map_err(|error| error.to_string())?;
+        let survey = Survey::of_live(&*disk, dir, &name, trust).map_err(|error| error.to_string())?;
         let (closed, epoch, next_offset) = (survey.ended_cleanly(), survey.epoch(), survey.next_offset());
         let indexes = || survey.segments.iter().map(|found| &found.index);
         let with_records = || indexes().filter(|index| index.records > 0);
@@ -125,17 +130,29 @@ impl Summary {
             first_time_ns: with_records().next().map_or(0, |index| index.first_time_ns),
             last_time_ns: indexes().map(|index| index.last_time_ns).max().unwrap_or_default(),
             closed,
+            in_use: false,
+            compressed_segments: indexes().filter(|index| index.is_compressed).count(),
             findings: survey.findings,
         })
+    }
+
+    /// Drops the findings that are only writes in progress.
+    fn mark_in_use(&mut self) {
+        self.in_use = true;
+        self.findings.cut.clear();
+        self.findings.discarded.clear();
     }
 
     fn print(&self, out: &mut impl std::io::Write) -> std::io::Result<()> {
         let Self { name, epoch, segments, records, bytes, first_offset, next_offset, .. } = self;
         writeln!(out, "{name}")?;
         writeln!(out, "  {records} records in {segments} segments, {bytes} bytes")?;
+        if self.compressed_segments > 0 {
+            writeln!(out, "  {} segments are compressed", self.compressed_segments)?;
+        }
         writeln!(out, "  offsets {first_offset} to {next_offset} (exclusive); epoch {epoch}")?;
         writeln!(out, "  times {} to {}", time::shown(self.first_time_ns), time::shown(self.last_time_ns))?;
-        if !self.closed {
+        if !self.closed && !self.in_use {
             writeln!(out, "  not closed cleanly; the engine will recover it at the next start")?;
         }
         let Findings { cut, quarantined, missing, headers, discarded, superseded } = &self.findings;
@@ -169,8 +186,9 @@ fn offsets(from: u64, until: u64) -> String {
     }
 }
 
-fn summarize(of: &Of, trust: Trust, json: bool, command: &str) -> Result<Verdict, String> {
-    let directory = locked(&of.directory, command)?;
+fn summarize(of: &Of, trust: Trust, json: bool) -> Result<Verdict, String> {
+    let directory = read_only(&of.directory)?;
+    let was_in_use = directory.is_in_use();
     let replicated = replicated::stream_name(&directory).filter(|name| of.stream.as_ref().is_none_or(|of| of == name));
     let mut summaries = Vec::new();
     let progress = Progress::show(false, |_, seconds| format!("{} MB read in {seconds} s", bytes_read() / 1_000_000));
@@ -183,6 +201,9 @@ fn summarize(of: &Of, trust: Trust, json: bool, command: &str) -> Result<Verdict
         summaries.push(Replicated::open(&directory, &name)?.summary(trust)?);
     }
     drop(progress);
+    if was_in_use || directory.is_in_use() {
+        summaries.iter_mut().for_each(Summary::mark_in_use);
+    }
     let corrupt = summaries.iter().any(|summary| summary.findings.is_damage());
     let mut out = std::io::stdout().lock();
     printed(if json {

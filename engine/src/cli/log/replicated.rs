@@ -1,4 +1,4 @@
-//! Reads the replicated stream from a stopped node's data directory, for `log info`, `verify` and `export`.
+//! Reads the replicated stream from a node's data directory, for `log info`, `verify` and `export`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +12,9 @@ use crate::config::Cluster;
 use crate::replication::NAME;
 use crate::storage::directory::DataDirectory;
 use crate::storage::disk;
-use crate::storage::log::{Damaged, Findings, Item, Missing, Quarantined, ReplicatedView, Start, Trust, View};
+use crate::storage::log::{
+    Damaged, Findings, Item, Missing, Quarantined, ReplicatedView, Start, Trust, View, survey_replicated,
+};
 
 pub(super) struct Replicated {
     dir: PathBuf,
@@ -34,8 +36,10 @@ pub(super) fn stream_name(directory: &DataDirectory) -> Option<String> {
 impl Replicated {
     pub fn open(directory: &DataDirectory, name: &str) -> Result<Self, String> {
         let dir = directory.path().join(NAME);
-        let surveyed = FileDisk::new(&dir).map_err(Into::into).and_then(|disk| Archive::survey(&disk));
-        let archive = surveyed.map_err(|error| format!("{}: {error}", dir.display()))?;
+        let is_in_use = directory.is_in_use();
+        let mut archive = survey_replicated(&dir).map_err(|error| error.to_string())?;
+        // To a survey, an entry that is being written looks like a lost tail.
+        archive.lost_offsets.take_if(|_| is_in_use);
         let view = ReplicatedView::of_extents(disk::for_process()?, dir.clone(), name, &archive.extents());
         Ok(Self { dir, archive, view })
     }
@@ -65,6 +69,9 @@ impl Replicated {
         });
         let mut findings = Findings::default();
         for found in checked.map_err(|error| format!("{}: {error}", self.dir.display()))? {
+            if found.bytes.end == 0 && self.view.has_expired(found.offsets.start) {
+                continue;
+            }
             let (segment, position) = (found.file.to_string(), found.bytes.start);
             if found.entries.is_empty() {
                 findings.headers.push(segment);
@@ -101,6 +108,8 @@ impl Replicated {
             last_time_ns: time_at(next_offset.saturating_sub(1)).unwrap_or_default(),
             // The replicated log is opened the same way after a crash as after a clean shutdown.
             closed: true,
+            in_use: false,
+            compressed_segments: 0,
             findings: self.check(first, u64::MAX, &mut 0)?,
         })
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 
 use super::sources::AckRings;
-use super::{Context, disk_space};
+use super::{Context, disk_space, maintenance};
 use crate::acks::{AckSender, AckStatus};
 use crate::config::{FsyncPolicy, Input, InputTopics};
 use crate::dedup::{Claimer, EventId, Outcome, Scope};
@@ -22,7 +22,7 @@ use crate::runtime::waker::Waker;
 use crate::runtime::{DrainStatus, IdleStrategy, RunnerHandle, RunnerSpec, Shutdown};
 use crate::storage::directory::{DataDirectory, LastEnd, Owner};
 use crate::storage::disk::Disk;
-use crate::storage::format::{Kind, LetterQueue, RecordView};
+use crate::storage::format::{Contents, Kind, LetterQueue, RecordView};
 use crate::storage::letters::Letters;
 use crate::storage::log::{EventLog, Item, Position, Recovery, View};
 use crate::storage::{
@@ -276,8 +276,9 @@ impl Logging {
         let (mut processed, mut dead_lettered) = (0, 0);
         for view in self.streams.logs().iter().map(EventLog::view).chain(self.former.iter().cloned()) {
             let truncated = |_| EngineError("the event log has no readable record".to_owned());
-            let mut reader = view.reader_since(since_ns).map_err(truncated)?;
-            loader.is_recent = false;
+            let mut reader = view.reader_since(since_ns).map_err(truncated)?.needing(Contents::IDS);
+            // The reader starts within the window.
+            loader.is_recent = true;
             while let Some(item) = reader.read()? {
                 let Item::Record(record) = item else { continue };
                 processed += u64::from(loader.insert(&record, Outcome::Done));
@@ -345,6 +346,7 @@ impl Logging {
         })
         .with_troubles(context.observers.disk.clone());
         context.observers.retention.send((&context.config.storage).into());
+        let maintenance = maintenance::start(context, &streams, &directory)?;
         let log = LogWriter::new(LogWriterSpec {
             streams,
             directory,
@@ -355,6 +357,7 @@ impl Logging {
             drain_wait_ns: context.config.drain.timeout.as_nanos() as Nanos / 3,
         })
         .with_readers(readers)
+        .with_maintenance(maintenance)
         .with_retention(context.observers.retention.clone())
         .with_troubles(context.observers.disk.clone());
         context.observers.blocks.extend([letters.counters().block(), log.counters().block()]);
@@ -488,7 +491,8 @@ fn remove_replayed(streams: &Streams, queues: &mut Queues<'_>) -> Result<u64, St
         }
     }
     for log in streams.logs().iter().filter(|_| oldest_ns < u64::MAX) {
-        let Ok(mut reader) = log.view().reader_since(oldest_ns.saturating_sub(CLOCK_STEP_NS)) else { continue };
+        let Ok(reader) = log.view().reader_since(oldest_ns.saturating_sub(CLOCK_STEP_NS)) else { continue };
+        let mut reader = reader.needing(Contents::REFERENCES);
         while let Some(item) = reader.read()? {
             if let Item::Record(record) = item {
                 gone.extend(record.reference);

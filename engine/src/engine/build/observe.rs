@@ -115,6 +115,7 @@ pub(crate) struct Observers {
     pub backpressure: Vec<Arc<Backpressure>>,
     pub disk: DiskTroubles,
     pub retention: crate::storage::RetentionUpdates,
+    pub maintenance: Option<Arc<crate::storage::MaintenanceStatus>>,
     pub dedup: Option<Arc<DedupTable>>,
 }
 

@@ -100,6 +100,7 @@ impl ControlPlane {
             dedup: self.observers.dedup(),
             stalled_links: self.observers.stalled_links(),
             disk_troubles: self.observers.disk.list(),
+            storage: self.observers.maintenance.as_ref().map(|status| status.report()),
             cluster: self.cluster.as_ref().map(NodeLink::report),
             counters: self.observers.counters(),
             depths: self.observers.depths(),

@@ -16,6 +16,8 @@ pub struct Faults {
     is_full: AtomicBool,
     slow_us: AtomicU64,
     zeros: AtomicU64,
+    /// Number of changes and syncs that may still succeed, if that is limited.
+    steps_left: Mutex<Option<u64>>,
     /// Faults apply only to paths that contain this string.
     only: Mutex<String>,
     /// A file that lists the active faults, so that another process can change them. It is read before each write and
@@ -76,6 +78,20 @@ impl Faults {
         self.is_full.store(full, SeqCst);
     }
 
+    /// Lets `steps` more writes, syncs and directory changes succeed, and fails all later ones, as if the process had
+    /// crashed.
+    pub fn halt_after(&self, steps: u64) {
+        *self.steps_left.lock().expect("mutex poisoned") = Some(steps);
+    }
+
+    /// Counts one step toward [`halt_after`](Self::halt_after).
+    pub(super) fn before_step(&self) -> io::Result<()> {
+        if let Some(left) = &mut *self.steps_left.lock().expect("mutex poisoned") {
+            *left = left.checked_sub(1).ok_or(Errno::IO)?;
+        }
+        Ok(())
+    }
+
     pub fn slow(&self, delay: Duration) {
         self.slow_us.store(delay.as_micros() as u64, SeqCst);
     }
@@ -108,6 +124,7 @@ impl Faults {
 
     /// Injects faults before a write that extends to position `end` in a file with `allocated` bytes reserved.
     pub(super) fn before_write(&self, path: &Path, end: u64, allocated: u64) -> io::Result<()> {
+        self.before_step()?;
         if !self.applies_to(path) {
             return Ok(());
         }
@@ -121,6 +138,7 @@ impl Faults {
 
     /// Injects faults before preallocating space or creating a file.
     pub(super) fn before_growing(&self, path: &Path) -> io::Result<()> {
+        self.before_step()?;
         if !self.applies_to(path) {
             return Ok(());
         }
@@ -144,6 +162,7 @@ impl Faults {
     }
 
     pub(super) fn before_sync(&self, path: &Path) -> io::Result<()> {
+        self.before_step()?;
         if !self.applies_to(path) {
             return Ok(());
         }

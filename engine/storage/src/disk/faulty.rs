@@ -89,12 +89,14 @@ impl Disk for FaultyDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
+        self.shared.faults.before_step()?;
         self.shared.journal.add(path, &Change::Removed);
         self.shared.allocated.lock().expect("mutex poisoned").remove(path);
         RealDisk.remove(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.shared.faults.before_step()?;
         self.shared.journal.add(from, &Change::Renamed(to.to_owned()));
         let mut known = self.shared.allocated.lock().expect("mutex poisoned");
         if let Some(allocated) = known.remove(from) {

@@ -19,6 +19,7 @@ use super::super::format::{
     BLOCK_MAGIC, BlockDecoder, BlockEncoder, BlockHeader, HEADER_BYTES, Place, Records, TRAILER_MAGIC, checksum_body,
     place,
 };
+use super::closing::EARLY_CLOSE_BYTES;
 use super::compressed::BlockCursor;
 use super::files::{REPLACEMENT, write_index};
 use super::index::Index;
@@ -29,16 +30,17 @@ use super::view::{Segment, View};
 const SYNC_BYTES: u64 = 4 << 20;
 
 impl View {
-    /// Returns the segments that are waiting for compression, oldest first. The last segment is never compressed,
-    /// because recovery relies on its plain form.
+    /// Returns the segments that are waiting for compression, oldest first. A small last segment is left as it is, so
+    /// that an older engine can still open a directory that has hardly been used.
     pub(crate) fn compressible(&self) -> Vec<Arc<Segment>> {
         let segments = self.segments();
+        let small_last = segments.last().is_some_and(|last| last.end() < EARLY_CLOSE_BYTES);
         let is_compressible = |segment: &&Arc<Segment>| {
             let is_plain =
                 |index: &Arc<Index>| !index.is_compressed && index.records > 0 && index.quarantined.is_empty();
             segment.index().is_some_and(is_plain) && segment.replacement.get().is_none()
         };
-        segments.iter().take(segments.len().saturating_sub(1)).filter(is_compressible).cloned().collect()
+        segments[..segments.len() - usize::from(small_last)].iter().filter(is_compressible).cloned().collect()
     }
 
     /// Compresses all closed segments on the calling thread. The log must be open for writing.
@@ -48,7 +50,7 @@ impl View {
 
     /// Compresses a segment, and returns its new size. Returns `None` if retention has deleted it.
     ///
-    /// Fails with `InvalidData` if the segment is corrupt, and with `Interrupted` soon after `stop` is set.
+    /// Fails with `InvalidData` if the segment is corrupt or unreadable, and with `Interrupted` soon after `stop` is set.
     pub(crate) fn compress(&self, segment: &Segment, stop: &AtomicBool) -> Result<Option<u64>, StorageError> {
         let path = self.directory.join(segment.file());
         let compressed = self.disk.open_to_read(&path).and_then(|source| {
@@ -114,7 +116,11 @@ fn write_compressed(
     let mut position = HEADER_BYTES as u64;
     out.write(&header.encode_compressed())?;
     for offset in segment.base_offset()..next_offset {
-        let Step::Record { bytes, .. } = scan.step(&mut window, position, offset)? else {
+        if stop.load(Ordering::Relaxed) {
+            return Err(ErrorKind::Interrupted.into());
+        }
+        let unreadable = |error| invalid(format!("the record at offset {offset} is unreadable: {error}"));
+        let Step::Record { bytes, .. } = scan.step(&mut window, position, offset).map_err(unreadable)? else {
             return Err(invalid(format!("the record at offset {offset} is corrupt")));
         };
         let record = window.peek(position, bytes);
@@ -124,9 +130,6 @@ fn write_compressed(
         if (encoder.is_full() || offset + 1 == next_offset)
             && let Some((block, body)) = encoder.finish()?
         {
-            if stop.load(Ordering::Relaxed) {
-                return Err(ErrorKind::Interrupted.into());
-            }
             decoder.body = body;
             if decoder.decode(&block, &mut decoded).is_none() || decoded != original {
                 return Err(io::Error::other(format!("the block that ends at offset {offset} failed verification")));

@@ -90,6 +90,8 @@ pub(super) struct Active {
     pub(super) index: Index,
     /// The state of `index` at the last durable record. The segment is rolled back to it if it is abandoned.
     pub(super) confirmed: Confirmed,
+    /// The times of the first and the latest write.
+    pub(super) write_times: Option<(Nanos, Nanos)>,
 }
 
 #[derive(Clone, Copy)]
@@ -240,6 +242,7 @@ impl EventLog {
                 .pwrite_all(&part[..bytes], position)
                 .map_err(StorageError::at(path, "write to its last segment"))?;
             self.pending.wrote(bytes, |range| active.index.add_range(range));
+            active.write_times = Some((active.write_times.map_or(now, |(first, _)| first), now));
             self.written_offset = active.index.next_offset;
             self.counts.bytes_written += bytes as u64;
             match self.options.fsync {
@@ -267,13 +270,13 @@ impl EventLog {
         segments.push(segment.clone());
         self.view.replace_segments(segments);
         let confirmed = Confirmed::of(&index);
-        self.active = Some(Active { file, segment, index, confirmed });
+        self.active = Some(Active { file, segment, index, confirmed, write_times: None });
         self.counts.segments_begun += 1;
         Ok(())
     }
 
     /// Closes the active segment. Its records are then durable, unless the policy is `never`.
-    pub(super) fn roll(&mut self) -> Result<(), StorageError> {
+    fn roll(&mut self) -> Result<(), StorageError> {
         if self.options.fsync != Fsync::Never {
             self.sync_all()?;
         }
@@ -309,7 +312,7 @@ impl EventLog {
         let pause = (BACKOFF_FIRST << self.failures.saturating_sub(1).min(16)).min(BACKOFF_MAX);
         self.retry_at = now + if self.failures == 0 { 0 } else { pause };
         self.failures = self.failures.saturating_add(1);
-        let Some(Active { file, segment, mut index, confirmed }) = self.active.take() else { return };
+        let Some(Active { file, segment, mut index, confirmed, .. }) = self.active.take() else { return };
         self.counts.segments_abandoned += 1;
         if confirmed.records == 0 {
             let segments = self.view.segments();

@@ -291,6 +291,22 @@ mod tests {
     }
 
     #[test]
+    fn an_index_of_version_1_makes_no_claims_about_times_or_contents() {
+        let mut bytes = filled().encode();
+        assert_eq!(Index::decode(&bytes).unwrap().step_back_ns, 1039);
+        let added = 12 + HEADER_BYTES + 5 * 8;
+        bytes.drain(added..added + 2 * 8);
+        bytes[11] = 1;
+        bytes.truncate(bytes.len() - 4);
+        bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+        let index = Index::decode(&bytes).unwrap();
+        assert_eq!(
+            (index.time_bounds(), index.contents, index.entries),
+            ((0, 1099), Contents::UNKNOWN, filled().entries)
+        );
+    }
+
+    #[test]
     fn seek_position_never_passes_the_target() {
         let index = filled();
         assert!(index.entries.len() > 5, "{}", index.entries.len());

@@ -13,6 +13,7 @@
 //! - **Invariant**: a record's offset never changes, and within an epoch an offset never refers to two records.
 
 mod append;
+mod closing;
 mod compress;
 mod compressed;
 mod event_log;
@@ -37,14 +38,17 @@ mod tests;
 mod view;
 
 pub use append::{Appended, Refused};
+pub(crate) use compressed::is_compressed;
 pub use event_log::{EventLog, LogCounts, Recovery};
+pub(crate) use files::write_index;
 pub use index::{INDEX_INTERVAL_BYTES, Index, Quarantined};
 pub use options::{Fsync, LogOptions};
 pub use reader::{Gap, Item, Reader, Start, Truncated};
-pub use replicated::{EventRecords, ReplicatedView, entries_of};
+pub use replicated::{EventRecords, ReplicatedView, entries_of, survey_replicated};
 pub use retention::AgeClock;
 pub(crate) use retention::Limit;
 pub use search::{Query, Search, SearchProgress, Searched};
+pub(crate) use survey::verify_segment;
 pub use survey::{Cut, Damaged, Findings, Missing, Survey, Surveyed, Trust};
 pub use view::{Segment, View};
 

@@ -21,6 +21,8 @@ pub struct LogOptions {
     pub fsync: Fsync,
     /// Maximum segment size, in bytes.
     pub segment_bytes: u64,
+    /// Age at which a segment is closed even if it is not full. `None` closes only full segments.
+    pub close_after_ns: Option<Nanos>,
     /// Total size above which the oldest segments are deleted, in bytes.
     pub retention_bytes: u64,
     /// Segments are deleted once their newest record is older than this. `None` disables age-based retention.
@@ -42,6 +44,7 @@ impl LogOptions {
             stream: stream.into(),
             fsync: Fsync::Every(5_000_000),
             segment_bytes: 128 << 20,
+            close_after_ns: None,
             retention_bytes: u64::MAX,
             retention_age: None,
             buffer_bytes: 32 << 20,

@@ -289,6 +289,14 @@ impl Reader {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !self.view.has(segment) => {
                 return self.open_segment();
             }
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.view.is_detached => {
+                let is_behind = self.offset < segment.next_offset();
+                return Ok(if is_behind {
+                    gap(&mut self.offset, segment.next_offset())
+                } else {
+                    ReadStep::EndOfSegment
+                });
+            }
             Err(error) => return Err(StorageError::new(&path, "open", error)),
         };
         let blocks = segment.is_compressed_in(&*file).and_then(|is_compressed| {

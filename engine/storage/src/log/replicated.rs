@@ -6,15 +6,18 @@
 //! - **Thread**: the raft thread publishes the readable range. Readers run on their own threads.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use eventstream_cluster::disk::FileDisk;
 use eventstream_cluster::driver::Maintenance;
 use eventstream_cluster::format::{FIRST_EPOCH, HEAD_BYTES, Head, Kind, Mark, Tip, epoch_of};
+use eventstream_cluster::log::Archive;
 use eventstream_cluster::{EventId, Extent, Log, Records};
 use eventstream_core::clock::unix_now;
 
 use super::super::disk::{Disk, DiskFile};
+use super::super::error::StorageError;
 use super::super::format::{Contents, Place, Prefix, RecordView, SegmentHeader, SegmentName, place};
 use super::super::log_readers::LogReaders;
 use super::super::topics::TopicSet;
@@ -106,6 +109,15 @@ impl Entries {
     }
 }
 
+/// Scans a node's log without modifying it. The scan is repeated if it fails, because a running node may have deleted a
+/// file in the meantime.
+pub fn survey_replicated(directory: &Path) -> Result<Archive, StorageError> {
+    const ATTEMPTS: usize = 5;
+    let disk = FileDisk::new(directory).map_err(StorageError::at(directory, "open"))?;
+    let surveyed = (1..ATTEMPTS).fold(Archive::survey(&disk), |result, _| result.or_else(|_| Archive::survey(&disk)));
+    surveyed.map_err(|error| StorageError::invalid(directory, "read", error.to_string()))
+}
+
 /// Keeps a [`View`] up to date with the applied part of the cluster's log.
 pub struct ReplicatedView {
     view: Arc<View>,
@@ -127,6 +139,7 @@ impl ReplicatedView {
     /// Returns a view of the segments of a log that is not open. Corrupt records are reported to readers as gaps.
     pub fn of_extents(disk: Arc<dyn Disk>, directory: PathBuf, stream: &str, extents: &[Extent<'_>]) -> Arc<View> {
         let mut this = Self::new(disk, directory, stream, extents.last().map_or(FIRST_EPOCH, |last| last.epoch));
+        Arc::get_mut(&mut this.view).into_iter().for_each(|view| view.is_detached = true);
         this.take_segments(extents);
         this.view.publish_end(extents.last().map_or(0, |last| last.next_offset));
         this.view
@@ -241,7 +254,6 @@ mod tests {
     use super::super::super::testing::frame;
     use super::super::index::Wanted;
     use super::*;
-    use eventstream_cluster::disk::FileDisk;
     use eventstream_cluster::format::{Identity, Member, State};
     use eventstream_cluster::{LogOptions, Node, NodeOptions, create};
     use eventstream_core::frame::{Class, LENGTH_BYTES};

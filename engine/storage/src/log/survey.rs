@@ -191,7 +191,9 @@ impl Survey {
     pub fn into_view(self, disk: Arc<dyn Disk>, directory: PathBuf, stream: &str) -> (View, Findings) {
         let (epoch, end) = (self.epoch().unwrap_or_default(), self.next_offset());
         let segments = self.segments.into_iter().map(|surveyed| Arc::new(Segment::closed(surveyed.index))).collect();
-        (View::new((disk, directory, stream.to_owned()), epoch, segments, end), self.findings)
+        let mut view = View::new((disk, directory, stream.to_owned()), epoch, segments, end);
+        view.is_detached = true;
+        (view, self.findings)
     }
 }
 
@@ -199,7 +201,7 @@ impl Survey {
 const LISTINGS_MAX: usize = 20;
 
 /// Returns the names of the segments in a directory, oldest first.
-pub(crate) fn segment_names(disk: &dyn Disk, directory: &Path) -> Result<Vec<SegmentName>, StorageError> {
+fn segment_names(disk: &dyn Disk, directory: &Path) -> Result<Vec<SegmentName>, StorageError> {
     let files = disk.list(directory).map_err(StorageError::at(directory, "list"))?;
     let mut names: Vec<_> = files.iter().filter_map(|file| SegmentName::of_file(file, SegmentName::SEGMENT)).collect();
     names.sort_by_key(|name| name.number);
@@ -207,21 +209,20 @@ pub(crate) fn segment_names(disk: &dyn Disk, directory: &Path) -> Result<Vec<Seg
     Ok(names)
 }
 
-impl View {
-    /// Verifies the checksums in `file`, which holds a closed segment of this stream that ends at `next_offset`.
-    /// Returns the segment's rebuilt index, if it has one, and the problems found.
-    pub(crate) fn verify(
-        &self,
-        file: &dyn DiskFile,
-        name: SegmentName,
-        next_offset: u64,
-    ) -> Result<(Option<Index>, Findings), StorageError> {
-        let (disk, directory, stream, trust) = (&*self.disk, &*self.directory, &*self.stream, Trust::Nothing);
-        let inspector = SegmentInspector { disk, directory, stream, name, trust, is_live: false, decodes: false };
-        let mut findings = Findings::default();
-        let surveyed = inspector.segment(file, Some(next_offset), &mut findings)?;
-        Ok((surveyed.map(|surveyed| surveyed.index), findings))
-    }
+/// Verifies the checksums in `file`, which holds a closed segment that should end at `next_offset`. Returns the
+/// segment's rebuilt index, unless the file is empty, and the problems found.
+pub(crate) fn verify_segment(
+    disk: &dyn Disk,
+    directory: &Path,
+    file: &dyn DiskFile,
+    header: &SegmentHeader,
+    next_offset: u64,
+) -> Result<(Option<Index>, Findings), StorageError> {
+    let (stream, name, trust) = (&*header.stream, header.name, Trust::Nothing);
+    let inspector = SegmentInspector { disk, directory, stream, name, trust, is_live: false, decodes: false };
+    let mut findings = Findings::default();
+    let surveyed = inspector.segment(file, Some(next_offset), &mut findings)?;
+    Ok((surveyed.map(|surveyed| surveyed.index), findings))
 }
 
 /// Inspects one segment.
@@ -257,7 +258,9 @@ impl SegmentInspector<'_> {
             && let Some(index) =
                 self.compressed(file, compressed, next_base, findings).map_err(StorageError::at(&path, "read"))?
         {
-            return Ok(Some(Surveyed { index, has_index_file: true }));
+            // Without its trailer, the segment's end is unknown. If it is the last one, a new epoch must start.
+            let has_index_file = next_base.is_some() || index.quarantined.is_empty();
+            return Ok(Some(Surveyed { index, has_index_file }));
         }
         let indexed = self.index_file();
         let length = file.length().map_err(StorageError::at(&path, "read"))?;

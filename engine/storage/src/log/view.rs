@@ -30,7 +30,7 @@ pub struct Segment {
     /// The index's `step_back_ns`, while the segment is open.
     step_back_ns: AtomicU64,
     /// The compressed segment that has replaced this one on disk. The writer moves it into the list of segments.
-    pub(crate) replacement: OnceLock<Arc<Segment>>,
+    pub(super) replacement: OnceLock<Arc<Segment>>,
     /// Whether a write or sync has failed, in which case the file must not be synced again.
     abandoned: AtomicBool,
     /// Set only for segments of the replicated stream.
@@ -162,6 +162,15 @@ impl Segment {
         self.next_offset.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn number(&self) -> u64 {
+        self.header.name.number
+    }
+
+    /// Returns the segment's size on disk, even if it has just been compressed.
+    pub(crate) fn current_bytes(&self) -> u64 {
+        self.replacement.get().map_or(self.end(), |replacement| replacement.end())
+    }
+
     pub fn base_offset(&self) -> u64 {
         self.header.name.base_offset
     }
@@ -186,6 +195,8 @@ pub struct View {
     pub(super) renaming: Mutex<()>,
     /// Whether crash recovery may still truncate closed segments, which must not be replaced until then.
     is_recovering: AtomicBool,
+    /// Whether the view has no writer, and so keeps listing the segments that another process deletes.
+    pub(super) is_detached: bool,
 }
 
 impl std::fmt::Debug for View {
@@ -212,6 +223,7 @@ impl View {
             end_offset,
             renaming: Mutex::default(),
             is_recovering: AtomicBool::new(false),
+            is_detached: false,
         }
     }
 
@@ -230,7 +242,7 @@ impl View {
 
     /// Returns whether the stream still has this segment, in either form.
     pub(crate) fn has(&self, segment: &Segment) -> bool {
-        self.segments.load().iter().any(|kept| kept.header.name == segment.header.name)
+        self.segments.load().binary_search_by_key(&segment.number(), |kept| kept.number()).is_ok()
     }
 
     /// Returns whether retention has deleted `offset`. A view without a writer learns that only from the directory.

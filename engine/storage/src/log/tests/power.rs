@@ -57,3 +57,27 @@ fn fsync_never_loses_records_in_power_failures() {
     let lossy = (0..60).filter(|seed| !after_cut(*seed, Fsync::Never).2.is_empty()).count();
     assert!(lossy > 5, "{lossy}");
 }
+
+#[test]
+fn a_power_failure_at_any_step_of_compression_leaves_one_complete_copy() {
+    for (steps, seed) in (0..).flat_map(|steps| (0..3).map(move |seed| (steps, steps * 3 + seed))) {
+        let fixture = Fixture::new();
+        let (mut log, _) = fixture.open(&LogOptions { buffer_bytes: 1 << 20, ..options(Fsync::Always) });
+        for number in 0..100u64 {
+            append(&mut log, number, "t", &number.to_be_bytes()).unwrap();
+        }
+        log.close(0).unwrap();
+        fixture.disk.faults().halt_after(steps);
+        let is_complete = log.view().compress_closed().is_ok() && fixture.files(".index").len() == 1;
+        drop(log);
+        power_cut(&fixture.scratch.path().join("journal"), &fixture.directory(), seed).unwrap();
+        let disk = Arc::new(super::super::super::disk::RealDisk);
+        let (log, recovery) = EventLog::open(disk, &fixture.directory(), options(Fsync::Always)).unwrap();
+        assert_eq!((all(&log.view()), recovery.findings), (numbered(0..100), Findings::default()), "step {steps}");
+        log.view().compress_closed().unwrap();
+        assert_eq!((all(&log.view()), fixture.files("").len()), (numbered(0..100), 3), "step {steps}");
+        if is_complete {
+            return assert!(steps > 6, "{steps}");
+        }
+    }
+}

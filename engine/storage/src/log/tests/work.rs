@@ -5,7 +5,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::super::super::disk::{DiskFile, RealDisk};
-use super::super::super::format::{HEADER_BYTES, SegmentName};
+use super::super::super::format::{Contents, HEADER_BYTES, SegmentName};
 use super::super::scan::{Scan, Step, Window};
 use super::*;
 
@@ -198,4 +198,21 @@ fn crafted_payload_does_not_slow_the_scan() {
         assert_eq!((records, corrupt), (1, 1));
         assert!(read < 4.0, "{read}");
     }
+}
+
+/// Startup surveys the segments, and then reads the event ids of the deduplication window.
+#[test]
+fn startup_reads_neither_closed_segments_nor_records_without_ids() {
+    let (fixture, read) = (Fixture::new(), Arc::new(AtomicU64::new(0)));
+    let options = LogOptions { segment_bytes: 1 << 20, buffer_bytes: 8 << 20, ..options(Fsync::Never) };
+    let (mut log, _) = EventLog::open(Arc::new(RealDisk), &fixture.directory(), options.clone()).unwrap();
+    (0..500).for_each(|number| assert_eq!(append(&mut log, number, "t", &[1; 10_000]), Ok(number)));
+    log.write(0).unwrap();
+    let (view, segments) = (log.view(), log.view().segments());
+    view.compress(&segments[0], &false.into()).unwrap();
+    segments.iter().for_each(|segment| view.seal(segment).unwrap());
+    drop(log);
+    let (log, _) = EventLog::open(Arc::new(CountingDisk(read.clone())), &fixture.directory(), options).unwrap();
+    assert_eq!(drain(&mut log.view().reader_since(0).unwrap().needing(Contents::IDS)), []);
+    assert!(segments.len() == 5 && read.load(Ordering::Relaxed) < 3 << 19, "{read:?}");
 }

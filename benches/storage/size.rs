@@ -1,0 +1,63 @@
+//! Compares the size of a compressed log with that of its payloads under `zstd -3`.
+
+use std::fs;
+use std::io::Write as _;
+use std::net::UdpSocket;
+
+use eventstream::cli::stream_views;
+use eventstream::runtime::clock::unix_now;
+use eventstream::storage::log::Query;
+use eventstream_harness::row::{Better, Row};
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::{Setup, sum};
+use eventstream_tests::ports;
+use eventstream_tools::devices::{Flows, Generator, Syslog, Traffic};
+
+use crate::Scale;
+
+/// Number of records sent before waiting for the engine. It is small enough that no buffer overflows.
+const WINDOW_RECORDS: usize = 250;
+
+pub fn raw_syslog(case: &str, scale: Scale) -> Vec<Row> {
+    measure(case, scale, Traffic::Syslog(Syslog::default()), "format: datagram, topic: 'syslog/{source}'")
+}
+
+pub fn decoded_syslog(case: &str, scale: Scale) -> Vec<Row> {
+    measure(case, scale, Traffic::Syslog(Syslog::default()), "decode: syslog, topic: 'syslog/{hostname}'")
+}
+
+pub fn decoded_flows(case: &str, scale: Scale) -> Vec<Row> {
+    measure(case, scale, Traffic::Flows(Flows::default()), "decode: flow, topic: flows")
+}
+
+fn measure(case: &str, scale: Scale, traffic: Traffic, input: &str) -> Vec<Row> {
+    let (dir, [port]) = (DataDir::new(), ports::free_ports());
+    let setup = Setup::default().config(&dir.storage("")).config(&format!("inputs: [{{udp_port: {port}, {input}}}]\n"));
+    let (engine, socket) = (setup.start(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let mut devices = Generator::new(traffic, 1);
+    while devices.totals().records < scale.events as u64 {
+        for _ in 0..WINDOW_RECORDS / traffic.records_per_datagram() {
+            socket.send_to(devices.next(unix_now()).0, ("127.0.0.1", port)).unwrap();
+        }
+        // Stay one window ahead, so that the sender does not wait for each sync.
+        let behind = devices.totals().records.saturating_sub(WINDOW_RECORDS as u64);
+        engine.wait_until("the events", |status| sum(status, "/events/processed") >= behind);
+    }
+    let records = devices.totals().records;
+    engine.wait_until("all events", |status| sum(status, "/events/processed") == records);
+    engine.drain().assert_balanced();
+    // The shutdown closed the last segment, so the next run compresses it.
+    let engine = setup.start();
+    engine.wait_until("compression", |status| status["storage"]["compression_backlog_segments"] == 0);
+    engine.drain().assert_balanced();
+
+    let files = fs::read_dir(dir.path().join("log/default")).unwrap();
+    let log_bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+    let mut lines = zstd::Encoder::new(Vec::new(), 3).unwrap();
+    let mut search = stream_views(&dir.path()).unwrap()[0].search(Query::default());
+    while search.advance().unwrap().is_some() {
+        search.records().for_each(|record| lines.write_all(&[record.event().payload(), b"\n"].concat()).unwrap());
+    }
+    let [ours, theirs] = [log_bytes, lines.finish().unwrap().len() as u64].map(|bytes| [bytes as f64 / records as f64]);
+    vec![Row::of_rounds((case, "disk use", "bytes/event"), &ours, "zstd -3", &theirs, Better::Less)]
+}

@@ -1,0 +1,36 @@
+//! Findings about the event log's compression and integrity.
+
+use super::findings::{Finding, problem, warning};
+use crate::metrics::Report;
+
+/// Number of segments waiting for compression above which it is reported as behind.
+const BACKLOG_SEGMENTS_MAX: u64 = 8;
+
+pub(super) fn findings(report: &Report) -> Vec<Finding> {
+    let Some(storage) = &report.storage else { return Vec::new() };
+    let mut found = Vec::new();
+    if let Some(first) = storage.corruption.first() {
+        found.push(problem(
+            "The event log is corrupt".into(),
+            format!("Corrupt segments: {}. The first is in {first}.", storage.corrupt_segments),
+            "Check the disk. `eventstream log verify` lists the lost offsets.",
+        ));
+    }
+    if let Some(error) = &storage.compression_error {
+        found.push(warning(
+            "Compression is failing".into(),
+            format!("{error}. New segments stay uncompressed."),
+            "Free up space on the disk that contains storage.directory, or check the disk. The engine retries.",
+        ));
+    } else if storage.compression_backlog_segments > BACKLOG_SEGMENTS_MAX {
+        found.push(warning(
+            "Compression is behind".into(),
+            format!(
+                "{} MB are waiting, and count in full toward retention.",
+                storage.compression_backlog_bytes / 1_000_000
+            ),
+            "Compression uses only spare CPU time. If the backlog keeps growing, add a CPU that has no data thread.",
+        ));
+    }
+    found
+}

@@ -1,0 +1,29 @@
+//! Runs `eventstream backup` and prints its result.
+
+use std::io::Write as _;
+use std::path::Path;
+
+use super::progress::Progress;
+use super::{Verdict, printed};
+use crate::storage::backup::{self, BackupReport};
+use crate::storage::directory::DataDirectory;
+use crate::storage::disk;
+
+/// Creates or updates a backup of the data directory `source` in `target`.
+#[doc(hidden)]
+pub fn back_up(source: &Path, target: &Path, json: bool) -> Result<Verdict, String> {
+    let source = DataDirectory::open_read_only(source).map_err(|error| error.to_string())?;
+    let progress = Progress::show(false, |bytes, seconds| format!("{} MB copied in {seconds} s", bytes / 1_000_000));
+    let report = backup::back_up(&disk::for_process()?, &source, target, &|bytes| progress.set(bytes));
+    drop(progress);
+    let report = report.map_err(|error| error.to_string())?;
+    let BackupReport { copied_bytes, total_bytes, corruption } = &report;
+    corruption.iter().for_each(|found| eprintln!("eventstream: found corrupt or missing data in {found}"));
+    let text = if json {
+        serde_json::to_string(&report).map_err(|error| error.to_string())?
+    } else {
+        format!("copied {copied_bytes} bytes; the backup in {} has {total_bytes} bytes", target.display())
+    };
+    printed(writeln!(std::io::stdout(), "{text}"))?;
+    Ok(Verdict::of(!corruption.is_empty()))
+}

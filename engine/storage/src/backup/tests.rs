@@ -1,0 +1,101 @@
+//! Tests backups that meet retention, corruption and a failing disk.
+
+use std::cell::RefCell;
+use std::path::PathBuf;
+
+use eventstream_core::frame::Class;
+use tempfile::TempDir;
+
+use super::super::directory::Owner;
+use super::super::disk::{FaultyDisk, RealDisk, power_cut};
+use super::super::format::Record;
+use super::super::log::{EventLog, Fsync, LogOptions};
+use super::super::testing::frame;
+use super::*;
+
+struct Fixture {
+    scratch: TempDir,
+    source: DataDirectory,
+    log: RefCell<EventLog>,
+}
+
+impl Fixture {
+    /// Creates a stream with 200 records, in three segments.
+    fn new() -> Self {
+        let scratch = TempDir::new().unwrap();
+        let source = DataDirectory::lock_or_make(&scratch.path().join("data"), Owner::this("test", "")).unwrap();
+        let options = LogOptions { fsync: Fsync::Always, segment_bytes: 4096, ..LogOptions::new("s") };
+        let log = EventLog::open(Arc::new(RealDisk), &source.stream("s"), options).unwrap().0.into();
+        let this = Self { scratch, source, log };
+        this.append(200);
+        this
+    }
+
+    fn append(&self, count: usize) {
+        let mut log = self.log.borrow_mut();
+        (0..count).for_each(|_| assert!(log.append(&Record::event(1, Class::Batch, &frame("t", &[7; 8]))).is_ok()));
+        log.write(0).and_then(|()| log.sync(0)).unwrap();
+    }
+
+    fn target(&self) -> PathBuf {
+        self.scratch.path().join("backup")
+    }
+
+    fn back_up(&self, progress: &dyn Fn(u64)) -> BackupReport {
+        back_up(&(Arc::new(RealDisk) as Arc<dyn Disk>), &self.source, &self.target(), progress).unwrap()
+    }
+
+    /// Verifies the backup, and returns its offsets.
+    fn offsets(&self) -> std::ops::Range<u64> {
+        let survey = Survey::of(&RealDisk, &self.target().join("log/s"), "s", Trust::Nothing).unwrap();
+        assert!(!survey.findings.is_damage(), "{}", survey.findings);
+        survey.segments[0].index.header.name.base_offset..survey.next_offset()
+    }
+}
+
+#[test]
+fn retention_that_overtakes_the_copy_leaves_no_hole() {
+    let fixture = Fixture::new();
+    fixture.back_up(&|_| fixture.log.borrow_mut().remove_oldest(|_| true, |_| {}).unwrap());
+    assert_eq!(fixture.offsets(), 164..200);
+}
+
+#[test]
+fn a_corrupt_segment_is_reported_each_time_and_does_not_replace_an_intact_copy() {
+    let fixture = Fixture::new();
+    fixture.back_up(&|_| {});
+    let view = fixture.log.borrow().view();
+    view.compress_closed().unwrap();
+    let path = view.directory.join(view.segments()[0].file());
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[300] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+    for _ in 0..2 {
+        let corruption = fixture.back_up(&|_| {}).corruption;
+        assert!(matches!(&corruption[..], [only] if only.ends_with("keeps its earlier copy")), "{corruption:?}");
+        assert_eq!(fixture.offsets(), 0..200);
+    }
+}
+
+#[test]
+fn a_power_cut_at_any_step_leaves_the_earlier_backup_usable() {
+    for steps in 0.. {
+        let fixture = Fixture::new();
+        fixture.back_up(&|_| {});
+        fixture.append(60);
+        fixture.log.borrow().view().compress(&fixture.log.borrow().view().segments()[0], &false.into()).unwrap();
+        let journal = fixture.scratch.path().join("journal");
+        let disk = FaultyDisk::new(&journal).unwrap();
+        disk.faults().halt_after(steps);
+        let result = back_up(&(Arc::new(disk) as Arc<dyn Disk>), &fixture.source, &fixture.target(), &|_| {});
+        power_cut(&journal, &fixture.target(), steps).unwrap();
+        let survey = Survey::of(&RealDisk, &fixture.target().join("log/s"), "s", Trust::Nothing).unwrap();
+        let is_new = |found: &super::super::log::Damaged| found.range.from >= 200;
+        assert!(survey.next_offset() >= 200 && survey.findings.quarantined.iter().all(is_new), "step {steps}");
+        assert_eq!(fixture.back_up(&|_| {}).corruption, [""; 0]);
+        assert_eq!(fixture.offsets(), 0..260, "step {steps}");
+        if result.is_ok() {
+            return assert!(steps > 10, "{steps}");
+        }
+    }
+}

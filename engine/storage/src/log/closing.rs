@@ -1,0 +1,27 @@
+//! Closes a segment before it is full, so that it can be compressed even if the stream grows slowly.
+
+use eventstream_core::clock::Nanos;
+
+use super::super::error::StorageError;
+use super::event_log::EventLog;
+
+/// Minimum size of a segment that is closed early. Smaller ones would add many files and save little space.
+pub(super) const EARLY_CLOSE_BYTES: u64 = 1 << 20;
+/// Time without writes after which a large segment is closed, whatever its age.
+const IDLE_NS: Nanos = 10_000_000_000;
+/// A segment counts as large from this fraction of the maximum size.
+const LARGE_DIVISOR: u64 = 8;
+
+impl EventLog {
+    /// Closes the active segment if it is older than `close_after`, or large and idle. The next write starts a new one.
+    pub(crate) fn close_segment_if_due(&mut self, now: Nanos) -> Result<(), StorageError> {
+        let (Some(active), Some(close_after_ns)) = (&self.active, self.options.close_after_ns) else { return Ok(()) };
+        let Some((first_write, last_write)) = active.write_times else { return Ok(()) };
+        let is_old = now.saturating_sub(first_write) >= close_after_ns;
+        let is_idle = now.saturating_sub(last_write) >= IDLE_NS;
+        let is_large = active.index.end >= self.options.segment_bytes / LARGE_DIVISOR;
+        // Each prewritten segment costs a write of the maximum size.
+        let is_due = is_large && is_idle || is_old && (is_large || !self.options.prewrites);
+        if is_due && active.index.end >= EARLY_CLOSE_BYTES { self.roll_or_abandon(now) } else { Ok(()) }
+    }
+}

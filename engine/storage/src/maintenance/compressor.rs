@@ -1,0 +1,82 @@
+//! The `compress` thread. It also syncs and indexes the segments that were closed without a sync, so that startup need
+//! not scan them.
+
+use std::io::ErrorKind;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::super::error::StorageError;
+use super::super::log::View;
+use super::{LOG_TARGET, MaintenanceStatus};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Longest pause after consecutive failures. A failed attempt may have compressed most of a segment without success.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+pub(super) fn run(status: &MaintenanceStatus) {
+    let views = &status.spec.views;
+    // For each stream, the number of the first segment that may lack an index file.
+    let mut unsealed = vec![0; views.len()];
+    let mut pause = Duration::ZERO;
+    while status.sleep(pause) {
+        let (mut has_worked, mut failure) = (false, None);
+        for (view, unsealed) in views.iter().zip(&mut unsealed).filter(|(view, _)| !view.is_recovering()) {
+            match compress_newest(status, view) {
+                Ok(has_compressed) => has_worked |= has_compressed,
+                Err(error) => failure = Some(error),
+            }
+            seal(status, view, unsealed);
+        }
+        if status.is_stopping() {
+            return;
+        }
+        pause = match failure {
+            _ if has_worked => Duration::ZERO,
+            Some(_) => (2 * pause).clamp(POLL_INTERVAL, BACKOFF_MAX),
+            None => POLL_INTERVAL,
+        };
+        note(status, failure);
+    }
+}
+
+/// Compresses the newest segment in a stream's backlog. Returns whether there was one.
+fn compress_newest(status: &MaintenanceStatus, view: &View) -> Result<bool, StorageError> {
+    let Some(segment) = status.backlog(view).pop() else { return Ok(false) };
+    match view.compress(&segment, &status.stop) {
+        Ok(bytes) => {
+            let saved_bytes = bytes.map_or(0, |bytes| segment.end().saturating_sub(bytes));
+            status.saved_bytes.fetch_add(saved_bytes, Ordering::Relaxed);
+        }
+        Err(error) if error.error.kind() == ErrorKind::InvalidData => {
+            status.found_corrupt(view, &segment, error.to_string());
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(true)
+}
+
+/// Writes the missing index files of the closed segments from number `unsealed` on. A failure only costs a scan at the
+/// next startup.
+fn seal(status: &MaintenanceStatus, view: &View, unsealed: &mut u64) {
+    let (segments, first) = (view.segments(), *unsealed);
+    for segment in segments.iter().filter(|segment| segment.number() >= first && segment.index().is_some()) {
+        if status.is_stopping() || view.seal(segment).is_err() {
+            return;
+        }
+        *unsealed = segment.number() + 1;
+    }
+}
+
+/// Publishes the outcome of a round, and logs when compression starts or stops failing.
+fn note(status: &MaintenanceStatus, failure: Option<StorageError>) {
+    let error = failure.map(|error| error.to_string());
+    let before = std::mem::replace(&mut status.problems().compression_error, error.clone());
+    match (before, error) {
+        (None, Some(error)) => tracing::warn!(
+            target: LOG_TARGET, %error,
+            "cannot compress a segment of the event log; it stays uncompressed, and the engine will retry"
+        ),
+        (Some(_), None) => tracing::info!(target: LOG_TARGET, "compression of the event log has recovered"),
+        _ => {}
+    }
+}

@@ -1,0 +1,203 @@
+//! Background work on the closed segments of the event log: compression, and a scrub that looks for corruption.
+//!
+//! - **Threads**: `compress` and `scrub`, both at the lowest priority. The log writer owns them, and stops them before
+//!   it closes the log.
+//! - **In**: the streams' views, which both threads poll. The write path does not signal them.
+//! - **Out**: compressed segments, missing index files, log messages and a [`StorageReport`].
+//! - **Overload**: segments wait uncompressed. The newest is compressed first, because it is still in the page cache,
+//!   and because retention may be about to delete the oldest.
+
+mod compressor;
+mod scrubber;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use eventstream_core::runtime::confine;
+use eventstream_core::runtime::threads::{self, ThreadWork};
+use serde::{Deserialize, Serialize};
+
+use super::log::{Segment, View};
+
+const LOG_TARGET: &str = "eventstream::storage::maintenance";
+
+/// Nice value of the threads: the lowest priority.
+const NICENESS: i32 = 19;
+/// Maximum number of corrupt segments that a report describes.
+const DESCRIBED_MAX: usize = 10;
+
+/// Settings for [`Maintenance`].
+pub struct MaintenanceSpec {
+    /// The data directory, for the report.
+    pub directory: PathBuf,
+    /// The streams, which must be open for writing.
+    pub views: Vec<Arc<View>>,
+    pub compresses: bool,
+    /// Read rate of the scrub. 0 turns it off.
+    pub scrub_bytes_per_s: u64,
+    /// The CPUs on which the threads may run.
+    pub cpus: Vec<u32>,
+}
+
+/// The size and health of the event log, without the replicated stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorageReport {
+    /// The data directory.
+    pub directory: String,
+    /// Size of all segments, as retention counts it.
+    pub log_bytes: u64,
+    /// Number of closed segments that are waiting for compression.
+    pub compression_backlog_segments: u64,
+    /// Size of those segments.
+    pub compression_backlog_bytes: u64,
+    /// Disk space that compression has freed since startup.
+    pub compression_saved_bytes: u64,
+    /// The error that currently keeps segments from being compressed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression_error: Option<String>,
+    /// Number of bytes that the scrub has read since startup.
+    pub scrubbed_bytes: u64,
+    /// Number of times that the scrub has finished reading the whole log.
+    pub scrub_passes: u64,
+    /// Number of retained segments that are known to be corrupt or unreadable.
+    pub corrupt_segments: u64,
+    /// Descriptions of the first few of those segments.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub corruption: Vec<String>,
+}
+
+/// The state that the threads share with each other and with the control plane.
+pub struct MaintenanceStatus {
+    spec: MaintenanceSpec,
+    stop: AtomicBool,
+    saved_bytes: AtomicU64,
+    scrubbed_bytes: AtomicU64,
+    scrub_passes: AtomicU64,
+    problems: Mutex<Problems>,
+}
+
+#[derive(Default)]
+struct Problems {
+    compression_error: Option<String>,
+    /// Descriptions of corrupt segments, by stream and segment number.
+    corrupt: BTreeMap<(String, u64), String>,
+}
+
+impl MaintenanceStatus {
+    pub fn report(&self) -> StorageReport {
+        let views = &self.spec.views;
+        let backlog: Vec<_> = views.iter().flat_map(|view| self.backlog(view)).collect();
+        let bytes = |segments: &[Arc<Segment>]| segments.iter().map(|segment| segment.current_bytes()).sum::<u64>();
+        let mut problems = self.problems();
+        problems.corrupt.retain(|(stream, number), _| {
+            let is_kept = |view: &Arc<View>| view.segments().first().is_some_and(|first| first.number() <= *number);
+            views.iter().any(|view| view.stream == *stream && is_kept(view))
+        });
+        StorageReport {
+            directory: self.spec.directory.display().to_string(),
+            log_bytes: views.iter().map(|view| bytes(&view.segments())).sum(),
+            compression_backlog_segments: backlog.len() as u64,
+            compression_backlog_bytes: bytes(&backlog),
+            compression_saved_bytes: self.saved_bytes.load(Ordering::Relaxed),
+            compression_error: problems.compression_error.clone(),
+            scrubbed_bytes: self.scrubbed_bytes.load(Ordering::Relaxed),
+            scrub_passes: self.scrub_passes.load(Ordering::Relaxed),
+            corrupt_segments: problems.corrupt.len() as u64,
+            corruption: problems.corrupt.values().take(DESCRIBED_MAX).cloned().collect(),
+        }
+    }
+
+    fn problems(&self) -> MutexGuard<'_, Problems> {
+        self.problems.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the segments of a stream that are waiting for compression, oldest first.
+    fn backlog(&self, view: &View) -> Vec<Arc<Segment>> {
+        let mut segments = if self.spec.compresses { view.compressible() } else { Vec::new() };
+        let problems = self.problems();
+        segments.retain(|segment| !problems.corrupt.contains_key(&(view.stream.clone(), segment.number())));
+        segments
+    }
+
+    /// Records that a segment is corrupt, and logs that the first time.
+    fn found_corrupt(&self, view: &View, segment: &Segment, findings: String) {
+        let (stream, key) = (&view.stream, (view.stream.clone(), segment.number()));
+        let is_new = self.problems().corrupt.insert(key, format!("stream {stream}: {findings}")).is_none();
+        if is_new {
+            tracing::error!(
+                target: LOG_TARGET, %stream, %findings,
+                "a segment of the event log is corrupt; readers skip the affected events. Check the disk, and run \
+                 `eventstream log verify` for details"
+            );
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
+    }
+
+    /// Sleeps, unless the threads are stopped first. Returns whether they should continue.
+    fn sleep(&self, duration: Duration) -> bool {
+        let until = Instant::now() + duration;
+        while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| !self.is_stopping()) {
+            std::thread::park_timeout(left);
+        }
+        !self.is_stopping()
+    }
+}
+
+/// The running threads. Dropping this stops them, and discards a partly compressed segment.
+pub struct Maintenance {
+    status: Arc<MaintenanceStatus>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Maintenance {
+    pub fn start(spec: MaintenanceSpec) -> io::Result<Self> {
+        let status = Arc::new(MaintenanceStatus {
+            spec,
+            stop: AtomicBool::new(false),
+            saved_bytes: AtomicU64::new(0),
+            scrubbed_bytes: AtomicU64::new(0),
+            scrub_passes: AtomicU64::new(0),
+            problems: Mutex::default(),
+        });
+        let mut this = Self { status, threads: Vec::new() };
+        this.spawn("compress", compressor::run)?;
+        if this.status.spec.scrub_bytes_per_s > 0 {
+            this.spawn("scrub", scrubber::run)?;
+        }
+        Ok(this)
+    }
+
+    pub fn status(&self) -> Arc<MaintenanceStatus> {
+        self.status.clone()
+    }
+
+    fn spawn(&mut self, name: &str, run: fn(&MaintenanceStatus)) -> io::Result<()> {
+        let status = self.status.clone();
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            // The control thread uses the same CPUs, and warns if this fails.
+            let _ = confine(&status.spec.cpus);
+            threads::begin(ThreadWork::Files);
+            // On Linux, pid 0 means the calling thread.
+            let _ = rustix::process::setpriority_process(None, NICENESS);
+            run(&status);
+        });
+        self.threads.push(thread?);
+        Ok(())
+    }
+}
+
+impl Drop for Maintenance {
+    fn drop(&mut self) {
+        self.status.stop.store(true, Ordering::Relaxed);
+        self.threads.iter().for_each(|thread| thread.thread().unpark());
+        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+    }
+}
