@@ -15,8 +15,10 @@ use eventstream_tools::devices::{Flows, Generator, Syslog, Traffic};
 
 use crate::Scale;
 
-/// Number of records sent before waiting for the engine. It is small enough that no buffer overflows.
-const WINDOW_RECORDS: usize = 250;
+/// Number of datagrams sent before waiting for the engine. It is small enough that no buffer overflows.
+const WINDOW_DATAGRAMS: usize = 100;
+/// Maximum number of records. They fill dozens of blocks, and more would not change the result.
+const RECORDS_MAX: usize = 60_000;
 
 pub fn raw_syslog(case: &str, scale: Scale) -> Vec<Row> {
     measure(case, scale, Traffic::Syslog(Syslog::default()), "format: datagram, topic: 'syslog/{source}'")
@@ -35,16 +37,13 @@ fn measure(case: &str, scale: Scale, traffic: Traffic, input: &str) -> Vec<Row> 
     let setup = Setup::default().config(&dir.storage("")).config(&format!("inputs: [{{udp_port: {port}, {input}}}]\n"));
     let (engine, socket) = (setup.start(), UdpSocket::bind("127.0.0.1:0").unwrap());
     let mut devices = Generator::new(traffic, 1);
-    while devices.totals().records < scale.events as u64 {
-        for _ in 0..WINDOW_RECORDS / traffic.records_per_datagram() {
+    while devices.totals().records < scale.events.min(RECORDS_MAX) as u64 {
+        for _ in 0..WINDOW_DATAGRAMS {
             socket.send_to(devices.next(unix_now()).0, ("127.0.0.1", port)).unwrap();
         }
-        // Stay one window ahead, so that the sender does not wait for each sync.
-        let behind = devices.totals().records.saturating_sub(WINDOW_RECORDS as u64);
-        engine.wait_until("the events", |status| sum(status, "/events/processed") >= behind);
+        engine.wait_until("the events", |status| sum(status, "/events/processed") == devices.totals().records);
     }
     let records = devices.totals().records;
-    engine.wait_until("all events", |status| sum(status, "/events/processed") == records);
     engine.drain().assert_balanced();
     // The shutdown closed the last segment, so the next run compresses it.
     let engine = setup.start();
