@@ -29,6 +29,8 @@ data:
     xdp: {interface: eth0}
     storage: {directory: /var/lib/eventstream}
     log: {format: json}
+    # Holds the datagrams that arrive while one pod hands over to the next.
+    udp: {receive_buffer_bytes: 67108864}
     # Lets Prometheus scrape the pods. Until you configure users, any host that can reach the node
     # can read metrics and reports.
     admin: {address: 0.0.0.0}
@@ -46,6 +48,13 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: eventstream
+  # The new pod starts beside the old one and takes over its sockets, so that an update loses no datagrams.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  # Both pods share the admin port, so the old engine answers the new pod's first probes. This delay keeps the old pod
+  # until the new one has either taken over or failed.
+  minReadySeconds: 90
   template:
     metadata:
       labels:
@@ -68,15 +77,9 @@ spec:
         - name: eventstream
           image: eventstream:latest
           imagePullPolicy: IfNotPresent
-          args: [run, --quiet, --config, /etc/eventstream/eventstream.yaml]
-          ports:
-            - name: events
-              protocol: UDP
-              containerPort: 8082
-              hostPort: 8082
-            - name: admin
-              containerPort: 8080
-              hostPort: 8080
+          # With --linger, a replaced engine waits to be deleted. The kubelet would restart one that exits.
+          args: [run, --take-over, --linger, --quiet, --config, /etc/eventstream/eventstream.yaml]
+          # No ports are declared: on the host network, they would keep a second pod from being scheduled on the node.
           securityContext:
             # Kubernetes grants added capabilities only to root.
             runAsUser: 0
@@ -132,7 +135,8 @@ spec:
           hostPath:
             path: /var/lib/eventstream
             type: DirectoryOrCreate
-        # Holds the control socket, which commands such as `eventstream status` use.
+        # Holds the control socket, which the next pod and commands such as `eventstream status` use.
         - name: control
-          emptyDir:
-            medium: Memory
+          hostPath:
+            path: /run/eventstream
+            type: DirectoryOrCreate

@@ -102,6 +102,28 @@ tests:
         eval_time: 7m
         exp_samples: [{labels: '{alertname="EventStreamSocketBufferFull", instance="bad"}', value: 1}]
 
+  - name: a recent restart that lost datagrams, and an old one
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_datagrams_socket_restart_dropped_total{instance="bad"}', values: '9x10'}
+      - {series: 'eventstream_datagrams_socket_restart_dropped_total{instance="good"}', values: '9x10'}
+      - {series: 'eventstream_uptime_seconds{instance="bad"}', values: '0+60x10'}
+      - {series: 'eventstream_uptime_seconds{instance="good"}', values: '900+60x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="EventStreamRestartLostData", instance="bad"}', value: 1}]
+
+  - name: a failed takeover
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_takeovers_failed_total{instance="bad"}', values: '0x5 1x5'}
+      - {series: 'eventstream_takeovers_failed_total{instance="good"}', values: '1x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="EventStreamTakeoverFailed", instance="bad"}', value: 1}]
+
   - name: events lost for one reason
     interval: 1m
     input_series:

@@ -33,6 +33,20 @@ groups:
           summary: The kernel dropped {{ $value | humanize }} datagrams in 5 minutes, because a UDP socket's buffer was full.
           description: Raise udp.receive_buffer_bytes or udp.sockets.
 
+      - alert: EventStreamRestartLostData
+        expr: (eventstream_datagrams_socket_restart_dropped_total > 0 or eventstream_restart_after_crash == 1) and eventstream_uptime_seconds < 900
+        labels: {severity: warning}
+        annotations:
+          summary: The engine lost datagrams during its last restart, or restarted after a crash.
+          description: "`eventstream status` shows the gap, and `eventstream doctor` the buffer size that covers it."
+
+      - alert: EventStreamTakeoverFailed
+        expr: increase(eventstream_takeovers_failed_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A new process failed to take over, so the old engine is still running.
+          description: The logs of both processes give the reason.
+
       - alert: EventStreamEventsLost
         expr: increase(eventstream_events_lost_total[5m]) > 0
         labels: {severity: critical}

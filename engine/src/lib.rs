@@ -67,6 +67,8 @@ pub mod cli;
 #[doc(hidden)]
 pub mod dispatch;
 #[doc(hidden)]
+pub mod handover;
+#[doc(hidden)]
 pub mod ingest;
 #[doc(hidden)]
 pub mod search;

@@ -34,6 +34,7 @@ mod readiness;
 mod recovery;
 mod report;
 mod resources;
+mod restarts;
 mod search;
 mod subscriptions;
 mod supervised;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use eventstream::frame::Class;
 use eventstream::storage::disk::RealDisk;
+use eventstream::storage::format::RecordView;
 use eventstream::storage::log::{Findings, Item, Start, Survey, Trust};
 use tempfile::TempDir;
 
@@ -80,6 +81,15 @@ impl DataDir {
 }
 
 fn read(directory: &Path, trust: Trust) -> (Vec<Logged>, Findings) {
+    map_records(directory, trust, |record| {
+        let id = u128::from_be_bytes(record.event().id().expect("all events have ids")) as u64;
+        assert_eq!(record.event().payload(), payload_of(id), "event {id}");
+        Logged { offset: record.offset, id, class: record.class }
+    })
+}
+
+/// Applies `convert` to each record of the stream `default` in `directory`.
+pub fn map_records<T>(directory: &Path, trust: Trust, convert: impl Fn(&RecordView<'_>) -> T) -> (Vec<T>, Findings) {
     let disk = Arc::new(RealDisk);
     let survey = Survey::of(&*disk, directory, "default", trust).expect("the log can be read");
     let (view, findings) = survey.into_view(disk, directory.to_owned(), "default");
@@ -87,9 +97,7 @@ fn read(directory: &Path, trust: Trust) -> (Vec<Logged>, Findings) {
     let mut records = Vec::new();
     while let Some(item) = reader.read().expect("the log can be read") {
         let Item::Record(record) = item else { continue };
-        let id = u128::from_be_bytes(record.event().id().expect("all events have ids")) as u64;
-        assert_eq!(record.event().payload(), payload_of(id), "event {id}");
-        records.push(Logged { offset: record.offset, id, class: record.class });
+        records.push(convert(&record));
     }
     (records, findings)
 }

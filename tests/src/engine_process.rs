@@ -17,9 +17,12 @@ use tempfile::TempDir;
 use crate::client::WAIT_TIMEOUT;
 
 /// Settings for starting an engine.
+#[derive(Clone)]
 pub struct Setup {
     binary: PathBuf,
     wrapper: Vec<String>,
+    arguments: Vec<String>,
+    socket: Option<PathBuf>,
     environment: Vec<(String, String)>,
     interface: Option<String>,
     udp_port: u16,
@@ -36,6 +39,7 @@ pub struct Engine {
     child: Child,
     binary: PathBuf,
     dir: TempDir,
+    socket: PathBuf,
     ready: String,
     output: Output,
     log: Output,
@@ -54,6 +58,8 @@ impl Default for Setup {
         Self {
             binary: crate::binaries::engine().to_path_buf(),
             wrapper: Vec::new(),
+            arguments: Vec::new(),
+            socket: None,
             environment: Vec::new(),
             interface: None,
             udp_port: 0,
@@ -128,6 +134,18 @@ impl Setup {
         self
     }
 
+    /// Adds arguments to `eventstream run`.
+    pub fn arguments(mut self, arguments: &[&str]) -> Self {
+        self.arguments.extend(arguments.iter().map(ToString::to_string));
+        self
+    }
+
+    /// Uses the same control socket for every start, and takes over from any engine that is running on it.
+    pub fn taking_over(mut self, socket: &Path) -> Self {
+        self.socket = Some(socket.to_owned());
+        self.arguments(&["--take-over"])
+    }
+
     /// Enables the status line, which is printed every second.
     pub fn with_status_line(mut self) -> Self {
         self.is_quiet = false;
@@ -142,11 +160,7 @@ impl Setup {
 
     /// Starts the engine and waits until it is listening. The calling thread must outlive the engine.
     pub fn start(&self) -> Engine {
-        let mut engine = self.launch();
-        // Startup can be very slow in an emulated machine that is being flooded on a busy host.
-        let ready = engine.output.wait_for("READY ", 4 * WAIT_TIMEOUT);
-        engine.ready = ready.unwrap_or_else(|| panic!("the engine is not ready; its log: {:#?}", engine.log.lines())).0;
-        engine
+        self.launch().ready()
     }
 
     /// Starts the engine without waiting, so that a test can kill it during startup.
@@ -154,7 +168,7 @@ impl Setup {
         let dir = TempDir::new().expect("a temporary directory");
         // Disable load shedding, so that a busy machine cannot change the overload state. Other settings keep their
         // defaults.
-        let socket = dir.path().join("control.sock");
+        let socket = self.socket.clone().unwrap_or_else(|| dir.path().join("control.sock"));
         let config = format!(
             "admin: {{enabled: {}, port: 0{}}}\ncontrol: {{socket: {}, {}}}\n",
             self.has_http,
@@ -174,7 +188,7 @@ impl Setup {
             command.arg(&self.binary);
         }
         command.args(["run", "--config"]).arg(dir.path().join("config.yaml")).args(self.is_quiet.then_some("--quiet"));
-        command.arg("--report").arg(dir.path().join("report.json"));
+        command.arg("--report").arg(dir.path().join("report.json")).args(&self.arguments);
         // Older engines do not have the flag, and always print the tables.
         command.args((self.binary == crate::binaries::engine()).then_some("--verbose"));
         if let Some(interface) = &self.interface {
@@ -184,11 +198,19 @@ impl Setup {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the engine starts");
         let output = Output::of(child.stdout.take().expect("piped"));
         let log = Output::of(child.stderr.take().expect("piped"));
-        Engine { child, binary: self.binary.clone(), dir, ready: String::new(), output, log }
+        Engine { child, binary: self.binary.clone(), dir, socket, ready: String::new(), output, log }
     }
 }
 
 impl Engine {
+    /// Waits until a launched engine is listening.
+    pub fn ready(mut self) -> Self {
+        // Startup can be very slow in an emulated machine that is being flooded on a busy host.
+        let ready = self.output.wait_for("READY ", 4 * WAIT_TIMEOUT);
+        self.ready = ready.unwrap_or_else(|| panic!("the engine is not ready; its log: {:#?}", self.log.lines())).0;
+        self
+    }
+
     /// Returns the port after `key=` in the `READY` line.
     fn port(&self, key: &str) -> u16 {
         let address = self.ready.split_whitespace().find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
@@ -244,7 +266,7 @@ impl Engine {
     }
 
     pub fn socket(&self) -> PathBuf {
-        self.dir.path().join("control.sock")
+        self.socket.clone()
     }
 
     /// Polls the report until `done` returns true, and returns that report.
@@ -301,7 +323,14 @@ impl Engine {
 
     /// Sends SIGTERM and waits for the engine to exit. Returns its status, report and log.
     pub fn drain(mut self) -> Exited {
-        let status = process::terminate(&mut self.child, WAIT_TIMEOUT).expect("the child can be waited for");
+        process::terminate(&mut self.child, WAIT_TIMEOUT).expect("the child can be waited for");
+        self.exited()
+    }
+
+    /// Waits for the engine to exit by itself, as it does after a takeover.
+    pub fn exited(mut self) -> Exited {
+        let status = process::wait(&mut self.child, Instant::now() + WAIT_TIMEOUT, None);
+        let status = status.expect("the child can be waited for").expect("the engine exits");
         self.output.join();
         self.log.join();
         let path = self.dir.path().join("report.json");

@@ -21,6 +21,7 @@ pub mod http;
 pub mod local;
 pub mod mounted;
 pub mod nats;
+pub mod numbered;
 pub mod pipeline;
 pub mod ports;
 pub mod publisher;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::statsd::{SeriesMerger, SeriesPlan, SeriesTable};
+use crate::statsd::{Gauge, SeriesMerger, SeriesPlan, SeriesTable};
 use crate::summary::{Summary, SummaryMerger, SummaryTable};
 use crate::topic::Topic;
 use crate::value::{Record, Value};
@@ -105,10 +105,15 @@ impl Merger {
         Report { window, rows }
     }
 
-    /// Takes over the statsd gauges from the merger of the previous plan, so that relative updates continue.
-    pub fn inherit(&mut self, previous: Self) {
-        if let (Merged::Series(merger), Merged::Series(previous)) = (&mut self.0, previous.0) {
-            merger.inherit(previous);
+    /// Returns the statsd gauges, for the merger of the next plan or run.
+    pub fn into_gauges(self) -> Vec<Gauge> {
+        if let Merged::Series(merger) = self.0 { merger.into_gauges() } else { Vec::new() }
+    }
+
+    /// Takes over the statsd gauges of an earlier merger, so that relative updates continue.
+    pub fn inherit(&mut self, gauges: Vec<Gauge>) {
+        if let Merged::Series(merger) = &mut self.0 {
+            merger.inherit(gauges);
         }
     }
 }

@@ -36,11 +36,12 @@ pub use aggregation::{Aggregation, Cell, Column, Merger, Partial, Report, Role, 
 pub use counts::{Counter, Counts, Dropped, Totals, Undecodable};
 pub use filter::{FilterError, PayloadFilter};
 pub use flow::{
-    ColdPath, Element, ElementType, ExporterInfo, Exporters, FlowFormat, FlowLimits, OptionInfo, OptionKey, Template,
-    TemplateField,
+    ColdPath, Element, ElementType, ExporterInfo, Exporters, FlowFormat, FlowLimits, HeldData, OptionInfo, OptionKey,
+    Template, TemplateField,
 };
 pub use plan::{Plan, SpecError};
 pub use processor::{Processor, Step};
 pub use query::{PayloadQuery, TextFilter};
 pub use spec::{Decoder, Keep, Spec, SummarySpec};
+pub use statsd::Gauge;
 pub use syslog::TimeZone;

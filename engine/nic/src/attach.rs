@@ -8,17 +8,25 @@
 //! exits. But a child forked by another thread holds a copy of the descriptor until it calls exec. That could delay the
 //! detach until after the sockets are closed, so the link is detached explicitly. aya does not support this, so this
 //! module calls bpf(2) directly.
+//!
+//! Many drivers reset their rings when a program is attached or detached. A restart therefore keeps the link: the old
+//! engine [parks](Attachment::park) it on a program that passes every packet, and the new one swaps in its own.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
-use super::interface::Hook;
+use super::interface::{Hook, Interface};
 use super::netlink::{self, Refusal, Request};
 
 // linux/bpf.h
+const BPF_PROG_LOAD: libc::c_int = 5;
+const BPF_OBJ_GET_INFO_BY_FD: libc::c_int = 15;
 const BPF_LINK_CREATE: libc::c_int = 28;
+const BPF_LINK_UPDATE: libc::c_int = 29;
 const BPF_LINK_DETACH: libc::c_int = 34;
 const BPF_XDP: u32 = 37;
+const BPF_PROG_TYPE_XDP: u32 = 6;
+const BPF_F_XDP_HAS_FRAGS: u32 = 1 << 5;
 
 // linux/if_link.h; the first three are nested in IFLA_XDP.
 const IFLA_XDP_FD: u16 = 1;
@@ -27,14 +35,47 @@ const IFLA_XDP_EXPECTED_FD: u16 = 8;
 const XDP_FLAGS_UPDATE_IF_NOEXIST: u32 = 1;
 const XDP_FLAGS_REPLACE: u32 = 1 << 4;
 
-/// Arguments for `BPF_LINK_CREATE` and `BPF_LINK_DETACH`. To detach, `descriptor` is the link and the other fields are
-/// zero. The kernel treats the omitted trailing fields as zero.
-#[repr(C)]
-struct LinkArguments {
-    descriptor: u32,
-    interface_index: u32,
-    attach_type: u32,
-    flags: u32,
+/// An XDP link, which is detached on drop even if another process holds it too.
+pub(super) struct Link {
+    descriptor: OwnedFd,
+    is_parked: bool,
+}
+
+impl Link {
+    pub fn new(descriptor: OwnedFd) -> Self {
+        Self { descriptor, is_parked: false }
+    }
+
+    /// Returns the hook that the link occupies on `interface`, or `None` if it is detached or on another interface.
+    pub fn hook_on(&self, interface: &Interface) -> Option<Hook> {
+        // The start of `struct bpf_link_info`: type, id, program id, padding, and the interface of an XDP link.
+        let mut info = [0_u32; 6];
+        #[repr(C)]
+        struct InfoArguments {
+            descriptor: u32,
+            bytes: u32,
+            info: u64,
+        }
+        let (descriptor, bytes) = (number(self.descriptor.as_fd()), size_of_val(&info) as u32);
+        bpf(BPF_OBJ_GET_INFO_BY_FD, &mut InfoArguments { descriptor, bytes, info: info.as_mut_ptr() as u64 }).ok()?;
+        let [_, _, program_id, _, interface_index, _] = info;
+        let attached = interface.attached.iter().find(|attached| attached.program_id == program_id)?;
+        (interface_index == interface.index).then_some(attached.hook)
+    }
+
+    /// Replaces the link's program atomically.
+    fn update(&self, program: BorrowedFd<'_>) -> io::Result<()> {
+        bpf(BPF_LINK_UPDATE, &mut [number(self.descriptor.as_fd()), number(program)]).map(drop)
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        if !self.is_parked {
+            // This fails only if the interface is gone, which has already detached the program.
+            let _ = bpf(BPF_LINK_DETACH, &mut [number(self.descriptor.as_fd())]);
+        }
+    }
 }
 
 /// An attached XDP program, which is detached on drop.
@@ -44,49 +85,81 @@ pub(super) struct Attachment {
     program: OwnedFd,
     /// The BPF link, or `None` on kernels without XDP links (before 5.9). In that case the program is attached over
     /// netlink, and stays attached if the process is killed.
-    link: Option<OwnedFd>,
+    link: Option<Link>,
 }
 
 impl Attachment {
-    /// Attaches a program to an interface that does not have one yet.
-    pub fn new(program: BorrowedFd<'_>, interface_index: u32, hook: Hook) -> Result<Self, Refusal> {
-        let arguments = LinkArguments {
-            descriptor: program.as_raw_fd() as u32,
-            interface_index,
-            attach_type: BPF_XDP,
-            flags: mode_flag(hook),
-        };
-        let link = match bpf(BPF_LINK_CREATE, &arguments) {
-            Ok(descriptor) => {
-                // SAFETY: the kernel just created this close-on-exec descriptor, and nothing else owns it.
-                Some(unsafe { OwnedFd::from_raw_fd(descriptor) })
-            }
+    /// Attaches a program to an interface that has none, or has only the predecessor's link `inherited` on this hook.
+    pub fn new(
+        program: BorrowedFd<'_>,
+        interface_index: u32,
+        hook: Hook,
+        inherited: Option<Link>,
+    ) -> Result<Self, Refusal> {
+        let link = inherited.filter(|link| link.update(program).is_ok()).or_else(|| {
+            create(BPF_LINK_CREATE, &mut [number(program), interface_index, BPF_XDP, mode_flag(hook)])
+                .map(Link::new)
+                .ok()
+        });
+        if link.is_none() {
             // Either the kernel has no XDP links, or the driver rejected the program. Only netlink reports the reason.
-            Err(_) => {
-                attach_over_netlink(program, interface_index, hook)?;
-                None
-            }
-        };
+            attach_over_netlink(program, interface_index, hook)?;
+        }
         Ok(Self { interface_index, hook, program: program.try_clone_to_owned()?, link })
     }
 
     pub fn link(&self) -> Option<BorrowedFd<'_>> {
-        self.link.as_ref().map(AsFd::as_fd)
+        self.link.as_ref().map(|link| link.descriptor.as_fd())
+    }
+
+    /// Replaces the program with one that passes every packet, and leaves the link to its other holders. Detaches the
+    /// program if that is not possible.
+    pub fn park(mut self, is_multi_buffer: bool) -> io::Result<()> {
+        let link = self.link.as_mut().ok_or(io::ErrorKind::Unsupported)?;
+        link.update(load_passing_program(is_multi_buffer)?.as_fd())?;
+        link.is_parked = true;
+        Ok(())
     }
 }
 
 impl Drop for Attachment {
     fn drop(&mut self) {
-        // Both calls fail only if the interface is gone, which has already detached the program.
-        let _ = match &self.link {
-            Some(link) => {
-                let descriptor = link.as_raw_fd() as u32;
-                let arguments = LinkArguments { descriptor, interface_index: 0, attach_type: 0, flags: 0 };
-                bpf(BPF_LINK_DETACH, &arguments).map(|_| ())
-            }
-            None => detach_over_netlink(self.interface_index, self.hook, self.program.as_fd()),
-        };
+        if self.link.is_none() {
+            // This fails only if the interface is gone, which has already detached the program.
+            let _ = detach_over_netlink(self.interface_index, self.hook, self.program.as_fd());
+        }
     }
+}
+
+/// Loads the program `return XDP_PASS`. It reads no packet, so it loads without `CAP_PERFMON`.
+fn load_passing_program(is_multi_buffer: bool) -> io::Result<OwnedFd> {
+    #[repr(C)]
+    #[derive(Default)]
+    struct LoadArguments {
+        program_type: u32,
+        instruction_count: u32,
+        instructions: u64,
+        license: u64,
+        log_and_version: [u32; 5],
+        flags: u32,
+        name: [u8; 16],
+        interface_index: u32,
+        attach_type: u32,
+    }
+    let [a, b, c, d] = 2_u32.to_ne_bytes();
+    // r0 = XDP_PASS; exit
+    let instructions: [[u8; 8]; 2] = [[0xb7, 0, 0, 0, a, b, c, d], [0x95, 0, 0, 0, 0, 0, 0, 0]];
+    let mut arguments = LoadArguments {
+        program_type: BPF_PROG_TYPE_XDP,
+        instruction_count: instructions.len() as u32,
+        instructions: instructions.as_ptr() as u64,
+        license: c"MIT".as_ptr() as u64,
+        flags: if is_multi_buffer { BPF_F_XDP_HAS_FRAGS } else { 0 },
+        name: *b"steer_parked\0\0\0\0",
+        attach_type: BPF_XDP,
+        ..LoadArguments::default()
+    };
+    create(BPF_PROG_LOAD, &mut arguments)
 }
 
 fn attach_over_netlink(program: BorrowedFd<'_>, index: u32, hook: Hook) -> Result<(), Refusal> {
@@ -117,9 +190,21 @@ const fn mode_flag(hook: Hook) -> u32 {
     }
 }
 
-fn bpf(command: libc::c_int, arguments: &LinkArguments) -> io::Result<i32> {
-    let (pointer, bytes) = (std::ptr::from_ref(arguments), size_of::<LinkArguments>());
-    // SAFETY: the kernel reads `bytes` bytes from a live struct. Neither command writes to it.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, command, pointer, bytes) };
+fn number(descriptor: BorrowedFd<'_>) -> u32 {
+    descriptor.as_raw_fd() as u32
+}
+
+/// Runs a command that returns a new descriptor.
+fn create<T>(command: libc::c_int, arguments: &mut T) -> io::Result<OwnedFd> {
+    let descriptor = bpf(command, arguments)?;
+    // SAFETY: the kernel just created this close-on-exec descriptor, and nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
+}
+
+/// Calls bpf(2). `arguments` are the leading fields of the command's `bpf_attr`, and the kernel treats the rest as zero.
+fn bpf<T>(command: libc::c_int, arguments: &mut T) -> io::Result<i32> {
+    // SAFETY: the kernel accesses only `arguments`, which are plain integers, and the buffers whose addresses and sizes
+    // they hold. The callers in this file keep those buffers alive during the call.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(arguments), size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
 }

@@ -71,7 +71,12 @@ impl SocketHandle {
         self.0.strong_count() > 0
     }
 
-    fn share_port(&self, is_shared: bool) {
+    /// Returns the socket's descriptor, if it is still open.
+    pub fn upgrade(&self) -> Option<Arc<OwnedFd>> {
+        self.0.upgrade()
+    }
+
+    pub(super) fn share_port(&self, is_shared: bool) {
         if let Some(fd) = self.0.upgrade() {
             // Cannot fail on a socket. If it did, the bind that follows would report the port as taken.
             let _ = sockopt::set_socket_reuseaddr(&fd, is_shared);
@@ -96,6 +101,11 @@ impl Membership {
     /// Returns whether the socket is still open. The agent closes a socket that it cannot poll.
     pub fn is_open(&self) -> bool {
         self.socket.is_open()
+    }
+
+    /// Stays in the group until the socket is closed, which a successor may prevent.
+    pub fn keep(mut self) {
+        self.socket = SocketHandle(Weak::new());
     }
 }
 
@@ -124,7 +134,7 @@ impl UdpSocket {
         options: &UdpSocketOptions,
         unicast: &[SocketHandle],
     ) -> Result<(Self, Membership), String> {
-        let Channel { port, group, source } = channel;
+        let Channel { port, group, .. } = channel;
         let options = UdpSocketOptions { address: group, port, reuse_port: false, ..options.clone() };
         let prepare = |fd: BorrowedFd<'_>| {
             sockopt::set_socket_reuseaddr(fd, true)?;
@@ -139,28 +149,54 @@ impl UdpSocket {
         let bound = Self::bind_to(group, &options, prepare);
         unicast.iter().for_each(|socket| socket.share_port(false));
         let socket = bound.map_err(|(step, error)| refusal(group, &options, step, &error))?;
-        let joined = match source {
+        socket.request_membership(channel, interface_index).map_err(describe_join_error)?;
+        let membership = Membership { socket: socket.handle(), group, interface_index };
+        Ok((socket, membership))
+    }
+
+    /// Like [`join_channel`](Self::join_channel), for a socket that a predecessor opened for the same channel.
+    pub fn continue_channel(
+        mut self,
+        channel: Channel,
+        interface_index: u32,
+        options: &UdpSocketOptions,
+    ) -> Result<(Self, Membership), String> {
+        self.reconfigure(options)?;
+        match self.request_membership(channel, interface_index) {
+            // The kernel reports an existing membership with the first error, and an existing source with the second.
+            Err(error) if !matches!(error.raw_os_error(), Some(libc::EADDRINUSE | libc::EADDRNOTAVAIL)) => {
+                return Err(describe_join_error(error));
+            }
+            _ => {}
+        }
+        let membership = Membership { socket: self.handle(), group: channel.group, interface_index };
+        Ok((self, membership))
+    }
+
+    fn request_membership(&self, Channel { group, source, .. }: Channel, interface_index: u32) -> io::Result<()> {
+        match source {
             None => {
                 let request = GroupRequest { interface_index, addresses: [group.into()] };
-                set_option(socket.as_fd(), level(group), libc::MCAST_JOIN_GROUP, &request)
+                set_option(self.as_fd(), level(group), libc::MCAST_JOIN_GROUP, &request)
             }
             Some(source) => {
                 let request = GroupRequest { interface_index, addresses: [group.into(), source.into()] };
-                set_option(socket.as_fd(), level(group), libc::MCAST_JOIN_SOURCE_GROUP, &request)
+                set_option(self.as_fd(), level(group), libc::MCAST_JOIN_SOURCE_GROUP, &request)
             }
-        };
-        joined.map_err(|error| match error.raw_os_error() {
-            Some(libc::ENOBUFS) => format!("{}; check net.ipv4.igmp_max_memberships", describe(&error)),
-            _ => describe(&error),
-        })?;
-        let membership = Membership { socket: socket.handle(), group, interface_index };
-        Ok((socket, membership))
+        }
     }
 
     /// Makes a socket receive only the groups that it has joined itself. By default, a socket bound to a group's
     /// address also receives that group if any other socket has joined it.
     pub fn ignore_other_groups(&self) -> io::Result<()> {
         ignore_other_groups(self.as_fd(), self.local_address().is_ipv6())
+    }
+}
+
+fn describe_join_error(error: io::Error) -> String {
+    match error.raw_os_error() {
+        Some(libc::ENOBUFS) => format!("{}; check net.ipv4.igmp_max_memberships", describe(&error)),
+        _ => describe(&error),
     }
 }
 

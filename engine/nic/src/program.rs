@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use aya::Ebpf;
-use aya::maps::{Array, MapData, MapInfo, PerCpuArray, XskMap};
+use aya::maps::{Array, MapData, MapInfo, PerCpuArray, PerCpuValues, XskMap};
 use aya::programs::{ProgramInfo, loaded_programs};
 use eventstream_steer::Verdict;
 use eventstream_steer::maps::{
@@ -21,7 +21,7 @@ use eventstream_steer::maps::{
 };
 
 use super::addresses::NetWatch;
-use super::attach::{Attachment, detach_over_netlink};
+use super::attach::{Attachment, Link, detach_over_netlink};
 use super::error::describe;
 use super::host_maps::{AddressChange, Bitmap, HostMaps};
 use super::interface::{Attached, Hook, Interface};
@@ -256,11 +256,11 @@ impl SteerProgram {
     }
 
     /// Attaches the program to an interface. The error message is meant for the operator.
-    pub(super) fn attach(&mut self, interface_index: u32, hook: Hook) -> Result<(), String> {
+    pub(super) fn attach(&mut self, interface_index: u32, hook: Hook, inherited: Option<Link>) -> Result<(), String> {
         let program = steer(&mut self.ebpf, self.name)?
             .fd()
             .map_err(|error| format!("steering program: {}", describe(&error)))?;
-        let attachment = Attachment::new(program.as_fd(), interface_index, hook)
+        let attachment = Attachment::new(program.as_fd(), interface_index, hook, inherited)
             .map_err(|refusal| format!("attach {}: {refusal}", hook_name(hook)))
             .map_err(|refusal| privileges::explain(refusal, privileges::PROGRAM))?;
         self.attachment = Some(attachment);
@@ -272,6 +272,28 @@ impl SteerProgram {
         if self.attachment.take().is_some() {
             self.wait_for_runs();
         }
+    }
+
+    /// Like [`detach`](Self::detach), but leaves the link on the interface for the next engine, which must hold it.
+    pub fn park(&mut self) {
+        let Some(attachment) = self.attachment.take() else { return };
+        if let Err(error) = attachment.park(self.name == maps::STEER_FRAGS_PROGRAM) {
+            tracing::info!(target: LOG_TARGET, %error, "cannot keep the XDP link for the restart; detaching it");
+        }
+        self.wait_for_runs();
+    }
+
+    /// Returns a detached program to its initial mode and counters.
+    pub(super) fn reset(&mut self) -> Result<(), String> {
+        for counters in [&mut self.runs, &mut self.verdicts] {
+            for index in 0..counters.len() {
+                let failed = |error| format!("steering counters: {}", describe(&error));
+                let zeros = vec![0; counters.get(&index, 0).map_err(failed)?.len()];
+                let zeros = PerCpuValues::try_from(zeros).map_err(|error| error.to_string())?;
+                counters.set(index, zeros, 0).map_err(failed)?;
+            }
+        }
+        self.set_switch(Switch::Steer)
     }
 
     /// Returns the BPF link that keeps the program attached, if the kernel supports XDP links.

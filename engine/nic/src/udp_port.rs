@@ -59,22 +59,37 @@ const TRUNCATE_BROADCASTS: [libc::sock_filter; 7] = [
 impl UdpSocket {
     /// Binds `count` sockets to a port that no other process uses. The first socket receives the broadcasts.
     pub fn bind_port(options: &UdpSocketOptions, count: usize) -> Result<Vec<Self>, String> {
-        // Set SO_REUSEPORT only after the first bind. Otherwise the bind would succeed on a port that another engine
-        // uses.
-        let first = Self::bind(&UdpSocketOptions { reuse_port: false, ..options.clone() })?;
-        let port = first.local_port();
-        let mut sockets = vec![first];
-        if count > 1 {
-            let failed =
-                |error: io::Error| format!("cannot share UDP port {port} between sockets: {}", describe(&error));
-            set_int(sockets[0].as_fd(), libc::SOL_SOCKET, libc::SO_REUSEPORT, 1).map_err(failed)?;
-            let options = UdpSocketOptions { port, reuse_port: true, ..options.clone() };
-            for _ in 1..count {
-                let mut socket = Self::bind(&options)?;
-                socket.truncate_broadcasts().map_err(failed)?;
-                sockets.push(socket);
-            }
+        Self::complete_port(options, count, Vec::new(), false)
+    }
+
+    /// Like [`bind_port`](Self::bind_port), but starts with the `inherited` sockets. `is_port_shared` must be set if
+    /// other inherited sockets on the port have [allowed sharing](Self::allow_sharing).
+    pub fn complete_port(
+        options: &UdpSocketOptions,
+        count: usize,
+        inherited: Vec<Self>,
+        is_port_shared: bool,
+    ) -> Result<Vec<Self>, String> {
+        let mut sockets = inherited;
+        sockets.iter_mut().try_for_each(|socket| socket.reconfigure(options))?;
+        if sockets.is_empty() {
+            // Set SO_REUSEPORT only after the first bind. Otherwise the bind would succeed on a port that another
+            // engine uses.
+            let options = UdpSocketOptions { reuse_port: false, ..options.clone() };
+            sockets.push(Self::bind_beside(&options, is_port_shared)?);
         }
+        let port = sockets[0].local_port();
+        let failed = |error: io::Error| format!("cannot share UDP port {port} between sockets: {}", describe(&error));
+        if count > 1 {
+            set_int(sockets[0].as_fd(), libc::SOL_SOCKET, libc::SO_REUSEPORT, 1).map_err(failed)?;
+        }
+        let options = UdpSocketOptions { port, reuse_port: true, ..options.clone() };
+        while sockets.len() < count {
+            let mut socket = Self::bind_beside(&options, is_port_shared)?;
+            socket.truncate_broadcasts().map_err(failed)?;
+            sockets.push(socket);
+        }
+        sockets.iter().for_each(|socket| socket.allow_sharing(false));
         Ok(sockets)
     }
 

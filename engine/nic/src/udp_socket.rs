@@ -16,6 +16,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 
 use eventstream_core::memory::{FramePool, Peer, Slot};
 use rustix::io::Errno;
@@ -63,14 +64,22 @@ pub struct UdpSocket {
     without_ipv6: Option<String>,
     /// See [`UdpSocket::bind_port`].
     pub(super) leaves_copies: bool,
+    /// See [`UdpSocket::counted_drops`].
+    counted_drops: Arc<AtomicU32>,
 }
 
 impl UdpSocket {
     /// Binds a socket. The error message is meant for the operator, and includes the address and port.
     pub fn bind(options: &UdpSocketOptions) -> Result<Self, String> {
+        Self::bind_beside(options, false)
+    }
+
+    /// Like [`bind`](Self::bind). If `is_port_shared`, sockets with SO_REUSEADDR may already be bound to the port.
+    pub(super) fn bind_beside(options: &UdpSocketOptions, is_port_shared: bool) -> Result<Self, String> {
         let prepare = |address: IpAddr| {
             // A socket bound to a group address should receive that group, whichever socket joined it.
             move |fd: BorrowedFd<'_>| {
+                sockopt::set_socket_reuseaddr(fd, is_port_shared)?;
                 if address.is_multicast() { Ok(()) } else { ignore_other_groups(fd, address.is_ipv6()) }
             }
         };
@@ -104,21 +113,37 @@ impl UdpSocket {
         if options.reuse_port {
             sockopt::set_socket_reuseport(&fd, true).map_err(at("SO_REUSEPORT"))?;
         }
-        // SO_RCVBUFFORCE ignores net.core.rmem_max but needs CAP_NET_ADMIN. SO_RCVBUF is silently capped at that limit.
-        let wanted = options.receive_buffer_bytes as usize;
-        sockopt::set_socket_recv_buffer_size_force(&fd, wanted)
-            .or_else(|_| sockopt::set_socket_recv_buffer_size(&fd, wanted))
-            .map_err(at("SO_RCVBUF"))?;
-        let turn_on = || set_int(fd.as_fd(), libc::SOL_UDP, UDP_GRO, 1);
-        let gro = match options.gro {
-            Gro::On => turn_on().map(|()| true).map_err(|error| ("UDP_GRO", error))?,
-            Gro::Auto | Gro::Off => false,
-        };
+        configure(fd.as_fd(), options)?;
         prepare(fd.as_fd()).map_err(|error| ("multicast options", error))?;
         rustix::net::bind(&fd, &SocketAddr::new(address, options.port)).map_err(at("bind"))?;
-        let local = rustix::net::getsockname(&fd).and_then(SocketAddr::try_from).map_err(at("getsockname"))?;
-        let receive_buffer_bytes = sockopt::socket_recv_buffer_size(&fd).map_err(at("SO_RCVBUF"))?;
-        Ok(Self { fd: Arc::new(fd), local, gro, receive_buffer_bytes, without_ipv6: None, leaves_copies: false })
+        Self::new(fd).map_err(|error| ("getsockname", error))
+    }
+
+    /// Wraps a bound socket.
+    pub(super) fn new(fd: OwnedFd) -> io::Result<Self> {
+        Ok(Self {
+            local: rustix::net::getsockname(&fd).and_then(SocketAddr::try_from)?,
+            gro: get_words(fd.as_fd(), libc::SOL_UDP, UDP_GRO).is_ok_and(|[is_on]| is_on != 0),
+            receive_buffer_bytes: sockopt::socket_recv_buffer_size(&fd)?,
+            fd: Arc::new(fd),
+            without_ipv6: None,
+            leaves_copies: false,
+            counted_drops: Arc::default(),
+        })
+    }
+
+    /// Applies the buffer size and GRO setting to an inherited socket. GRO is never turned off, because the kernel would
+    /// then deliver the coalesced messages in the queue as single datagrams.
+    pub(super) fn reconfigure(&mut self, options: &UdpSocketOptions) -> Result<(), String> {
+        configure(self.as_fd(), options).map_err(|(step, error)| refusal(options.address, options, step, &error))?;
+        self.receive_buffer_bytes = sockopt::socket_recv_buffer_size(&self.fd).unwrap_or(self.receive_buffer_bytes);
+        self.gro |= options.gro == Gro::On;
+        Ok(())
+    }
+
+    /// Returns the value of [`drops`](Self::drops) up to which a ledger has counted. The socket's reader updates it.
+    pub fn counted_drops(&self) -> &Arc<AtomicU32> {
+        &self.counted_drops
     }
 
     pub fn local_address(&self) -> SocketAddr {
@@ -153,20 +178,7 @@ impl UdpSocket {
     /// Returns the number of datagrams that the kernel dropped on this socket because of a full buffer, a bad checksum
     /// or the filter. The count wraps around.
     pub fn drops(&self) -> io::Result<u32> {
-        let mut words = [0_u32; MEMINFO_WORDS];
-        let mut bytes = size_of_val(&words) as libc::socklen_t;
-        // SAFETY: the kernel writes at most `bytes`, the size of `words`, and we own the descriptor.
-        let result = unsafe {
-            libc::getsockopt(
-                self.fd.as_raw_fd(),
-                libc::SOL_SOCKET,
-                libc::SO_MEMINFO,
-                words.as_mut_ptr().cast(),
-                &raw mut bytes,
-            )
-        };
-        check(result)?;
-        Ok(words[MEMINFO_WORDS - 1])
+        drops_of(self.as_fd())
     }
 }
 
@@ -206,6 +218,35 @@ pub(super) fn ignore_other_groups(fd: BorrowedFd<'_>, is_ipv6: bool) -> io::Resu
         Err(error) if error.raw_os_error() == Some(libc::ENOPROTOOPT) => Ok(()),
         check => check,
     }
+}
+
+/// Sets the buffer size and enables GRO if it is wanted. An error includes the name of the option.
+fn configure(fd: BorrowedFd<'_>, options: &UdpSocketOptions) -> Result<(), (&'static str, io::Error)> {
+    // SO_RCVBUFFORCE ignores net.core.rmem_max but needs CAP_NET_ADMIN. SO_RCVBUF is silently capped at that limit.
+    let wanted = options.receive_buffer_bytes as usize;
+    sockopt::set_socket_recv_buffer_size_force(fd, wanted)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(fd, wanted))
+        .map_err(|error| ("SO_RCVBUF", error.into()))?;
+    match options.gro {
+        Gro::On => set_int(fd, libc::SOL_UDP, UDP_GRO, 1).map_err(|error| ("UDP_GRO", error)),
+        Gro::Auto | Gro::Off => Ok(()),
+    }
+}
+
+pub(super) fn drops_of(fd: BorrowedFd<'_>) -> io::Result<u32> {
+    get_words::<MEMINFO_WORDS>(fd, libc::SOL_SOCKET, libc::SO_MEMINFO).map(|[.., drops]| drops)
+}
+
+pub(super) fn get_words<const N: usize>(
+    fd: BorrowedFd<'_>,
+    level: libc::c_int,
+    name: libc::c_int,
+) -> io::Result<[u32; N]> {
+    let mut words = [0_u32; N];
+    let mut bytes = size_of_val(&words) as libc::socklen_t;
+    // SAFETY: the kernel writes at most `bytes`, the size of `words`.
+    check(unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, words.as_mut_ptr().cast(), &raw mut bytes) })?;
+    Ok(words)
 }
 
 pub(super) fn refusal(address: IpAddr, options: &UdpSocketOptions, step: &str, error: &io::Error) -> String {

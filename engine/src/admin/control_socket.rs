@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +18,8 @@ use super::letter_lines::{Query, send};
 use super::reload_request::{ReloadRequest, Reloads};
 use super::summary_tables;
 use crate::engine::Control;
+use crate::handover::takeover::{Successor, TakeoverRequest};
+use crate::handover::{Descriptors, Name, Role};
 use crate::runtime::{State, descriptors};
 use crate::storage::ReplayOrder;
 use crate::storage::format::{LetterQueue, parse_reason};
@@ -129,20 +132,47 @@ impl Which {
     }
 }
 
-/// The listening control socket. Dropping it removes the socket file.
+/// The listening control socket. Dropping it removes the socket file, unless the socket was handed over to the next run.
 pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
+    descriptors: Descriptors,
+    takeovers: Option<Takeovers>,
 }
+
+/// Receives the connection of each successor that requests a takeover.
+type Takeovers = mpsc::UnboundedSender<std::os::unix::net::UnixStream>;
 
 impl ControlSocket {
     /// Binds the socket to the first usable path in `paths`, replacing any stale socket file. The iterator is not
     /// advanced past that path.
     pub fn bind(paths: impl IntoIterator<Item = PathBuf>) -> Result<Self, String> {
+        Self::open(paths, Descriptors::default(), None)
+    }
+
+    /// Like [`bind`](Self::bind), but reuses the engine's inherited socket, and accepts takeover requests.
+    pub fn bind_for_restarts(
+        paths: impl IntoIterator<Item = PathBuf>,
+        control: &Control,
+        takeovers: Takeovers,
+    ) -> Result<Self, String> {
+        Self::open(paths, control.descriptors().clone(), Some(takeovers))
+    }
+
+    fn open(
+        paths: impl IntoIterator<Item = PathBuf>,
+        descriptors: Descriptors,
+        takeovers: Option<Takeovers>,
+    ) -> Result<Self, String> {
+        let mut inherited = descriptors.take(Role::Control).and_then(with_path);
         let mut refused = Vec::new();
         for path in paths {
-            match bind_one(&path) {
-                Ok(listener) => return Ok(Self { listener, path }),
+            let reused = inherited.take_if(|(_, bound)| *bound == path);
+            match reused.map_or_else(|| bind_one(&path), |(listener, _)| Ok(listener)) {
+                Ok(listener) => {
+                    descriptors.add(Name::only(Role::Control), listener.as_fd());
+                    return Ok(Self { listener, path, descriptors, takeovers });
+                }
                 Err(error) => refused.push(format!("{}: {error}", path.display())),
             }
         }
@@ -170,7 +200,7 @@ impl ControlSocket {
                 // Close the connection, because the remaining file descriptors are reserved for the event log.
                 Ok((stream, _)) if !descriptors::may_keep(&stream, descriptors::Use::Reader) => drop(stream),
                 Ok((stream, _)) => {
-                    tokio::spawn(serve_connection(stream, control.clone(), reloads.clone()));
+                    tokio::spawn(serve_connection(stream, control.clone(), reloads.clone(), self.takeovers.clone()));
                 }
                 // Out of file descriptors. Wait for some to be closed instead of spinning.
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
@@ -181,8 +211,18 @@ impl ControlSocket {
 
 impl Drop for ControlSocket {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        if !self.descriptors.is_handed_over() {
+            self.descriptors.remove(|name| name.role == Role::Control);
+            let _ = fs::remove_file(&self.path);
+        }
     }
+}
+
+/// Returns an inherited socket with its path, or `None` if its file has been removed.
+fn with_path(socket: OwnedFd) -> Option<(UnixListener, PathBuf)> {
+    let listener = UnixListener::from_std(socket.into()).ok()?;
+    let path = listener.local_addr().ok()?.as_pathname()?.to_owned();
+    path.exists().then_some((listener, path))
 }
 
 fn bind_one(path: &Path) -> io::Result<UnixListener> {
@@ -200,13 +240,22 @@ fn bind_one(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn serve_connection(stream: UnixStream, control: Control, reloads: Reloads) {
+async fn serve_connection(stream: UnixStream, control: Control, reloads: Reloads, takeovers: Option<Takeovers>) {
     let own = rustix::process::geteuid().as_raw();
     let allowed = stream.peer_cred().is_ok_and(|peer| peer.uid() == own || peer.uid() == 0);
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
     let mut reader = tokio::io::BufReader::new(read).take(REQUEST_BYTES_MAX);
     if !matches!(reader.read_line(&mut line).await, Ok(count) if count > 0) {
+        return;
+    }
+    if let Some(takeovers) = takeovers.filter(|_| allowed)
+        && let Ok(TakeoverRequest::TakeOver) = serde_json::from_str(&line)
+    {
+        let stream = reader.into_inner().into_inner().reunite(write).ok().and_then(|stream| stream.into_std().ok());
+        if let Some(Err(refused)) = stream.map(|stream| takeovers.send(stream)) {
+            Successor::refuse(&refused.0, "another takeover or a restart is in progress");
+        }
         return;
     }
     let result = match serde_json::from_str(&line) {

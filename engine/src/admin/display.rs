@@ -140,6 +140,9 @@ pub fn status_page(report: &Report) -> String {
     for fault in &report.disk_troubles {
         let _ = writeln!(out, "{}: {}: {}", disk_fault_label(fault), fault.what, fault.error);
     }
+    if let Some(restart) = &report.restart {
+        let _ = writeln!(out, "{restart}");
+    }
     for QueueReport { iface, queue, mode, reason } in queues {
         let reason = if reason.is_empty() { String::new() } else { format!("  ({reason})") };
         let _ = writeln!(out, "queue {iface}:{queue} {mode}{reason}");
@@ -174,6 +177,7 @@ pub fn ledger_table(report: &Report) -> String {
     table.head("datagrams from the kernel socket", d.socket_received);
     table.note("dropped before that: socket_dropped", d.socket_dropped);
     table.note("of these, while paused or draining", d.socket_refused);
+    table.note("of these, between two runs", d.socket_restart_dropped);
     table.note("refused: source not allowed", d.socket_source_refused);
     table.note("refused: source over rate limit", d.socket_source_over_rate);
     table.note("truncated", d.truncated);

@@ -18,6 +18,7 @@ pub struct Signals {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
     hangup: tokio::signal::unix::Signal,
+    was_interrupt: bool,
 }
 
 impl Signals {
@@ -26,14 +27,22 @@ impl Signals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: signal(SignalKind::hangup())?,
+            was_interrupt: false,
         })
     }
 
     pub async fn next(&mut self) -> Signal {
-        tokio::select! {
-            _ = self.terminate.recv() => Signal::End,
-            _ = self.interrupt.recv() => Signal::End,
-            _ = self.hangup.recv() => Signal::Reload,
-        }
+        let signal;
+        (signal, self.was_interrupt) = tokio::select! {
+            _ = self.terminate.recv() => (Signal::End, false),
+            _ = self.interrupt.recv() => (Signal::End, true),
+            _ = self.hangup.recv() => (Signal::Reload, false),
+        };
+        signal
+    }
+
+    /// Returns whether the last signal was SIGINT.
+    pub fn was_interrupt(&self) -> bool {
+        self.was_interrupt
     }
 }

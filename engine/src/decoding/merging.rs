@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use eventstream_decode::{Merger, Partial, Window};
 
 use super::exchange::Exchange;
-use super::{DecodingHub, DecodingState, InputDecoder, TemplateFile, lock, unix_now_ns};
+use super::{DecodingHub, InputDecoder, TemplateFile, lock, unix_now_ns};
 use crate::runtime::clock::Clock;
 use crate::runtime::threads::{self, ThreadWork};
 use crate::runtime::waker::Waker;
@@ -56,8 +56,7 @@ impl SummaryThread {
     ) -> Result<Self, String> {
         hub.unix_offset_ns.store(clock.to_unix_at_first(), Ordering::Relaxed);
         let work = if templates.is_some() { ThreadWork::Files } else { ThreadWork::Data };
-        let mut merging =
-            Merging { hub: hub.clone(), agents, clock, templates, decoders: Vec::new(), gauges: Vec::new() };
+        let mut merging = Merging { hub: hub.clone(), agents, clock, templates, decoders: Vec::new() };
         let is_stopped = Arc::new(AtomicBool::new(false));
         let stop_flag = is_stopped.clone();
         let run = move || {
@@ -92,8 +91,6 @@ struct Merging {
     /// `None` without a data directory.
     templates: Option<TemplateFile>,
     decoders: Vec<OpenWindows>,
-    /// The statsd mergers of retired decoders, whose gauges the input's next decoder continues.
-    gauges: Vec<(Arc<DecodingState>, Merger)>,
 }
 
 /// The open windows of one decoder, and the agents that contribute to them.
@@ -117,7 +114,9 @@ impl Merging {
             self.close_due_windows();
             self.close_retired_decoders();
             if is_closing && self.decoders.is_empty() {
-                lock(&self.hub.inputs).iter().for_each(|state| state.counts.add(&state.exporters.drop_held()));
+                if !self.hub.keeps_held_data.load(Ordering::Relaxed) {
+                    lock(&self.hub.inputs).iter().for_each(|state| state.counts.add(&state.exporters.drop_held()));
+                }
                 self.templates.iter_mut().for_each(TemplateFile::close);
                 return;
             }
@@ -180,8 +179,7 @@ impl Merging {
             }
             let OpenWindows { input, mut windows, .. } = self.decoders.remove(decoder);
             if input.plan.aggregations().last().is_some_and(|last| last.is_statsd()) {
-                self.gauges.retain(|(state, _)| !Arc::ptr_eq(state, &input.state));
-                self.gauges.extend(windows.pop().map(|(_, merger)| (input.state.clone(), merger)));
+                *lock(&input.state.gauges) = windows.pop().map(|(_, merger)| merger.into_gauges()).unwrap_or_default();
             }
         }
     }
@@ -189,9 +187,8 @@ impl Merging {
     fn publish(&mut self, decoder: usize, index: usize, window: Window) {
         let OpenWindows { input, windows, .. } = &mut self.decoders[decoder];
         let (aggregation, merger) = (&input.plan.aggregations()[index], &mut windows[index].1);
-        let previous = self.gauges.iter().position(|(state, _)| Arc::ptr_eq(state, &input.state));
-        if let Some(previous) = previous.filter(|_| aggregation.is_statsd()) {
-            merger.inherit(self.gauges.swap_remove(previous).1);
+        if aggregation.is_statsd() {
+            merger.inherit(std::mem::take(&mut *lock(&input.state.gauges)));
         }
         let report = merger.finish(window);
         let rows = self.hub.outbox.push_rows(input, &report.rows);

@@ -12,6 +12,7 @@
 //! - **Invariant**: every table that an agent has filled is merged exactly once, also across a reload.
 
 mod agent;
+mod carry_over;
 mod exchange;
 pub(crate) mod history;
 mod last_window;
@@ -22,9 +23,10 @@ mod templates;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
-use eventstream_decode::{Decoder, Exporters, FlowLimits, Keep, Plan, Totals, Undecodable};
+use eventstream_decode::{Decoder, Exporters, FlowLimits, Gauge, Keep, Plan, Totals, Undecodable};
 
 pub(crate) use self::agent::{AgentDecoder, AgentDecoders, FRAME_HEADER_BYTES, Output};
+pub(crate) use self::carry_over::CarriedInput;
 use self::exchange::Exchange;
 pub(crate) use self::last_window::LastWindow;
 pub(crate) use self::merging::SummaryThread;
@@ -55,6 +57,8 @@ pub(crate) struct DecodingHub {
     accepting_since_ns: AtomicI64,
     /// Set at shutdown, which retires all decoders.
     is_closing: AtomicBool,
+    /// Set if the shutdown is part of a restart.
+    keeps_held_data: AtomicBool,
     /// Whether the last attempt to save the templates failed.
     pub has_unsaved_templates: AtomicBool,
 }
@@ -68,6 +72,8 @@ pub(crate) struct DecodingState {
     decoder: Mutex<Weak<InputDecoder>>,
     counts: Totals,
     exporters: Exporters,
+    /// The statsd gauges of a retired decoder or of the previous run, which the next decoder continues.
+    gauges: Mutex<Vec<Gauge>>,
     /// Undecodable messages in the current minute.
     undecodable_count: AtomicU64,
     pub dead_lettered: AtomicU64,
@@ -111,6 +117,7 @@ impl DecodingHub {
             unix_offset_ns: AtomicI64::new(0),
             accepting_since_ns: AtomicI64::new(0),
             is_closing: AtomicBool::new(false),
+            keeps_held_data: AtomicBool::new(false),
             has_unsaved_templates: AtomicBool::new(false),
         })
     }
@@ -176,6 +183,7 @@ impl DecodingState {
             decoder: Mutex::default(),
             counts: Totals::default(),
             exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)),
+            gauges: Mutex::default(),
             undecodable_count: AtomicU64::new(0),
             dead_lettered: AtomicU64::new(0),
             rows: Mutex::default(),

@@ -9,9 +9,13 @@
 //!        ▼
 //!   Report with the ledger
 //! ```
+//!
+//! A restart splits the start in two (`prepared`), and replaces the drain with a handover (`retired`).
 
 mod build;
 pub(crate) mod control;
+mod prepared;
+mod retired;
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,24 +24,22 @@ use std::time::{Duration, Instant};
 
 use crate::config::Config;
 use crate::frame::Class;
-use crate::memory::are_huge_pages_forbidden;
 use crate::metrics::Report;
-use crate::runtime::clock::Clock;
 use crate::server::access::Directory;
-use crate::server::tls::{Prepared, TlsTasks, TlsThreads};
-use crate::topology::{Machine, Nic, Plan, PlanError};
+use crate::server::tls::Prepared;
 use crate::worker::{CountingHandler, HandlerFactory};
 #[doc(hidden)]
 pub use build::multicast::check_multicast;
-use build::sources;
 pub use build::sources::Ports;
 pub use control::{Control, ReloadError};
+#[doc(hidden)]
+pub use {prepared::PreparedEngine, retired::RetiredEngine};
 
 pub use crate::runtime::State;
 pub use crate::storage::format::LetterQueue;
 pub use crate::storage::letters::LetterFilter;
 pub use crate::storage::{LetterControl, ReplayOrder, ReplayStatus};
-use control::{ControlPlane, control_loop};
+use control::ControlPlane;
 
 /// The error returned when the engine fails to start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,74 +130,8 @@ impl<F: HandlerFactory> EngineBuilder<F> {
     }
 
     /// Opens the interface and the sockets, and starts the threads.
-    pub fn start(mut self) -> Result<Engine, EngineError> {
-        let started = Instant::now();
-        let mut config = self.config;
-        config.validate().map_err(|errors| EngineError(errors.to_string()))?;
-        for warning in config.warnings() {
-            tracing::warn!("{warning}");
-        }
-        let certificates = (config.tls.is_on() && config.tcp.enabled)
-            .then(|| Prepared::load(&config.tls, "tls", &config.places))
-            .transpose()
-            .map_err(EngineError)?;
-        let admin_tls = (config.admin.tls.is_on() && config.admin.enabled)
-            .then(|| Prepared::load(&config.admin.tls, "admin.tls", &config.places).map(TlsTasks::new))
-            .transpose()
-            .map_err(EngineError)?;
-        let users = config.access.is_on().then(|| Directory::load(&config)?.guard());
-        let access = users.transpose().map_err(EngineError)?;
-        sources::choose_udp_port(&mut config)?;
-        let clock = Clock::calibrated();
-        let run_id = format!("{:016x}", std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), started));
-        let machine = Machine::discover().with_disk_of(config.storage.directory.as_deref());
-        if !machine.is_this_system {
-            return Err(EngineError(
-                "the hwloc topology describes another machine, so it can only be used with `eventstream topology`"
-                    .into(),
-            ));
-        }
-        let refused = |error: PlanError| EngineError(error.to_string());
-        // Reject an invalid layout before changing anything on the interface.
-        let (wanted, unknown) = Nic::wanted(&config).map_err(refused)?;
-        let memory_node = match unknown {
-            None => Plan::derive(&config, &machine, &wanted).map_err(refused)?.nic_node,
-            // Opening the interface below reports a more specific error.
-            Some(_) => None,
-        };
-        let mut nic = sources::open_nic(&config, memory_node)?;
-        let napi = sources::pin_napi(&config, nic.as_ref())?;
-        let ready = nic.as_mut().map(|nic| std::mem::take(&mut nic.queues)).unwrap_or_default();
-        let got = Nic { queues: ready.iter().map(|ready| ready.queue).collect(), ..wanted };
-        let mut plan = Plan::derive(&config, &machine, &got).map_err(refused)?;
-        if nic.as_ref().is_some_and(|nic| nic.is_multi_buffer()) {
-            plan.add_jumbo_pools(&config);
-        }
-        let mut context = build::Context::new(&config, &plan, clock.clone(), run_id.clone())?;
-        context.access = access.clone();
-        let state = context.state.clone();
-        let mut built = context.paging().scope(|| build::build(context, ready, &mut self.handlers))?;
-        let relayed = std::mem::take(&mut built.relayed);
-        let tls = certificates.map(|certificates| TlsThreads::start(relayed, certificates, &plan.control_cpus));
-        let tls = tls.transpose().map_err(EngineError)?;
-        built.observers.blocks.extend(tls.as_ref().map(TlsThreads::counters));
-        built.observers.blocks.extend(admin_tls.as_ref().map(TlsTasks::counters));
-        built.observers.blocks.extend(access.as_ref().map(|access| access.counters()));
-        if are_huge_pages_forbidden() {
-            tracing::warn!(
-                "the container's hugetlb limit prevents the use of huge pages; frame pools use regular pages, \
-                 which is slower. Raise the limit to use huge pages"
-            );
-        }
-        let parts = control::Parts { config, plan, clock, run_id, nic, napi, state, built, tls, admin_tls, access };
-        let (tasks, task_receiver) = std::sync::mpsc::channel();
-        let shared = Arc::new(ControlPlane::new(parts, tasks));
-        let control = control_loop::spawn(shared.clone(), task_receiver)?;
-        let engine = Engine { shared, control: Some(control) };
-        if !self.holds_clients {
-            engine.control().admit_clients();
-        }
-        Ok(engine)
+    pub fn start(self) -> Result<Engine, EngineError> {
+        self.prepare(&[])?.start(Vec::new())
     }
 }
 

@@ -12,14 +12,17 @@
 //!
 //! While the engine is paused or draining, a socket filter rejects all new datagrams, but those already buffered are
 //! still read. The kernel counts filtered datagrams as socket drops, so `datagrams_socket_dropped` includes them.
-//! `datagrams_socket_refused` counts that subset.
+//! `datagrams_socket_refused` counts that subset. Around a restart, a socket is *held* instead: it accepts datagrams
+//! and is not read.
 
 mod ports;
 
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::Ordering;
 
+pub(crate) use self::ports::UdpRestartStep;
 pub use self::ports::{GroupChange, UdpChange, UdpPorts};
 use super::coalescing::Coalescer;
 use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
@@ -120,6 +123,8 @@ pub struct UdpBackend {
     /// filter that does so is attached.
     should_refuse: bool,
     refuses: bool,
+    /// Whether datagrams must stay in the socket, because another run is responsible for it.
+    is_held: bool,
     drain: Drain,
     drops: Drops,
     readiness: Readiness,
@@ -144,6 +149,7 @@ impl UdpBackend {
         let coalescer = Coalescer::for_socket(socket.receive_buffer_bytes());
         let batch = options.batch.max(1);
         Ok(Self {
+            drops: Drops(socket.counted_drops().load(Ordering::Relaxed)),
             socket,
             options,
             messages: Messages::new(batch),
@@ -156,8 +162,8 @@ impl UdpBackend {
             waits_for: None,
             should_refuse: false,
             refuses: false,
+            is_held: false,
             drain: Drain::Open,
-            drops: Drops::default(),
             readiness,
             needs_wakeups: true,
             coalescer,
@@ -292,11 +298,23 @@ impl UdpBackend {
     /// Returns whether the socket should be polled now.
     #[inline]
     fn is_due(&self, state: State, cycle: &Cycle) -> bool {
-        // If the filter could not be attached, a paused engine leaves all datagrams in the buffer.
-        if state == State::Paused && !self.refuses {
-            return false;
-        }
-        !self.coalescer.holds_back(cycle.now) && (!cycle.busy || cycle.now >= self.next_poll)
+        !self.is_suspended(state)
+            && !self.coalescer.holds_back(cycle.now)
+            && (!cycle.busy || cycle.now >= self.next_poll)
+    }
+
+    /// Returns whether all datagrams stay in the buffer. That includes a pause if the filter could not be attached.
+    #[inline]
+    fn is_suspended(&self, state: State) -> bool {
+        self.is_held || (state == State::Paused && !self.refuses)
+    }
+
+    /// Stops or starts reading the socket.
+    fn hold(&mut self, is_held: bool, intake: &mut Intake, state: State) {
+        self.count_drops(intake);
+        self.is_held = is_held;
+        self.needs_wakeups = !is_held;
+        self.state_changed(intake, state);
     }
 
     /// Attaches or detaches the reject filter to match the state. Housekeeping retries on failure.
@@ -313,9 +331,15 @@ impl UdpBackend {
     /// Updates the drop counters. While the reject filter is attached, all drops are counted as refused, because the
     /// kernel runs the filter before it checks for buffer space.
     fn count_drops(&mut self, intake: &mut Intake) {
+        if self.is_held {
+            // These drops belong to the gap, which the run that reads next counts.
+            return;
+        }
         // This fails only if the socket is gone. Keep the last value.
         let Ok(drops) = self.socket.drops() else { return };
         let new = self.drops.advance(drops);
+        // Relaxed: the final value is read after this thread has been joined.
+        self.socket.counted_drops().store(drops, Ordering::Relaxed);
         intake.counters.add(Counter::DATAGRAMS_SOCKET_DROPPED, new);
         if self.refuses {
             intake.counters.add(Counter::DATAGRAMS_SOCKET_REFUSED, new);
@@ -359,7 +383,7 @@ impl Backend for UdpBackend {
         if reads && !self.should_refuse {
             self.coalescer.after_read(intake, cycle.now, done, self.next_poll != 0);
         }
-        let waits = self.starving || self.waits_for.is_some() || (state == State::Paused && !self.refuses);
+        let waits = self.starving || self.waits_for.is_some() || self.is_suspended(state);
         self.needs_wakeups = !waits && self.coalescer.deadline().is_none();
         if !cycle.busy {
             // The runner may block after this cycle.
@@ -369,7 +393,7 @@ impl Backend for UdpBackend {
     }
 
     fn state_changed(&mut self, intake: &mut Intake, state: State) {
-        self.should_refuse = !state.takes_in();
+        self.should_refuse = !state.takes_in() && !self.is_held;
         self.apply_refusal(intake);
         self.drain = Drain::Open;
         self.next_poll = 0;
@@ -377,7 +401,7 @@ impl Backend for UdpBackend {
     }
 
     fn drained(&self) -> bool {
-        self.pending.is_empty() && self.drain == Drain::Over
+        self.pending.is_empty() && (self.is_held || self.drain == Drain::Over)
     }
 
     fn housekeeping(&mut self, intake: &mut Intake, _now: Nanos) {

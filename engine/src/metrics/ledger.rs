@@ -79,6 +79,9 @@ pub struct Datagrams {
     /// The subset of `socket_dropped` that occurred while the engine was paused or draining. It is informational, and
     /// is not added to any total.
     pub socket_refused: u64,
+    /// The subset of `socket_dropped` that was lost between the previous run and this one, because a buffer was full or
+    /// a port is no longer configured. It is informational, and is not added to any total.
+    pub socket_restart_dropped: u64,
     /// Like [`source_refused`](Self::source_refused), but for datagrams read from kernel sockets.
     ///
     /// Neither this count nor `socket_source_over_rate` is included in `socket_received` or `socket_dropped`.

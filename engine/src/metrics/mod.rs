@@ -8,6 +8,7 @@ mod latency;
 mod ledger;
 mod records;
 mod report;
+mod restart;
 
 #[doc(hidden)]
 pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram};
@@ -26,3 +27,4 @@ pub use report::{
     MemoryReport, NapiReport, PoolLevels, QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare,
     WorkerReport,
 };
+pub use restart::RestartReport;

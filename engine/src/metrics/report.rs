@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DiskTrouble, ExporterReport, Latencies, Ledger};
+use super::{DiskTrouble, ExporterReport, Latencies, Ledger, RestartReport};
 
 /// The mode of a receive queue, and the reason if it is not the fastest mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -342,6 +342,13 @@ pub struct Report {
     /// Whether the last attempt to save the flow templates in the data directory failed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unsaved_templates: bool,
+    /// How this run followed the previous one. Absent unless it inherited sockets or follows a crash.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restart: Option<RestartReport>,
+    /// Takeovers in which the successor failed, and this process continued.
+    pub failed_takeovers: u64,
+    /// Size of each UDP socket's receive buffer as the kernel reports it, which is twice the size that it granted.
+    pub udp_buffer_bytes: u64,
     /// Number of heap allocations and frees on the data path. `None` without the `counting-allocator` feature.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_path_allocations: Option<u64>,

@@ -330,7 +330,10 @@ impl TcpBackend {
     }
 
     /// Starts a drain. From now on, only data that is already in the sockets is read.
-    fn start_draining(&mut self, intake: &mut Intake) {
+    pub(super) fn start_draining(&mut self, intake: &mut Intake) {
+        if self.drain_deadline.is_some() {
+            return;
+        }
         self.listener = None;
         off_data_path(|| self.close_listeners(|_| true, intake));
         let deadline = self.now + self.drain_wait_ns;
@@ -437,6 +440,7 @@ impl Backend for TcpBackend {
     fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
         let changes = off_data_path(|| self.changes.take());
         off_data_path(|| changes.into_iter().for_each(|change| self.change(change, intake)));
+        self.follow_restart(intake);
         self.follow_access(intake);
         self.reader.housekeeping(intake, now);
         self.sweep(intake, now);

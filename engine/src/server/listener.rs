@@ -13,18 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use rustix::net::SocketFlags;
 
 use super::handover::{Accepted, Inlet};
+use crate::handover::{Descriptors, Name, Role};
 use crate::memory::off_data_path;
 use crate::nic::{PortKind, port_holder};
 use crate::runtime::clock::Nanos;
 
 const LOG_TARGET: &str = "eventstream::ingest::tcp::listener";
 
-/// The listen backlog, which holds connections between duty cycles. The kernel caps it at `net.core.somaxconn` (4096 by
-/// default).
-pub(super) const BACKLOG: i32 = 4096;
 /// How long to pause accepting after the process or the host runs out of file descriptors or memory.
 const EXHAUSTED_PAUSE_NS: Nanos = 100_000_000;
 
@@ -72,40 +70,32 @@ impl Listener {
         Some((Self { source: Source::Relay(inlet), ..self }, socket, admission))
     }
 
-    /// Binds the listener for agent number `agent`, out of `agents` that share the port.
-    pub(super) fn bind(address: IpAddr, port: u16, agent: u32, agents: u32) -> Result<Self, String> {
-        match Self::try_bind(address, port, agent, agents) {
-            Err(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL) if address == Ipv6Addr::UNSPECIFIED => {
+    /// Opens the listener for agent number `agent`, out of `agents` that share the port.
+    pub(super) fn bind(
+        descriptors: &Descriptors,
+        role: Role,
+        address: SocketAddr,
+        agent: u32,
+        agents: u32,
+    ) -> Result<Self, String> {
+        match descriptors.listen(role, address, agent, agents) {
+            Err(Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL) if address.ip() == Ipv6Addr::UNSPECIFIED => {
                 if agent == 0 {
                     tracing::warn!(target: LOG_TARGET, "the host has no IPv6; accepting TCP clients over IPv4 only");
                 }
-                Self::bind(Ipv4Addr::UNSPECIFIED.into(), port, agent, agents)
+                Self::bind(descriptors, role, (Ipv4Addr::UNSPECIFIED, address.port()).into(), agent, agents)
             }
-            bound => bound.map_err(|error| refusal(SocketAddr::new(address, port), error)),
+            bound => bound.map(|(socket, port)| Self::new(socket, port)).map_err(|error| refusal(address, error)),
         }
     }
 
-    fn try_bind(address: IpAddr, port: u16, agent: u32, agents: u32) -> Result<Self, Errno> {
-        let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
-        // Without this, connections in TIME_WAIT would hold the port for a minute after a restart.
-        sockopt::set_socket_reuseaddr(&socket, true)?;
-        // The first agent binds without SO_REUSEPORT, so that it fails if another engine is using the port.
-        if agent > 0 {
-            sockopt::set_socket_reuseport(&socket, true)?;
-        }
-        if address.is_ipv6() {
-            // Accept both IPv4 and IPv6, regardless of net.ipv6.bindv6only.
-            sockopt::set_ipv6_v6only(&socket, false)?;
-        }
-        rustix::net::bind(&socket, &SocketAddr::new(address, port))?;
-        rustix::net::listen(&socket, BACKLOG)?;
-        if agents > 1 {
-            sockopt::set_socket_reuseport(&socket, true)?;
-        }
-        let port = SocketAddr::try_from(rustix::net::getsockname(&socket)?)?.port();
-        Ok(Self { source: Source::Port(socket), port, ready: false, not_before: 0, admission: None })
+    pub(super) fn new(socket: OwnedFd, port: u16) -> Self {
+        Self { source: Source::Port(socket), port, ready: false, not_before: 0, admission: None }
+    }
+
+    /// Registers the listener for the next restart. `address` is the configured one.
+    pub(super) fn register(&self, descriptors: &Descriptors, role: Role, address: IpAddr, agent: u32) {
+        descriptors.add(Name::socket(role, SocketAddr::new(address, self.port), agent), self.as_fd());
     }
 
     pub(super) fn is_relayed(&self) -> bool {
@@ -164,6 +154,11 @@ impl Listener {
         }
         None
     }
+}
+
+/// Checks that a listener can be bound to `address`.
+pub(crate) fn check_address(address: SocketAddr) -> Result<(), String> {
+    Listener::bind(&Descriptors::default(), Role::Tcp, address, 0, 1).map(drop)
 }
 
 fn refusal(address: SocketAddr, error: Errno) -> String {

@@ -37,6 +37,7 @@ mod listener;
 mod lists;
 mod reader;
 mod reassembly;
+mod restart;
 mod scan;
 mod slab;
 #[cfg(test)]
@@ -63,10 +64,14 @@ pub(crate) use self::inputs::{HandshakeThread, Handshakes, InputCertificates};
 pub use self::inputs::{LineListener, TcpChange};
 pub use self::listener::Admission;
 use self::listener::Listener;
+pub(crate) use self::listener::check_address;
 use self::lists::{List, Lists};
 use self::reader::Reader;
+use self::restart::Closing;
+pub(crate) use self::restart::TcpRestartStep;
 use self::slab::{Key, Slab};
 use crate::frame::{Class, LENGTH_BYTES, Shape};
+use crate::handover::{Descriptors, Role};
 use crate::ingest::{Changes, Intake};
 use crate::memory::{FramePool, off_data_path};
 use crate::metrics::Counter;
@@ -208,6 +213,9 @@ pub struct TcpBackend {
     /// The listeners of TCP inputs. Removing one leaves a `None`, so that the other indexes stay valid.
     line_listeners: Vec<Option<LineListener>>,
     changes: Changes<TcpChange>,
+    restart_steps: Changes<TcpRestartStep>,
+    /// The step of a handover that is in progress.
+    closing: Option<Closing>,
     handshakes: Handshakes,
     /// The queue of input connections that have finished their handshakes. `None` once a drain has stopped waiting for
     /// them.
@@ -243,6 +251,17 @@ impl TcpBackend {
     /// Binds the port and starts listening. The `large` pool holds frames that do not fit in a slot of the intake's
     /// pool.
     pub fn bind(options: TcpOptions, large: FramePool, class_of: ClassOf, acks: AckInlet) -> Result<Self, String> {
+        Self::open(&Descriptors::default(), options, large, class_of, acks)
+    }
+
+    /// Like [`bind`](Self::bind), but reuses an inherited listener, and registers the listener for the next restart.
+    pub(crate) fn open(
+        descriptors: &Descriptors,
+        options: TcpOptions,
+        large: FramePool,
+        class_of: ClassOf,
+        acks: AckInlet,
+    ) -> Result<Self, String> {
         let frame_bytes = options.max_frame_bytes as usize + LENGTH_BYTES;
         if large.slot_bytes() < frame_bytes {
             return Err(format!(
@@ -250,7 +269,9 @@ impl TcpBackend {
                 large.slot_bytes()
             ));
         }
-        let listener = Listener::bind(options.address, options.port, options.agent, options.agents)?;
+        let address = (options.address, options.port).into();
+        let listener = Listener::bind(descriptors, Role::Tcp, address, options.agent, options.agents)?;
+        listener.register(descriptors, Role::Tcp, options.address, options.agent);
         let watch = || {
             let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
             let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
@@ -267,6 +288,8 @@ impl TcpBackend {
             listener: Some(listener),
             line_listeners: Vec::new(),
             changes: Changes::default(),
+            restart_steps: Changes::default(),
+            closing: None,
             handshakes: Handshakes::default(),
             inbox: Some(inbox),
             is_inbox_ready: false,

@@ -14,6 +14,7 @@ mod partition;
 mod recovery;
 mod searches;
 mod senders;
+mod takeover;
 
 use std::collections::BTreeSet;
 use std::io::Write as _;

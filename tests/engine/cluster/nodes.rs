@@ -191,6 +191,13 @@ impl Cluster {
         self.engines[node] = Some(self.setups[node].start());
     }
 
+    /// Replaces a node's engine in a takeover, and returns the old one's result.
+    pub fn take_over(&mut self, node: usize) -> Exited {
+        let socket = self.engine(node).socket().display().to_string();
+        let successor = self.setups[node].clone().arguments(&["--take-over", &socket]).start();
+        self.engines[node].replace(successor).expect("the node is running").exited()
+    }
+
     pub fn kill(&mut self, node: usize) {
         self.engines[node].take().expect("the node is running").kill();
     }

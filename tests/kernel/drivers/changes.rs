@@ -114,6 +114,38 @@ fn after_a_kill_under_load_the_same_command_has_zero_copy_again() {
     engine.drain().assert_balanced();
 }
 
+/// Binding a zero-copy socket resets its queue, which drops packets before any counter sees them. Prints that loss.
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn a_takeover_keeps_zero_copy_and_loses_only_what_the_driver_resets() {
+    const TAKEOVERS: u64 = 3;
+    /// The receive rings of the four queues, which are each reset when a socket closes and when one is bound.
+    const RESET_PACKETS_MAX: u64 = 2 * 4 * 1024;
+    let (wire, dir) = (Wire::to("nic1"), tempfile::tempdir().unwrap());
+    let setup = Setup::default().interface("nic1").taking_over(&dir.path().join("control.sock"));
+    let setup = setup.config("udp: {receive_buffer_bytes: 67108864}\n");
+    let (mut engine, mut reports) = (setup.start(), Vec::new());
+    let flood = wire.flood(engine.udp_port(), 0, 500_000);
+    for _ in 0..TAKEOVERS {
+        engine.wait_until("datagrams through AF_XDP", |report| count(report, "/datagrams/consumed") > 1000);
+        let replaced = std::mem::replace(&mut engine, setup.start()).exited();
+        replaced.assert_balanced();
+        reports.push(replaced.report);
+        assert_eq!(modes(&engine), ["xdp-native-zerocopy"; 4], "{:?}", engine.modes());
+    }
+    let sent = flood.stop();
+    // The reply shows that the NIC has delivered the earlier packets.
+    assert!(wire.responds_to_ping());
+    let last = engine.drain();
+    last.assert_balanced();
+    reports.push(last.report);
+    let paths = ["consumed", "socket_received", "socket_dropped", "kernel/rx_dropped", "kernel/rx_ring_full"];
+    let counts = paths.map(|path| eventstream_tests::numbered::total(&reports, &format!("/datagrams/{path}")));
+    let uncounted = sent - counts.iter().sum::<u64>();
+    println!("{TAKEOVERS} takeovers: {sent} sent, {uncounted} lost in the driver; {paths:?} = {counts:?}");
+    assert!(uncounted <= TAKEOVERS * RESET_PACKETS_MAX);
+}
+
 #[test]
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
 fn packets_in_the_rings_outlast_a_pause_and_a_drain() {

@@ -2,8 +2,10 @@
 //! upgrade, removal and purge.
 
 mod policy;
+mod restarts;
 mod root;
 mod service;
+mod systemd;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,7 +42,7 @@ fn assert_unit_is_sound(root: &Root, product: &Product) {
         capture(command.arg(&root).args(arguments).arg(format!("{}.service", product.name)))
             .unwrap_or_else(|error| panic!("{error}"))
     };
-    // The root has no other units, network-online.target among them.
+    // Other units are not under test.
     analyze(&["--recursive-errors=no", "--man=no", "verify"]);
     // The threshold is an exposure score in tenths. A service without hardening scores 96.
     analyze(&["security", "--offline=true", "--threshold=30"]);

@@ -12,8 +12,8 @@ use eventstream_support::process::{capture, child_command, target_directory, too
 use eventstream_support::{Error, Result};
 use tempfile::TempDir;
 
-/// The dependencies of our packages, in both the current version and the first release.
-const DEPENDENCIES: &str = "adduser,libelf1,libhwloc15,libssl3";
+/// The dependencies of our packages, in both the current version and the first release, and systemd.
+const DEPENDENCIES: &str = "adduser,libelf1,libhwloc15,libssl3,systemd";
 
 /// Script that sets up new mount and network namespaces with a container's usual file systems, loopback, and the link
 /// `nic0`.

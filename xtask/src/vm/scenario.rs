@@ -67,6 +67,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "XDP program tests that need live frames or metadata, which many kernels reject",
         &["live_frames_arrive", "steered_packets_that_are_due"],
     ),
+    latest("takeover", "takeovers on zero-copy queues, with the loss measured against the sender", &["a_takeover_"]),
     // Keep this scenario last. It often crashes QEMU, and any later scenario would need another boot.
     latest("kill", "the engine restarts after kill -9 under load", &["after_a_kill"]),
 ];

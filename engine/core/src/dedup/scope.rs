@@ -1,16 +1,16 @@
 //! The scope within which equal ids identify the same event.
 //!
 //! With [`Scope::Topic`], an id is combined with a keyed hash of its topic before it is inserted into a table. The key
-//! is a per-process secret, so a client cannot choose an id on its own topic that collides with an id on another topic.
-//! Combined ids are never stored or sent.
+//! is a secret, so a client cannot choose an id on its own topic that collides with an id on another topic. The secret
+//! and the combined ids leave the process only when it hands over to a successor.
 #![forbid(unsafe_code)]
 
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
-use std::sync::LazyLock;
+use std::hash::{BuildHasher as _, DefaultHasher, Hasher as _, RandomState};
+use std::sync::OnceLock;
 
 use super::id::EventId;
 
-static SECRET: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+static SECRET: OnceLock<[u64; 2]> = OnceLock::new();
 
 /// The set of events among which a client's id must be unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,7 +25,17 @@ pub enum Scope {
 impl Scope {
     /// Initializes the secret ahead of time, to keep that work off the data path.
     pub(super) fn prepare() {
-        LazyLock::force(&SECRET);
+        Self::secret();
+    }
+
+    /// Returns the secret of the topic hash.
+    pub fn secret() -> [u64; 2] {
+        *SECRET.get_or_init(|| [0u8, 1].map(|half| RandomState::new().hash_one(half)))
+    }
+
+    /// Uses a predecessor's secret, unless this process already has one. Returns whether the two are now equal.
+    pub fn inherit_secret(secret: [u64; 2]) -> bool {
+        *SECRET.get_or_init(|| secret) == secret
     }
 
     /// Returns the table key for `id` in this scope.
@@ -46,7 +56,8 @@ impl Scope {
 
 #[inline(never)]
 fn in_topic(id: [u8; 16], topic: &[u8]) -> EventId {
-    let mut hasher = SECRET.build_hasher();
+    let mut hasher = DefaultHasher::new();
+    Scope::secret().into_iter().for_each(|half| hasher.write_u64(half));
     hasher.write(topic);
     let (producer, sequence) = EventId(id).parts();
     EventId::from_parts(producer ^ hasher.finish(), sequence)

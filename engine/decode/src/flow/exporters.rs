@@ -99,6 +99,20 @@ pub struct ExporterInfo {
     pub options: Vec<OptionInfo>,
 }
 
+/// A set that is waiting for its template, in the form in which it passes to the next run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct HeldData {
+    source: IpAddr,
+    agent: IpAddr,
+    format: FlowFormat,
+    domain: u32,
+    export_ms: i64,
+    uptime_ms: Option<u32>,
+    template_id: u16,
+    arrival_ns: i64,
+    bytes: Vec<u8>,
+}
+
 /// The part of an exporter that agents use without the lock.
 #[derive(Debug, Default)]
 pub(super) struct Exporter {
@@ -210,6 +224,30 @@ impl Exporters {
                 }
                 info.options.iter().for_each(|&option| store.set_option(source, option, &mut counts));
             }
+        }
+        counts
+    }
+
+    /// Returns a copy of the sets that are waiting for a template.
+    pub fn held(&self) -> Vec<HeldData> {
+        let copy = |set: &HeldSet| {
+            let Header { key: ExporterKey { source, agent, format, domain }, export_ms, uptime_ms } = set.header;
+            let (source, agent, bytes) = (source.ip(), agent.ip(), set.bytes.clone());
+            let HeldSet { template_id, arrival_ns, .. } = *set;
+            HeldData { source, agent, format, domain, export_ms, uptime_ms, template_id, arrival_ns, bytes }
+        };
+        self.lock().entries.values().flat_map(|entry| entry.held.values().flatten()).map(copy).collect()
+    }
+
+    /// Holds the sets that were waiting in the previous run. Add the result to the input's totals.
+    #[must_use]
+    pub fn restore_held(&self, held: &[HeldData]) -> Counts {
+        let (mut store, mut counts) = (self.lock(), Counts::default());
+        for set in held {
+            let HeldData { source, agent, format, domain, export_ms, uptime_ms, template_id, arrival_ns, .. } = *set;
+            let key = ExporterKey { source: source.into(), agent: agent.into(), format, domain };
+            store.exporter(key, arrival_ns, &mut counts);
+            store.hold(Header { key, export_ms, uptime_ms }, template_id, &set.bytes, arrival_ns, &mut counts);
         }
         counts
     }

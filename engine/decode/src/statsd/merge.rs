@@ -1,8 +1,10 @@
 //! Merges the agents' statsd series and computes their statistics, off the data path.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use foldhash::HashMap;
+use serde::{Deserialize, Serialize};
 
 use super::table::Measures;
 use super::{Metric, MetricType, SeriesPlan, SeriesTable};
@@ -16,6 +18,17 @@ struct Key {
     tags: Vec<u8>,
     metric_type: MetricType,
     source: Address,
+}
+
+/// The last value of a statsd gauge, which relative updates continue after a reload or a restart.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Gauge {
+    name: Vec<u8>,
+    tags: Vec<u8>,
+    source: IpAddr,
+    /// The bits of the value, because JSON has no infinity.
+    value_bits: u64,
+    updated_ns: i64,
 }
 
 /// One table's share of a series.
@@ -38,8 +51,22 @@ impl SeriesMerger {
         Self { plan, shares: Vec::new(), gauges: HashMap::default() }
     }
 
-    pub(crate) fn inherit(&mut self, previous: Self) {
-        self.gauges = previous.gauges;
+    pub(crate) fn into_gauges(self) -> Vec<Gauge> {
+        let gauge = |(Key { name, tags, source, .. }, (value, updated_ns)): (Key, (f64, i64))| Gauge {
+            name,
+            tags,
+            source: source.ip(),
+            value_bits: value.to_bits(),
+            updated_ns,
+        };
+        self.gauges.into_iter().map(gauge).collect()
+    }
+
+    pub(crate) fn inherit(&mut self, gauges: Vec<Gauge>) {
+        for Gauge { name, tags, source, value_bits, updated_ns } in gauges {
+            let key = Key { name, tags, metric_type: MetricType::Gauge, source: source.into() };
+            self.gauges.insert(key, (f64::from_bits(value_bits), updated_ns));
+        }
     }
 
     pub(crate) fn absorb(&mut self, table: &mut SeriesTable) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use memchr::{memchr, memchr_iter};
 
+pub use self::merge::Gauge;
 pub(crate) use self::merge::SeriesMerger;
 pub(crate) use self::table::SeriesTable;
 use crate::aggregation::{Aggregation, Column, Role, Source};

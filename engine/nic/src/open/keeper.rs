@@ -193,6 +193,20 @@ impl NicSetup {
         self.keeper.vanished
     }
 
+    /// Starts steering packets into the sockets of an interface that was [opened for a
+    /// restart](super::PreparedNic::open_held).
+    pub fn start_steering(&mut self) {
+        let Some(program) = &mut self.program else { return };
+        for queue in &mut self.keeper.queues {
+            if let Some(Err(reason)) =
+                queue.served_socket().map(|hold| program.set_socket(queue.number, hold.descriptor()))
+            {
+                queue.close();
+                set_mode_with_reason(&mut self.modes, queue.number, Mode::Socket, &reason);
+            }
+        }
+    }
+
     /// Drops the control thread's handles to the sockets.
     pub fn end(&mut self) {
         self.keeper.end();
@@ -399,7 +413,7 @@ impl NicSetup {
         let name = &interface.name;
         let attached = detach_stale_programs(interface)
             .and_then(|_| program.follow(watch))
-            .and_then(|_| program.attach(interface.index, hook));
+            .and_then(|_| program.attach(interface.index, hook, None));
         match attached {
             Ok(()) => {
                 tracing::info!(target: LOG_TARGET, interface = %name, "AF_XDP is active on the interface again");

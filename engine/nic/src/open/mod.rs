@@ -12,6 +12,7 @@
 //! XDP cannot feed a zero-copy socket, so falling back to it rebinds those queues.
 
 mod keeper;
+mod prepared;
 
 use std::net::IpAddr;
 
@@ -20,7 +21,10 @@ use eventstream_steer::maps::STEER_FRAGS_PROGRAM;
 
 pub use self::keeper::Kept;
 use self::keeper::{Keeper, Socket};
+pub use self::prepared::PreparedNic;
+use self::prepared::{Restart, find_queues, map_memory};
 use super::addresses::NetWatch;
+use super::attach::Link;
 use super::error::NicError;
 use super::interface::{Hook, Interface};
 use super::jumbo::{JumboLimit, lacks_multi_buffer_sockets};
@@ -101,6 +105,8 @@ impl NicSetup {
 /// A queue whose mode is still being determined.
 struct Candidate {
     queue: u32,
+    /// The UMEM, if it was allocated in advance.
+    memory: Option<(Region, Placement)>,
     ready: Option<Ready>,
     /// The reason why each faster mode failed, in the order tried.
     reasons: Vec<String>,
@@ -115,23 +121,27 @@ struct Ready {
 
 /// Opens an interface's queues, each in the fastest available mode.
 pub fn open(options: &XdpOptions) -> Result<NicSetup, NicError> {
-    let interface = Interface::named(&options.interface)
-        .map_err(|error| NicError::Interface { name: options.interface.clone(), error })?;
-    let queues = options.queues.clone().unwrap_or_else(|| (0..interface.queue_count).collect());
-    if let Some(queue) = queues.iter().find(|queue| **queue >= interface.queue_count) {
-        let (interface, queue_count) = (interface.name, interface.queue_count);
-        return Err(NicError::Queue { interface, queue: *queue, queue_count });
+    PreparedNic::new(options)?.open()
+}
+
+fn open_prepared(prepared: PreparedNic, restart: Option<Restart>) -> Result<NicSetup, NicError> {
+    let PreparedNic { options, program, jumbo_fallback, mut memory } = prepared;
+    let (options, is_held) = (&options, restart.is_some());
+    let (mut interface, queues) = find_queues(options)?;
+    let mut inherited = restart.and_then(|restart| restart.link);
+    if inherited.is_some() {
+        // Any other link is detached here, so that the best hook is free.
+        inherited.take_if(|link| link.hook_on(&interface).as_ref() != hooks(options, &interface).0.first());
+        interface = find_queues(options)?.0;
     }
     let watch = NetWatch::new(interface.index).map_err(NicError::Watch)?;
-    let mut candidates: Vec<Candidate> =
-        queues.into_iter().map(|queue| Candidate { queue, ready: None, reasons: Vec::new() }).collect();
+    let candidate = |queue| Candidate { queue, memory: memory.pop(), ready: None, reasons: Vec::new() };
+    let mut candidates: Vec<Candidate> = queues.into_iter().map(candidate).collect();
     let mut stale_removed = Vec::new();
-    // From here on, `multi_buffer` is set only if the sockets use it.
-    let (options, mut jumbo_fallback) = (&mut options.clone(), None);
-    let outcome = detach_stale_programs(&interface).and_then(|removed| {
+    let stale = if inherited.is_some() { Ok(Vec::new()) } else { detach_stale_programs(&interface) };
+    let outcome = stale.and_then(|removed| {
         stale_removed = removed;
-        let program = load_program(options, &interface, &mut jumbo_fallback)?;
-        steer(program, options, &interface, &watch, &mut candidates)
+        steer(program?, options, &interface, &watch, &mut candidates, inherited, is_held)
     });
     let (program, hook) = match outcome {
         Ok((program, hook)) => (Some(program), Some(hook)),
@@ -220,13 +230,15 @@ fn driver_fallback(options: &XdpOptions, interface: &Interface, modes: &[QueueMo
 }
 
 /// Binds as many queues as possible and attaches the program. On failure, returns a message for the operator, and the
-/// caller must drop any sockets already created.
+/// caller must drop any sockets already created. If `is_held`, the sockets stay out of the program's map.
 fn steer(
     mut program: SteerProgram,
     options: &XdpOptions,
     interface: &Interface,
     watch: &NetWatch,
     candidates: &mut [Candidate],
+    mut inherited: Option<Link>,
+    is_held: bool,
 ) -> Result<(SteerProgram, Hook), String> {
     program.follow(watch)?;
     let (hooks, skip_reason) = hooks(options, interface);
@@ -234,12 +246,14 @@ fn steer(
     for hook in hooks {
         for candidate in candidates.iter_mut() {
             candidate.bind(options, interface, *hook);
-            candidate.enter(&mut program);
+            if !is_held {
+                candidate.enter(&mut program);
+            }
         }
         if candidates.iter().all(|candidate| candidate.ready.is_none()) {
             return Err("no queue could be bound".to_owned());
         }
-        match program.attach(interface.index, *hook) {
+        match program.attach(interface.index, *hook, inherited.take()) {
             Ok(()) => return Ok((program, *hook)),
             Err(reason) => candidates.iter_mut().for_each(|candidate| candidate.reasons.push(reason.clone())),
         }
@@ -318,11 +332,10 @@ impl Candidate {
             return;
         }
         self.ready = None; // a queue can only have one socket at a time
-        let (region, placement) =
-            match Region::map_on(options.memory_node.or(interface.numa_node), options.umem_bytes()) {
-                Ok(mapped) => mapped,
-                Err(error) => return self.reasons.push(format!("UMEM of {} bytes: {error}", options.umem_bytes())),
-            };
+        let (region, placement) = match self.memory.take().map_or_else(|| map_memory(options, interface), Ok) {
+            Ok(mapped) => mapped,
+            Err(error) => return self.reasons.push(format!("UMEM of {} bytes: {error}", options.umem_bytes())),
+        };
         let huge_pages = region.backing() == Backing::HugePages;
         let spec = PoolSpec { slot_bytes: options.frame_bytes as usize, reliable: false };
         let mut pool = FramePool::new(0, region, &spec);

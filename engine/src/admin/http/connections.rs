@@ -142,15 +142,15 @@ impl Server for HandshakeReceiver {
     }
 }
 
-/// Serves HTTPS until the runtime shuts down.
+/// Serves HTTPS until the returned task is aborted or the runtime shuts down.
 pub(super) fn serve_tls(
     listener: TcpListener,
     tls: &TlsTasks,
     mut slots: ConnectionSlots,
     router: Router,
-) -> io::Result<()> {
+) -> io::Result<tokio::task::JoinHandle<()>> {
     let (to, mut clients) = mpsc::channel::<Accepted>(WAITING_MAX);
-    tls.serve(Port { listener: listener.into_std()?, admission: None, to: HandshakeReceiver(to) });
+    let accepting = tls.serve(Port { listener: listener.into_std()?, admission: None, to: HandshakeReceiver(to) });
     tokio::spawn(async move {
         while let Some(accepted) = clients.recv().await
             && let Some(slot) = slots.next().await
@@ -160,7 +160,7 @@ pub(super) fn serve_tls(
             slots.serve(slot, stream, peer, router.clone());
         }
     });
-    Ok(())
+    Ok(accepting)
 }
 
 fn peer_of(accepted: &Accepted) -> Peer {

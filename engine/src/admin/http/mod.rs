@@ -27,10 +27,12 @@ use axum::{Extension, Json, Router};
 use connections::ConnectionSlots;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 
 use super::page;
 use super::prometheus::{self, Readings, SlowReadings};
 use crate::engine::Control;
+use crate::handover::Role;
 use crate::server::access::Identity;
 
 /// How long a scrape waits for metrics that need disk access. Prometheus's default scrape timeout is 10 s.
@@ -41,7 +43,13 @@ static DISK: Semaphore = Semaphore::const_new(1);
 
 /// Binds `address` and serves requests until the runtime shuts down. Returns the bound address.
 pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, String> {
-    let listener = TcpListener::bind(address).await.map_err(|error| format!("cannot bind {address}: {error}"))?;
+    start(address, control).map(|(bound, _)| bound)
+}
+
+/// Like [`serve`], but also returns the task that accepts connections.
+pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinHandle<()>), String> {
+    let listener = control.descriptors().listen_alone(Role::Admin, address).and_then(TcpListener::from_std);
+    let listener = listener.map_err(|error| format!("cannot bind {address}: {error}"))?;
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
     let is_loopback = bound.ip().to_canonical().is_loopback();
     let router = Router::new()
@@ -65,11 +73,11 @@ pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, 
         None => router,
     };
     let slots = ConnectionSlots::new(control.access().is_some());
-    match control.admin_tls() {
+    let accepting = match control.admin_tls() {
         Some(tls) => connections::serve_tls(listener, tls, slots, router).map_err(|error| format!("admin: {error}"))?,
-        None => drop(tokio::spawn(connections::serve(listener, slots, router))),
-    }
-    Ok(bound)
+        None => tokio::spawn(connections::serve(listener, slots, router)),
+    };
+    Ok((bound, accepting))
 }
 
 /// Returns the routes that modify the engine.

@@ -3,6 +3,7 @@
 //! ```text
 //!   table      the name, type, labels, help text and source of every metric
 //!   decoding   the part of the table for inputs with a decoder
+//!   restarts   the part of the table for restarts and takeovers
 //!   summaries  a separate page with the rows of summaries
 //!   readings   the data from which metric values are read
 //!   manual     keeps the tables in docs/metrics.md in sync with the code
@@ -12,6 +13,7 @@ mod decoding;
 #[cfg(test)]
 mod manual;
 mod readings;
+mod restarts;
 pub(super) mod summaries;
 mod table;
 

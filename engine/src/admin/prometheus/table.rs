@@ -70,7 +70,7 @@ pub fn all() -> impl Iterator<Item = Metric> {
         };
         Metric { name, kind, labels: &[], help, source }
     });
-    METRICS.iter().chain(super::decoding::METRICS).copied().chain(plain)
+    METRICS.iter().chain(super::decoding::METRICS).chain(super::restarts::METRICS).copied().chain(plain)
 }
 
 type Read = fn(&Readings<'_>, &mut Samples<'_>);

@@ -26,6 +26,7 @@ use crate::config::{Config, DedupScope};
 use crate::dispatch::{Link, LinkSpec, ReplicatedRoute, SpillPool};
 use crate::engine::EngineError;
 use crate::frame::{Class, Priority, Transport};
+use crate::handover;
 use crate::memory::{Event, FramePool, Frames};
 use crate::queue::spsc;
 use crate::replication::{
@@ -90,7 +91,7 @@ impl Clustering {
         let config = context.config;
         let (Some(directory), true) = (&config.storage.directory, config.cluster.is_on()) else { return Ok(None) };
         let address = listen_address(config)?;
-        let listener = TcpListener::bind(address).map_err(|error| {
+        let listener = context.descriptors.listen_alone(handover::Role::Cluster, address).map_err(|error| {
             EngineError(format!("{}: cannot listen on {address}: {error}", config.places.of("cluster.listen")))
         })?;
         let disk = disk::for_process().map_err(EngineError)?;
@@ -328,7 +329,7 @@ pub(crate) struct ClusterParts<'a, F> {
     pub shutdown: &'a Shutdown,
 }
 
-fn listen_address(config: &Config) -> Result<SocketAddr, EngineError> {
+pub(crate) fn listen_address(config: &Config) -> Result<SocketAddr, EngineError> {
     if let Some(address) = config.cluster.listen {
         return Ok(address);
     }

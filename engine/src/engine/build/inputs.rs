@@ -11,22 +11,30 @@ use super::multicast::{self, Groups};
 use super::{sources, udp_sockets};
 use crate::config::{Config, Input};
 use crate::decoding::DecodingHub;
+use crate::handover::{Descriptors, Role};
 use crate::ingest::Changes;
 use crate::ingest::inputs::{InputCell, InputTable, UnknownDatagrams};
 use crate::ingest::senders::SenderRules;
-use crate::ingest::udp::UdpChange;
+use crate::ingest::udp::{UdpChange, UdpRestartStep};
 use crate::metrics::InputFlow;
 use crate::nic::{NicSetup, SourceRefusal, UdpSocket};
-use crate::server::{Admission, HandshakeThread, LineListener, TcpChange};
+use crate::server::{Admission, HandshakeThread, LineListener, TcpChange, TcpRestartStep};
+
+/// The queues through which the control thread reaches each UDP and TCP agent.
+pub(crate) struct AgentQueues {
+    pub udp: Vec<Changes<UdpChange>>,
+    pub tcp: Vec<Changes<TcpChange>>,
+    pub udp_restart: Vec<Changes<UdpRestartStep>>,
+    pub tcp_restart: Vec<Changes<TcpRestartStep>>,
+}
 
 /// Manages the ports that inputs listen on.
 pub(crate) struct InputPorts {
     cell: Arc<InputCell>,
     /// Per-sender limits for the input ports and the native frame port.
     senders: Arc<SenderRules>,
-    /// The change queues of the UDP agents. `tcp` holds those of the TCP agents.
-    udp: Vec<Changes<UdpChange>>,
-    tcp: Vec<Changes<TcpChange>>,
+    pub agents: AgentQueues,
+    descriptors: Descriptors,
     /// Admission control for TCP clients.
     admission: Admission,
     pub handshakes: HandshakeThread,
@@ -38,13 +46,13 @@ impl InputPorts {
     pub fn new(
         cell: Arc<InputCell>,
         senders: Arc<SenderRules>,
-        udp: Vec<Changes<UdpChange>>,
-        tcp: Vec<Changes<TcpChange>>,
+        agents: AgentQueues,
+        descriptors: Descriptors,
         admission: Admission,
         handshakes: HandshakeThread,
         groups: Groups,
     ) -> Self {
-        Self { cell, senders, udp, tcp, admission, handshakes, groups }
+        Self { cell, senders, agents, descriptors, admission, handshakes, groups }
     }
 
     /// Opens the initial inputs, whose ports are already steered. Returns a message for the operator on failure.
@@ -88,7 +96,7 @@ impl InputPorts {
             }
         }
         for sockets in &bound {
-            if let Bound::Udp(sockets) = sockets {
+            if let Bound::Udp(_, sockets) = sockets {
                 self.groups.add_port(sockets);
             }
         }
@@ -106,36 +114,48 @@ impl InputPorts {
         let table = self.cell.load();
         for sockets in bound {
             match sockets {
-                Bound::Udp(sockets) => give(&self.udp, sockets.into_iter().map(UdpChange::Add)),
-                Bound::Tcp(mut listeners) => {
+                Bound::Udp(address, sockets) => {
+                    self.descriptors.add_udp_port(Role::UdpInput, address, &sockets);
+                    give(&self.agents.udp, sockets.into_iter().map(UdpChange::Add));
+                }
+                Bound::Tcp(address, mut listeners) => {
                     // An agent may accept a connection before it sees the `Replace` below, and must count it on the published entry.
-                    for listener in &mut listeners {
+                    for (agent, listener) in (0..).zip(&mut listeners) {
+                        listener.register(&self.descriptors, address, agent);
                         let published = table.configured().iter().find(|entry| entry.input == listener.entry.input);
                         published.into_iter().for_each(|entry| listener.entry = entry.clone());
                     }
-                    give(&self.tcp, listeners.into_iter().map(TcpChange::Add));
+                    give(&self.agents.tcp, listeners.into_iter().map(TcpChange::Add));
                 }
             }
         }
         for entry in table.configured().iter().filter(|entry| entry.input.tcp_port.is_some()) {
-            give(&self.tcp, self.tcp.iter().map(|_| TcpChange::Replace(entry.clone())));
+            give(&self.agents.tcp, self.agents.tcp.iter().map(|_| TcpChange::Replace(entry.clone())));
         }
         let is_gone = |old: &&Input| {
             !new.inputs.iter().any(|input| (old.udp_port, old.tcp_port) == (input.udp_port, input.tcp_port))
         };
         for gone in old.iter().filter(is_gone) {
-            gone.udp_port.iter().for_each(|port| give(&self.udp, self.udp.iter().map(|_| UdpChange::Remove(*port))));
-            gone.tcp_port.iter().for_each(|port| give(&self.tcp, self.tcp.iter().map(|_| TcpChange::Remove(*port))));
+            let role = if gone.udp_port.is_some() { Role::UdpInput } else { Role::TcpInput };
+            self.descriptors.remove(|name| name.role == role && name.address.port() == gone.port());
+            gone.udp_port
+                .iter()
+                .for_each(|port| give(&self.agents.udp, self.agents.udp.iter().map(|_| UdpChange::Remove(*port))));
+            gone.tcp_port
+                .iter()
+                .for_each(|port| give(&self.agents.tcp, self.agents.tcp.iter().map(|_| TcpChange::Remove(*port))));
         }
         Ok(())
     }
 
     fn bind(&self, input: &Input, config: &Config) -> Result<Bound, String> {
         if let Some(port) = input.udp_port {
-            return udp_sockets::bind_input(config, input, port, self.udp.len()).map(Bound::Udp);
+            let sockets = udp_sockets::bind_input(&self.descriptors, config, input, port, self.agents.udp.len())?;
+            return Ok(Bound::Udp(input.address.unwrap_or(config.listen.udp_address), sockets));
         }
         let address = input.address.unwrap_or(config.listen.tcp_address);
-        LineListener::bind(input, address, self.tcp.len(), &self.admission).map(Bound::Tcp)
+        let listeners = LineListener::open(&self.descriptors, input, address, self.agents.tcp.len(), &self.admission)?;
+        Ok(Bound::Tcp(address, listeners))
     }
 
     /// Returns the agents' samples of datagrams that are not valid frames.
@@ -163,10 +183,10 @@ impl InputPorts {
     }
 }
 
-/// The sockets of a newly bound port, one per UDP or TCP agent.
+/// The configured address and the sockets of a newly bound port, one per UDP or TCP agent.
 enum Bound {
-    Udp(Vec<UdpSocket>),
-    Tcp(Vec<LineListener>),
+    Udp(IpAddr, Vec<UdpSocket>),
+    Tcp(IpAddr, Vec<LineListener>),
 }
 
 fn give<T>(agents: &[Changes<T>], changes: impl Iterator<Item = T>) {

@@ -98,6 +98,7 @@ impl Logging {
                 target: LOG_TARGET, run = %run_id,
                 "the last run did not shut down cleanly; checking the event log"
             );
+            context.crashed_run = Some(run_id.clone());
         }
         let (streams, recoveries) = Streams::open(&disk, &directory, storage, last.is_crash())?;
         let names = streams.logs().iter().map(|log| log.view().stream.clone());

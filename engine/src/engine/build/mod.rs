@@ -4,6 +4,7 @@ mod backpressure;
 pub(super) mod cluster;
 mod dead_letters;
 mod decoding;
+pub(super) mod deduplication;
 pub(super) mod disk_space;
 pub(super) mod inputs;
 mod logging;
@@ -12,11 +13,12 @@ pub(super) mod multicast;
 pub(super) mod observe;
 mod pools;
 mod queues;
+pub(super) mod reserved;
 mod searches;
 pub(super) mod sources;
 mod subscriptions;
 pub(super) mod topics;
-mod udp_sockets;
+pub(super) mod udp_sockets;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use self::logging::Logging;
 use self::observe::Observers;
 use self::pools::{map_pool, retried, spill_pools, windowed};
 use self::queues::{WorkerEnd, ingest_queues, rings};
+use self::reserved::Reserved;
 use self::sources::AckRings;
 use self::subscriptions::Subscribing;
 use self::topics::{claiming, limits, topic_entries};
@@ -36,12 +39,14 @@ use super::EngineError;
 use crate::acks::{AckSender, AckStatus};
 use crate::config::{Config, LayoutMode, Window};
 use crate::decoding::SummaryThread;
-use crate::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
+use crate::dedup::{Claimer, GapTable};
 use crate::dispatch::{
     Dispatcher, DispatcherSpec, Link, LinkSpec, ReplicatedRoute, Sampler, SourceAccount, SpillPool, TopicTableCell,
     TrafficSample,
 };
 use crate::frame::{Class, Limits, Parser, Priority, Transport};
+use crate::handover::Descriptors;
+use crate::handover::state::{SavedDedup, SavedIds};
 use crate::ingest::inputs::InputCell;
 use crate::ingest::senders::SenderRules;
 use crate::memory::{Event, FramePool, Frames, Paging};
@@ -89,6 +94,15 @@ pub(crate) struct Context<'a> {
     pub replicated: Option<Topics>,
     /// The link to the local cluster node, if clustering is enabled.
     pub node: Option<NodeLink>,
+    /// The table through which sockets are opened.
+    pub descriptors: Descriptors,
+    pub reserved: Reserved,
+    /// Whether this run inherited descriptors.
+    pub is_restart: bool,
+    /// The predecessor's deduplication table.
+    pub previous_ids: Option<(SavedDedup, SavedIds)>,
+    /// The previous run's id, if the data directory shows that it crashed.
+    crashed_run: Option<String>,
     /// The runner index of each agent, keyed by agent name. The index also selects the runner's waker in `wakers`.
     runner_of: HashMap<String, usize>,
     wakers: Vec<Waker>,
@@ -123,6 +137,9 @@ pub(crate) struct Built {
     /// The local cluster node, if any topics are replicated.
     pub cluster: Option<ClusterNode>,
     pub cluster_link: Option<NodeLink>,
+    pub crashed_run: Option<String>,
+    /// The granted size of the UDP receive buffers.
+    pub udp_buffer_bytes: u64,
 }
 
 impl<'a> Context<'a> {
@@ -153,16 +170,14 @@ impl<'a> Context<'a> {
             access: None,
             replicated: None,
             node: None,
+            descriptors: Descriptors::default(),
+            reserved: Reserved::default(),
+            is_restart: false,
+            previous_ids: None,
+            crashed_run: None,
             runner_of,
             wakers,
         })
-    }
-
-    /// Returns the paging policy, which determines when memory becomes resident. Layouts that are tuned for latency
-    /// prefault their memory at startup.
-    pub fn paging(&self) -> Paging {
-        let spins = self.plan.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin);
-        if spins || self.config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }
     }
 
     /// Returns how long an agent may delay work in order to coalesce wakeups. Returns zero if the agent's runner never
@@ -198,21 +213,11 @@ impl<'a> Context<'a> {
     }
 }
 
-fn claimers(context: &mut Context<'_>, claiming: [bool; 3]) -> Result<HashMap<String, Claimer>, EngineError> {
-    let workers = context.agents(|role| matches!(role, Role::Worker(class) if claiming[class as usize]));
-    if workers.is_empty() {
-        return Ok(HashMap::new());
-    }
-    let config = DedupConfig {
-        capacity: context.config.dedup.capacity as usize,
-        window_ns: context.config.dedup.window.as_nanos() as Nanos,
-        claimers: workers.len(),
-    };
-    let (table, claimers) = DedupTable::new(config)
-        .map_err(|error| EngineError(format!("cannot allocate the deduplication table: {error}")))?;
-    context.observers.dedup = Some(table);
-    let claimers = claimers.into_iter().map(|claimer| claimer.with_scope(context.config.dedup.id_scope()));
-    Ok(workers.into_iter().map(|worker| worker.name).zip(claimers).collect())
+/// Returns the paging policy, which determines when memory becomes resident. Layouts that are tuned for latency prefault
+/// their memory at startup.
+pub(crate) fn paging(config: &Config, plan: &Plan) -> Paging {
+    let spins = plan.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin);
+    if spins || config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }
 }
 
 /// Builds everything and starts the threads.
@@ -263,6 +268,7 @@ pub(crate) fn build<F: HandlerFactory>(
 
     let mut agents: HashMap<String, Box<dyn Agent>> = HashMap::new();
     let accounts = sources.accounts();
+    let udp_buffer_bytes = sources.udp_buffer_bytes();
     let mut acks = std::mem::take(&mut sources.acks);
     let relayed = std::mem::take(&mut sources.relayed);
     let mut inputs = sources.input_ports(&mut context);
@@ -293,8 +299,8 @@ pub(crate) fn build<F: HandlerFactory>(
         agents.insert(plan.name, Box::new(datagram_sources.attach(&mut context, agent)));
     }
     let windowing = !spill.windows.is_empty();
-    let mut claimers = claimers(&mut context, claiming)?;
-    if let Some(log) = &log {
+    let (mut claimers, has_all_ids) = deduplication::claimers(&mut context)?;
+    if let Some(log) = log.as_ref().filter(|_| !has_all_ids) {
         log.rebuild_claims(&context, &topics, &mut claimers)?;
     }
     let mut workers = WorkerParts {
@@ -371,6 +377,8 @@ pub(crate) fn build<F: HandlerFactory>(
         dead_letters,
         cluster,
         cluster_link,
+        crashed_run: context.crashed_run,
+        udp_buffer_bytes,
     })
 }
 

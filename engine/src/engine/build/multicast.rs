@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::udp_sockets;
 use crate::config::{Config, Input};
+use crate::handover::{Descriptors, Name};
 use crate::ingest::Changes;
 use crate::ingest::inputs::Multicast;
 use crate::ingest::udp::GroupChange;
@@ -113,14 +114,15 @@ pub(crate) struct Groups {
     unicast: BTreeMap<u16, Vec<SocketHandle>>,
     members: BTreeMap<Key, Member>,
     next_check: Instant,
+    descriptors: Descriptors,
 }
 
 impl Groups {
     /// Creates an empty set of memberships. `frames` are the sockets bound to `listen.udp_port`.
-    pub(super) fn new(agent: Changes<GroupChange>, frames: &[&UdpSocket]) -> Self {
+    pub(super) fn new(agent: Changes<GroupChange>, frames: &[&UdpSocket], descriptors: Descriptors) -> Self {
         let frame_port = frames.first().map_or(0, |socket| socket.local_port());
         let unicast = BTreeMap::from([(frame_port, frames.iter().map(|socket| socket.handle()).collect())]);
-        Self { agent, frame_port, unicast, members: BTreeMap::new(), next_check: Instant::now() }
+        Self { agent, frame_port, unicast, members: BTreeMap::new(), next_check: Instant::now(), descriptors }
     }
 
     /// Registers the unicast sockets of a port that was just bound.
@@ -151,6 +153,7 @@ impl Groups {
     pub(super) fn commit(&mut self, PreparedChannels { mut owners, added }: PreparedChannels) {
         self.members.retain(|key, member| {
             let Some(owner) = owners.remove(key) else {
+                unregister(&self.descriptors, key, &member.membership);
                 self.agent.push(GroupChange::Remove(key.0.port, agent_key(key)));
                 return false;
             };
@@ -158,14 +161,21 @@ impl Groups {
             true
         });
         for (key, socket, member) in added {
-            self.agent.push(GroupChange::Add(socket, agent_key(&key)));
+            if let Ok(membership) = &member.membership {
+                self.add(&key, socket, membership);
+            }
             self.members.insert(key, member);
         }
     }
 
+    fn add(&self, key: &Key, socket: UdpSocket, membership: &Membership) {
+        self.descriptors.add_udp(Name::channel(key.0, membership.interface_index()), &socket);
+        self.agent.push(GroupChange::Add(socket, agent_key(key)));
+    }
+
     fn join(&self, channel: Channel, link: &LinkStatus, config: &Config) -> Result<(UdpSocket, Membership), String> {
         let unicast = self.unicast.get(&channel.port).map_or(&[][..], Vec::as_slice);
-        UdpSocket::join_channel(channel, link.index, &udp_sockets::options(config), unicast)
+        self.descriptors.join_channel(channel, link.index, &udp_sockets::options(config), unicast)
     }
 
     /// Rejoins a multicast group if its interface was replaced or the membership was lost. Returns whether the UDP
@@ -199,6 +209,7 @@ impl Groups {
             }
             // Drop all stale memberships before renewing any. Dropping one later would remove the group from the
             // interface again.
+            unregister(&self.descriptors, key, &member.membership);
             let earlier_error = std::mem::replace(&mut member.membership, Err(String::new())).err();
             if earlier_error.is_none() {
                 self.agent.push(GroupChange::Remove(key.0.port, agent_key(key)));
@@ -210,7 +221,7 @@ impl Groups {
             match link.and_then(|link| Ok((self.join(key.0, &link, config)?, link.name))) {
                 Ok(((socket, membership), interface)) => {
                     tracing::info!(target: LOG_TARGET, %interface, "{}: rejoined the multicast group {}", member.owner, key.0);
-                    self.agent.push(GroupChange::Add(socket, agent_key(key)));
+                    self.add(key, socket, &membership);
                     (member.membership, member.interface, has_changed) = (Ok(membership), interface, true);
                 }
                 Err(error) => {
@@ -235,6 +246,19 @@ impl Groups {
         let failed =
             |(key, member): (&Key, &Member)| Some(failure(&member.owner, key, member.membership.as_ref().err()?));
         self.members.iter().filter_map(failed).collect()
+    }
+}
+
+impl Drop for Groups {
+    /// Does not leave the groups, because the next run may be using the same sockets.
+    fn drop(&mut self) {
+        std::mem::take(&mut self.members).into_values().flat_map(|member| member.membership).for_each(Membership::keep);
+    }
+}
+
+fn unregister(descriptors: &Descriptors, (channel, _): &Key, membership: &Result<Membership, String>) {
+    if let Ok(membership) = membership {
+        descriptors.remove(|name| *name == Name::channel(*channel, membership.interface_index()));
     }
 }
 

@@ -311,6 +311,11 @@ impl Observers {
         Progress { now, accepted, overflowed: lost + full, shed: self.shed(), busy_ns }
     }
 
+    /// Returns the number of events that were lost because log writes were still failing at shutdown.
+    pub fn lost_to_disk(&self) -> u64 {
+        self.sum(Counter::lost(LostReason::LogDisk))
+    }
+
     /// Returns the number of events shed under overload, whether or not they reached the dead letter queue.
     pub fn shed(&self) -> u64 {
         let dead = [DeadLetterReason::ShedDropping, DeadLetterReason::ShedEmergency].map(Counter::dead_lettered);

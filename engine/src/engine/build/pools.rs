@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::Context;
 use crate::engine::EngineError;
 use crate::frame::Class;
-use crate::memory::{Backing, FramePool, PoolSpec, Region};
+use crate::memory::{Backing, FramePool, PoolSpec};
 use crate::topology::Role;
 
 /// Maps the pool planned for `owner` on its NUMA node, and assigns it the next pool index.
@@ -18,8 +18,7 @@ pub(crate) fn map_pool(
     let plan = context.plan.pools.iter().find(|pool| pool.owner == owner);
     let plan = plan.ok_or_else(|| EngineError(format!("the plan has no frame pool for {owner}")))?;
     let bytes = plan.slots * plan.slot_bytes;
-    let (region, placement) = Region::map_on(plan.node, bytes as usize)
-        .map_err(|error| EngineError(format!("{owner}: cannot map {bytes} bytes for a frame pool: {error}")))?;
+    let (region, placement) = context.reserved.take_region(plan)?;
     context.observers.memory(owner, bytes, region.backing() == Backing::HugePages, placement);
     let pool = FramePool::new(*next, region, &PoolSpec { slot_bytes: plan.slot_bytes as usize, reliable });
     *next = next.checked_add(1).ok_or_else(|| EngineError("cannot create more than 255 frame pools".into()))?;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::backpressure::DatagramSources;
-use super::inputs::InputPorts;
+use super::inputs::{AgentQueues, InputPorts};
 use super::multicast::{self, Groups};
 use super::pools::map_pool;
 use super::{Context, udp_sockets};
@@ -13,14 +13,16 @@ use crate::config::{self, Config};
 use crate::dispatch::{SourceAccount, TopicTableCell};
 use crate::engine::EngineError;
 use crate::frame::{Priority, Transport};
+use crate::handover::{self, Descriptors, Name};
 use crate::ingest::inputs::InputReader;
 use crate::ingest::intake::OutboxReader;
-use crate::ingest::udp::{UdpOptions, UdpPorts};
+use crate::ingest::udp::{UdpOptions, UdpPorts, UdpRestartStep};
 use crate::ingest::xdp::XdpBackend;
 use crate::ingest::{Backend, IngestAgent, Intake, IntakeSpec};
 use crate::memory::{Event, FramePool};
 use crate::nic::{
-    self, Attach, ChecksumPolicy, Mode, NapiThreads, NicSetup, PortSenders, Require, SteerProgram, XdpOptions, XskReady,
+    Attach, ChecksumPolicy, Mode, NapiThreads, NicSetup, PortSenders, PreparedNic, Require, SteerProgram, XdpOptions,
+    XskReady,
 };
 use crate::queue::{Feedback, mpsc, spsc};
 use crate::replication::NAME;
@@ -43,10 +45,12 @@ pub struct Ports {
 }
 
 /// Picks a free UDP port if `listen.udp_port` is 0 and XDP is configured. The XDP program needs the port number before
-/// the socket is bound.
-pub(crate) fn choose_udp_port(config: &mut Config) -> Result<(), EngineError> {
+/// the socket is bound. An inherited socket keeps its port.
+pub(crate) fn choose_udp_port(config: &mut Config, inherited: &[Name]) -> Result<(), EngineError> {
     if config.xdp.interface.is_some() && config.listen.udp_port == 0 {
-        config.listen.udp_port = udp_sockets::free_port(config)?;
+        let inherited = inherited.iter().find(|name| name.role == handover::Role::Udp);
+        config.listen.udp_port =
+            inherited.map_or_else(|| udp_sockets::free_port(config), |name| Ok(name.address.port()))?;
     }
     Ok(())
 }
@@ -69,9 +73,8 @@ pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
     of_ports.map(|(port, senders)| PortSenders { port, networks: networks(senders) }).collect()
 }
 
-/// Opens the configured interface and allocates its UMEMs on `memory_node`. Returns `None` if no interface is
-/// configured.
-pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Option<NicSetup>, EngineError> {
+/// Loads the XDP program, and allocates the UMEMs on `memory_node`. Returns `None` if no interface is configured.
+pub(crate) fn prepare_nic(config: &Config, memory_node: Option<u32>) -> Result<Option<PreparedNic>, EngineError> {
     let Some(interface) = &config.xdp.interface else { return Ok(None) };
     let xdp = &config.xdp;
     let options = XdpOptions {
@@ -106,7 +109,17 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
         memory_node,
         ..XdpOptions::new(interface, config.listen.udp_port)
     };
-    let setup = nic::open(&options).map_err(|error| EngineError(error.to_string()))?;
+    PreparedNic::new(&options).map(Some).map_err(|error| EngineError(error.to_string()))
+}
+
+/// Opens the interface. `inherited` is present in a restart.
+pub(crate) fn open_nic(nic: PreparedNic, inherited: Option<&Descriptors>) -> Result<NicSetup, EngineError> {
+    let setup = match inherited {
+        Some(inherited) => nic.open_held(inherited.take(handover::Role::XdpLink)),
+        None => nic.open(),
+    };
+    let setup = setup.map_err(|error| EngineError(error.to_string()))?;
+    let interface = &setup.interface.name;
     if !setup.stale_removed.is_empty() {
         tracing::warn!(
             target: LOG_TARGET, %interface, programs = ?setup.stale_removed,
@@ -134,7 +147,7 @@ pub(crate) fn open_nic(config: &Config, memory_node: Option<u32>) -> Result<Opti
             "no XDP timestamps are available; the rx_to_handler latency is measured from the ingest agent instead"
         );
     }
-    Ok(Some(setup))
+    Ok(setup)
 }
 
 /// Pins the interface's NAPI threads to `layout.napi_cpus`. Does nothing if the list is empty or no XDP program is
@@ -241,13 +254,16 @@ pub(crate) fn open(
     }
     let mut udp = Vec::new();
     let plans = context.agents(|role| role == Role::Udp);
-    let sockets = udp_sockets::bind(config, plans.len())?;
+    let sockets = udp_sockets::bind(&context.descriptors, config, plans.len())?;
     for (plan, socket) in plans.into_iter().zip(sockets) {
         let poll_interval_ns = config.layout.poll_interval.as_nanos() as Nanos;
         let options = UdpOptions { batch: config.udp.batch as usize, poll_interval_ns };
         let backend = UdpPorts::new(socket, options)
             .map_err(|error| EngineError(format!("cannot poll the UDP socket: {error}")))?
             .with_senders(context.senders.clone());
+        if context.is_restart {
+            backend.restart_steps().push(UdpRestartStep::Hold(true));
+        }
         udp.push((backend, map_pool(context, next_pool, &plan.name, false)?));
     }
     let (mut tcp, mut acks, mut relayed) = (Vec::<TcpSource>::new(), AckRings::default(), Vec::new());
@@ -261,7 +277,7 @@ pub(crate) fn open(
         let topics = topics.clone();
         let class_of = Box::new(move |hash, shape, topic: &[u8]| topics.class_of(hash, shape, topic));
         let inlet = acks.inlet(context, &plan.name);
-        let backend = TcpBackend::bind(options, large, class_of, inlet).map_err(EngineError)?;
+        let backend = TcpBackend::open(&context.descriptors, options, large, class_of, inlet).map_err(EngineError)?;
         let mut backend = backend.admitted_by(context.admission.clone()).with_replicated(context.replicated.clone());
         backend = backend.with_handshakes(context.handshakes.clone());
         backend = backend.with_cluster(context.node.clone());
@@ -321,6 +337,10 @@ impl Sources {
         xsk.chain(udp).chain(tcp).chain(&self.jumbo).collect()
     }
 
+    pub fn udp_buffer_bytes(&self) -> u64 {
+        self.udp.first().map_or(0, |(backend, _)| backend.socket().receive_buffer_bytes() as u64)
+    }
+
     /// Returns the index of the dispatcher that serves the ingest agent at index `place`.
     pub fn dispatcher_of(place: usize, dispatchers: usize) -> usize {
         place % dispatchers
@@ -344,17 +364,22 @@ impl Sources {
 
     /// Creates the handle through which the control thread passes input sockets to the ingest agents.
     pub fn input_ports(&self, context: &mut Context<'_>) -> InputPorts {
-        let udp = self.udp.iter().map(|(backend, _)| backend.changes()).collect();
-        let tcp = self.tcp.iter().map(|source| source.backend.changes()).collect();
+        let agents = AgentQueues {
+            udp: self.udp.iter().map(|(backend, _)| backend.changes()).collect(),
+            tcp: self.tcp.iter().map(|source| source.backend.changes()).collect(),
+            udp_restart: self.udp.iter().map(|(backend, _)| backend.restart_steps()).collect(),
+            tcp_restart: self.tcp.iter().map(|source| source.backend.restart_steps()).collect(),
+        };
         let handshakes = HandshakeThread::new(context.handshakes.clone(), &context.plan.control_cpus);
         context.observers.blocks.push(handshakes.counters());
         let frames: Vec<_> = self.udp.iter().map(|(backend, _)| backend.socket()).collect();
-        let groups = Groups::new(self.udp.first().map(|(first, _)| first.group_changes()).unwrap_or_default(), &frames);
+        let group_changes = self.udp.first().map(|(first, _)| first.group_changes()).unwrap_or_default();
+        let groups = Groups::new(group_changes, &frames, context.descriptors.clone());
         InputPorts::new(
             context.inputs.clone(),
             context.senders.clone(),
-            udp,
-            tcp,
+            agents,
+            context.descriptors.clone(),
             context.admission.clone(),
             handshakes,
             groups,

@@ -1,7 +1,10 @@
 //! Binds the UDP sockets, and warns if the host cannot provide the configured options.
 
+use std::net::SocketAddr;
+
 use crate::config::{self, Config, Input};
 use crate::engine::EngineError;
+use crate::handover::{Descriptors, Role};
 use crate::nic::{self, UdpSocket, UdpSocketOptions};
 
 const LOG_TARGET: &str = "eventstream::engine::udp_sockets";
@@ -10,6 +13,11 @@ const LOG_TARGET: &str = "eventstream::engine::udp_sockets";
 pub(crate) fn free_port(config: &Config) -> Result<u16, EngineError> {
     let socket = UdpSocket::bind(&UdpSocketOptions { port: 0, ..options(config) }).map_err(EngineError)?;
     Ok(socket.local_port())
+}
+
+/// Checks that a socket can be bound to `address`.
+pub(crate) fn check_address(config: &Config, address: SocketAddr) -> Result<(), String> {
+    UdpSocket::bind(&UdpSocketOptions { address: address.ip(), port: address.port(), ..options(config) }).map(drop)
 }
 
 pub(super) fn options(config: &Config) -> UdpSocketOptions {
@@ -27,12 +35,16 @@ pub(super) fn options(config: &Config) -> UdpSocketOptions {
 }
 
 /// Binds `count` sockets to `listen.udp_port`, one per UDP agent.
-pub(crate) fn bind(config: &Config, count: usize) -> Result<Vec<UdpSocket>, EngineError> {
+pub(crate) fn bind(descriptors: &Descriptors, config: &Config, count: usize) -> Result<Vec<UdpSocket>, EngineError> {
     let options = options(config);
-    let sockets = UdpSocket::bind_port(&options, count).map_err(EngineError)?;
+    let sockets = descriptors.bind_udp(Role::Udp, &options, count).map_err(EngineError)?;
+    descriptors.add_udp_port(Role::Udp, options.address, &sockets);
     let Some(first) = sockets.first() else { return Ok(sockets) };
     if let Some(reason) = first.without_ipv6() {
         tracing::warn!(target: LOG_TARGET, %reason, "the host has no IPv6; receiving UDP events over IPv4 only");
+    }
+    if first.gro() && options.gro != nic::Gro::On {
+        tracing::warn!(target: LOG_TARGET, "udp.gro stays on for inherited sockets; stop and start the engine to turn it off");
     }
     // The kernel reports twice the granted size, to account for its own overhead.
     let (wanted, granted) = (options.receive_buffer_bytes as usize, first.receive_buffer_bytes() / 2);
@@ -52,10 +64,16 @@ pub(crate) fn bind(config: &Config, count: usize) -> Result<Vec<UdpSocket>, Engi
 }
 
 /// Binds `count` sockets to an input's port, one per UDP agent.
-pub(crate) fn bind_input(config: &Config, input: &Input, port: u16, count: usize) -> Result<Vec<UdpSocket>, String> {
+pub(crate) fn bind_input(
+    descriptors: &Descriptors,
+    config: &Config,
+    input: &Input,
+    port: u16,
+    count: usize,
+) -> Result<Vec<UdpSocket>, String> {
     let options = options(config);
     let address = input.address.unwrap_or(options.address);
-    let sockets = UdpSocket::bind_port(&UdpSocketOptions { address, port, ..options }, count)?;
+    let sockets = descriptors.bind_udp(Role::UdpInput, &UdpSocketOptions { address, port, ..options }, count)?;
     if let Some(first) = sockets.first().filter(|_| address.is_multicast()) {
         leave_group_to_its_socket(first)?;
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::super::wait_until;
 use super::{ControlPlane, ControlState, program};
-use crate::metrics::{Counter, LostReason, Report};
+use crate::metrics::Report;
 use crate::nic::Switch;
 use crate::runtime::{RunnerHandle, State};
 use crate::server::tls::TlsThreads;
@@ -31,26 +31,33 @@ pub struct Drained {
 }
 
 impl ControlPlane {
-    /// Drains the stages in data path order, then stops the threads.
+    /// Refuses new traffic, and drains.
     pub fn drain(&self) -> Drained {
-        let mut guarded = self.lock();
+        let guarded = &mut *self.lock();
+        self.descriptors.close();
+        // Refuse new datagrams, then wait for XDP program runs that are already in progress, because they may still
+        // redirect.
+        self.switch(guarded, Switch::Refuse);
+        if let Some(program) = program(guarded) {
+            program.wait_for_runs();
+        }
+        self.drain_stages(guarded)
+    }
+
+    /// Drains the stages in data path order, then stops the threads.
+    pub(super) fn drain_stages(&self, guarded: &mut ControlState) -> Drained {
         let deadline = guarded.config.drain.timeout;
         let started = Instant::now();
         let left = || deadline.saturating_sub(started.elapsed());
-        // Refuse new datagrams, then wait for XDP program runs that are already in progress, because they may still
-        // redirect.
-        self.switch(&mut guarded, Switch::Refuse);
-        if let Some(program) = program(&mut guarded) {
-            program.wait_for_runs();
-        }
         guarded.tls.iter().for_each(TlsThreads::drain);
         guarded.controller.set_by_operator(State::Draining, self.clock.now());
         self.state.set(State::Draining);
-        Self::wake_all(&guarded);
         // Each backend reports when it is drained: its rx ring was empty before and after a NAPI pass, or its sockets
         // returned EAGAIN.
-        let is_ingest_drained =
-            wait_until(left(), || self.observers.drains.iter().all(|(_, drain)| drain.is_drained()));
+        let is_ingest_drained = wait_until(left(), || {
+            Self::wake_all(guarded);
+            self.observers.drains.iter().all(|(_, drain)| drain.is_drained())
+        });
         if !is_ingest_drained {
             for (agent, _) in self.observers.drains.iter().filter(|(_, drain)| !drain.is_drained()) {
                 tracing::warn!(
@@ -73,14 +80,14 @@ impl ControlPlane {
         // published its counters.
         let ended = loop {
             let seemed_empty = wait_until(left(), || self.is_quiescent());
-            Self::wait_for_counters(&guarded, left().max(Duration::from_millis(250)));
+            Self::wait_for_counters(guarded, left().max(Duration::from_millis(250)));
             if self.is_quiescent() || left().is_zero() {
                 break seemed_empty;
             }
         };
-        self.read_steering(&mut guarded);
-        detach(&mut guarded);
-        self.stop_runners(&mut guarded);
+        self.read_steering(guarded);
+        detach(guarded);
+        self.stop_runners(guarded);
         let table = guarded.inputs.table();
         guarded.feeds.review(&table, self.clock.now(), true);
         guarded.tls.iter_mut().for_each(|tls| tls.end(TLS_FLUSH_TIMEOUT));
@@ -89,21 +96,21 @@ impl ControlPlane {
             exporter.end(TRACE_FLUSH_TIMEOUT);
         }
         let all_ended = is_ingest_drained && ended && self.is_quiescent();
-        let lost = self.observers.sum(Counter::lost(LostReason::LogDisk));
+        let lost = self.observers.lost_to_disk();
         if lost > 0 {
             tracing::error!(
                 target: LOG_TARGET, events = lost,
                 "events were lost because event log writes were still failing at shutdown"
             );
         }
-        Drained { report: self.report_with(&mut guarded), lost_slots: self.observers.log_lost_slots(all_ended) }
+        Drained { report: self.report_with(guarded), lost_slots: self.observers.log_lost_slots(all_ended) }
     }
 
     /// Waits until every agent has published fresh counters.
-    fn wait_for_counters(guarded: &ControlState, timeout: Duration) {
+    pub(super) fn wait_for_counters(guarded: &ControlState, timeout: Duration) {
         let rounds: Vec<u64> = guarded.runners.iter().map(RunnerHandle::housekeeping_rounds).collect();
-        Self::wake_all(guarded);
         wait_until(timeout, || {
+            Self::wake_all(guarded);
             let published = |(runner, before): (&RunnerHandle, &u64)| runner.housekeeping_rounds() >= before + 2;
             guarded.runners.iter().zip(&rounds).all(published)
         });
@@ -153,6 +160,9 @@ impl ControlPlane {
         if guarded.runners.is_empty() {
             return;
         }
+        // As after a crash, a descriptor store keeps its copies.
+        self.descriptors.set_handed_over();
+        self.descriptors.close();
         detach(&mut guarded);
         self.stop_runners(&mut guarded);
         guarded.tls = None;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{ControlPlane, ControlState, program};
+use crate::handover::{Name, Role};
 use crate::nic::{NapiThreads, Switch};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::interface";
@@ -53,6 +54,8 @@ impl ControlPlane {
             guarded.napi.is_none()
         };
         if nic.keep_with(restore_napi).is_back {
+            let link = nic.program.as_ref().and_then(|program| program.link());
+            link.into_iter().for_each(|link| self.descriptors.add(Name::only(Role::XdpLink), link));
             guarded.has_unpinned_napi = !guarded.config.layout.napi_cpus.is_empty();
         }
         if !nic.program.as_ref().is_some_and(|program| program.is_attached()) {

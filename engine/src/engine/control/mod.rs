@@ -16,6 +16,7 @@ mod readiness;
 mod refused_senders;
 mod reload;
 mod reporting;
+mod restart;
 mod tasks;
 mod threads;
 mod traffic;
@@ -42,6 +43,7 @@ use super::build::observe::{Observers, Progress};
 use super::build::sources::Ports;
 use crate::config::{Config, refused_file};
 use crate::decoding::{DecodingHub, SummaryThread};
+use crate::handover::Descriptors;
 use crate::metrics::{Counter, Ledger, MemoryReport, NapiReport, QueueReport, Report, RunnerReport};
 use crate::nic::{NapiThreads, NicSetup, SteerProgram, Switch};
 use crate::publish::{self, PublishError, Publisher};
@@ -57,6 +59,7 @@ use crate::subscribe::{self, Events, NameControl, SubscribeError, Subscription, 
 use crate::topology::Plan;
 use crate::trace::Exporter;
 
+pub(super) use restart::{Arrival, Restarts};
 pub(super) use tasks::ControlTask;
 
 const LOG_TARGET: &str = "eventstream::engine::shared";
@@ -74,6 +77,8 @@ pub(super) struct Parts {
     pub tls: Option<TlsThreads>,
     pub admin_tls: Option<TlsTasks>,
     pub access: Option<Arc<AccessControl>>,
+    pub descriptors: Descriptors,
+    pub restarts: Restarts,
 }
 
 /// The control plane state that is protected by the mutex.
@@ -108,6 +113,7 @@ struct ControlState {
     shed_at_entry: u64,
     /// The last values read from the XDP program's counters, which remain available after it is detached.
     steering: interface::Steering,
+    restarts: Restarts,
 }
 
 pub(super) struct ControlPlane {
@@ -123,6 +129,8 @@ pub(super) struct ControlPlane {
     topics: Arc<crate::dispatch::TopicTableCell>,
     shutdown: Shutdown,
     ports: Ports,
+    descriptors: Descriptors,
+    udp_buffer_bytes: u64,
     /// The address that in-process clients use to connect to the TCP port.
     tcp_address: Option<SocketAddr>,
     admission: Admission,
@@ -304,7 +312,21 @@ impl Control {
 
 impl ControlPlane {
     pub fn new(parts: Parts, tasks: Sender<ControlTask>) -> Self {
-        let Parts { config, plan, clock, run_id, nic, napi, state, built, tls, admin_tls, access } = parts;
+        let Parts {
+            config,
+            plan,
+            clock,
+            run_id,
+            nic,
+            napi,
+            state,
+            built,
+            tls,
+            admin_tls,
+            access,
+            descriptors,
+            restarts,
+        } = parts;
         let napi_reports = napi
             .iter()
             .flat_map(|napi| &napi.pinned)
@@ -339,6 +361,7 @@ impl ControlPlane {
             transitions: 0,
             shed_at_entry: 0,
             steering: interface::Steering::default(),
+            restarts,
         };
         Self {
             plan,
@@ -353,6 +376,8 @@ impl ControlPlane {
             topics: built.topics,
             shutdown: built.shutdown,
             ports: built.ports,
+            descriptors,
+            udp_buffer_bytes: built.udp_buffer_bytes,
             tcp_address,
             admission: built.admission,
             claiming: built.claiming,
@@ -451,7 +476,13 @@ impl ControlPlane {
     /// overload thresholds.
     pub fn evaluate(&self, now: Nanos) {
         let mut guarded = self.lock();
-        self.follow_interface(&mut guarded);
+        if guarded.runners.is_empty() {
+            return;
+        }
+        self.checkpoint_if_needed(&mut guarded);
+        if !self.descriptors.is_handed_over() {
+            self.follow_interface(&mut guarded);
+        }
         self.topics.retire();
         guarded.unknown_senders.log_new(self.ports.udp);
         let mut refused = guarded.inputs.refused_sources();

@@ -28,6 +28,9 @@ impl ControlPlane {
     pub(super) fn reload(&self, mut config: Config) -> Result<Vec<String>, ReloadError> {
         config.validate().map_err(|errors| ReloadError(errors.to_string()))?;
         let mut guarded = self.lock();
+        if self.descriptors.is_handed_over() {
+            return Err(ReloadError("the engine is restarting; reload the new process instead".into()));
+        }
         if config.listen.udp_port == 0 {
             // Port 0 means any free port, so keep the current one.
             config.listen.udp_port = guarded.config.listen.udp_port;

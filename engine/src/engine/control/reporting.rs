@@ -31,6 +31,8 @@ impl ControlPlane {
         ledger.inputs = guarded.inputs.flows();
         let datagrams = &mut ledger.datagrams;
         datagrams.kernel.redirect_failed += guarded.nic.as_ref().map_or(0, NicSetup::vanished);
+        datagrams.socket_restart_dropped = guarded.restarts.dropped_count;
+        guarded.restarts.earlier.iter().for_each(|earlier| ledger.add_earlier(&earlier.ledger));
         ledger.settle();
         ledger
     }
@@ -74,10 +76,15 @@ impl ControlPlane {
 
     pub(super) fn report_with(&self, guarded: &mut ControlState) -> Report {
         let ledger = self.ledger_with(guarded);
-        let seconds = self.started.elapsed().as_secs_f64();
+        let (mut seconds, mut counters) = (self.started.elapsed().as_secs_f64(), self.observers.counters());
+        let mut bytes = self.observers.sum(Counter::BYTES_RECEIVED);
+        if let Some(earlier) = &guarded.restarts.earlier {
+            seconds += earlier.seconds;
+            bytes += earlier.counters.get("bytes_received").unwrap_or(&0);
+            earlier.counters.iter().for_each(|(name, count)| *counters.entry(name.clone()).or_default() += count);
+        }
         let datagrams = ledger.datagrams.consumed + ledger.datagrams.socket_received;
         let runners = self.runners(ledger.events.accepted);
-        let bytes = self.observers.sum(Counter::BYTES_RECEIVED);
         Report {
             run_id: self.run_id.clone(),
             seconds,
@@ -102,7 +109,7 @@ impl ControlPlane {
             disk_troubles: self.observers.disk.list(),
             storage: self.observers.maintenance.as_ref().map(|status| status.report()),
             cluster: self.cluster.as_ref().map(NodeLink::report),
-            counters: self.observers.counters(),
+            counters,
             depths: self.observers.depths(),
             capacities: self.observers.capacities(),
             ingest: self.observers.ingest(),
@@ -110,6 +117,9 @@ impl ControlPlane {
             exporters: ExporterReport::with_most_loss(&self.decoding.exporters()),
             has_unsaved_templates: self.decoding.has_unsaved_templates.load(Ordering::Relaxed),
             traffic: guarded.traffic.shown().clone(),
+            restart: guarded.restarts.report.clone(),
+            failed_takeovers: guarded.restarts.failed_takeovers,
+            udp_buffer_bytes: self.udp_buffer_bytes,
             data_path_allocations: crate::memory::data_path_allocations(),
             ledger,
         }

@@ -42,6 +42,14 @@ pub enum GroupChange {
     Remove(u16, Multicast),
 }
 
+/// A request from the control thread during a restart.
+pub(crate) enum UdpRestartStep {
+    /// Stops or starts reading the sockets. Datagrams queue in the kernel in between.
+    Hold(bool),
+    /// Drains and closes an inherited socket that another socket on its port has replaced.
+    Retire(UdpSocket),
+}
+
 /// The socket of an input's port, or of a multicast channel on any port.
 struct InputSocket {
     backend: UdpBackend,
@@ -62,6 +70,7 @@ pub struct UdpPorts {
     next_poll: Nanos,
     changes: Changes<UdpChange>,
     group_changes: Changes<GroupChange>,
+    restart_steps: Changes<UdpRestartStep>,
     state: State,
     /// Round-robin cursor for polling the sockets' drop counters.
     counted: usize,
@@ -87,6 +96,7 @@ impl UdpPorts {
             next_poll: 0,
             changes: Changes::default(),
             group_changes: Changes::default(),
+            restart_steps: Changes::default(),
             state: State::Running,
             counted: 0,
             senders: None,
@@ -124,6 +134,10 @@ impl UdpPorts {
 
     pub fn group_changes(&self) -> Changes<GroupChange> {
         self.group_changes.clone()
+    }
+
+    pub(crate) fn restart_steps(&self) -> Changes<UdpRestartStep> {
+        self.restart_steps.clone()
     }
 
     #[inline]
@@ -180,33 +194,57 @@ impl UdpPorts {
     fn take_changes(&mut self, intake: &mut Intake) {
         for change in self.changes.take() {
             match change {
-                UdpChange::Add(socket) => self.add(socket, None, intake),
+                UdpChange::Add(socket) => _ = self.add(socket, None, intake),
                 UdpChange::Remove(port) => self.remove(port, None, intake),
             }
         }
         for change in self.group_changes.take() {
             match change {
-                GroupChange::Add(socket, multicast) => self.add(socket, Some(multicast), intake),
+                GroupChange::Add(socket, multicast) => _ = self.add(socket, Some(multicast), intake),
                 GroupChange::Remove(port, multicast) => self.remove(port, Some(multicast), intake),
             }
+        }
+        for step in self.restart_steps.take() {
+            match step {
+                UdpRestartStep::Hold(is_held) => self.hold(is_held, intake),
+                UdpRestartStep::Retire(socket) => {
+                    self.add(socket, None, intake).into_iter().for_each(|index| self.start_closing(index, intake));
+                }
+            }
+        }
+    }
+
+    #[cold]
+    fn hold(&mut self, is_held: bool, intake: &mut Intake) {
+        self.frames.hold(is_held, intake, self.state);
+        for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_closing) {
+            input.backend.hold(is_held, intake, self.state);
+        }
+        (0..self.inputs.len()).for_each(|index| self.mark_ready(index));
+    }
+
+    fn start_closing(&mut self, index: usize, intake: &mut Intake) {
+        if let Some(input) = &mut self.inputs[index] {
+            input.is_closing = true;
+            input.backend.hold(false, intake, State::Draining);
+            self.mark_ready(index);
         }
     }
 
     #[cold]
     fn remove(&mut self, port: u16, multicast: Option<Multicast>, intake: &mut Intake) {
         for index in 0..self.inputs.len() {
-            if let Some(InputSocket { backend, is_closing, .. }) = &mut self.inputs[index]
+            if let Some(InputSocket { backend, is_closing, .. }) = &self.inputs[index]
                 && (backend.socket.local_port(), backend.multicast, *is_closing) == (port, multicast, false)
             {
-                *is_closing = true;
-                backend.state_changed(intake, State::Draining);
-                self.mark_ready(index);
+                self.start_closing(index, intake);
             }
         }
     }
 
+    /// Starts reading from a socket, and returns its index.
     #[cold]
-    fn add(&mut self, socket: UdpSocket, multicast: Option<Multicast>, intake: &mut Intake) {
+    fn add(&mut self, socket: UdpSocket, multicast: Option<Multicast>, intake: &mut Intake) -> Option<usize> {
         let port = socket.local_port();
         let index = self.inputs.iter().position(Option::is_none).unwrap_or_else(|| {
             self.inputs.push(None);
@@ -214,7 +252,8 @@ impl UdpPorts {
             self.inputs.len() - 1
         });
         let watch = |socket| {
-            let backend = UdpBackend { multicast, ..UdpBackend::new(socket, self.options.clone())? };
+            let is_held = self.frames.is_held;
+            let backend = UdpBackend { multicast, is_held, ..UdpBackend::new(socket, self.options.clone())? };
             let backend = if port == self.frames.socket.local_port() { backend } else { backend.for_input() };
             let gate = self.senders.as_ref().map(|senders| senders.gate(backend.input())).unwrap_or_default();
             epoll::add(
@@ -233,9 +272,11 @@ impl UdpPorts {
                 self.inputs[index] = Some(InputSocket { backend, is_closing: false, is_ready: false });
                 self.count += 1;
                 self.mark_ready(index);
+                Some(index)
             }
             Err(error) => {
-                tracing::error!(port, %error, "cannot add an input's socket to epoll; the port will not receive datagrams")
+                tracing::error!(port, %error, "cannot add an input's socket to epoll; the port will not receive datagrams");
+                None
             }
         }
     }

@@ -37,7 +37,7 @@ impl Inbox {
     }
 
     /// Returns whether any handshake is in progress.
-    pub(super) fn has_tickets(&self) -> bool {
+    pub(in crate::server) fn has_tickets(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 

@@ -20,10 +20,11 @@ use rustix::event::epoll;
 
 pub(crate) use self::handshakes::{HandshakeThread, Handshakes, InputCertificates};
 pub(super) use self::inbox::Inbox;
-use super::listener::{Admission, BACKLOG, Listener};
+use super::listener::{Admission, Listener};
 use super::lists::List;
 use super::{Accepted, INBOX, TcpBackend, prepare};
 use crate::config::Input;
+use crate::handover::{BACKLOG, Descriptors, Role};
 use crate::ingest::Intake;
 use crate::ingest::framing::stream::{Lines, Refusal, Relayed};
 use crate::ingest::inputs::InputEntry;
@@ -56,14 +57,31 @@ pub struct LineListener {
 impl LineListener {
     /// Binds one listener per agent to an input's port. Returns a message for the operator on failure.
     pub fn bind(input: &Input, address: IpAddr, agents: usize, admission: &Admission) -> Result<Vec<Self>, String> {
+        Self::open(&Descriptors::default(), input, address, agents, admission)
+    }
+
+    /// Like [`bind`](Self::bind), but reuses inherited listeners.
+    pub(crate) fn open(
+        descriptors: &Descriptors,
+        input: &Input,
+        address: IpAddr,
+        agents: usize,
+        admission: &Admission,
+    ) -> Result<Vec<Self>, String> {
         let entry = InputEntry::unpublished(input);
         let agents = agents as u32;
         let bind = |agent| {
-            let mut listener = Listener::bind(address, input.port(), agent, agents)?;
+            let mut listener =
+                Listener::bind(descriptors, Role::TcpInput, (address, input.port()).into(), agent, agents)?;
             listener.wait_for(admission.clone());
             Ok(Self { listener, entry: entry.clone() })
         };
         (0..agents).map(bind).collect()
+    }
+
+    /// Registers the listener for the next restart. `address` is the configured one.
+    pub(crate) fn register(&self, descriptors: &Descriptors, address: IpAddr, agent: u32) {
+        self.listener.register(descriptors, Role::TcpInput, address, agent);
     }
 
     fn is_for(&self, port: u16) -> bool {
@@ -129,11 +147,15 @@ impl TcpBackend {
     pub(super) fn close_listeners(&mut self, is_closed: impl Fn(&LineListener) -> bool, intake: &mut Intake) {
         for index in 0..self.line_listeners.len() {
             let Some(mut closed) = self.line_listeners[index].take_if(|known| is_closed(known)) else { continue };
-            closed.listener.set_ready();
-            for _ in 0..BACKLOG {
-                let Some(accepted) = closed.listener.accept(Nanos::MAX / 2) else { break };
-                self.start_input(accepted, closed.entry.clone(), intake);
-            }
+            self.accept_backlog(&mut closed, intake);
+        }
+    }
+
+    pub(super) fn accept_backlog(&mut self, from: &mut LineListener, intake: &mut Intake) {
+        from.listener.set_ready();
+        for _ in 0..BACKLOG {
+            let Some(accepted) = from.listener.accept(Nanos::MAX / 2) else { break };
+            self.start_input(accepted, from.entry.clone(), intake);
         }
     }
 
@@ -196,6 +218,7 @@ impl TcpBackend {
         // A reload or a drain may have started since the connection was accepted.
         match self.line_listeners.iter().flatten().find(|known| known.is_for(lines.port())) {
             Some(known) => lines.reconfigure(&known.entry, &connection.socket),
+            None if self.is_waiting_for_senders() => connection.half_close(),
             None => lines.stop(&connection.socket),
         }
         connection.lines = Some(lines);

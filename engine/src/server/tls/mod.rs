@@ -120,8 +120,8 @@ impl TlsTasks {
     }
 
     /// Spawns a task on the caller's runtime that serves `port` until the runtime shuts down.
-    pub fn serve<S: Server + Clone>(&self, port: Port<S>) {
-        tokio::spawn(accept::serve(port, self.shared.clone(), self.stage.subscribe()));
+    pub fn serve<S: Server + Clone>(&self, port: Port<S>) -> tokio::task::JoinHandle<()> {
+        tokio::spawn(accept::serve(port, self.shared.clone(), self.stage.subscribe()))
     }
 
     /// Applies new settings to future connections. Open connections are not affected.

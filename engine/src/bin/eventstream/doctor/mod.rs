@@ -7,6 +7,7 @@
 //!                ├► disk    sync latency, space
 //!                ├► process the user and files of the systemd service, or of this shell
 //!                ├► cluster the status of the running node
+//!                ├► restart the gap that the receive buffers cover
 //!                └► layout  errors and notes from planning the thread layout
 //! ```
 //!
@@ -18,6 +19,7 @@ mod disk;
 mod host;
 mod nic;
 mod process;
+mod restart;
 mod service;
 
 use std::process::ExitCode;
@@ -67,6 +69,7 @@ pub fn run(options: &DoctorOptions) -> Result<ExitCode, String> {
     checks.extend(nic::checks(&config, &machine, is_root));
     checks.extend(disk::checks(&config));
     checks.extend(cluster::check(&config));
+    checks.extend(restart::checks(&config, service));
     checks.extend(layout(&config, &plan));
     // Switch user last, because the checks above can see more as root.
     checks.extend(process::assume(&config, config_file, service));

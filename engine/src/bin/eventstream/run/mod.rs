@@ -1,30 +1,28 @@
 //! `eventstream run`: runs the engine as a standalone process.
 
 mod announcement;
+mod process;
 mod reloads;
 mod report_file;
+mod serving;
 mod supervisor;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use eventstream::admin::{self, ControlSocket, ReloadRequest, Signal, Signals, StatusLine, ledger_table, time_table};
+use eventstream::admin::{ledger_table, time_table};
 use eventstream::config::Config;
-use eventstream::engine::{Control, Engine};
-use eventstream::metrics::{LostReason, Report};
+use eventstream::handover::store;
+use eventstream::metrics::LostReason;
 use eventstream::runtime::descriptors;
-use eventstream::runtime::threads::{self, ThreadWork};
-use eventstream::topology;
 
-use crate::control_socket::socket_paths;
 use crate::logging::{Messages, print_error};
 use crate::options::{LayoutOptions, configured, machine_of, planned};
 use crate::output::Output;
 use crate::sandbox::Privileges;
 use crate::{FAILED, print};
-use announcement::{announcement, layout};
-use supervisor::Supervisor;
+use process::Process;
 
 /// Exit code of `eventstream run` when the ledger does not balance.
 const UNBALANCED: u8 = 1;
@@ -32,6 +30,10 @@ const UNBALANCED: u8 = 1;
 const LOST_AT_SHUTDOWN: u8 = 3;
 /// `EX_TEMPFAIL` from sysexits.h.
 const TEMPORARY_FAILURE: u8 = 75;
+
+/// Pause before exiting with a temporary failure. The packaged unit restarts the engine almost at once, so a port that
+/// stays in use would otherwise exhaust the unit's start limit.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long to wait at shutdown for the ledger to be read from standard output. This allows for a pager, without
 /// hanging on a pipe that is never read.
@@ -49,6 +51,14 @@ pub struct RunOptions {
     /// Write the final report to this file, as JSON.
     #[arg(long)]
     report: Option<PathBuf>,
+    /// Take over the sockets of the running engine without losing datagrams, or start normally if there is none. SOCKET is
+    /// that engine's control socket, and is needed only if control.socket has changed.
+    #[arg(long, value_name = "SOCKET", num_args = 0..=1, conflicts_with = "check_config")]
+    take_over: Option<Option<PathBuf>>,
+    /// After a successor has taken over, wait for SIGTERM instead of exiting. Use this if a supervisor such as Kubernetes
+    /// would restart the process.
+    #[arg(long)]
+    linger: bool,
     /// Do not print the status line.
     #[arg(long)]
     quiet: bool,
@@ -101,6 +111,9 @@ pub fn run(options: &RunOptions) -> Result<ExitCode, String> {
         failure_code(&config)
     });
     let _ = log.output.flush(LEDGER_FLUSH_TIMEOUT);
+    if code == TEMPORARY_FAILURE && store::capacity().is_some() {
+        std::thread::sleep(RETRY_PAUSE);
+    }
     Ok(ExitCode::from(code))
 }
 
@@ -115,19 +128,12 @@ fn failure_code(config: &Config) -> u8 {
     if is_requested && is_valid() { TEMPORARY_FAILURE } else { FAILED }
 }
 
-/// Runs the engine until it shuts down, then prints the ledger. Returns the process's exit code.
+/// Runs the engine until it shuts down or hands over, then prints the ledger. Returns the process's exit code.
 fn run_engine(options: &RunOptions, config: Config, log: &Messages, privileges: &Privileges) -> Result<u8, String> {
     let screen =
         Output::to("stdout", std::io::stdout()).map_err(|error| format!("cannot start the output thread: {error}"))?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .on_thread_start(|| threads::begin(ThreadWork::Files))
-        .build()
-        .map_err(|error| format!("cannot start the control plane's runtime: {error}"))?;
-    let report = runtime.block_on(serve(options, config, log, &screen, privileges));
-    // Do not let a scrape that is blocked on the disk delay the exit.
-    runtime.shutdown_background();
-    let report = report?;
+    let mut process = Process::new(options, log, &screen, privileges);
+    let report = process.run(config)?;
     let saved = report_file::save(&report, options.report.as_deref());
     let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
     screen.print(ledger_table(&report));
@@ -139,141 +145,11 @@ fn run_engine(options: &RunOptions, config: Config, log: &Messages, privileges: 
     {
         tracing::warn!(%reason, "cannot print the ledger; use --report to write it to a file");
     }
+    process.linger()?;
     saved?;
     Ok(match &report.ledger {
         ledger if !ledger.balanced => UNBALANCED,
         ledger if ledger.events.lost.contains_key(LostReason::LogDisk.name()) => LOST_AT_SHUTDOWN,
         _ => 0,
     })
-}
-
-/// Starts the engine and its admin interfaces, waits for a signal or for `--seconds` to elapse, and then drains the
-/// engine.
-async fn serve(
-    options: &RunOptions,
-    config: Config,
-    log: &Messages,
-    screen: &Output,
-    privileges: &Privileges,
-) -> Result<Report, String> {
-    let mut signals = Signals::install().map_err(|error| format!("cannot install signal handlers: {error}"))?;
-    let admin_address = config.admin.enabled.then(|| (config.admin.address, config.admin.port).into());
-    let engine = Engine::builder().config(config.clone()).hold_clients().start().map_err(|error| error.to_string())?;
-    let control = engine.control();
-    let changing = log.clone();
-    control.on_log_change(move |changed| changing.change(changed));
-    // This applies to this thread and the runtime's threads. The control thread sets its own affinity.
-    let cpus = &control.plan().control_cpus;
-    if let Err(error) = topology::confine(cpus) {
-        tracing::warn!(%error, "cannot exclude the control plane from the data threads' CPUs; latency may increase");
-    }
-    [&log.output, screen].into_iter().for_each(|output| output.confine(cpus));
-    let (reload, requests) = tokio::sync::mpsc::channel(1);
-    let reloads = tokio::spawn(reloads::serve(requests, control.clone(), options.layout.clone()));
-    let mut control_path = None;
-    let mut socket_task = None;
-    match ControlSocket::bind(socket_paths(&config, admin::private_folder)) {
-        Ok(socket) => {
-            control_path = Some(socket.path().to_owned());
-            socket_task = Some(tokio::spawn(socket.serve_waiting(control.clone(), reload.clone())));
-        }
-        Err(error) => {
-            tracing::warn!(%error, "cannot open a control socket; commands such as `eventstream status`, `state` and `reload` cannot \
-             reach this engine")
-        }
-    }
-    let mut admin = None;
-    if let Some(address) = admin_address {
-        match admin::serve_http(address, control.clone()).await {
-            Ok(bound) => admin = Some(bound),
-            Err(error) => {
-                tracing::warn!(%error, "cannot serve the admin interface; metrics and health checks are unavailable")
-            }
-        }
-    }
-    threads::begin(ThreadWork::Files);
-    if let Some(refused) = privileges.refused() {
-        tracing::warn!(
-            %refused,
-            "the kernel did not allow the process to drop some privileges; continuing without dropping those \
-             privileges"
-        );
-    }
-    // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.
-    control.admit_clients();
-    let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
-    screen.print(
-        layout(&control, privileges, options.verbose)
-            + &announcement(&control, &config, control_path.as_deref(), admin),
-    );
-    let mut status = Status { screen, line: StatusLine::default(), is_missing: false };
-    let mut tick = tokio::time::interval(Duration::from_secs(1));
-    tick.tick().await;
-    let mut supervisor = Supervisor::from_env();
-    // The first tick fires immediately.
-    let mut supervisor_tick =
-        tokio::time::interval(supervisor.as_ref().map_or(supervisor::INTERVAL, Supervisor::interval));
-    let end = tokio::time::sleep(options.seconds.map_or(Duration::MAX, Duration::from_secs));
-    tokio::pin!(end);
-    loop {
-        tokio::select! {
-            signal = signals.next() => match signal {
-                Signal::End => break,
-                // If a request is already queued, it will read the current file, so this one can be dropped.
-                Signal::Reload => drop(reload.try_send(ReloadRequest::by_signal())),
-            },
-            _ = tick.tick() => {
-                log.print_held_back();
-                if !options.quiet {
-                    status.print(&control);
-                }
-            },
-            _ = supervisor_tick.tick() => if let Some(supervisor) = &mut supervisor { supervisor.notify_status(&control) },
-            () = &mut end => break,
-        }
-    }
-    reloads.abort();
-    // Dropping the task removes the socket file.
-    if let Some(task) = socket_task {
-        task.abort();
-        let _ = task.await;
-    }
-    // Drain on another thread, so that the HTTP interface can report the draining state.
-    let mut draining = tokio::task::spawn_blocking(|| engine.drain());
-    if let Some(supervisor) = &mut supervisor {
-        supervisor.notify_stopping(config.drain.timeout);
-    }
-    let drained = loop {
-        tokio::select! {
-            drained = &mut draining => break drained,
-            _ = supervisor_tick.tick() => if let Some(supervisor) = &mut supervisor { supervisor.notify_draining() },
-        }
-    };
-    match drained {
-        Ok(report) => Ok(report),
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            Err(error) => Err(error.to_string()),
-        },
-    }
-}
-
-/// Prints a status line once per second.
-struct Status<'a> {
-    screen: &'a Output,
-    line: StatusLine,
-    /// Whether the last line could not be written. Used to log the failure only once.
-    is_missing: bool,
-}
-
-impl Status<'_> {
-    fn print(&mut self, control: &Control) {
-        let printed = self.screen.print_now_or_never(self.line.next(&control.report()) + "\n");
-        if let Err(reason) = &printed
-            && !self.is_missing
-        {
-            tracing::warn!(%reason, "cannot print the status line; continuing without it");
-        }
-        self.is_missing = printed.is_err();
-    }
 }

@@ -5,13 +5,12 @@
 //! - **Invariant**: the watchdog is fed only if every data thread has made progress since it was last fed.
 
 use std::env;
-use std::io;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
 use eventstream::admin::StatusLine;
 use eventstream::engine::Control;
+use eventstream::handover::store::connect;
 use sd_notify::NotifyState::{self, Custom, Ready, Status, Stopping, Watchdog};
 
 /// Interval between status notifications. A shorter interval is used if the watchdog requires it.
@@ -36,7 +35,7 @@ impl Supervisor {
     pub fn from_env() -> Option<Self> {
         let address = env::var("NOTIFY_SOCKET").ok()?;
         let watchdog = env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()).map(Duration::from_micros);
-        match connect(&address) {
+        match connect(&address).and_then(|socket| socket.set_nonblocking(true).map(|()| socket)) {
             Ok(socket) => Some(Self {
                 socket,
                 watchdog,
@@ -100,17 +99,6 @@ impl Supervisor {
         }
         self.has_send_failed = sent.is_err();
     }
-}
-
-/// Connects to a socket path, or to an abstract socket if the address starts with `@`.
-fn connect(address: &str) -> io::Result<UnixDatagram> {
-    let socket = UnixDatagram::unbound()?;
-    match address.strip_prefix('@') {
-        Some(name) => socket.connect_addr(&SocketAddr::from_abstract_name(name)?)?,
-        None => socket.connect(address)?,
-    }
-    socket.set_nonblocking(true)?;
-    Ok(socket)
 }
 
 /// The data threads' loop counts at the time the watchdog was last fed.

@@ -1,0 +1,106 @@
+//! Descriptors and UDP sockets that an earlier process opened.
+//!
+//! - **Thread**: the thread that builds the engine, then the control thread.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rustix::io::Errno;
+use rustix::net::RecvFlags;
+
+use super::multicast::SocketHandle;
+use super::udp_socket::{UdpSocket, drops_of, get_words};
+
+/// `SD_LISTEN_FDS_START` from sd_listen_fds(3).
+const FIRST_PASSED: RawFd = 3;
+/// Time for packets that passed a socket's filter on another core to reach its queue.
+const FILTER_PAUSE: Duration = Duration::from_millis(1);
+
+/// Takes the descriptors that a service manager passed to this process, as described in sd_listen_fds(3). Only the first
+/// call returns any.
+pub fn take_passed_descriptors() -> Vec<OwnedFd> {
+    static IS_TAKEN: AtomicBool = AtomicBool::new(false);
+    let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
+    if number("LISTEN_PID") != Some(std::process::id()) || IS_TAKEN.swap(true, Ordering::Relaxed) {
+        return Vec::new();
+    }
+    let take = |descriptor: RawFd| {
+        // SAFETY: the call has no pointer arguments, and fails if the descriptor is not open.
+        let flags = unsafe { libc::fcntl(descriptor, libc::F_GETFD) };
+        // This process opens everything with close-on-exec, and such a descriptor cannot have been inherited.
+        if flags != 0 {
+            return None;
+        }
+        // SAFETY: the descriptor is open and was inherited, and `IS_TAKEN` prevents a second owner.
+        let descriptor = unsafe { OwnedFd::from_raw_fd(descriptor) };
+        rustix::io::fcntl_setfd(&descriptor, rustix::io::FdFlags::CLOEXEC).ok().map(|()| descriptor)
+    };
+    (FIRST_PASSED..).take(number("LISTEN_FDS").unwrap_or(0) as usize).map_while(take).collect()
+}
+
+/// Returns the process id of a UNIX socket's peer, which is zero if the peer is in another PID namespace.
+pub fn peer_pid(socket: BorrowedFd<'_>) -> Option<i32> {
+    // rustix cannot represent zero. The words are those of `struct ucred`.
+    get_words(socket, libc::SOL_SOCKET, libc::SO_PEERCRED).ok().map(|[pid, _, _]| pid as i32)
+}
+
+impl UdpSocket {
+    /// Wraps a predecessor's socket, and makes it accept datagrams in case the predecessor was paused. `is_first` is
+    /// whether it [receives its port's broadcasts](Self::bind_port). Drops are counted from `counted_drops`, or from now
+    /// if that is unknown.
+    pub fn inherit(fd: OwnedFd, is_first: bool, counted_drops: Option<u32>) -> io::Result<Self> {
+        let mut socket = Self::new(fd)?;
+        socket.leaves_copies = !is_first;
+        // This fails if there is no filter to remove.
+        let _ = socket.refuse(false);
+        let counted_drops = counted_drops.map_or_else(|| socket.drops(), Ok)?;
+        socket.counted_drops().store(counted_drops, Ordering::Relaxed);
+        Ok(socket)
+    }
+
+    /// Sets whether a socket with an overlapping address may be bound to this socket's port.
+    pub fn allow_sharing(&self, is_allowed: bool) {
+        self.handle().share_port(is_allowed);
+    }
+
+    /// Makes the kernel deliver new datagrams to the port's other sockets, even while other processes hold this one. The
+    /// queued datagrams can still be read.
+    pub fn step_aside(&self) -> io::Result<()> {
+        // A connected socket matches only its peer, and is skipped in a SO_REUSEPORT group. Nothing is sent.
+        let mut peer = self.local_address();
+        if peer.ip().is_unspecified() {
+            peer = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), peer.port());
+        }
+        Ok(rustix::net::connect(self, &peer)?)
+    }
+
+    /// Rejects new datagrams, and discards the queued ones. Returns their number.
+    pub fn discard_queue(&self) -> io::Result<u64> {
+        self.refuse(true)?;
+        let _ = self.step_aside();
+        std::thread::sleep(FILTER_PAUSE);
+        let mut count = 0;
+        loop {
+            match rustix::net::recv(self, &mut [0; 1], RecvFlags::DONTWAIT) {
+                Ok((_, bytes)) => count += u64::from(bytes > 0 || !self.leaves_copies),
+                Err(Errno::INTR) => {}
+                Err(_) => return Ok(count),
+            }
+        }
+    }
+}
+
+impl SocketHandle {
+    /// Returns the kernel's [drop count](UdpSocket::drops), if the socket is still open.
+    pub fn drops(&self) -> Option<u32> {
+        drops_of(self.upgrade()?.as_fd()).ok()
+    }
+
+    /// Returns whether datagrams are waiting to be read.
+    pub fn has_queued(&self) -> bool {
+        self.upgrade().is_some_and(|fd| rustix::io::ioctl_fionread(&fd).is_ok_and(|bytes| bytes > 0))
+    }
+}

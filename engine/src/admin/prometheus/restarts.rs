@@ -1,0 +1,27 @@
+//! The metrics of restarts and takeovers.
+
+use super::table::{Metric, counter, gauge};
+
+pub(super) const METRICS: &[Metric] = &[
+    gauge("restart_gap_seconds", &[], "Time for which no engine read the inherited sockets.", |all, out| {
+        let gap = all.report.restart.as_ref().and_then(|restart| restart.gap_seconds);
+        gap.into_iter().for_each(|seconds| out.add(&[], format_args!("{seconds:.6}")));
+    }),
+    gauge("restart_after_crash", &[], "1 if the previous run crashed, so that its losses are unknown.", |all, out| {
+        out.add(&[], u8::from(all.report.restart.as_ref().is_some_and(|restart| restart.is_after_crash)));
+    }),
+    counter(
+        "datagrams_socket_restart_dropped",
+        &[],
+        "Datagrams lost between the previous run and this one. Included in `datagrams_socket_dropped`.",
+        |all, out| out.add(&[], all.report.ledger.datagrams.socket_restart_dropped),
+    ),
+    counter(
+        "takeovers_failed",
+        &[],
+        "Takeovers in which the successor failed, and this process continued.",
+        |all, out| {
+            out.add(&[], all.report.failed_takeovers);
+        },
+    ),
+];

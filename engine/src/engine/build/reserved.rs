@@ -1,0 +1,38 @@
+//! Memory that a successor allocates before the handover, so that a shortage does not harm its predecessor.
+
+use super::{deduplication, paging};
+use crate::config::Config;
+use crate::dedup::Claimer;
+use crate::engine::EngineError;
+use crate::memory::{Placement, Region};
+use crate::topology::{Plan, PoolPlan};
+
+#[derive(Default)]
+pub(crate) struct Reserved {
+    regions: Vec<(PoolPlan, (Region, Placement))>,
+    /// The claimers of the deduplication table.
+    pub claimers: Option<Vec<Claimer>>,
+}
+
+impl Reserved {
+    pub fn allocate(config: &Config, plan: &Plan) -> Result<Self, EngineError> {
+        // The interface has its own memory for the AF_XDP queues.
+        let pools = plan.pools.iter().filter(|pool| !pool.owner.starts_with("xdp-"));
+        paging(config, plan).scope(|| {
+            let regions = pools.map(|pool| Ok((pool.clone(), map(pool)?))).collect::<Result<_, EngineError>>()?;
+            Ok(Self { regions, claimers: Some(deduplication::allocate(config, plan)?) })
+        })
+    }
+
+    /// Returns the memory of a pool, allocating it now if it was not reserved.
+    pub fn take_region(&mut self, pool: &PoolPlan) -> Result<(Region, Placement), EngineError> {
+        let reserved = self.regions.extract_if(.., |(planned, _)| planned == pool).next();
+        reserved.map_or_else(|| map(pool), |(_, region)| Ok(region))
+    }
+}
+
+fn map(PoolPlan { owner, slots, slot_bytes, node }: &PoolPlan) -> Result<(Region, Placement), EngineError> {
+    let bytes = slots * slot_bytes;
+    Region::map_on(*node, bytes as usize)
+        .map_err(|error| EngineError(format!("{owner}: cannot map {bytes} bytes for a frame pool: {error}")))
+}

@@ -1,0 +1,105 @@
+//! Stops a run so that the next one can continue with its sockets.
+
+use std::time::Duration;
+
+use super::super::drain::Drained;
+use super::super::{ControlPlane, program};
+use super::LOG_TARGET;
+use crate::config::Config;
+use crate::engine::build::deduplication;
+use crate::engine::wait_until;
+use crate::handover::Bundle;
+use crate::handover::state::{SavedIds, State};
+use crate::nic::{NicSetup, PreparedNic};
+use crate::runtime::clock::kernel_now;
+use crate::runtime::{self, DrainStatus};
+use crate::server::TcpRestartStep;
+use crate::server::tls::TlsThreads;
+use crate::topology::Machine;
+
+impl ControlPlane {
+    /// Returns the descriptors for the next run. From now on, a reload cannot change them.
+    pub fn commit_to_restart(&self) -> Bundle {
+        let guarded = &mut *self.lock();
+        self.save(guarded, &self.checkpoint());
+        if !guarded.restarts.takes_checkpoints {
+            self.register_state_and_link(guarded);
+        }
+        self.descriptors.set_handed_over();
+        self.descriptors.bundle()
+    }
+
+    /// Waits for the inputs' senders to disconnect, and then drains the clients. Runs on the caller's thread, so that the
+    /// control thread keeps working.
+    pub fn close_connections(&self) {
+        if self.state.get() == runtime::State::Paused {
+            // A paused engine does not read its connections until it drains.
+            return;
+        }
+        let timeout = self.lock().config.drain.timeout;
+        if !self.run_tcp_step(TcpRestartStep::CloseInputs, timeout) {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "some senders did not close their connections to a TCP input within drain.timeout_ms; messages \
+                 that they send before they reconnect are lost"
+            );
+        }
+        self.lock().tls.iter().for_each(TlsThreads::drain);
+        // The agents close the remaining connections after this time. The drain completes what is left.
+        self.run_tcp_step(TcpRestartStep::CloseClients, timeout / 2);
+    }
+
+    /// Requests a step from every TCP agent. Returns whether all completed it in time.
+    fn run_tcp_step(&self, step: fn(DrainStatus) -> TcpRestartStep, timeout: Duration) -> bool {
+        let mut statuses = Vec::new();
+        for agent in &self.lock().inputs.agents.tcp_restart {
+            let status = DrainStatus::default();
+            agent.push(step(status.clone()));
+            statuses.push(status);
+        }
+        wait_until(timeout, || {
+            Self::wake_all(&self.lock());
+            statuses.iter().all(DrainStatus::is_drained)
+        })
+    }
+
+    /// Leaves new datagrams to the kernel sockets, drains, and saves the final state.
+    pub fn retire(&self) -> Drained {
+        let guarded = &mut *self.lock();
+        // Restore the interface's settings now, because the successor reads them as the original ones.
+        guarded.napi = None;
+        let xdp_stopped_ns = program(guarded).filter(|program| program.is_attached()).map(|program| {
+            let now = kernel_now();
+            program.park();
+            now
+        });
+        let stopped_ns = kernel_now();
+        Self::hold_udp(guarded, true);
+        self.decoding.keep_held_data();
+        let drained = self.drain_stages(guarded);
+        let ledger = &drained.report.ledger;
+        // After a failed drain, the table may hold ids of events that are not in the log.
+        let is_complete = ledger.events.in_flight == 0 && self.observers.lost_to_disk() == 0;
+        let table = self.observers.dedup.as_ref().filter(|_| is_complete);
+        let state = State {
+            is_final: true,
+            stopped_ns,
+            xdp_stopped_ns,
+            inputs: self.decoding.carry_out(),
+            dedup: table.map(|_| deduplication::describe(&guarded.config)),
+            ids: table
+                .map(|table| SavedIds::of(table, self.clock.now(), self.data_directory.is_some()))
+                .unwrap_or_default(),
+            ..self.checkpoint()
+        };
+        self.save(guarded, &state);
+        self.descriptors.close();
+        drained
+    }
+
+    /// Returns what another run in this process needs from this retired one.
+    pub fn take_parts_for_next_run(&self) -> (Config, Machine, Option<PreparedNic>) {
+        let mut guarded = self.lock();
+        (guarded.config.clone(), guarded.restarts.machine.clone(), guarded.nic.take().map(NicSetup::recycle))
+    }
+}

@@ -1,0 +1,138 @@
+//! The control plane's part in a restart. [`crate::handover`] describes the whole procedure.
+//!
+//! - **Thread**: control, except where noted.
+
+mod arrive;
+mod leave;
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+
+pub(crate) use self::arrive::Arrival;
+use super::{Control, ControlPlane, ControlState};
+use crate::config::Config;
+use crate::handover::state::State;
+use crate::handover::takeover::Offer;
+use crate::handover::{Descriptors, Name, Role};
+use crate::ingest::udp::UdpRestartStep;
+use crate::metrics::{CounterBlock, Counters, Report, RestartReport};
+use crate::runtime::clock::kernel_now;
+use crate::topology::Machine;
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
+
+/// This run's relation to the runs before and after it.
+pub(crate) struct Restarts {
+    /// Present until a restarted run starts to read its sockets.
+    arrival: Option<Arrival>,
+    pub(super) report: Option<RestartReport>,
+    /// Datagrams that were lost between the runs.
+    pub(super) dropped_count: u64,
+    /// The counts of inherited sockets that no agent reads.
+    counters: Counters,
+    state_file: Option<File>,
+    /// Whether the state is saved at each control interval, because the descriptors would survive a crash.
+    takes_checkpoints: bool,
+    /// The final report of this process's previous run, which this run's counts continue.
+    pub(super) earlier: Option<Report>,
+    pub(super) failed_takeovers: u64,
+    machine: Machine,
+}
+
+impl Restarts {
+    pub fn new(
+        arrival: Option<Arrival>,
+        state_file: Option<File>,
+        crashed_run: Option<String>,
+        earlier: Option<Report>,
+        machine: Machine,
+    ) -> Self {
+        Self {
+            report: arrive::initial_report(arrival.as_ref(), crashed_run),
+            arrival,
+            dropped_count: 0,
+            counters: Counters::default(),
+            state_file,
+            takes_checkpoints: false,
+            failed_takeovers: earlier.as_ref().map_or(0, |earlier| earlier.failed_takeovers),
+            earlier,
+            machine,
+        }
+    }
+
+    pub fn counters(&self) -> Arc<CounterBlock> {
+        self.counters.block()
+    }
+}
+
+impl Control {
+    pub(crate) fn descriptors(&self) -> &Descriptors {
+        &self.0.descriptors
+    }
+
+    /// Returns the configuration that is in effect.
+    #[doc(hidden)]
+    pub fn config(&self) -> Config {
+        self.0.lock().config.clone()
+    }
+
+    /// Describes what a successor would receive.
+    #[doc(hidden)]
+    pub fn offer(&self) -> Offer {
+        let names = self.0.descriptors.bundle().into_iter().map(|(name, _)| name).collect();
+        Offer { run_id: self.0.run_id.clone(), data_directory: self.0.data_directory.clone(), names }
+    }
+
+    /// Counts a takeover that failed before its commit point.
+    #[doc(hidden)]
+    pub fn count_failed_takeover(&self) {
+        self.0.lock().restarts.failed_takeovers += 1;
+    }
+}
+
+impl ControlPlane {
+    /// Saves a checkpoint if a crash would leave it to the next run.
+    pub(super) fn checkpoint_if_needed(&self, guarded: &mut ControlState) {
+        if guarded.restarts.takes_checkpoints {
+            guarded.restarts.takes_checkpoints = self.save(guarded, &self.checkpoint());
+        }
+    }
+
+    fn checkpoint(&self) -> State {
+        let (run_id, counted_drops) = (self.run_id.clone(), self.descriptors.counted_drops());
+        State { run_id, stopped_ns: kernel_now(), counted_drops, ..State::default() }
+    }
+
+    /// Writes the state file, creating it if necessary. Returns whether that succeeded.
+    fn save(&self, guarded: &mut ControlState, state: &State) -> bool {
+        let mut write = || -> io::Result<()> {
+            let file = guarded.restarts.state_file.take().map_or_else(State::create_file, Ok)?;
+            state.write(guarded.restarts.state_file.insert(file))
+        };
+        let warn = |error: &io::Error| {
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot save the state for the next run, which will treat this run as crashed"
+            );
+        };
+        write().inspect_err(warn).is_ok()
+    }
+
+    /// Registers the state file and the current XDP link for the next run.
+    pub(super) fn register_state_and_link(&self, guarded: &ControlState) {
+        let link = guarded.nic.as_ref().and_then(|nic| nic.program.as_ref()?.link());
+        for (role, descriptor) in
+            [(Role::State, guarded.restarts.state_file.as_ref().map(File::as_fd)), (Role::XdpLink, link)]
+        {
+            descriptor.into_iter().for_each(|descriptor| self.descriptors.add(Name::only(role), descriptor));
+        }
+    }
+
+    /// Makes the UDP agents stop or start reading, and waits until they have.
+    fn hold_udp(guarded: &ControlState, is_held: bool) {
+        guarded.inputs.agents.udp_restart.iter().for_each(|agent| agent.push(UdpRestartStep::Hold(is_held)));
+        Self::wait_for_counters(guarded, guarded.config.drain.timeout);
+    }
+}

@@ -1,0 +1,263 @@
+//! Starts an engine in two steps, so that most failures occur while a predecessor can still continue unharmed.
+//!
+//! - **Thread**: the thread that starts the engine.
+//! - **Invariant**: preparing changes nothing that another engine uses.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::build::reserved::Reserved;
+use super::build::{self, Context, sources};
+use super::control::{self, Arrival, ControlPlane, control_loop};
+use super::{Engine, EngineBuilder, EngineError, check_multicast, wait_until};
+use crate::config::{Config, XdpRequire};
+use crate::handover::state::State;
+use crate::handover::takeover::Offer;
+use crate::handover::{Bundle, Descriptors, Name, Role};
+use crate::memory::are_huge_pages_forbidden;
+use crate::metrics::Report;
+use crate::nic::PreparedNic;
+use crate::runtime::clock::Clock;
+use crate::server::access::{AccessControl, Directory};
+use crate::server::tls::{Prepared, TlsTasks, TlsThreads};
+use crate::storage::directory::{DataDirectory, Owner};
+use crate::topology::{Machine, Nic, Plan, PlanError};
+use crate::worker::HandlerFactory;
+
+const LOG_TARGET: &str = "eventstream::engine";
+
+/// Time to wait for the data directory after a handover. A process that was killed releases it only as it exits.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An engine that has loaded its files and its XDP program, but has not opened any socket or its data directory.
+pub struct PreparedEngine<F> {
+    builder: EngineBuilder<F>,
+    certificates: Option<Prepared>,
+    admin_tls: Option<TlsTasks>,
+    access: Option<Arc<AccessControl>>,
+    clock: Clock,
+    machine: Machine,
+    wanted: Nic,
+    nic: Option<PreparedNic>,
+    reserved: Reserved,
+    /// The final report of this process's previous run.
+    pub(super) earlier: Option<Report>,
+}
+
+impl From<PlanError> for EngineError {
+    fn from(error: PlanError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl<F: HandlerFactory> EngineBuilder<F> {
+    /// Runs the first step of [`start`](Self::start). `inherited` names the descriptors that the second step will get.
+    #[doc(hidden)]
+    pub fn prepare(mut self, inherited: &[String]) -> Result<PreparedEngine<F>, EngineError> {
+        let config = &mut self.config;
+        config.validate().map_err(|errors| EngineError(errors.to_string()))?;
+        for warning in config.warnings() {
+            tracing::warn!(target: LOG_TARGET, "{warning}");
+        }
+        sources::choose_udp_port(config, &parse_names(inherited))?;
+        let machine = Machine::discover().with_disk_of(config.storage.directory.as_deref());
+        if !machine.is_this_system {
+            return Err(EngineError(
+                "the hwloc topology describes another machine, so it can only be used with `eventstream topology`"
+                    .into(),
+            ));
+        }
+        let mut prepared = self.load_files(machine)?;
+        let config = &prepared.builder.config;
+        // Reject an invalid layout before changing anything on the interface.
+        let memory_node = match Nic::wanted(config)? {
+            (wanted, None) => Plan::derive(config, &prepared.machine, &wanted)?.nic_node,
+            // Preparing the interface below reports a more specific error.
+            (_, Some(_)) => None,
+        };
+        prepared.nic = sources::prepare_nic(config, memory_node)?;
+        Ok(prepared)
+    }
+
+    /// Like [`prepare`](Self::prepare), with the parts of an earlier run that need privileges to obtain.
+    pub(super) fn prepare_again(
+        self,
+        machine: Machine,
+        nic: Option<PreparedNic>,
+    ) -> Result<PreparedEngine<F>, EngineError> {
+        Ok(PreparedEngine { nic, ..self.load_files(machine)? })
+    }
+
+    fn load_files(self, machine: Machine) -> Result<PreparedEngine<F>, EngineError> {
+        let config = &self.config;
+        let certificates = (config.tls.is_on() && config.tcp.enabled)
+            .then(|| Prepared::load(&config.tls, "tls", &config.places))
+            .transpose()
+            .map_err(EngineError)?;
+        let admin_tls = (config.admin.tls.is_on() && config.admin.enabled)
+            .then(|| Prepared::load(&config.admin.tls, "admin.tls", &config.places).map(TlsTasks::new))
+            .transpose()
+            .map_err(EngineError)?;
+        let users = config.access.is_on().then(|| Directory::load(config)?.guard());
+        Ok(PreparedEngine {
+            certificates,
+            admin_tls,
+            access: users.transpose().map_err(EngineError)?,
+            clock: Clock::calibrated(),
+            machine,
+            wanted: Nic::wanted(config)?.0,
+            nic: None,
+            reserved: Reserved::default(),
+            earlier: None,
+            builder: self,
+        })
+    }
+}
+
+impl<F: HandlerFactory> PreparedEngine<F> {
+    /// Checks what can be checked while the engine that made `offer` is running, and allocates the memory.
+    pub fn prepare_takeover(&mut self, offer: &Offer) -> Result<(), EngineError> {
+        let config = &self.builder.config;
+        if let Some(error) = self.nic.as_ref().and_then(PreparedNic::load_error)
+            && config.xdp.require != XdpRequire::Any
+        {
+            return Err(EngineError(format!("{} cannot be met: {error}", config.places.of("xdp.require"))));
+        }
+        crate::server::InputCertificates::load(config).map_err(EngineError)?;
+        check_multicast(config).into_iter().next().map_or(Ok(()), |error| Err(EngineError(error)))?;
+        check_ports(config, &parse_names(&offer.names))?;
+        if let Some(path) =
+            config.storage.directory.as_ref().filter(|path| Some(*path) != offer.data_directory.as_ref())
+        {
+            // The predecessor may know the same directory under another path.
+            let error = lock_error(path).filter(|error| !error.contains(&offer.run_id));
+            error.map_or(Ok(()), |error| Err(EngineError(error)))?;
+        }
+        self.reserved = Reserved::allocate(config, &Plan::derive(config, &self.machine, &self.wanted)?)?;
+        Ok(())
+    }
+
+    /// Opens the interface, the sockets and the data directory, and starts the threads. If `inherited` is not empty, no
+    /// UDP socket is read until [`Control::start_serving`](super::Control::start_serving) is called.
+    pub fn start(self, inherited: Bundle) -> Result<Engine, EngineError> {
+        let Self { builder, certificates, admin_tls, access, clock, machine, wanted, nic, reserved, earlier } = self;
+        let EngineBuilder { config, mut handlers, holds_clients } = builder;
+        let run_id =
+            format!("{:016x}", std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), Instant::now()));
+        let is_restart = !inherited.is_empty();
+        let (descriptors, state_file, mut previous) = inherit(inherited)?;
+        if let Some(path) = config.storage.directory.as_ref().filter(|_| is_restart) {
+            // Any remaining error is reported when the directory is opened.
+            wait_until(LOCK_TIMEOUT, || lock_error(path).is_none_or(|error| !error.contains("in use")));
+        }
+        let mut nic = nic.map(|nic| sources::open_nic(nic, is_restart.then_some(&descriptors))).transpose()?;
+        let napi = sources::pin_napi(&config, nic.as_ref())?;
+        let ready = nic.as_mut().map(|nic| std::mem::take(&mut nic.queues)).unwrap_or_default();
+        let got = Nic { queues: ready.iter().map(|ready| ready.queue).collect(), ..wanted };
+        let mut plan = Plan::derive(&config, &machine, &got)?;
+        if nic.as_ref().is_some_and(|nic| nic.is_multi_buffer()) {
+            plan.add_jumbo_pools(&config);
+        }
+        let inherited_udp = descriptors.inherited_udp();
+        let mut context = Context::new(&config, &plan, clock.clone(), run_id.clone())?;
+        (context.access, context.descriptors, context.reserved) = (access.clone(), descriptors.clone(), reserved);
+        (context.is_restart, context.previous_ids) = (is_restart, previous.as_mut().and_then(State::take_ids));
+        let carried = previous.as_mut().map(|state| std::mem::take(&mut state.inputs)).unwrap_or_default();
+        context.inputs.decoding.carry_in(carried);
+        let state = context.state.clone();
+        let mut built = build::paging(&config, &plan).scope(|| build::build(context, ready, &mut handlers))?;
+        let relayed = std::mem::take(&mut built.relayed);
+        let tls = certificates.map(|certificates| TlsThreads::start(relayed, certificates, &plan.control_cpus));
+        let tls = tls.transpose().map_err(EngineError)?;
+        built.observers.blocks.extend(tls.as_ref().map(TlsThreads::counters));
+        built.observers.blocks.extend(admin_tls.as_ref().map(TlsTasks::counters));
+        built.observers.blocks.extend(access.as_ref().map(|access| access.counters()));
+        if are_huge_pages_forbidden() {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "the container's hugetlb limit prevents the use of huge pages; frame pools use regular pages, \
+                 which is slower. Raise the limit to use huge pages"
+            );
+        }
+        let arrival = is_restart.then_some(Arrival { previous, sockets: inherited_udp });
+        let restarts = control::Restarts::new(arrival, state_file, built.crashed_run.take(), earlier, machine);
+        built.observers.blocks.push(restarts.counters());
+        let parts = control::Parts {
+            config,
+            plan,
+            clock,
+            run_id,
+            nic,
+            napi,
+            state,
+            built,
+            tls,
+            admin_tls,
+            access,
+            descriptors,
+            restarts,
+        };
+        let (tasks, task_receiver) = std::sync::mpsc::channel();
+        let shared = Arc::new(ControlPlane::new(parts, tasks));
+        let control = control_loop::spawn(shared.clone(), task_receiver)?;
+        let engine = Engine { shared, control: Some(control) };
+        if !holds_clients {
+            engine.control().admit_clients();
+        }
+        Ok(engine)
+    }
+}
+
+fn parse_names(names: &[String]) -> Vec<Name> {
+    names.iter().filter_map(|name| Name::parse(name)).collect()
+}
+
+/// Sorts out the inherited descriptors. Also returns the state file and its contents.
+fn inherit(mut bundle: Bundle) -> Result<(Descriptors, Option<File>, Option<State>), EngineError> {
+    let failed = |error| EngineError(format!("cannot use the inherited descriptors: {error}"));
+    let file = bundle.extract_if(.., |(name, _)| Name::parse(name) == Some(Name::only(Role::State))).next();
+    let file = file.map(|(_, file)| file.try_clone().map(File::from)).transpose().map_err(failed)?;
+    let state = file.as_ref().and_then(|file| {
+        let warn = |error: &_| tracing::warn!(target: LOG_TARGET, %error, "cannot read the previous run's state");
+        State::read(file).inspect_err(warn).ok()
+    });
+    let descriptors =
+        Descriptors::inherit(bundle, state.as_ref().map_or(&BTreeMap::new(), |state| &state.counted_drops));
+    Ok((descriptors.map_err(failed)?, file, state))
+}
+
+/// Returns the reason why a data directory cannot be locked now.
+fn lock_error(path: &Path) -> Option<String> {
+    DataDirectory::lock_or_make(path, Owner::this("the engine", "")).err().map(|error| error.to_string())
+}
+
+/// Binds and closes each configured address. If the predecessor holds the port, only the address is tested.
+fn check_ports(config: &Config, offered: &[Name]) -> Result<(), EngineError> {
+    let listen = &config.listen;
+    let mut wanted = vec![(Role::Udp, SocketAddr::new(listen.udp_address, listen.udp_port))];
+    wanted.extend(config.tcp.enabled.then_some((Role::Tcp, SocketAddr::new(listen.tcp_address, listen.tcp_port))));
+    for input in &config.inputs {
+        wanted
+            .extend(input.udp_port.map(|port| (Role::Udp, (input.address.unwrap_or(listen.udp_address), port).into())));
+        wanted
+            .extend(input.tcp_port.map(|port| (Role::Tcp, (input.address.unwrap_or(listen.tcp_address), port).into())));
+    }
+    if config.cluster.is_on() {
+        wanted.push((Role::Cluster, build::cluster::listen_address(config)?));
+    }
+    for (role, mut address) in wanted {
+        if offered.iter().any(|name| name.is_on_port(role, address.port())) {
+            address.set_port(0);
+        }
+        let bound = match role {
+            Role::Udp => build::udp_sockets::check_address(config, address),
+            _ => crate::server::check_address(address),
+        };
+        bound.map_err(EngineError)?;
+    }
+    Ok(())
+}

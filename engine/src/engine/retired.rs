@@ -1,0 +1,56 @@
+//! Stops an engine for a restart, and starts it again if its successor fails.
+
+use super::control::ControlPlane;
+use super::{Engine, EngineError};
+use crate::handover::Bundle;
+use crate::metrics::Report;
+
+/// An engine that has drained and left its sockets open. Its control thread remains, because it has the privileges that
+/// another run would need.
+pub struct RetiredEngine {
+    engine: Engine,
+    report: Report,
+}
+
+impl Engine {
+    /// Commits to a restart. Returns the descriptors for the next run, which stay open while the result exists.
+    #[doc(hidden)]
+    pub fn commit_to_restart(&self) -> Bundle {
+        self.shared.on_control_thread(ControlPlane::commit_to_restart)
+    }
+
+    /// Closes the TCP connections gracefully. Datagrams are still read, so a slow client does not lengthen the gap.
+    #[doc(hidden)]
+    pub fn close_connections(&self) {
+        self.shared.close_connections();
+    }
+
+    /// Like [`drain`](Self::drain), but leaves new datagrams queued, and saves the state for the next run. Call this after
+    /// [`commit_to_restart`](Self::commit_to_restart).
+    #[doc(hidden)]
+    pub fn retire(self) -> RetiredEngine {
+        let drained = self.shared.on_control_thread(ControlPlane::retire);
+        debug_assert!(drained.lost_slots == 0, "{} frame slots leaked", drained.lost_slots);
+        RetiredEngine { engine: self, report: drained.report }
+    }
+}
+
+impl RetiredEngine {
+    /// Returns the final report.
+    pub fn into_report(self) -> Report {
+        self.report
+    }
+
+    /// Starts a new run with the default handler, the last configuration and the same descriptors. Its ledger continues
+    /// this one.
+    pub fn resume(self, descriptors: Bundle) -> Result<Engine, EngineError> {
+        let Self { engine, mut report } = self;
+        report.failed_takeovers += 1;
+        engine.shared.on_control_thread(move |shared| {
+            let (config, machine, nic) = shared.take_parts_for_next_run();
+            let mut prepared = Engine::builder().config(config).hold_clients().prepare_again(machine, nic)?;
+            prepared.earlier = Some(report);
+            prepared.start(descriptors)
+        })
+    }
+}

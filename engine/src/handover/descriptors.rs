@@ -1,0 +1,260 @@
+//! The table of a run's descriptors: those that it inherited and has not claimed yet, and those that it uses.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+
+use super::store::Store;
+use super::{Bundle, LOG_TARGET, Name, Role};
+use crate::nic::{Channel, Membership, SocketHandle, UdpSocket, UdpSocketOptions};
+
+/// The listen backlog, which holds connections between duty cycles and during a restart. The kernel caps it at
+/// `net.core.somaxconn` (4096 by default).
+pub(crate) const BACKLOG: i32 = 4096;
+
+/// A shared handle to the table. Sockets are opened through it, so that an inherited one is reused if there is one.
+#[derive(Clone, Default)]
+pub struct Descriptors(Arc<Mutex<Table>>);
+
+#[derive(Default)]
+struct Table {
+    inherited: Leftovers,
+    in_use: BTreeMap<Name, Entry>,
+    store: Option<Store>,
+    is_handed_over: bool,
+}
+
+/// Inherited descriptors that have not been claimed.
+#[derive(Default)]
+pub(crate) struct Leftovers {
+    pub udp: BTreeMap<Name, UdpSocket>,
+    pub others: BTreeMap<Name, OwnedFd>,
+}
+
+enum Entry {
+    /// A socket that an agent owns, and the drop count that the agent has reached.
+    Udp(SocketHandle, Arc<AtomicU32>),
+    /// A duplicate of any other descriptor.
+    Duplicate(Arc<OwnedFd>),
+}
+
+impl Entry {
+    fn descriptor(&self) -> Option<Arc<OwnedFd>> {
+        match self {
+            Self::Udp(socket, _) => socket.upgrade(),
+            Self::Duplicate(descriptor) => Some(descriptor.clone()),
+        }
+    }
+}
+
+impl Descriptors {
+    /// Creates a table from a predecessor's descriptors, given the drop counts in its state.
+    pub(crate) fn inherit(bundle: Bundle, counted_drops: &BTreeMap<String, u32>) -> io::Result<Self> {
+        let mut inherited = Leftovers::default();
+        for (text, descriptor) in bundle {
+            let descriptor = Arc::try_unwrap(descriptor).or_else(|shared| shared.try_clone())?;
+            match Name::parse(&text) {
+                Some(name) if name.role.is_udp() => {
+                    let is_first = name.index == 0 || name.role == Role::Multicast;
+                    let counted_drops = counted_drops.get(&text).copied();
+                    inherited.udp.insert(name, UdpSocket::inherit(descriptor, is_first, counted_drops)?);
+                }
+                Some(name) => drop(inherited.others.insert(name, descriptor)),
+                None => tracing::warn!(target: LOG_TARGET, name = %text, "closing an unknown inherited descriptor"),
+            }
+        }
+        Ok(Self(Arc::new(Mutex::new(Table { inherited, ..Table::default() }))))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Claims the inherited descriptor of a role without a port.
+    pub(crate) fn take(&self, role: Role) -> Option<OwnedFd> {
+        self.lock().inherited.others.remove(&Name::only(role))
+    }
+
+    /// Returns `count` sockets on a UDP port: the inherited ones, and new ones for the rest.
+    pub(crate) fn bind_udp(
+        &self,
+        role: Role,
+        options: &UdpSocketOptions,
+        count: usize,
+    ) -> Result<Vec<UdpSocket>, String> {
+        let (inherited, address) = (&mut self.lock().inherited.udp, SocketAddr::new(options.address, options.port));
+        let names: Vec<Name> =
+            inherited.keys().filter(|name| name.matches(role, address)).take(count).copied().collect();
+        let sockets = names.iter().filter_map(|name| inherited.remove(name)).collect();
+        // Inherited sockets with another address stay open until they are empty.
+        let others = inherited.iter().filter(|(name, _)| name.is_on_port(role, options.port));
+        let is_port_shared = others.map(|(_, socket)| socket.allow_sharing(true)).count() > 0;
+        UdpSocket::complete_port(options, count, sockets, is_port_shared)
+    }
+
+    /// Returns the socket of a multicast channel. See [`UdpSocket::join_channel`].
+    pub(crate) fn join_channel(
+        &self,
+        channel: Channel,
+        interface_index: u32,
+        options: &UdpSocketOptions,
+        unicast: &[SocketHandle],
+    ) -> Result<(UdpSocket, Membership), String> {
+        let inherited = &mut self.lock().inherited.udp;
+        if let Some(socket) = inherited.remove(&Name::channel(channel, interface_index)) {
+            return socket.continue_channel(channel, interface_index, options);
+        }
+        let is_in_the_way = |name: &Name| name.role.is_unicast_udp() && name.address.port() == channel.port;
+        let others = inherited.iter().filter(|(name, _)| is_in_the_way(name)).map(|(_, socket)| socket.handle());
+        UdpSocket::join_channel(channel, interface_index, options, &[unicast, &others.collect::<Vec<_>>()].concat())
+    }
+
+    /// Returns listener number `index` of the `count` that share a TCP port, and the port's number.
+    pub(crate) fn listen(
+        &self,
+        role: Role,
+        address: SocketAddr,
+        index: u32,
+        count: u32,
+    ) -> Result<(OwnedFd, u16), Errno> {
+        let inherited = &mut self.lock().inherited.others;
+        let name = inherited.keys().find(|name| name.matches(role, address) && name.index == index).copied();
+        let socket = match name.and_then(|name| inherited.remove(&name)) {
+            Some(socket) => socket,
+            None => {
+                // The first listener binds without SO_REUSEPORT, so that it fails if another engine is using the port.
+                // But inherited listeners with another address stay open until their backlog has been accepted.
+                let mut is_port_shared = index > 0;
+                for (_, other) in inherited.iter().filter(|(name, _)| name.is_on_port(role, address.port())) {
+                    sockopt::set_socket_reuseport(other, true)?;
+                    is_port_shared = true;
+                }
+                bind_tcp(address, is_port_shared)?
+            }
+        };
+        rustix::net::listen(&socket, BACKLOG)?;
+        if count > 1 {
+            sockopt::set_socket_reuseport(&socket, true)?;
+        }
+        let port = SocketAddr::try_from(rustix::net::getsockname(&socket)?)?.port();
+        Ok((socket, port))
+    }
+
+    /// Opens and registers the only listener of a role.
+    pub(crate) fn listen_alone(&self, role: Role, address: SocketAddr) -> io::Result<std::net::TcpListener> {
+        let (socket, port) = self.listen(role, address, 0, 1)?;
+        self.add(Name::socket(role, SocketAddr::new(address.ip(), port), 0), socket.as_fd());
+        Ok(socket.into())
+    }
+
+    /// Registers a descriptor other than a UDP socket, replacing any of the same name.
+    pub(crate) fn add(&self, name: Name, descriptor: BorrowedFd<'_>) {
+        match descriptor.try_clone_to_owned() {
+            Ok(duplicate) => self.insert(name, Entry::Duplicate(Arc::new(duplicate))),
+            Err(error) => tracing::warn!(
+                target: LOG_TARGET, %name, %error,
+                "cannot duplicate a descriptor; it will be closed during a restart"
+            ),
+        }
+    }
+
+    /// Registers the sockets that share a UDP port. `address` is the configured one.
+    pub(crate) fn add_udp_port(&self, role: Role, address: IpAddr, sockets: &[UdpSocket]) {
+        for (index, socket) in (0..).zip(sockets) {
+            self.add_udp(Name::socket(role, SocketAddr::new(address, socket.local_port()), index), socket);
+        }
+    }
+
+    pub(crate) fn add_udp(&self, name: Name, socket: &UdpSocket) {
+        self.insert(name, Entry::Udp(socket.handle(), socket.counted_drops().clone()));
+    }
+
+    fn insert(&self, name: Name, entry: Entry) {
+        let table = &mut *self.lock();
+        if let Some((store, descriptor)) = table.store.as_mut().zip(entry.descriptor()) {
+            store.put(&name.to_string(), descriptor.as_fd());
+        }
+        table.in_use.insert(name, entry);
+    }
+
+    /// Unregisters descriptors, so that they close when their owner drops them.
+    pub(crate) fn remove(&self, is_removed: impl Fn(&Name) -> bool) {
+        let Table { in_use, store, .. } = &mut *self.lock();
+        for (name, _) in in_use.extract_if(.., |name, _| is_removed(name)) {
+            store.iter_mut().for_each(|store| store.remove(&name.to_string()));
+        }
+    }
+
+    /// Returns the inherited UDP sockets, each with the drop count that the predecessor reached.
+    pub(crate) fn inherited_udp(&self) -> Vec<(SocketHandle, u32)> {
+        let counted = |socket: &UdpSocket| (socket.handle(), socket.counted_drops().load(Ordering::Relaxed));
+        self.lock().inherited.udp.values().map(counted).collect()
+    }
+
+    /// Takes the inherited descriptors that this run does not use.
+    pub(crate) fn take_leftovers(&self) -> Leftovers {
+        std::mem::take(&mut self.lock().inherited)
+    }
+
+    /// Returns the drop count that this run has reached on each UDP socket.
+    pub(crate) fn counted_drops(&self) -> BTreeMap<String, u32> {
+        let counted = |(name, entry): (&Name, &Entry)| match entry {
+            Entry::Udp(_, counted) => Some((name.to_string(), counted.load(Ordering::Relaxed))),
+            Entry::Duplicate(_) => None,
+        };
+        self.lock().in_use.iter().filter_map(counted).collect()
+    }
+
+    /// Makes the store's contents match the descriptors in use, now and after every change.
+    pub(crate) fn keep_in(&self, mut store: Store) {
+        store.replace_all(&self.bundle());
+        self.lock().store = Some(store);
+    }
+
+    /// Returns the descriptors in use. They stay open for as long as the result exists.
+    pub(crate) fn bundle(&self) -> Bundle {
+        let named = |(name, entry): (&Name, &Entry)| Some((name.to_string(), entry.descriptor()?));
+        self.lock().in_use.iter().filter_map(named).collect()
+    }
+
+    /// Records that the descriptors now belong to the next run.
+    pub(crate) fn set_handed_over(&self) {
+        self.lock().is_handed_over = true;
+    }
+
+    pub(crate) fn is_handed_over(&self) -> bool {
+        self.lock().is_handed_over
+    }
+
+    /// Closes this table's copies of the descriptors. The store's copies are closed too, unless they were handed over.
+    pub(crate) fn close(&self) {
+        if self.is_handed_over() {
+            self.lock().store = None;
+        }
+        self.remove(|_| true);
+        self.lock().store = None;
+    }
+}
+
+fn bind_tcp(address: SocketAddr, is_port_shared: bool) -> Result<OwnedFd, Errno> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
+    // Without this, connections in TIME_WAIT would hold the port for a minute after a restart.
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    if is_port_shared {
+        sockopt::set_socket_reuseport(&socket, true)?;
+    }
+    if address.is_ipv6() {
+        // Accept both IPv4 and IPv6, regardless of net.ipv6.bindv6only.
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    rustix::net::bind(&socket, &address)?;
+    Ok(socket)
+}

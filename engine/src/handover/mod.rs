@@ -1,0 +1,49 @@
+//! Passes an engine's sockets to its next run, so that datagrams queue in the kernel during a restart.
+//!
+//! Each run registers its sockets, its XDP link and one memory file with its [`state`] as [named](Name) descriptors. The
+//! next run receives that set as a [`Bundle`], reuses what its configuration wants, and empties the rest. The set comes
+//! from one of two places:
+//!
+//! - systemd's descriptor [`store`], which holds a copy at all times, and therefore also covers a crash.
+//! - The predecessor, in a [`takeover`] over its control socket:
+//!
+//! ```text
+//!   successor                                      predecessor
+//!   1. take_over ────────────────────────────────► refuses if another takeover is in progress
+//!                ◄──────────────────────── offer   the names of its descriptors
+//!   2. loads files and the XDP program, allocates memory, and tests new ports
+//!      ready ────────────────────────────────────►
+//!   ═══════════════ commit point: the predecessor reads `ready` ═══════════════
+//!   3.           ◄────────────────── descriptors
+//!                                                  closes TCP connections while it still reads datagrams, then stops
+//!                                                  reading, drains, closes the log and saves its state
+//!                ◄───────────────────── released
+//!   4. opens the log and starts its threads, but reads no socket yet
+//!      running ──────────────────────────────────► exits
+//!   5. reads the sockets, and returns to AF_XDP
+//! ```
+//!
+//! Before the commit point, a successor has changed nothing, and its failure only closes the connection. If it fails in
+//! step 3 or 4, the predecessor waits until that process is gone, and then starts a new run with the same descriptors.
+//!
+//! - **Threads**: the main and control threads. Data threads never run this code.
+//! - **Invariant**: at most one process reads a socket at a time, and each kernel drop is counted by exactly one run.
+
+mod channel;
+mod descriptors;
+mod name;
+pub(crate) mod state;
+pub mod store;
+pub mod takeover;
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+pub use descriptors::Descriptors;
+pub(crate) use descriptors::{BACKLOG, Leftovers};
+pub(crate) use name::{Name, Role};
+
+/// Descriptors with their names, as they pass between runs.
+pub type Bundle = Vec<(String, Arc<OwnedFd>)>;
+
+const LOG_TARGET: &str = "eventstream::engine::handover";

@@ -1,0 +1,115 @@
+//! The state that a run leaves to the next one, in a memory file that is passed along with the sockets.
+//!
+//! The file holds one line of JSON, followed by the deduplication ids. A run rewrites the line as a checkpoint, and
+//! writes everything once it has drained. Unknown fields are ignored and missing ones are empty, so that any two
+//! releases can follow each other.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::{Deserialize, Serialize};
+
+use crate::decoding::CarriedInput;
+use crate::dedup::{ClaimState, DedupTable, EventId, Outcome};
+use crate::runtime::clock::Nanos;
+
+/// Size of a saved id: the id, its claim time, and whether its event was dead-lettered.
+const ID_BYTES: usize = 16 + 8 + 1;
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct State {
+    pub run_id: String,
+    /// Whether the run drained. If not, this is its last checkpoint before it crashed.
+    pub is_final: bool,
+    /// The last time at which the run is known to have read its sockets, on the monotonic clock.
+    pub stopped_ns: Nanos,
+    /// The time at which the run stopped using AF_XDP, if it used it.
+    pub xdp_stopped_ns: Option<Nanos>,
+    /// The kernel's drop count of each UDP socket, as far as the run's ledger has counted it.
+    pub counted_drops: BTreeMap<String, u32>,
+    /// The templates, held data and gauges of each decoding input.
+    pub inputs: BTreeMap<String, CarriedInput>,
+    /// Present if the file contains the deduplication table.
+    pub dedup: Option<SavedDedup>,
+    #[serde(skip)]
+    pub ids: SavedIds,
+}
+
+/// The settings under which the saved ids are valid.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedDedup {
+    /// The key of the topic hash, if ids were scoped to their topic.
+    pub secret: Option<[u64; 2]>,
+    /// The settings that determine which ids the table holds, in a form that is only compared.
+    pub settings: String,
+}
+
+/// The entries of a deduplication table.
+#[derive(Default)]
+pub(crate) struct SavedIds(Vec<[u8; ID_BYTES]>);
+
+impl SavedIds {
+    /// Copies the ids of completed events. Dead-lettered ids are included only if the dead letters are on disk.
+    pub fn of(table: &DedupTable, now: Nanos, has_dead_letters: bool) -> Self {
+        let mut ids = Vec::new();
+        if table.stats().occupied > 0 {
+            table.visit(now, |id, state, claimed_ns| {
+                let is_dead_lettered = state == ClaimState::DeadLettered;
+                if state == ClaimState::Done || is_dead_lettered && has_dead_letters {
+                    let mut entry = [u8::from(is_dead_lettered); ID_BYTES];
+                    entry[..16].copy_from_slice(&id.0);
+                    entry[16..24].copy_from_slice(&claimed_ns.to_le_bytes());
+                    ids.push(entry);
+                }
+            });
+        }
+        Self(ids)
+    }
+
+    /// Returns each id with its claim time and outcome, oldest first.
+    pub fn into_sorted(self) -> Vec<(EventId, Nanos, Outcome)> {
+        let decode = |entry: &[u8; ID_BYTES]| {
+            let (id, rest) = entry.split_first_chunk()?;
+            let outcome = if entry[ID_BYTES - 1] == 0 { Outcome::Done } else { Outcome::DeadLettered };
+            Some((EventId(*id), Nanos::from_le_bytes(*rest.first_chunk()?), outcome))
+        };
+        let mut ids: Vec<_> = self.0.iter().filter_map(decode).collect();
+        // The table consists of a few sorted runs, which a stable sort merges quickly.
+        ids.sort_by_key(|(_, claimed_ns, _)| *claimed_ns);
+        ids
+    }
+}
+
+impl State {
+    pub fn create_file() -> io::Result<File> {
+        Ok(memfd_create("eventstream-state", MemfdFlags::CLOEXEC)?.into())
+    }
+
+    /// Takes the deduplication table out of the state, if it was saved.
+    pub fn take_ids(&mut self) -> Option<(SavedDedup, SavedIds)> {
+        Some((self.dedup.take()?, std::mem::take(&mut self.ids)))
+    }
+
+    pub fn read(file: &File) -> io::Result<Self> {
+        let mut bytes = vec![0; file.metadata()?.len() as usize];
+        file.read_exact_at(&mut bytes, 0)?;
+        let end = memchr::memchr(b'\n', &bytes).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let mut state: Self = serde_json::from_slice(&bytes[..end])?;
+        if state.dedup.is_some() {
+            state.ids = SavedIds(bytes[end + 1..].as_chunks().0.to_vec());
+        }
+        Ok(state)
+    }
+
+    pub fn write(&self, file: &File) -> io::Result<()> {
+        let (mut line, ids) = (serde_json::to_vec(self)?, self.ids.0.as_flattened());
+        line.push(b'\n');
+        file.write_all_at(&line, 0)?;
+        file.write_all_at(ids, line.len() as u64)?;
+        file.set_len((line.len() + ids.len()) as u64)
+    }
+}

@@ -1,0 +1,40 @@
+//! A takeover on a cluster node loses none of the datagrams that are sent to it.
+
+use std::net::UdpSocket;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream_tests::acks::wire_id;
+use eventstream_tests::publisher::payload_of;
+
+use super::nodes::Cluster;
+
+#[test]
+fn a_takeover_on_the_leader_and_on_a_follower_loses_no_datagram() {
+    let mut cluster = Cluster::of(3);
+    let node = cluster.leader();
+    let (port, is_done) = (cluster.engine(node).udp_port(), AtomicBool::new(false));
+    let ids: Vec<u64> = std::thread::scope(|scope| {
+        let sender = scope.spawn(|| {
+            let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+            let send = |id: &u64| {
+                let (mut frame, header) = (Vec::new(), FrameHeader::new(Priority::Medium));
+                encode(&mut frame, &FrameHeader { id: Some(wire_id(*id)), ..header }, b"orders/new", &payload_of(*id));
+                socket.send_to(&frame, ("127.0.0.1", port)).unwrap();
+                std::thread::sleep(Duration::from_millis(2));
+            };
+            (1..30_000).take_while(|_| !is_done.load(Ordering::Relaxed)).inspect(send).collect()
+        });
+        // The first takeover moves the leadership to another node.
+        for _ in 0..2 {
+            cluster.take_over(node).assert_balanced();
+            cluster.wait_for_member(node);
+        }
+        is_done.store(true, Ordering::Relaxed);
+        sender.join().unwrap()
+    });
+    cluster.wait_for_all(&ids);
+    cluster.read(node).assert_each_once(ids);
+    cluster.drain().iter().for_each(|exited| exited.assert_balanced());
+}

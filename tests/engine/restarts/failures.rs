@@ -1,0 +1,120 @@
+//! Successors that fail at each step leave a running engine, whose ledger covers every datagram.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
+
+use eventstream_support::process::{capture, tool};
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::numbered::{self, Sender, assert_each_once};
+use eventstream_tests::veth::Veth;
+use rustix::process::{Signal, kill_process};
+
+use super::{balanced, buffered, take_over};
+
+/// Plays a successor until the engine sends a message that contains `last`. It reports `ready` only if it has to.
+fn successor_until(engine: &Engine, last: &str) -> UnixStream {
+    let mut stream = UnixStream::connect(engine.socket()).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    writeln!(stream, r#"{{"command": "take_over"}}"#).unwrap();
+    for line in BufReader::new(stream.try_clone().unwrap()).lines().map(Result::unwrap) {
+        if line.contains(last) {
+            return stream;
+        }
+        if line.contains("offer") {
+            writeln!(stream, r#""ready""#).unwrap();
+        }
+    }
+    panic!("the engine did not send `{last}`: {:#?}", engine.log());
+}
+
+/// Starts a successor that blocks after the commit point, with the interface, the sockets and the log open.
+fn blocked_successor(dir: &DataDir, setup: &Setup) -> Engine {
+    let templates = dir.path().join("templates");
+    capture(tool("mkfifo").arg(&templates)).unwrap();
+    let successor = setup.launch();
+    // Opening blocks until the successor reads, and the successor then blocks while the pipe is open.
+    let (opened, pipe) = std::sync::mpsc::channel();
+    let path = templates.clone();
+    std::thread::spawn(move || opened.send(fs::File::create(path).unwrap()));
+    std::mem::forget(pipe.recv_timeout(WAIT_TIMEOUT).unwrap_or_else(|_| panic!("{:#?}", successor.log())));
+    fs::remove_file(templates).unwrap();
+    successor
+}
+
+fn wait_for_failures(engine: &Engine, count: u64) {
+    // A request can time out while a hung successor holds the control socket.
+    let resumed = || engine.command(&["state", "get"]).output().unwrap().status.success();
+    assert!((0..5).any(|_| resumed()), "{:#?}", engine.log());
+    engine.wait_until("the failed takeover", |report| report["failed_takeovers"] == count);
+}
+
+#[test]
+fn a_successor_that_fails_before_the_commit_point_changes_nothing() {
+    let dir = DataDir::new();
+    let engine = buffered(&dir).start();
+    let (run_id, sender) = (engine.status()["run_id"].clone(), Sender::local(engine.udp_port(), 1000));
+    let taken = std::net::UdpSocket::bind("[::]:0").unwrap();
+    let in_use = format!("inputs: [{{udp_port: {}, format: datagram, topic: a}}]", taken.local_addr().unwrap().port());
+    let mut failures = 0;
+    for (config, expected, has_connected) in [
+        ("inptus: []", "unknown key", false),
+        ("xdp: {interface: missing0}", "missing0", true),
+        (&in_use, "EADDRINUSE", true),
+    ] {
+        let (status, message) = buffered(&dir).config(config).launch().refused();
+        assert!(status.code() == Some(2) && message.contains(expected), "{status}: {message}");
+        failures += u64::from(has_connected);
+        wait_for_failures(&engine, failures);
+    }
+    drop(successor_until(&engine, "offer"));
+    wait_for_failures(&engine, failures + 1);
+
+    let _hung = successor_until(&engine, "offer");
+    let (_, message) = buffered(&dir).launch().refused();
+    assert!(message.contains("another takeover is in progress"), "{message}");
+    wait_for_failures(&engine, failures + 2);
+    let sent = sender.stop();
+    let report = balanced(engine.drain());
+    assert_eq!(report["run_id"], run_id);
+    assert_each_once(&dir.path(), &[report], sent);
+}
+
+#[test]
+fn the_engine_resumes_if_its_successor_exits_or_hangs_after_the_commit_point() {
+    let dir = DataDir::new();
+    let setup = buffered(&dir);
+    let mut engine = setup.start();
+    let sender = Sender::local(engine.udp_port(), 1000);
+    for (failures, step) in (1..).zip(["descriptor", "released"]) {
+        drop(successor_until(&engine, step));
+        wait_for_failures(&engine, failures);
+    }
+    let hung = blocked_successor(&dir, &setup);
+    kill_process(hung.pid(), Signal::STOP).unwrap();
+    wait_for_failures(&engine, 3);
+    assert_eq!(hung.refused().0.code(), None, "the engine kills a hung successor");
+    let first = take_over(&mut engine, &setup);
+    let sent = sender.stop();
+    assert_each_once(&dir.path(), &[first, balanced(engine.drain())], sent);
+}
+
+#[test]
+fn the_engine_returns_to_af_xdp_after_its_successor_is_killed() {
+    let Some(link) = Veth::create("the_engine_returns_to_af_xdp_after_its_successor_is_killed") else { return };
+    let dir = DataDir::new();
+    let setup = buffered(&dir).interface(&link.iface);
+    let engine = setup.start();
+    let sockets = link.in_namespace(numbered::sockets).unwrap();
+    let sender = Sender::start(sockets, (link.engine_ip, engine.udp_port()).into(), 1000);
+    sender.send_more();
+    blocked_successor(&dir, &setup).kill();
+    wait_for_failures(&engine, 1);
+    let consumed = |report: &serde_json::Value| report["ledger"]["datagrams"]["consumed"].as_u64();
+    let before = consumed(&engine.status());
+    engine.wait_until("datagrams through AF_XDP", |report| consumed(report) > before);
+    let sent = sender.stop();
+    assert_each_once(&dir.path(), &[balanced(engine.drain())], sent);
+}

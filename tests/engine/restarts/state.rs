@@ -1,0 +1,93 @@
+//! Ids, gauges, flow data and client sessions continue in the successor.
+
+use std::io::Write as _;
+use std::net::UdpSocket;
+use std::process::{Command, Stdio};
+
+use eventstream::frame::{FrameHeader, Priority, encode};
+use eventstream::storage::log::Trust;
+use eventstream_tests::binaries;
+use eventstream_tests::data_directory::{DataDir, map_records};
+use eventstream_tests::engine_process::{Engine, count};
+use eventstream_tests::numbered::total;
+use eventstream_tests::ports::free_ports;
+use serde_json::{Value, json};
+
+use super::{balanced, setup, take_over};
+
+fn send(port: u16, bytes: &[u8]) {
+    UdpSocket::bind("127.0.0.1:0").unwrap().send_to(bytes, ("127.0.0.1", port)).unwrap();
+}
+
+fn wait_for_datagrams(engine: &Engine, wanted: u64) {
+    engine.wait_until("the datagrams", |report| count(report, "/datagrams/socket_received") == wanted);
+}
+
+#[test]
+fn ids_are_remembered_even_if_their_events_are_not_logged() {
+    for scope in ["global", "topic"] {
+        let dir = DataDir::new();
+        let setup = setup(&dir).config(&format!("dedup: {{scope: {scope}, classes: [realtime, batch]}}\n"));
+        let (mut engine, mut reports) = (setup.start(), Vec::new());
+        for _ in 0..3 {
+            for (id, priority) in [(1, Priority::Critical), (2, Priority::Batch)] {
+                let mut frame = Vec::new();
+                encode(&mut frame, &FrameHeader { id: Some([id; 16]), ..FrameHeader::new(priority) }, b"a", b"x");
+                send(engine.udp_port(), &frame);
+            }
+            wait_for_datagrams(&engine, 2);
+            reports.push(take_over(&mut engine, &setup));
+        }
+        assert_eq!(
+            ["accepted", "duplicate"].map(|name| total(&reports, &format!("/events/{name}"))),
+            [6, 4],
+            "{scope}"
+        );
+    }
+}
+
+#[test]
+fn gauges_counters_and_data_without_a_template_are_not_lost() {
+    let ipfix = |set: &[u8]| [&[0, 10, 0, 16 + set.len() as u8][..], &[0; 12], set].concat();
+    let (dir, [statsd, flows]) = (DataDir::new(), free_ports());
+    let setup = setup(&dir).config(&format!(
+        "inputs: [{{udp_port: {statsd}, decode: statsd, topic: 'm/{{name}}', flush: 24h}}, \
+         {{udp_port: {flows}, decode: flow, topic: m/flow}}]\n"
+    ));
+    let mut engine = setup.start();
+    send(statsd, b"hits:3|c\nlevel:10|g");
+    send(flows, &ipfix(&[1, 0, 0, 8, 0, 0, 0, 99]));
+    wait_for_datagrams(&engine, 2);
+    // The second run receives nothing, and must still pass everything on.
+    (0..2).for_each(|_| drop(take_over(&mut engine, &setup)));
+    send(statsd, b"level:+5|g");
+    // The template has one field, a byte count.
+    send(flows, &ipfix(&[0, 2, 0, 12, 1, 0, 0, 1, 0, 1, 0, 4]));
+    wait_for_datagrams(&engine, 2);
+    balanced(engine.drain());
+    let (rows, _) = map_records(&dir.path().join("log/default"), Trust::Nothing, |record| {
+        let row: Value = serde_json::from_slice(record.event().payload()).unwrap();
+        row.get("value").unwrap_or(&row["bytes"]).clone()
+    });
+    assert_eq!(json!(rows), json!([3, 10, 99, 15]));
+}
+
+#[test]
+fn the_shipped_client_continues_without_an_error() {
+    let dir = DataDir::new();
+    let setup = setup(&dir);
+    let mut engine = setup.start();
+    let mut client = Command::new(binaries::engine());
+    client.args(["send", "--address", &format!("127.0.0.1:{}", engine.tcp_port()), "--lines", "jobs"]);
+    let mut client = client.stdin(Stdio::piped()).spawn().unwrap();
+    let mut reports = Vec::new();
+    for _ in 0..2 {
+        client.stdin.as_mut().unwrap().write_all("a job\n".repeat(500).as_bytes()).unwrap();
+        engine.wait_until("the first event", |report| count(report, "/events/accepted") > 0);
+        reports.push(take_over(&mut engine, &setup));
+    }
+    drop(client.stdin.take());
+    assert!(client.wait().unwrap().success());
+    reports.push(balanced(engine.drain()));
+    assert_eq!(total(&reports, "/events/accepted") - total(&reports, "/events/duplicate"), 1000);
+}

@@ -1,0 +1,159 @@
+//! Under real systemd, the packaged service loses no datagram in a restart or an upgrade, and few in a crash.
+
+use std::fs;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use eventstream_support::UDP_PORT;
+use eventstream_support::process::{capture, tool};
+use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::numbered::{self, Sender, assert_each_once, restart_load};
+use eventstream_tests::veth::Veth;
+use eventstream_tests::{binaries, skipped};
+use serde_json::Value;
+
+use super::root::Root;
+use super::service::DROP_INS;
+use super::systemd::Systemd;
+use super::{CONFIGURATION, package};
+
+const DATA: &str = "var/lib/eventstream";
+/// Collects the log and the final report of every run. A container cannot raise its limit of locked memory, so the
+/// rings need `CAP_IPC_LOCK`.
+const DROP_IN: &str = "[Service]
+ExecStart=
+ExecStart=/usr/bin/eventstream run --quiet --config /etc/eventstream/eventstream.yaml --report /tmp/report.json
+ExecStopPost=-/bin/sh -c 'cat /tmp/report.json >> /var/lib/eventstream/reports && rm /tmp/report.json'
+CapabilityBoundingSet=CAP_IPC_LOCK
+AmbientCapabilities=CAP_IPC_LOCK
+StandardOutput=null
+StandardError=append:/engine.log
+";
+
+/// The packaged service in a container, with a link to a sender.
+struct Host {
+    systemd: Systemd,
+    root: Root,
+    link: Veth,
+}
+
+impl Host {
+    fn systemctl(&self, verb: &str) {
+        let result = self.systemd.try_run(&["systemctl", verb, "eventstream"]);
+        result.unwrap_or_else(|error| panic!("{error}\n{}", self.log()));
+    }
+
+    fn property(&self, name: &str) -> String {
+        self.systemd.run(&["systemctl", "show", "--value", "--property", name, "eventstream"]).trim().to_owned()
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.root.path("engine.log")).unwrap_or_default()
+    }
+
+    /// Starts the service with an empty data directory and the packaged configuration plus `more`, and starts a sender.
+    fn start(&self, packaged: &str, more: &str) -> Sender {
+        let _ = fs::remove_dir_all(self.root.path(DATA));
+        let control = format!("control: {{{}}}\n", eventstream_support::NO_SHEDDING);
+        fs::write(self.root.path(CONFIGURATION), [packaged, &control, more].concat()).unwrap();
+        self.systemctl("start");
+        let sockets = self.link.in_namespace(numbered::sockets).unwrap();
+        Sender::start(sockets, (self.link.engine_ip, UDP_PORT).into(), restart_load().1)
+    }
+
+    /// Stops the service, and returns the final reports.
+    fn stop(&self) -> Vec<Value> {
+        self.systemctl("stop");
+        assert_eq!([self.property("Result"), self.property("NFileDescriptorStore")], ["success", "0"]);
+        let text = fs::read_to_string(self.root.path(DATA).join("reports")).unwrap();
+        serde_json::Deserializer::from_str(&text).into_iter().map(Result::unwrap).collect()
+    }
+
+    fn restart_and_upgrade(&self, sender: Sender, uses_xdp: bool) {
+        for _ in 0..restart_load().0 {
+            sender.send_more();
+            self.systemctl("restart");
+        }
+        sender.send_more();
+        self.systemd.run(&["dpkg", "--force-unsafe-io", "--install", "/package.deb"]);
+        sender.send_more();
+        let sent = sender.stop();
+        let reports = self.stop();
+        assert_eq!(reports.len(), restart_load().0 + 2, "{}", self.log());
+        assert_each_once(&self.root.path(DATA), &reports, sent);
+        assert!(reports.iter().all(|report| (report["ledger"]["datagrams"]["consumed"] != 0) == uses_xdp));
+    }
+
+    /// Kills the engine, and returns the numbers of the datagrams that it may have had in memory.
+    fn crash(&self, sender: &Sender) -> Range<u64> {
+        let before = sender.sent();
+        self.wait_until(|report| report["counters"]["log_records_appended"].as_u64() >= Some(before));
+        // The log writer hands appended records to the kernel well within this time.
+        (0..3).for_each(|_| sender.send_more());
+        let pid = self.property("MainPID");
+        self.systemd.run(&[
+            "sh",
+            "-c",
+            &format!("kill -9 {pid}; while grep -qs '^Threads' /proc/{pid}/status; do :; done"),
+        ]);
+        before..sender.sent() + 1
+    }
+
+    fn wait_until(&self, is_done: impl Fn(&Value) -> bool) -> Value {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        loop {
+            let text = self.systemd.try_run(&["eventstream", "status", "--json"]).unwrap_or_default();
+            if let Some(report) = serde_json::from_str(&text).ok().filter(&is_done) {
+                return report;
+            }
+            assert!(Instant::now() < deadline, "{text}\n{}", self.log());
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+}
+
+#[test]
+fn restarts_upgrades_and_crashes_under_systemd_keep_the_sockets() {
+    const NAME: &str = "restarts_upgrades_and_crashes_under_systemd_keep_the_sockets";
+    let Some(link) = Veth::create(NAME) else { return };
+    let booted = Root::unpack().and_then(|root| {
+        let dir = DataDir::new();
+        fs::copy(package(binaries::engine(), "0.1.0", &dir), root.path("package.deb")).unwrap();
+        root.run(&["dpkg", "--force-unsafe-io", "--install", "/package.deb"]);
+        fs::create_dir_all(root.path(DROP_INS)).unwrap();
+        fs::write(root.path(DROP_INS).join("test.conf"), DROP_IN).unwrap();
+        fs::copy(root.path("usr/share/eventstream/xdp.conf"), root.path(DROP_INS).join("xdp.conf")).unwrap();
+        Ok(Host { systemd: Systemd::boot(&root)?, root, link })
+    });
+    let host = match booted {
+        Ok(host) => host,
+        Err(reason) => return skipped(NAME, &reason.to_string()),
+    };
+    let (interface, pid) = (&host.link.iface, &host.systemd.pid);
+    let script = format!(
+        "ip link set {interface} netns {pid} && nsenter --target {pid} --net sh -c \
+         'ip address add {}/30 dev {interface} && ip link set {interface} up'",
+        host.link.engine_ip
+    );
+    capture(tool("sh").args(["-c", &script])).unwrap();
+    let packaged = fs::read_to_string(host.root.path(CONFIGURATION)).unwrap();
+    let xdp = format!("xdp: {{interface: {interface}, require: native, frames: 16384, rx_ring: 16384}}\n");
+    for (config, uses_xdp) in [("", false), (&xdp, true)] {
+        host.restart_and_upgrade(host.start(&packaged, config), uses_xdp);
+    }
+
+    let sender = host.start(&packaged, &xdp);
+    sender.send_more();
+    let in_memory = host.crash(&sender);
+    let report = host.wait_until(|report| report["restart"]["gap_seconds"].is_f64());
+    assert_eq!(report["restart"]["is_after_crash"], true);
+    assert!(host.log().contains("these losses cannot be counted"), "{}", host.log());
+    sender.send_more();
+    let sent = sender.stop();
+    let reports = host.stop();
+    assert_eq!(numbered::total(&reports, "/datagrams/socket_dropped"), 0);
+    let missing = numbered::missing(&host.root.path(DATA), sent);
+    assert!(missing.iter().all(|number| in_memory.contains(number)), "{missing:?} are not within {in_memory:?}");
+    println!("kill -9 lost {} of {sent} datagrams; {}", missing.len(), report["restart"]);
+}
