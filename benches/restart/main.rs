@@ -63,7 +63,7 @@ fn measure(case: &Case) -> Vec<Row> {
     let ours: Vec<f64> = (0..rounds).map(|_| engine_loss(case, load) as f64).collect();
     let rsyslog = find_program("rsyslogd");
     let theirs: Vec<f64> = (0..rounds).filter_map(|_| Some(rsyslog_loss(rsyslog.as_ref()?, load) as f64)).collect();
-    vec![Row::of_rounds((case.name, "lost in 20 restarts", "messages"), &ours, "rsyslog", &theirs, Better::Less)]
+    vec![Row::of_rounds((case.name, "lost", "messages"), &ours, "rsyslog", &theirs, Better::Less)]
 }
 
 fn engine_loss(case: &Case, load: Load) -> usize {

@@ -33,6 +33,8 @@ pub enum Bench {
     Growth(Arguments),
     /// Measure the disk use and the cost of compression, the startup time and searches. Takes about two minutes.
     Storage(Arguments),
+    /// Count the messages that the engine and rsyslog lose in twenty restarts under load. Takes about three minutes.
+    Restart(Arguments),
     /// Measure the lossless rate and the CPU time per packet between two hosts, for AF_XDP and for the socket.
     #[command(subcommand)]
     Nic(Nic),
@@ -129,6 +131,7 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
         Bench::Clients(arguments) => (benchmark(&["bench", "--bench", "clients"], Some(Tools::Blast))?, arguments),
         Bench::Growth(arguments) => (benchmark(&["bench", "--bench", "growth"], Some(Tools::Blast))?, arguments),
         Bench::Storage(arguments) => (benchmark(&["bench", "--bench", "storage"], Some(Tools::Blast))?, arguments),
+        Bench::Restart(arguments) => (benchmark(&["bench", "--bench", "restart"], Some(Tools::Blast))?, arguments),
         Bench::E2e(arguments) => (benchmark(E2E, Some(Tools::All))?, arguments),
         Bench::Gateway(arguments) => (gateway_tests(arguments, installer)?, arguments),
         Bench::Nic(nic) => {

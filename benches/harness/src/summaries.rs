@@ -38,6 +38,11 @@ pub const CLUSTER: &[Line] = &[
 pub const HTTP: &[Line] =
     &[("HTTP", "gateway/publish_http", "throughput", ""), ("gRPC", "gateway/publish_grpc", "throughput", "")];
 
+pub const RESTARTS: &[Line] = &[
+    ("lost in 20 takeovers", "restart/takeover", "lost", "rsyslog"),
+    ("lost in 20 stops and starts, which close the sockets", "restart/stop_and_start", "lost", "rsyslog"),
+];
+
 pub const BRIDGES: &[Line] = &[
     ("PostgreSQL", "gateway/bridge_postgres", "throughput", ""),
     ("NATS JetStream", "gateway/bridge_nats", "throughput", ""),

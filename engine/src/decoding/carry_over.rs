@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{DecodingHub, lock, unix_now_ns};
 
+const LOG_TARGET: &str = "eventstream::engine::decoding";
+
 /// The state of one decoding input.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -45,7 +47,7 @@ impl DecodingHub {
         }
         for (name, input) in carried.iter().filter(|(_, input)| !input.held.is_empty()) {
             tracing::warn!(
-                target: "eventstream::engine::decoding", input = %name, sets = input.held.len(),
+                target: LOG_TARGET, input = %name, sets = input.held.len(),
                 "dropped flow data that was waiting for a template, because its input no longer exists"
             );
         }

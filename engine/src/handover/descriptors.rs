@@ -11,8 +11,10 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::store::Store;
-use super::{Bundle, LOG_TARGET, Name, Role};
+use super::{Bundle, Name, Role};
 use crate::nic::{Channel, Membership, SocketHandle, UdpSocket, UdpSocketOptions};
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
 
 /// The listen backlog, which holds connections between duty cycles and during a restart. The kernel caps it at
 /// `net.core.somaxconn` (4096 by default).

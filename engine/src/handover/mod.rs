@@ -45,5 +45,3 @@ pub(crate) use name::{Name, Role};
 
 /// Descriptors with their names, as they pass between runs.
 pub type Bundle = Vec<(String, Arc<OwnedFd>)>;
-
-const LOG_TARGET: &str = "eventstream::engine::handover";

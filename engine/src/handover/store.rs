@@ -10,8 +10,10 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Bundle;
 use super::channel::send_with;
-use super::{Bundle, LOG_TARGET};
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
 
 /// How long to wait if systemd's queue of notifications is full.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,9 +13,11 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
+use super::Bundle;
 pub use super::channel::Offer;
 use super::channel::{Channel, Message, send};
-use super::{Bundle, LOG_TARGET};
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a message after which a successor counts as hung.

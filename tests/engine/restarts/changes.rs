@@ -1,13 +1,16 @@
 //! The configuration may differ between the runs. What is queued in an unwanted socket is read or counted.
 
+use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, UdpSocket};
+use std::time::{Duration, Instant};
 
-use eventstream_tests::client::{connect, try_connect};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect, try_connect};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::count;
 use eventstream_tests::numbered::{Sender, assert_each_once, total};
 use eventstream_tests::ports::free_ports;
+use rustix::process::{Signal, kill_process};
 
 use super::{balanced, setup, take_over};
 
@@ -54,17 +57,19 @@ fn inputs_are_added_kept_and_removed_while_a_tcp_sender_finishes() {
     connect(stream).write_all(b"waits in the backlog\n").unwrap();
 
     // Stop the successor, so that the next datagrams arrive in the gap.
-    rustix::process::kill_process(new.pid(), rustix::process::Signal::STOP).unwrap();
+    kill_process(new.pid(), Signal::STOP).unwrap();
     sender.write_all(b"after the half-close\n").unwrap();
     drop(sender);
-    while !std::fs::read_to_string(dir.path().join("run")).unwrap().contains("true") {
-        std::thread::sleep(std::time::Duration::from_millis(5));
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !fs::read_to_string(dir.path().join("run")).unwrap().contains(r#""ended_in_order":true"#) {
+        assert!(Instant::now() < deadline, "the old engine did not close its log: {:#?}", old.log());
+        std::thread::sleep(Duration::from_millis(5));
     }
     rustix::net::sockopt::set_ip_multicast_if(&socket, &Ipv4Addr::LOCALHOST).unwrap();
     for to in [(Ipv4Addr::LOCALHOST, removed), (GROUP, multicast)] {
         socket.send_to(b"in the gap", to).unwrap();
     }
-    rustix::process::kill_process(new.pid(), rustix::process::Signal::CONT).unwrap();
+    kill_process(new.pid(), Signal::CONT).unwrap();
 
     let (new, old) = (new.ready(), balanced(old.exited()));
     for to in [(Ipv4Addr::LOCALHOST, added), (GROUP, multicast)] {

@@ -21,7 +21,8 @@ const BOOT: &str = r#"set -e; mount --bind "$1" "$1"; cd "$1"
     mount -t proc proc proc; mount --bind -o ro proc/sys proc/sys
     mount -t sysfs -o ro sysfs sys; mount -t cgroup2 cgroup2 sys/fs/cgroup
     mount -t tmpfs -o mode=755 tmpfs dev; mount -t tmpfs -o mode=755 tmpfs run
-    for device in null zero full random urandom; do touch dev/$device; mount --bind /dev/$device dev/$device; done
+    for device in null zero full random urandom tty; do touch dev/$device; mount --bind /dev/$device dev/$device; done
+    mkdir dev/pts dev/shm; mount -t devpts -o newinstance devpts dev/pts; ln -s pts/ptmx dev/ptmx
     pivot_root . mnt; umount --lazy /mnt; mount --make-rshared /
     exec setpriv --bounding-set -sys_module,-sys_time,-sys_rawio,-syslog \
         env -i container=test /lib/systemd/systemd --unit=basic.target"#;

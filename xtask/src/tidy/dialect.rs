@@ -44,6 +44,8 @@ const RELEASED: &[&str] = &[
     "private_folder",
     "with_patience",
     "with_troubles",
+    // The kernel's SCM_RIGHTS, in rustix.
+    "ScmRights",
     // The cluster's protocol, and file names.
     "Founding",
     "damaged",

@@ -5,6 +5,7 @@ use serde::Serialize;
 use super::stages::{CONNECTIONS_REFUSED, LINES_REFUSED, NOT_ALLOWED, SOURCE_OVER_RATE, SOURCE_REFUSED};
 use super::{Consumer, Ingest, Loss, Overview, Step, cluster, decoders, network, storage};
 use crate::admin::display::short;
+use crate::metrics::Report;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -35,6 +36,8 @@ const LARGE_SHARE: f64 = 0.6;
 const MIN_RATE_PER_S: f64 = 1_000.0;
 /// Number of seconds without progress after which a consumer with events in flight is considered stalled.
 const STALLED_S: f64 = 5.0;
+/// Number of seconds for which a restart's losses are reported.
+const RECENT_RESTART_S: f64 = 900.0;
 
 pub(super) fn of(overview: &Overview, step: &Step<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -63,6 +66,7 @@ pub(super) fn of(overview: &Overview, step: &Step<'_>) -> Vec<Finding> {
     found.extend(decoders::findings(step, &overview.exporter_losses));
     found.extend(network::findings(step.now));
     found.extend(storage::findings(step.now));
+    found.extend(lossy_restart(step.now));
     found.sort_by_key(|finding| finding.severity);
     found
 }
@@ -73,6 +77,17 @@ pub(super) fn problem(title: String, detail: String, remedy: &str) -> Finding {
 
 pub(super) fn warning(title: String, detail: String, remedy: &str) -> Finding {
     Finding { severity: Severity::Warning, ..problem(title, detail, remedy) }
+}
+
+fn lossy_restart(report: &Report) -> Option<Finding> {
+    let restart = report.restart.as_ref().filter(|_| report.seconds < RECENT_RESTART_S)?;
+    let dropped = report.ledger.datagrams.socket_restart_dropped;
+    let detail = match restart.is_after_crash {
+        true => format!("The previous run crashed. Not counted: {}.", restart.unknown_losses.join("; ")),
+        false if dropped > 0 => format!("{dropped} datagrams were dropped between the previous run and this one."),
+        false => return None,
+    };
+    Some(warning("The last restart lost data".into(), detail, "See docs/restarts.md, and run `eventstream doctor`."))
 }
 
 fn state(state: &str) -> Option<Finding> {

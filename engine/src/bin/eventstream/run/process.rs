@@ -20,6 +20,8 @@ use crate::logging::Messages;
 use crate::output::Output;
 use crate::sandbox::Privileges;
 
+const LOG_TARGET: &str = "eventstream::run";
+
 /// The state that all runs of the process share.
 pub struct Process<'a> {
     pub options: &'a RunOptions,
@@ -56,11 +58,11 @@ impl<'a> Process<'a> {
                 Outcome::HandedOver(retired, descriptors, successor) => (retired, descriptors, successor),
             };
             let Err(reason) = successor.release() else {
-                tracing::info!("the successor is running");
+                tracing::info!(target: LOG_TARGET, "the successor is running");
                 self.has_successor = true;
                 return Ok(retired.into_report());
             };
-            tracing::error!(%reason, "the takeover failed after its commit point; resuming with the same sockets");
+            tracing::error!(target: LOG_TARGET, %reason, "the takeover failed after its commit point; resuming with the same sockets");
             engine =
                 retired.resume(descriptors).map_err(|error| format!("cannot resume after the takeover: {error}"))?;
             runtime = new_runtime()?;
@@ -88,7 +90,7 @@ impl<'a> Process<'a> {
             prepared
         } else {
             if self.options.take_over.is_some() {
-                tracing::info!("there is no running engine to take over from; starting normally");
+                tracing::info!(target: LOG_TARGET, "there is no running engine to take over from; starting normally");
             }
             self.signals = Some(install_signals(runtime)?);
             builder.prepare(&descriptors.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>()).map_err(text)?
@@ -99,7 +101,7 @@ impl<'a> Process<'a> {
     /// With `--linger`, waits for a signal after a takeover.
     pub fn linger(&mut self) -> Result<(), String> {
         if let Some(signals) = self.signals.as_mut().filter(|_| self.has_successor && self.options.linger) {
-            tracing::info!("waiting for SIGTERM (--linger)");
+            tracing::info!(target: LOG_TARGET, "waiting for SIGTERM (--linger)");
             new_runtime()?.block_on(async { while signals.next().await != Signal::End {} });
         }
         Ok(())

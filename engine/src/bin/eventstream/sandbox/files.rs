@@ -94,7 +94,11 @@ pub fn needing_capabilities(named: Vec<RequiredPath>) -> Vec<RequiredPath> {
     let is_beyond = move |named: &RequiredPath| {
         let is_others = || fs::metadata(&named.path).is_ok_and(|metadata| metadata.uid() != 0);
         let is_written = named.access.contains(Access::WRITE_OK);
-        access(&named.path, named.access).is_err() || is_root && is_written && is_others()
+        match access(&named.path, named.access) {
+            // During a takeover, the running engine may have deleted the file since it was listed.
+            Err(rustix::io::Errno::NOENT) if is_written => false,
+            result => result.is_err() || is_root && is_written && is_others(),
+        }
     };
     let check = move || {
         // If this fails, the process has no capabilities to drop.

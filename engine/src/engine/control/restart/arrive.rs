@@ -6,7 +6,6 @@ use std::time::Duration;
 use rustix::net::{Shutdown, SocketFlags};
 
 use super::super::{Control, ControlPlane, ControlState};
-use super::LOG_TARGET;
 use crate::engine::wait_until;
 use crate::handover::state::State;
 use crate::handover::store::Store;
@@ -16,6 +15,8 @@ use crate::metrics::{Counter, RestartReport};
 use crate::nic::{SocketHandle, UdpSocket};
 use crate::runtime::clock::{Nanos, kernel_now};
 use crate::server::TcpRestartStep;
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
 
 /// Maximum time to read the sockets' backlog before returning to AF_XDP, whose datagrams would overtake it. The kernel
 /// socket may be too slow to ever catch up.

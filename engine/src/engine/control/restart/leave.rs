@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use super::super::drain::Drained;
 use super::super::{ControlPlane, program};
-use super::LOG_TARGET;
 use crate::config::Config;
 use crate::engine::build::deduplication;
 use crate::engine::wait_until;
@@ -16,6 +15,8 @@ use crate::runtime::{self, DrainStatus};
 use crate::server::TcpRestartStep;
 use crate::server::tls::TlsThreads;
 use crate::topology::Machine;
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
 
 impl ControlPlane {
     /// Returns the descriptors for the next run. From now on, a reload cannot change them.
