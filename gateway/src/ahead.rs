@@ -12,7 +12,6 @@
 //!   event and the target stored it. Once a scan skips an event, it skips all later events on that topic, so topics
 //!   stay in order.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,54 +20,14 @@ use foldhash::{HashMap, HashSet};
 
 use crate::item::Item;
 use crate::lane::Refused;
+use crate::positions::{LogPosition, PositionSet, position};
+use crate::routes::Routes;
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(1);
 /// How long the engine may be unreachable before the subscription is closed.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
 /// Delay before a failed subscription is opened again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Size of one block of a [`PositionSet`], in 64-bit words.
-const BLOCK_WORDS: usize = 64;
-
-/// An epoch and an offset.
-type LogPosition = (u32, u64);
-
-fn position(event: &Event) -> LogPosition {
-    (event.epoch, event.offset.unwrap_or_default())
-}
-
-/// A sparse bitmap of log positions.
-#[derive(Default)]
-struct PositionSet(BTreeMap<LogPosition, [u64; BLOCK_WORDS]>);
-
-impl PositionSet {
-    /// Returns the location of a log position in the bitmap, as `(block, word index, bit mask)`.
-    fn locate((epoch, offset): LogPosition) -> (LogPosition, usize, u64) {
-        let word = offset / 64;
-        ((epoch, word / BLOCK_WORDS as u64), (word % BLOCK_WORDS as u64) as usize, 1 << (offset % 64))
-    }
-
-    fn contains(&self, position: LogPosition) -> bool {
-        let (block, word, bit) = Self::locate(position);
-        self.0.get(&block).is_some_and(|words| words[word] & bit != 0)
-    }
-
-    fn insert(&mut self, position: LogPosition) {
-        let (block, word, bit) = Self::locate(position);
-        self.0.entry(block).or_insert([0; BLOCK_WORDS])[word] |= bit;
-    }
-
-    /// Removes a position, and returns whether it was present.
-    fn remove(&mut self, position: LogPosition) -> bool {
-        let (block, word, bit) = Self::locate(position);
-        let Some(words) = self.0.get_mut(&block).filter(|words| words[word] & bit != 0) else { return false };
-        words[word] &= !bit;
-        if words.iter().all(|word| *word == 0) {
-            self.0.remove(&block);
-        }
-        true
-    }
-}
 
 /// The read-ahead status of an event that the consumer group has just delivered.
 pub enum Progress {
@@ -153,7 +112,7 @@ impl ReadAhead {
     pub fn close(&mut self) {
         self.pass = None;
         // Other members may have received some of the events, so the group never delivers those to this bridge.
-        if !self.taken.0.is_empty() && self.group_position >= self.newest_taken {
+        if !self.taken.is_empty() && self.group_position >= self.newest_taken {
             (self.taken, self.held, self.rejections) = Default::default();
         }
     }
@@ -178,7 +137,13 @@ impl ReadAhead {
 
     /// Reads from the socket once, and appends up to `count_max` events, skipping refused topics. Returns whether any
     /// data arrived.
-    pub fn read(&mut self, refused: &Refused, count_max: usize, events: &mut Vec<Event>) -> Result<bool, String> {
+    pub fn read(
+        &mut self,
+        refused: &Refused,
+        mut routes: Option<&mut Routes>,
+        count_max: usize,
+        events: &mut Vec<Event>,
+    ) -> Result<bool, String> {
         self.held.retain(|position, item| {
             let is_settled = item.is_settled();
             self.rejections.extend(item.rejection().map(|reason| (*position, reason.to_owned())));
@@ -202,8 +167,9 @@ impl ReadAhead {
             if position(&event) <= self.group_position || self.taken.contains(position(&event)) {
                 continue;
             }
-            if refused.has_topic(&event.topic) {
-                skipped_topics.insert(event.topic);
+            let route = routes.as_mut().map(|routes| routes.of(&event).0);
+            if refused.has_topic(route.as_ref().unwrap_or(&event.topic)) {
+                skipped_topics.insert(route.unwrap_or(event.topic));
             } else {
                 // The event will be acked through the group, where this subscription's number has another meaning.
                 events.push(Event { sub: 0, ..event });
@@ -225,10 +191,10 @@ mod tests {
         ahead.track(&items[..3]);
         items[0].mark_stored();
         items[1].mark_rejected("bad");
-        assert_eq!(ahead.read(&Refused::default(), 1, &mut Vec::new()), Ok(false));
+        assert_eq!(ahead.read(&Refused::default(), None, 1, &mut Vec::new()), Ok(false));
         let progress = items.each_ref().map(|item| ahead.claim(&item.event));
         assert!(matches!(progress, [Progress::Stored, Progress::Rejected(_), Progress::Held, Progress::New]));
         assert!(items.iter().all(|item| matches!(ahead.claim(&item.event), Progress::New)));
-        assert!(ahead.taken.0.is_empty() && ahead.held.is_empty() && ahead.rejections.is_empty());
+        assert!(ahead.taken.is_empty() && ahead.held.is_empty() && ahead.rejections.is_empty());
     }
 }

@@ -26,6 +26,7 @@ impl Findings {
             let has_secrets = findings.has_files(&place, bridge.target.files());
             let has_certificates = findings.check_tls(&place, bridge.target.tls().as_ref());
             findings.check(&place, target::check(&bridge.target, has_secrets && has_certificates));
+            findings.warnings.extend(target::warning(&bridge.target).map(|warning| format!("{place}: {warning}")));
             findings
                 .warnings
                 .extend(bridge.check_group().err().map(|error| format!("bridge {}: {error}", bridge.name)));

@@ -5,6 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use eventstream_client::Event;
 
+use crate::template::Route;
+
 /// A logged event that the engine has delivered. It is not acked until the target has stored it.
 #[derive(Debug)]
 pub struct Item {
@@ -14,6 +16,8 @@ pub struct Item {
     pub stream: Arc<str>,
     /// The timestamp assigned by [`UniqueTimes`].
     pub unique_time_ns: u64,
+    /// The route, if it is more than the topic.
+    route: Option<Box<str>>,
     is_stored: AtomicBool,
     /// The reason why the target rejected the event.
     rejection: OnceLock<Box<str>>,
@@ -46,8 +50,16 @@ impl UniqueTimes {
 
 impl Item {
     pub fn new(event: Event, log: Arc<str>, stream: Arc<str>, times: &mut UniqueTimes) -> Self {
-        let (is_stored, rejection, was_seen_by_keeper) = Default::default();
-        Self { unique_time_ns: times.of(&event), event, log, stream, is_stored, rejection, was_seen_by_keeper }
+        let (route, is_stored, rejection, was_seen_by_keeper) = Default::default();
+        Self { unique_time_ns: times.of(&event), event, log, stream, route, is_stored, rejection, was_seen_by_keeper }
+    }
+
+    pub fn set_route(&mut self, route: String) {
+        self.route = Some(route.into());
+    }
+
+    pub fn route(&self) -> Route<'_> {
+        Route { key: self.route.as_deref().unwrap_or(&self.event.topic), topic: &self.event.topic }
     }
 
     /// Returns the epoch and offset, which order the events of a stream.

@@ -30,7 +30,7 @@ pub struct Batch {
 pub struct Refused {
     pub count: usize,
     pub payload_bytes: usize,
-    /// The topics of these events, with one set per lane.
+    /// The [routes](crate::routes) of these events, with one set per lane.
     topics: Vec<Arc<HashSet<String>>>,
 }
 
@@ -115,6 +115,12 @@ impl BridgeLane {
         }
     }
 
+    /// Returns the number of events in the lane.
+    pub fn len(&self) -> usize {
+        let state = self.lock();
+        state.queued.len() + state.taken.len()
+    }
+
     /// Flushes the current partial batch. Used when no more events can arrive until some are acked.
     pub fn flush(&self) {
         let mut state = self.lock();
@@ -171,11 +177,11 @@ impl BridgeLane {
         let State { taken, refused, .. } = &mut *self.lock();
         *refused = Refused::default();
         if are_refused {
-            let topics: HashSet<&String> = taken.iter().map(|item| &item.event.topic).collect();
+            let topics: HashSet<&str> = taken.iter().map(|item| item.route().key).collect();
             *refused = Refused {
                 count: taken.len(),
                 payload_bytes: taken.iter().map(|item| item.event.payload.len()).sum(),
-                topics: vec![Arc::new(topics.into_iter().cloned().collect())],
+                topics: vec![Arc::new(topics.into_iter().map(str::to_owned).collect())],
             };
         }
     }

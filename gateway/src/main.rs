@@ -10,10 +10,13 @@
 //! Each module uses only the modules listed above it:
 //!
 //! ```text
-//! template  templates that derive target names from topics
+//! positions sets of log positions
+//! schema    column types and table definitions
+//! template  templates that derive target names from topics and fields
+//! routes    reads the fields that names depend on
 //! config    the configuration file
 //! item      a delivered event with its unique key
-//! target    the destinations: PostgreSQL, Kafka, NATS and HTTP
+//! target    the destinations: PostgreSQL, ClickHouse, Parquet, Kafka, NATS, syslog and HTTP
 //! lane      the queue between the reader thread and a writer thread
 //! policy    failure handling
 //! ahead     reads past the events of refused topics
@@ -26,6 +29,8 @@
 //! **Invariant**: a bridge acks an event only after the target has confirmed it, and rejects an event only after the
 //! target has refused that particular event. All other events wait, and are redelivered if the gateway exits.
 #![forbid(unsafe_code)]
+// The configuration of a target that is left out is still parsed, so that it can be refused with a clear error.
+#![cfg_attr(not(all(feature = "kafka", feature = "parquet")), allow(dead_code, unused_imports))]
 
 mod ahead;
 mod bridge;
@@ -34,12 +39,15 @@ mod config;
 mod item;
 mod lane;
 mod policy;
+mod positions;
+mod routes;
+mod schema;
 mod serve;
 mod status;
 mod target;
 mod template;
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -54,6 +62,7 @@ use tracing_subscriber::EnvFilter;
 use crate::bridge::{Bridges, Stop};
 use crate::check::Findings;
 use crate::config::{Config, Log, LogFormat, ServeConfig};
+use crate::schema::{Database, Records};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -68,7 +77,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Writes events to PostgreSQL, Kafka, NATS and HTTP servers until SIGINT or SIGTERM.
+    /// Writes events to databases, Parquet files, brokers, syslog and HTTP servers until SIGINT or SIGTERM.
     ///
     /// Exits with 0 after a signal, 1 if a bridge fails, and 2 if the configuration is invalid.
     Bridge {
@@ -87,6 +96,17 @@ enum Command {
         config: PathBuf,
         #[command(flatten)]
         check: CheckOptions,
+    },
+    /// Prints the SQL that creates a table for the records of a decoder.
+    Schema {
+        /// The `decode` setting of the engine's input.
+        records: Records,
+        /// The database to create the table in.
+        #[arg(long = "for", value_name = "DATABASE")]
+        database: Database,
+        /// The name of the table. Default: flows, syslog or statsd.
+        #[arg(long, value_name = "NAME", value_parser = schema::table_name)]
+        table: Option<String>,
     },
     /// Prints a completion script for a shell.
     Completions {
@@ -122,6 +142,11 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Bridge { config, check } => bridge(&config, check),
         Command::Serve { config, check } => serve(&config, check),
+        Command::Schema { records, database, table } => {
+            let definition = records.definition(database, table.as_deref().unwrap_or(records.default_table()));
+            let written = std::io::stdout().write_all(definition.as_bytes());
+            written.map_err(|error| (FAILED, format!("cannot write to standard output: {error}")))
+        }
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "eventstream-gateway", &mut std::io::stdout());
             Ok(())

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -45,9 +45,13 @@ pub struct Status {
     /// Number of events that were deleted from the engine's log before they were read. It includes topics
     /// outside the filter, because the topic of a deleted event is unknown.
     pub missed: AtomicU64,
+    /// Number of events whose field values were replaced in names, because of `max_field_values`.
+    over_value_limit: AtomicU64,
+    /// Whether another gateway holds the bridge's durable subscription.
+    pub is_standby: AtomicBool,
     pub lanes: Vec<Arc<BridgeLane>>,
     /// The subscription's handle, set once the engine has accepted it.
-    pub subscription: OnceLock<Handle>,
+    subscription: Mutex<Option<Handle>>,
     /// The current target error of each failing lane, by lane index.
     lane_errors: Mutex<BTreeMap<usize, String>>,
     error_log: LogLimit,
@@ -64,8 +68,10 @@ impl Status {
             held_bytes: AtomicU64::new(0),
             failed_attempts: AtomicU64::new(0),
             missed: AtomicU64::new(0),
+            over_value_limit: AtomicU64::new(0),
+            is_standby: AtomicBool::new(false),
             lanes,
-            subscription: OnceLock::new(),
+            subscription: Mutex::default(),
             lane_errors: Mutex::default(),
             error_log: LogLimit::default(),
             rejection_log: LogLimit::default(),
@@ -90,6 +96,16 @@ impl Status {
                 reason,
                 total,
                 "the target rejected an event; the event was dead-lettered"
+            );
+        }
+    }
+
+    pub fn note_over_value_limit(&self) {
+        if self.over_value_limit.fetch_add(1, Ordering::Relaxed) == 0 {
+            tracing::warn!(
+                bridge = self.name,
+                "the payload fields in names and labels have reached max_field_values; events with new values get the \
+                 value `other`"
             );
         }
     }
@@ -124,13 +140,25 @@ impl Status {
         }
     }
 
-    fn is_subscribed(&self) -> bool {
-        self.subscription.get().is_some_and(Handle::is_subscribed)
+    pub fn subscription(&self) -> Option<Handle> {
+        self.subscription.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub fn set_subscription(&self, handle: Handle) {
+        *self.subscription.lock().unwrap_or_else(PoisonError::into_inner) = Some(handle);
+    }
+
+    pub fn is_subscribed(&self) -> bool {
+        self.subscription().is_some_and(|handle| handle.is_subscribed())
+    }
+
+    fn is_engine_up(&self) -> bool {
+        self.is_standby.load(Ordering::Relaxed) || self.is_subscribed()
     }
 
     /// Returns the reasons why the bridge is not ready.
     fn problems(&self) -> Vec<String> {
-        let engine = (!self.is_subscribed()).then(|| format!("bridge {}: no connection to the engine\n", self.name));
+        let engine = (!self.is_engine_up()).then(|| format!("bridge {}: no connection to the engine\n", self.name));
         let lane_errors = self.lane_errors.lock().unwrap_or_else(PoisonError::into_inner);
         let target = lane_errors
             .values()
@@ -166,7 +194,7 @@ pub async fn serve(address: SocketAddr, statuses: Vec<Arc<Status>>) -> Result<So
 
 fn metrics(statuses: &[Arc<Status>]) -> String {
     type Read = fn(&Status) -> u64;
-    let families: [(&str, &str, &str, Read); 8] = [
+    let families: [(&str, &str, &str, Read); 10] = [
         ("events_read_total", "counter", "Events received from the engine.", |s| s.read.load(Ordering::Relaxed)),
         ("events_delivered_total", "counter", "Events that the target has confirmed.", |s| {
             s.delivered.load(Ordering::Relaxed)
@@ -187,8 +215,14 @@ fn metrics(statuses: &[Arc<Status>]) -> String {
         ("target_up", "gauge", "1 if the target is accepting events, 0 if the last attempt on any lane failed.", |s| {
             u64::from(!s.is_failing())
         }),
-        ("engine_up", "gauge", "1 if the bridge is subscribed to the engine, 0 otherwise.", |s| {
-            u64::from(s.is_subscribed())
+        ("engine_up", "gauge", "1 if the bridge is subscribed to the engine or is a standby, 0 otherwise.", |s| {
+            u64::from(s.is_engine_up())
+        }),
+        ("standby", "gauge", "1 if another gateway is running this Parquet bridge, 0 otherwise.", |s| {
+            u64::from(s.is_standby.load(Ordering::Relaxed))
+        }),
+        ("events_over_value_limit_total", "counter", "Events named `other` because of max_field_values.", |s| {
+            s.over_value_limit.load(Ordering::Relaxed)
         }),
     ];
     let mut text = String::new();
@@ -212,7 +246,7 @@ mod tests {
         let text = metrics(&statuses);
         assert!(text.contains("\neventstream_gateway_events_read_total{bridge=\"a\"} 3\n"), "{text}");
         assert!(text.contains("\neventstream_gateway_target_up{bridge=\"b\\\"c\"} 0\n"), "{text}");
-        assert_eq!((text.matches("# HELP").count(), text.lines().count()), (8, 8 * 4));
+        assert_eq!((text.matches("# HELP").count(), text.lines().count()), (10, 10 * 4));
         assert_eq!(statuses[1].problems().len(), 2, "both the engine and the target should be reported");
         statuses[1].note(0, None);
         assert_eq!(statuses[1].problems().len(), 1);

@@ -1,12 +1,46 @@
-//! Templates such as `logs-{2}` that derive a name from an event's topic.
+//! Templates such as `logs-{2}` that derive a name from an event's topic and the fields of its payload.
 
 use std::borrow::Cow;
 
+use eventstream_decode::Field;
 use foldhash::HashMap;
-
 use serde::Deserialize;
 
-/// A string with placeholders: `{topic}` for the whole topic, and `{1}`, `{2}` and so on for its levels.
+/// The character that follows each name and each value in a route's key. Neither can contain it.
+pub const FIELD_SEPARATOR: &str = "\0";
+
+/// The values that determine an event's destination.
+#[derive(Clone, Copy)]
+pub struct Route<'a> {
+    /// The name and value of each field, followed by the topic.
+    pub key: &'a str,
+    pub topic: &'a str,
+}
+
+impl<'a> Route<'a> {
+    pub fn of_topic(topic: &'a str) -> Self {
+        Self { key: topic, topic }
+    }
+
+    fn field(self, wanted: &str) -> &'a str {
+        let mut parts = self.key[..self.key.len() - self.topic.len()].split(FIELD_SEPARATOR);
+        let mut pairs = std::iter::from_fn(|| parts.next().zip(parts.next()));
+        pairs.find(|(name, _)| *name == wanted).map_or("", |(_, value)| value)
+    }
+}
+
+/// Returns a field as it appears in a name. An absent field is empty.
+pub fn field_text(field: Field<'_>) -> &str {
+    match field {
+        Field::Absent => "",
+        Field::Bool(true) => "true",
+        Field::Bool(false) => "false",
+        Field::Number(text) | Field::Text(text) | Field::Nested(text) => str::from_utf8(text).unwrap_or_default(),
+    }
+}
+
+/// A string with placeholders: `{topic}` for the whole topic, `{1}`, `{2}` and so on for its levels, and `{payload.app}`
+/// for a field.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Template(Vec<Part>);
@@ -17,6 +51,7 @@ enum Part {
     Topic,
     /// A topic level, numbered from 1.
     Level(usize),
+    Field(String),
 }
 
 impl TryFrom<String> for Template {
@@ -29,10 +64,14 @@ impl TryFrom<String> for Template {
             let (name, behind) =
                 after.split_once('}').ok_or_else(|| format!("`{text}` has a {{ without a matching }}"))?;
             let level = || name.parse().ok().filter(|level| *level > 0).map(Part::Level);
-            let part = if name == "topic" { Some(Part::Topic) } else { level() };
+            let field =
+                name.strip_prefix("payload.").filter(|field| !field.is_empty() && !field.contains(char::is_control));
+            let field = field.map(|field| Part::Field(field.to_owned()));
+            let part = if name == "topic" { Some(Part::Topic) } else { field.or_else(level) };
             let part = part.ok_or_else(|| {
                 format!(
-                    "unknown placeholder `{{{name}}}` in `{text}`; use {{topic}}, or {{1}} for the first topic level"
+                    "unknown placeholder `{{{name}}}` in `{text}`; use {{topic}}, {{1}} for the first topic level, or \
+                     {{payload.NAME}} for a field"
                 )
             })?;
             parts.extend([Part::Text(before.to_owned()), part]);
@@ -45,10 +84,20 @@ impl TryFrom<String> for Template {
 }
 
 impl Template {
-    /// Expands the template for a topic. A level that the topic does not have expands to an empty string.
-    pub fn of<'a>(&'a self, topic: &'a str) -> Cow<'a, str> {
+    /// Returns the names of the payload fields that the template uses.
+    pub fn fields(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|part| if let Part::Field(name) = part { Some(&**name) } else { None })
+    }
+
+    pub fn of<'a>(&'a self, route: Route<'a>) -> Cow<'a, str> {
+        self.expand(route.topic, |name| route.field(name))
+    }
+
+    /// Expands the template. A level that the topic does not have expands to an empty string.
+    pub fn expand<'a>(&'a self, topic: &'a str, field: impl Fn(&str) -> &'a str) -> Cow<'a, str> {
         let text = |part: &'a Part| match part {
             Part::Text(text) => text,
+            Part::Field(name) => field(name),
             Part::Topic => topic,
             Part::Level(level) => topic.split('/').nth(level - 1).unwrap_or_default(),
         };
@@ -118,7 +167,7 @@ impl Naming {
 
     /// Validates the template's literal text, which is not sanitized.
     pub fn check(self, template: &Template) -> Result<(), String> {
-        let text = template.of("");
+        let text = template.of(Route::of_topic(""));
         let is_wildcard = |token: &str| ["*", ">"].contains(&token);
         let is_valid = |character: char| match self {
             Self::Nats => !character.is_whitespace() && !character.is_control(),
@@ -141,13 +190,15 @@ impl Naming {
     }
 
     /// Expands the template and sanitizes the result, so that every topic yields a valid, unreserved name.
-    fn name(self, template: &Template, topic: &str) -> String {
-        let topic = if self == Self::Elasticsearch { topic.to_lowercase() } else { topic.to_owned() };
-        let clean: String = topic
-            .chars()
-            .map(|character| if character == '/' || self.allows(character) { character } else { '_' })
-            .collect();
-        let mut name = template.of(&clean).replace('/', ".");
+    fn name(self, template: &Template, route: Route<'_>) -> String {
+        let clean = |text: &str| -> String {
+            let text = if self == Self::Elasticsearch { text.to_lowercase() } else { text.to_owned() };
+            text.chars()
+                .map(|character| if character == '/' || self.allows(character) { character } else { '_' })
+                .collect()
+        };
+        let fields: HashMap<_, _> = template.fields().map(|name| (name, clean(route.field(name)))).collect();
+        let mut name = template.expand(&clean(route.topic), |name| &fields[name]).replace('/', ".");
         if name.is_empty() || (self.reserves(&name) && !self.reserves(template.prefix())) {
             name.insert_str(0, "topic");
         }
@@ -168,7 +219,7 @@ pub fn truncate(text: &mut String, bytes: usize) {
     text.truncate((0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0));
 }
 
-/// Caches the expanded names of one template, by topic.
+/// Caches the expanded names of one template, by route.
 pub struct Names {
     naming: Naming,
     known: HashMap<String, String>,
@@ -182,14 +233,14 @@ impl Names {
         Self { naming, known: HashMap::default() }
     }
 
-    pub fn of(&mut self, template: &Template, topic: &str) -> &str {
-        if !self.known.contains_key(topic) {
+    pub fn of(&mut self, template: &Template, route: Route<'_>) -> &str {
+        if !self.known.contains_key(route.key) {
             if self.known.len() == KNOWN_MAX {
                 self.known.clear();
             }
-            self.known.insert(topic.to_owned(), self.naming.name(template, topic));
+            self.known.insert(route.key.to_owned(), self.naming.name(template, route));
         }
-        &self.known[topic]
+        &self.known[route.key]
     }
 }
 
@@ -211,7 +262,7 @@ mod tests {
             ("a{9}", "a"),
             ("", ""),
         ] {
-            assert_eq!(template(text).unwrap().of("syslog/db-1/kernel"), name, "{text}");
+            assert_eq!(template(text).unwrap().of(Route::of_topic("syslog/db-1/kernel")), name, "{text}");
         }
     }
 
@@ -232,7 +283,7 @@ mod tests {
             (Naming::Elasticsearch, "{topic}", &"ü".repeat(200), &"ü".repeat(127)),
         ] {
             let template = template(text).unwrap();
-            assert_eq!((naming.check(&template), &*naming.name(&template, topic)), (Ok(()), name));
+            assert_eq!((naming.check(&template), &*naming.name(&template, Route::of_topic(topic))), (Ok(()), name));
         }
     }
 

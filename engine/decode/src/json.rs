@@ -1,7 +1,10 @@
 //! Validates a JSON payload and extracts the wanted fields in one pass, without building a tree.
 
+mod fields;
+
 use std::ops::Range;
 
+pub use self::fields::{Field, FieldReader, Fields};
 use crate::counts::Undecodable;
 use crate::schema::Schema;
 use crate::value::{Address, FieldId, Record, SOURCE, Value};

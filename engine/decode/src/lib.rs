@@ -16,6 +16,7 @@
 
 mod aggregation;
 mod counts;
+mod event_fields;
 mod filter;
 mod flow;
 mod json;
@@ -34,14 +35,17 @@ mod writer;
 
 pub use aggregation::{Aggregation, Cell, Column, Merger, Partial, Report, Role, Row, Window};
 pub use counts::{Counter, Counts, Dropped, Totals, Undecodable};
+pub use event_fields::FieldType;
 pub use filter::{FilterError, PayloadFilter};
 pub use flow::{
     ColdPath, Element, ElementType, ExporterInfo, Exporters, FlowFormat, FlowLimits, HeldData, OptionInfo, OptionKey,
     Template, TemplateField,
 };
+pub use json::{Field, FieldReader, Fields};
 pub use plan::{Plan, SpecError};
 pub use processor::{Processor, Step};
 pub use query::{PayloadQuery, TextFilter};
 pub use spec::{Decoder, Keep, Spec, SummarySpec};
 pub use statsd::Gauge;
 pub use syslog::TimeZone;
+pub use time::{date, rfc3339 as parse_time};

@@ -18,7 +18,7 @@ pub(crate) fn days(year: i64, month: i64, day: i64) -> i64 {
 }
 
 /// Returns the year, month and day of a day since the Unix epoch.
-pub(crate) fn date(days: i64) -> (i64, i64, i64) {
+pub fn date(days: i64) -> (i64, i64, i64) {
     let (era, day) = ((days + EPOCH_DAYS).div_euclid(ERA_DAYS), (days + EPOCH_DAYS).rem_euclid(ERA_DAYS));
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
@@ -90,7 +90,7 @@ impl Timestamp {
 }
 
 /// Parses a complete RFC 3339 time into nanoseconds since the epoch.
-pub(crate) fn rfc3339(text: &[u8]) -> Option<i64> {
+pub fn rfc3339(text: &[u8]) -> Option<i64> {
     let (timestamp, []) = Timestamp::parse(text)? else { return None };
     timestamp.with_fraction(timestamp.local_seconds(timestamp.year?)? - timestamp.offset?)
 }

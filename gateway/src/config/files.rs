@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use rustls::pki_types::ServerName;
 
-use super::{Engine, Target, TlsFiles};
+use super::{Engine, Target, TlsFiles, Transport};
 
 /// A configuration key and its file.
 pub type NamedFile<'a> = (&'static str, &'a Path);
@@ -47,6 +47,14 @@ impl Target {
     /// Returns the target's files, except for those in its TLS settings.
     pub fn files(&self) -> Vec<NamedFile<'_>> {
         match self {
+            Self::Clickhouse(clickhouse) => configured(&[("password_file", &clickhouse.password_file)]),
+            Self::Parquet(parquet) => parquet.s3.as_ref().map_or_else(Vec::new, |s3| {
+                configured(&[
+                    ("secret_access_key_file", &s3.secret_access_key_file),
+                    ("session_token_file", &s3.session_token_file),
+                ])
+            }),
+            Self::Syslog(_) => Vec::new(),
             Self::Http(http) => configured(&[("token_file", &http.token_file)]),
             Self::Kafka(kafka) => {
                 let is_file = |name: &str| name.starts_with("ssl.") && name.ends_with(".location");
@@ -71,6 +79,11 @@ impl Target {
                 server_name: http.server_name.clone(),
                 ..TlsFiles::default()
             }),
+            Self::Clickhouse(clickhouse) => clickhouse.tls.clone(),
+            Self::Parquet(parquet) => parquet.s3.as_ref()?.tls.clone(),
+            Self::Syslog(syslog) => {
+                (syslog.transport == Transport::Tls).then(|| syslog.tls.clone().unwrap_or_default())
+            }
             Self::Kafka(kafka) => kafka.tls.clone(),
             Self::Nats(nats) => nats.tls.clone(),
             Self::Postgres(postgres) => postgres.tls_files(),

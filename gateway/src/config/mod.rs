@@ -5,6 +5,8 @@ mod files;
 mod log;
 mod mistakes;
 mod serve;
+mod stores;
+mod syslog;
 mod target;
 mod tls;
 
@@ -24,6 +26,8 @@ pub use self::database::SslMode;
 pub use self::files::NamedFile;
 pub use self::log::{Log, LogFormat};
 pub use self::serve::{Certificate, EngineAddress, Limits, ServeConfig};
+pub use self::stores::{BodyCompression, ClickHouseTarget, ParquetTarget, S3};
+pub use self::syslog::{Framing, SyslogTarget, Transport};
 pub use self::target::{Compression, Format, HttpTarget, KafkaTarget, NatsTarget, PostgresTarget, RecordKey, Target};
 pub use self::tls::TlsFiles;
 use crate::lane::Batch;
@@ -81,9 +85,8 @@ pub struct Bridge {
     start: From,
     #[serde(default)]
     batch: BatchLimits,
-    /// Number of batches written concurrently. Each topic is assigned to one lane.
-    #[serde(default = "default_lanes")]
-    pub lanes: usize,
+    /// Number of batches written concurrently. The default depends on the target.
+    lanes: Option<usize>,
     /// How long the engine waits for an ack before it redelivers the event to another gateway.
     #[serde(default = "default_ack_wait_ms")]
     ack_wait_ms: u32,
@@ -96,6 +99,9 @@ pub struct Bridge {
     /// Whether to continue with the other topics when refused topics fill `max_in_flight`.
     #[serde(default = "default_read_ahead")]
     pub read_ahead: bool,
+    /// Maximum number of combinations of field values in the target's names and labels.
+    #[serde(default = "default_max_field_values")]
+    pub max_field_values: usize,
     pub target: Target,
 }
 
@@ -107,22 +113,17 @@ enum From {
     Latest,
 }
 
-#[derive(Clone, Copy, Debug, Deserialize)]
+/// The defaults depend on the target.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct BatchLimits {
-    events: usize,
-    bytes: usize,
-    wait_ms: u64,
+    events: Option<usize>,
+    bytes: Option<usize>,
+    wait_ms: Option<u64>,
 }
 
-impl Default for BatchLimits {
-    fn default() -> Self {
-        Self { events: 1000, bytes: 4 << 20, wait_ms: 20 }
-    }
-}
-
-const fn default_lanes() -> usize {
-    4
+const fn default_max_field_values() -> usize {
+    1000
 }
 
 const fn default_max_rejected_percent() -> usize {
@@ -151,7 +152,7 @@ impl Engine {
 }
 
 impl Bridge {
-    fn group(&self) -> &str {
+    pub fn group(&self) -> &str {
         self.group.as_ref().unwrap_or(&self.name)
     }
 
@@ -165,12 +166,11 @@ impl Bridge {
             From::Earliest => Start::Earliest,
             From::Latest => Start::Latest,
         };
-        let subscription = self
-            .selection()
-            .group(self.group())
-            .start(start)
-            .max_in_flight(self.in_flight() as u32)
-            .ack_wait_ms(self.ack_wait_ms);
+        let subscription = self.selection().start(start).max_in_flight(self.in_flight() as u32);
+        let subscription = match self.target.is_buffering() {
+            true => subscription.durable(self.group()),
+            false => subscription.group(self.group()).ack_wait_ms(self.ack_wait_ms),
+        };
         match &self.stream {
             Some(stream) => subscription.stream(stream),
             None => subscription,
@@ -182,7 +182,16 @@ impl Bridge {
     /// The default is four batches per lane. A lane needs one batch in flight and one being filled, and that is doubled
     /// because topics are spread unevenly across lanes.
     pub fn in_flight(&self) -> usize {
-        self.max_in_flight.unwrap_or((4 * self.lanes * self.batch.events).min(IN_FLIGHT_MAX))
+        self.max_in_flight.unwrap_or((4 * self.lanes() * self.batch().events).min(IN_FLIGHT_MAX))
+    }
+
+    pub fn lanes(&self) -> usize {
+        match self.target {
+            Target::Parquet(_) => 1,
+            Target::Syslog(_) => self.lanes.unwrap_or(1),
+            Target::Clickhouse(_) => self.lanes.unwrap_or(2),
+            _ => self.lanes.unwrap_or(4),
+        }
     }
 
     pub fn ack_wait(&self) -> Duration {
@@ -190,8 +199,13 @@ impl Bridge {
     }
 
     pub fn batch(&self) -> Batch {
-        let BatchLimits { events, bytes, wait_ms } = self.batch;
-        Batch { events, bytes, wait: Duration::from_millis(wait_ms) }
+        let (events, bytes, wait_ms) = match self.target {
+            // Each insert creates a part on disk, so ClickHouse recommends large batches about once a second.
+            Target::Clickhouse(_) => (IN_FLIGHT_MAX / 2, 32 << 20, 1000),
+            _ => (1000, 4 << 20, 20),
+        };
+        let wait = Duration::from_millis(self.batch.wait_ms.unwrap_or(wait_ms));
+        Batch { events: self.batch.events.unwrap_or(events), bytes: self.batch.bytes.unwrap_or(bytes), wait }
     }
 
     /// Validates the consumer group name, which defaults to the bridge's name.
@@ -214,13 +228,14 @@ impl Bridge {
             .map(PayloadFilter::new)
             .transpose()
             .map_err(|error| format!("where: {error}"))?;
-        within("lanes", self.lanes as u64, (1, LANES_MAX as u64))?;
-        within("batch.events", self.batch.events as u64, (1, IN_FLIGHT_MAX as u64))?;
-        within("batch.bytes", self.batch.bytes as u64, (1, 1 << 30))?;
-        within("batch.wait_ms", self.batch.wait_ms, (0, 60_000))?;
+        within("lanes", self.lanes.unwrap_or(1) as u64, (1, LANES_MAX as u64))?;
+        within("batch.events", self.batch().events as u64, (1, IN_FLIGHT_MAX as u64))?;
+        within("batch.bytes", self.batch().bytes as u64, (1, 1 << 30))?;
+        within("batch.wait_ms", self.batch.wait_ms.unwrap_or(0), (0, 60_000))?;
         within("ack_wait_ms", self.ack_wait_ms.into(), (100, 86_400_000))?;
         within("max_in_flight", self.in_flight() as u64, (1, IN_FLIGHT_MAX as u64))?;
         within("max_rejected_percent", self.max_rejected_percent as u64, (1, 100))?;
+        within("max_field_values", self.max_field_values as u64, (1, 100_000))?;
         self.target.check()
     }
 }
@@ -301,7 +316,7 @@ mod tests {
     fn a_short_file_is_enough() {
         let config = Config::parse(VALID).unwrap();
         let batch = config.bridges[0].batch();
-        assert_eq!((config.bridges[0].lanes, batch.events, config.status.is_none()), (2, 1000, true));
+        assert_eq!((config.bridges[0].lanes(), batch.events, config.status.is_none()), (2, 1000, true));
     }
 
     #[test]
@@ -328,6 +343,21 @@ mod tests {
             ("http: {url: 'http://127.0.0.1:1'}", "http: {url: 'http://a', index: 'a-{host}'}", "{host}"),
             ("8081'}", "8081', tls: {key_file: k}}", "engine.tls: certificate_file and key_file must be set together"),
             ("filter: logs/#", "", "filter"),
+            (
+                "http: {url: 'http://127.0.0.1:1'}",
+                "clickhouse: {url: 'a:8123', table: a}",
+                "clickhouse.url: the value must",
+            ),
+            (
+                "http: {url: 'http://127.0.0.1:1'}",
+                "parquet: {directory: a, s3: {bucket: b}}",
+                "either this key or `s3`",
+            ),
+            ("http: {url: 'http://127.0.0.1:1'}", "parquet: {directory: a, columns: {Hour: text}}", "reserved"),
+            ("http: {url: 'http://127.0.0.1:1'}", "parquet: {directory: a, columns: {a: int}}", "int8 to int64"),
+            ("http: {url: 'http://127.0.0.1:1'}", "parquet: {s3: {bucket: a/b}}", "parquet.s3.bucket"),
+            ("http: {url: 'http://127.0.0.1:1'}", "syslog: {address: 'a:1', transport: tcp, tls: {}}", "transport tls"),
+            ("http: {url: 'http://127.0.0.1:1'}", "kafka: {brokers: 'a:1', key: app}", "{payload.NAME}"),
         ] {
             assert!(VALID.contains(from), "{from}");
             let error = Config::parse(&VALID.replace(from, to)).unwrap_err();
@@ -346,7 +376,7 @@ mod tests {
         let (config, _) = yaml::deserialize::<Config>(&text, &lookup).unwrap();
         let (bridge, batch) = (&config.bridges[0], config.bridges[0].batch());
         assert_eq!(
-            (bridge.lanes, batch.bytes, batch.wait.as_millis(), bridge.ack_wait_ms),
+            (bridge.lanes(), batch.bytes, batch.wait.as_millis(), bridge.ack_wait_ms),
             (3, 2 << 20, 1500, 120_000)
         );
         let Target::Http(http) = &bridge.target else { panic!("{bridge:?}") };

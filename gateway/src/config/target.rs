@@ -10,6 +10,8 @@ use ureq::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use ureq::http::{HeaderMap, HeaderName, Uri};
 
 use super::database::{DatabaseUrl, SslMode};
+use super::stores::{ClickHouseTarget, ParquetTarget};
+use super::syslog::SyslogTarget;
 use super::tls::TlsFiles;
 use super::within;
 use crate::template::{Naming, Template};
@@ -18,22 +20,56 @@ use crate::template::{Naming, Template};
 #[serde(rename_all = "lowercase")]
 pub enum Target {
     #[serde(deserialize_with = "shared")]
+    Clickhouse(Arc<ClickHouseTarget>),
+    #[serde(deserialize_with = "shared")]
     Http(Arc<HttpTarget>),
     #[serde(deserialize_with = "shared")]
     Kafka(Arc<KafkaTarget>),
     #[serde(deserialize_with = "shared")]
     Nats(Arc<NatsTarget>),
     #[serde(deserialize_with = "shared")]
+    Parquet(Arc<ParquetTarget>),
+    #[serde(deserialize_with = "shared")]
     Postgres(Arc<PostgresTarget>),
+    #[serde(deserialize_with = "shared")]
+    Syslog(Arc<SyslogTarget>),
 }
 
 impl Target {
+    /// Returns whether the target collects many batches before it stores them.
+    pub fn is_buffering(&self) -> bool {
+        matches!(self, Self::Parquet(_))
+    }
+
+    /// Returns whether the order of a topic's events is irrelevant, so that one topic can use all lanes.
+    pub fn is_unordered(&self) -> bool {
+        matches!(self, Self::Clickhouse(_))
+    }
+
+    /// Returns the payload fields that an event's destination depends on.
+    pub fn name_fields(&self) -> Vec<&str> {
+        match self {
+            Self::Http(http) if http.format == Format::Elasticsearch => http.index.fields().collect(),
+            Self::Http(http) if http.format == Format::Loki => {
+                http.labels.values().flat_map(Template::fields).collect()
+            }
+            Self::Kafka(kafka) => kafka.topic.fields().collect(),
+            Self::Nats(nats) => nats.subject.fields().collect(),
+            _ => Vec::new(),
+        }
+    }
+
     pub fn check(&self) -> Result<(), String> {
         let check_tls = |target: &str, tls: &Option<TlsFiles>| match tls {
             Some(tls) => tls.check().map_err(|error| format!("target.{target}.{error}")),
             None => Ok(()),
         };
         match self {
+            Self::Kafka(_) if cfg!(not(feature = "kafka")) => Err(missing_feature("kafka")),
+            Self::Parquet(_) if cfg!(not(feature = "parquet")) => Err(missing_feature("parquet")),
+            Self::Clickhouse(clickhouse) => clickhouse.check().map_err(|error| format!("target.clickhouse.{error}")),
+            Self::Parquet(parquet) => parquet.check().map_err(|error| format!("target.parquet.{error}")),
+            Self::Syslog(syslog) => syslog.check().map_err(|error| format!("target.syslog.{error}")),
             Self::Http(http) => http.check().map_err(|error| format!("target.http.{error}")),
             Self::Kafka(kafka) => {
                 check_tls("kafka", &kafka.tls)?;
@@ -69,6 +105,23 @@ impl Target {
             }
         }
     }
+}
+
+fn missing_feature(name: &str) -> String {
+    format!(
+        "target.{name}: this gateway was built without the Cargo feature `{name}`; build it with `--features {name}`"
+    )
+}
+
+/// Parses an HTTP or HTTPS URL. Errors do not quote the URL, which may contain a password.
+pub(super) fn web_address(url: &str) -> Result<Uri, String> {
+    if !url.starts_with("http://") && !url.starts_with("https://") {
+        return Err("the value must start with http:// or https://".to_owned());
+    }
+    let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
+    let host = uri.host().filter(|host| !host.is_empty()).ok_or("the host is missing")?;
+    let has_valid_port = uri.port().is_some() || uri.authority().is_some_and(|all| all.as_str().ends_with(host));
+    if has_valid_port { Ok(uri) } else { Err("the port is not a number from 0 to 65535".to_owned()) }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -116,9 +169,6 @@ pub struct HttpTarget {
 impl HttpTarget {
     /// Returns the address of the format's endpoint. Errors do not quote the URL, which may contain a password.
     pub fn uri(&self) -> Result<Uri, String> {
-        if !self.url.starts_with("http://") && !self.url.starts_with("https://") {
-            return Err("url: the value must start with http:// or https://".to_owned());
-        }
         let (base, query) = self.url.split_once('?').unwrap_or((&self.url, ""));
         let endpoint = |path: &str| {
             let separator = if query.is_empty() {
@@ -138,10 +188,7 @@ impl HttpTarget {
                 endpoint("/insert/jsonline?_stream_fields=topic&_time_field=time&_msg_field=payload")
             }
         };
-        let uri: Uri = url.parse().map_err(|error| format!("url: {error}"))?;
-        let host = uri.host().filter(|host| !host.is_empty()).ok_or("url: the host is missing")?;
-        let has_valid_port = uri.port().is_some() || uri.authority().is_some_and(|all| all.as_str().ends_with(host));
-        if has_valid_port { Ok(uri) } else { Err("url: the port is not a number from 0 to 65535".to_owned()) }
+        web_address(&url).map_err(|error| format!("url: {error}"))
     }
 
     /// Returns the configured headers. Errors do not quote values, which may be secrets.
@@ -195,6 +242,9 @@ pub struct PostgresTarget {
     pub url: DatabaseUrl,
     pub password_file: Option<PathBuf>,
     pub table: String,
+    /// Whether payloads are JSON objects whose fields fill the columns of the same names.
+    #[serde(default)]
+    pub json: bool,
     pub tls: Option<TlsFiles>,
     /// Timeout for writing a batch.
     #[serde(default = "default_timeout_ms")]
@@ -252,14 +302,29 @@ impl KafkaTarget {
 }
 
 /// The record key, which determines the Kafka partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
 pub enum RecordKey {
     /// Key by topic, which keeps the events of each topic in order.
     #[default]
     Topic,
     /// Key by event id. Events without an id are spread across partitions.
     Id,
+    /// Key by a template. Events for which it is empty are spread across partitions.
+    Template(Template),
+}
+
+impl TryFrom<String> for RecordKey {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        match &*text {
+            "topic" => Ok(Self::Topic),
+            "id" => Ok(Self::Id),
+            _ if text.contains('{') => text.try_into().map(Self::Template),
+            _ => Err("expected topic, id, or a template such as '{payload.NAME}'".to_owned()),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -289,7 +354,7 @@ pub struct NatsTarget {
     pub tls: Option<TlsFiles>,
 }
 
-const fn default_timeout_ms() -> u64 {
+pub(super) const fn default_timeout_ms() -> u64 {
     30_000
 }
 

@@ -25,7 +25,7 @@ use foldhash::HashSet;
 pub use self::evidence::Evidence;
 use crate::item::Item;
 use crate::lane::Batch;
-use crate::target::{Failure, Fault, Response, Target};
+use crate::target::{Failure, Fault, Receipt, Response, Target};
 
 /// Initial and maximum retry delay. The delay doubles after each retry.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
@@ -41,6 +41,8 @@ const GUESS_LIFETIME: Duration = Duration::from_secs(600);
 /// Receives the final outcome of each event.
 pub trait Outcomes {
     fn stored(&self, items: &[Arc<Item>]);
+    /// Records that a buffering target has stored events. For such a target, `stored` only means that they are buffered.
+    fn flushed(&self, _: Receipt) {}
     fn rejected(&self, item: &Item, reason: &str);
     /// Records a failed attempt to write events that will be retried.
     fn failed_attempt(&self);
@@ -70,7 +72,7 @@ pub struct Policy<O> {
     evidence: Arc<Evidence>,
     /// Events to send at the next retry.
     waiting: Vec<Arc<Item>>,
-    /// Topics whose events wait for the next retry.
+    /// The [routes](crate::routes) whose events wait for the next retry.
     blocked: HashSet<String>,
     /// Whether all events wait for the next retry.
     is_paused: bool,
@@ -123,7 +125,12 @@ impl<O: Outcomes> Policy<O> {
 
     /// Returns when [`deliver`](Self::deliver) must be called again, even without new events.
     pub fn retry_at(&self) -> Option<Instant> {
-        self.retry_at
+        let flush_at = self.target.flush_at().filter(|_| !self.is_unavailable());
+        self.retry_at.into_iter().chain(flush_at).min()
+    }
+
+    fn is_unavailable(&self) -> bool {
+        self.is_paused && self.hold_reason.is_some()
     }
 
     /// Returns why events are held.
@@ -141,8 +148,7 @@ impl<O: Outcomes> Policy<O> {
     /// Returns whether the target is available but refuses the held events, in which case it may still accept other
     /// topics.
     pub fn is_refusing_topics(&self) -> bool {
-        let is_unavailable = self.is_paused && self.hold_reason.is_some();
-        !is_unavailable && self.hold_reason().is_some()
+        !self.is_unavailable() && self.hold_reason().is_some()
     }
 
     /// Sends new events. If a retry is due at `now`, the held events are sent first.
@@ -151,6 +157,7 @@ impl<O: Outcomes> Policy<O> {
         if is_due {
             self.resume();
         }
+        self.flush(Some(now));
         // If the target has recovered, resend the rejected events first to keep their topics in order.
         let has_recovered = (is_due || self.streak > 0) && self.retest();
         if has_recovered {
@@ -171,13 +178,28 @@ impl<O: Outcomes> Policy<O> {
         self.schedule_retry();
     }
 
+    /// Makes a buffering target store what is due at `now`. `None` stores everything, even during a backoff. A failure
+    /// pauses the lane, so that the buffers stop growing.
+    pub fn flush(&mut self, now: Option<Instant>) {
+        while self.target.flush_at().is_some_and(|due| now.is_none_or(|now| due <= now && !self.is_unavailable())) {
+            match self.target.flush() {
+                Ok(receipt) => receipt.into_iter().for_each(|receipt| self.outcomes.flushed(receipt)),
+                Err(failure) => {
+                    (self.is_paused, self.hold_reason) = (true, Some(failure.reason));
+                    return;
+                }
+            }
+        }
+    }
+
     fn resume(&mut self) {
         self.blocked.clear();
         (self.is_paused, self.hold_reason, self.streak_max) = (false, None, STREAK_MAX.max(2 * self.streak));
     }
 
     fn schedule_retry(&mut self) {
-        if self.waiting.is_empty() && self.suspects.is_empty() {
+        let has_failed_flush = self.is_unavailable() && self.target.flush_at().is_some();
+        if self.waiting.is_empty() && self.suspects.is_empty() && !has_failed_flush {
             self.resume();
             (self.retry_at, self.backoff) = (None, BACKOFF[0]);
         } else if self.retry_at.is_none() {
@@ -209,7 +231,7 @@ impl<O: Outcomes> Policy<O> {
                 self.request(request);
             } else {
                 let (held, free): (Vec<_>, Vec<_>) =
-                    request.iter().cloned().partition(|item| self.blocked.contains(&item.event.topic));
+                    request.iter().cloned().partition(|item| self.blocked.contains(item.route().key));
                 self.waiting.extend(held);
                 if !free.is_empty() {
                     self.request(&free);
@@ -319,7 +341,7 @@ impl<O: Outcomes> Policy<O> {
             self.evidence.postpone(retry_after.unwrap_or_default());
             (self.is_paused, self.hold_reason) = (true, Some(failure.reason));
         } else {
-            self.blocked.insert(item.event.topic.clone());
+            self.blocked.insert(item.route().key.to_owned());
             self.hold_reason.get_or_insert(failure.reason);
         }
     }
@@ -333,7 +355,7 @@ impl<O: Outcomes> Policy<O> {
 
     /// Resends a rejected event on its own. Returns whether it was stored, or `None` if the target is unavailable.
     fn resend(&mut self, suspect: &mut Suspect) -> Option<bool> {
-        if !self.may_send() || self.blocked.contains(&suspect.item.event.topic) {
+        if !self.may_send() || self.blocked.contains(suspect.item.route().key) {
             return None;
         }
         let alone = std::slice::from_ref(&suspect.item);

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use super::text::text;
 use super::{Response, classify};
 use crate::item::Item;
-use crate::template::{Names, Template};
+use crate::template::{Names, Route, Template};
 
 /// VictoriaLogs drops an entry with more fields or a longer field name, and still responds with 200:
 /// <https://docs.victoriametrics.com/victorialogs/faq/#how-many-fields-a-single-log-entry-may-contain>.
@@ -40,7 +40,7 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 /// Returns the two hex digits of a byte. Using `format!` would be ten times slower.
-fn hex_digits(byte: u8) -> [u8; 2] {
+pub fn hex_digits(byte: u8) -> [u8; 2] {
     [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)])
 }
 
@@ -222,7 +222,7 @@ pub fn bulk(items: &[Arc<Item>], index: &Template, names: &mut Names, is_json: b
     }
     let mut lines = Lines::new(items, "@timestamp", is_json, true);
     for item in items {
-        let create = Place { index: names.of(index, &item.event.topic), id: item.key() };
+        let create = Place { index: names.of(index, item.route()), id: item.key() };
         serde_json::to_writer(&mut lines.body, &Action { create }).map_err(|error| error.to_string())?;
         lines.body.push(b'\n');
         lines.append(item, None)?;
@@ -274,9 +274,9 @@ pub fn push_len(items: &[Arc<Item>]) -> usize {
     items.iter().take_while(fits).count()
 }
 
-/// Returns a topic's labels. Loki ignores empty labels, and rejects a stream that has none.
-fn label_values<'a>(labels: &'a BTreeMap<String, Template>, topic: &'a str) -> BTreeMap<&'a str, Cow<'a, str>> {
-    let mut values: BTreeMap<_, _> = labels.iter().map(|(name, value)| (name.as_str(), value.of(topic))).collect();
+/// Returns a route's labels. Loki ignores empty labels, and rejects a stream that has none.
+fn label_values<'a>(labels: &'a BTreeMap<String, Template>, route: Route<'a>) -> BTreeMap<&'a str, Cow<'a, str>> {
+    let mut values: BTreeMap<_, _> = labels.iter().map(|(name, value)| (name.as_str(), value.of(route))).collect();
     let are_empty = values.values().all(|value| value.is_empty());
     for value in values.values_mut() {
         if are_empty {
@@ -306,7 +306,7 @@ pub fn streams(items: &[Arc<Item>], labels: &BTreeMap<String, Template>) -> Resu
     for item in items {
         // Loki drops a line that has the same labels, time and text as another.
         let line = [item.unique_time_ns.to_string().into(), text(&item.event.payload)];
-        streams.entry(label_values(labels, &item.event.topic)).or_default().push(line);
+        streams.entry(label_values(labels, item.route())).or_default().push(line);
     }
     let streams = streams.into_iter().map(|(stream, values)| Stream { stream, values }).collect();
     serde_json::to_vec(&Push { streams }).map_err(|error| error.to_string())
@@ -418,7 +418,7 @@ mod tests {
             {"stream": {"host": "b", "job": "syslog"}, "values": [["1700000000123000008", "2"]]}]});
         assert_eq!(body, expected);
         let only_host = BTreeMap::from([("host".to_owned(), template("{2}"))]);
-        assert_eq!(label_values(&only_host, "syslog")["host"], "_");
+        assert_eq!(label_values(&only_host, Route::of_topic("syslog"))["host"], "_");
     }
 
     #[test]

@@ -4,9 +4,11 @@
 //! enqueued only once. If it has no delivery report yet, the attempt reports it as waiting, and the next attempt checks
 //! again.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use eventstream_decode::FieldReader;
 use foldhash::{HashMap, HashSet};
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -17,7 +19,7 @@ use rdkafka::{ClientContext, Message as _};
 use super::{Failure, Fault, Response, Target, classify, documents, read_secret};
 use crate::config::{Compression, KafkaTarget, RecordKey};
 use crate::item::Item;
-use crate::template::{Names, Naming};
+use crate::template::{Names, Naming, field_text};
 
 /// How long an attempt waits for the delivery reports of new records.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +40,9 @@ struct Session {
     /// lane.
     records: HashMap<usize, Option<Report>>,
     names: Names,
+    /// The reader for the fields of the record key, if there are any.
+    key_reader: Option<FieldReader>,
+    key_fields: Vec<String>,
 }
 
 /// Returns the event's memory address, for use as a record id. The address is stable because the lane keeps the event
@@ -220,10 +225,15 @@ impl Session {
             settings.set("sasl.password", read_secret(path)?);
         }
         let producer = ThreadedProducer::from_config_and_context(&settings, Reports::default());
+        let key_fields =
+            if let RecordKey::Template(template) = &config.key { template.fields().collect() } else { BTreeSet::new() };
+        let key_fields = Vec::from_iter(key_fields);
         Ok(Self {
             producer: producer.map_err(describe)?,
             records: HashMap::default(),
             names: Names::new(Naming::Kafka),
+            key_reader: (!key_fields.is_empty()).then(|| FieldReader::new(&key_fields)),
+            key_fields: key_fields.into_iter().map(str::to_owned).collect(),
         })
     }
 
@@ -236,13 +246,13 @@ impl Session {
             if matches!(self.records.get(&record_id(item)), Some(None | Some(Ok(())))) {
                 continue;
             }
-            let given = if blocked.contains(&item.event.topic) {
+            let given = if blocked.contains(item.route().key) {
                 Err(Fault::Destination.because("an earlier event on the same topic failed"))
             } else {
                 self.give(item, config)
             };
             if given.as_ref().is_err_and(|failure| failure.fault == Fault::Destination) {
-                blocked.insert(&item.event.topic);
+                blocked.insert(item.route().key);
             }
             self.records.insert(record_id(item), given.err().map(Err));
             timeout = REPORT_TIMEOUT;
@@ -267,7 +277,7 @@ impl Session {
             self.records.remove(&record_id(item)).flatten().unwrap_or_else(|| {
                 self.records.insert(record_id(item), None);
                 let cause = if broker_error.is_empty() { "the brokers are not responding" } else { &broker_error };
-                Err(fault.because(format!("topic {}: {cause}", self.names.of(&config.topic, &item.event.topic))))
+                Err(fault.because(format!("topic {}: {cause}", self.names.of(&config.topic, item.route()))))
             })
         };
         let reports: Vec<Report> = items.iter().map(&mut report).collect();
@@ -284,7 +294,7 @@ impl Session {
 
     fn give(&mut self, item: &Arc<Item>, config: &KafkaTarget) -> Result<(), Failure> {
         let event = &item.event;
-        let topic = self.names.of(&config.topic, &event.topic);
+        let topic = self.names.of(&config.topic, item.route());
         let id = event.id.map(|id| documents::hex(&id));
         let mut headers = OwnedHeaders::new_with_capacity(3)
             .insert(Header { key: "eventstream-key", value: Some(&item.key()) })
@@ -296,9 +306,18 @@ impl Session {
             .payload(&event.payload)
             .timestamp((event.received_time_ns / 1_000_000) as i64)
             .headers(headers);
-        record.key = match config.key {
-            RecordKey::Topic => Some(&event.topic),
-            RecordKey::Id => id.as_ref(),
+        let expanded;
+        record.key = match &config.key {
+            RecordKey::Topic => Some(event.topic.as_str()),
+            RecordKey::Id => id.as_deref(),
+            RecordKey::Template(template) => {
+                let fields = self.key_reader.as_mut().and_then(|reader| reader.read(&event.payload));
+                let index = |name: &str| self.key_fields.iter().position(|known| known == name);
+                let value =
+                    |name: &str| fields.zip(index(name)).map_or("", |(fields, index)| field_text(fields.get(index)));
+                expanded = template.expand(&event.topic, value);
+                Some(&*expanded).filter(|key| !key.is_empty())
+            }
         };
         self.producer.send(record).map_err(|(error, _)| match failure(&error, topic) {
             // The producer's own `message.max.bytes` applies to a single record.

@@ -4,21 +4,29 @@
 //! error a [`Fault`], and the lane's failure policy acts on it. Every network operation of a target has a timeout.
 
 mod classify;
+mod clickhouse;
+mod columns;
 mod documents;
 mod http;
+#[cfg(feature = "kafka")]
 mod kafka;
 mod nats;
+#[cfg(feature = "parquet")]
+mod parquet;
 mod postgres;
+mod syslog;
 mod text;
 mod tls;
+mod web;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub use self::documents::hex;
 use crate::config;
 use crate::item::Item;
+use crate::positions::PositionSet;
 
 /// The cause of a failure, which determines how the policy handles it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +76,28 @@ impl Response {
     fn unavailable(reason: impl Into<String>) -> Self {
         Self::Failed(Fault::UNAVAILABLE.because(reason))
     }
+
+    /// Returns the response to `count` events that were all stored, except for those at the given indexes.
+    fn stored_except(count: usize, failures: Vec<(usize, Failure)>) -> Self {
+        if failures.is_empty() {
+            return Self::Stored;
+        }
+        let mut results = vec![Ok(()); count];
+        failures.into_iter().for_each(|(index, failure)| results[index] = Err(failure));
+        Self::Each(results)
+    }
+}
+
+/// The events that a buffering target has stored.
+pub struct Receipt {
+    pub log: Arc<str>,
+    pub positions: PositionSet,
+}
+
+impl Receipt {
+    fn new(log: Arc<str>) -> Self {
+        Self { log, positions: PositionSet::default() }
+    }
 }
 
 pub trait Target: Send {
@@ -78,26 +108,57 @@ pub trait Target: Send {
     fn fitting(&self, items: &[Arc<Item>]) -> usize {
         items.len()
     }
+
+    /// Returns when [`flush`](Self::flush) is due, or `None` if nothing is buffered.
+    ///
+    /// A [buffering](config::Target::is_buffering) target responds with `Stored` as soon as it has buffered a batch.
+    fn flush_at(&self) -> Option<Instant> {
+        None
+    }
+
+    /// Stores the buffered events that are due first. After a failure, they stay buffered.
+    fn flush(&mut self) -> Result<Option<Receipt>, Failure> {
+        Ok(None)
+    }
 }
 
 /// Creates a target. It connects when the first batch is sent.
-pub fn open(target: &config::Target) -> Result<Box<dyn Target>, String> {
-    Ok(match target {
+pub fn open(bridge: &config::Bridge) -> Result<Box<dyn Target>, String> {
+    Ok(match &bridge.target {
+        config::Target::Clickhouse(clickhouse) => Box::new(clickhouse::ClickHouse::new(clickhouse)?),
         config::Target::Http(http) => Box::new(http::Http::new(http)?),
+        #[cfg(feature = "kafka")]
         config::Target::Kafka(kafka) => Box::new(kafka::Kafka::new(kafka)?),
         config::Target::Nats(nats) => Box::new(nats::Nats::new(nats)?),
+        #[cfg(feature = "parquet")]
+        config::Target::Parquet(parquet) => Box::new(parquet::Parquet::new(parquet, bridge.group())?),
         config::Target::Postgres(postgres) => Box::new(postgres::Postgres::new(postgres)?),
+        config::Target::Syslog(syslog) => Box::new(syslog::Syslog::new(syslog)),
+        #[cfg(not(all(feature = "kafka", feature = "parquet")))]
+        _ => unreachable!("the configuration check refuses targets that were left out"),
     })
 }
 
 /// Builds a target's client without connecting. If `has_files` is false, only the settings that need no file are checked.
 pub fn check(target: &config::Target, has_files: bool) -> Result<(), String> {
     match target {
+        #[cfg(feature = "kafka")]
         config::Target::Kafka(kafka) => kafka::check(kafka, has_files),
         _ if !has_files => Ok(()),
         config::Target::Http(http) => http::check(http),
         config::Target::Nats(nats) => nats::options(nats).map(drop),
         config::Target::Postgres(postgres) => postgres::options(postgres).map(drop),
+        config::Target::Clickhouse(clickhouse) => clickhouse::check(clickhouse),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a problem that may exist only on the host where the configuration is checked.
+pub fn warning(target: &config::Target) -> Option<String> {
+    match target {
+        #[cfg(feature = "parquet")]
+        config::Target::Parquet(parquet) => parquet::missing_credentials(parquet),
+        _ => None,
     }
 }
 

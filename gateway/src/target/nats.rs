@@ -96,7 +96,7 @@ impl Target for Nats {
                 if matches!(ack, Some(Ok(()))) {
                     return Ok(());
                 }
-                let subject = names.of(&config.subject, &item.event.topic);
+                let subject = names.of(&config.subject, item.route());
                 let cause = errors.cause(subject);
                 Err(match ack {
                     Some(Err(error)) => failure(&error, subject),
@@ -153,7 +153,7 @@ async fn publish(
     let mut sent = Vec::with_capacity(items.len());
     for item in items {
         let event = &item.event;
-        let subject = names.of(&config.subject, &event.topic).to_owned();
+        let subject = names.of(&config.subject, item.route()).to_owned();
         let mut headers = HeaderMap::new();
         headers.insert(header::NATS_MESSAGE_ID, item.key());
         headers.insert("Eventstream-Topic", event.topic.as_str());
@@ -168,7 +168,7 @@ async fn publish(
         // Do not wait for the ack of a denied subject, because the lane's other topics would wait too.
         let is_denied = |errors: &ServerErrors| {
             let denied = &errors.denied_subjects;
-            !denied.is_empty() && denied.contains(names.of(&config.subject, &item.event.topic))
+            !denied.is_empty() && denied.contains(names.of(&config.subject, item.route()))
         };
         acks.push(match ack {
             Ok(Ok(ack)) => tokio::select! {

@@ -1,11 +1,27 @@
-//! Converts a payload for a target that stores text.
+//! Converts payloads and times for a target that stores text.
 
 use std::borrow::Cow;
+
+pub fn without_trailing_nuls(payload: &[u8]) -> &[u8] {
+    &payload[..payload.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]
+}
+
+/// Appends an RFC 3339 time in UTC, with microseconds.
+pub fn write_time(time_ns: i64, out: &mut Vec<u8>) {
+    let (seconds, microseconds) = (time_ns.div_euclid(1_000_000_000), time_ns.rem_euclid(1_000_000_000) / 1000);
+    let ((year, month, day), clock) =
+        (eventstream_decode::date(seconds.div_euclid(86_400)), seconds.rem_euclid(86_400));
+    let numbers = [year, month, day, clock / 3600, clock / 60 % 60, clock % 60, microseconds];
+    for ((number, digit_count), separator) in numbers.into_iter().zip([4, 2, 2, 2, 2, 2, 6]).zip(*b"--T::.Z") {
+        out.extend((0..digit_count).rev().map(|power| b'0' + (number / 10_i64.pow(power) % 10) as u8));
+        out.push(separator);
+    }
+}
 
 /// Returns the payload as text. Trailing NULs, which many syslog senders append, are removed. Other NULs become U+FFFD, because
 /// PostgreSQL cannot store them. Each byte that is not part of valid UTF-8 is read as Latin-1.
 pub fn text(payload: &[u8]) -> Cow<'_, str> {
-    let payload = &payload[..payload.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)];
+    let payload = without_trailing_nuls(payload);
     match std::str::from_utf8(payload) {
         Ok(text) if !payload.contains(&0) => Cow::Borrowed(text),
         _ => {

@@ -26,6 +26,8 @@ pub(crate) const FIELDS: [(&str, Kind); 5] = [
     ("tags", Kind::Text),
     ("value", Kind::Number),
 ];
+/// The fields that a timer's event has in addition.
+pub(crate) const TIMER_FIELDS: [&str; 7] = ["count", "sum", "min", "max", "p50", "p90", "p99"];
 const VALUE: FieldId = 4;
 pub(crate) const TAG_PREFIX: &str = "tags.";
 
@@ -59,13 +61,13 @@ impl SeriesPlan {
         if topic.fields().any(|field| field == VALUE) {
             return Err(SpecError::new("topic", "a series has many values; use {name}, {type}, {source} or a tag"));
         }
-        let names = ["source", "name", "type", "tags", "value", "count", "sum", "min", "max", "p50", "p90", "p99"];
+        let names = FIELDS.map(|(name, _)| name).into_iter().chain(TIMER_FIELDS);
         let role = |name| match name {
             "source" | "name" | "type" | "tags" => Role::Key,
             "count" | "sum" => Role::Total,
             _ => Role::Statistic,
         };
-        let columns = names.map(|name| Column { name: name.into(), role: role(name) }).to_vec();
+        let columns: Vec<_> = names.map(|name| Column { name: name.into(), role: role(name) }).collect();
         let is_per_source = topic.fields().any(|field| field == SOURCE);
         let Spec { max_series, max_values, .. } = *spec;
         let plan =

@@ -4,6 +4,7 @@
 //! with `INSERT ... ON CONFLICT DO NOTHING` instead. No state outlives a transaction, so PgBouncer can run each one on
 //! a different connection. Tables with row-level security refuse `COPY`, so they always use `INSERT`.
 
+mod fields;
 mod table;
 
 use std::error::Error as _;
@@ -76,7 +77,7 @@ impl Postgres {
             Ok(result)
         });
         match result {
-            Ok(Ok(())) => Response::Stored,
+            Ok(Ok(invalid)) => Response::stored_except(items.len(), invalid),
             Ok(Err(failure)) => Response::Failed(failure),
             Err(reason) => Response::unavailable(reason),
         }
@@ -127,16 +128,17 @@ enum Method {
     Insert,
 }
 
+/// Writes a batch. Returns the index of each event that does not fit the columns, with the reason.
 async fn write(
     client: &Client,
     known: &mut Option<Table>,
     first_method: &mut Method,
     config: &PostgresTarget,
     items: &[Arc<Item>],
-) -> Result<(), Failure> {
+) -> Result<Vec<(usize, Failure)>, Failure> {
     let unavailable = |error: Error| Fault::UNAVAILABLE.because(describe(&error));
     let inspect = async || {
-        Table::inspect(client, &config.table).await.map_err(unavailable)?.map_err(|fix| Fault::UNAVAILABLE.because(fix))
+        Table::inspect(client, config).await.map_err(unavailable)?.map_err(|fix| Fault::UNAVAILABLE.because(fix))
     };
     // Make the server time out before the client. Otherwise every attempt on a locked table would leave a waiting
     // backend behind.
@@ -150,15 +152,24 @@ async fn write(
     };
     let mut method = *first_method;
     loop {
+        let (blocks, invalid) = if config.json { table.layout().blocks(items) } else { Default::default() };
         client.batch_execute(&begin).await.map_err(unavailable)?;
+        let mut start_copy = async |columns: String, format: &str| {
+            let sink = client.copy_in(&format!("COPY {} ({columns}) FROM STDIN {format}", table.name)).await;
+            sink.map_err(|error| refused_copy(&error, first_method))
+        };
         let mut result = match method {
-            Method::Copy => {
-                let command = format!("COPY {} ({}) FROM STDIN BINARY", table.name, table.column_list());
-                let sink = client.copy_in(&command).await.map_err(|error| refused_copy(&error, first_method))?;
-                copy(sink, &table, items).await
-            }
+            _ if config.json => Ok(()),
+            Method::Copy => copy(start_copy(table.column_list(), "BINARY").await?, &table, items).await,
             Method::Insert => insert(client, &table, items).await,
         };
+        for block in &blocks {
+            result = match method {
+                _ if result.is_err() => break,
+                Method::Copy => fields::copy(start_copy(fields::column_list(&table, block), "").await?, block).await,
+                Method::Insert => fields::insert(client, &table, block).await,
+            };
+        }
         if result.is_err() {
             client.batch_execute("ROLLBACK").await.map_err(unavailable)?;
         }
@@ -183,14 +194,14 @@ async fn write(
             method = Method::Insert;
             continue;
         }
-        let result = result.map_err(|error| failure(&error, &table, method));
+        let result = result.map(|()| invalid).map_err(|error| failure(&error, &table, method));
         *known = Some(table);
         return result;
     }
 }
 
 fn warn_without_payload(table: &Table) {
-    if table.columns.iter().all(|column| column.source != Source::Payload) {
+    if table.fields.is_empty() && table.columns.iter().all(|column| column.source != Source::Payload) {
         tracing::warn!(
             table = %table.name,
             "the table has no column named `payload` in lowercase, so events are stored without their payloads"
@@ -223,9 +234,7 @@ async fn copy(sink: CopyInSink<Bytes>, table: &Table, items: &[Arc<Item>]) -> Re
 }
 
 async fn insert(client: &Client, table: &Table, items: &[Arc<Item>]) -> Result<(), Error> {
-    // Without a conflict target, a conflict on any other key would drop the event. Naming the target requires the SELECT privilege,
-    // so it is named only when necessary: https://www.postgresql.org/docs/current/sql-insert.html#SQL-ON-CONFLICT
-    let conflict = if table.has_other_keys(client).await? { format!("({})", table.key_list()) } else { String::new() };
+    let conflict = table.conflict_clause(client).await?;
     let arrays: Vec<Vec<Value<'_>>> =
         table.columns.iter().map(|column| items.iter().map(|item| Value(item, column.source)).collect()).collect();
     let parameters: Vec<_> = arrays
@@ -235,8 +244,7 @@ async fn insert(client: &Client, table: &Table, items: &[Arc<Item>]) -> Result<(
         .collect();
     let places: Vec<String> = (1..=arrays.len()).map(|number| format!("${number}")).collect();
     let (name, columns, places) = (&table.name, table.column_list(), places.join(", "));
-    let command =
-        format!("INSERT INTO {name} ({columns}) SELECT * FROM unnest({places}) ON CONFLICT {conflict} DO NOTHING");
+    let command = format!("INSERT INTO {name} ({columns}) SELECT * FROM unnest({places}) {conflict}");
     client.execute_typed(&command, &parameters).await.map(drop)
 }
 
@@ -245,9 +253,7 @@ fn failure(error: &Error, table: &Table, method: Method) -> Failure {
     let fault = classify::postgres(SqlError {
         state: details.code().code(),
         routine: details.routine().unwrap_or_default(),
-        is_of_unfilled_column: details
-            .column()
-            .is_some_and(|name| table.columns.iter().all(|column| column.name != name)),
+        is_of_unfilled_column: details.column().is_some_and(|name| !table.fills(name)),
     });
     let mut reason = describe(error);
     if method == Method::Insert && fault == Fault::UNAVAILABLE && *details.code() == SqlState::INSUFFICIENT_PRIVILEGE {

@@ -6,7 +6,10 @@ use bytes::BytesMut;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{Client, Error, Row};
 
+use super::fields::{self, FieldColumn};
+use crate::config::PostgresTarget;
 use crate::item::Item;
+use crate::target::columns::{self, Layout};
 use crate::target::documents;
 use crate::target::text::text;
 
@@ -21,13 +24,15 @@ const COLUMNS: [(&str, Source, &[Type]); 11] = [
     ("offset", Source::Offset, &[Type::INT8]),
     ("topic", Source::Topic, TEXTS),
     ("payload", Source::Payload, &[Type::BYTEA, Type::TEXT, Type::VARCHAR, Type::JSON, Type::JSONB]),
-    ("id", Source::Id, &[Type::BYTEA, Type::TEXT, Type::VARCHAR, Type::UUID]),
     ("received", Source::Received, &[Type::TIMESTAMPTZ]),
+    ("id", Source::Id, &[Type::BYTEA, Type::TEXT, Type::VARCHAR, Type::UUID]),
     ("sent", Source::Sent, &[Type::TIMESTAMPTZ]),
     ("class", Source::Class, TEXTS),
     ("priority", Source::Priority, &[Type::INT2, Type::INT4, Type::INT8]),
 ];
 const KEY_COLUMNS: usize = 4;
+/// With `json`, the columns from this index on may hold fields of any type instead.
+const FIRST_OPTIONAL_PROPERTY: usize = 7;
 const TEXTS: &[Type] = &[Type::TEXT, Type::VARCHAR];
 
 /// The event field that a column is filled from.
@@ -110,6 +115,8 @@ pub struct Table {
     pub name: String,
     /// The columns that the gateway fills, in the order of [`COLUMNS`].
     pub columns: Vec<Column>,
+    /// With `json`, all columns that accept values. They replace `columns` when rows are written.
+    pub fields: Vec<FieldColumn>,
     /// The columns of the unique key that identifies an event.
     key: Vec<String>,
     /// The object id of that key's index.
@@ -141,24 +148,27 @@ impl Column {
 
 impl Table {
     /// Reads the table's definition. The inner error explains why the table cannot be used, and how to fix it.
-    pub async fn inspect(client: &Client, name: &str) -> Result<Result<Self, String>, Error> {
+    pub async fn inspect(client: &Client, config: &PostgresTarget) -> Result<Result<Self, String>, Error> {
         // Select each column, with the unique indexes that ON CONFLICT can use:
         // https://www.postgresql.org/docs/current/catalog-pg-index.html
         let query = "SELECT attname::text, atttypid, format_type(atttypid, atttypmod), ARRAY(SELECT indexrelid FROM pg_index \
                      WHERE indrelid = attrelid AND indisunique AND indisvalid AND indimmediate AND indpred IS NULL \
-                     AND indexprs IS NULL AND attnum = ANY((indkey::int2[])[0:indnkeyatts - 1])) \
+                     AND indexprs IS NULL AND attnum = ANY((indkey::int2[])[0:indnkeyatts - 1])), \
+                     format_type(atttypid, -1), atthasdef OR attidentity = 'd', attgenerated = '' AND attidentity <> 'a' \
                      FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
-        Ok(Self::of(name, &client.query_typed(query, &[(&quoted_table(name), Type::TEXT)]).await?))
+        let rows = client.query_typed(query, &[(&quoted_table(&config.table), Type::TEXT)]).await?;
+        Ok(Self::of(&config.table, &rows, config.json))
     }
 
-    fn of(table: &str, rows: &[Row]) -> Result<Self, String> {
+    fn of(table: &str, rows: &[Row], is_json: bool) -> Result<Self, String> {
         if rows.is_empty() {
             return Err(format!(
                 "there is no table named {table}; see docs/bridges.md for the command that creates it"
             ));
         }
         let mut columns = Vec::new();
-        for (index, (name, source, allowed)) in COLUMNS.into_iter().enumerate() {
+        let checked_count = if is_json { FIRST_OPTIONAL_PROPERTY } else { COLUMNS.len() };
+        for (index, (name, source, allowed)) in COLUMNS.into_iter().enumerate().take(checked_count) {
             let Some(row) = rows.iter().find(|row| row.get::<_, &str>(0) == name) else {
                 if index < KEY_COLUMNS {
                     return Err(format!("table {table} has no column {name}, which is part of an event's key"));
@@ -185,11 +195,37 @@ impl Table {
                  {fix}"
             ));
         };
-        Ok(Self { name, columns, key, key_index })
+        let field = |row: &Row| FieldColumn {
+            column: columns::Column {
+                name: row.get(0),
+                kind: fields::column_type(row.get(1)),
+                has_default: row.get(5),
+            },
+            cast: row.get(4),
+        };
+        let fields = rows.iter().filter(|row| is_json && row.get(6)).map(field).collect();
+        Ok(Self { name, columns, fields, key, key_index })
+    }
+
+    pub fn layout(&self) -> Layout {
+        Layout::new(self.fields.iter().map(|field| field.column.clone()).collect(), true)
+    }
+
+    pub fn fills(&self, name: &str) -> bool {
+        self.columns.iter().any(|column| column.name == name)
+            || self.fields.iter().any(|field| field.column.name == name)
+    }
+
+    /// Returns the clause that makes an `INSERT` skip the events that are already stored.
+    pub async fn conflict_clause(&self, client: &Client) -> Result<String, Error> {
+        // Without a conflict target, a conflict on any other key would drop the event. Naming the target requires the SELECT privilege,
+        // so it is named only when necessary: https://www.postgresql.org/docs/current/sql-insert.html#SQL-ON-CONFLICT
+        let target = if self.has_other_keys(client).await? { format!("({})", self.key_list()) } else { String::new() };
+        Ok(format!("ON CONFLICT {target} DO NOTHING"))
     }
 
     /// Returns whether the table or a partition has a unique or exclusion constraint besides the event's key.
-    pub async fn has_other_keys(&self, client: &Client) -> Result<bool, Error> {
+    async fn has_other_keys(&self, client: &Client) -> Result<bool, Error> {
         let query = "SELECT EXISTS (SELECT FROM pg_index WHERE (indisunique OR indisexclusion) \
                      AND indrelid IN (SELECT to_regclass($1) UNION SELECT relid FROM pg_partition_tree(to_regclass($1))) \
                      AND indexrelid NOT IN (SELECT $2 UNION SELECT relid::oid FROM pg_partition_tree($2)))";
@@ -214,8 +250,8 @@ fn deduplicates(key: &[String]) -> bool {
     COLUMNS[..KEY_COLUMNS].iter().all(|column| key.iter().any(|name| name == column.0)) && key.iter().all(is_stable)
 }
 
-fn quoted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    names.map(|name| format!("\"{name}\"")).collect::<Vec<_>>().join(", ")
+pub fn quoted_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    names.map(|name| format!("\"{}\"", name.replace('"', "\"\""))).collect::<Vec<_>>().join(", ")
 }
 
 /// Quotes a table name, which may be qualified with a schema.

@@ -8,6 +8,8 @@
 //! - **Shutdown**: the reader stops, the writers flush their events if the target accepts them, and the final acks are
 //!   sent.
 
+mod deferred;
+
 use std::hash::BuildHasher as _;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -23,6 +25,7 @@ use crate::config::{self, Config};
 use crate::item::{Item, UniqueTimes};
 use crate::lane::{BridgeLane, Refused};
 use crate::policy::{Evidence, Outcomes, Policy};
+use crate::routes::Routes;
 use crate::status::Status;
 use crate::target::{self, Target};
 
@@ -82,7 +85,7 @@ impl Bridges {
         let (ended, endings) = mpsc::unbounded_channel();
         let mut statuses = Vec::new();
         for (number, bridge) in config.bridges.into_iter().enumerate() {
-            let targets = (0..bridge.lanes).map(|_| target::open(&bridge.target)).collect::<Result<Vec<_>, _>>();
+            let targets = (0..bridge.lanes()).map(|_| target::open(&bridge)).collect::<Result<Vec<_>, _>>();
             let targets = targets.map_err(|error| format!("bridge {}: {error}", bridge.name))?;
             let lanes = targets.iter().map(|_| Arc::new(BridgeLane::new(bridge.batch()))).collect();
             let status = Arc::new(Status::new(bridge.name.clone(), lanes));
@@ -118,7 +121,7 @@ impl Bridges {
 
     /// Waits for all subscribed bridges to stop. A bridge that never subscribed holds no events.
     pub async fn finish(&mut self) {
-        let is_running = |(status, has_ended): (&Arc<Status>, &bool)| !has_ended && status.subscription.get().is_some();
+        let is_running = |(status, has_ended): (&Arc<Status>, &bool)| !has_ended && status.subscription().is_some();
         while self.statuses.iter().zip(&self.has_ended).any(is_running) {
             let _ = self.next_ending().await;
         }
@@ -139,7 +142,10 @@ struct BridgeRunner {
 
 impl BridgeRunner {
     /// Runs the bridge until shutdown or a fatal error.
-    fn run(&self, targets: Vec<Box<dyn Target>>) -> Result<(), String> {
+    fn run(&self, mut targets: Vec<Box<dyn Target>>) -> Result<(), String> {
+        if self.config.target.is_buffering() {
+            return deferred::run(self, targets.remove(0));
+        }
         let subscribe =
             |most| Subscriber::connect(&self.endpoint, self.config.subscription().max_deliveries(most), None);
         let subscriber = match subscribe(0) {
@@ -150,16 +156,7 @@ impl BridgeRunner {
             subscriber => subscriber,
         };
         let mut subscriber = subscriber.map_err(|error| error.to_string())?;
-        let _ = self.status.subscription.set(subscriber.handle());
-        let left_out = subscriber.left_out();
-        if !left_out.is_empty() {
-            tracing::warn!(
-                bridge = self.config.name,
-                streams = left_out.join(", "),
-                "the filter also matches topics in other streams: add a bridge for each of them, and set its \
-                 `stream`"
-            );
-        }
+        self.note_subscribed(&subscriber);
         let mut writers = Vec::new();
         let evidence = Arc::new(Evidence::new(targets.len(), self.config.max_rejected_percent));
         for (number, target) in targets.into_iter().enumerate() {
@@ -182,10 +179,10 @@ impl BridgeRunner {
     fn read(&self, subscriber: &mut Subscriber) -> Result<(), String> {
         let stream_of = |subscriber: &Subscriber| subscriber.stream().unwrap_or_else(|| "default".to_owned());
         let (mut current_log, mut stream) = (subscriber.log(), stream_of(subscriber));
-        let (mut router, mut timeout) = (Router::new(&self.status), BUSY_POLL_TIMEOUT);
+        let (mut router, mut timeout) = (Router::new(&self.config, &self.status), BUSY_POLL_TIMEOUT);
         let (mut ahead, mut events) = (ReadAhead::new(current_log.clone(), stream.clone()), Vec::new());
         while !self.stop.is_requested() {
-            let is_reading_ahead = self.read_ahead(&mut ahead, &mut events);
+            let is_reading_ahead = self.read_ahead(&mut ahead, router.routes.as_mut(), &mut events);
             events.drain(..).for_each(|event| router.add(event));
             router.push(current_log.as_deref(), &stream, |items| ahead.track(items))?;
             if is_reading_ahead {
@@ -199,14 +196,7 @@ impl BridgeRunner {
             self.status.lanes.iter().for_each(|lane| lane.forget_stored());
             let mut next = subscriber.next_within(timeout).map_err(|error| error.to_string())?;
             if subscriber.handle().is_subscribed() && subscriber.log() != current_log {
-                tracing::warn!(
-                    bridge = self.config.name,
-                    from = current_log.as_deref(),
-                    to = subscriber.log().as_deref(),
-                    "the engine has a different event log, either because it is another node or because its data \
-                     directory was replaced; the bridge will resume from the group's position in the new log, or \
-                     from `start` if the group has no position"
-                );
+                self.note_new_log(current_log.as_deref(), subscriber);
                 (current_log, stream) = (subscriber.log(), stream_of(subscriber));
                 ahead = ReadAhead::new(current_log.clone(), stream.clone());
             }
@@ -236,7 +226,7 @@ impl BridgeRunner {
 
     /// Reads ahead on the other topics if refused events take up at least half of the bridge's event or byte limit.
     /// Returns whether more events may be available.
-    fn read_ahead(&self, ahead: &mut ReadAhead, events: &mut Vec<Event>) -> bool {
+    fn read_ahead(&self, ahead: &mut ReadAhead, routes: Option<&mut Routes>, events: &mut Vec<Event>) -> bool {
         let refused = Refused::of(&self.status.lanes);
         let (count, count_max) = (self.status.unsettled() as usize, self.config.in_flight());
         let (bytes, bytes_max) = (self.held_bytes(), self.held_bytes_max());
@@ -254,8 +244,9 @@ impl BridgeRunner {
         if capacity == 0 || bytes > bytes_max + refused.payload_bytes {
             return true;
         }
-        let read =
-            ahead.open(&self.endpoint, self.config.selection()).and_then(|()| ahead.read(&refused, capacity, events));
+        let read = ahead
+            .open(&self.endpoint, self.config.selection())
+            .and_then(|()| ahead.read(&refused, routes, capacity, events));
         read.unwrap_or_else(|error| {
             tracing::warn!(
                 bridge = self.config.name,
@@ -265,6 +256,30 @@ impl BridgeRunner {
             );
             false
         })
+    }
+
+    fn note_subscribed(&self, subscriber: &Subscriber) {
+        self.status.set_subscription(subscriber.handle());
+        let left_out = subscriber.left_out();
+        if !left_out.is_empty() {
+            tracing::warn!(
+                bridge = self.config.name,
+                streams = left_out.join(", "),
+                "the filter also matches topics in other streams: add a bridge for each of them, and set its \
+                 `stream`"
+            );
+        }
+    }
+
+    fn note_new_log(&self, from: Option<&str>, subscriber: &Subscriber) {
+        tracing::warn!(
+            bridge = self.config.name,
+            from,
+            to = subscriber.log().as_deref(),
+            "the engine has a different event log, either because it is another node or because its data \
+                     directory was replaced; the bridge will resume from the group's position in the new log, or \
+                     from `start` if the group has no position"
+        );
     }
 
     fn note_missed(&self, events: u64) {
@@ -283,7 +298,7 @@ impl BridgeRunner {
 
     /// Returns the limit on held payload bytes, which is two batches per lane: one in flight and one being filled.
     fn held_bytes_max(&self) -> usize {
-        (2 * self.config.lanes * self.config.batch().bytes).max(HELD_BYTES_MIN)
+        (2 * self.config.lanes() * self.config.batch().bytes).max(HELD_BYTES_MIN)
     }
 
     fn flush(&self) {
@@ -295,29 +310,44 @@ impl BridgeRunner {
 struct Router<'a> {
     status: &'a Status,
     hasher: RandomState,
+    /// If the target needs no order, the number of consecutive offsets that go to one lane, whatever their topics.
+    run_length: Option<u64>,
+    routes: Option<Routes>,
     by_lane: Vec<(Vec<Event>, UniqueTimes)>,
     items: Vec<Arc<Item>>,
 }
 
 impl<'a> Router<'a> {
-    fn new(status: &'a Status) -> Self {
+    fn new(config: &config::Bridge, status: &'a Status) -> Self {
         let by_lane = status.lanes.iter().map(|_| Default::default()).collect();
-        Self { status, hasher: RandomState::default(), by_lane, items: Vec::new() }
+        let run_length = config.target.is_unordered().then(|| config.batch().events as u64);
+        let routes = Routes::new(config.target.name_fields(), config.max_field_values);
+        Self { status, hasher: RandomState::default(), run_length, routes, by_lane, items: Vec::new() }
     }
 
     fn add(&mut self, event: Event) {
-        let lane = self.hasher.hash_one(&event.topic) as usize % self.by_lane.len();
+        let run = self.run_length.zip(event.offset).map(|(length, offset)| offset / length);
+        let lane = run.unwrap_or_else(|| self.hasher.hash_one(&event.topic)) as usize % self.by_lane.len();
         self.by_lane[lane].0.push(event);
     }
 
     /// Pushes the added events to their lanes, after passing them to `inspect`.
     fn push(&mut self, log: Option<&str>, stream: &str, mut inspect: impl FnMut(&[Arc<Item>])) -> Result<(), String> {
-        let Self { status, by_lane, items, .. } = self;
+        let Self { status, routes, by_lane, items, .. } = self;
         for (lane, (events, times)) in status.lanes.iter().zip(by_lane).filter(|(_, (events, _))| !events.is_empty()) {
             let log = log.ok_or("the engine does not report the identity of its event log: upgrade the engine")?;
             // Copy the strings, so that the writer threads do not contend on one reference count.
             let (log, stream) = (Arc::<str>::from(log), Arc::<str>::from(stream));
-            items.extend(events.drain(..).map(|event| Arc::new(Item::new(event, log.clone(), stream.clone(), times))));
+            items.extend(events.drain(..).map(|event| {
+                let mut item = Item::new(event, log.clone(), stream.clone(), times);
+                if let Some((route, is_over_limit)) = routes.as_mut().map(|routes| routes.of(&item.event)) {
+                    item.set_route(route);
+                    if is_over_limit {
+                        status.note_over_value_limit();
+                    }
+                }
+                Arc::new(item)
+            }));
             lane.remove_known(items);
             inspect(items);
             status.read.fetch_add(items.len() as u64, Ordering::Relaxed);
@@ -334,7 +364,7 @@ fn payload_bytes(items: &[Arc<Item>]) -> u64 {
 
 /// Writes one lane's events to the target until the lane is closed. The engine redelivers any unwritten events when the
 /// bridge restarts.
-fn write(mut policy: Policy<Reporter>, status: &Status, number: usize) {
+fn write(mut policy: Policy<impl Outcomes>, status: &Status, number: usize) {
     let lane = &status.lanes[number];
     while let Some(items) = lane.next_batch(policy.retry_at()) {
         policy.deliver(&items, Instant::now());
@@ -342,6 +372,7 @@ fn write(mut policy: Policy<Reporter>, status: &Status, number: usize) {
         lane.release_settled();
         lane.set_refused(policy.is_refusing_topics());
     }
+    policy.flush(None);
 }
 
 /// Reports the outcomes of events to the engine, and counts them.

@@ -1,0 +1,88 @@
+//! Reads the payload fields that a target's names depend on, such as `app` in the Kafka topic `logs-{payload.app}`.
+//!
+//! An event's *route* consists of those fields and its topic. Events with the same route have the same destination.
+//!
+//! - **Thread**: the bridge's reader thread.
+//! - **Overload**: senders choose the values, so their number is limited. Further values all become [`OTHER`].
+
+use eventstream_client::Event;
+use eventstream_decode::FieldReader;
+use foldhash::HashSet;
+
+use crate::template::{FIELD_SEPARATOR, field_text, truncate};
+
+/// The value of every field once the limit is reached.
+const OTHER: &str = "other";
+/// The value of a field that is absent or empty.
+const ABSENT: &str = "_";
+const VALUE_BYTES_MAX: usize = 128;
+
+pub struct Routes {
+    names: Vec<String>,
+    reader: FieldReader,
+    /// The combinations of values that are in use.
+    known: HashSet<String>,
+    known_max: usize,
+}
+
+impl Routes {
+    /// Returns `None` if there are no fields, so that each event's route is just its topic.
+    pub fn new(mut names: Vec<&str>, known_max: usize) -> Option<Self> {
+        names.sort_unstable();
+        names.dedup();
+        (!names.is_empty()).then(|| Self {
+            reader: FieldReader::new(&names),
+            names: names.into_iter().map(str::to_owned).collect(),
+            known: HashSet::default(),
+            known_max,
+        })
+    }
+
+    /// Returns an event's route, and whether its values were replaced because of the limit.
+    pub fn of(&mut self, event: &Event) -> (String, bool) {
+        let (fields, mut route) = (self.reader.read(&event.payload), String::new());
+        for (index, name) in self.names.iter().enumerate() {
+            let value = fields.map(|fields| field_text(fields.get(index))).filter(|value| !value.is_empty());
+            route.extend([name, FIELD_SEPARATOR]);
+            let start = route.len();
+            let clean = |letter: char| if letter == '/' || letter.is_control() { '_' } else { letter };
+            route.extend(value.unwrap_or(ABSENT).chars().take(VALUE_BYTES_MAX).map(clean));
+            truncate(&mut route, start + VALUE_BYTES_MAX);
+            route += FIELD_SEPARATOR;
+        }
+        let is_new = !self.known.contains(&route);
+        let is_over_limit = is_new && self.known.len() >= self.known_max;
+        if is_over_limit {
+            route = self.names.iter().flat_map(|name| [name, FIELD_SEPARATOR, OTHER, FIELD_SEPARATOR]).collect();
+        } else if is_new {
+            self.known.insert(route.clone());
+        }
+        (route + &event.topic, is_over_limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::item::tests::item;
+    use crate::template::{Names, Naming, Template};
+
+    #[test]
+    fn senders_get_valid_names_and_only_a_limited_number() {
+        let template = Template::try_from("{payload.app}-{payload.http.status}.{1}".to_owned()).unwrap();
+        let (mut routes, mut names) =
+            (Routes::new(template.fields().collect(), 3).unwrap(), Names::new(Naming::Elasticsearch));
+        for (payload, expected) in [
+            (r#"{"app":"Web/a b\u0000*","http":{"status":500}}"#, "web_a_b__-500.logs"),
+            (r#"{"app":".kibana"}"#, "topic.kibana-_.logs"),
+            ("not JSON", "topic_-_.logs"),
+            (r#"{"app":"fourth"}"#, "other-other.logs"),
+            (r#"{"app":".kibana"}"#, "topic.kibana-_.logs"),
+        ] {
+            let mut item = std::sync::Arc::into_inner(item(0, "logs/a", payload.as_bytes())).unwrap();
+            let (route, is_over_limit) = routes.of(&item.event);
+            item.set_route(route);
+            assert_eq!((names.of(&template, item.route()), is_over_limit), (expected, expected.starts_with(OTHER)));
+        }
+    }
+}

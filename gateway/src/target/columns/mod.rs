@@ -1,0 +1,280 @@
+//! Turns events into typed columns, for PostgreSQL, ClickHouse and Parquet.
+//!
+//! A column's name selects its source: a property of the event, or the payload's field of that name. Values go straight
+//! into one buffer per column, without an allocation per value.
+//!
+//! **Invariant**: a row is appended completely or not at all, and a value that does not fit is an error.
+
+mod values;
+
+use std::sync::Arc;
+
+use eventstream_decode::{Field, FieldReader, Fields};
+
+pub use self::values::{Cell, Values};
+use super::text::{text, without_trailing_nuls};
+use super::{Failure, Fault, documents};
+use crate::item::Item;
+use crate::schema::{OTHER_FIELDS, Type};
+
+/// The column that holds the original bytes of a payload that is not plain UTF-8.
+pub const PAYLOAD_BYTES: &str = "payload_bytes";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Column {
+    pub name: String,
+    pub kind: Type,
+    /// Whether the database computes a value if an insert omits the column.
+    pub has_default: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Property {
+    Log,
+    Stream,
+    Epoch,
+    Offset,
+    Topic,
+    Received,
+    Payload,
+    PayloadBytes,
+    OtherFields,
+    Id,
+    Sent,
+    Class,
+    Priority,
+}
+
+impl Property {
+    fn of(column: &Column) -> Option<Self> {
+        Some(match (&*column.name, column.kind) {
+            ("log", _) => Self::Log,
+            ("stream", _) => Self::Stream,
+            ("epoch", _) => Self::Epoch,
+            ("offset", _) => Self::Offset,
+            ("topic", _) => Self::Topic,
+            ("received", _) => Self::Received,
+            ("payload", _) => Self::Payload,
+            (PAYLOAD_BYTES, Type::Bytes) => Self::PayloadBytes,
+            (OTHER_FIELDS, _) => Self::OtherFields,
+            ("id", Type::Text | Type::Bytes | Type::FixedBytes(16)) => Self::Id,
+            ("sent", Type::Time { .. }) => Self::Sent,
+            ("class", Type::Text) => Self::Class,
+            ("priority", Type::Integer { .. }) => Self::Priority,
+            _ => return None,
+        })
+    }
+
+    /// Returns whether a field of the same name takes precedence. A sender cannot override the other properties.
+    fn yields_to_field(self) -> bool {
+        matches!(self, Self::Id | Self::Sent | Self::Class | Self::Priority)
+    }
+
+    fn is_absent(self, item: &Item) -> bool {
+        (self == Self::Id && item.event.id.is_none()) || (self == Self::Sent && item.event.sent_time_ns.is_none())
+    }
+
+    fn push(self, item: &Item, fields: Option<Fields<'_>>, values: &mut Values) -> Option<()> {
+        let event = &item.event;
+        let is_binary = matches!(values.kind, Type::Bytes | Type::FixedBytes(_));
+        match self {
+            Self::Log => values.push_text(item.log.as_bytes()),
+            Self::Stream => values.push_text(item.stream.as_bytes()),
+            Self::Epoch => values.push_integer(event.epoch.into()),
+            Self::Offset => values.push_integer(item.offset().into()),
+            Self::Topic => values.push_text(event.topic.as_bytes()),
+            Self::Received => values.push_time(event.received_time_ns.try_into().ok()?),
+            Self::Payload if is_binary => values.push_text(&event.payload),
+            Self::Payload => values.push_field(Field::Nested(text(&event.payload).as_bytes())),
+            Self::PayloadBytes if text(&event.payload).as_bytes() == event.payload => values.push_field(Field::Absent),
+            Self::PayloadBytes => values.push_text(&event.payload),
+            Self::OtherFields => match fields.map(Fields::others).filter(|members| members.len() > 0) {
+                Some(members) => values.push_object(members),
+                None => values.push_field(Field::Absent),
+            },
+            Self::Id | Self::Sent if self.is_absent(item) => values.push_field(Field::Absent),
+            Self::Id if is_binary => values.push_text(&event.id?),
+            Self::Id => values.push_text(event.id?.map(documents::hex_digits).as_flattened()),
+            Self::Sent => values.push_time(event.sent_time_ns?.try_into().ok()?),
+            Self::Class => values.push_text(event.class.as_str().as_bytes()),
+            Self::Priority => values.push_integer(event.priority as i128),
+        }
+    }
+}
+
+/// The origin of a column's values. A field that is present takes precedence.
+#[derive(Clone, Copy)]
+struct Source {
+    /// The index of the field in the reader's list.
+    field: Option<usize>,
+    property: Option<Property>,
+}
+
+impl Source {
+    #[inline]
+    fn field<'a>(self, fields: Option<Fields<'a>>) -> Field<'a> {
+        self.field.zip(fields).map_or(Field::Absent, |(index, fields)| fields.get(index))
+    }
+}
+
+/// Rows that have values for the same columns.
+pub struct Block {
+    /// One entry for each column of the layout.
+    pub columns: Vec<Values>,
+    /// The indexes of the columns to leave out of the insert, so that they get their defaults.
+    omitted: Vec<usize>,
+}
+
+impl Block {
+    pub fn row_count(&self) -> usize {
+        self.columns.first().map_or(0, Values::len)
+    }
+
+    /// Returns the columns to insert, each with its index.
+    pub fn included(&self) -> impl Iterator<Item = (usize, &Values)> {
+        self.columns.iter().enumerate().filter(|(index, _)| !self.omitted.contains(index))
+    }
+}
+
+/// Maps events to the columns of one table.
+pub struct Layout {
+    columns: Vec<Column>,
+    sources: Vec<Source>,
+    /// `None` if no column is filled from a field.
+    reader: Option<FieldReader>,
+}
+
+impl Layout {
+    /// Creates the layout. Unless `is_json` is set, payloads are not parsed and all fields are absent.
+    pub fn new(columns: Vec<Column>, is_json: bool) -> Self {
+        let mut names = Vec::new();
+        let mut sources = Vec::new();
+        for column in &columns {
+            let property = Property::of(column);
+            let is_field = is_json && property.is_none_or(Property::yields_to_field);
+            sources.push(Source { field: is_field.then_some(names.len()), property });
+            names.extend(is_field.then_some(&*column.name));
+        }
+        let has_fields = !names.is_empty() || (is_json && columns.iter().any(|column| column.name == OTHER_FIELDS));
+        Self { reader: has_fields.then(|| FieldReader::new(&names)), sources, columns }
+    }
+
+    pub fn columns(&self) -> &[Column] {
+        &self.columns
+    }
+
+    pub fn empty_block(&self) -> Block {
+        Block { columns: self.columns.iter().map(|column| Values::new(column.kind)).collect(), omitted: Vec::new() }
+    }
+
+    /// Appends an event to a block, ignoring column defaults.
+    pub fn append(&mut self, item: &Item, block: &mut Block) -> Result<(), Failure> {
+        append(&self.columns, &self.sources, item, read(&mut self.reader, item)?, block)
+    }
+
+    /// Converts a batch. Returns its blocks, and the index of each event that does not fit, with the reason.
+    pub fn blocks(&mut self, items: &[Arc<Item>]) -> (Vec<Block>, Vec<(usize, Failure)>) {
+        let defaults: Vec<usize> = (0..self.columns.len()).filter(|index| self.columns[*index].has_default).collect();
+        let (mut blocks, mut omitted) = (Vec::<Block>::new(), Vec::new());
+        let mut add = |item: &Item| {
+            let fields = read(&mut self.reader, item)?;
+            let is_absent = |source: Source| {
+                source.field(fields) == Field::Absent && source.property.is_none_or(|property| property.is_absent(item))
+            };
+            omitted.clear();
+            omitted.extend(defaults.iter().copied().filter(|index| is_absent(self.sources[*index])));
+            let index = blocks.iter().position(|block| block.omitted == omitted).unwrap_or_else(|| {
+                let columns = self.columns.iter().map(|column| Values::new(column.kind)).collect();
+                blocks.push(Block { columns, omitted: omitted.clone() });
+                blocks.len() - 1
+            });
+            append(&self.columns, &self.sources, item, fields, &mut blocks[index])
+        };
+        let invalid = items.iter().enumerate().filter_map(|(index, item)| Some((index, add(item).err()?))).collect();
+        blocks.retain(|block| block.row_count() > 0);
+        (blocks, invalid)
+    }
+}
+
+fn read<'a>(reader: &'a mut Option<FieldReader>, item: &'a Item) -> Result<Option<Fields<'a>>, Failure> {
+    let Some(reader) = reader else { return Ok(None) };
+    let fields = reader.read(without_trailing_nuls(&item.event.payload));
+    fields.map(Some).ok_or_else(|| Fault::Event.because("the payload is not a valid JSON object in UTF-8"))
+}
+
+fn append(
+    columns: &[Column],
+    sources: &[Source],
+    item: &Item,
+    fields: Option<Fields<'_>>,
+    block: &mut Block,
+) -> Result<(), Failure> {
+    let misfit = sources.iter().zip(&mut block.columns).position(|(source, values)| {
+        match (source.field(fields), source.property) {
+            (Field::Absent, Some(property)) => property.push(item, fields, values),
+            (field, _) => values.push_field(field),
+        }
+        .is_none()
+    });
+    let Some(index) = misfit else { return Ok(()) };
+    block.columns[..index].iter_mut().for_each(Values::pop);
+    Err(Fault::Event.because(describe_misfit(&columns[index], sources[index].field(fields))))
+}
+
+#[cold]
+fn describe_misfit(column: &Column, field: Field<'_>) -> String {
+    let start = |bytes: &[u8]| String::from_utf8_lossy(bytes).chars().take(64).collect::<String>();
+    let value = match field {
+        Field::Absent => "the event's value".to_owned(),
+        Field::Bool(value) => value.to_string(),
+        Field::Number(bytes) => start(bytes),
+        Field::Text(bytes) | Field::Nested(bytes) => format!("{:?}", start(bytes)),
+    };
+    format!("{value} does not fit column {}, which {}", column.name, values::rule(column.kind))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::item::tests::item;
+
+    fn layout(columns: &[(&str, Type, bool)]) -> Layout {
+        let column = |&(name, kind, has_default): &(&str, _, _)| Column { name: name.to_owned(), kind, has_default };
+        Layout::new(columns.iter().map(column).collect(), true)
+    }
+
+    fn cells(block: &Block) -> Vec<Vec<Cell<'_>>> {
+        block.included().map(|(_, values)| values.cells().collect()).collect()
+    }
+
+    #[test]
+    fn a_row_that_does_not_fit_leaves_nothing_behind() {
+        let mut layout = layout(&[("app", Type::Text, false), ("port", Type::unsigned(16), false)]);
+        let payloads = [r#"{"app":"a","port":1}"#, r#"{"app":"b","port":65536}"#, "text", r#"{"app":"c"}"#];
+        let (blocks, invalid) = layout.blocks(&payloads.map(|payload| item(0, "a", payload.as_bytes())));
+        assert_eq!(cells(&blocks[0]), [[Cell::Bytes(b"a"), Cell::Bytes(b"c")], [Cell::Number(1), Cell::Null]]);
+        assert_eq!(invalid[0].1.reason, "65536 does not fit column port, which takes integers from 0 to 65535");
+        assert!(invalid.iter().map(|(index, _)| *index).eq([1, 2]));
+    }
+
+    #[test]
+    fn a_sender_cannot_override_the_key_and_unknown_fields_are_kept() {
+        let columns = [("offset", Type::signed(64)), ("class", Type::Text), (OTHER_FIELDS, Type::Json)];
+        let items = [item(7, "a", br#"{"offset":1,"class":"own","b":[]}"#), item(8, "a", b"{}\0")];
+        let (blocks, _) = layout(&columns.map(|(name, kind)| (name, kind, false))).blocks(&items);
+        let expected = [
+            [Cell::Number(7), Cell::Number(8)],
+            [Cell::Bytes(b"own"), Cell::Bytes(b"transactional")],
+            [Cell::Bytes(br#"{"offset":1,"b":[]}"#), Cell::Null],
+        ];
+        assert_eq!(cells(&blocks[0]), expected);
+    }
+
+    #[test]
+    fn a_column_with_a_default_is_omitted_where_its_field_is_absent() {
+        let mut layout = layout(&[("offset", Type::signed(64), false), ("site", Type::Text, true)]);
+        let (blocks, _) = layout.blocks(&[item(0, "a", b"{}"), item(1, "a", br#"{"site":"x"}"#), item(2, "a", b"{}")]);
+        assert_eq!(cells(&blocks[0]), [[Cell::Number(0), Cell::Number(2)]]);
+        assert_eq!(cells(&blocks[1]), [[Cell::Number(1)], [Cell::Bytes(b"x")]]);
+    }
+}

@@ -1,0 +1,110 @@
+//! Writes rows whose columns are filled from the fields of JSON payloads.
+//!
+//! Values are sent as text, so that the server can parse any type: `inet`, `numeric`, enums, domains and the rest.
+
+use std::pin::pin;
+
+use bytes::Bytes;
+use futures_util::SinkExt as _;
+use tokio_postgres::types::{ToSql, Type as SqlType};
+use tokio_postgres::{Client, CopyInSink, Error};
+
+use super::table::{Table, quoted_list};
+use crate::schema::Type;
+use crate::target::columns::{Block, Cell, Column};
+use crate::target::documents::hex_digits;
+use crate::target::text::{text, write_time};
+
+/// Size at which a part of the `COPY` data is sent, so that the server can start to work.
+const CHUNK_BYTES: usize = 64 << 10;
+
+#[derive(PartialEq, Eq)]
+pub struct FieldColumn {
+    pub column: Column,
+    /// The SQL type without its length, because a cast to `varchar(3)` would silently truncate.
+    pub cast: String,
+}
+
+pub fn column_type(oid: u32) -> Type {
+    match SqlType::from_oid(oid).unwrap_or(SqlType::TEXT) {
+        SqlType::INT2 => Type::signed(16),
+        SqlType::INT4 => Type::signed(32),
+        SqlType::INT8 => Type::signed(64),
+        SqlType::BOOL => Type::Bool,
+        SqlType::TIMESTAMP | SqlType::TIMESTAMPTZ => Type::TIME,
+        SqlType::BYTEA => Type::Bytes,
+        SqlType::JSON | SqlType::JSONB => Type::Json,
+        _ => Type::Text,
+    }
+}
+
+pub fn column_list(table: &Table, block: &Block) -> String {
+    quoted_list(block.included().map(|(index, _)| &*table.fields[index].column.name))
+}
+
+/// Appends a value in the text form of its type. Returns `false` for null.
+fn write_value(cell: Cell<'_>, kind: Type, out: &mut Vec<u8>) -> bool {
+    match (cell, kind) {
+        (Cell::Null, _) => return false,
+        (Cell::Number(time_ns), Type::Time { .. }) => write_time(time_ns, out),
+        (Cell::Number(number), _) => out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes()),
+        (Cell::Bytes(bytes), Type::Bytes) => {
+            out.extend(b"\\x".iter().copied().chain(bytes.iter().copied().flat_map(hex_digits)))
+        }
+        (Cell::Bytes(bytes), _) => out.extend_from_slice(text(bytes).as_bytes()),
+    }
+    true
+}
+
+/// Sends a block in the text format: <https://www.postgresql.org/docs/current/sql-copy.html#id-1.9.3.55.9.2>.
+pub async fn copy(sink: CopyInSink<Bytes>, block: &Block) -> Result<(), Error> {
+    let mut columns: Vec<_> = block.included().map(|(_, values)| (values.cells(), values.kind)).collect();
+    let (mut sink, mut chunk, mut value) = (pin!(sink), Vec::new(), Vec::new());
+    for _ in 0..block.row_count() {
+        for (cells, kind) in &mut columns {
+            if !write_value(cells.next().unwrap_or(Cell::Null), *kind, &mut value) {
+                chunk.extend_from_slice(b"\\N");
+            }
+            for byte in value.drain(..) {
+                match byte {
+                    b'\\' => chunk.extend_from_slice(b"\\\\"),
+                    b'\t' => chunk.extend_from_slice(b"\\t"),
+                    b'\n' => chunk.extend_from_slice(b"\\n"),
+                    b'\r' => chunk.extend_from_slice(b"\\r"),
+                    byte => chunk.push(byte),
+                }
+            }
+            chunk.push(b'\t');
+        }
+        chunk.pop();
+        chunk.push(b'\n');
+        if chunk.len() >= CHUNK_BYTES {
+            sink.send(std::mem::take(&mut chunk).into()).await?;
+        }
+    }
+    sink.send(chunk.into()).await?;
+    sink.finish().await.map(drop)
+}
+
+pub async fn insert(client: &Client, table: &Table, block: &Block) -> Result<(), Error> {
+    let (mut arrays, mut places, mut names, mut casts) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for ((index, values), number) in block.included().zip(1..) {
+        let as_text = |cell| {
+            let mut value = Vec::new();
+            write_value(cell, values.kind, &mut value).then(|| String::from_utf8_lossy(&value).into_owned())
+        };
+        arrays.push(values.cells().map(as_text).collect::<Vec<_>>());
+        places.push(format!("${number}"));
+        names.push(format!("c{number}"));
+        casts.push(format!("c{number}::{}", table.fields[index].cast));
+    }
+    let [places, names, casts] = [places, names, casts].map(|list| list.join(", "));
+    let command = format!(
+        "INSERT INTO {} ({}) SELECT {casts} FROM unnest({places}) AS batch({names}) {}",
+        table.name,
+        column_list(table, block),
+        table.conflict_clause(client).await?
+    );
+    let parameters: Vec<_> = arrays.iter().map(|array| (array as &(dyn ToSql + Sync), SqlType::TEXT_ARRAY)).collect();
+    client.execute_typed(&command, &parameters).await.map(drop)
+}

@@ -1,0 +1,58 @@
+//! Syslog over UDP. A message counts as delivered once it is sent, unless an ICMP error has arrived.
+
+use std::io;
+use std::net::UdpSocket;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::{PROBATION, resolve};
+use crate::config::SyslogTarget;
+
+/// How long a socket is used before the receiver's name is resolved again.
+const LIFETIME: Duration = Duration::from_secs(60);
+/// How far the sender may run ahead of its rate.
+const BURST: Duration = Duration::from_millis(2);
+
+pub struct Datagrams {
+    socket: UdpSocket,
+    opened_at: Instant,
+    /// The time between two messages. UDP has no flow control, so a backlog would otherwise overrun the receiver.
+    interval: Duration,
+    next_at: Instant,
+}
+
+impl Datagrams {
+    pub fn open(config: &SyslogTarget) -> Result<Self, String> {
+        // A name such as `localhost` often has an IPv6 address on which nothing listens, and UDP cannot probe for that.
+        let addresses = resolve(&config.address)?;
+        let address = addresses.iter().min_by_key(|address| address.is_ipv6()).ok_or("the name has no address")?;
+        let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).and_then(|socket| {
+            socket.set_write_timeout(Some(Duration::from_millis(config.timeout_ms)))?;
+            socket.connect(address).map(|()| socket)
+        });
+        let (socket, now) = (socket.map_err(|error| error.to_string())?, Instant::now());
+        Ok(Self { socket, opened_at: now, interval: Duration::from_secs(1) / config.udp_rate(), next_at: now })
+    }
+
+    pub fn is_fresh(&self) -> bool {
+        self.opened_at.elapsed() < LIFETIME
+    }
+
+    /// Sends the messages that end at `ends`. Unless the receiver `is_trusted`, the first one tests whether it is there.
+    pub fn send(&mut self, messages: &[u8], ends: &[usize], is_trusted: bool) -> io::Result<()> {
+        let mut start = 0;
+        for &end in ends {
+            let now = Instant::now();
+            self.next_at = self.next_at.max(now) + self.interval;
+            if self.next_at > now + self.interval + BURST {
+                sleep(self.next_at - self.interval - now - BURST / 2);
+            }
+            self.socket.send(&messages[start..end])?;
+            if start == 0 && !is_trusted {
+                sleep(PROBATION);
+            }
+            start = end;
+        }
+        self.socket.take_error()?.map_or(Ok(()), Err)
+    }
+}

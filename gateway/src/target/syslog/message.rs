@@ -1,0 +1,184 @@
+//! Formats and frames syslog messages.
+//!
+//! **Invariant**: one event becomes exactly one message, whatever its sender put into it.
+
+use eventstream_decode::{Field, FieldReader, Fields, parse_time};
+
+use crate::config::{Framing, SyslogTarget, Transport};
+use crate::item::Item;
+use crate::target::text::write_time;
+use crate::target::{Failure, Fault};
+
+const FIELDS: [&str; 10] =
+    ["source", "facility", "severity", "time", "hostname", "app", "procid", "msgid", "structured_data", "message"];
+
+pub struct Formatter {
+    /// `None` if all payloads are relayed unchanged.
+    reader: Option<FieldReader>,
+    /// `None` for datagrams.
+    framing: Option<Framing>,
+    bytes_max: usize,
+    message: Vec<u8>,
+}
+
+impl Formatter {
+    pub fn new(config: &SyslogTarget) -> Self {
+        Self {
+            reader: (!config.raw).then(|| FieldReader::new(&FIELDS)),
+            framing: (config.transport != Transport::Udp).then(|| config.framing.unwrap_or_default()),
+            bytes_max: config.max_message_bytes,
+            message: Vec::new(),
+        }
+    }
+
+    /// Appends an event's frame to `out`, or nothing if the event cannot be relayed.
+    pub fn append(&mut self, item: &Item, out: &mut Vec<u8>) -> Result<(), Failure> {
+        let payload = &item.event.payload;
+        self.message.clear();
+        let fields = self.reader.as_mut().and_then(|reader| reader.read(payload));
+        let is_decoded = fields.and_then(|fields| write_rfc5424(fields, item, &mut self.message)).is_some();
+        let (message, start) = (if is_decoded { &self.message } else { payload }, out.len());
+        let length = match self.framing {
+            Some(Framing::Lines) => {
+                write_line(message, out);
+                out.len() - start - 1
+            }
+            framing => {
+                if framing.is_some() {
+                    out.extend_from_slice(itoa::Buffer::new().format(message.len()).as_bytes());
+                    out.push(b' ');
+                }
+                out.extend_from_slice(message);
+                message.len()
+            }
+        };
+        if (1..=self.bytes_max).contains(&length) {
+            return Ok(());
+        }
+        // Some receivers read the excess of a long message as further messages.
+        out.truncate(start);
+        let limit = self.bytes_max;
+        Err(Fault::Event
+            .because(format!("the message has {length} bytes, but must have 1 to {limit} (max_message_bytes)")))
+    }
+}
+
+/// Writes a message as one line. Bytes that receivers take for the end of a message are escaped in octal, as rsyslog does.
+fn write_line(mut message: &[u8], out: &mut Vec<u8>) {
+    while let [rest @ .., 0 | b'\n' | b'\r'] = message {
+        message = rest;
+    }
+    // Receivers that accept both framings would read a leading digit as a length, and some skip spaces to find it. The
+    // priority is the one that RFC 3164, section 4.3.3, tells a relay to add.
+    if message.trim_ascii_start().first().is_some_and(u8::is_ascii_digit) {
+        out.extend_from_slice(b"<13>");
+    }
+    for byte in message {
+        match byte {
+            0 => out.extend_from_slice(b"#000"),
+            b'\n' => out.extend_from_slice(b"#012"),
+            b'\r' => out.extend_from_slice(b"#015"),
+            byte => out.push(*byte),
+        }
+    }
+    out.push(b'\n');
+}
+
+/// Formats a record of the syslog decoder. Returns `None` if the fields are not such a record.
+fn write_rfc5424(fields: Fields<'_>, item: &Item, out: &mut Vec<u8>) -> Option<()> {
+    let [source, facility, severity, time, hostname, app, procid, msgid, data, message] =
+        std::array::from_fn(|index| fields.get(index));
+    let (Field::Text(source), Field::Text(message)) = (source, message) else { return None };
+    let priority = number(facility, 24)? * 8 + number(severity, 8)?;
+    for part in ["<", itoa::Buffer::new().format(priority), ">1 "] {
+        out.extend_from_slice(part.as_bytes());
+    }
+    write_time(text(time).and_then(parse_time).unwrap_or(item.event.received_time_ns as i64), out);
+    for (value, bytes_max) in
+        [(text(hostname).or(Some(source)), 255), (text(app), 48), (text(procid), 128), (text(msgid), 32)]
+    {
+        out.push(b' ');
+        let value = value.unwrap_or(b"-").iter().take(bytes_max);
+        out.extend(value.map(|byte| if byte.is_ascii_graphic() { *byte } else { b'_' }));
+    }
+    // Malformed structured data moves into the message, where it cannot confuse the receiver's parser.
+    let (valid, malformed) =
+        (text(data).filter(|data| is_structured_data(data)), text(data).filter(|data| !is_structured_data(data)));
+    for part in
+        [valid.or(Some(b"-")), malformed, Some(message).filter(|message| !message.is_empty())].into_iter().flatten()
+    {
+        out.push(b' ');
+        out.extend_from_slice(part);
+    }
+    Some(())
+}
+
+fn text(field: Field<'_>) -> Option<&[u8]> {
+    if let Field::Text(text @ [_, ..]) | Field::Number(text) = field { Some(text) } else { None }
+}
+
+fn number(field: Field<'_>, limit: u8) -> Option<u8> {
+    let Field::Number(text) = field else { return None };
+    str::from_utf8(text).ok()?.parse().ok().filter(|number| *number < limit)
+}
+
+/// Returns whether `text` is a series of SD-ELEMENTs (RFC 5424, section 6.3).
+fn is_structured_data(text: &[u8]) -> bool {
+    fn after_name(text: &[u8]) -> Option<&[u8]> {
+        let length = text.iter().take_while(|byte| byte.is_ascii_graphic() && !b"=]\"".contains(byte)).count();
+        (length > 0).then(|| &text[length..])
+    }
+    fn after_element(text: &[u8]) -> Option<&[u8]> {
+        let mut rest = after_name(text.strip_prefix(b"[")?)?;
+        while let Some(parameter) = rest.strip_prefix(b" ") {
+            rest = after_name(parameter)?.strip_prefix(b"=\"")?;
+            while *rest.first()? != b'"' {
+                rest = rest.get(if rest[0] == b'\\' { 2.. } else { 1.. })?;
+            }
+            rest = &rest[1..];
+        }
+        rest.strip_prefix(b"]")
+    }
+    std::iter::successors(after_element(text), |rest| after_element(rest)).any(<[u8]>::is_empty)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::item::tests::item;
+
+    fn framed(framing: Option<Framing>, payload: &str) -> Option<String> {
+        let mut formatter =
+            Formatter { reader: Some(FieldReader::new(&FIELDS)), framing, bytes_max: 200, message: Vec::new() };
+        let mut out = Vec::new();
+        let appended = formatter.append(&item(0, "a", payload.as_bytes()), &mut out);
+        assert_eq!(appended.is_err(), out.is_empty());
+        appended.ok().map(|()| String::from_utf8(out).unwrap())
+    }
+
+    #[test]
+    fn a_decoded_record_keeps_its_host_and_time() {
+        let record = |more: &str| {
+            framed(None, &format!(r#"{{"source":"192.0.2.1","facility":4,"severity":2,{more}}}"#)).unwrap()
+        };
+        assert_eq!(
+            record(
+                r#""time":"1969-03-14T09:26:53.5Z","hostname":"db 1\n","app":"su","structured_data":"[a b=\"\\\"]\"][c]","message":"ü""#
+            ),
+            r#"<34>1 1969-03-14T09:26:53.500000Z db_1_ su - - [a b="\"]"][c] ü"#
+        );
+        assert_eq!(
+            record(r#""structured_data":"[a b]","message":"""#),
+            "<34>1 2023-11-14T22:13:20.123456Z 192.0.2.1 - - - - [a b]"
+        );
+        assert_eq!(framed(None, r#"{"message":"a"}"#).unwrap(), r#"{"message":"a"}"#);
+    }
+
+    #[test]
+    fn a_sender_cannot_add_a_message() {
+        assert_eq!(framed(Some(Framing::OctetCounting), "<1>a\n3 <2>").unwrap(), "10 <1>a\n3 <2>");
+        assert_eq!(framed(Some(Framing::Lines), "<1>a\r\n<2>b\0c\n").unwrap(), "<1>a#015#012<2>b#000c\n");
+        assert_eq!(framed(Some(Framing::Lines), "900 a").unwrap(), "<13>900 a\n");
+        assert_eq!([framed(Some(Framing::OctetCounting), ""), framed(None, &"a".repeat(201))], [None, None]);
+    }
+}

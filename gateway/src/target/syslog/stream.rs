@@ -1,0 +1,181 @@
+//! Syslog over TCP or TLS.
+//!
+//! A batch counts as delivered once the kernel has transmitted all of it, which takes space in the receiver's window.
+//! With `confirm`, the gateway also closes its side and waits for the receiver to close the other. A receiver that
+//! closes with unread data causes a reset instead.
+
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustls::ClientConnection;
+use rustls::pki_types::ServerName;
+use socket2::{SockRef, TcpKeepalive};
+
+use super::{PROBATION, resolve};
+use crate::config::{SyslogTarget, Transport};
+use crate::target::tls;
+
+/// Idle time before a keepalive probe, which detects a dead receiver and keeps the state in firewalls.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+
+pub struct Stream {
+    config: Arc<SyslogTarget>,
+    socket: TcpStream,
+    tls: Option<Box<ClientConnection>>,
+    /// The batch, as it appears on the wire.
+    output: Vec<u8>,
+    written_bytes: usize,
+}
+
+impl Stream {
+    pub fn connect(config: &Arc<SyslogTarget>, needs_probation: bool) -> Result<Self, String> {
+        let timeout = Duration::from_millis(config.timeout_ms);
+        let mut socket = Err(io::Error::other("the name has no address"));
+        for address in resolve(&config.address)? {
+            socket = socket.or_else(|_| TcpStream::connect_timeout(&address, timeout));
+        }
+        let socket = socket.map_err(|error| format!("cannot connect: {error}"))?;
+        let tls = (config.transport == Transport::Tls).then(|| session(config)).transpose()?;
+        let mut stream = Self { config: config.clone(), socket, tls, output: Vec::new(), written_bytes: 0 };
+        stream.prepare(timeout, needs_probation).map_err(|error| match error.kind() {
+            ErrorKind::WouldBlock => "cannot connect: the TLS handshake timed out".to_owned(),
+            _ => format!("cannot connect: {error}"),
+        })?;
+        Ok(stream)
+    }
+
+    fn prepare(&mut self, timeout: Duration, needs_probation: bool) -> io::Result<()> {
+        self.socket.set_nodelay(true)?;
+        self.socket.set_read_timeout(Some(timeout))?;
+        self.socket.set_write_timeout(Some(timeout))?;
+        SockRef::from(&self.socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
+        // The socket is now writable only if it has no unsent data, so megabytes cannot pile up behind a dead receiver.
+        SockRef::from(&self.socket).set_tcp_notsent_lowat(1)?;
+        while let Some(tls) = self.tls.as_mut().filter(|tls| tls.is_handshaking()) {
+            tls.complete_io(&mut self.socket)?;
+        }
+        self.socket.set_nonblocking(true)?;
+        let deadline = Instant::now() + PROBATION;
+        while needs_probation && Instant::now() < deadline {
+            self.wait(PollFlags::IN, deadline)?;
+            self.expect_open()?;
+        }
+        Ok(())
+    }
+
+    pub fn is_open(&mut self) -> bool {
+        self.expect_open().is_ok()
+    }
+
+    fn expect_open(&mut self) -> io::Result<()> {
+        if self.has_closed()? { Err(io::Error::other("the receiver closed the connection")) } else { Ok(()) }
+    }
+
+    /// Discards pending input, such as TLS session tickets. Returns whether the receiver has closed its side.
+    fn has_closed(&mut self) -> io::Result<bool> {
+        let mut discarded = [0; 4096];
+        // The limit keeps a receiver that never stops sending from blocking the lane.
+        for _ in 0..64 {
+            let read = match &mut self.tls {
+                None => self.socket.read(&mut discarded),
+                Some(tls) => tls.read_tls(&mut self.socket).and_then(|count| {
+                    let state = tls.process_new_packets().map_err(io::Error::other)?;
+                    while tls.reader().read(&mut discarded).is_ok_and(|count| count > 0) {}
+                    Ok(if state.peer_has_closed() { 0 } else { count })
+                }),
+            };
+            match read {
+                Ok(0) => return Ok(true),
+                Ok(_) => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Waits until the socket is ready for `events` or the deadline has passed. Returns whether it is writable.
+    fn wait(&self, events: PollFlags, deadline: Instant) -> io::Result<bool> {
+        let left = Timespec::try_from(deadline.saturating_duration_since(Instant::now())).map_err(io::Error::other)?;
+        let mut sockets = [PollFd::new(&self.socket, events)];
+        rustix::io::retry_on_intr(|| poll(&mut sockets, Some(&left)))?;
+        Ok(sockets[0].revents().contains(PollFlags::OUT))
+    }
+
+    /// Starts a batch. The previous one must be complete.
+    pub fn queue(&mut self, frames: Vec<u8>) -> io::Result<()> {
+        self.written_bytes = 0;
+        let Some(tls) = &mut self.tls else {
+            self.output = frames;
+            return Ok(());
+        };
+        tls.writer().write_all(&frames)?;
+        if self.config.confirm {
+            tls.send_close_notify();
+        }
+        self.output.clear();
+        while tls.wants_write() {
+            tls.write_tls(&mut self.output)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the rest of the batch. Returns `false` if the receiver makes no progress within the timeout.
+    pub fn transfer(&mut self) -> io::Result<bool> {
+        let timeout = Duration::from_millis(self.config.timeout_ms);
+        let mut deadline = Instant::now() + timeout;
+        while Instant::now() < deadline {
+            let is_written = self.written_bytes == self.output.len();
+            if is_written && self.config.confirm {
+                self.wait(PollFlags::IN, deadline)?;
+                if self.has_closed()? {
+                    return self.socket.take_error()?.map_or(Ok(true), Err);
+                }
+                continue;
+            }
+            let is_writable = self.wait(PollFlags::IN | PollFlags::OUT, deadline)?;
+            self.expect_open()?;
+            if is_writable && is_written {
+                return Ok(true);
+            } else if is_writable {
+                self.write()?;
+                deadline = Instant::now() + timeout;
+            }
+        }
+        Ok(false)
+    }
+
+    fn write(&mut self) -> io::Result<()> {
+        match self.socket.write(&self.output[self.written_bytes..]) {
+            Ok(count) => self.written_bytes += count,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+        let is_last = self.config.confirm && self.written_bytes == self.output.len();
+        if is_last { self.socket.shutdown(Shutdown::Write) } else { Ok(()) }
+    }
+}
+
+impl Drop for Stream {
+    /// Sends the `close_notify` alert that RFC 5425 requires, unless a batch is incomplete.
+    fn drop(&mut self) {
+        if let Some(tls) = self.tls.as_mut().filter(|_| self.written_bytes == self.output.len() && !self.config.confirm)
+        {
+            tls.send_close_notify();
+            let _ = tls.write_tls(&mut self.socket);
+        }
+    }
+}
+
+fn session(config: &SyslogTarget) -> Result<Box<ClientConnection>, String> {
+    let files = config.tls.clone().unwrap_or_default();
+    let name = files.server_name.clone().unwrap_or_else(|| config.host().to_owned());
+    let name = ServerName::try_from(name).map_err(|error| format!("tls.server_name: {error}"))?;
+    let mut session =
+        ClientConnection::new(Arc::new(tls::verified(&files, true)?), name).map_err(|error| error.to_string())?;
+    session.set_buffer_limit(None);
+    Ok(Box::new(session))
+}

@@ -1,0 +1,183 @@
+//! The HTTP client of the HTTP, ClickHouse and S3 targets.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+
+use eventstream_text::http::retry_after;
+use ureq::http::header::{HOST, RETRY_AFTER};
+use ureq::http::request::Builder;
+use ureq::http::{Method, Response, Uri};
+use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
+use ureq::{Agent, Proxy, ProxyProtocol};
+
+use super::{Failure, Fault, read_text, tls};
+use crate::config::TlsFiles;
+
+/// Maximum body size that is sent in a single write. If the server responds early to such a request and closes the
+/// connection, the response can still be read.
+const SINGLE_WRITE_BYTES: usize = 16 << 10;
+
+pub struct Client {
+    agent: Agent,
+    uri: Uri,
+    /// The host and port of the configured address.
+    host: String,
+    /// Whether `uri` has the certificate's name instead of `host`.
+    is_renamed: bool,
+}
+
+impl Client {
+    pub fn new(address: &Uri, files: &TlsFiles, timeout_ms: u64) -> Result<Self, String> {
+        let is_https = address.scheme_str() == Some("https");
+        let mut settings = Agent::config_builder()
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .timeout_global(Some(Duration::from_millis(timeout_ms)));
+        if is_https {
+            settings = settings.tls_config(tls_config(files)?);
+        }
+        let authority = address.authority().map_or("", |authority| authority.as_str());
+        let host = authority.rsplit('@').next().unwrap_or_default();
+        let (uri, agent) = match files.server_name.as_deref() {
+            // ureq verifies the certificate against the URI's host, so put `server_name` in the URI and resolve it to
+            // the configured address.
+            Some(name) => {
+                let credentials = authority.strip_suffix(host).unwrap_or_default();
+                let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
+                let path = address.path_and_query().map_or("/", |path| path.as_str());
+                let uri = format!("https://{credentials}{name}{path}").parse();
+                let agent = Agent::with_parts(
+                    settings.proxy(None).build(),
+                    DefaultConnector::new(),
+                    FixedAddress(address.clone()),
+                );
+                (uri.map_err(|_| "server_name: the value is not a host name")?, agent)
+            }
+            None => (address.clone(), settings.proxy(proxy(is_https, |name| std::env::var(name).ok())).build().into()),
+        };
+        Ok(Self { agent, uri, host: host.to_owned(), is_renamed: files.server_name.is_some() })
+    }
+
+    /// Returns the address that requests must start with.
+    pub fn uri(&self) -> &Uri {
+        &self.uri
+    }
+
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// Sends a request. The response has an empty body if the body is cut off or longer than `response_bytes_max`.
+    pub fn send(
+        &self,
+        mut request: Builder,
+        body: &[u8],
+        response_bytes_max: u64,
+    ) -> Result<Response<Vec<u8>>, Failure> {
+        if self.is_renamed && request.headers_ref().is_some_and(|headers| !headers.contains_key(HOST)) {
+            request = request.header(HOST, &self.host);
+        }
+        let response = match request.method_ref() {
+            Some(&Method::GET) => request.body(()).map(|request| self.agent.run(request)),
+            _ => request.body(body).map(|request| self.agent.run(request)),
+        };
+        let response = response.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
+            // A server may respond with 413 and close before it has read the body (RFC 9110, section 15.5.14). The write then
+            // fails, and the response is lost.
+            let is_cut_off = body.len() > SINGLE_WRITE_BYTES
+                && matches!(&error, ureq::Error::Io(io) if matches!(io.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset));
+            if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(error.to_string())
+        })?;
+        Ok(response.map(|mut body| body.with_config().limit(response_bytes_max).read_to_vec().unwrap_or_default()))
+    }
+}
+
+fn tls_config(files: &TlsFiles) -> Result<TlsConfig, String> {
+    let owned = |chain: Vec<rustls::pki_types::CertificateDer<'_>>| -> Vec<_> {
+        chain.iter().map(|der| Certificate::from_der(der).to_owned()).collect()
+    };
+    let identity = |(certificate, key): (&Path, &Path)| -> Result<_, String> {
+        let chain =
+            eventstream_tls::certificates(certificate).map_err(|why| format!("{}: {why}", certificate.display()))?;
+        let key =
+            PrivateKey::from_pem(read_text(key)?.as_bytes()).map_err(|why| format!("{}: {why}", key.display()))?;
+        // ureq panics if the key does not belong to the certificate.
+        tls::verified(files, true)?;
+        Ok(ClientCert::new_with_certs(&owned(chain), key))
+    };
+    Ok(TlsConfig::builder()
+        .root_certs(RootCerts::new_with_certs(&owned(tls::authorities(files.ca_file.as_deref())?)))
+        .client_cert(files.certificate_file.as_deref().zip(files.key_file.as_deref()).map(identity).transpose()?)
+        .unversioned_rustls_crypto_provider(tls::provider())
+        .build())
+}
+
+/// Returns the delay that a response requests with `Retry-After`.
+pub fn delay(response: &Response<Vec<u8>>) -> Option<Duration> {
+    retry_after(response.headers().get(RETRY_AFTER)?.to_str().ok()?)
+}
+
+/// Percent-encodes everything but the unreserved characters of RFC 3986.
+pub fn encoded(text: &str) -> String {
+    let mut encoded = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            encoded.push(byte.into());
+        } else {
+            encoded += &format!("%{byte:02X}");
+        }
+    }
+    encoded
+}
+
+/// Returns the proxy that the environment variables specify for the URL's scheme. By default, ureq would use any proxy
+/// variable regardless of the scheme.
+fn proxy(is_https: bool, variable: impl Fn(&str) -> Option<String>) -> Option<Proxy> {
+    let set = |name: &str| variable(name).or_else(|| variable(&name.to_uppercase())).filter(|value| !value.is_empty());
+    let proxy =
+        Proxy::new(&set(if is_https { "https_proxy" } else { "http_proxy" }).or_else(|| set("all_proxy"))?).ok();
+    let proxy = proxy.filter(|proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https))?;
+    let mut builder = Proxy::builder(proxy.protocol()).host(proxy.host()).port(proxy.port());
+    if let Some(username) = proxy.username() {
+        builder = builder.username(username).password(proxy.password().unwrap_or_default());
+    }
+    let exceptions = set("no_proxy").unwrap_or_default();
+    exceptions.split(',').fold(builder, |builder, host| builder.no_proxy(host.trim())).build().ok()
+}
+
+/// A resolver that maps every host name to the host and port of a fixed URI.
+#[derive(Debug)]
+struct FixedAddress(Uri);
+
+impl Resolver for FixedAddress {
+    fn resolve(
+        &self,
+        _: &Uri,
+        config: &ureq::config::Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        DefaultResolver::default().resolve(&self.0, config, timeout)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_scheme_has_its_own_proxy() {
+        let environment = |name: &str| match name {
+            "HTTPS_PROXY" => Some("http://user:secret@127.0.0.1:3128".to_owned()),
+            "no_proxy" => Some("a.test, .b.test".to_owned()),
+            _ => None,
+        };
+        assert!(proxy(false, environment).is_none());
+        let proxy = proxy(true, environment).unwrap();
+        assert_eq!((proxy.port(), proxy.password()), (3128, Some("secret")));
+        assert!(proxy.is_no_proxy(&Uri::from_static("https://logs.b.test")));
+        assert!(!proxy.is_no_proxy(&Uri::from_static("https://c.test")));
+    }
+}
