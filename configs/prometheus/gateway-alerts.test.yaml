@@ -7,6 +7,7 @@ tests:
       - {series: 'eventstream_gateway_target_up{bridge="target"}', values: '0x10'}
       - {series: 'eventstream_gateway_engine_up{bridge="engine"}', values: '0x10'}
       - {series: 'eventstream_gateway_events_rejected_total{bridge="poison"}', values: '0+1x10'}
+      - {series: 'eventstream_gateway_events_over_value_limit_total{bridge="names"}', values: '0+1x10'}
       - {series: 'eventstream_gateway_target_up{bridge="good"}', values: '1x10'}
       - {series: 'eventstream_gateway_engine_up{bridge="good"}', values: '1x10'}
       - {series: 'eventstream_gateway_events_rejected_total{bridge="good"}', values: '3x10'}
@@ -17,3 +18,4 @@ tests:
           - {labels: '{alertname="EventStreamBridgeBlocked", bridge="target"}', value: 1}
           - {labels: '{alertname="EventStreamBridgeBlocked", bridge="engine"}', value: 1}
           - {labels: '{alertname="EventStreamBridgeRejectsEvents", bridge="poison"}', value: 1}
+          - {labels: '{alertname="EventStreamBridgeHasTooManyFieldValues", bridge="names"}', value: 1}

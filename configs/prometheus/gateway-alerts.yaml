@@ -16,3 +16,10 @@ groups:
         annotations:
           summary: The target of bridge {{ $labels.bridge }} is rejecting events.
           description: "`eventstream dlq list` shows the reasons. Replay the dead letters when the cause is fixed."
+
+      - alert: EventStreamBridgeHasTooManyFieldValues
+        expr: increase(eventstream_gateway_events_over_value_limit_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Bridge {{ $labels.bridge }} is replacing field values in names and labels with `other`.
+          description: Find the sender with the new values, use a field with fewer values, or raise max_field_values.

@@ -38,9 +38,11 @@ pub const GATEWAY: Product = Product {
         permissions.",
     is_configured: false,
     examples: &[
+        "gateway/clickhouse.yaml",
         "gateway/http.yaml",
         "gateway/kafka.yaml",
         "gateway/nats.yaml",
+        "gateway/parquet.yaml",
         "gateway/postgres.yaml",
         "gateway/serve.yaml",
         "prometheus/gateway-alerts.yaml",

@@ -178,6 +178,8 @@ fn gateway_tests(arguments: &Arguments, installer: Installer) -> Result<Command>
             "eventstream-gateway",
         ]))?;
     }
+    // The cases for ClickHouse and Parquet download their servers and baselines only in a full run.
+    command.env("EVENTSTREAM_TEST_FULL", "1");
     command.args(["test", "--release", "--no-fail-fast", "--package", "eventstream-tests"]);
     command.args([
         "--test",

@@ -10,8 +10,17 @@ use crate::{Effort, Notes, Run, matches, only};
 const TEST_EVENTS: u64 = 40_000;
 
 /// The names of all cases.
-pub const CASES: [&str; 6] =
-    ["publish_http", "publish_grpc", "bridge_postgres", "bridge_nats", "bridge_kafka", "bridge_http"];
+pub const CASES: [&str; 9] = [
+    "publish_http",
+    "publish_grpc",
+    "bridge_postgres",
+    "bridge_nats",
+    "bridge_kafka",
+    "bridge_http",
+    "bridge_clickhouse",
+    "bridge_clickhouse_18",
+    "bridge_parquet",
+];
 
 /// Runs one benchmark case. In an ordinary test run, only one round is run.
 ///

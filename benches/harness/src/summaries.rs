@@ -48,6 +48,8 @@ pub const BRIDGES: &[Line] = &[
     ("NATS JetStream", "gateway/bridge_nats", "throughput", ""),
     ("Kafka (librdkafka's mock cluster)", "gateway/bridge_kafka", "throughput", ""),
     ("HTTP (a server that counts lines)", "gateway/bridge_http", "throughput", ""),
+    ("ClickHouse (flows)", "gateway/bridge_clickhouse", "throughput", ""),
+    ("Parquet (flows)", "gateway/bridge_parquet", "throughput", ""),
 ];
 
 /// Formats a table of `lines`, followed by the dates, machines and versions of their measurements.

@@ -2,12 +2,16 @@
 
 mod brokers;
 mod check;
+mod clickhouse;
 mod conformance;
+mod fields;
 mod filtered;
 mod http;
 mod kafka;
 mod opensearch;
+mod parquet;
 mod refused;
+mod syslog;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;

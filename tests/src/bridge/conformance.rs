@@ -42,6 +42,12 @@ pub trait Target {
     fn keeps_order(&self) -> bool {
         true
     }
+
+    /// Returns whether the target stores fields. Each payload is then sent as the field `text`, and the poison event also
+    /// has a field `n` that does not fit in a byte.
+    fn has_fields(&self) -> bool {
+        false
+    }
 }
 
 struct Suite<'a> {
@@ -118,6 +124,10 @@ impl Suite<'_> {
         let mut events: Vec<_> = (self.event_count..self.event_count + count).map(event).collect();
         if let Some(index) = poison_index {
             events.insert(index, ("orders/0".to_owned(), vec![b'p'; POISON_BYTES]));
+        }
+        for (_, payload) in events.iter_mut().filter(|_| self.target.has_fields()) {
+            let n = if payload.len() == POISON_BYTES { 256 } else { 0 };
+            *payload = serde_json::json!({"text": str::from_utf8(payload).unwrap(), "n": n}).to_string().into_bytes();
         }
         self.event_count += count;
         self.published_count += events.len() as u64;

@@ -2,6 +2,7 @@
 
 pub mod conformance;
 pub mod mocks;
+pub mod parquet;
 mod process;
 pub mod relay;
 pub mod web;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use eventstream_client::{Message, Options, Publisher};
 use serde_json::Value;
 
-pub use self::process::{Gateway, check, check_with};
+pub use self::process::{Gateway, check, check_with, schema};
 use crate::chosen;
 use crate::data_directory::DataDir;
 use crate::engine_process::{Engine, Setup};

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use eventstream_support::process::child_command;
+use eventstream_support::process::{capture, child_command};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
 
@@ -44,6 +44,11 @@ pub fn check_with(arguments: &[&str], config: &[u8]) -> (ExitStatus, String) {
         .output()
         .unwrap();
     (output.status, String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+/// Returns the table definition that the gateway prints.
+pub fn schema(records: &str, database: &str, table: &str) -> String {
+    capture(Command::new(binaries::gateway()).args(["schema", records, "--for", database, "--table", table])).unwrap()
 }
 
 impl Gateway {

@@ -18,6 +18,8 @@ pub struct Serving {
 pub struct Request {
     pub path: String,
     pub body: String,
+    /// The body, if it is not UTF-8.
+    pub binary_body: Vec<u8>,
 }
 
 pub struct Reply {
@@ -98,8 +100,10 @@ fn serve(stream: TcpStream, answer: impl Fn(Request) -> Reply) -> Option<()> {
         let length = head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok())?;
         let mut body = vec![0; length];
         reader.read_exact(&mut body).ok()?;
-        let (path, body) = (head[0].split(' ').nth(1)?.to_owned(), String::from_utf8(body).ok()?);
-        let Reply { status, body } = answer(Request { path, body });
+        let path = head[0].split(' ').nth(1)?.to_owned();
+        let (body, binary_body) =
+            String::from_utf8(body).map_or_else(|error| (String::new(), error.into_bytes()), |text| (text, Vec::new()));
+        let Reply { status, body } = answer(Request { path, body, binary_body });
         // Send the response in one packet, to avoid the client's delayed TCP ack.
         let answer = format!("HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         reader.get_mut().write_all(answer.as_bytes()).ok()?;

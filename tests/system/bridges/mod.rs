@@ -1,8 +1,15 @@
 //! Bridges to real servers.
 
+mod clickhouse;
+mod clickhouse_server;
+mod column_rates;
 mod conformance;
+mod daemon;
+mod flows;
 mod nats;
 mod postgres;
 mod postgres_server;
 mod rates;
+mod rsyslog;
+mod s3;
 mod tables;

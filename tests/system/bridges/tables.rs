@@ -1,7 +1,7 @@
 //! Tests table definitions and connection settings that could make PostgreSQL lose, change or block events. All cases
 //! share one server.
 
-use eventstream_tests::bridge::{Gateway, engine, publish_to, wait_until};
+use eventstream_tests::bridge::{Gateway, engine, publish_to, schema, wait_until};
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Engine;
@@ -60,9 +60,10 @@ fn postgres_stores_what_the_gateway_calls_delivered() {
     a_table_without_a_payload_column_is_a_warning(&rig);
     sslmode_and_server_name_are_honored(&rig);
     a_changed_column_type_is_noticed(&rig);
+    fields_fill_the_columns_of_their_names(&rig);
     let ended = rig.engine.drain();
     ended.assert_balanced();
-    assert_eq!(ended.processed(), 4);
+    assert_eq!(ended.processed(), 9);
 }
 
 fn a_wrong_key_stops_the_bridge_until_it_is_fixed(rig: &Rig) {
@@ -161,4 +162,32 @@ fn a_changed_column_type_is_noticed(rig: &Rig) {
     publish_to(&rig.engine, [("orders/a".to_owned(), b"[2]".to_vec())]);
     wait_for_counts(&gateway, 4, 0);
     assert_eq!(rig.database.ask("SELECT payload FROM changed WHERE \"offset\" = 3"), "[2]");
+}
+
+fn fields_fill_the_columns_of_their_names(rig: &Rig) {
+    ["flow", "syslog", "statsd"].iter().for_each(|records| _ = rig.database.ask(&schema(records, "postgres", records)));
+    rig.database.ask(&format!(
+        "CREATE TABLE fields (log text, stream text, epoch bigint, \"offset\" bigint, id serial, address inet, port smallint, \
+         at timestamptz, price numeric, code varchar(3), \"a.b\"\"\" text, doc jsonb, site text NOT NULL DEFAULT 'home', \
+         twice int GENERATED ALWAYS AS (port * 2) STORED, other_fields jsonb, UNIQUE ({KEY}))"
+    ));
+    let payloads = [
+        r#"{"id":7,"address":"2001:db8::1","port":80,"at":"2026-03-14T09:26:53.5+01:00","price":1.10,"code":"\\N\t",
+            "a.b\"":"x\u0000\n\\.\n","doc":"text","site":"away"}"#,
+        r#"{"offset":0,"id":8,"doc":{"a":[1]}}"#,
+        r#"{"port":40000}"#,
+        r#"{"address":"nowhere"}"#,
+        r#"{"code":"long"}"#,
+    ];
+    publish_to(&rig.engine, payloads.map(|payload| ("orders/json".to_owned(), payload.into())));
+    let query = "SELECT id, address, port, at AT TIME ZONE 'UTC', price, code, \"a.b\"\"\", doc, site, twice, other_fields \
+                 FROM fields ORDER BY \"offset\"";
+    let expected = "7|2001:db8::1|80|2026-03-14 08:26:53.5|1.10|\\N\t|x\u{fffd}\n\\.\n|\"text\"|away|160|\n\
+                    8|||||||{\"a\": [1]}|home||{\"offset\": 0}";
+    // The second bridge finds one of its rows in the table, so it uses INSERT instead of COPY.
+    for _ in 0..2 {
+        wait_for_counts(&rig.bridge(&rig.database.url(), "table: fields, json: true"), 2, 7);
+        assert_eq!(rig.database.ask(query), expected);
+        rig.database.ask("DELETE FROM fields WHERE id = 7");
+    }
 }

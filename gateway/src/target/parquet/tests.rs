@@ -52,8 +52,9 @@ impl Memory {
     }
 
     fn rows(&self) -> Vec<Vec<parquet::record::Row>> {
-        let rows =
-            |content: &Bytes| SerializedFileReader::new(content.clone()).unwrap().get_row_iter(None).unwrap().flatten().collect();
+        let rows = |content: &Bytes| {
+            SerializedFileReader::new(content.clone()).unwrap().get_row_iter(None).unwrap().flatten().collect()
+        };
         self.0.lock().unwrap().by_path.values().map(rows).collect()
     }
 

@@ -1,0 +1,14 @@
+# Writes decoded flows to ClickHouse. Run: eventstream-gateway bridge --config configs/gateway/clickhouse.yaml
+# docs/clickhouse.md shows how to create the table, and explains every key.
+engine:
+  address: 127.0.0.1:8081
+
+bridges:
+- name: flows-clickhouse
+  filter: flows
+  target:
+    clickhouse:
+      url: http://127.0.0.1:8123
+      table: flows
+      # username: gateway
+      # password_file: /etc/eventstream-gateway/clickhouse.password

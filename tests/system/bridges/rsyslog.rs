@@ -1,0 +1,139 @@
+//! The syslog relay, against rsyslog.
+
+use std::fs;
+use std::net::TcpStream;
+
+use eventstream_support::debian::Suite;
+use eventstream_support::process::child_command;
+use eventstream_tests::bridge::conformance::{Condition, Target, run};
+use eventstream_tests::bridge::{Gateway, engine, publish, wait_until};
+use eventstream_tests::certificates::TestCa;
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::ports::free_ports;
+use eventstream_tests::skipped;
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use super::daemon::Daemon;
+
+struct Rsyslog {
+    daemon: Daemon,
+    dir: TempDir,
+    port: u16,
+}
+
+impl Rsyslog {
+    /// Starts rsyslog with inputs that include a TCP listener on `port`. It writes each message in the format `template`.
+    fn start(test: &str, port: u16, inputs: &str, template: &str) -> Option<Self> {
+        let unpacked =
+            Suite::open("bookworm").and_then(|suite| suite.programs("rsyslog", &["rsyslog", "rsyslog-gnutls"]));
+        let root = unpacked.inspect_err(|error| skipped(test, &error.to_string())).ok()?;
+        let (dir, libraries) =
+            (TempDir::new().unwrap(), root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH)));
+        let config = format!(
+            "{inputs}\ntemplate(name=\"line\" type=\"string\" string=\"{template}\\n\")\n\
+             if $inputname != 'rsyslogd' then action(type=\"omfile\" file=\"{}/messages\" template=\"line\")\n",
+            dir.path().display()
+        );
+        fs::write(dir.path().join("rsyslog.conf"), config).unwrap();
+        let mut command = child_command(root.join("usr/sbin/rsyslogd"));
+        command
+            .args(["-n", "-iNONE", "-f"])
+            .arg(dir.path().join("rsyslog.conf"))
+            .arg("-M")
+            .arg(libraries.join("rsyslog"));
+        command.env("LD_LIBRARY_PATH", libraries);
+        let mut server = Self { daemon: Daemon::start(command), dir, port };
+        server.wait();
+        Some(server)
+    }
+
+    fn wait(&mut self) {
+        wait_until("rsyslog", || {
+            self.daemon.assert_running();
+            TcpStream::connect(("127.0.0.1", self.port)).is_ok()
+        });
+    }
+}
+
+impl Target for Rsyslog {
+    fn config(&self) -> String {
+        format!("syslog: {{address: '127.0.0.1:{}', transport: tcp, confirm: true, timeout_ms: 300}}", self.port)
+    }
+
+    fn set(&mut self, condition: Condition, is_on: bool) {
+        match (condition, is_on) {
+            (Condition::SmallRequests, _) => {}
+            (Condition::Throttled, _) => self.daemon.signal(if is_on { Signal::STOP } else { Signal::CONT }),
+            // Syslog has no error responses, so a wrong address is the only misconfiguration that a sender can see.
+            (_, true) => self.daemon.stop(Signal::KILL),
+            (_, false) => {
+                self.daemon.start_again();
+                self.wait();
+            }
+        }
+    }
+
+    fn stored(&mut self) -> Vec<String> {
+        let text = fs::read_to_string(self.dir.path().join("messages")).unwrap_or_default();
+        text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).map(str::to_owned).collect()
+    }
+}
+
+#[test]
+fn rsyslog_conforms() {
+    let [port] = free_ports();
+    let inputs = format!("module(load=\"imtcp\")\ninput(type=\"imtcp\" address=\"127.0.0.1\" port=\"{port}\")");
+    if let Some(mut server) = Rsyslog::start("rsyslog_conforms", port, &inputs, "%rawmsg%") {
+        run(&mut server);
+    }
+}
+
+#[test]
+fn rsyslog_sees_the_original_host_and_time_over_each_transport() {
+    let (authority, [tcp, tls, udp, closed]) = (TestCa::new(), free_ports());
+    let (server, client, ca) = (authority.sign("siem.test"), authority.sign("gateway.test"), authority.file());
+    let inputs = format!(
+        "global(defaultNetstreamDriverCAFile={ca:?} defaultNetstreamDriverCertFile={:?} defaultNetstreamDriverKeyFile={:?})\n\
+         module(load=\"imudp\")\ninput(type=\"imudp\" address=\"127.0.0.1\" port=\"{udp}\")\nmodule(load=\"imtcp\")\n\
+         input(type=\"imtcp\" address=\"127.0.0.1\" port=\"{tls}\" streamDriver.name=\"gtls\" streamDriver.mode=\"1\" \
+         streamDriver.authMode=\"x509/certvalid\")\ninput(type=\"imtcp\" address=\"127.0.0.1\" port=\"{tcp}\")",
+        server.certificate, server.key
+    );
+    let template = "%pri%|%timereported:::date-rfc3339%|%hostname%|%app-name%|%structured-data%|%msg%";
+    let test = "rsyslog_sees_the_original_host_and_time_over_each_transport";
+    let Some(mut server) = Rsyslog::start(test, tcp, &inputs, template) else { return };
+    let dir = DataDir::new();
+    let engine = engine(&dir);
+    let decoded = r#"{"source":"192.0.2.1","time":"2026-03-14T09:26:53.5Z","facility":4,"severity":2,"hostname":"db-1",
+        "app":"su","structured_data":"[a@1 b=\"c\"]","message":"one\n<0>two"}"#;
+    publish(
+        &engine,
+        [decoded, "<14>1 2003-10-11T22:14:15.003+02:00 web-1 app - - - raw"].into_iter().map(str::to_owned),
+    );
+    let expected = [
+        "34|2026-03-14T09:26:53.500000Z|db-1|su|[a@1 b=\"c\"]|one#012<0>two",
+        "14|2003-10-11T22:14:15.003+02:00|web-1|app|-|raw",
+    ];
+    let start = |port: u16, options: &str| {
+        let target = format!("syslog: {{address: '127.0.0.1:{port}', transport: {options}}}");
+        Gateway::start(&engine, &format!("group: g{}", fastrand::u64(..)), &target)
+    };
+    let anonymous = format!("tls, tls: {{ca_file: {ca:?}, server_name: siem.test");
+    let known = format!("{anonymous}, certificate_file: {:?}, key_file: {:?}}}", client.certificate, client.key);
+    let confirmed = format!("{known}, confirm: true");
+    let working = [(tcp, "tcp"), (tcp, "tcp, framing: lines"), (udp, "udp"), (tls, &known), (tls, &confirmed)];
+    for (count, (port, options)) in (1..).zip(working) {
+        let gateway = start(port, options);
+        wait_until(options, || gateway.metric("events_delivered_total") == 2 && server.stored().len() >= 2 * count);
+        assert_eq!(server.stored(), expected.repeat(count), "{options}");
+    }
+    for (port, options) in
+        [(closed, "udp"), (tls, &(anonymous + "}")), (tls, &known.replace("name: siem", "name: other"))]
+    {
+        let gateway = start(port, options);
+        wait_until(options, || gateway.readiness().contains("the target is failing"));
+        assert_eq!(gateway.metric("events_delivered_total"), 0, "{options}");
+    }
+    engine.drain().assert_balanced();
+}
