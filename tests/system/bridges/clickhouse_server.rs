@@ -59,8 +59,7 @@ impl ClickHouse {
             user("writer", PASSWORD),
         );
         fs::write(dir.path().join("config.xml"), config).unwrap();
-        let libraries = root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
-        let paths = [libraries.join("clickhouse"), libraries, root.join("usr/lib/clickhouse"), root.join("usr/lib")];
+        let paths = ["usr/lib", "lib"].map(|path| root.join(format!("{path}/{}-linux-gnu", std::env::consts::ARCH)));
         let mut command = child_command(root.join("usr/sbin/clickhouse-server"));
         command.env("LD_LIBRARY_PATH", std::env::join_paths(paths).unwrap()).stdout(Stdio::null());
         command.arg("--config-file").arg(dir.path().join("config.xml")).current_dir(&dir);

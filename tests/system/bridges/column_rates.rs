@@ -100,7 +100,7 @@ import duckdb, time
 duckdb.sql("SET threads = 1; SET enable_progress_bar = false")
 begin = time.perf_counter()
 duckdb.sql("COPY (FROM read_ndjson('flows.json')) TO 'alone.parquet' (COMPRESSION zstd)")
-print(time.perf_counter() - begin, *duckdb.sql("SELECT count(*), sum(bytes) FROM 'archive/*/*/*.parquet'").fetchone())
+print(time.perf_counter() - begin, *duckdb.sql("SELECT count(*), sum(bytes) FROM 'archive/*/*/*.parquet'").fetchall()[0])
 "#;
         let output = python(&duckdb, script, dir.path());
         let (seconds, totals) = output.split_once(' ').unwrap();

@@ -223,7 +223,7 @@ impl Store for Archive {
         let (Self(_, duckdb, pyarrow), files) = (self, self.0.download());
         let query =
             "SELECT count(*), sum(bytes) FROM '*/*/*.parquet' WHERE hour::int = hour(received AT TIME ZONE 'UTC')";
-        let totals = python(duckdb, &format!("import duckdb; print(*duckdb.sql({query:?}).fetchone())"), &files);
+        let totals = python(duckdb, &format!("import duckdb; print(*duckdb.sql({query:?}).fetchall()[0])"), &files);
         let script = "import pyarrow.compute, pyarrow.parquet\ntable = pyarrow.parquet.read_table('.')\n\
                       print(len(table), pyarrow.compute.sum(table['bytes']), table['end'].type, table['dst_port'].type)";
         assert_eq!(python(pyarrow, script, &files), format!("{totals} timestamp[us, tz=UTC] uint16"));

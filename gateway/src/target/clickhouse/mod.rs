@@ -164,13 +164,19 @@ impl Target for ClickHouse {
             Ok(table) => table,
             Err(reason) => return Response::unavailable(reason),
         };
-        let (blocks, invalid) = table.layout.blocks(items);
-        if let Err(failure) = blocks.iter().try_for_each(|block| self.insert(&table, block)) {
-            return Response::Failed(failure);
+        let (blocks, mut failures) = table.layout.blocks(items);
+        let mut outage: Option<Failure> = None;
+        for block in &blocks {
+            let Some(failure) = outage.clone().or_else(|| self.insert(&table, block).err()) else { continue };
+            if block.row_count() == items.len() {
+                return Response::Failed(failure);
+            }
+            failures.extend(block.event_indexes.iter().map(|index| (*index, failure.clone())));
+            outage = matches!(failure.fault, Fault::Target { .. }).then_some(failure);
         }
         // After any failure the definition is read again, because the operator may be fixing the table.
-        self.table = invalid.is_empty().then_some(table);
-        Response::stored_except(items.len(), invalid)
+        self.table = failures.is_empty().then_some(table);
+        Response::stored_except(items.len(), failures)
     }
 }
 

@@ -123,9 +123,19 @@ pub struct Block {
     pub columns: Vec<Values>,
     /// The indexes of the columns to leave out of the insert, so that they get their defaults.
     omitted: Vec<usize>,
+    /// The index of each row's event in its batch.
+    pub event_indexes: Vec<usize>,
 }
 
 impl Block {
+    fn new(columns: &[Column], omitted: Vec<usize>) -> Self {
+        Self {
+            columns: columns.iter().map(|column| Values::new(column.kind)).collect(),
+            omitted,
+            event_indexes: Vec::new(),
+        }
+    }
+
     pub fn row_count(&self) -> usize {
         self.columns.first().map_or(0, Values::len)
     }
@@ -164,7 +174,7 @@ impl Layout {
     }
 
     pub fn empty_block(&self) -> Block {
-        Block { columns: self.columns.iter().map(|column| Values::new(column.kind)).collect(), omitted: Vec::new() }
+        Block::new(&self.columns, Vec::new())
     }
 
     /// Appends an event to a block, ignoring column defaults.
@@ -176,7 +186,7 @@ impl Layout {
     pub fn blocks(&mut self, items: &[Arc<Item>]) -> (Vec<Block>, Vec<(usize, Failure)>) {
         let defaults: Vec<usize> = (0..self.columns.len()).filter(|index| self.columns[*index].has_default).collect();
         let (mut blocks, mut omitted) = (Vec::<Block>::new(), Vec::new());
-        let mut add = |item: &Item| {
+        let mut add = |event_index, item: &Item| {
             let fields = read(&mut self.reader, item)?;
             let is_absent = |source: Source| {
                 source.field(fields) == Field::Absent && source.property.is_none_or(|property| property.is_absent(item))
@@ -184,13 +194,14 @@ impl Layout {
             omitted.clear();
             omitted.extend(defaults.iter().copied().filter(|index| is_absent(self.sources[*index])));
             let index = blocks.iter().position(|block| block.omitted == omitted).unwrap_or_else(|| {
-                let columns = self.columns.iter().map(|column| Values::new(column.kind)).collect();
-                blocks.push(Block { columns, omitted: omitted.clone() });
+                blocks.push(Block::new(&self.columns, omitted.clone()));
                 blocks.len() - 1
             });
             append(&self.columns, &self.sources, item, fields, &mut blocks[index])
+                .map(|()| blocks[index].event_indexes.push(event_index))
         };
-        let invalid = items.iter().enumerate().filter_map(|(index, item)| Some((index, add(item).err()?))).collect();
+        let invalid =
+            items.iter().enumerate().filter_map(|(index, item)| Some((index, add(index, item).err()?))).collect();
         blocks.retain(|block| block.row_count() > 0);
         (blocks, invalid)
     }
