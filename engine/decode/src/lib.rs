@@ -16,6 +16,7 @@
 
 mod aggregation;
 mod counts;
+mod error;
 mod event_fields;
 mod filter;
 mod flow;
@@ -23,6 +24,7 @@ mod json;
 mod plan;
 mod processor;
 mod query;
+mod rows;
 mod schema;
 mod spec;
 mod statsd;
@@ -33,8 +35,9 @@ mod topic;
 mod value;
 mod writer;
 
-pub use aggregation::{Aggregation, Cell, Column, Merger, Partial, Report, Role, Row, Window};
+pub use aggregation::{Aggregation, Merger, Partial};
 pub use counts::{Counter, Counts, Dropped, Totals, Undecodable};
+pub use error::SpecError;
 pub use event_fields::FieldType;
 pub use filter::{FilterError, PayloadFilter};
 pub use flow::{
@@ -42,9 +45,10 @@ pub use flow::{
     Template, TemplateField,
 };
 pub use json::{Field, FieldReader, Fields};
-pub use plan::{Plan, SpecError};
+pub use plan::Plan;
 pub use processor::{Processor, Step};
 pub use query::{PayloadQuery, TextFilter};
+pub use rows::{Cell, Column, Report, Role, Row, Window};
 pub use spec::{Decoder, Keep, Spec, SummarySpec};
 pub use statsd::Gauge;
 pub use syslog::TimeZone;

@@ -1,47 +1,17 @@
 //! Checks and compiles the settings of an input, on the control thread.
 
-use std::fmt;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::aggregation::Aggregation;
-use crate::filter::Filter;
+use crate::error::{SpecError, check_range};
+use crate::filter::{Filter, compile_filter};
 use crate::flow::ELEMENTS_MAX;
-use crate::schema::{Schema, shown};
+use crate::schema::{Kind, Schema, shown};
 use crate::spec::{Decoder, Keep, Spec};
-use crate::statsd::SeriesPlan;
-use crate::summary::Summary;
 use crate::topic::Topic;
+use crate::{flow, statsd, syslog};
 
 const SUMMARIES_MAX: usize = 16;
-
-/// The reason why settings are invalid.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SpecError {
-    /// Index of the summary that has the error, if one does.
-    pub summary: Option<usize>,
-    /// The configuration key, such as `where`.
-    pub key: &'static str,
-    /// Description of the error.
-    pub message: String,
-}
-
-impl SpecError {
-    pub(crate) fn new(key: &'static str, message: impl ToString) -> Self {
-        Self { summary: None, key, message: message.to_string() }
-    }
-}
-
-impl fmt::Display for SpecError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(index) = self.summary {
-            write!(f, "summaries[{index}].")?;
-        }
-        write!(f, "{}: {}", self.key, self.message)
-    }
-}
-
-impl std::error::Error for SpecError {}
 
 /// The compiled settings of one input.
 #[derive(Debug)]
@@ -58,7 +28,12 @@ pub struct Plan {
 impl Plan {
     /// Compiles the settings. It allocates no tables, so it also serves to validate a configuration.
     pub fn new(spec: Spec) -> Result<Arc<Self>, SpecError> {
-        let mut schema = Schema::new(spec.decoder);
+        let mut schema = match spec.decoder {
+            Decoder::Syslog => Schema::new(&syslog::FIELDS, None),
+            Decoder::Flow => Schema::new(&flow::FIELDS, None),
+            Decoder::Statsd => Schema::new(&statsd::FIELDS, Some((statsd::TAG_PREFIX, Kind::Text))),
+            Decoder::Json => Schema::json(),
+        };
         check_range("elements", spec.elements.len(), 0..=if spec.decoder == Decoder::Flow { ELEMENTS_MAX } else { 0 })?;
         check_range("summaries", spec.summaries.len(), 0..=SUMMARIES_MAX)?;
         for element in &spec.elements {
@@ -81,11 +56,11 @@ impl Plan {
         let topic = Topic::compile(&spec.topic, &spec, |name| schema.resolve(name))?;
         let mut aggregations = Vec::new();
         for (index, summary) in spec.summaries.iter().enumerate() {
-            let compiled = Summary::compile(summary, &spec, &mut schema);
+            let compiled = Aggregation::summary(summary, &spec, &mut schema);
             aggregations.push(compiled.map_err(|error| SpecError { summary: Some(index), ..error })?);
         }
         if spec.decoder == Decoder::Statsd && spec.keep == Keep::All {
-            aggregations.push(SeriesPlan::compile(&spec, &schema, topic.clone())?);
+            aggregations.push(Aggregation::series(&spec, &schema, topic.clone())?);
         }
         let element_keys =
             spec.elements.iter().map(|element| format!(",\"{}\":", element.name).into_bytes().into()).collect();
@@ -101,12 +76,4 @@ impl Plan {
     pub fn aggregations(&self) -> &[Aggregation] {
         &self.aggregations
     }
-}
-
-pub(crate) fn compile_filter(text: Option<&str>, schema: &mut Schema) -> Result<Option<Filter>, SpecError> {
-    text.map(|text| Filter::compile(text, schema)).transpose().map_err(|error| SpecError::new("where", error))
-}
-
-pub(crate) fn check_range(key: &'static str, value: usize, range: RangeInclusive<usize>) -> Result<(), SpecError> {
-    if range.contains(&value) { Ok(()) } else { Err(SpecError::new(key, format!("{value} is outside {range:?}"))) }
 }

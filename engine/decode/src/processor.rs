@@ -71,7 +71,10 @@ impl Processor {
         let spec = &plan.spec;
         let state = match spec.decoder {
             Decoder::Syslog => State::Syslog,
-            Decoder::Flow => State::Flow(Box::new(FlowDecoder::new(spec, exporters.clone()))),
+            Decoder::Flow => {
+                let (default_rate, override_rate) = (spec.default_sampling_rate, spec.override_sampling_rate);
+                State::Flow(Box::new(FlowDecoder::new(exporters.clone(), &spec.elements, default_rate, override_rate)))
+            }
             Decoder::Statsd => State::Statsd,
             Decoder::Json => State::Json(Scanner::new(&plan.schema, spec.event_bytes_max.max(64 * 1024))),
         };

@@ -2,12 +2,12 @@
 
 use memchr::memmem::Finder;
 
-use crate::aggregation::{Column, Row, Window};
-use crate::filter::Filter;
+use crate::error::SpecError;
+use crate::filter::{Filter, compile_filter};
 use crate::json::{self, JsonRecord, Scanner};
-use crate::plan::{SpecError, compile_filter};
+use crate::rows::{Column, Row, Window};
 use crate::schema::Schema;
-use crate::spec::{Decoder, SummarySpec};
+use crate::spec::SummarySpec;
 use crate::summary::GrowingSummary;
 use crate::value::{FieldId, Record, SOURCE, Value};
 
@@ -73,7 +73,7 @@ struct SpecialFields {
 impl PayloadQuery {
     /// Compiles a query. The summary uses about `memory_bytes` at most.
     pub fn new(filter: Option<&str>, summary: Option<&SummarySpec>, memory_bytes: usize) -> Result<Self, SpecError> {
-        let mut schema = Schema::new(Decoder::Json);
+        let mut schema = Schema::json();
         let filter = compile_filter(filter, &mut schema)?;
         let summary = summary.map(|spec| GrowingSummary::new(spec, &mut schema, memory_bytes)).transpose()?;
         let field = |name: &str| schema.names().position(|known| known == name).filter(|_| summary.is_some());

@@ -1,8 +1,6 @@
 //! The names and types of a decoder's fields, against which filters, summaries and topics are compiled.
 
-use crate::spec::Decoder;
 use crate::value::FieldId;
-use crate::{flow, statsd, syslog};
 
 /// Maximum number of fields in a schema. The JSON scanner keeps one bit for each.
 pub(crate) const FIELDS_MAX: usize = 64;
@@ -26,13 +24,11 @@ pub(crate) struct Schema {
 }
 
 impl Schema {
-    pub(crate) fn new(decoder: Decoder) -> Self {
-        let (fields, open): (&[_], _) = match decoder {
-            Decoder::Syslog => (&syslog::FIELDS, None),
-            Decoder::Flow => (&flow::FIELDS, None),
-            Decoder::Statsd => (&statsd::FIELDS, Some((statsd::TAG_PREFIX, Kind::Text))),
-            Decoder::Json => (&[("source", Kind::Any)], Some(("", Kind::Any))),
-        };
+    pub(crate) fn json() -> Self {
+        Self::new(&[("source", Kind::Any)], Some(("", Kind::Any)))
+    }
+
+    pub(crate) fn new(fields: &[(&str, Kind)], open: Option<(&'static str, Kind)>) -> Self {
         Self { fields: fields.iter().map(|&(name, kind)| (name.to_owned(), kind)).collect(), open }
     }
 

@@ -1,6 +1,6 @@
 //! Builds topics from fields. A value stays within one topic level, whatever the sender puts in it.
 
-use crate::plan::SpecError;
+use crate::error::SpecError;
 use crate::schema::{Kind, shown};
 use crate::spec::Spec;
 use crate::syslog::floor_char_boundary;

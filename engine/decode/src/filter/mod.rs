@@ -11,9 +11,9 @@ use memchr::memmem::Finder;
 use regex_automata::dfa::{Automaton, dense::DFA};
 use regex_automata::util::primitives::StateID;
 
+use crate::error::SpecError;
 use crate::json::Scanner;
 use crate::schema::Schema;
-use crate::spec::Decoder;
 use crate::time;
 use crate::value::{Address, FieldId, Record, Value};
 
@@ -44,7 +44,7 @@ pub struct PayloadFilter {
 impl PayloadFilter {
     /// Compiles a filter. Regular expressions are slow to compile, so do not call this on an ingest thread.
     pub fn new(text: &str) -> Result<Self, FilterError> {
-        let mut schema = Schema::new(Decoder::Json);
+        let mut schema = Schema::json();
         let filter = Filter::compile(text, &mut schema)?;
         Ok(Self { filter, scanner: Scanner::new(&schema, 64 * 1024) })
     }
@@ -53,6 +53,11 @@ impl PayloadFilter {
     pub fn matches(&mut self, payload: &[u8]) -> bool {
         self.scanner.scan(payload, None).is_ok_and(|record| self.filter.matches(&record))
     }
+}
+
+/// Compiles the value of a `where` key.
+pub(crate) fn compile_filter(text: Option<&str>, schema: &mut Schema) -> Result<Option<Filter>, SpecError> {
+    text.map(|text| Filter::compile(text, schema)).transpose().map_err(|error| SpecError::new("where", error))
 }
 
 #[derive(Clone, Debug)]

@@ -28,7 +28,6 @@ pub use self::layout::{Element, ElementType};
 pub(crate) use self::record::{FIELDS, Flow, PROTOCOLS};
 pub use self::template::{Template, TemplateField};
 use crate::counts::{Counts, Undecodable};
-use crate::spec::Spec;
 use crate::value::Address;
 
 /// The protocol of a flow exporter.
@@ -119,15 +118,20 @@ pub(crate) struct FlowDecoder {
 }
 
 impl FlowDecoder {
-    pub(crate) fn new(spec: &Spec, exporters: Exporters) -> Self {
+    pub(crate) fn new(
+        exporters: Exporters,
+        elements: &[Element],
+        default_rate: Option<u32>,
+        override_rate: Option<u32>,
+    ) -> Self {
         Self {
-            cache: Cache::new(exporters, spec.elements.clone()),
+            cache: Cache::new(exporters, elements.to_vec()),
             cursor: Cursor::default(),
             released: Vec::new(),
             spans: Spans::EMPTY,
             v5: netflow::v5_spans(),
-            default_sampling_rate: spec.default_sampling_rate.unwrap_or(0).into(),
-            override_sampling_rate: spec.override_sampling_rate.unwrap_or(0).into(),
+            default_sampling_rate: default_rate.unwrap_or(0).into(),
+            override_sampling_rate: override_rate.unwrap_or(0).into(),
         }
     }
 

@@ -9,7 +9,6 @@ use foldhash::HashMap;
 
 use super::{Scanner, Token, Wanted, number_end, skip_space};
 use crate::schema::Schema;
-use crate::spec::Decoder;
 
 /// The value of a field. All text is valid UTF-8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +104,7 @@ impl FieldReader {
         };
         let keys: Vec<Key> = paths.iter().map(key).collect();
         Self {
-            scanner: Scanner::new(&Schema::new(Decoder::Json), 0),
+            scanner: Scanner::new(&Schema::json(), 0),
             wanted_count: names.len(),
             by_path: keys.iter().map(|key| key.path.clone()).zip(0..).collect(),
             first_key: 0,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::table::Measures;
 use super::{Metric, MetricType, SeriesPlan, SeriesTable};
-use crate::aggregation::{Row, RowWriter, Window};
+use crate::rows::{Row, RowWriter, Window};
 use crate::value::{Address, Record, Value};
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

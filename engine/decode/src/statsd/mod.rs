@@ -3,19 +3,16 @@
 mod merge;
 mod table;
 
-use std::sync::Arc;
-
 use memchr::{memchr, memchr_iter};
 
 pub use self::merge::Gauge;
 pub(crate) use self::merge::SeriesMerger;
 pub(crate) use self::table::SeriesTable;
-use crate::aggregation::{Aggregation, Column, Role, Source};
 use crate::counts::Dropped;
-use crate::plan::{SpecError, check_range};
+use crate::error::{SpecError, check_interval, check_range};
+use crate::rows::{Column, Role};
 use crate::schema::{Kind, Schema};
 use crate::spec::Spec;
-use crate::summary::check_interval;
 use crate::topic::Topic;
 use crate::value::{Address, FieldId, Record, SOURCE, Value, split_before};
 
@@ -50,11 +47,11 @@ pub(crate) struct SeriesPlan {
     is_per_source: bool,
     max_series: usize,
     max_values: usize,
-    columns: Vec<Column>,
+    pub(crate) columns: Vec<Column>,
 }
 
 impl SeriesPlan {
-    pub(crate) fn compile(spec: &Spec, schema: &Schema, topic: Topic) -> Result<Aggregation, SpecError> {
+    pub(crate) fn compile(spec: &Spec, schema: &Schema, topic: Topic) -> Result<Self, SpecError> {
         check_interval("flush", spec.flush)?;
         check_range("max_series", spec.max_series, 1..=4_000_000)?;
         check_range("max_values", spec.max_values, 1..=32_000_000)?;
@@ -70,14 +67,7 @@ impl SeriesPlan {
         let columns: Vec<_> = names.map(|name| Column { name: name.into(), role: role(name) }).collect();
         let is_per_source = topic.fields().any(|field| field == SOURCE);
         let Spec { max_series, max_values, .. } = *spec;
-        let plan =
-            Self { schema: schema.clone(), topic, is_per_source, max_series, max_values, columns: columns.clone() };
-        Ok(Aggregation {
-            topic: spec.topic.clone(),
-            every: spec.flush,
-            columns,
-            source: Source::Series(Arc::new(plan)),
-        })
+        Ok(Self { schema: schema.clone(), topic, is_per_source, max_series, max_values, columns })
     }
 }
 

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use super::{Summary, SummaryMerger, SummaryTable, table};
-use crate::aggregation::{Column, Row, Source, Window};
-use crate::plan::SpecError;
+use crate::error::SpecError;
+use crate::rows::{Column, Row, Window};
 use crate::schema::Schema;
 use crate::spec::{Decoder, Spec, SummarySpec};
 use crate::value::Record;
@@ -29,11 +29,7 @@ impl GrowingSummary {
     /// Compiles a summary of JSON records. Unlike on an input, `spec.top` may exceed `spec.max_keys`.
     pub(crate) fn new(spec: &SummarySpec, schema: &mut Schema, memory_bytes: usize) -> Result<Self, SpecError> {
         let unranked = SummarySpec { top: None, ..spec.clone() };
-        let Source::Summary(summary) = Summary::compile(&unranked, &Spec::new(Decoder::Json, ""), schema)?.source
-        else {
-            unreachable!("a summary compiles to a summary")
-        };
-        let mut summary = Arc::into_inner(summary).expect("the summary is not shared yet");
+        let mut summary = Summary::compile(&unranked, &Spec::new(Decoder::Json, ""), schema)?;
         let row_bytes = 8 * (table::HEAD_WORDS + summary.measure_words() + summary.key_words) + summary.sketch_bytes();
         // The last table is merged too, so it counts twice.
         summary.max_keys = (memory_bytes / 4 / row_bytes).clamp(1, summary.max_keys);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 
 use super::{Summary, SummaryTable, distinct, extreme_value, key, sum_value};
-use crate::aggregation::{Row, RowWriter, Window};
+use crate::rows::{Row, RowWriter, Window};
 use crate::value::{FieldId, Record, Value};
 
 struct Measures {

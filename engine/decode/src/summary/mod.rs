@@ -10,15 +10,13 @@ mod merge;
 mod table;
 
 use std::cmp::Ordering;
-use std::sync::Arc;
-use std::time::Duration;
 
 pub(crate) use self::growing::GrowingSummary;
 pub(crate) use self::merge::SummaryMerger;
 pub(crate) use self::table::SummaryTable;
-use crate::aggregation::{Aggregation, Column, Role, Source};
-use crate::filter::Filter;
-use crate::plan::{SpecError, check_range, compile_filter};
+use crate::error::{SpecError, check_interval, check_range};
+use crate::filter::{Filter, compile_filter};
+use crate::rows::{Column, Role};
 use crate::schema::{Kind, Schema, shown};
 use crate::spec::{Spec, SummarySpec};
 use crate::topic::Topic;
@@ -46,11 +44,11 @@ pub(crate) struct Summary {
     /// Random, so that senders cannot choose colliding keys. All tables of a summary must share it.
     seed: [u64; 2],
     topic: Topic,
-    columns: Vec<Column>,
+    pub(crate) columns: Vec<Column>,
 }
 
 impl Summary {
-    pub(crate) fn compile(spec: &SummarySpec, input: &Spec, schema: &mut Schema) -> Result<Aggregation, SpecError> {
+    pub(crate) fn compile(spec: &SummarySpec, input: &Spec, schema: &mut Schema) -> Result<Self, SpecError> {
         check_interval("every", spec.every)?;
         check_range("max_keys", spec.max_keys, 1..=KEYS_MAX)?;
         check_range("top", spec.top.unwrap_or(1), 1..=spec.max_keys)?;
@@ -98,19 +96,14 @@ impl Summary {
             top: spec.top.unwrap_or(max_keys),
             seed: std::array::from_fn(|index| std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), index)),
             topic,
-            columns: columns.clone(),
+            columns,
         };
         let row_bytes = 8 * (table::HEAD_WORDS + summary.measure_words() + summary.key_words) + summary.sketch_bytes();
         if row_bytes * max_keys > TABLE_BYTES_MAX {
             let message = format!("a table would exceed 1 GiB; use at most {}", TABLE_BYTES_MAX / row_bytes);
             return Err(SpecError::new("max_keys", message));
         }
-        Ok(Aggregation {
-            topic: spec.topic.clone(),
-            every: spec.every,
-            columns,
-            source: Source::Summary(Arc::new(summary)),
-        })
+        Ok(summary)
     }
 
     /// Returns the size of a row's measures: the count, then a pair of words for each sum and each extreme.
@@ -136,11 +129,6 @@ impl Summary {
             improve(extreme, extreme_value(other), *order);
         }
     }
-}
-
-pub(crate) fn check_interval(key: &'static str, interval: Duration) -> Result<(), SpecError> {
-    let is_valid = (Duration::from_millis(100)..=Duration::from_secs(86_400)).contains(&interval);
-    if is_valid { Ok(()) } else { Err(SpecError::new(key, format!("{interval:?} is outside 100ms to 24h"))) }
 }
 
 /// Adds to a sum. Whole numbers are exact in its first word. Everything else goes to a float in the second.
