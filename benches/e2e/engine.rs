@@ -78,7 +78,7 @@ impl Engine<'_> {
         }
         if persistence != Persistence::Nothing || !self.cluster.is_empty() {
             let fsync = if persistence == Persistence::Synced { ", fsync: always" } else { "" };
-            text += &format!("storage: {{directory: {directory}/data{fsync}}}\n");
+            text += &format!("storage: {{directory: {directory}/data, compression: none{fsync}}}\n");
         }
         text
     }
