@@ -19,7 +19,7 @@ fn the_number_of_sockets_and_their_addresses_can_change() {
     let (dir, [udp_port, tcp_port]) = (DataDir::new(), free_ports());
     let layout = |(address, count): (&str, u32)| {
         let listen = format!("udp_address: '{address}', tcp_address: '{address}'");
-        let config = format!("udp: {{sockets: {count}}}\ntcp: {{agents: {count}}}\n");
+        let config = format!("udp: {{sockets: {count}, receive_buffer_bytes: 134217728}}\ntcp: {{agents: {count}}}\n");
         setup(&dir).udp_port(udp_port).tcp_port(tcp_port).listen(&listen).config(&config)
     };
     let mut engine = layout(("127.0.0.1", 1)).start();
