@@ -3,10 +3,11 @@
 use std::fs;
 use std::io::Write as _;
 use std::net::UdpSocket;
+use std::sync::Arc;
 
-use eventstream::cli::stream_views;
 use eventstream::runtime::clock::unix_now;
-use eventstream::storage::log::Query;
+use eventstream::storage::disk::RealDisk;
+use eventstream::storage::log::{Query, Survey, Trust};
 use eventstream_harness::row::{Better, Row};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Setup, sum};
@@ -50,10 +51,12 @@ fn measure(case: &str, scale: Scale, traffic: Traffic, input: &str) -> Vec<Row> 
     engine.wait_until("compression", |status| status["storage"]["compression_backlog_segments"] == 0);
     engine.drain().assert_balanced();
 
-    let files = fs::read_dir(dir.path().join("log/default")).unwrap();
+    let stream = dir.path().join("log/default");
+    let files = fs::read_dir(&stream).unwrap();
     let log_bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
     let mut lines = zstd::Encoder::new(Vec::new(), 3).unwrap();
-    let mut search = stream_views(&dir.path()).unwrap()[0].search(Query::default());
+    let survey = Survey::of_live(&RealDisk, &stream, "default", Trust::Indexes).unwrap();
+    let mut search = Arc::new(survey.into_view(Arc::new(RealDisk), stream, "default").0).search(Query::default());
     while search.advance().unwrap().is_some() {
         search.records().for_each(|record| lines.write_all(&[record.event().payload(), b"\n"].concat()).unwrap());
     }
