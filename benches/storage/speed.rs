@@ -97,7 +97,7 @@ fn run(command: &str) -> (usize, f64) {
 
 pub fn search(case: &str, scale: Scale) -> Vec<Row> {
     /// A text that a few messages contain.
-    const TEXT: &str = "port 2222";
+    const TEXT: &str = "port 4222";
     let scratch = tempfile::tempdir().unwrap();
     let lines = scratch.path().join("lines.zst");
     let encoder = zstd::Encoder::new(std::fs::File::create(&lines).unwrap(), 3).unwrap().auto_finish();
