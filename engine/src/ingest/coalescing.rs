@@ -20,7 +20,7 @@ const BATCH_MAX: u64 = 256;
 /// Minimum delay. This is the kernel's default timer slack.
 const DELAY_MIN_NS: Nanos = 50_000;
 /// Factor by which the delay may be longer if the datagrams are only aggregated, and so do not become events.
-const AGGREGATED_FACTOR: u64 = 5;
+const AGGREGATED_FACTOR: u64 = 10;
 /// Minimum time over which the arrival rate is measured.
 const WINDOW_NS: Nanos = 4_000_000;
 /// How long coalescing stays disabled for a source after it delivers a realtime event.
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn datagrams_that_are_only_aggregated_wait_longer() {
         let mut coalescer = Coalescer { is_aggregated: true, ..Coalescer::for_socket(16 << 20) };
-        assert_eq!(largest_read(&mut coalescer, 100_000), 50);
+        assert_eq!(largest_read(&mut coalescer, 100_000), 100);
     }
 
     #[test]

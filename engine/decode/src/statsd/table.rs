@@ -146,7 +146,8 @@ impl SeriesTable {
         let series = || links().filter_map(|link| self.series.get(link.saturating_sub(1)));
         black_box(links().sum::<usize>());
         black_box(series().fold(0, |loaded, series| loaded ^ series.measures.updated_ns ^ i64::from(series.key.start)));
-        black_box(series().fold(0, |loaded, series| loaded ^ self.text[series.key.start as usize]));
+        let texts = series().map(|series| series.key.text(&self.text));
+        black_box(texts.fold(0, |loaded, text| loaded ^ text[0] ^ text[text.len() - 1]));
         let outcome = (0..self.queue.len()).fold(Ok(()), |_, index| self.apply(self.queue[index]));
         self.queue.clear();
         self.queued_text.clear();
