@@ -148,7 +148,10 @@ impl SeriesTable {
         black_box(series().fold(0, |loaded, series| loaded ^ series.measures.updated_ns ^ i64::from(series.key.start)));
         let texts = series().map(|series| series.key.text(&self.text));
         black_box(texts.fold(0, |loaded, text| loaded ^ text[0] ^ text[text.len() - 1]));
-        let outcome = (0..self.queue.len()).fold(Ok(()), |_, index| self.apply(self.queue[index]));
+        let mut outcome = Ok(());
+        for index in 0..self.queue.len() {
+            outcome = self.apply(self.queue[index]);
+        }
         self.queue.clear();
         self.queued_text.clear();
         outcome

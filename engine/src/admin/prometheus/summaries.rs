@@ -12,10 +12,11 @@ use crate::decoding::LastWindow;
 use crate::decoding::history::key_text;
 
 type Labels = Vec<(String, String)>;
+type Samples = Vec<(Labels, f64)>;
 
 /// Formats the rows for whose topics `may_read` returns true.
 pub(in crate::admin) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str) -> bool) -> String {
-    let mut families: BTreeMap<String, (&str, Vec<(Labels, f64)>)> = BTreeMap::new();
+    let mut families: BTreeMap<String, (&str, Samples)> = BTreeMap::new();
     let mut add = |name: String, help, labels: &Labels, value| {
         families.entry(name).or_insert((help, Vec::new())).1.push((labels.clone(), value));
     };
