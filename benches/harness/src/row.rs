@@ -43,7 +43,7 @@ impl Measured {
         let at = |share: f64| {
             let place = share * (sorted.len() - 1) as f64;
             let (low, high) = (sorted[place as usize], sorted[place.ceil() as usize]);
-            low + (high - low) * place.fract()
+            if low == high { low } else { low + (high - low) * place.fract() }
         };
         Self { median: at(0.5), quartiles: [at(0.25), at(0.75)] }
     }
@@ -97,7 +97,9 @@ impl Row {
         };
         let against = || {
             let theirs = measured("baseline_value", "baseline_quartiles")?;
-            Some(Against { theirs, ratio: measured("ratio", "ratio_quartiles")? })
+            // JSON has no infinity, which is the ratio if our result is zero.
+            let infinite = Measured { median: f64::INFINITY, quartiles: [f64::INFINITY; 2] };
+            Some(Against { theirs, ratio: measured("ratio", "ratio_quartiles").unwrap_or(infinite) })
         };
         Some(Row {
             case: text("case")?,
@@ -133,6 +135,8 @@ mod tests {
             assert_eq!(row.against.is_none(), theirs.is_empty());
             assert_eq!(Row::of_json(&row.to_json()), Some(row));
         }
+        let without_loss = Row::of_rounds(("c", "m", "u"), &[0.0, 0.0], "b", &[2.0, 3.0], Better::Less);
+        assert_eq!(Row::of_json(&without_loss.to_json()), Some(without_loss));
         assert_eq!(Row::of_json(&json!({"case": "c"})), None);
     }
 }

@@ -82,7 +82,8 @@ fn figure(measured: &Measured) -> String {
 /// Formats a value with about three significant digits.
 pub fn rounded(value: f64) -> String {
     let digits = match value {
-        100.0.. => 0,
+        f64::INFINITY => return "∞".to_owned(),
+        0.0 | 100.0.. => 0,
         10.0.. => 1,
         0.1.. => 2,
         0.01.. => 3,
