@@ -168,6 +168,10 @@ impl Retainer {
 
     /// Deletes the oldest segments of all streams until `min_free_bytes` are free.
     fn free_space(&mut self, logs: &mut [EventLog]) -> Result<(), StorageError> {
+        // The free space does not yet include segments that are about to be deleted.
+        if logs.iter().any(|log| log.is_removal_deferred) {
+            return Ok(());
+        }
         let free_bytes = logs.first().filter(|_| self.min_free_bytes > 0).and_then(EventLog::free_bytes);
         // Count deleted bytes instead of measuring again, because a file's space is freed only when its last reader
         // closes it.

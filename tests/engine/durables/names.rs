@@ -92,7 +92,7 @@ fn subscriptions_are_listed_persisted_and_deleted() {
 #[test]
 fn deleted_records_are_reported_as_a_gap() {
     let dir = DataDir::new();
-    let storage = dir.storage("segment_bytes: 1048576, retention_bytes: 2097152") + LIMITS;
+    let storage = dir.storage("segment_bytes: 1048576, retention_bytes: 2097152, compression: none") + LIMITS;
     let engine = Setup::default().config(&storage).start();
     publish(&engine, "a/b", &[b"first"]);
     let mut owner = Consumer::subscribed(engine.tcp_port(), durable(1));

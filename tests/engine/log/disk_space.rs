@@ -27,6 +27,8 @@ impl SmallDisk {
         let dir = DataDir::new();
         let mounted = Mounted::at(dir.path(), (DISK_MIB << 20) as usize).inspect_err(|why| skipped(test, why)).ok()?;
         storage["directory"] = json!(dir.path());
+        // These tests fill the disk with events that would compress to almost nothing.
+        storage["compression"] = json!("none");
         let config = json!({"storage": storage, "limits": {"frame_bytes": 65536}, "drain": {"timeout_ms": 3000}});
         Some(Self { _mounted: mounted, dir, config })
     }

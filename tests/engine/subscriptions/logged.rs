@@ -99,7 +99,7 @@ fn live_starts_with_new_events_and_latest_with_the_last_stored_one() {
 #[test]
 fn a_position_survives_a_crash_and_a_deleted_one_is_reported_as_a_gap() {
     let dir = DataDir::new();
-    let storage = "fsync: always, segment_bytes: 1048576, retention_bytes: 2097152";
+    let storage = "fsync: always, segment_bytes: 1048576, retention_bytes: 2097152, compression: none";
     let engine = start(&dir, storage);
     publish(&mut connect(engine.tcp_port()), Priority::Medium, "kept", 0..1000);
     let mut subscriber = Subscriber::connect(engine.tcp_port());

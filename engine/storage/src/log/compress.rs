@@ -11,9 +11,9 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 
-use super::super::disk::{Disk, DiskFile};
+use super::super::disk::DiskFile;
 use super::super::error::StorageError;
 use super::super::format::{
     BLOCK_MAGIC, BlockDecoder, BlockEncoder, BlockHeader, HEADER_BYTES, Place, Records, TRAILER_MAGIC, checksum_body,
@@ -50,42 +50,51 @@ impl View {
 
     /// Compresses a segment, and returns its new size. Returns `None` if retention has deleted it.
     ///
-    /// Fails with `InvalidData` if the segment is corrupt or unreadable, and with `Interrupted` soon after `stop` is set.
+    /// Fails with `InvalidData` if the segment is corrupt or unreadable, and with `Interrupted` once `stop` is set.
     pub(crate) fn compress(&self, segment: &Segment, stop: &AtomicBool) -> Result<Option<u64>, StorageError> {
         let path = self.directory.join(segment.file());
         let compressed = self.disk.open_to_read(&path).and_then(|source| {
-            let mut output = Output::create(&*self.disk, &self.directory)?;
-            let index = write_compressed(&*source, segment, &mut output, stop)?;
-            // Retention removes a segment from the list first, and then deletes its file while holding this lock.
-            let _renaming = self.renaming.lock().unwrap_or_else(PoisonError::into_inner);
-            if !self.has(segment) {
-                return Ok(None);
-            }
+            let mut output = Output::create(self, stop)?;
+            let index = write_compressed(&*source, segment, &mut output)?;
+            // Declared last, so that it is released before the source is closed. Freeing the source's space is slow.
+            let _names = self.lock_names(stop)?;
+            // Retention removes a segment from the list first, and then deletes its file while holding the lock.
+            self.has(segment).then_some(()).ok_or(ErrorKind::NotFound)?;
             output.replace(&path)?;
-            // Closing the source frees its space, which is slow, so that happens after the lock is released.
-            Ok(Some((index, source)))
+            let bytes = index.end;
+            let _ = segment.replacement.set(Arc::new(Segment::closed(index)));
+            // Until the rename is durable, a crash can bring back the plain segment, which needs its index file.
+            self.disk.sync_directory(&self.directory)?;
+            let _ = self.disk.remove(&self.directory.join(segment.header.name.index_file()));
+            Ok(bytes)
         });
-        let (index, _source) = match compressed {
-            Ok(Some(replaced)) => replaced,
-            Err(error) if self.has(segment) => return Err(StorageError::new(&path, "compress", error)),
-            Ok(None) | Err(_) => return Ok(None),
-        };
-        let bytes = index.end;
-        let _ = segment.replacement.set(Arc::new(Segment::closed(index)));
-        // Until the rename is durable, a crash can bring back the plain segment, which needs its index file.
-        self.disk.sync_directory(&self.directory).map_err(StorageError::at(&self.directory, "sync"))?;
-        let _ = self.disk.remove(&self.directory.join(segment.header.name.index_file()));
-        Ok(Some(bytes))
+        match compressed {
+            Err(error) if self.has(segment) => Err(StorageError::new(&path, "compress", error)),
+            compressed => Ok(compressed.ok()),
+        }
+    }
+
+    /// Locks the stream's file names for a background thread. Fails if `stop` is set.
+    pub(super) fn lock_names(&self, stop: &AtomicBool) -> io::Result<MutexGuard<'_, ()>> {
+        let names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        if stop.load(Ordering::Relaxed) { Err(ErrorKind::Interrupted.into()) } else { Ok(names) }
+    }
+
+    /// Deletes a partly compressed segment. If the background threads' `stop` flag is set, they change no file names
+    /// after this returns, even if they are still running.
+    pub(crate) fn discard_replacement(&self) {
+        let _names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = self.disk.remove(&self.directory.join(REPLACEMENT));
     }
 
     /// Converts the compressed segments to the plain format, and calls `converted` after each. The log must not be open
     /// for writing. The records of corrupt blocks become gaps.
     pub fn decompress(&self, mut converted: impl FnMut(&Index)) -> Result<(), StorageError> {
-        let disk = &*self.disk;
+        let (disk, stop) = (&*self.disk, AtomicBool::new(false));
         for segment in self.segments().iter().filter(|segment| segment.is_compressed()) {
             let path = self.directory.join(segment.file());
             let written = disk.open_to_read(&path).and_then(|source| {
-                let mut output = Output::create(disk, &self.directory)?;
+                let mut output = Output::create(self, &stop)?;
                 let index = write_plain(&*source, segment, &mut output)?;
                 output.replace(&path)?;
                 Ok(index)
@@ -100,12 +109,7 @@ impl View {
 }
 
 /// Writes the compressed form of a plain segment, and returns its index.
-fn write_compressed(
-    source: &dyn DiskFile,
-    segment: &Segment,
-    out: &mut Output,
-    stop: &AtomicBool,
-) -> io::Result<Index> {
+fn write_compressed(source: &dyn DiskFile, segment: &Segment, out: &mut Output) -> io::Result<Index> {
     let invalid = |why: String| io::Error::new(ErrorKind::InvalidData, why);
     let (header, salt, next_offset) = (&segment.header, segment.header.name.salt, segment.next_offset());
     let mut scan =
@@ -116,9 +120,6 @@ fn write_compressed(
     let mut position = HEADER_BYTES as u64;
     out.write(&header.encode_compressed())?;
     for offset in segment.base_offset()..next_offset {
-        if stop.load(Ordering::Relaxed) {
-            return Err(ErrorKind::Interrupted.into());
-        }
         let unreadable = |error| invalid(format!("the record at offset {offset} is unreadable: {error}"));
         let Step::Record { bytes, .. } = scan.step(&mut window, position, offset).map_err(unreadable)? else {
             return Err(invalid(format!("the record at offset {offset} is corrupt")));
@@ -130,6 +131,9 @@ fn write_compressed(
         if (encoder.is_full() || offset + 1 == next_offset)
             && let Some((block, body)) = encoder.finish()?
         {
+            if out.stop.load(Ordering::Relaxed) || !out.view.has(segment) {
+                return Err(ErrorKind::Interrupted.into());
+            }
             decoder.body = body;
             if decoder.decode(&block, &mut decoded).is_none() || decoded != original {
                 return Err(io::Error::other(format!("the block that ends at offset {offset} failed verification")));
@@ -177,23 +181,28 @@ fn write_plain(source: &dyn DiskFile, segment: &Segment, out: &mut Output) -> io
 
 /// The temporary file that will replace a segment. It is deleted when dropped.
 struct Output<'d> {
-    disk: &'d dyn Disk,
-    directory: &'d Path,
+    view: &'d View,
+    stop: &'d AtomicBool,
     file: Box<dyn DiskFile>,
     length: u64,
     synced: u64,
 }
 
 impl<'d> Output<'d> {
-    fn create(disk: &'d dyn Disk, directory: &'d Path) -> io::Result<Self> {
-        let path = directory.join(REPLACEMENT);
-        let _ = disk.remove(&path);
-        Ok(Self { disk, directory, file: disk.create(&path)?, length: 0, synced: 0 })
+    fn create(view: &'d View, stop: &'d AtomicBool) -> io::Result<Self> {
+        let (path, _names) = (view.directory.join(REPLACEMENT), view.lock_names(stop)?);
+        let _ = view.disk.remove(&path);
+        Ok(Self { view, stop, file: view.disk.create(&path)?, length: 0, synced: 0 })
     }
 
     /// Appends to the file. Fails rather than take more than half of the free space, which the log itself may need.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.disk.free_bytes(self.directory).is_some_and(|free| free < self.length + 2 * bytes.len() as u64) {
+        if self
+            .view
+            .disk
+            .free_bytes(&self.view.directory)
+            .is_some_and(|free| free < self.length + 2 * bytes.len() as u64)
+        {
             return Err(io::Error::new(ErrorKind::StorageFull, "the disk has too little free space for the new copy"));
         }
         self.file.pwrite_all(bytes, self.length)?;
@@ -207,12 +216,14 @@ impl<'d> Output<'d> {
     }
 
     fn replace(&self, segment: &Path) -> io::Result<()> {
-        self.disk.rename(&self.directory.join(REPLACEMENT), segment)
+        self.view.disk.rename(&self.view.directory.join(REPLACEMENT), segment)
     }
 }
 
 impl Drop for Output<'_> {
     fn drop(&mut self) {
-        let _ = self.disk.remove(&self.directory.join(REPLACEMENT));
+        if let Ok(_names) = self.view.lock_names(self.stop) {
+            let _ = self.view.disk.remove(&self.view.directory.join(REPLACEMENT));
+        }
     }
 }

@@ -78,6 +78,8 @@ pub struct EventLog {
     pub(super) retry_at: Nanos,
     /// Segments that are no longer visible to readers, but whose files have not been deleted yet.
     pub(super) pending_removals: VecDeque<SegmentName>,
+    /// Whether their deletion is waiting for a background thread.
+    pub(crate) is_removal_deferred: bool,
     pub(super) dates: SegmentDates,
     /// Set until the current epoch has been stored on disk. No records are written before then.
     pub(super) pending_epoch: Option<PendingEpoch>,
@@ -146,6 +148,7 @@ impl EventLog {
             failures: 0,
             retry_at: 0,
             pending_removals: VecDeque::new(),
+            is_removal_deferred: false,
             dates: SegmentDates::default(),
             pending_epoch,
         };
@@ -367,7 +370,7 @@ impl EventLog {
         self.write(now)?;
         self.roll_or_abandon(now)?;
         for segment in self.view.segments().iter() {
-            self.view.seal(segment)?;
+            self.view.seal(segment, &false.into())?;
         }
         self.files.sync_directory()
     }

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::super::disk::{Disk, DiskFile, may_preallocate};
@@ -197,7 +198,7 @@ pub(crate) fn write_index(disk: &dyn Disk, directory: &Path, index: &Index) -> R
 
 impl View {
     /// Syncs a closed plain segment that has no index file, and writes the file, so that startup need not scan it.
-    pub(crate) fn seal(&self, segment: &Segment) -> Result<(), StorageError> {
+    pub(crate) fn seal(&self, segment: &Segment, stop: &AtomicBool) -> Result<(), StorageError> {
         let is_plain = !segment.is_compressed() && segment.replacement.get().is_none();
         let Some(index) = segment.index().filter(|_| is_plain && !segment.is_abandoned()) else { return Ok(()) };
         if self.disk.open_to_read(&self.directory.join(index.header.name.index_file())).is_ok() {
@@ -206,10 +207,7 @@ impl View {
         let path = self.directory.join(segment.file());
         let file = self.disk.open(&path).map_err(StorageError::at(&path, "open"))?;
         file.fdatasync().inspect_err(|_| segment.mark_abandoned()).map_err(StorageError::at(&path, "sync"))?;
-        write_index(&*self.disk, &self.directory, index)?;
-        if !self.has(segment) {
-            let _ = self.disk.remove(&self.directory.join(index.header.name.index_file()));
-        }
-        Ok(())
+        let _names = self.lock_names(stop).map_err(StorageError::at(&path, "index"))?;
+        if self.has(segment) { write_index(&*self.disk, &self.directory, index) } else { Ok(()) }
     }
 }

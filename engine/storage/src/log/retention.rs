@@ -204,8 +204,9 @@ impl EventLog {
     /// that cannot be deleted is retried on the next call, or reappears at the next startup.
     fn remove_pending_files(&mut self) -> Result<(), StorageError> {
         // The lock's holder runs at a low priority, so do not wait for it.
-        let renaming = self.view.renaming.try_lock();
-        if matches!(renaming, Err(TryLockError::WouldBlock)) {
+        let names = self.view.names.try_lock();
+        self.is_removal_deferred = matches!(names, Err(TryLockError::WouldBlock)) && !self.pending_removals.is_empty();
+        if self.is_removal_deferred {
             return Ok(());
         }
         while let Some(name) = self.pending_removals.front() {

@@ -191,8 +191,9 @@ pub struct View {
     last_epoch: AtomicU32,
     segments: ArcSwap<Vec<Arc<Segment>>>,
     end_offset: AtomicU64,
-    /// Held while a segment's file is replaced or deleted, so that a deleted segment cannot reappear.
-    pub(super) renaming: Mutex<()>,
+    /// Held while files are created, replaced or deleted by a background thread, and while retention deletes files. It
+    /// keeps a deleted segment from reappearing.
+    pub(super) names: Mutex<()>,
     /// Whether crash recovery may still truncate closed segments, which must not be replaced until then.
     is_recovering: AtomicBool,
     /// Whether the view has no writer, and so keeps listing the segments that another process deletes.
@@ -221,7 +222,7 @@ impl View {
             last_epoch,
             segments: ArcSwap::from_pointee(segments),
             end_offset,
-            renaming: Mutex::default(),
+            names: Mutex::default(),
             is_recovering: AtomicBool::new(false),
             is_detached: false,
         }

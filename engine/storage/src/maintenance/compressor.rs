@@ -60,7 +60,7 @@ fn compress_newest(status: &MaintenanceStatus, view: &View) -> Result<bool, Stor
 fn seal(status: &MaintenanceStatus, view: &View, unsealed: &mut u64) {
     let (segments, first) = (view.segments(), *unsealed);
     for segment in segments.iter().filter(|segment| segment.number() >= first && segment.index().is_some()) {
-        if status.is_stopping() || view.seal(segment).is_err() {
+        if status.is_stopping() || view.seal(segment, &status.stop).is_err() {
             return;
         }
         *unsealed = segment.number() + 1;

@@ -152,6 +152,9 @@ impl MaintenanceStatus {
 }
 
 /// The running threads. Dropping this stops them, and discards a partly compressed segment.
+///
+/// The threads are not joined, because a busy host can starve them for seconds. They no longer change the data
+/// directory, and exit when they next run.
 pub struct Maintenance {
     status: Arc<MaintenanceStatus>,
     threads: Vec<JoinHandle<()>>,
@@ -198,6 +201,6 @@ impl Drop for Maintenance {
     fn drop(&mut self) {
         self.status.stop.store(true, Ordering::Relaxed);
         self.threads.iter().for_each(|thread| thread.thread().unpark());
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
+        self.status.spec.views.iter().for_each(|view| view.discard_replacement());
     }
 }

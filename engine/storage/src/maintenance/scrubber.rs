@@ -60,7 +60,7 @@ fn verify(
             opened => break opened.map_err(StorageError::at(&path, "open"))?,
         }
     };
-    let file = PacedFile { file, status };
+    let file = PacedFile { file, status, view, segment };
     Ok(verify_segment(&*view.disk, &view.directory, &file, &segment.header, next_offset)?.1)
 }
 
@@ -68,6 +68,8 @@ fn verify(
 struct PacedFile<'s> {
     file: Box<dyn DiskFile>,
     status: &'s MaintenanceStatus,
+    view: &'s View,
+    segment: &'s Segment,
 }
 
 impl DiskFile for PacedFile<'_> {
@@ -75,7 +77,12 @@ impl DiskFile for PacedFile<'_> {
         let read = self.file.pread(buffer, position)?;
         self.status.scrubbed_bytes.fetch_add(read as u64, Ordering::Relaxed);
         let pause = Duration::from_secs_f64(read as f64 / self.status.spec.scrub_bytes_per_s as f64);
-        if self.status.sleep(pause) { Ok(read) } else { Err(ErrorKind::Interrupted.into()) }
+        // An open file would keep a deleted segment's space from being freed.
+        if self.status.sleep(pause) && self.view.has(self.segment) {
+            Ok(read)
+        } else {
+            Err(ErrorKind::Interrupted.into())
+        }
     }
 
     fn length(&self) -> io::Result<u64> {

@@ -126,9 +126,9 @@ fn retention_counts_compressed_bytes_and_a_deleted_segment_stays_deleted() {
     view.compress(&waiting[1], &AtomicBool::new(false)).unwrap().unwrap();
     log.set_retention(300_000, None);
     // Delay the deletion of the file, as if the compression thread were about to rename it.
-    let renaming = view.renaming.lock().unwrap();
+    let names = view.names.lock().unwrap();
     log.retain(0, 0, |_| {}).unwrap();
-    drop(renaming);
+    drop(names);
     assert_eq!(view.compress(&waiting[0], &AtomicBool::new(false)).unwrap(), None);
     log.retain(0, 0, |_| {}).unwrap();
     assert_eq!(view.compress(&waiting[0], &AtomicBool::new(false)).unwrap(), None);
@@ -210,6 +210,7 @@ fn disk_faults_leave_the_plain_segment_and_a_retry_succeeds() {
     }
     let stopped = log.view().compress(&log.view().compressible()[0], &AtomicBool::new(true));
     assert_eq!(stopped.unwrap_err().error.kind(), std::io::ErrorKind::Interrupted);
+    assert!(fixture.files("replacement").is_empty());
     log.view().compress_closed().unwrap();
     assert_eq!((compressed_count(&fixture), all(&log.view())), (1, numbered(0..100)));
 }

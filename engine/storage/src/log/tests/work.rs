@@ -210,7 +210,7 @@ fn startup_reads_neither_closed_segments_nor_records_without_ids() {
     log.write(0).unwrap();
     let (view, segments) = (log.view(), log.view().segments());
     view.compress(&segments[0], &false.into()).unwrap();
-    segments.iter().for_each(|segment| view.seal(segment).unwrap());
+    segments.iter().for_each(|segment| view.seal(segment, &false.into()).unwrap());
     drop(log);
     let (log, _) = EventLog::open(Arc::new(CountingDisk(read.clone())), &fixture.directory(), options).unwrap();
     assert_eq!(drain(&mut log.view().reader_since(0).unwrap().needing(Contents::IDS)), []);
