@@ -101,6 +101,7 @@ impl DataDirectory {
 
     /// Opens a data directory without locking it. An engine may be running on it, or start at any time.
     pub fn open_read_only(path: &Path) -> Result<Self, StorageError> {
+        refuse_incomplete_backup(path)?;
         let lock = File::open(path.join("lock")).map_err(|error| lock_file_error(path, error))?;
         Ok(Self { path: path.to_owned(), owner: Owner::this("a reader", ""), _lock: lock })
     }
@@ -150,6 +151,7 @@ impl DataDirectory {
 
     /// Records the start of a run, and returns how the previous run exited.
     pub fn begin_run(&self) -> Result<LastEnd, StorageError> {
+        refuse_incomplete_backup(&self.path)?;
         let path = self.path.join("run");
         let last = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => LastEnd::None,
@@ -256,12 +258,29 @@ impl DataDirectory {
         let mut names = Vec::new();
         for entry in entries {
             let entry = entry.map_err(StorageError::at(&dir, "list"))?;
-            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            // Follow symbolic links, as the engine does when it opens a stream.
+            let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
+            let is_directory = match entry.path().metadata() {
+                Err(error) if is_link => return Err(StorageError::new(&entry.path(), "open", error)),
+                metadata => metadata.is_ok_and(|metadata| metadata.is_dir()),
+            };
             names.extend(entry.file_name().into_string().ok().filter(|_| is_directory));
         }
         names.sort();
         Ok(names)
     }
+}
+
+/// Name of the file that marks a backup until its first run has finished.
+pub(crate) const INCOMPLETE_BACKUP: &str = "incomplete";
+
+fn refuse_incomplete_backup(directory: &Path) -> Result<(), StorageError> {
+    if !directory.join(INCOMPLETE_BACKUP).exists() {
+        return Ok(());
+    }
+    let why = "it is an incomplete backup; run `eventstream backup` again, or delete the file `incomplete` to use the \
+               part that was copied";
+    Err(StorageError::invalid(directory, "use", why))
 }
 
 fn lock_file_error(directory: &Path, error: std::io::Error) -> StorageError {

@@ -14,7 +14,13 @@ pub fn decompress(directory: &Path) -> Result<Verdict, String> {
     let progress = Progress::shown_unless(false, "segments decompressed");
     let (mut segments, mut lost) = (0, 0);
     for stream in directory.streams().map_err(|error| error.to_string())? {
-        let converted = local_view(&directory, &stream)?.decompress(|index| {
+        let view = local_view(&directory, &stream)?;
+        lost += view
+            .segments()
+            .windows(2)
+            .map(|pair| pair[1].base_offset().saturating_sub(pair[0].next_offset()))
+            .sum::<u64>();
+        let converted = view.decompress(|index| {
             segments += 1;
             lost += index.quarantined.iter().map(|range| range.until - range.from).sum::<u64>();
             progress.set(segments);
@@ -23,7 +29,7 @@ pub fn decompress(directory: &Path) -> Result<Verdict, String> {
     }
     drop(progress);
     if lost > 0 {
-        eprintln!("eventstream: {lost} records were in corrupt blocks; `eventstream log verify` lists their offsets");
+        eprintln!("eventstream: {lost} records are corrupt or missing; `eventstream log verify` lists their offsets");
     }
     printed(writeln!(std::io::stdout(), "decompressed {segments} segments"))?;
     Ok(Verdict::of(lost > 0))

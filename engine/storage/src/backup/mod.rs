@@ -22,7 +22,7 @@ use eventstream_core::clock::unix_now;
 use super::directory::DataDirectory;
 use super::disk::{Disk, DiskFile};
 use super::error::StorageError;
-use super::format::{Kind, LetterQueue};
+use super::format::{Kind, LetterQueue, SegmentName};
 use super::log::{Item, Segment, Survey, Trust, View, is_compressed, verify_segment, write_index};
 use target::{Extent, Target};
 
@@ -31,7 +31,7 @@ use target::{Extent, Target};
 const SMALL_FILES: [&str; 4] = ["subscriptions/added", "subscriptions/positions", "subscriptions/owners", "templates"];
 
 /// Maximum number of attempts to capture both dead letter queues consistently.
-const LETTER_ATTEMPTS: usize = 6;
+const CAPTURE_ATTEMPTS: usize = 6;
 
 /// The result of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
@@ -54,14 +54,14 @@ pub fn back_up(
     let mut target = Target::open(&**disk, source.path(), target, progress)?;
     let copied = copy_all(disk, source, &mut target);
     // Save the manifest even after an error, so that the next run need not start over.
-    let report = target.finish();
+    let report = target.finish(copied.is_ok());
     copied.and(report)
 }
 
 fn copy_all(disk: &Arc<dyn Disk>, source: &DataDirectory, target: &mut Target) -> Result<(), StorageError> {
     let small_files = SMALL_FILES.iter().map(|name| read_if_present(&source.path().join(name)));
     let small_files: Vec<_> = small_files.collect::<Result<_, _>>()?;
-    let letters = capture_letters(disk, source)?;
+    let letters = capture_dead_letters(disk, source)?;
     for stream in source.streams()? {
         let view = survey(disk, &source.stream(&stream), &stream)?;
         let files = view.segments().to_vec().into_iter().map(|segment| open_segment(&view, &segment));
@@ -107,9 +107,9 @@ struct CapturedQueue {
 
 /// Captures both dead letter queues. A replay can move a dead letter from the second queue to the first between the
 /// two captures, which would leave it in neither. In that case, the queues are captured again in the opposite order.
-fn capture_letters(disk: &Arc<dyn Disk>, source: &DataDirectory) -> Result<Vec<CapturedQueue>, StorageError> {
+fn capture_dead_letters(disk: &Arc<dyn Disk>, source: &DataDirectory) -> Result<Vec<CapturedQueue>, StorageError> {
     let mut queues: Vec<_> = LetterQueue::ALL.into_iter().filter(|queue| source.letters(*queue).is_dir()).collect();
-    for _ in 0..LETTER_ATTEMPTS {
+    for _ in 0..CAPTURE_ATTEMPTS {
         let (started_ns, mut captured) = (unix_now(), Vec::new());
         for queue in &queues {
             let view = survey(disk, &source.letters(*queue), queue.as_str())?;
@@ -149,14 +149,14 @@ fn copy_stream(
     directory: &str,
     target: &mut Target,
 ) -> Result<(), StorageError> {
+    check_same_history(view, directory, target)?;
     target.make_directory(directory)?;
     let (segments, mut kept) = (view.segments(), Vec::new());
-    for (place, (segment, file)) in segments.iter().zip(files).enumerate() {
-        let next = segments.get(place + 1);
+    for (index, (segment, file)) in segments.iter().zip(files).enumerate() {
+        let next = segments.get(index + 1);
         match file? {
             Some(file) => {
-                let next_offset = next.map_or(segment.next_offset(), |next| next.base_offset());
-                copy_segment(view, segment, &*file, next_offset, directory, target)?;
+                copy_segment(view, segment, &*file, next.map(|next| next.base_offset()), directory, target)?;
                 kept.extend([segment.file(), segment.header.name.index_file()]);
             }
             // The engine deletes an empty segment after a write error.
@@ -171,14 +171,29 @@ fn copy_stream(
     target.remove_others(directory, &kept)
 }
 
+/// Fails if the stream has been emptied or rolled back, because updating the backup would then destroy its events.
+fn check_same_history(view: &View, directory: &str, target: &Target) -> Result<(), StorageError> {
+    let segments = view.segments();
+    let is_foreign = |name: SegmentName| match segments.binary_search_by_key(&name.number, |segment| segment.number()) {
+        Ok(index) => segments[index].header.name != name,
+        Err(index) => index == segments.len(),
+    };
+    if !target.segments_in(directory).any(is_foreign) {
+        return Ok(());
+    }
+    let why =
+        "the backup has segments that this stream has lost or replaced; keep that backup, and use a new directory";
+    Err(StorageError::invalid(&view.directory, "back up", why))
+}
+
 const OVERTAKEN: &str = "retention deleted all segments before they could be copied; raise the retention limit";
 
-/// Copies the new part of a segment and verifies it. The segment should end at `next_offset`.
+/// Copies the new part of a segment and verifies it. `next_base` is the first offset of the next segment.
 fn copy_segment(
     view: &View,
     segment: &Segment,
     file: &dyn DiskFile,
-    next_offset: u64,
+    next_base: Option<u64>,
     directory: &str,
     target: &mut Target,
 ) -> Result<(), StorageError> {
@@ -186,6 +201,16 @@ fn copy_segment(
     let is_compressed = segment.is_compressed() || is_compressed(file).map_err(StorageError::at(&path, "read"))?;
     let bytes = if is_compressed { file.length().map_err(StorageError::at(&path, "read"))? } else { segment.end() };
     let (name, extent) = (format!("{directory}/{}", segment.file()), Extent { bytes, is_compressed });
+    let next_offset = segment.next_offset();
+    let missing = next_base.map_or(0, |base| base.saturating_sub(next_offset));
+    if missing > 0 {
+        target.report(format!("{directory}: the source lacks {missing} records from offset {next_offset}"));
+    }
+    // Recovery can cut unsynced records from a segment, but then the next segment starts at its new end.
+    if target.has_more(&name, extent) && next_base != Some(next_offset) {
+        target.report(format!("{name}: the source has become shorter; the backup keeps its earlier copy"));
+        return Ok(());
+    }
     if target.has(&name, extent) {
         return Ok(());
     }
@@ -193,6 +218,6 @@ fn copy_segment(
     target.replace(&index_file, None)?;
     let (copy, directory) = (target.copy(file, &path, &name, extent)?, target.path(directory));
     let (index, findings) = verify_segment(disk, &directory, &*copy.file, &segment.header, next_offset)?;
-    let is_stored = target.commit(copy, findings.is_damage().then(|| findings.to_string()))?;
+    let is_stored = target.commit(copy, findings.is_damage().then(|| findings.describe_corruption()))?;
     index.filter(|_| is_stored && !is_compressed).map_or(Ok(()), |index| write_index(disk, &directory, &index))
 }

@@ -62,7 +62,7 @@ fn copy_files(disk: &dyn Disk, source: &Path, target: &mut Target, first_copied:
         };
         let bytes = segment.end.min(file.length().map_err(StorageError::at(&path, "read"))?);
         let extent = Extent { bytes, is_compressed: false };
-        if !target.has(&name, extent) {
+        if !target.has(&name, extent) && !target.has_more(&name, extent) {
             let copy = target.copy(&*file, &path, &name, extent)?;
             target.commit(copy, None)?;
             *first_copied = SegmentName::of_file(segment.file).map_or(0, |name| name.base_index).min(*first_copied);
@@ -80,7 +80,7 @@ fn copy_files(disk: &dyn Disk, source: &Path, target: &mut Target, first_copied:
     target.remove_others(DIRECTORY, &kept)
 }
 
-/// Checks that a node could open the copy. Retention without limits does that, and changes nothing.
+/// Checks that a node could open the copy. Trimming without limits opens the log, and deletes nothing.
 fn check_opens(target: &Target) -> Result<(), StorageError> {
     let path = target.path(DIRECTORY);
     let open = || FileDisk::new(&path).map_err(StorageError::at(&path, "open"));

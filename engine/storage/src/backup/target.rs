@@ -4,13 +4,16 @@
 //! copies only what lies beyond that part.
 
 use std::collections::BTreeMap;
+use std::fs::Permissions;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::super::directory::{DataDirectory, Owner};
+use super::super::directory::{DataDirectory, INCOMPLETE_BACKUP, Owner};
 use super::super::disk::{Disk, DiskFile, make_directory};
 use super::super::error::StorageError;
+use super::super::format::{HEADER_BYTES, SegmentName};
 use super::{BackupReport, if_present, read_if_present};
 
 const MANIFEST: &str = "backup";
@@ -49,6 +52,8 @@ pub(super) struct Target<'t> {
     manifest: Manifest,
     report: BackupReport,
     progress: &'t dyn Fn(u64),
+    /// The latest temporary file.
+    partial: Option<PathBuf>,
 }
 
 impl<'t> Target<'t> {
@@ -64,11 +69,14 @@ impl<'t> Target<'t> {
         let identity = String::from_utf8_lossy(&identity).trim().to_owned();
         let source = source.canonicalize().map_err(StorageError::at(source, "open"))?;
         let absolute = std::path::absolute(path).map_err(StorageError::at(path, "open"))?;
-        if absolute.ancestors().find_map(|known| known.canonicalize().ok()).is_some_and(|it| it.starts_with(&source)) {
+        if absolute
+            .ancestors()
+            .find_map(|known| known.canonicalize().ok())
+            .is_some_and(|known| known.starts_with(&source))
+        {
             return refuse("it is inside the data directory");
         }
         let entries = if_present(std::fs::read_dir(path)).map_err(StorageError::at(path, "list"))?;
-        let is_new = entries.is_none();
         let is_foreign = |entry: std::fs::DirEntry| {
             !["lost+found", "lock", "backup.new"].iter().any(|name| entry.file_name() == *name)
         };
@@ -76,11 +84,7 @@ impl<'t> Target<'t> {
             return refuse("it is neither empty nor an earlier backup");
         }
         let directory = DataDirectory::lock_or_make(path, Owner::this("eventstream backup", "backup"))?;
-        if is_new {
-            // The copy must not be readable by more users than the original.
-            let copied = std::fs::metadata(&source).and_then(|of| std::fs::set_permissions(path, of.permissions()));
-            copied.map_err(StorageError::at(path, "set the permissions"))?;
-        }
+        let is_new = !path.join(MANIFEST).exists();
         let manifest = match read_if_present(&path.join(MANIFEST))?.map(|bytes| serde_json::from_slice(&bytes)) {
             None => Manifest { identity: identity.clone(), segments: BTreeMap::new() },
             Some(Ok(manifest)) => manifest,
@@ -92,14 +96,27 @@ impl<'t> Target<'t> {
         if manifest.identity != identity {
             return refuse("it is a backup of a different event log, which would be deleted; use a new directory");
         }
-        let this = Self { disk, directory, manifest, report: BackupReport::default(), progress };
-        this.save_manifest()?;
-        // An engine that starts on the copy must recover as after a crash.
-        this.directory.begin_run()?;
+        let this = Self { disk, directory, manifest, report: BackupReport::default(), progress, partial: None };
+        if is_new {
+            // The copy must not be readable by more users than the original. Some file systems have no modes.
+            let mode = |path: &Path| path.metadata().map_or(0o700, |metadata| metadata.mode());
+            let _ = std::fs::set_permissions(path, Permissions::from_mode(mode(path) & (mode(&source) | 0o700)));
+            this.save_manifest()?;
+        }
+        if !this.path("run").exists() {
+            // An engine that starts on the copy must recover as after a crash.
+            this.directory.begin_run()?;
+            this.directory.replace(INCOMPLETE_BACKUP, "")?;
+        }
         Ok(this)
     }
 
-    pub fn finish(mut self) -> Result<BackupReport, StorageError> {
+    pub fn finish(mut self, is_complete: bool) -> Result<BackupReport, StorageError> {
+        // After an error, the partial file may be what fills the disk.
+        self.partial.iter().for_each(|partial| drop(self.disk.remove(partial)));
+        if is_complete {
+            self.replace(INCOMPLETE_BACKUP, None)?;
+        }
         self.save_manifest()?;
         self.report.total_bytes = self.manifest.segments.values().map(|extent| extent.bytes).sum();
         Ok(self.report)
@@ -127,6 +144,23 @@ impl<'t> Target<'t> {
         self.verified(name) == Some(extent)
     }
 
+    /// Returns whether the backup has more of a plain segment than the source has now.
+    pub fn has_more(&self, name: &str, extent: Extent) -> bool {
+        let is_longer = |earlier: Extent| !earlier.is_compressed && earlier.bytes > extent.bytes;
+        !extent.is_compressed && self.verified(name).is_some_and(is_longer)
+    }
+
+    /// Returns the names of the verified segments in a directory that have records.
+    pub fn segments_in<'s>(&'s self, directory: &'s str) -> impl Iterator<Item = SegmentName> + 's {
+        let with_records = self.manifest.segments.iter().filter(|(_, extent)| extent.bytes > HEADER_BYTES as u64);
+        let files = with_records.filter_map(move |(name, _)| name.strip_prefix(directory)?.strip_prefix('/'));
+        files.filter_map(|file| SegmentName::of_file(file, SegmentName::SEGMENT))
+    }
+
+    pub fn report(&mut self, corruption: String) {
+        self.report.corruption.push(corruption);
+    }
+
     /// Copies the part of `source` that the backup lacks. A plain segment only ever grows, so that part is appended.
     pub fn copy(
         &mut self,
@@ -138,6 +172,7 @@ impl<'t> Target<'t> {
         let is_prefix = |earlier: &Extent| !earlier.is_compressed && !extent.is_compressed;
         let start = self.verified(name).filter(is_prefix).map(|earlier| earlier.bytes.min(extent.bytes));
         let partial = start.is_none().then(|| self.path(name).with_file_name(PARTIAL));
+        self.partial.clone_from(&partial);
         let path = partial.clone().unwrap_or_else(|| self.path(name));
         let file = if partial.is_some() { self.create(&path) } else { self.disk.open(&path) };
         let file = file.map_err(StorageError::at(&path, "open"))?;
@@ -198,12 +233,14 @@ impl<'t> Target<'t> {
         self.rename(&partial, &path)
     }
 
-    /// Deletes the files in a directory that are not in `kept`, oldest segment first.
+    /// Deletes the files in a directory that are older than the first segment in `kept`, and not in `kept` themselves.
+    /// Retention deletes only the oldest segments, so the source has lost any other file that it lacks.
     pub fn remove_others(&mut self, directory: &str, kept: &[String]) -> Result<(), StorageError> {
         let path = self.path(directory);
         let mut files = self.disk.list(&path).map_err(StorageError::at(&path, "list"))?;
         files.sort();
-        for file in files.iter().filter(|file| !kept.contains(file)) {
+        let first = kept.iter().filter(|file| file.ends_with(SegmentName::SEGMENT)).min();
+        for file in files.iter().filter(|file| Some(*file) < first && !kept.contains(file)) {
             let name = format!("{directory}/{file}");
             self.manifest.segments.remove(&name);
             self.replace(&name, None)?;

@@ -99,3 +99,32 @@ fn a_power_cut_at_any_step_leaves_the_earlier_backup_usable() {
         }
     }
 }
+
+#[test]
+fn losses_in_the_source_never_reach_the_backup() {
+    let fixture = Fixture::new();
+    fixture.back_up(&|_| {});
+    let view = fixture.log.borrow().view();
+    let path = |index: usize| view.directory.join(view.segments()[index].file());
+    let shorten = |index| std::fs::File::options().write(true).open(path(index)).unwrap().set_len(500).unwrap();
+    let losses: [&dyn Fn(); 3] = [&|| shorten(2), &|| std::fs::remove_file(path(1)).unwrap(), &|| shorten(0)];
+    for lose in losses {
+        lose();
+        assert!(!fixture.back_up(&|_| {}).corruption.is_empty());
+        assert_eq!(fixture.offsets(), 0..200);
+    }
+    std::fs::remove_file(path(2)).unwrap();
+    assert!(back_up(&(Arc::new(RealDisk) as Arc<dyn Disk>), &fixture.source, &fixture.target(), &|_| {}).is_err());
+    assert_eq!(fixture.offsets(), 0..200);
+}
+
+#[test]
+fn a_first_backup_is_unusable_until_it_is_complete_and_follows_linked_streams() {
+    let fixture = Fixture::new();
+    let elsewhere = fixture.scratch.path().join("elsewhere");
+    std::fs::rename(fixture.source.stream("s"), &elsewhere).unwrap();
+    std::os::unix::fs::symlink(elsewhere, fixture.source.stream("s")).unwrap();
+    fixture.back_up(&|_| assert!(DataDirectory::open_read_only(&fixture.target()).is_err()));
+    assert!(DataDirectory::open_read_only(&fixture.target()).is_ok());
+    assert_eq!(fixture.offsets(), 0..200);
+}

@@ -50,7 +50,7 @@ impl View {
 
     /// Compresses a segment, and returns its new size. Returns `None` if retention has deleted it.
     ///
-    /// Fails with `InvalidData` if the segment is corrupt or unreadable, and with `Interrupted` once `stop` is set.
+    /// Fails with `InvalidData` if the segment is corrupt, and with `Interrupted` once `stop` is set.
     pub(crate) fn compress(&self, segment: &Segment, stop: &AtomicBool) -> Result<Option<u64>, StorageError> {
         let path = self.directory.join(segment.file());
         let compressed = self.disk.open_to_read(&path).and_then(|source| {
@@ -120,8 +120,7 @@ fn write_compressed(source: &dyn DiskFile, segment: &Segment, out: &mut Output) 
     let mut position = HEADER_BYTES as u64;
     out.write(&header.encode_compressed())?;
     for offset in segment.base_offset()..next_offset {
-        let unreadable = |error| invalid(format!("the record at offset {offset} is unreadable: {error}"));
-        let Step::Record { bytes, .. } = scan.step(&mut window, position, offset).map_err(unreadable)? else {
+        let Step::Record { bytes, .. } = scan.step(&mut window, position, offset)? else {
             return Err(invalid(format!("the record at offset {offset} is corrupt")));
         };
         let record = window.peek(position, bytes);

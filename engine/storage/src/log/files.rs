@@ -150,7 +150,7 @@ impl Files {
         for file in self.disk.list(&self.directory).unwrap_or_default() {
             let Some(name) = SegmentName::of_file(&file, SegmentName::INDEX) else { continue };
             let found = segments.binary_search_by_key(&name.number, |segment| segment.header.name.number);
-            if found.map_or_else(|place| place == 0 && !segments.is_empty(), |found| segments[found].is_compressed()) {
+            if found.map_or_else(|index| index == 0 && !segments.is_empty(), |found| segments[found].is_compressed()) {
                 let _ = self.disk.remove(&self.directory.join(file));
             }
         }

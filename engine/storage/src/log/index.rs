@@ -132,8 +132,8 @@ impl Index {
         (self.first_time_ns.saturating_sub(self.step_back_ns), self.last_time_ns)
     }
 
-    /// Marks the offsets before `offset` that the index lacks as lost. Returns the size of the corrupt range that stands
-    /// for them.
+    /// Marks the offsets before `offset` that the index lacks as lost. Returns the size of the corrupt range that
+    /// replaces them in the file.
     pub(super) fn skip_to(&mut self, offset: u64) -> u64 {
         let bytes = offset.saturating_sub(self.next_offset) * RECORD_BYTES_MIN as u64;
         if bytes > 0 {

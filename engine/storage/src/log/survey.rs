@@ -62,6 +62,23 @@ impl Findings {
     pub fn is_damage(&self) -> bool {
         !(self.quarantined.is_empty() && self.missing.is_empty() && self.headers.is_empty())
     }
+
+    /// Describes the corrupt or missing data for an operator, in one line of bounded length.
+    pub(crate) fn describe_corruption(&self) -> String {
+        let ranges = self.quarantined.iter().map(|Damaged { segment, range }| {
+            let Quarantined { position, bytes, from, until } = range;
+            format!(
+                "{bytes} bytes at {position} of {segment} are corrupt ({} records from offset {from})",
+                until - from
+            )
+        });
+        let missing = self
+            .missing
+            .iter()
+            .map(|gap| format!("{} records from offset {} are missing", gap.until - gap.from, gap.from));
+        let headers = self.headers.iter().map(|segment| format!("the header of {segment} is corrupt"));
+        ranges.chain(missing).chain(headers).take(NAMED).collect::<Vec<_>>().join("; ")
+    }
 }
 
 /// Maximum number of findings of each kind listed in a log line. `eventstream log info` lists them all.

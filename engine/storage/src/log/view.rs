@@ -147,7 +147,7 @@ impl Segment {
         Ok(self.is_compressed() || self.entries.is_none() && is_compressed(file)?)
     }
 
-    pub(super) fn is_abandoned(&self) -> bool {
+    pub(crate) fn is_abandoned(&self) -> bool {
         self.abandoned.load(Ordering::Relaxed)
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::super::error::StorageError;
 use super::super::log::View;
+use super::write_rate::WriteRate;
 use super::{LOG_TARGET, MaintenanceStatus};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -18,10 +19,17 @@ pub(super) fn run(status: &MaintenanceStatus) {
     // For each stream, the number of the first segment that may lack an index file.
     let mut unsealed = vec![0; views.len()];
     let mut pause = Duration::ZERO;
+    let (mut write_rate, mut failure_count) = (WriteRate::new(views), 0);
     while status.sleep(pause) {
+        let is_paused = write_rate.is_bursting(views);
+        status.is_paused.store(is_paused, Ordering::Relaxed);
+        if is_paused {
+            pause = POLL_INTERVAL;
+            continue;
+        }
         let (mut has_worked, mut failure) = (false, None);
         for (view, unsealed) in views.iter().zip(&mut unsealed).filter(|(view, _)| !view.is_recovering()) {
-            match compress_newest(status, view) {
+            match compress_next(status, view, failure_count) {
                 Ok(has_compressed) => has_worked |= has_compressed,
                 Err(error) => failure = Some(error),
             }
@@ -35,40 +43,51 @@ pub(super) fn run(status: &MaintenanceStatus) {
             Some(_) => (2 * pause).clamp(POLL_INTERVAL, BACKOFF_MAX),
             None => POLL_INTERVAL,
         };
-        note(status, failure);
+        failure_count += usize::from(failure.is_some());
+        if failure.is_none() && !has_worked {
+            failure_count = 0;
+        }
+        publish_outcome(status, failure);
     }
 }
 
-/// Compresses the newest segment in a stream's backlog. Returns whether there was one.
-fn compress_newest(status: &MaintenanceStatus, view: &View) -> Result<bool, StorageError> {
-    let Some(segment) = status.backlog(view).pop() else { return Ok(false) };
-    match view.compress(&segment, &status.stop) {
+/// Compresses the newest segment in a stream's backlog. Returns whether there was one. Each earlier failure moves
+/// the choice to the next older segment, so that one segment cannot block the others.
+fn compress_next(status: &MaintenanceStatus, view: &View, failure_count: usize) -> Result<bool, StorageError> {
+    let backlog = status.backlog(view);
+    let Some(segment) = backlog.iter().rev().nth(failure_count % backlog.len().max(1)) else { return Ok(false) };
+    match view.compress(segment, &status.stop) {
         Ok(bytes) => {
             let saved_bytes = bytes.map_or(0, |bytes| segment.end().saturating_sub(bytes));
             status.saved_bytes.fetch_add(saved_bytes, Ordering::Relaxed);
         }
         Err(error) if error.error.kind() == ErrorKind::InvalidData => {
-            status.found_corrupt(view, &segment, error.to_string());
+            status.found_corrupt(view, segment, error.to_string());
         }
         Err(error) => return Err(error),
     }
     Ok(true)
 }
 
-/// Writes the missing index files of the closed segments from number `unsealed` on. A failure only costs a scan at the
-/// next startup.
+/// Writes the missing index files of the closed segments from number `unsealed` on. A missing file only costs a scan at
+/// the next startup, but a failed sync means that the segment may not be on disk.
 fn seal(status: &MaintenanceStatus, view: &View, unsealed: &mut u64) {
     let (segments, first) = (view.segments(), *unsealed);
     for segment in segments.iter().filter(|segment| segment.number() >= first && segment.index().is_some()) {
-        if status.is_stopping() || view.seal(segment, &status.stop).is_err() {
+        if status.is_stopping() {
             return;
+        }
+        match view.seal(segment, &status.stop) {
+            Ok(()) => {}
+            Err(error) if segment.is_abandoned() => status.found_corrupt(view, segment, error.to_string()),
+            Err(_) => return,
         }
         *unsealed = segment.number() + 1;
     }
 }
 
 /// Publishes the outcome of a round, and logs when compression starts or stops failing.
-fn note(status: &MaintenanceStatus, failure: Option<StorageError>) {
+fn publish_outcome(status: &MaintenanceStatus, failure: Option<StorageError>) {
     let error = failure.map(|error| error.to_string());
     let before = std::mem::replace(&mut status.problems().compression_error, error.clone());
     match (before, error) {

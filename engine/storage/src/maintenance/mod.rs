@@ -9,6 +9,7 @@
 
 mod compressor;
 mod scrubber;
+mod write_rate;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -75,6 +76,8 @@ pub struct StorageReport {
 pub struct MaintenanceStatus {
     spec: MaintenanceSpec,
     stop: AtomicBool,
+    /// Set during a burst of writes. The threads then start no new segment.
+    is_paused: AtomicBool,
     saved_bytes: AtomicU64,
     scrubbed_bytes: AtomicU64,
     scrub_passes: AtomicU64,
@@ -165,6 +168,7 @@ impl Maintenance {
         let status = Arc::new(MaintenanceStatus {
             spec,
             stop: AtomicBool::new(false),
+            is_paused: AtomicBool::new(false),
             saved_bytes: AtomicU64::new(0),
             scrubbed_bytes: AtomicU64::new(0),
             scrub_passes: AtomicU64::new(0),

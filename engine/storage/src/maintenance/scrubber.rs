@@ -12,7 +12,7 @@ use super::super::log::{Findings, Segment, View, verify_segment};
 use super::{LOG_TARGET, MaintenanceStatus};
 
 const PASS_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Pause before another attempt to open a file, when the process is out of descriptors.
+/// Polling interval during a burst of writes, and while the process is out of descriptors.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn run(status: &MaintenanceStatus) {
@@ -32,15 +32,16 @@ pub(super) fn run(status: &MaintenanceStatus) {
 
 fn scrub(status: &MaintenanceStatus, view: &View) {
     let segments = view.segments();
-    for (place, segment) in segments.iter().enumerate().filter(|(_, segment)| segment.index().is_some()) {
-        let next_offset = segments.get(place + 1).map_or(segment.next_offset(), |next| next.base_offset());
+    for (index, segment) in segments.iter().enumerate().filter(|(_, segment)| segment.index().is_some()) {
+        let next_offset = segments.get(index + 1).map_or(segment.next_offset(), |next| next.base_offset());
+        while status.is_paused.load(Ordering::Relaxed) && status.sleep(RETRY_INTERVAL) {}
         let verified = verify(status, view, segment, next_offset);
         if status.is_stopping() {
             return;
         }
         match verified {
             _ if !view.has(segment) => {}
-            Ok(findings) if findings.is_damage() => status.found_corrupt(view, segment, findings.to_string()),
+            Ok(findings) if findings.is_damage() => status.found_corrupt(view, segment, findings.describe_corruption()),
             Ok(_) => drop(status.problems().corrupt.remove(&(view.stream.clone(), segment.number()))),
             Err(error) => status.found_corrupt(view, segment, error.to_string()),
         }

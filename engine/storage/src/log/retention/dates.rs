@@ -40,14 +40,16 @@ impl EventLog {
     pub(super) fn date_segments(&mut self, time_ns: u64, wall_ns: u64) -> Vec<u64> {
         let segments = self.view.segments();
         let active = self.active.as_ref().map(|active| &active.index);
-        let mut behind_ns = time_ns;
+        let (mut behind_ns, mut next_base) = (time_ns, 0);
         let mut dates: Vec<u64> = segments
             .iter()
             .rev()
             .map(|segment| {
+                let had_records = std::mem::replace(&mut next_base, segment.base_offset()) > segment.base_offset();
                 let Some(index) = segment.index().map(|index| &**index).or(active).filter(|index| index.records > 0)
                 else {
-                    return 0;
+                    // A segment that has lost all its records is evidence of corruption, so it expires like any other.
+                    return if had_records { behind_ns } else { 0 };
                 };
                 let date = self.dates.date(index, behind_ns, (time_ns, wall_ns));
                 if index.first_time_ns <= wall_ns {
