@@ -21,7 +21,7 @@ pub(super) fn run(status: &MaintenanceStatus) {
     let mut pause = Duration::ZERO;
     let (mut write_rate, mut failure_count) = (WriteRate::new(views), 0);
     while status.sleep(pause) {
-        let is_paused = write_rate.is_bursting(views);
+        let is_paused = write_rate.is_high(views);
         status.is_paused.store(is_paused, Ordering::Relaxed);
         if is_paused {
             pause = POLL_INTERVAL;
