@@ -127,7 +127,7 @@ pub struct Searcher {
     buffer: Vec<u8>,
     /// The first item, which was read to learn whether the engine accepts the search.
     first: Option<SearchItem>,
-    has_ended: bool,
+    is_finished: bool,
 }
 
 impl Searcher {
@@ -150,7 +150,7 @@ impl Searcher {
         let connection = target.connect().map_err(failed)?;
         let timeout = if target.watch() == Watch::SeveralAddresses { ATTEMPT_TIMEOUT } else { CONNECT_TIMEOUT };
         connection.set_read_timeout(Some(timeout)).map_err(failed)?;
-        let mut searcher = Self { session, connection, buffer: vec![0; READ_BYTES], first: None, has_ended: false };
+        let mut searcher = Self { session, connection, buffer: vec![0; READ_BYTES], first: None, is_finished: false };
         searcher.first = Some(searcher.read()?);
         searcher.connection.set_read_timeout(Some(SearchSession::IDLE_TIMEOUT)).map_err(failed)?;
         Ok(searcher)
@@ -188,11 +188,11 @@ impl Iterator for Searcher {
     type Item = Result<SearchItem, SearchError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.has_ended {
+        if self.is_finished {
             return None;
         }
         let item = self.first.take().map_or_else(|| self.read(), Ok);
-        self.has_ended = matches!(item, Ok(SearchItem::End(_)) | Err(_));
+        self.is_finished = matches!(item, Ok(SearchItem::End(_)) | Err(_));
         Some(item)
     }
 }

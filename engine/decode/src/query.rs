@@ -121,6 +121,11 @@ impl PayloadQuery {
         self.summary.as_ref().is_some_and(|summary| summary.has_overflowed)
     }
 
+    /// Returns whether a summary has cut a long value, so that different values may share a row.
+    pub fn has_cut_keys(&self) -> bool {
+        self.summary.as_ref().is_some_and(|summary| summary.has_cut_keys)
+    }
+
     /// Returns the number of payloads whose fields were needed, but that were not JSON.
     pub fn invalid_count(&self) -> u64 {
         self.invalid_count

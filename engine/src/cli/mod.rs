@@ -21,6 +21,8 @@ pub use log::{LogCommand, decompress, stream_views};
 pub use subscriptions::SubscriptionsCommand;
 pub use user::UserCommand;
 
+pub use log::search_catalog;
+
 use std::path::Path;
 
 use crate::storage::directory::{DataDirectory, Owner};

@@ -20,6 +20,16 @@ pub(crate) struct Stream {
     pub topics: Vec<TopicFilter>,
     /// For the replicated stream of a running engine, returns whether this node is up to date.
     pub is_current: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+    /// Offset from which records are not known to be committed. Only the directory of a cluster node has such records.
+    pub committed_offset: u64,
+    /// Whether records after the end of the view are corrupt or missing.
+    pub has_lost_tail: bool,
+}
+
+impl Stream {
+    pub fn new(view: Arc<View>) -> Self {
+        Self { view, topics: Vec::new(), is_current: None, committed_offset: u64::MAX, has_lost_tail: false }
+    }
 }
 
 /// The streams to search, and the topics that are not stored.
@@ -41,8 +51,11 @@ fn overlaps(filter: &TopicFilter, others: &[TopicFilter]) -> bool {
 impl Catalog {
     /// Creates a catalog of streams whose configuration is unknown.
     pub fn of_views(views: Vec<Arc<View>>) -> Self {
-        let stream = |view| Stream { view, topics: Vec::new(), is_current: None };
-        Self { streams: views.into_iter().map(stream).collect(), unstored: Vec::new() }
+        Self::of_streams(views.into_iter().map(Stream::new).collect())
+    }
+
+    pub(crate) fn of_streams(streams: Vec<Stream>) -> Self {
+        Self { streams, unstored: Vec::new() }
     }
 
     pub(crate) fn new(streams: Vec<Stream>, config: &Config) -> Self {
@@ -75,6 +88,11 @@ impl Catalog {
                            another node";
             omissions.push(omission("node_behind", message.to_owned()));
         }
+        for Stream { view, .. } in self.streams.iter().filter(|stream| stream.has_lost_tail) {
+            let (stream, end) = (&view.stream, view.end_offset());
+            let message = format!("the last records of stream {stream}, from offset {end}, are corrupt or missing");
+            omissions.push(omission("corruption", message));
+        }
         omissions
     }
 
@@ -86,6 +104,9 @@ impl Catalog {
             let created_ns = view.segments().first()?.header.created_ns;
             if view.earliest().offset == 0 || created_ns <= since_ns {
                 return None;
+            }
+            if let Some(deleted_ns) = view.last_deleted_ns() {
+                return Some((view.stream.as_str(), created_ns.min(deleted_ns.saturating_add(1))));
             }
             // Imported records can be older than their segment.
             let mut reader = view.reader(Start::Earliest, None).ok()?;
@@ -109,7 +130,7 @@ fn unstored_topics(config: &Config) -> Vec<(TopicFilter, &'static str)> {
         };
         let decoding = input.decoding.as_ref();
         let keeps_none = decoding.is_some_and(|decoding| decoding.keep == Keep::None);
-        // Such an input needs no topic, and then has this one.
+        // `{input}` is the default topic with `keep: none`, so the operator does not expect events on it.
         if keeps_none && input.topic.as_str() != "{input}" {
             patterns.push((expand(input.topic.as_str()), "their input has `keep: none`"));
         }

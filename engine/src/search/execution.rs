@@ -26,6 +26,8 @@ struct Execution<'a, E> {
     end: SearchEnd,
     /// Number of events or rows that have been emitted.
     result_count: u64,
+    /// Number of matching events that are not known to be committed.
+    unconfirmed_count: u64,
     /// The events for `last`, newest first, and their size.
     newest: Vec<Event>,
     newest_bytes: usize,
@@ -52,6 +54,7 @@ impl Plan {
             plan: self,
             emit,
             result_count: 0,
+            unconfirmed_count: 0,
             newest: Vec::new(),
             newest_bytes: 0,
             window: None,
@@ -64,8 +67,10 @@ impl Plan {
         for (stream, start_ns) in expired {
             if needed_ns.unwrap_or(query.times.start) < start_ns {
                 let start = time::shown(start_ns);
-                execution
-                    .omit("retention", format!("retention has deleted the events of stream {stream} before {start}"));
+                execution.omit(
+                    "retention",
+                    format!("retention has deleted events of stream {stream}, possibly up to {start}"),
+                );
             }
         }
         if is_exhausted {
@@ -81,10 +86,16 @@ impl<E> Execution<'_, E> {
         let mut reported_at = Instant::now();
         while let Some(step) = scan.step() {
             let (stream, searched) = match step {
-                Step::Record(record) => match self.process(&record)? {
-                    Break(()) => return Ok(Break(())),
-                    Continue(()) => continue,
-                },
+                Step::Record(stream, record) => {
+                    let (matched, flow) = (self.end.matched, self.process(&record)?);
+                    if record.offset >= catalog.streams[stream].committed_offset {
+                        self.unconfirmed_count += self.end.matched - matched;
+                    }
+                    if flow.is_break() {
+                        return Ok(flow);
+                    }
+                    continue;
+                }
                 Step::Read(stream, searched) => (stream, searched),
             };
             match searched {
@@ -93,7 +104,9 @@ impl<E> Execution<'_, E> {
                 Ok(Some(Searched::Expired(gap))) => self.add_gap("retention", stream, gap),
                 Err(error) => {
                     let stream = &catalog.streams[stream].view.stream;
-                    self.omit("unreadable", format!("cannot read the rest of stream {stream}: {error}"));
+                    tracing::warn!(%stream, %error, "a search cannot read the event log");
+                    let cause = if self.plan.shows_paths { error.to_string() } else { "see the engine's log".into() };
+                    self.omit("unreadable", format!("cannot read the rest of stream {stream}: {cause}"));
                 }
             }
             if reported_at.elapsed() >= PROGRESS_INTERVAL {
@@ -108,9 +121,9 @@ impl<E> Execution<'_, E> {
 
     fn process(&mut self, record: &RecordView<'_>) -> Result<ControlFlow<()>, E> {
         let time_ns = signed(record.time_ns);
-        let is_left = |window: &mut Window| !(window.start_ns..window.end_ns).contains(&time_ns);
+        let has_passed = |window: &mut Window| !(window.start_ns..window.end_ns).contains(&time_ns);
         if let Output::Rows { every: Some(_), .. } = self.plan.output
-            && let Some(window) = self.window.take_if(is_left)
+            && let Some(window) = self.window.take_if(has_passed)
             && self.emit_rows(window)?.is_break()
         {
             return Ok(Break(()));
@@ -233,14 +246,25 @@ impl<E> Execution<'_, E> {
             self.omit(reason, format!("{count} records of stream {stream}, the first at offset {first}, {cause}"));
         }
         if self.plan.query.has_overflowed() {
-            let message = "the groups do not fit into search.memory_bytes, so rows can be too low by what is in the row \
-                           `other`; narrow the search";
+            let message = "the groups do not fit into search.memory_bytes, so some of their events were counted in the row \
+                 `other`; narrow the search";
             self.omit("memory", message.to_owned());
         }
         let query = &self.plan.query;
         self.end.warnings.extend(query.unseen_fields().map(|name| format!("no searched event has the field `{name}`")));
         if let count @ 1.. = query.invalid_count() {
             self.end.warnings.push(format!("{count} searched events have no fields, because they are not JSON"));
+        }
+        if query.has_cut_keys() {
+            self.end
+                .warnings
+                .push("values longer than 255 bytes were cut, so those that start alike share a row".into());
+        }
+        if let count @ 1.. = self.unconfirmed_count {
+            self.end.warnings.push(format!(
+                "this node's disk does not show whether the cluster committed the last {count} replicated events of \
+                 the result; search a running node to be sure"
+            ));
         }
         self.end.complete = self.end.incomplete.is_empty();
         Ok(self.end)

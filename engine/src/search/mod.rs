@@ -20,6 +20,7 @@ mod outbox;
 mod plan;
 mod scan;
 mod service;
+mod slots;
 
 pub use catalog::Catalog;
 pub(crate) use catalog::Stream;

@@ -46,6 +46,8 @@ pub struct Plan {
     pub(super) output: Output,
     pub(super) limit: Option<u64>,
     pub(super) limits: Limits,
+    /// Whether messages may contain the server's paths.
+    pub(super) shows_paths: bool,
 }
 
 fn invalid(key: &str, message: impl std::fmt::Display) -> SearchError {
@@ -84,7 +86,7 @@ impl Plan {
         let query = PayloadQuery::new(search.condition.as_deref(), summary.as_ref(), limits.memory_bytes)
             .map_err(|error| invalid(error.key, error.message))?;
         let text = search.text.as_deref().map(TextFilter::new);
-        Ok(Self { topics, since_ns, until_ns, text, query, output, limit: search.limit, limits })
+        Ok(Self { topics, since_ns, until_ns, text, query, output, limit: search.limit, limits, shows_paths: true })
     }
 
     /// Returns the first item of the result.

@@ -21,7 +21,8 @@ struct Cursor {
 }
 
 pub(super) enum Step<'a> {
-    Record(RecordView<'a>),
+    /// The next record, from the stream with this index.
+    Record(usize, RecordView<'a>),
     /// The stream with this index has read from the disk. After an error, the rest of that stream is skipped.
     Read(usize, Result<Option<Searched>, StorageError>),
 }
@@ -46,14 +47,14 @@ impl Scan {
             cursor.seek(0);
             return Some(Step::Read(stream, searched));
         }
-        let ready = self.cursors.iter_mut().filter(|cursor| !cursor.is_done);
-        let cursor = match self.newest_first {
-            true => ready.max_by_key(|cursor| cursor.next_ns),
-            false => ready.min_by_key(|cursor| cursor.next_ns),
+        let ready = self.cursors.iter_mut().enumerate().filter(|(_, cursor)| !cursor.is_done);
+        let (stream, cursor) = match self.newest_first {
+            true => ready.max_by_key(|(_, cursor)| cursor.next_ns),
+            false => ready.min_by_key(|(_, cursor)| cursor.next_ns),
         }?;
         let index = cursor.index;
         cursor.seek(index + 1);
-        cursor.search.record(index).map(Step::Record)
+        cursor.search.record(index).map(|record| Step::Record(stream, record))
     }
 
     pub(super) fn progress(&self) -> SearchProgress {

@@ -1,17 +1,19 @@
 //! Runs the searches of an engine, each on a thread of its own.
 //!
-//! The delivery agent calls [`Searches::start`], which therefore takes no lock that a low-priority thread could hold.
+//! The delivery agent only queues a request. One low-priority thread checks the limits, compiles the request, and starts
+//! a thread for it if it is valid. A client that repeats requests therefore delays no subscriber.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
 use eventstream_client::{Search, SearchEnd, SearchError, SearchItem, SearchProgress};
 
 use super::catalog::{Catalog, Stream};
-use super::execution::PROGRESS_INTERVAL;
 use super::outbox::{Encode, Outbox, Results};
 use super::plan::{Limits, Plan};
+use super::slots::{Slot, Slots, Use};
 use crate::config::{self, Config};
 use crate::metrics::{Counter, CounterBlock, Counters};
 use crate::runtime::threads::{self, ThreadWork};
@@ -22,10 +24,8 @@ use crate::storage::TopicFilter;
 /// The nice value of a search. It gets about 1 % of a CPU that a data thread wants, and 10 % beside an ordinary thread.
 /// At 19, a search would hardly advance during the flood that it is meant to explain.
 const NICENESS: i32 = 10;
-/// Maximum number of threads beyond `search.concurrent`: searches that wait, and live views of the web page.
-const WAITING_MAX: usize = 64;
-/// Maximum number of searches that one user may have waiting.
-const USER_WAITING_MAX: usize = WAITING_MAX / 4;
+/// Maximum number of requests that wait to be compiled.
+const REQUESTS_MAX: usize = 128;
 
 /// Gives the calling thread the CPU priority of a search.
 pub fn lower_priority() {
@@ -42,46 +42,38 @@ pub(crate) struct Job {
     pub user: Option<String>,
 }
 
+/// Serves a live view of the web page with the job's plan, until it fails.
+pub(crate) type Follow = Box<dyn FnOnce(Plan, &mut Outbox) -> SearchError + Send>;
+
+struct Request {
+    searches: Arc<Searches>,
+    job: Job,
+    follow: Option<Follow>,
+    outbox: Outbox,
+}
+
 pub(crate) struct Searches {
     catalog: ArcSwap<Catalog>,
     settings: config::Search,
     cpus: Vec<u32>,
     state: StateCell,
-    thread_count: AtomicUsize,
-    queue: Mutex<Queue>,
-    slot_freed: Condvar,
+    /// The queue of the admission thread, once that has started. Low-priority threads never take this lock.
+    requests: Mutex<Option<SyncSender<Request>>>,
+    /// Number of requests that found the queue full, and have not been counted yet.
+    overflow_count: AtomicU64,
+    slots: Arc<Slots>,
     counters: Mutex<Counters>,
-}
-
-/// The users of the searches that are running and waiting.
-#[derive(Default)]
-struct Queue {
-    running: Vec<Option<String>>,
-    waiting: Vec<Option<String>>,
-}
-
-/// An entry in the queue, which is removed on drop.
-struct Ticket<'a> {
-    searches: &'a Searches,
-    user: Option<String>,
-    is_running: bool,
-}
-
-/// Counts a thread until it is dropped.
-struct ThreadSlot(Arc<Searches>);
-
-impl Drop for ThreadSlot {
-    fn drop(&mut self) {
-        self.0.thread_count.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn busy() -> SearchError {
-    SearchError::refused("busy", "too many searches are waiting (search.concurrent); try again later")
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) {
+    // On failure, the outboxes are dropped, which sends their clients an error.
+    if let Err(error) = std::thread::Builder::new().name(name.into()).spawn(run) {
+        tracing::warn!(%error, "cannot start a thread for a search");
+    }
 }
 
 impl Searches {
@@ -92,19 +84,15 @@ impl Searches {
             settings: config.search.clone(),
             cpus,
             state,
-            thread_count: AtomicUsize::new(0),
-            queue: Mutex::default(),
-            slot_freed: Condvar::new(),
+            requests: Mutex::default(),
+            overflow_count: AtomicU64::new(0),
+            slots: Slots::new(config.search.concurrent as usize),
             counters: Mutex::default(),
         })
     }
 
     pub fn counters(&self) -> Arc<CounterBlock> {
         lock(&self.counters).block()
-    }
-
-    pub fn limits(&self) -> Limits {
-        Limits { memory_bytes: self.settings.memory_bytes as usize, max_results: self.settings.max_results }
     }
 
     /// Applies the topics and inputs of a reloaded configuration.
@@ -123,42 +111,49 @@ impl Searches {
         (outbox, results)
     }
 
-    /// Starts a search. Its result or error arrives through the outbox.
-    pub fn start(self: &Arc<Self>, job: Job, outbox: Outbox) {
-        let searches = self.clone();
-        self.spawn(outbox, move |outbox| searches.run(job, outbox));
+    /// Queues a search, or with `follow` a live view. Its result or error arrives through the outbox.
+    pub fn start(self: &Arc<Self>, job: Job, follow: Option<Follow>, outbox: Outbox) {
+        let mut requests = lock(&self.requests);
+        let request = Request { searches: self.clone(), job, follow, outbox };
+        match requests.get_or_insert_with(|| self.start_admission()).try_send(request) {
+            Ok(()) => {}
+            Err(TrySendError::Full(request)) => {
+                // Relaxed: the count guards no data.
+                self.overflow_count.fetch_add(1, Ordering::Relaxed);
+                request.outbox.finish(Err(SearchError::refused("busy", "too many searches are starting; try again")));
+            }
+            Err(TrySendError::Disconnected(_)) => *requests = None,
+        }
     }
 
-    /// Runs `work` on a low-priority thread, and sends its outcome as the last item.
-    pub fn spawn(
-        self: &Arc<Self>,
-        mut outbox: Outbox,
-        work: impl FnOnce(&mut Outbox) -> Result<SearchEnd, SearchError> + Send + 'static,
-    ) {
-        // Relaxed: the count guards no data.
-        let (others, slot) = (self.thread_count.fetch_add(1, Ordering::Relaxed), ThreadSlot(self.clone()));
-        if others >= self.settings.concurrent as usize + WAITING_MAX {
-            return outbox.finish(Err(busy()));
-        }
-        let run = move || {
+    /// Starts the thread that admits requests. The threads that it starts inherit its CPUs, priority and privileges.
+    fn start_admission(&self) -> SyncSender<Request> {
+        let ((sender, requests), cpus) = (sync_channel::<Request>(REQUESTS_MAX), self.cpus.clone());
+        spawn("search-admit", move || {
             // The control thread uses the same CPUs, and warns if this fails.
-            let _ = crate::runtime::confine(&slot.0.cpus);
+            let _ = crate::runtime::confine(&cpus);
             lower_priority();
             threads::begin(ThreadWork::Files);
-            let outcome = work(&mut outbox);
-            drop(slot);
-            outbox.finish(outcome.map(SearchItem::End));
-        };
-        if let Err(error) = std::thread::Builder::new().name("search".into()).spawn(run) {
-            tracing::warn!(%error, "cannot start a thread for a search");
-        }
+            requests.into_iter().for_each(Request::admit);
+        });
+        sender
     }
 
-    fn run(&self, job: Job, outbox: &mut Outbox) -> Result<SearchEnd, SearchError> {
-        let (plan, mut ticket) = self.admit(job).inspect_err(|_| self.count(Counter::SEARCHES_REFUSED, 1))?;
+    fn prepare(&self, Job { search, topics, user }: Job, kind: Use) -> Result<(Plan, Slot), SearchError> {
+        if kind != Use::Live && self.catalog.load().streams.is_empty() {
+            let message = "this engine has no event log to search, because storage.directory is not set";
+            return Err(SearchError::refused("no_log", message));
+        }
+        let (shows_paths, slot) = (user.is_none(), self.slots.take(kind, user)?);
+        let limits =
+            Limits { memory_bytes: self.settings.memory_bytes as usize, max_results: self.settings.max_results };
+        Ok((Plan { topics, shows_paths, ..Plan::new(&search, limits)? }, slot))
+    }
+
+    fn run(&self, plan: Plan, slot: &mut Slot, outbox: &mut Outbox) -> Result<SearchEnd, SearchError> {
         self.count(Counter::SEARCHES_STARTED, 1);
         let outcome = outbox.send(SearchItem::Start(plan.start())).and_then(|()| {
-            while !ticket.wait_for_slot() {
+            while !slot.try_run() {
                 outbox.send(SearchItem::Progress(SearchProgress::default()))?;
             }
             plan.run(&self.catalog.load_full(), &mut |item| outbox.send(item))
@@ -173,20 +168,6 @@ impl Searches {
         outcome
     }
 
-    fn admit(&self, Job { search, topics, user }: Job) -> Result<(Plan, Ticket<'_>), SearchError> {
-        if self.catalog.load().streams.is_empty() {
-            let message = "this engine has no event log to search, because storage.directory is not set";
-            return Err(SearchError::refused("no_log", message));
-        }
-        let plan = Plan { topics, ..Plan::new(&search, self.limits())? };
-        let mut queue = lock(&self.queue);
-        if user.is_some() && queue.waiting.iter().filter(|other| **other == user).count() >= USER_WAITING_MAX {
-            return Err(busy());
-        }
-        queue.waiting.push(user.clone());
-        Ok((plan, Ticket { searches: self, user, is_running: false }))
-    }
-
     fn count(&self, counter: Counter, count: u64) {
         let mut counters = lock(&self.counters);
         counters.add(counter, count);
@@ -194,36 +175,24 @@ impl Searches {
     }
 }
 
-impl Ticket<'_> {
-    /// Waits briefly until the search may run. One user gets at most half of the slots, rounded up.
-    fn wait_for_slot(&mut self) -> bool {
-        let Searches { queue, slot_freed, settings, .. } = self.searches;
-        let slot_count = settings.concurrent as usize;
-        let is_full = |queue: &mut Queue| {
-            let own_count = queue.running.iter().filter(|user| user.is_some() && **user == self.user).count();
-            queue.running.len() >= slot_count || own_count >= slot_count.div_ceil(2)
+impl Request {
+    fn admit(self) {
+        let Self { searches, job, follow, mut outbox } = self;
+        let prepared = searches.prepare(job, if follow.is_some() { Use::Live } else { Use::Waiting });
+        let refused_count = searches.overflow_count.swap(0, Ordering::Relaxed) + u64::from(prepared.is_err());
+        searches.count(Counter::SEARCHES_REFUSED, refused_count);
+        let (plan, mut slot) = match prepared {
+            Ok(prepared) => prepared,
+            Err(error) => return outbox.finish(Err(error)),
         };
-        let waited = slot_freed.wait_timeout_while(lock(queue), PROGRESS_INTERVAL, is_full);
-        let (mut queue, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-        if !waited.timed_out() {
-            self.leave(&mut queue);
-            queue.running.push(self.user.clone());
-            self.is_running = true;
-        }
-        self.is_running
-    }
-
-    fn leave(&self, queue: &mut Queue) {
-        let users = if self.is_running { &mut queue.running } else { &mut queue.waiting };
-        if let Some(index) = users.iter().position(|user| *user == self.user) {
-            users.swap_remove(index);
-        }
-    }
-}
-
-impl Drop for Ticket<'_> {
-    fn drop(&mut self) {
-        self.leave(&mut lock(&self.searches.queue));
-        self.searches.slot_freed.notify_all();
+        spawn("search", move || {
+            let outcome = match follow {
+                Some(follow) => Err(follow(plan, &mut outbox)),
+                None => searches.run(plan, &mut slot, &mut outbox),
+            };
+            // Free the slot first, so that the client's next search finds it.
+            drop(slot);
+            outbox.finish(outcome.map(SearchItem::End));
+        });
     }
 }

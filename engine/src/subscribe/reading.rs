@@ -106,9 +106,9 @@ impl Streams {
     /// Returns the streams for searches. `is_serving` returns whether this node's replicated stream is up to date.
     pub(crate) fn for_search(&self, is_serving: &Arc<dyn Fn() -> bool + Send + Sync>) -> Vec<crate::search::Stream> {
         let stream = |stream: &Stream| crate::search::Stream {
-            view: stream.view.clone(),
             topics: stream.topics.clone(),
             is_current: stream.is_replicated.then(|| is_serving.clone()),
+            ..crate::search::Stream::new(stream.view.clone())
         };
         self.0.iter().map(stream).collect()
     }

@@ -63,7 +63,7 @@ impl SearchParameters {
 struct Lines {
     search: RunningSearch,
     first: Option<SearchItem>,
-    has_ended: bool,
+    is_finished: bool,
     gateway: Arc<Gateway>,
     _slot: OwnedSemaphorePermit,
 }
@@ -77,7 +77,7 @@ pub async fn search(
     gateway.engine.authenticate(&caller).await?;
     let slot = gateway.subscription_slot()?;
     let (search, first) = gateway.engine.search(&caller, &search).await?;
-    let lines = Lines { search, first: Some(first), has_ended: false, gateway, _slot: slot };
+    let lines = Lines { search, first: Some(first), is_finished: false, gateway, _slot: slot };
     let body = stream::unfold(lines, |mut lines| async move {
         let bytes = lines.next().await?;
         Some((Ok::<_, Infallible>(bytes), lines))
@@ -89,7 +89,7 @@ pub async fn search(
 impl Lines {
     /// Waits for an item, and returns its line together with those of all items that arrived with it.
     async fn next(&mut self) -> Option<Bytes> {
-        if self.has_ended {
+        if self.is_finished {
             return None;
         }
         let mut next = Some(match self.first.take() {
@@ -108,8 +108,8 @@ impl Lines {
                 Err(error) => serde_json::to_writer(&mut lines, &problem::Body { error }),
             };
             lines.push(b'\n');
-            self.has_ended = matches!(item, Ok(SearchItem::End(_)) | Err(_));
-            next = if self.has_ended { None } else { self.search.ready().transpose() };
+            self.is_finished = matches!(item, Ok(SearchItem::End(_)) | Err(_));
+            next = if self.is_finished { None } else { self.search.ready().transpose() };
         }
         Some(lines.into())
     }

@@ -29,7 +29,11 @@ fn every_node_finds_replicated_events_and_reports_when_it_may_be_behind() {
     assert_eq!(search(&["#", "--last", "2", "--address", &first]), complete("2\n3\n"));
 
     cluster.drain_one(1).assert_balanced();
-    assert_eq!(search(&["#", "--directory", cluster.directory(1).to_str().unwrap()]).1, "1\n3\n");
+    // Only a later entry records that an entry was committed, so a node without one cannot know.
+    let (code, text) = search(&["#", "--directory", cluster.directory(1).to_str().unwrap()]);
+    assert!(code == Some(0) && text.starts_with("1\n3\n"), "{text}");
+    let export = outcome(cluster.log_command(1, &["export", "--stream", "replicated"])).1;
+    assert_eq!(text.contains("whether the cluster committed"), export.contains("were committed"), "{text}{export}");
     cluster.drain_one(2).assert_balanced();
     let all = [second, third, first].join(",");
     cluster.engine(0).wait_until("the loss of the quorum", |_| {

@@ -57,7 +57,8 @@ fn a_search_needs_permission_for_its_whole_filter_until_its_end() {
 #[test]
 fn the_page_shows_only_the_topics_that_the_user_may_subscribe_to() {
     let (dir, users) = (DataDir::new(), Users::new());
-    let viewer = users.add("viewer", &["--admin", "report", "--publish", "#", "--subscribe", "open/#"]);
+    let viewer =
+        users.add("viewer", &["--admin", "report", "--publish", "#", "--subscribe", "open/#", "--subscribe", "+/a"]);
     let subscriber = users.add("subscriber", &["--subscribe", "#"]);
     let engine = Setup::default().with_http().config(&(dir.storage("") + &users.section(""))).start();
     let (endpoint, port) = (Endpoint::new(address(&engine)).token(&viewer), engine.http_port());
@@ -78,6 +79,9 @@ fn the_page_shows_only_the_topics_that_the_user_may_subscribe_to() {
     assert!(lines.any(|line| line.starts_with(r#"{"start""#)));
     publish_both();
     assert!(lines.any(|line| line.contains("visible")));
+    // Both of the user's permissions match that event, but it is shown once.
+    let progress: Vec<_> = lines.by_ref().take(2).collect();
+    assert!(progress.iter().all(|line| line.contains(r#""matched":1}"#)), "{progress:?}");
     users.run(&["remove", "viewer"]);
     engine.ask(&["reload"]);
     assert!(lines.last().unwrap().contains("reloaded"));
@@ -85,5 +89,31 @@ fn the_page_shows_only_the_topics_that_the_user_may_subscribe_to() {
 
     let engine = Setup::default().with_http().admin("address: 0.0.0.0").config(&dir.storage("")).start();
     assert_eq!(get(engine.http_port(), &page_path("#")).unwrap().status, 403);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn live_views_have_limits_of_their_own() {
+    let (dir, users) = (DataDir::new(), Users::new());
+    let [viewer, other] = ["viewer", "other"].map(|name| users.add(name, &["--admin", "report", "--subscribe", "#"]));
+    let engine = Setup::default().with_http().config(&(dir.storage("") + &users.section(""))).start();
+    let live_path = page_path("#") + "&live=true";
+    let open = |token: &str| {
+        let mut browser = BufReader::new(connect(engine.http_port()));
+        let request = format!("GET {live_path} HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n");
+        browser.get_mut().write_all(request.as_bytes()).unwrap();
+        let first = (&mut browser).lines().map(Result::unwrap).find(|line| line.starts_with('{')).unwrap();
+        (first, browser)
+    };
+    let views = [(); 8].map(|()| open(&viewer));
+    assert!(views.iter().all(|(first, _)| first.contains("start")));
+    assert!(open(&viewer).0.contains("too many live views"));
+    assert!(open(&other).0.contains("start"));
+    assert_eq!(search(&["#", "--address", &address(&engine), "--token", &viewer]).code, Some(0));
+    assert_eq!(engine.status()["counters"]["searches_refused"], 1);
+
+    let aggregate = live_path.replace("%7D", ",%22by%22:%5B%22n%22%5D%7D");
+    let refused = get_as(engine.http_port(), &aggregate, &other).unwrap();
+    assert!(refused.status == 400 && refused.body.contains("takes only"), "{refused:?}");
     engine.drain().assert_balanced();
 }

@@ -39,6 +39,8 @@ fn limits_and_unstored_topics_make_a_result_incomplete() {
     // More keys than one table holds, but few enough for the memory.
     let groups = run(&["--by", "n", "--where", "n < 2000", "--json"]);
     assert_eq!((groups.code, groups.stdout.lines().count()), (Some(0), 2000));
+    publish(&Endpoint::new(&address), "long", [format!(r#"{{"n":"{}"}}"#, "x".repeat(256))]);
+    assert!(search(&["long", "--by", "n", "--address", &address]).stderr.contains("longer than 255 bytes were cut"));
 
     engine.rewrite_config(&(config + "topics: [{name: ticks, class: realtime}]\n"));
     engine.ask(&["reload"]);
@@ -72,4 +74,40 @@ fn retention_and_corruption_make_a_result_incomplete() {
     let segment = files.filter(|path| fs::metadata(path).unwrap().len() > 1 << 20).min().unwrap();
     fs::File::options().write(true).open(segment).unwrap().write_all_at(b"corrupt", 500_000).unwrap();
     assert_incomplete(&search(&["a", "--count", "--directory", directory.to_str().unwrap()]), "corrupt or missing");
+}
+
+#[test]
+fn retention_on_a_quiet_stream_affects_only_the_times_of_the_deleted_events() {
+    let dir = DataDir::new();
+    let engine =
+        Setup::default().config(&(dir.storage("retention_age_ms: 1000") + "dedup: {window_ms: 1000}\n")).start();
+    let address = address(&engine);
+    publish(&Endpoint::new(&address), "a", ["1"]);
+    let afterwards = format!("@{}", eventstream::runtime::clock::unix_now() + 1);
+    let run = |since: &str| search(&["a", "--since", since, "--address", &address]);
+    engine.wait_until("retention", |_| run("1h").stdout.is_empty());
+    assert_incomplete(&run("1h"), "retention has deleted");
+    assert_eq!(run(&afterwards).code, Some(0));
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn corruption_at_the_end_of_a_stream_makes_a_result_incomplete() {
+    let dir = DataDir::new();
+    let engine = Setup::default().config(&dir.storage("")).start();
+    publish(&Endpoint::new(address(&engine)), "a", ["first", "the last event"]);
+    engine.drain().assert_balanced();
+    let directory = dir.path();
+    for path in fs::read_dir(directory.join("log/default")).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.extension().is_some_and(|extension| extension == "segment") {
+            let mut bytes = fs::read(&path).unwrap();
+            let Some(last) = bytes.windows(8).position(|text| text == b"the last") else { continue };
+            bytes[20] ^= 1;
+            bytes[last] ^= 1;
+            fs::write(&path, bytes).unwrap();
+        }
+    }
+    let printed = search(&["a", "-p", "--directory", directory.to_str().unwrap()]);
+    assert_incomplete(&printed, "corrupt or missing");
+    assert_eq!(printed.stdout, "first\n");
 }

@@ -10,7 +10,7 @@ use crate::error::SpecError;
 use crate::rows::{Column, Row, Window};
 use crate::schema::Schema;
 use crate::spec::{Decoder, Spec, SummarySpec};
-use crate::value::Record;
+use crate::value::{Record, Value};
 
 /// Memory of a merged row besides its key and measures: the hash table's entry, the allocator's headers, and the entry
 /// in the ranking.
@@ -23,6 +23,8 @@ pub(crate) struct GrowingSummary {
     merged_bytes_max: usize,
     /// Whether a window had more keys than fit into the memory.
     pub(crate) has_overflowed: bool,
+    /// Whether a text value was too long for a key.
+    pub(crate) has_cut_keys: bool,
 }
 
 impl GrowingSummary {
@@ -41,6 +43,7 @@ impl GrowingSummary {
             merged_bytes: 0,
             merged_bytes_max: memory_bytes / 2,
             has_overflowed: false,
+            has_cut_keys: false,
         })
     }
 
@@ -52,6 +55,8 @@ impl GrowingSummary {
         if self.table.is_full() && !self.table.summary.by.is_empty() && self.merged_bytes < self.merged_bytes_max {
             self.merge_table();
         }
+        let is_cut = |value| matches!(value, Value::Text(text) if text.len() > super::key::TEXT_BYTES_MAX);
+        self.has_cut_keys |= self.table.summary.by.iter().any(|field| is_cut(record.get(*field)));
         self.table.add(record);
     }
 

@@ -5,7 +5,7 @@ use crate::syslog::floor_char_boundary;
 use crate::value::{Address, Value};
 
 /// Longer text is cut, so values with the same beginning share a row.
-const TEXT_BYTES_MAX: usize = 255;
+pub(super) const TEXT_BYTES_MAX: usize = 255;
 
 pub(super) fn words_max(kind: Kind) -> usize {
     match kind {

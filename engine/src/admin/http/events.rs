@@ -16,7 +16,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
-use eventstream_client::{Search, SearchEnd, SearchError, SearchItem, SearchProgress, SearchStart};
+use eventstream_client::{Search, SearchError, SearchItem, SearchProgress, SearchStart};
 use hyper::body::Frame;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -27,12 +27,15 @@ use crate::engine::Control;
 use crate::runtime::clock::unix_now;
 use crate::search::{Job, Outbox, Plan, Results, code_and_message, parse_filter};
 use crate::server::access::Identity;
-use crate::subscribe::{Delivered, Item, Permissions as _, SubscribeError, Subscription};
+use crate::subscribe::{Delivered, Item, Permissions as _, SubscribeError, Subscription, TopicFilter};
 
 /// Interval at which a live tail sends its events.
 const TAIL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of events per interval, which is more than a person can read. The rest are only counted.
 const TAIL_EVENTS_MAX: usize = 100;
+const TAIL_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of subscriptions for one live view.
+const TAIL_FILTERS_MAX: usize = 16;
 
 #[derive(Deserialize)]
 struct Parameters {
@@ -97,39 +100,72 @@ fn respond(
         }));
     }
     match parameters.live {
-        true => searches.spawn(outbox, move |outbox| tail(&control, &job, outbox)),
-        false => searches.start(job, outbox),
+        true => {
+            check_live(&job)?;
+            let topics = job.topics.clone();
+            let follow = move |plan, outbox: &mut Outbox| {
+                let Err(error) = tail(&control, &topics, plan, outbox);
+                error
+            };
+            searches.start(job, Some(Box::new(follow)), outbox);
+        }
+        false => searches.start(job, None, outbox),
     }
     let head =
         [(CONTENT_TYPE, "application/x-ndjson"), (CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
     Ok((head, Body::new(ResultBody(results))).into_response())
 }
 
+fn check_live(Job { search, topics, .. }: &Job) -> Result<(), SearchError> {
+    let mut selection = Search::new(&search.filter);
+    (selection.condition, selection.text) = (search.condition.clone(), search.text.clone());
+    if *search != selection {
+        return Err(SearchError::refused("bad_request", "a live view takes only `filter`, `where` and `text`"));
+    }
+    if topics.len() > TAIL_FILTERS_MAX {
+        let message = format!("the topic overlaps more than {TAIL_FILTERS_MAX} of your permissions; narrow it");
+        return Err(SearchError::refused("bad_request", message));
+    }
+    Ok(())
+}
+
 /// Sends new events until the browser disconnects. Each progress item counts all matching events so far.
-fn tail(control: &Control, job: &Job, outbox: &mut Outbox) -> Result<SearchEnd, SearchError> {
+///
+/// Each filter has its own subscription, so that a flood on topics that the user may not read has no effect.
+fn tail(
+    control: &Control,
+    topics: &[TopicFilter],
+    mut plan: Plan,
+    outbox: &mut Outbox,
+) -> Result<Infallible, SearchError> {
     let failed = |error: SubscribeError| SearchError::refused("subscription_failed", error.to_string());
-    let mut plan = Plan::new(&job.search, control.searches().limits())?;
-    let mut events = control.events(Subscription::to(&job.search.filter)).map_err(failed)?;
+    let subscriptions = topics.iter().map(|filter| control.events(Subscription::to(filter.as_str())));
+    let mut subscriptions: Vec<_> = subscriptions.collect::<Result<_, _>>().map_err(failed)?;
     outbox.send(SearchItem::Start(SearchStart { since_ns: Some(unix_now()), ..SearchStart::default() }))?;
     let mut progress = SearchProgress::default();
     loop {
-        let (deadline, mut sent_count, mut dropped_count) = (Instant::now() + TAIL_INTERVAL, 0, 0);
-        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            match events.next_within(left) {
-                Ok(Item::Event(event)) => {
-                    let topic = event.topic.as_bytes();
-                    if job.topics.iter().any(|filter| filter.matches(topic)) && plan.process(topic, &event.payload) {
+        let (mut sent_count, mut dropped_count) = (0, 0);
+        for (index, events) in subscriptions.iter_mut().enumerate() {
+            let deadline = Instant::now() + TAIL_INTERVAL / topics.len() as u32;
+            while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+                match events.next_within(left) {
+                    Ok(Item::Event(event)) => {
+                        let topic = event.topic.as_bytes();
+                        let is_duplicate = topics[..index].iter().any(|earlier| earlier.matches(topic));
+                        if is_duplicate || !plan.process(topic, &event.payload) {
+                            continue;
+                        }
                         progress.matched += 1;
-                        if sent_count < TAIL_EVENTS_MAX && outbox.buffer.len() < 1 << 20 {
+                        if sent_count < TAIL_EVENTS_MAX && outbox.buffer.len() < TAIL_BYTES_MAX {
                             append_json(&mut outbox.buffer, &live_line(event));
                             sent_count += 1;
                         }
                     }
+                    Ok(Item::Dropped(count)) => dropped_count += count,
+                    Ok(Item::Gap { from, to, .. }) => dropped_count += to - from,
+                    Err(SubscribeError::Timeout) => {}
+                    Err(error) => return Err(failed(error)),
                 }
-                Ok(Item::Dropped(count)) => dropped_count += count,
-                Ok(Item::Gap { from, to, .. }) => dropped_count += to - from,
-                Err(SubscribeError::Timeout) => {}
-                Err(error) => return Err(failed(error)),
             }
         }
         if dropped_count > 0 {

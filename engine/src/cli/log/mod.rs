@@ -4,6 +4,7 @@ mod decompress;
 mod export;
 mod import;
 mod replicated;
+mod search;
 mod unfinished;
 
 use std::io::Write as _;
@@ -16,6 +17,7 @@ pub use self::decompress::decompress;
 use self::export::Export;
 use self::import::Import;
 use self::replicated::Replicated;
+pub use self::search::search_catalog;
 use crate::admin::time;
 use crate::cli::progress::Progress;
 use crate::cli::{Verdict, printed};

@@ -47,8 +47,7 @@ impl Replicated {
     /// Warns if the last events might not have been committed. A node only learns that an entry is committed after
     /// writing it.
     pub fn note_uncommitted(&self) -> Result<(), String> {
-        let (mut known, last) = (self.view.earliest().offset, self.archive.committed);
-        self.check(last, last, &mut known)?;
+        let known = self.committed_offset()?;
         if known < self.view.end_offset() {
             eprintln!(
                 "eventstream: cannot determine from this node's disk whether the events from offset {known} \
@@ -56,6 +55,17 @@ impl Replicated {
             );
         }
         Ok(())
+    }
+
+    /// Returns the offset after the last record that is known to be committed.
+    pub fn committed_offset(&self) -> Result<u64, String> {
+        let (mut known, last) = (self.view.earliest().offset, self.archive.committed);
+        self.check(last, last, &mut known).map(|_| known)
+    }
+
+    /// Returns whether entries at the end of the log were once durable, but are missing.
+    pub fn has_lost_tail(&self) -> bool {
+        self.archive.lost_offsets.is_some()
     }
 
     /// Checks the entries in `first..=last` for corruption, and sets `next_offset` to the offset that follows the last

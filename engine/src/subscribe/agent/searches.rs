@@ -56,11 +56,11 @@ impl DeliveryAgent {
             .map_err(|rule| Refusal::new("bad_filter", format!("topic filter: {rule}")))?;
         check_permissions(client, &filter, None)?;
         if self.searches.running.contains_key(&connection) {
-            return Err(Refusal::new("sub_in_use", "this connection already has a search; wait for its end"));
+            return Err(Refusal::new("sub_in_use", "this connection already has a search; wait until it finishes"));
         }
         let user = client.identity.as_ref().filter(|user| !user.is_unlimited()).map(|user| user.name().to_owned());
         let (outbox, results) = service.outbox(append_frame, Some(waker.clone()));
-        service.start(Job { search, topics: vec![filter.clone()], user }, outbox);
+        service.start(Job { search, topics: vec![filter.clone()], user }, None, outbox);
         self.searches.running.insert(connection, (filter, results));
         Ok(())
     }

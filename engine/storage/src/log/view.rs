@@ -191,6 +191,8 @@ pub struct View {
     last_epoch: AtomicU32,
     segments: ArcSwap<Vec<Arc<Segment>>>,
     end_offset: AtomicU64,
+    /// Time of the newest record that has been deleted since the stream was opened, or 0.
+    last_deleted_ns: AtomicU64,
     /// Held while files are created, replaced or deleted by a background thread, and while retention deletes files. It
     /// keeps a deleted segment from reappearing.
     pub(super) names: Mutex<()>,
@@ -220,6 +222,7 @@ impl View {
             stream,
             epoch,
             last_epoch,
+            last_deleted_ns: AtomicU64::new(0),
             segments: ArcSwap::from_pointee(segments),
             end_offset,
             names: Mutex::default(),
@@ -267,7 +270,17 @@ impl View {
     }
 
     pub(super) fn replace_segments(&self, segments: Vec<Arc<Segment>>) {
+        let (old, first) = (self.segments.load(), segments.first().map_or(0, |first| first.base_offset()));
+        let deleted = old.iter().take_while(|segment| segment.base_offset() < first);
+        let times = deleted.map(|segment| segment.index().map_or(u64::MAX, |index| index.last_time_ns));
+        // Relaxed: the store of the list orders this update too.
+        self.last_deleted_ns.fetch_max(times.max().unwrap_or(0), Ordering::Relaxed);
         self.segments.store(Arc::new(segments));
+    }
+
+    /// Returns the time of the newest record that retention has deleted since the stream was opened.
+    pub fn last_deleted_ns(&self) -> Option<u64> {
+        Some(self.last_deleted_ns.load(Ordering::Relaxed)).filter(|time_ns| *time_ns > 0)
     }
 
     pub(super) fn publish_end(&self, offset: u64) {

@@ -74,6 +74,8 @@ enum Source {
 
 struct Column {
     name: String,
+    /// The header, which differs from the name if that is taken.
+    title: String,
     source: Source,
     width: usize,
     is_number: bool,
@@ -122,19 +124,27 @@ impl Columns {
     }
 
     fn new(style: Style, sources: Vec<(&str, Source)>, sample: &[Record]) -> Self {
+        // A sender's field must not take the header of the real time or topic, nor that of another field.
+        let is_field = |source: &Source| matches!(source, Source::Field | Source::Key);
+        let mut titles: BTreeSet<String> =
+            sources.iter().filter(|(_, source)| !is_field(source)).map(|(name, _)| (*name).to_owned()).collect();
         let measure = |(name, source): (&str, Source)| {
-            let mut column = Column { name: name.to_owned(), source, width: 0, is_number: false };
+            let mut title = name.to_owned();
+            while is_field(&source) && !titles.insert(title.clone()) {
+                title.insert_str(0, "payload.");
+            }
+            let mut column = Column { name: name.to_owned(), title: title.clone(), source, width: 0, is_number: false };
             let cells: Vec<_> = sample.iter().map(|record| column.cell(record, style)).collect();
             let widths = cells.iter().map(|(text, _)| escaped(text.as_bytes()).chars().count().min(WIDTH_MAX));
             (column.width, column.is_number) =
-                (widths.fold(name.chars().count(), usize::max), cells.iter().any(|(_, is_number)| *is_number));
+                (widths.fold(title.chars().count(), usize::max), cells.iter().any(|(_, is_number)| *is_number));
             column
         };
         Self { style, columns: sources.into_iter().map(measure).collect() }
     }
 
     pub fn header(&self) -> String {
-        self.join(|column| (column.name.as_str().into(), false))
+        self.join(|column| (column.title.as_str().into(), false))
     }
 
     pub fn line(&self, record: &Record) -> String {
@@ -207,14 +217,21 @@ impl Column {
 /// Quotes a cell as RFC 4180 describes, and keeps a spreadsheet from running a sender's text as a formula.
 fn csv_cell(text: &str, is_number: bool) -> String {
     const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
-    let is_blank = |letter: char| letter.is_whitespace() || letter.is_control();
-    let is_formula =
-        text.starts_with(['\t', '\r', '\n']) || text.trim_start_matches(is_blank).starts_with(FORMULA_STARTS);
-    let prefix = if is_formula && !is_number { "'" } else { "" };
-    if text.contains([',', ';', '"', '\t', '\r', '\n']) {
-        format!("\"{prefix}{}\"", text.replace('"', "\"\""))
+    // A spreadsheet that expects another separator ignores the quotes, and so starts a new cell after each of these.
+    const SEPARATORS: [char; 4] = [';', '\t', '\r', '\n'];
+    let is_blank = |letter: char| letter.is_whitespace() || letter.is_control() || letter == '"';
+    let mut safe = String::with_capacity(text.len());
+    for part in text.split_inclusive(SEPARATORS) {
+        let starts_with_break = safe.is_empty() && part.starts_with(['\t', '\r', '\n']);
+        if !is_number && (starts_with_break || part.trim_start_matches(is_blank).starts_with(FORMULA_STARTS)) {
+            safe.push('\'');
+        }
+        safe.push_str(part);
+    }
+    if safe.contains(SEPARATORS) || safe.contains([',', '"']) {
+        format!("\"{}\"", safe.replace('"', "\"\""))
     } else {
-        format!("{prefix}{text}")
+        safe
     }
 }
 
@@ -250,6 +267,14 @@ mod tests {
         assert_eq!(columns.line(&sample[0]), "1970-01-01T00:00:01.500Z,'=t,' =1+1,-5,\"'-5,\"\"x\"\"\n\",");
         assert!(columns.line(&event(r#"{"n":1,"late":2}"#)).ends_with(r#",,1,,"{""n"":1,""late"":2}""#));
         assert!(columns.line(&event("+raw")).ends_with(",,,,'+raw"));
+    }
+
+    #[test]
+    fn a_sender_cannot_forge_a_csv_column_or_start_a_cell() {
+        let sample = [event(r#"{"topic": "a;=1+1;b\n@c", "payload.topic": 1, "payload": 2}"#)];
+        let columns = Columns::for_events(Style::Csv { is_terminal: false }, &[], &sample);
+        assert_eq!(columns.header(), "received,topic,payload.payload,payload.topic,payload.payload.topic,payload");
+        assert!(columns.line(&sample[0]).ends_with(",2,1,\"a;'=1+1;b\n'@c\","));
     }
 
     #[test]

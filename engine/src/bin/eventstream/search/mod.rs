@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use eventstream::search::{Catalog, Limits, Plan, lower_priority};
+use eventstream::search::{Limits, Plan, lower_priority};
 use eventstream::text::escape::escaped;
 use eventstream::text::topic::star_warning;
 use eventstream_client::{Search, SearchEnd, SearchItem, Searcher};
@@ -143,7 +143,7 @@ impl SearchOptions {
 
     fn search_directory(&self, directory: &Path, printer: &mut Printer) -> Result<SearchEnd, Failure> {
         let plan = Plan::new(&self.search(), DIRECTORY_LIMITS).map_err(|error| Failure::Search(error.to_string()))?;
-        let catalog = Catalog::of_views(eventstream::cli::stream_views(directory).map_err(Failure::Search)?);
+        let catalog = eventstream::cli::search_catalog(directory).map_err(Failure::Search)?;
         lower_priority();
         printer.print(SearchItem::Start(plan.start()))?;
         Ok(plan.run(&catalog, &mut |item| printer.print(item))?)
@@ -160,7 +160,7 @@ impl SearchOptions {
                 item => printer.print(item)?,
             }
         }
-        Err(incomplete(&"the search has no end"))
+        Err(incomplete(&"the engine did not report the outcome"))
     }
 }
 
