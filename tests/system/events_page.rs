@@ -58,6 +58,17 @@ fn the_events_view_searches_follows_and_pauses() {
     browser.evaluate("document.getElementById('pause').click()");
     assert_eq!(browser.evaluate(&texts("td.wide")), format!("paused|live|{MARKUP}"));
 
+    for (query, shown) in [
+        ("range=2h", "document.forms.query.range.value === '2h'"),
+        ("since=2020-01-01T01:00:00%2B01:00", "document.forms.query.since.value === '2020-01-01T00:00'"),
+        ("range=soon", "document.getElementById('notices').textContent.includes('link is invalid')"),
+    ] {
+        browser.evaluate(&format!("history.pushState(null, '', '?{query}'); window.onpopstate()"));
+        browser.wait_for(shown);
+    }
+    browser.evaluate("document.getElementById('live').click()");
+    browser.wait_for(&status("5 events · live"));
+
     drop(publisher);
     engine.drain().assert_balanced();
     browser.wait_for("document.querySelector('#notices .problem') !== null");

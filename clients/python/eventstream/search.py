@@ -6,7 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncGenerator, Generator, Iterator, Sequence
 from dataclasses import asdict, dataclass
-from datetime import datetime
+from datetime import date, datetime, timedelta
 from typing import Any
 
 from . import wire
@@ -30,18 +30,19 @@ Row = dict[str, Any]
 class Query:
     """The events to search for, or to add up. docs/search.md explains the options.
 
-    `since` and `until` take a duration before now ("1h"), a date in UTC, an RFC 3339 time, or a `datetime`.
+    `since` and `until` take a duration before now ("1h"), a date in UTC or an RFC 3339 time, as text or as a
+    `timedelta`, `date` or `datetime`. Fields are a list, or text with commas.
     """
 
     filter: str
-    since: str | datetime | None = None
-    until: str | datetime | None = None
+    since: str | timedelta | date | None = None
+    until: str | timedelta | date | None = None
     where: str | None = None
     text: str | None = None
     last: int | None = None
     limit: int | None = None
     count: bool = False
-    every: str | None = None
+    every: str | timedelta | None = None
     by: Sequence[str] = ()
     sum: Sequence[str] = ()
     min: Sequence[str] = ()
@@ -91,8 +92,14 @@ def _request(query: Query) -> dict[str, Any]:
     for key, value in request.items():
         if isinstance(value, datetime):
             request[key] = value.astimezone().isoformat()
+        elif isinstance(value, date):
+            request[key] = value.isoformat()
+        elif isinstance(value, timedelta):
+            request[key] = f"{value // timedelta(microseconds=1)}us"
         elif isinstance(value, str) and key in ("by", "sum", "min", "max", "distinct"):
-            request[key] = [value]
+            request[key] = value.split(",")
+        elif not isinstance(value, (str, int, list, tuple, type(None))):
+            raise UsageError(f"{key}: a {type(value).__name__} is not allowed here; see the annotations of Query")
     return request
 
 
@@ -183,12 +190,14 @@ class _SearchBase:
     def _timeout(self) -> float:
         return _IDLE_SECONDS if self._session.has_started else connect_seconds(len(self._addresses) > 1)
 
-    def _raise_unless_retried(self, address: tuple[str, int], error: OSError | asyncio.TimeoutError) -> None:
+    def _raise_unless_retried(self, address: tuple[str, int], error: Exception) -> None:
         """Another node can take over only while nothing has been returned."""
         if self._session.has_started or address is self._addresses[-1]:
             if isinstance(error, (socket.timeout, asyncio.TimeoutError)):
                 raise ConnectionBroken("the engine is not responding; it may be paused or overloaded") from error
-            raise explained(error) from error
+            if isinstance(error, OSError):
+                raise explained(error) from error
+            raise error
 
 
 class Search(_SearchBase):
@@ -203,7 +212,7 @@ class Search(_SearchBase):
                         if output := self._session.take_output():
                             connection.sendall(output)
                         yield from self._session.receive(connection.recv(READ_BYTES))
-            except OSError as error:
+            except (OSError, Unsupported) as error:
                 self._raise_unless_retried(address, error)
 
     def _connect(self, address: tuple[str, int]) -> socket.socket:
@@ -227,7 +236,7 @@ class AsyncSearch(_SearchBase):
                             yield item
                 finally:
                     writer.transport.abort()
-            except (OSError, asyncio.TimeoutError) as error:
+            except (OSError, asyncio.TimeoutError, Unsupported) as error:
                 self._raise_unless_retried(address, error)
 
     async def _connect(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -5,9 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 import unittest
-from datetime import datetime, timezone
+from datetime import date, datetime, timedelta, timezone
 
-from eventstream import AsyncClient, Client, ConnectionBroken, Query, SearchIncomplete, SearchRefused, Unsupported
+from eventstream import (
+    AsyncClient,
+    Client,
+    ConnectionBroken,
+    Query,
+    SearchIncomplete,
+    SearchRefused,
+    Unsupported,
+    UsageError,
+)
 
 from .engine import Engine, needs_engine, reserved_port
 
@@ -33,6 +42,11 @@ class SearchTest(unittest.TestCase):
             search = client.search(Query("orders/#", since=since, where="n < 50", text="Zürich", last=2))
             self.assertEqual([json.loads(event.payload)["n"] for event in search], [48, 49])
             self.assertTrue(search.end.complete)
+
+            query = Query("orders/#", since=timedelta(hours=1), until=date(2200, 1, 1), by="city, topic")
+            self.assertEqual([(row["city"], row["topic"]) for row in client.search(query)], [("Zürich", "orders/new")])
+            with self.assertRaisesRegex(UsageError, "text: a bytes"):
+                client.search(Query("#", text=b"x"))
 
             limited = client.search(Query("orders/#", limit=3))
             self.assertEqual((len(list(limited)), limited.end.incomplete[0].reason), (3, "limit"))

@@ -132,7 +132,7 @@ pub struct Searcher {
 
 impl Searcher {
     /// Starts a search, and blocks until the engine accepts it. With several addresses, it uses the first node that
-    /// responds.
+    /// responds and supports searches.
     pub fn connect(engine: &Endpoint, search: &Search) -> Result<Self, SearchError> {
         let (target, token) = engine.checked()?;
         let token = token.map(|token| token.read()).transpose().map_err(Error::Usage)?;
@@ -140,6 +140,7 @@ impl Searcher {
         for _ in 1..engine.address_count() {
             match attempt() {
                 Err(SearchError::Client(Error::Socket(_))) => {}
+                Err(SearchError::Refused { code, .. }) if code == "unsupported" => {}
                 result => return result,
             }
         }

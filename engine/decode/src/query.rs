@@ -128,7 +128,8 @@ impl PayloadQuery {
 
     /// Returns the number of payloads whose fields were needed, but that were not JSON.
     pub fn invalid_count(&self) -> u64 {
-        self.invalid_count
+        let needs_only_topic = self.filter.is_none() && self.special.topic.is_some() && self.columns().len() == 2;
+        if needs_only_topic { 0 } else { self.invalid_count }
     }
 
     /// Returns the query's fields that were in none of the JSON payloads, and so may be misspelled.

@@ -124,7 +124,9 @@ fn output(search: &Search) -> Result<Output, SearchError> {
 }
 
 fn summary(search: &Search) -> SummarySpec {
-    let Search { by, sum, min, max, distinct, top, .. } = search.clone();
+    let Search { by, sum, min, max, distinct, top, .. } = search;
+    let [by, sum, min, max, distinct] =
+        [by, sum, min, max, distinct].map(|names| names.iter().map(|name| name.trim().to_owned()).collect());
     let top = Some(top.unwrap_or(ROWS_MAX) as usize);
     // A search publishes no rows, and closes its windows itself, so the topic and the interval do not matter.
     SummarySpec { by, sum, min, max, distinct, top, ..SummarySpec::new("search", Duration::from_secs(1)) }

@@ -3,6 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, UdpSocket};
 use std::process::{Command, Stdio};
+use std::thread::JoinHandle;
 
 use eventstream::frame::Priority;
 use eventstream_client::Endpoint;
@@ -100,9 +101,9 @@ fn a_closed_pipe_stops_the_command_quietly() {
     engine.drain().assert_balanced();
 }
 
-/// The response is that of the first release, which closes the connection on an unknown control topic.
-#[test]
-fn an_older_engine_is_not_sent_a_search() {
+/// Serves one connection like the first release, which closes it on an unknown control topic. Returns the address, and
+/// a thread that returns the client's requests.
+fn older_engine() -> (String, JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let engine = std::thread::spawn(move || {
@@ -113,7 +114,21 @@ fn an_older_engine_is_not_sent_a_search() {
         client.read_to_end(&mut received).unwrap();
         String::from_utf8_lossy(&received).into_owned()
     });
-    let refused = search(&["#", "--address", &address]);
+    (address, engine)
+}
+
+#[test]
+fn an_older_engine_is_not_sent_a_search() {
+    let (older, requests) = older_engine();
+    let refused = search(&["#", "--address", &older]);
     assert!(refused.code == Some(2) && refused.stderr.contains("too old to search"), "{refused:?}");
-    assert!(!engine.join().unwrap().contains("$esc/search"));
+    assert!(!requests.join().unwrap().contains("$esc/search"));
+
+    let dir = DataDir::new();
+    let engine = Setup::default().config(&dir.storage("")).start();
+    super::publish(&Endpoint::new(address(&engine)), "a", ["not JSON"]);
+    let both = format!("{},{}", older_engine().0, address(&engine));
+    let found = search(&["#", "--by", " topic", "--csv", "--address", &both]);
+    assert_eq!((found.code, &*found.stdout, &*found.stderr), (Some(0), "topic,count,other\na,1,\n", ""));
+    engine.drain().assert_balanced();
 }

@@ -228,15 +228,34 @@ function zoom(sinceMs, untilMs) {
   submit();
 }
 
+// Puts the time range of a link into the form. Returns false if it is invalid.
+function loadRange(parameters) {
+  const range = parameters.get('range') ?? (parameters.has('since') ? 'custom' : '15m');
+  if (range === 'custom') {
+    // A time without an offset is in UTC.
+    const parse = (text) => Date.parse(/T[\d:.]+$/.test(text) ? `${text}Z` : text.replace(/ (\d\d:\d\d)$/, '+$1'));
+    const times = [parse(parameters.get('since') ?? ''), parameters.has('until') ? parse(parameters.get('until')) : Date.now()];
+    if (!times.every((ms) => ms >= 0 && ms < Date.UTC(2500))) return false;
+    [form.since.value, form.until.value] = times.map(toInput);
+  } else if (!/^[1-9]\d{0,3}[smhd]$/.test(range)) {
+    return false;
+  } else if (![...form.range.options].some((option) => option.value === range)) {
+    form.range.add(new Option(`Last ${range}`, range), form.range.length - 1);
+  }
+  form.range.value = range;
+  return true;
+}
+
 function load() {
   const parameters = new URLSearchParams(location.search);
   $('query').reset();
-  for (const name of INPUTS) if (parameters.has(name)) form[name].value = parameters.get(name);
-  form.range.value ||= '15m';
+  for (const name of ['topic', 'where', 'text']) if (parameters.has(name)) form[name].value = parameters.get(name);
+  const isRangeValid = loadRange(parameters);
   columns = parameters.has('column') ? parameters.getAll('column') : undefined;
   isLive = parameters.has('live') && form.range.value !== 'custom';
   showControls();
   run();
+  if (!isRangeValid) notify(view, 'warning', 'The time range in the link is invalid, so the last 15 minutes are shown');
 }
 
 $('query').onsubmit = (event) => {
