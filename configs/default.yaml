@@ -130,6 +130,7 @@ udp:
   gro: auto
 
   # Receive buffer size of each socket (SO_RCVBUF). Without CAP_NET_ADMIN, the kernel caps it at net.core.rmem_max.
+  # Datagrams wait here during a restart, so the systemd service's default is 128 MiB: see docs/restarts.md.
   # 4096..=1073741824 (bytes)
   receive_buffer_bytes: 8388608
 

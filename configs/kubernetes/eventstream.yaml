@@ -105,6 +105,8 @@ spec:
           livenessProbe:
             httpGet: {host: 127.0.0.1, port: 8080, path: /livez}
             periodSeconds: 10
+            # Longer than the 60 s after which a stalled successor exits and lets this engine resume.
+            failureThreshold: 9
             timeoutSeconds: 5
           # Unlike /readyz, this path needs no token when users are configured.
           readinessProbe:

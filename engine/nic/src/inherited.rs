@@ -8,11 +8,10 @@ use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rustix::io::Errno;
-use rustix::net::RecvFlags;
+use eventstream_core::memory::{FramePool, PoolSpec, Region};
 
 use super::multicast::SocketHandle;
-use super::udp_socket::{UdpSocket, drops_of, get_words};
+use super::udp_socket::{Messages, UdpSocket, drops_of, get_words};
 
 /// `SD_LISTEN_FDS_START` from sd_listen_fds(3).
 const FIRST_PASSED: RawFd = 3;
@@ -82,14 +81,19 @@ impl UdpSocket {
         self.refuse(true)?;
         let _ = self.step_aside();
         std::thread::sleep(FILTER_PAUSE);
-        let mut count = 0;
+        // A truncated message still reports its length and segment size, which give its number of datagrams.
+        let mut pool = FramePool::new(0, Region::map(4096)?, &PoolSpec { slot_bytes: 4096, reliable: false });
+        let (mut slots, mut messages, mut count) = (Vec::from_iter(pool.acquire()), Messages::new(1), 0);
         loop {
-            match rustix::net::recv(self, &mut [0; 1], RecvFlags::DONTWAIT) {
-                Ok((_, bytes)) => count += u64::from(bytes > 0 || !self.leaves_copies),
-                Err(Errno::INTR) => {}
-                Err(_) => return Ok(count),
+            match messages.receive(self, &pool, &mut slots) {
+                Ok(1) if messages.message(0).bytes == 0 && self.leaves_copies => {}
+                Ok(1) => count += messages.message(0).datagrams() as u64,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                _ => break,
             }
         }
+        slots.into_iter().for_each(|slot| pool.give_back(slot));
+        Ok(count)
     }
 }
 
@@ -102,5 +106,22 @@ impl SocketHandle {
     /// Returns whether datagrams are waiting to be read.
     pub fn has_queued(&self) -> bool {
         self.upgrade().is_some_and(|fd| rustix::io::ioctl_fionread(&fd).is_ok_and(|bytes| bytes > 0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Gro, UdpSocketOptions, send_in_segments};
+
+    #[test]
+    fn each_coalesced_datagram_counts_as_discarded() {
+        let address = Ipv4Addr::LOCALHOST.into();
+        let options =
+            UdpSocketOptions { address, port: 0, reuse_port: false, receive_buffer_bytes: 1 << 20, gro: Gro::On };
+        let (socket, sender) = (UdpSocket::bind(&options).unwrap(), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+        send_in_segments(&sender, 1000).unwrap();
+        sender.send_to(&[0; 6500], socket.local_address()).unwrap();
+        assert_eq!(socket.discard_queue().unwrap(), 7);
     }
 }

@@ -220,6 +220,8 @@ impl Drop for ControlSocket {
 
 /// Returns an inherited socket with its path, or `None` if its file has been removed.
 fn with_path(socket: OwnedFd) -> Option<(UnixListener, PathBuf)> {
+    // Clients see the credentials of the last process that called `listen`. A negative backlog selects the maximum.
+    rustix::net::listen(&socket, -1).ok()?;
     let listener = UnixListener::from_std(socket.into()).ok()?;
     let path = listener.local_addr().ok()?.as_pathname()?.to_owned();
     path.exists().then_some((listener, path))

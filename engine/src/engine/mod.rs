@@ -131,7 +131,7 @@ impl<F: HandlerFactory> EngineBuilder<F> {
 
     /// Opens the interface and the sockets, and starts the threads.
     pub fn start(self) -> Result<Engine, EngineError> {
-        self.prepare(&[])?.start(Vec::new())
+        self.prepare(&[])?.start(Vec::new(), None)
     }
 }
 

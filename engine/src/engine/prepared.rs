@@ -3,7 +3,6 @@
 //! - **Thread**: the thread that starts the engine.
 //! - **Invariant**: preparing changes nothing that another engine uses.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,10 +16,10 @@ use super::{Engine, EngineBuilder, EngineError, check_multicast, wait_until};
 use crate::config::{Config, XdpRequire};
 use crate::handover::state::State;
 use crate::handover::takeover::Offer;
-use crate::handover::{Bundle, Descriptors, Name, Role};
+use crate::handover::{Backup, Bundle, Descriptors, Name, Role};
 use crate::memory::are_huge_pages_forbidden;
 use crate::metrics::Report;
-use crate::nic::PreparedNic;
+use crate::nic::{PortKind, PreparedNic, holder_of};
 use crate::runtime::clock::Clock;
 use crate::server::access::{AccessControl, Directory};
 use crate::server::tls::{Prepared, TlsTasks, TlsThreads};
@@ -44,6 +43,8 @@ pub struct PreparedEngine<F> {
     wanted: Nic,
     nic: Option<PreparedNic>,
     reserved: Reserved,
+    /// Whether another process may still be releasing the data directory.
+    follows_another: bool,
     /// The final report of this process's previous run.
     pub(super) earlier: Option<Report>,
 }
@@ -112,6 +113,7 @@ impl<F: HandlerFactory> EngineBuilder<F> {
             wanted: Nic::wanted(config)?.0,
             nic: None,
             reserved: Reserved::default(),
+            follows_another: false,
             earlier: None,
             builder: self,
         })
@@ -119,7 +121,8 @@ impl<F: HandlerFactory> EngineBuilder<F> {
 }
 
 impl<F: HandlerFactory> PreparedEngine<F> {
-    /// Checks what can be checked while the engine that made `offer` is running, and allocates the memory.
+    /// Checks what can be checked while the engine that made `offer` is running, and allocates the memory. The offer is
+    /// empty if that engine is a release without takeovers.
     pub fn prepare_takeover(&mut self, offer: &Offer) -> Result<(), EngineError> {
         let config = &self.builder.config;
         if let Some(error) = self.nic.as_ref().and_then(PreparedNic::load_error)
@@ -134,23 +137,36 @@ impl<F: HandlerFactory> PreparedEngine<F> {
             config.storage.directory.as_ref().filter(|path| Some(*path) != offer.data_directory.as_ref())
         {
             // The predecessor may know the same directory under another path.
-            let error = lock_error(path).filter(|error| !error.contains(&offer.run_id));
+            let error = lock_error(path).filter(|error| !(error.contains("in use") && error.contains(&offer.run_id)));
             error.map_or(Ok(()), |error| Err(EngineError(error)))?;
         }
         self.reserved = Reserved::allocate(config, &Plan::derive(config, &self.machine, &self.wanted)?)?;
+        self.follows_another = true;
         Ok(())
     }
 
     /// Opens the interface, the sockets and the data directory, and starts the threads. If `inherited` is not empty, no
     /// UDP socket is read until [`Control::start_serving`](super::Control::start_serving) is called.
-    pub fn start(self, inherited: Bundle) -> Result<Engine, EngineError> {
-        let Self { builder, certificates, admin_tls, access, clock, machine, wanted, nic, reserved, earlier } = self;
+    pub fn start(self, inherited: Bundle, backup: Option<Backup>) -> Result<Engine, EngineError> {
+        let Self {
+            builder,
+            certificates,
+            admin_tls,
+            access,
+            clock,
+            machine,
+            wanted,
+            nic,
+            reserved,
+            follows_another,
+            earlier,
+        } = self;
         let EngineBuilder { config, mut handlers, holds_clients } = builder;
         let run_id =
             format!("{:016x}", std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), Instant::now()));
         let is_restart = !inherited.is_empty();
-        let (descriptors, state_file, mut previous) = inherit(inherited)?;
-        if let Some(path) = config.storage.directory.as_ref().filter(|_| is_restart) {
+        let (descriptors, state_file, mut previous) = inherit(inherited, backup.filter(|_| is_restart))?;
+        if let Some(path) = config.storage.directory.as_ref().filter(|_| is_restart || follows_another) {
             // Any remaining error is reported when the directory is opened.
             wait_until(LOCK_TIMEOUT, || lock_error(path).is_none_or(|error| !error.contains("in use")));
         }
@@ -217,7 +233,10 @@ fn parse_names(names: &[String]) -> Vec<Name> {
 }
 
 /// Sorts out the inherited descriptors. Also returns the state file and its contents.
-fn inherit(mut bundle: Bundle) -> Result<(Descriptors, Option<File>, Option<State>), EngineError> {
+fn inherit(
+    mut bundle: Bundle,
+    backup: Option<Backup>,
+) -> Result<(Descriptors, Option<File>, Option<State>), EngineError> {
     let failed = |error| EngineError(format!("cannot use the inherited descriptors: {error}"));
     let file = bundle.extract_if(.., |(name, _)| Name::parse(name) == Some(Name::only(Role::State))).next();
     let file = file.map(|(_, file)| file.try_clone().map(File::from)).transpose().map_err(failed)?;
@@ -225,8 +244,7 @@ fn inherit(mut bundle: Bundle) -> Result<(Descriptors, Option<File>, Option<Stat
         let warn = |error: &_| tracing::warn!(target: LOG_TARGET, %error, "cannot read the previous run's state");
         State::read(file).inspect_err(warn).ok()
     });
-    let descriptors =
-        Descriptors::inherit(bundle, state.as_ref().map_or(&BTreeMap::new(), |state| &state.counted_drops));
+    let descriptors = Descriptors::inherit(bundle, state.as_ref().map(|state| &state.counted_drops), backup);
     Ok((descriptors.map_err(failed)?, file, state))
 }
 
@@ -250,7 +268,10 @@ fn check_ports(config: &Config, offered: &[Name]) -> Result<(), EngineError> {
         wanted.push((Role::Cluster, build::cluster::listen_address(config)?));
     }
     for (role, mut address) in wanted {
-        if offered.iter().any(|name| name.is_on_port(role, address.port())) {
+        // A release without takeovers does not list its sockets.
+        let kind = if role == Role::Udp { PortKind::Udp } else { PortKind::Tcp };
+        let is_an_engines = || holder_of(kind, address).is_some_and(|holder| holder.starts_with("eventstream"));
+        if offered.iter().any(|name| name.is_on_port(role, address.port())) || offered.is_empty() && is_an_engines() {
             address.set_port(0);
         }
         let bound = match role {

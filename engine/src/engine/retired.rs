@@ -37,8 +37,8 @@ impl Engine {
 
 impl RetiredEngine {
     /// Returns the final report.
-    pub fn into_report(self) -> Report {
-        self.report
+    pub fn report(&self) -> Report {
+        self.report.clone()
     }
 
     /// Starts a new run with the default handler, the last configuration and the same descriptors. Its ledger continues
@@ -50,7 +50,7 @@ impl RetiredEngine {
             let (config, machine, nic) = shared.take_parts_for_next_run();
             let mut prepared = Engine::builder().config(config).hold_clients().prepare_again(machine, nic)?;
             prepared.earlier = Some(report);
-            prepared.start(descriptors)
+            prepared.start(descriptors, None)
         })
     }
 }

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::store::Store;
-use super::{Bundle, Name, Role};
+use super::{Backup, Bundle, Name, Role};
 use crate::nic::{Channel, Membership, SocketHandle, UdpSocket, UdpSocketOptions};
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
@@ -28,6 +28,8 @@ pub struct Descriptors(Arc<Mutex<Table>>);
 struct Table {
     inherited: Leftovers,
     in_use: BTreeMap<Name, Entry>,
+    /// Present until the run starts to serve.
+    backup: Option<Backup>,
     store: Option<Store>,
     is_handed_over: bool,
 }
@@ -55,23 +57,33 @@ impl Entry {
     }
 }
 
+impl Table {
+    fn back_up(&self, name: Name, socket: BorrowedFd<'_>) {
+        self.backup.iter().for_each(|backup| backup(&name.to_string(), socket));
+    }
+}
+
 impl Descriptors {
-    /// Creates a table from a predecessor's descriptors, given the drop counts in its state.
-    pub(crate) fn inherit(bundle: Bundle, counted_drops: &BTreeMap<String, u32>) -> io::Result<Self> {
+    /// Creates a table from a predecessor's descriptors, given the drop counts in its state if it has one.
+    pub(crate) fn inherit(
+        bundle: Bundle,
+        counted_drops: Option<&BTreeMap<String, u32>>,
+        backup: Option<Backup>,
+    ) -> io::Result<Self> {
         let mut inherited = Leftovers::default();
         for (text, descriptor) in bundle {
             let descriptor = Arc::try_unwrap(descriptor).or_else(|shared| shared.try_clone())?;
             match Name::parse(&text) {
                 Some(name) if name.role.is_udp() => {
                     let is_first = name.index == 0 || name.role == Role::Multicast;
-                    let counted_drops = counted_drops.get(&text).copied();
+                    let counted_drops = counted_drops.map(|counted| counted.get(&text).copied().unwrap_or(0));
                     inherited.udp.insert(name, UdpSocket::inherit(descriptor, is_first, counted_drops)?);
                 }
                 Some(name) => drop(inherited.others.insert(name, descriptor)),
                 None => tracing::warn!(target: LOG_TARGET, name = %text, "closing an unknown inherited descriptor"),
             }
         }
-        Ok(Self(Arc::new(Mutex::new(Table { inherited, ..Table::default() }))))
+        Ok(Self(Arc::new(Mutex::new(Table { inherited, backup, ..Table::default() }))))
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
@@ -90,14 +102,20 @@ impl Descriptors {
         options: &UdpSocketOptions,
         count: usize,
     ) -> Result<Vec<UdpSocket>, String> {
-        let (inherited, address) = (&mut self.lock().inherited.udp, SocketAddr::new(options.address, options.port));
+        let table = &mut *self.lock();
+        let (inherited, address) = (&mut table.inherited.udp, SocketAddr::new(options.address, options.port));
         let names: Vec<Name> =
             inherited.keys().filter(|name| name.matches(role, address)).take(count).copied().collect();
         let sockets = names.iter().filter_map(|name| inherited.remove(name)).collect();
         // Inherited sockets with another address stay open until they are empty.
         let others = inherited.iter().filter(|(name, _)| name.is_on_port(role, options.port));
         let is_port_shared = others.map(|(_, socket)| socket.allow_sharing(true)).count() > 0;
-        UdpSocket::complete_port(options, count, sockets, is_port_shared)
+        let sockets = UdpSocket::complete_port(options, count, sockets, is_port_shared)?;
+        for (index, socket) in (0..).zip(&sockets).skip(names.len()) {
+            table
+                .back_up(Name::socket(role, SocketAddr::new(address.ip(), socket.local_port()), index), socket.as_fd());
+        }
+        Ok(sockets)
     }
 
     /// Returns the socket of a multicast channel. See [`UdpSocket::join_channel`].
@@ -108,13 +126,16 @@ impl Descriptors {
         options: &UdpSocketOptions,
         unicast: &[SocketHandle],
     ) -> Result<(UdpSocket, Membership), String> {
-        let inherited = &mut self.lock().inherited.udp;
-        if let Some(socket) = inherited.remove(&Name::channel(channel, interface_index)) {
+        let (table, name) = (&mut *self.lock(), Name::channel(channel, interface_index));
+        let inherited = &mut table.inherited.udp;
+        if let Some(socket) = inherited.remove(&name) {
             return socket.continue_channel(channel, interface_index, options);
         }
         let is_in_the_way = |name: &Name| name.role.is_unicast_udp() && name.address.port() == channel.port;
         let others = inherited.iter().filter(|(name, _)| is_in_the_way(name)).map(|(_, socket)| socket.handle());
-        UdpSocket::join_channel(channel, interface_index, options, &[unicast, &others.collect::<Vec<_>>()].concat())
+        let unicast = [unicast, &others.collect::<Vec<_>>()].concat();
+        let joined = UdpSocket::join_channel(channel, interface_index, options, &unicast);
+        joined.inspect(|(socket, _)| table.back_up(name, socket.as_fd()))
     }
 
     /// Returns listener number `index` of the `count` that share a TCP port, and the port's number.
@@ -125,7 +146,8 @@ impl Descriptors {
         index: u32,
         count: u32,
     ) -> Result<(OwnedFd, u16), Errno> {
-        let inherited = &mut self.lock().inherited.others;
+        let table = &mut *self.lock();
+        let inherited = &mut table.inherited.others;
         let name = inherited.keys().find(|name| name.matches(role, address) && name.index == index).copied();
         let socket = match name.and_then(|name| inherited.remove(&name)) {
             Some(socket) => socket,
@@ -145,6 +167,9 @@ impl Descriptors {
             sockopt::set_socket_reuseport(&socket, true)?;
         }
         let port = SocketAddr::try_from(rustix::net::getsockname(&socket)?)?.port();
+        if name.is_none() {
+            table.back_up(Name::socket(role, SocketAddr::new(address.ip(), port), index), socket.as_fd());
+        }
         Ok((socket, port))
     }
 
@@ -201,7 +226,9 @@ impl Descriptors {
 
     /// Takes the inherited descriptors that this run does not use.
     pub(crate) fn take_leftovers(&self) -> Leftovers {
-        std::mem::take(&mut self.lock().inherited)
+        let mut table = self.lock();
+        table.backup = None;
+        std::mem::take(&mut table.inherited)
     }
 
     /// Returns the drop count that this run has reached on each UDP socket.

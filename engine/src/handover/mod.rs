@@ -19,12 +19,13 @@
 //!                                                  reading, drains, closes the log and saves its state
 //!                ◄───────────────────── released
 //!   4. opens the log and starts its threads, but reads no socket yet
+//!      descriptors ──────────────────────────────► copies of any new sockets
 //!      running ──────────────────────────────────► exits
 //!   5. reads the sockets, and returns to AF_XDP
 //! ```
 //!
 //! Before the commit point, a successor has changed nothing, and its failure only closes the connection. If it fails in
-//! step 3 or 4, the predecessor waits until that process is gone, and then starts a new run with the same descriptors.
+//! step 3 or 4, the predecessor waits until that process is gone, and then starts a new run with all the descriptors.
 //!
 //! - **Threads**: the main and control threads. Data threads never run this code.
 //! - **Invariant**: at most one process reads a socket at a time, and each kernel drop is counted by exactly one run.
@@ -36,7 +37,7 @@ pub(crate) mod state;
 pub mod store;
 pub mod takeover;
 
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 pub use descriptors::Descriptors;
@@ -45,3 +46,7 @@ pub(crate) use name::{Name, Role};
 
 /// Descriptors with their names, as they pass between runs.
 pub type Bundle = Vec<(String, Arc<OwnedFd>)>;
+
+/// Gives the holder of the inherited descriptors a copy of a socket that was bound during startup. Such a socket
+/// receives traffic at once, which must not vanish if the start fails.
+pub type Backup = Box<dyn Fn(&str, BorrowedFd<'_>) + Send>;

@@ -10,8 +10,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Bundle;
 use super::channel::send_with;
+use super::{Backup, Bundle};
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
 
@@ -43,6 +43,11 @@ pub fn connect(address: &str) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
+fn storing(name: &str) -> String {
+    // Without FDPOLL=0, systemd closes a descriptor that reports an error.
+    format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}")
+}
+
 impl Store {
     /// Returns the store, if there is one, and the descriptors that the previous run left in it.
     pub fn from_env() -> (Option<Self>, Bundle) {
@@ -59,6 +64,15 @@ impl Store {
         (store(), bundle)
     }
 
+    /// Returns a function that stores a new socket before the run serves. systemd ignores the later duplicate.
+    pub fn backup(&self) -> Option<Backup> {
+        let socket = self.socket.try_clone().ok()?;
+        // A failure is reported when the socket is stored again.
+        Some(Box::new(move |name, descriptor| {
+            drop(send_with(socket.as_fd(), storing(name).as_bytes(), Some(descriptor)))
+        }))
+    }
+
     /// Makes the store hold exactly these descriptors.
     pub(super) fn replace_all(&mut self, bundle: &Bundle) {
         let kept: BTreeSet<String> = bundle.iter().map(|(name, _)| name.clone()).collect();
@@ -73,8 +87,7 @@ impl Store {
             return self.warn(name, &"the store is full; raise FileDescriptorStoreMax and FDSTORE in the unit");
         }
         self.names.insert(name.to_owned());
-        // Without FDPOLL=0, systemd closes a descriptor that reports an error.
-        self.send(name, &format!("FDSTORE=1\nFDPOLL=0\nFDNAME={name}"), Some(descriptor));
+        self.send(name, &storing(name), Some(descriptor));
     }
 
     pub(super) fn remove(&mut self, name: &str) {

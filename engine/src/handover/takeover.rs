@@ -1,11 +1,11 @@
 //! Both sides of a takeover. The [parent module](super) describes the steps. All calls block.
 
 use std::io::{self, ErrorKind, Write as _};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -13,9 +13,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-use super::Bundle;
 pub use super::channel::Offer;
 use super::channel::{Channel, Message, send};
+use super::{Backup, Bundle};
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
 
@@ -24,7 +24,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum duration of each of a successor's two steps, even if it sends heartbeats.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time that a successor waits for an offer. The predecessor may itself still be taking over.
+/// Time that a successor waits for an offer, because the predecessor may itself still be taking over. Also the interval
+/// between its warnings while it waits for the release.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a successor waits for a predecessor to exit, if there is no handover.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,6 +68,17 @@ impl Peer {
 pub struct Successor {
     channel: Channel,
     peer: Peer,
+    /// Copies of the sockets that the successor has bound.
+    new_sockets: Bundle,
+}
+
+/// The result of releasing the descriptors to a successor.
+pub enum Release {
+    Running,
+    /// The successor has exited. Contains the reason, and the sockets that it had bound.
+    Failed(String, Bundle),
+    /// The successor hangs and cannot be killed. Call [`Successor::wait`].
+    Hung(Successor),
 }
 
 impl Successor {
@@ -78,7 +90,7 @@ impl Successor {
 
     /// Sends the offer, and waits until the successor is ready. Success is the commit point.
     pub fn negotiate(stream: UnixStream, offer: Offer) -> Result<Self, String> {
-        let mut successor = Self { peer: Peer::of(&stream), channel: Channel::new(stream) };
+        let mut successor = Self { peer: Peer::of(&stream), channel: Channel::new(stream), new_sockets: Bundle::new() };
         let stream = &successor.channel.stream;
         let offered = (stream.set_nonblocking(false))
             .and_then(|()| stream.set_read_timeout(Some(SILENCE_TIMEOUT)))
@@ -92,13 +104,16 @@ impl Successor {
         Err(reason)
     }
 
-    /// Returns the next message that is not a heartbeat.
+    /// Returns the next message that is not a heartbeat or a descriptor.
     fn next_step(&mut self) -> io::Result<Option<Message>> {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             match self.channel.receive()? {
                 Some(Message::Alive) if Instant::now() < deadline => {}
                 Some(Message::Alive) => return Err(ErrorKind::TimedOut.into()),
+                Some(Message::Descriptor(name)) => {
+                    self.new_sockets.extend(self.channel.take_descriptor().map(|socket| (name, Arc::new(socket))));
+                }
                 other => return Ok(other),
             }
         }
@@ -117,28 +132,43 @@ impl Successor {
         }
     }
 
-    /// Lets the successor start, and waits until it is running. If this fails, the successor has exited.
-    pub fn release(mut self) -> Result<(), String> {
+    /// Lets the successor start, and waits until it is running. Kills it if it hangs.
+    pub fn release(mut self) -> Release {
         // If the successor has exited, the read below reports that.
         let _ = send(&self.channel.stream, &Message::Released, None);
         let reason = match self.next_step() {
-            Ok(Some(Message::Running)) => return Ok(()),
-            Ok(None) => return Err(describe_failure(Ok(None))),
+            Ok(Some(Message::Running)) => return Release::Running,
+            Ok(None) => return Release::Failed(describe_failure(Ok(None)), self.new_sockets),
             other => describe_failure(other),
         };
-        let killed = self.peer.signal(Signal::KILL);
-        if let Err(error) = &killed {
+        if let Err(error) = self.peer.signal(Signal::KILL) {
             tracing::error!(
                 target: LOG_TARGET, %reason, %error,
-                "cannot kill the successor; no datagrams are read until it starts or you stop it"
+                "cannot kill the successor; no datagrams are read until it starts or exits"
             );
+            return Release::Hung(self);
         }
+        // A confirmation that was sent just before the kill is void.
+        while self.wait_for_confirmation() {}
+        Release::Failed(reason, self.new_sockets)
+    }
+
+    /// Waits without a timeout until a hung successor is running or has exited.
+    pub fn wait(mut self) -> Release {
+        if self.wait_for_confirmation() {
+            Release::Running
+        } else {
+            Release::Failed(describe_failure(Ok(None)), self.new_sockets)
+        }
+    }
+
+    /// Returns `false` once the successor has exited.
+    fn wait_for_confirmation(&mut self) -> bool {
         loop {
-            match self.channel.receive() {
-                Ok(Some(Message::Running)) if killed.is_err() => return Ok(()),
-                Ok(None) => return Err(reason),
-                Ok(Some(_)) => {}
-                Err(_) => std::thread::sleep(Duration::from_millis(10)),
+            match self.next_step() {
+                Ok(Some(Message::Running)) => return true,
+                Ok(None) => return false,
+                _ => std::thread::sleep(Duration::from_millis(10)),
             }
         }
     }
@@ -161,8 +191,40 @@ pub struct Predecessor {
     channel: Channel,
     peer: Peer,
     offer: Option<Offer>,
-    /// The channel to the thread that sends the messages, and heartbeats in between.
-    sender: Option<(mpsc::Sender<Message>, JoinHandle<()>)>,
+    writer: Writer,
+    /// The heartbeat thread. A message tells it that step 4 has started, and closing the channel stops it.
+    heartbeat: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
+    is_waiting: bool,
+}
+
+/// The successor's sending half, which its threads share.
+#[derive(Clone)]
+struct Writer(Arc<Mutex<UnixStream>>);
+
+impl Writer {
+    fn send(&self, message: &Message, descriptor: Option<BorrowedFd<'_>>) {
+        // If the predecessor has exited, the main thread reads the end of the stream.
+        let _ = send(&self.0.lock().unwrap_or_else(PoisonError::into_inner), message, descriptor);
+    }
+
+    /// Sends heartbeats. Exits the process if step 4 takes too long, because the predecessor may be unable to kill it.
+    fn send_heartbeats(&self, released: &mpsc::Receiver<()>) {
+        let mut deadline = None;
+        loop {
+            match released.recv_timeout(HEARTBEAT_INTERVAL) {
+                Ok(()) => deadline = Some(Instant::now() + STEP_TIMEOUT),
+                Err(RecvTimeoutError::Timeout) if deadline.is_some_and(|deadline| Instant::now() > deadline) => {
+                    tracing::error!(target: LOG_TARGET, "the start is taking too long; exiting so that the old engine can resume");
+                    std::thread::sleep(HEARTBEAT_INTERVAL);
+                    if released.try_recv() == Err(mpsc::TryRecvError::Empty) {
+                        std::process::exit(2);
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => self.send(&Message::Alive, None),
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
 }
 
 impl Predecessor {
@@ -185,32 +247,33 @@ impl Predecessor {
     fn request(mut stream: UnixStream) -> io::Result<Self> {
         stream.write_all(format!("{}\n", serde_json::to_string(&TakeoverRequest::TakeOver)?).as_bytes())?;
         stream.set_read_timeout(Some(OFFER_TIMEOUT))?;
+        let writer = Writer(Arc::new(Mutex::new(stream.try_clone()?)));
         let (peer, mut channel) = (Peer::of(&stream), Channel::new(stream));
         let offer = match channel.receive() {
             Ok(Some(Message::Offer(offer))) => offer,
             // A release without takeovers does not know the request.
             Ok(Some(Message::Error(error))) if error.starts_with("invalid request") => {
-                return Ok(Self { channel, peer, offer: None, sender: None });
+                return Ok(Self { channel, peer, offer: None, writer, heartbeat: None, is_waiting: false });
             }
             Ok(Some(Message::Error(error))) => return Err(io::Error::other(error)),
             Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
             _ => return Err(io::Error::other("it did not respond; it may be shutting down")),
         };
-        channel.stream.set_read_timeout(None)?;
-        let (stream, (messages, queued)) = (channel.stream.try_clone()?, mpsc::channel());
-        let run = move || {
-            loop {
-                let message = match queued.recv_timeout(HEARTBEAT_INTERVAL) {
-                    Ok(message) => message,
-                    Err(RecvTimeoutError::Timeout) => Message::Alive,
-                    Err(RecvTimeoutError::Disconnected) => return,
-                };
-                // If the predecessor has exited, the main thread reads the end of the stream.
-                let _ = send(&stream, &message, None);
-            }
-        };
-        let thread = std::thread::Builder::new().name("takeover".into()).spawn(run)?;
-        Ok(Self { channel, peer, offer: Some(offer), sender: Some((messages, thread)) })
+        let (beating, (released, receiver)) = (writer.clone(), mpsc::channel());
+        let thread =
+            std::thread::Builder::new().name("takeover".into()).spawn(move || beating.send_heartbeats(&receiver))?;
+        Ok(Self { channel, peer, offer: Some(offer), writer, heartbeat: Some((released, thread)), is_waiting: false })
+    }
+
+    /// Returns whether the predecessor has released its descriptors, and would resume if this process exited.
+    pub fn is_waiting(&self) -> bool {
+        self.is_waiting
+    }
+
+    /// Returns a function that sends a new socket to the predecessor.
+    pub fn backup(&self) -> Backup {
+        let writer = self.writer.clone();
+        Box::new(move |name, socket| writer.send(&Message::Descriptor(name.to_owned()), Some(socket)))
     }
 
     /// Returns the offer, or `None` if the predecessor is a release without takeovers.
@@ -221,7 +284,7 @@ impl Predecessor {
     /// Reports that this process is ready, and waits until the predecessor has released its descriptors or exited.
     pub fn take_descriptors(&mut self) -> Result<Bundle, String> {
         let mut bundle = Bundle::new();
-        let Some((messages, _)) = &self.sender else {
+        let Some((released, _)) = &self.heartbeat else {
             tracing::warn!(
                 target: LOG_TARGET,
                 "the running engine is a release without takeovers; stopping it. Datagrams are lost until this one starts"
@@ -231,15 +294,26 @@ impl Predecessor {
             self.peer.wait();
             return Ok(bundle);
         };
-        let _ = messages.send(Message::Ready);
+        self.writer.send(&Message::Ready, None);
         loop {
-            match self.channel.receive().map_err(|error| format!("cannot read from the running engine: {error}"))? {
+            let received = self.channel.receive();
+            if received.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    "the running engine has not released its sockets yet; if it hangs, kill it and this process continues"
+                );
+                continue;
+            }
+            match received.map_err(|error| format!("cannot read from the running engine: {error}"))? {
                 Some(Message::Descriptor(name)) => {
                     let descriptor = self.channel.take_descriptor();
                     let missing = || format!("cannot receive the descriptor {name}; raise the open file limit");
                     bundle.push((name.clone(), Arc::new(descriptor.ok_or_else(missing)?)));
                 }
-                Some(Message::Released) => return Ok(bundle),
+                Some(Message::Released) => {
+                    self.is_waiting = released.send(()).is_ok();
+                    return Ok(bundle);
+                }
                 Some(Message::Error(error)) => return Err(error),
                 Some(other) => return Err(format!("the running engine sent the unexpected message {other:?}")),
                 None => {
@@ -253,10 +327,10 @@ impl Predecessor {
 
     /// Reports that this process has started, which lets the predecessor exit. Call this before reading any socket.
     pub fn confirm(&mut self) {
-        if let Some((messages, thread)) = self.sender.take() {
-            let _ = messages.send(Message::Running);
-            drop(messages);
+        if let Some((released, thread)) = self.heartbeat.take() {
+            drop(released);
             let _ = thread.join();
+            self.writer.send(&Message::Running, None);
         }
     }
 }

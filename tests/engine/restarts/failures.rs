@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
 
 use eventstream_support::process::{capture, tool};
 use eventstream_tests::client::WAIT_TIMEOUT;
@@ -30,8 +30,9 @@ fn successor_until(engine: &Engine, last: &str) -> UnixStream {
     panic!("the engine did not send `{last}`: {:#?}", engine.log());
 }
 
-/// Starts a successor that blocks after the commit point, with the interface, the sockets and the log open.
-fn blocked_successor(dir: &DataDir, setup: &Setup) -> Engine {
+/// Starts a successor that blocks after the commit point, with the interface, the sockets and the log open. It
+/// continues when the returned file is closed.
+fn blocked_successor(dir: &DataDir, setup: &Setup) -> (Engine, fs::File) {
     let templates = dir.path().join("templates");
     capture(tool("mkfifo").arg(&templates)).unwrap();
     let successor = setup.launch();
@@ -39,9 +40,9 @@ fn blocked_successor(dir: &DataDir, setup: &Setup) -> Engine {
     let (opened, pipe) = std::sync::mpsc::channel();
     let path = templates.clone();
     std::thread::spawn(move || opened.send(fs::File::create(path).unwrap()));
-    std::mem::forget(pipe.recv_timeout(WAIT_TIMEOUT).unwrap_or_else(|_| panic!("{:#?}", successor.log())));
+    let pipe = pipe.recv_timeout(WAIT_TIMEOUT).unwrap_or_else(|_| panic!("{:#?}", successor.log()));
     fs::remove_file(templates).unwrap();
-    successor
+    (successor, pipe)
 }
 
 fn wait_for_failures(engine: &Engine, count: u64) {
@@ -72,13 +73,17 @@ fn a_successor_that_fails_before_the_commit_point_changes_nothing() {
     drop(successor_until(&engine, "offer"));
     wait_for_failures(&engine, failures + 1);
 
-    let _hung = successor_until(&engine, "offer");
+    let hung = successor_until(&engine, "offer");
     let (_, message) = buffered(&dir).launch().refused();
     assert!(message.contains("another takeover is in progress"), "{message}");
+    // Only the full test waits for the timeout.
+    let _hung = std::env::var_os("EVENTSTREAM_TEST_FULL").map(|_| hung);
     wait_for_failures(&engine, failures + 2);
+    let preparing = successor_until(&engine, "offer");
     let sent = sender.stop();
     let report = balanced(engine.drain());
     assert_eq!(report["run_id"], run_id);
+    assert!(BufReader::new(preparing).lines().next().unwrap().unwrap().contains("shutting down"));
     assert_each_once(&dir.path(), &[report], sent);
 }
 
@@ -92,11 +97,21 @@ fn the_engine_resumes_if_its_successor_exits_or_hangs_after_the_commit_point() {
         drop(successor_until(&engine, step));
         wait_for_failures(&engine, failures);
     }
-    let hung = blocked_successor(&dir, &setup);
+    // Most datagrams go to this successor's new sockets.
+    let more_sockets = super::setup(&dir).config("udp: {sockets: 4, receive_buffer_bytes: 134217728}\n");
+    let (hung, _pipe) = blocked_successor(&dir, &more_sockets);
     kill_process(hung.pid(), Signal::STOP).unwrap();
     wait_for_failures(&engine, 3);
     assert_eq!(hung.refused().0.code(), None, "the engine kills a hung successor");
+
+    let (cancelled, pipe) = blocked_successor(&dir, &setup);
+    kill_process(cancelled.pid(), Signal::TERM).unwrap();
+    drop(pipe);
+    assert!(cancelled.refused().1.contains("cancelled by a signal"));
+    wait_for_failures(&engine, 4);
     let first = take_over(&mut engine, &setup);
+    let peer = rustix::net::sockopt::socket_peercred(UnixStream::connect(engine.socket()).unwrap()).unwrap();
+    assert_eq!(peer.pid, engine.pid(), "the next successor must find the current process");
     let sent = sender.stop();
     assert_each_once(&dir.path(), &[first, balanced(engine.drain())], sent);
 }
@@ -110,11 +125,24 @@ fn the_engine_returns_to_af_xdp_after_its_successor_is_killed() {
     let sockets = link.in_namespace(numbered::sockets).unwrap();
     let sender = Sender::start(sockets, (link.engine_ip, engine.udp_port()).into(), 1000);
     sender.send_more();
-    blocked_successor(&dir, &setup).kill();
+    blocked_successor(&dir, &setup).0.kill();
     wait_for_failures(&engine, 1);
     let consumed = |report: &serde_json::Value| report["ledger"]["datagrams"]["consumed"].as_u64();
     let before = consumed(&engine.status());
     engine.wait_until("datagrams through AF_XDP", |report| consumed(report) > before);
     let sent = sender.stop();
     assert_each_once(&dir.path(), &[balanced(engine.drain())], sent);
+}
+
+#[test]
+fn a_release_without_takeovers_is_not_stopped_for_a_successor_that_cannot_start() {
+    let dir = DataDir::new();
+    let listener = UnixListener::bind(dir.path().with_extension("sock")).unwrap();
+    let taken = std::net::UdpSocket::bind("[::]:0").unwrap();
+    let successor = buffered(&dir).udp_port(taken.local_addr().unwrap().port()).launch();
+    // This is how such a release responds to an unknown command. The successor would send SIGTERM to this process.
+    let (stream, _) = listener.accept().unwrap();
+    BufReader::new(&stream).read_line(&mut String::new()).unwrap();
+    writeln!(&stream, r#"{{"error":"invalid request: unknown variant `take_over`"}}"#).unwrap();
+    assert!(successor.refused().1.contains("EADDRINUSE"));
 }

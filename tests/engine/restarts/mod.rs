@@ -17,7 +17,7 @@ fn setup(dir: &DataDir) -> Setup {
     Setup::default().taking_over(&dir.path().with_extension("sock")).config(&dir.storage(""))
 }
 
-/// Like [`setup`], with the receive buffer of the packaged configuration.
+/// Like [`setup`], with the receive buffer of the systemd service.
 fn buffered(dir: &DataDir) -> Setup {
     setup(dir).config("udp: {receive_buffer_bytes: 134217728}\n")
 }
@@ -114,9 +114,9 @@ fn a_paused_and_lingering_engine_leaves_working_sockets() {
     assert!(old.wait_for_log("waiting for SIGTERM", eventstream_tests::client::WAIT_TIMEOUT).is_some());
     let sender = Sender::local(new.udp_port(), 1000);
     sender.send_more();
-    let old = balanced(old.drain());
-    sender.send_more();
     assert_eq!(new.status()["state"], "running");
     let sent = sender.stop();
-    assert_each_once(&dir.path(), &[old, balanced(new.drain())], sent);
+    assert!(!old.log().iter().any(|line| line.contains("has exited")));
+    // The lingering process exits once no engine is left.
+    assert_each_once(&dir.path(), &[balanced(new.drain()), balanced(old.exited())], sent);
 }

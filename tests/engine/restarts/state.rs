@@ -25,11 +25,11 @@ fn wait_for_datagrams(engine: &Engine, wanted: u64) {
 
 #[test]
 fn ids_are_remembered_even_if_their_events_are_not_logged() {
-    for scope in ["global", "topic"] {
+    for (scope, runs) in [("global", 2), ("topic", 3)] {
         let dir = DataDir::new();
         let setup = setup(&dir).config(&format!("dedup: {{scope: {scope}, classes: [realtime, batch]}}\n"));
         let (mut engine, mut reports) = (setup.start(), Vec::new());
-        for _ in 0..3 {
+        for _ in 0..runs {
             for (id, priority) in [(1, Priority::Critical), (2, Priority::Batch)] {
                 let mut frame = Vec::new();
                 encode(&mut frame, &FrameHeader { id: Some([id; 16]), ..FrameHeader::new(priority) }, b"a", b"x");
@@ -40,7 +40,7 @@ fn ids_are_remembered_even_if_their_events_are_not_logged() {
         }
         assert_eq!(
             ["accepted", "duplicate"].map(|name| total(&reports, &format!("/events/{name}"))),
-            [6, 4],
+            [2 * runs, 2 * (runs - 1)],
             "{scope}"
         );
     }

@@ -150,6 +150,7 @@ fn restarts_upgrades_and_crashes_under_systemd_keep_the_sockets() {
     let in_memory = host.crash(&sender);
     let report = host.wait_until(|report| report["restart"]["gap_seconds"].is_f64());
     assert_eq!(report["restart"]["is_after_crash"], true);
+    assert_eq!(report["udp_buffer_bytes"], 2 * (128 << 20), "the service has a larger default");
     assert!(host.log().contains("these losses cannot be counted"), "{}", host.log());
     sender.send_more();
     let sent = sender.stop();

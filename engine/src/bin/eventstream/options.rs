@@ -6,6 +6,10 @@ use std::sync::Once;
 use eventstream::config::{Config, LayoutMode};
 use eventstream::topology::{Machine, Nic, Plan};
 
+/// The default of `udp.receive_buffer_bytes` if systemd keeps the sockets open. It holds 3 s of 100,000 small datagrams
+/// per second. It is not in the packaged configuration, because dpkg stops an upgrade to ask about a changed file.
+pub const SERVICE_RECEIVE_BUFFER_BYTES: u32 = 128 << 20;
+
 /// Options that determine the thread layout.
 #[derive(Clone, clap::Args)]
 pub struct LayoutOptions {
@@ -65,6 +69,9 @@ pub fn configured(options: &LayoutOptions) -> Result<Config, String> {
         }
         config.layout.cpus = cpus.clone();
         config.places.override_by("layout.cpus", "--cpus");
+    }
+    if eventstream::handover::store::capacity().is_some() && !config.places.has("udp.receive_buffer_bytes") {
+        config.udp.receive_buffer_bytes = SERVICE_RECEIVE_BUFFER_BYTES;
     }
     crate::cgroup::fit_memory_limit(&mut config);
     Ok(config)

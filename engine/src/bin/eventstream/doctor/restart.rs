@@ -9,6 +9,7 @@ use eventstream::metrics::Report;
 use super::check::Check;
 use super::service::Service;
 use crate::control_socket::socket_paths;
+use crate::options::SERVICE_RECEIVE_BUFFER_BYTES;
 
 const CHECK: &str = "restart gap";
 /// Time between the two reports from which the current rate is computed.
@@ -58,10 +59,13 @@ pub fn checks(config: &Config, service: Option<&Service>) -> Vec<Check> {
     });
     // The kernel doubles the requested size.
     let granted = running.as_ref().map(|report| report.udp_buffer_bytes).filter(|bytes| *bytes > 0);
-    let buffer_bytes = granted.unwrap_or(2 * u64::from(config.udp.receive_buffer_bytes));
+    let has_store = service.map(|service| service.value("FileDescriptorStoreMax").is_some_and(|max| max != "0"));
+    let is_raised = has_store == Some(true) && !config.places.has("udp.receive_buffer_bytes");
+    let requested = if is_raised { SERVICE_RECEIVE_BUFFER_BYTES } else { config.udp.receive_buffer_bytes };
+    let buffer_bytes = granted.unwrap_or(2 * u64::from(requested));
     let last_gap = running.and_then(|report| report.restart?.gap_seconds);
     let mut checks = vec![coverage(buffer_bytes, host_limit_bytes(), traffic, last_gap)];
-    if service.is_some_and(|service| service.value("FileDescriptorStoreMax").is_none_or(|max| max == "0")) {
+    if has_store == Some(false) {
         let advice = Check::advice(CHECK, "the unit has no descriptor store", "every restart loses datagrams");
         checks.push(advice.with_fix("add the settings in docs/restarts.md to the unit"));
     }

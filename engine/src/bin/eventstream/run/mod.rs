@@ -55,7 +55,8 @@ pub struct RunOptions {
     /// that engine's control socket, and is needed only if control.socket has changed.
     #[arg(long, value_name = "SOCKET", num_args = 0..=1, conflicts_with = "check_config")]
     take_over: Option<Option<PathBuf>>,
-    /// After a successor has taken over, wait for SIGTERM instead of exiting. Use this if a supervisor such as Kubernetes
+    /// After a successor has taken over, wait for SIGTERM, or until no engine is running, instead of exiting.
+    /// Use this if a supervisor such as Kubernetes
     /// would restart the process.
     #[arg(long)]
     linger: bool,
@@ -133,7 +134,7 @@ fn run_engine(options: &RunOptions, config: Config, log: &Messages, privileges: 
     let screen =
         Output::to("stdout", std::io::stdout()).map_err(|error| format!("cannot start the output thread: {error}"))?;
     let mut process = Process::new(options, log, &screen, privileges);
-    let report = process.run(config)?;
+    let report = process.run(config.clone())?;
     let saved = report_file::save(&report, options.report.as_deref());
     let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
     screen.print(ledger_table(&report));
@@ -145,7 +146,8 @@ fn run_engine(options: &RunOptions, config: Config, log: &Messages, privileges: 
     {
         tracing::warn!(%reason, "cannot print the ledger; use --report to write it to a file");
     }
-    process.linger()?;
+    process.linger(&config)?;
+    process.failure.map_or(Ok(()), Err)?;
     saved?;
     Ok(match &report.ledger {
         ledger if !ledger.balanced => UNBALANCED,

@@ -3,11 +3,13 @@
 //! A process normally has one run. It starts another if its successor fails after the commit point. Each run has its own
 //! runtime, so that no admin connection outlives the engine that it reports on.
 
+use std::time::Duration;
+
 use eventstream::admin::{self, Signal, Signals};
 use eventstream::config::Config;
 use eventstream::engine::{Engine, EngineError};
 use eventstream::handover::store::Store;
-use eventstream::handover::takeover::Predecessor;
+use eventstream::handover::takeover::{Predecessor, Release};
 use eventstream::metrics::Report;
 use eventstream::runtime::threads::{self, ThreadWork};
 use tokio::runtime::Runtime;
@@ -21,6 +23,9 @@ use crate::output::Output;
 use crate::sandbox::Privileges;
 
 const LOG_TARGET: &str = "eventstream::run";
+
+/// Interval at which a lingering process checks that an engine is running.
+const LINGER_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state that all runs of the process share.
 pub struct Process<'a> {
@@ -36,13 +41,29 @@ pub struct Process<'a> {
     pub predecessor: Option<Predecessor>,
     /// The time at which the first run became ready, from which `--seconds` counts.
     pub ready_at: Option<Instant>,
+    /// Whether SIGHUP arrived while no run was serving.
+    pub is_reload_pending: bool,
+    /// The error that ended the process after its last run had drained.
+    pub failure: Option<String>,
     has_successor: bool,
 }
 
 impl<'a> Process<'a> {
     pub fn new(options: &'a RunOptions, log: &'a Messages, screen: &'a Output, privileges: &'a Privileges) -> Self {
         let (signals, store, predecessor, ready_at) = (None, None, None, None);
-        Self { options, log, screen, privileges, signals, store, predecessor, ready_at, has_successor: false }
+        Self {
+            options,
+            log,
+            screen,
+            privileges,
+            signals,
+            store,
+            predecessor,
+            ready_at,
+            is_reload_pending: false,
+            failure: None,
+            has_successor: false,
+        }
     }
 
     /// Runs the engine until it shuts down or another process has replaced it. Returns the final report.
@@ -57,15 +78,50 @@ impl<'a> Process<'a> {
                 Outcome::Stopped(report) => return Ok(*report),
                 Outcome::HandedOver(retired, descriptors, successor) => (retired, descriptors, successor),
             };
-            let Err(reason) = successor.release() else {
-                tracing::info!(target: LOG_TARGET, "the successor is running");
-                self.has_successor = true;
-                return Ok(retired.into_report());
+            runtime = new_runtime()?;
+            let (report, mut release) = (retired.report(), successor.release());
+            let (reason, new_sockets) = loop {
+                release = match release {
+                    Release::Running => {
+                        tracing::info!(target: LOG_TARGET, "the successor is running");
+                        self.has_successor = true;
+                        return Ok(report);
+                    }
+                    Release::Failed(reason, new_sockets) => break (reason, new_sockets),
+                    Release::Hung(successor) => {
+                        let waiting = runtime.spawn_blocking(|| successor.wait());
+                        let Some(Ok(release)) = runtime.block_on(self.unless_stopped(waiting)) else {
+                            runtime.shutdown_background();
+                            return Ok(report);
+                        };
+                        release
+                    }
+                };
             };
             tracing::error!(target: LOG_TARGET, %reason, "the takeover failed after its commit point; resuming with the same sockets");
-            engine =
-                retired.resume(descriptors).map_err(|error| format!("cannot resume after the takeover: {error}"))?;
-            runtime = new_runtime()?;
+            match retired.resume([descriptors, new_sockets].concat()) {
+                Ok(resumed) => engine = resumed,
+                Err(error) => {
+                    self.failure = Some(format!("cannot resume after the takeover: {error}"));
+                    return Ok(report);
+                }
+            }
+        }
+    }
+
+    /// Runs `work`, unless SIGTERM or SIGINT arrives first. A SIGHUP is kept for the next run.
+    pub async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let Self { signals, is_reload_pending, .. } = self;
+        let stopped = async {
+            let Some(signals) = signals else { return std::future::pending().await };
+            while signals.next().await == Signal::Reload {
+                *is_reload_pending = true;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stopped => None,
+            result = work => Some(result),
         }
     }
 
@@ -82,9 +138,9 @@ impl<'a> Process<'a> {
         let builder = Engine::builder().config(config).hold_clients();
         let prepared = if let Some(predecessor) = &mut self.predecessor {
             // Until the handover, a signal ends this process and leaves the predecessor running.
-            let offer = predecessor.offer();
-            let mut prepared = builder.prepare(offer.map_or(&[], |offer| offer.names())).map_err(text)?;
-            offer.map_or(Ok(()), |offer| prepared.prepare_takeover(offer)).map_err(text)?;
+            let offer = predecessor.offer().cloned().unwrap_or_default();
+            let mut prepared = builder.prepare(offer.names()).map_err(text)?;
+            prepared.prepare_takeover(&offer).map_err(text)?;
             descriptors = predecessor.take_descriptors()?;
             self.signals = Some(install_signals(runtime)?);
             prepared
@@ -95,14 +151,22 @@ impl<'a> Process<'a> {
             self.signals = Some(install_signals(runtime)?);
             builder.prepare(&descriptors.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>()).map_err(text)?
         };
-        prepared.start(descriptors).map_err(text)
+        let backup = self.predecessor.as_ref().map(Predecessor::backup).or_else(|| self.store.as_ref()?.backup());
+        prepared.start(descriptors, backup).map_err(text)
     }
 
-    /// With `--linger`, waits for a signal after a takeover.
-    pub fn linger(&mut self) -> Result<(), String> {
-        if let Some(signals) = self.signals.as_mut().filter(|_| self.has_successor && self.options.linger) {
+    /// With `--linger`, waits for a signal after a takeover. Also returns once no engine is running any more, so that the
+    /// supervisor starts one.
+    pub fn linger(&mut self, config: &Config) -> Result<(), String> {
+        if self.has_successor && self.options.linger {
             tracing::info!(target: LOG_TARGET, "waiting for SIGTERM (--linger)");
-            new_runtime()?.block_on(async { while signals.next().await != Signal::End {} });
+            let is_served = |path| std::os::unix::net::UnixStream::connect(path).is_ok();
+            new_runtime()?.block_on(self.unless_stopped(async {
+                while socket_paths(config, admin::existing_private_folder).any(is_served) {
+                    tokio::time::sleep(LINGER_INTERVAL).await;
+                }
+                tracing::warn!(target: LOG_TARGET, "the successor has exited; exiting so that the supervisor restarts this engine");
+            }));
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use eventstream::admin::{self, ControlSocket, ReloadRequest, Signal, StatusLine};
 use eventstream::engine::{Control, Engine, RetiredEngine};
 use eventstream::handover::Bundle;
-use eventstream::handover::takeover::Successor;
+use eventstream::handover::takeover::{Predecessor, Successor};
 use eventstream::metrics::Report;
 use eventstream::runtime::threads::{self, ThreadWork};
 use eventstream::topology;
@@ -58,6 +58,12 @@ struct Notifier {
 impl Process<'_> {
     /// Serves until a signal arrives, `--seconds` has elapsed or a successor is ready, and then drains the engine.
     pub async fn serve(&mut self, engine: Engine) -> Result<Outcome, String> {
+        // The pause lets the runtime deliver a signal that arrived during startup.
+        if self.predecessor.as_ref().is_some_and(Predecessor::is_waiting)
+            && self.unless_stopped(tokio::time::sleep(Duration::from_millis(1))).await.is_none()
+        {
+            return Err("the takeover was cancelled by a signal; the old engine resumes".to_owned());
+        }
         let (control, has_store) = (engine.control(), self.store.is_some());
         let mut interfaces = self.open(&control);
         let supervisor = Supervisor::from_env();
@@ -95,7 +101,7 @@ impl Process<'_> {
         let retired = notifier.during(|| engine.retire()).await?;
         Ok(match successor {
             Some(successor) => Outcome::HandedOver(Box::new(retired), descriptors, successor),
-            None => Outcome::Stopped(Box::new(retired.into_report())),
+            None => Outcome::Stopped(Box::new(retired.report())),
         })
     }
 
@@ -112,6 +118,9 @@ impl Process<'_> {
         [&log.output, screen].into_iter().for_each(|output| output.confine(cpus));
         let (reload, requests) = mpsc::channel(1);
         let reloads = tokio::spawn(reloads::serve(requests, control.clone(), options.layout.clone()));
+        if std::mem::take(&mut self.is_reload_pending) {
+            drop(reload.try_send(ReloadRequest::by_signal()));
+        }
         let (takeover, takeovers) = mpsc::unbounded_channel();
         let socket = ControlSocket::bind_for_restarts(socket_paths(&config, admin::private_folder), control, takeover);
         let socket = socket.inspect_err(|error| {
@@ -164,13 +173,13 @@ impl Process<'_> {
         let end =
             tokio::time::sleep(self.options.seconds.map_or(Duration::MAX, Duration::from_secs).saturating_sub(elapsed));
         tokio::pin!(end);
-        let mut negotiation = JoinSet::new();
-        loop {
+        let (mut negotiation, mut negotiating) = (JoinSet::new(), None);
+        let ending = loop {
             tokio::select! {
                 signal = signals.next() => match signal {
                     // The packaged unit sends SIGINT for a restart, and SIGTERM for a stop.
-                    Signal::End if has_store && signals.was_interrupt() => return Ending::Restart,
-                    Signal::End => return Ending::Shutdown,
+                    Signal::End if has_store && signals.was_interrupt() => break Ending::Restart,
+                    Signal::End => break Ending::Shutdown,
                     // If a request is already queued, it will read the current file, so this one can be dropped.
                     Signal::Reload => drop(interfaces.reload.try_send(ReloadRequest::by_signal())),
                 },
@@ -181,11 +190,13 @@ impl Process<'_> {
                 } else {
                     tracing::info!(target: LOG_TARGET, "a successor is preparing to take over");
                     let offer = control.offer();
+                    negotiating = stream.try_clone().ok();
                     negotiation.spawn_blocking(|| Successor::negotiate(stream, offer));
                 },
                 Some(result) = negotiation.join_next() => match result.unwrap_or_else(|error| Err(error.to_string())) {
                     Ok(successor) => return Ending::Takeover(successor),
                     Err(reason) => {
+                        negotiating = None;
                         control.count_failed_takeover();
                         tracing::warn!(target: LOG_TARGET, %reason, "the takeover failed before its commit point; continuing");
                     }
@@ -197,9 +208,11 @@ impl Process<'_> {
                     }
                 },
                 _ = notifier.tick.tick() => notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_status(control)),
-                () = &mut end => return Ending::Shutdown,
+                () = &mut end => break Ending::Shutdown,
             }
-        }
+        };
+        negotiating.iter().for_each(|stream| Successor::refuse(stream, "the running engine is shutting down"));
+        ending
     }
 }
 
