@@ -84,15 +84,6 @@ fn local_view(directory: &DataDirectory, stream: &str) -> Result<Arc<View>, Stri
     Ok(Arc::new(survey.into_view(disk, dir, stream).0))
 }
 
-/// Returns a read-only view of every stream in a data directory, whether or not an engine is running on it.
-#[doc(hidden)]
-pub fn stream_views(directory: &Path) -> Result<Vec<Arc<View>>, String> {
-    let directory = read_only(directory)?;
-    let streams = directory.streams().map_err(|error| error.to_string())?;
-    let replicated = replicated::stream_name(&directory).map(|name| Ok(Replicated::open(&directory, &name)?.view));
-    streams.iter().map(|stream| local_view(&directory, stream)).chain(replicated).collect()
-}
-
 /// A summary of one stream or dead letter queue.
 #[derive(serde::Serialize)]
 struct Summary {
