@@ -185,6 +185,16 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{alertname="EventStreamDeadLettersGrow", instance="bad"}', value: 1}]
 
+  - name: filters that run out of time
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_subscription_dropped_filter_time_total{instance="bad"}', values: '0+10x10'}
+      - {series: 'eventstream_subscription_dropped_filter_time_total{instance="good"}', values: '7x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="EventStreamFiltersOutOfTime", instance="bad"}', value: 1}]
+
   - name: a group that falls behind, and one that catches up
     interval: 1m
     input_series:

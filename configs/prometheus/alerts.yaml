@@ -141,6 +141,13 @@ groups:
           summary: The dead letter queue has been receiving events for 10 minutes.
           description: "`eventstream dlq stats` shows the reasons. When the queue is full, the engine deletes the oldest dead letters."
 
+      - alert: EventStreamFiltersOutOfTime
+        expr: increase(eventstream_subscription_dropped_filter_time_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Subscribers are missing live events because their filters take too long.
+          description: Simplify the clients' `where` filters, narrow their topic filters, or log these events.
+
       - alert: EventStreamConsumerLags
         # Brief lag is normal under load, so alert only if the lag does not shrink.
         expr: eventstream_subscription_lag_events > 1000 and delta(eventstream_subscription_lag_events[10m]) >= 0

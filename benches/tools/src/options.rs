@@ -242,6 +242,9 @@ impl CommonArgs {
 
     /// Returns the validated layout for the given payload format.
     pub fn layout_of(&self, content: Content, malformed: u32) -> Result<Layout, String> {
+        if malformed > 0 && content != Content::Frames {
+            return Err("--malformed: only frames can be malformed; remove --devices, --text or --pktgen".to_owned());
+        }
         let mix = Mix {
             content,
             events_per_datagram: self.events_per_datagram,

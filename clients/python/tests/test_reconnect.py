@@ -5,7 +5,19 @@ from __future__ import annotations
 import random
 import unittest
 
-from eventstream.reconnect import Addresses, Attempts, Policy
+from eventstream.reconnect import Addresses, Addresses, Attempts, Policy
+
+
+class OutdatedNodes(unittest.TestCase):
+    def test_the_client_fails_only_if_all_nodes_are_too_old(self) -> None:
+        addresses = Addresses("a,b", 1)
+        addresses.take_next()
+        self.assertTrue(addresses.skip_outdated())
+        addresses.take_next()
+        self.assertEqual(addresses.describe_outdated(), "; the engine at a:1 is too old")
+        self.assertFalse(addresses.skip_outdated())
+        addresses.take_next()
+        self.assertEqual(addresses.describe_outdated(), "; the engine at b:1 is too old")
 
 
 class Nodes(unittest.TestCase):

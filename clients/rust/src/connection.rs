@@ -35,6 +35,11 @@ impl Addresses {
         self.all.iter().map(String::as_str)
     }
 
+    /// Returns the address of the latest attempt.
+    pub fn current(&self) -> &str {
+        &self.all[self.next.load(Ordering::Relaxed).saturating_sub(1) % self.all.len()]
+    }
+
     fn take_next(&self) -> &str {
         // Relaxed: the counter does not synchronize any other data.
         &self.all[self.next.fetch_add(1, Ordering::Relaxed) % self.all.len()]
@@ -68,13 +73,17 @@ impl fmt::Debug for Target {
 }
 
 impl Target {
-    pub fn watch(&self) -> Watch {
-        let addresses = match self {
-            Self::Tcp(addresses) => addresses,
+    pub fn addresses(&self) -> Option<&Addresses> {
+        match self {
+            Self::Tcp(addresses) => Some(addresses),
             #[cfg(feature = "tls")]
-            Self::Tls(addresses, _) => addresses,
-            Self::Local(_) => return Watch::Off,
-        };
+            Self::Tls(addresses, _) => Some(addresses),
+            Self::Local(_) => None,
+        }
+    }
+
+    pub fn watch(&self) -> Watch {
+        let Some(addresses) = self.addresses() else { return Watch::Off };
         if addresses.all.len() > 1 { Watch::SeveralAddresses } else { Watch::OneAddress }
     }
 

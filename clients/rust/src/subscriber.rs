@@ -3,6 +3,7 @@
 //! Each subscription has its own connection, which is read by the thread that consumes the deliveries. There is no
 //! read-ahead, so a slow subscriber applies backpressure to the engine. Other threads use a [`Handle`].
 
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::Shutdown;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -53,6 +54,8 @@ pub struct Subscriber {
     /// The current connection. Only the subscriber's own thread reads from it.
     stream: Option<Arc<Connection>>,
     attempts: Attempts,
+    /// The nodes that were too old for the subscription at their latest attempt.
+    outdated: BTreeSet<String>,
     retry_at: Instant,
     /// When the connection was opened or last received data.
     last_read_at: Instant,
@@ -130,6 +133,7 @@ impl Subscriber {
         let shared = Mutex::new(SubscriberState { state, stream: None, is_closed: false, has_sender: false });
         let mut subscriber = Self {
             attempts: Attempts::new(give_up_after, target.backoff_max()),
+            outdated: BTreeSet::new(),
             target,
             token,
             handle: Handle { inner: Arc::new(Inner { shared, has_changed: Signal::default() }), log: None },
@@ -218,9 +222,20 @@ impl Subscriber {
         };
         match stepped {
             Ok(()) => Ok(()),
+            Err(Failure::Final(error @ Error::Unsupported(_))) => self.skip_outdated(error),
             Err(Failure::Final(error)) => Err(error),
             Err(Failure::Broken(reason)) => self.lost(reason),
         }
+    }
+
+    /// Continues with the next node of a cluster that is being upgraded. Fails if all nodes are too old.
+    fn skip_outdated(&mut self, error: Error) -> Result<(), Error> {
+        let Some(addresses) = self.target.addresses() else { return Err(error) };
+        self.outdated.insert(addresses.current().to_owned());
+        if addresses.iter().all(|address| self.outdated.contains(address)) {
+            return Err(error);
+        }
+        self.lost(error.to_string())
     }
 
     fn open(&mut self, timeout: Option<Duration>) -> Result<(), Failure> {
@@ -232,7 +247,11 @@ impl Subscriber {
             return Ok(());
         }
         let token = self.token.as_ref().map(Token::read).transpose().map_err(Failure::Broken)?;
-        let stream = Arc::new(self.target.connect()?);
+        let connected = self.target.connect();
+        if let Some(addresses) = self.target.addresses() {
+            self.outdated.remove(addresses.current());
+        }
+        let stream = Arc::new(connected?);
         if self.target.watch() == Watch::SeveralAddresses {
             // A blocked write holds the lock, which would prevent the reader thread from failing over.
             stream.set_write_timeout(Some(FAILOVER_TIMEOUT))?;
@@ -281,7 +300,8 @@ impl Subscriber {
         Err(Failure::Broken(reason))
     }
 
-    fn lost(&mut self, reason: String) -> Result<(), Error> {
+    fn lost(&mut self, mut reason: String) -> Result<(), Error> {
+        self.outdated.iter().for_each(|address| reason += &format!("; the engine at {address} is too old"));
         self.stream = None;
         let mut shared = self.handle.lock();
         shared.stream = None;

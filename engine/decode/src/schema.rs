@@ -21,6 +21,8 @@ pub(crate) struct Schema {
     pub(crate) fields: Vec<(String, Kind)>,
     /// Prefix and type of the fields that are added when they are first used: JSON paths and statsd tags.
     open: Option<(&'static str, Kind)>,
+    /// Number of fields that the decoder itself defines.
+    fixed_count: usize,
 }
 
 impl Schema {
@@ -29,7 +31,11 @@ impl Schema {
     }
 
     pub(crate) fn new(fields: &[(&str, Kind)], open: Option<(&'static str, Kind)>) -> Self {
-        Self { fields: fields.iter().map(|&(name, kind)| (name.to_owned(), kind)).collect(), open }
+        Self {
+            fields: fields.iter().map(|&(name, kind)| (name.to_owned(), kind)).collect(),
+            open,
+            fixed_count: fields.len(),
+        }
     }
 
     pub(crate) fn resolve(&mut self, name: &str) -> Result<(FieldId, Kind), String> {
@@ -39,7 +45,8 @@ impl Schema {
         match self.open {
             Some((prefix, kind)) if name.len() > prefix.len() && name.starts_with(prefix) => {
                 if self.fields.len() == FIELDS_MAX {
-                    return Err(format!("`{}` exceeds the limit of {FIELDS_MAX} different fields", shown(name)));
+                    let limit = FIELDS_MAX - self.fixed_count;
+                    return Err(format!("`{}` exceeds the limit of {limit} different fields", shown(name)));
                 }
                 self.fields.push((name.to_owned(), kind));
                 Ok((self.fields.len() - 1, kind))

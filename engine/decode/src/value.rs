@@ -109,6 +109,12 @@ impl Value<'_> {
     }
 }
 
+/// Parses a MAC address in either case, with colons or hyphens.
+pub(crate) fn parse_mac(text: &[u8]) -> Option<u64> {
+    let push = |mac: u64, pair: &str| Some(mac << 8 | u64::from_str_radix(pair, 16).ok().filter(|_| pair.len() == 2)?);
+    str::from_utf8(Some(text).filter(|text| text.len() == 17)?).ok()?.split([':', '-']).try_fold(0, push)
+}
+
 /// Parses text that consists only of digits.
 #[inline]
 pub(crate) fn decimal(text: &[u8]) -> Option<u64> {

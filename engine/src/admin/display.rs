@@ -48,6 +48,8 @@ fn total(reasons: &ByReason) -> u64 {
 /// Abbreviates a number, for example `1234567` as `1.23M`.
 pub fn short(value: f64) -> String {
     match value {
+        v if v >= 1e15 => format!("{v:.2e}"),
+        v if v >= 1e12 => format!("{:.2}T", v / 1e12),
         v if v >= 1e9 => format!("{:.2}G", v / 1e9),
         v if v >= 1e6 => format!("{:.2}M", v / 1e6),
         v if v >= 1e4 => format!("{:.1}k", v / 1e3),

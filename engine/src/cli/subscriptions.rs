@@ -105,7 +105,14 @@ fn table(response: Value) -> Result<String, String> {
                 late => format!("{}, {late} late", name.members),
             },
             name.in_flight.to_string(),
-            name.filter,
+            match name.payload_filter {
+                Some(text) => format!(
+                    "{} where {}",
+                    name.filter,
+                    crate::text::escape::escaped(text.replace('\n', " ").as_bytes())
+                ),
+                None => name.filter,
+            },
         ]
     }));
     Ok(columns(&rows))

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use eventstream_decode::PayloadFilter;
+use rustix::time::{ClockId, clock_gettime};
 
 /// Fraction of real time for all filters together.
 const POOL_RATE: f64 = 0.5;
@@ -24,10 +25,13 @@ const DEBT_SECONDS_MAX: f64 = 0.25;
 const SHARED_PART: f64 = 0.5;
 /// How long a log reader pauses when its filter is out of time.
 pub const PAUSE: Duration = Duration::from_millis(1);
+/// Minimum interval between readings of the thread's CPU time, which take a system call.
+const CPU_READ_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum ratio of real time to CPU time that a filter is charged. Beyond it, the whole process was stopped.
+const SLOWDOWN_MAX: u32 = 10;
 
-/// Returns the most that an evaluation is charged. Any more time means that the thread was preempted.
-fn charge_seconds_max(payload: &[u8]) -> f64 {
-    20e-6 + 200e-9 * payload.len() as f64
+fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
 /// A token bucket of seconds.
@@ -58,6 +62,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 struct Pool {
     bucket: Bucket,
     has_paused_reader: bool,
+    /// The last reading of the thread's CPU time, and when it was taken.
+    cpu: (Duration, Instant),
+}
+
+impl Pool {
+    /// Returns the cost of an evaluation in seconds. It is real time, because that is what other subscribers wait.
+    fn cost(&mut self, start: Instant, now: Instant) -> f64 {
+        let mut cost = now - start;
+        if now - self.cpu.1 >= CPU_READ_INTERVAL {
+            let before = std::mem::replace(&mut self.cpu, (thread_cpu_time(), now)).0;
+            cost = cost.min(self.cpu.0.saturating_sub(before) * SLOWDOWN_MAX);
+        }
+        cost.as_secs_f64()
+    }
 }
 
 /// The time budget of all filters.
@@ -65,7 +83,11 @@ pub struct FilterBudget(Arc<Mutex<Pool>>);
 
 impl FilterBudget {
     pub fn new() -> Self {
-        Self(Arc::new(Mutex::new(Pool { bucket: Bucket::full(), has_paused_reader: false })))
+        Self(Arc::new(Mutex::new(Pool {
+            bucket: Bucket::full(),
+            has_paused_reader: false,
+            cpu: (Duration::ZERO, Instant::now()),
+        })))
     }
 
     /// Creates the share for a connection. The other shares are smaller until it is dropped.
@@ -164,7 +186,8 @@ impl MeteredFilter {
         let start = Instant::now();
         let is_match = self.filter.matches(payload);
         let now = Instant::now();
-        self.share.charge((now - start).as_secs_f64().min(charge_seconds_max(payload)), reserve_seconds, now);
+        let seconds = lock(&self.share.pool).cost(start, now);
+        self.share.charge(seconds, reserve_seconds, now);
         self.withheld.filtered += u64::from(!is_match);
         is_match
     }
@@ -173,6 +196,16 @@ impl MeteredFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_evaluation_costs_its_real_time_unless_the_process_was_stopped() {
+        let (budget, work) = (FilterBudget::new(), 2 * CPU_READ_INTERVAL);
+        let (start, cpu) = (Instant::now(), thread_cpu_time());
+        while thread_cpu_time() < cpu + work {}
+        let (mut pool, end) = (lock(&budget.0), start + work);
+        assert_eq!(pool.cost(start, end), work.as_secs_f64());
+        assert!(pool.cost(end, end + Duration::from_secs(3600)) < 60.0);
+    }
 
     #[test]
     fn a_filter_that_is_out_of_time_does_not_stop_other_connections() {

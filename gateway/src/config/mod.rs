@@ -75,7 +75,7 @@ pub struct Bridge {
     pub name: String,
     pub filter: String,
     /// A filter on the fields of JSON payloads, which the engine evaluates.
-    #[serde(rename = "where")]
+    #[serde(default, rename = "where", deserialize_with = "required_text")]
     payload_filter: Option<String>,
     group: Option<String>,
     /// The event log stream to read. Defaults to the stream that stores the filter's topics.
@@ -124,6 +124,11 @@ struct BatchLimits {
 
 const fn default_max_field_values() -> usize {
     1000
+}
+
+/// Rejects a key without a value, which would otherwise mean that the key is absent.
+fn required_text<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    String::deserialize(from).map(Some)
 }
 
 const fn default_max_rejected_percent() -> usize {

@@ -52,6 +52,20 @@ fn without_users_rows_are_served_only_on_loopback() {
 }
 
 #[test]
+fn rows_with_the_same_labels_count_as_omitted() {
+    let [port] = free_ports();
+    let input =
+        format!("{{udp_port: {port}, decode: json, keep: none, summaries: [{{topic: t, every: 200ms, by: [k]}}]}}");
+    let engine = Setup::default().with_http().config(&format!("inputs: [{input}]\n")).start();
+    engine.wait_until("two omitted rows", |_| {
+        send(port, b"{\"k\":1}\n{\"k\":\"1\"}\n{\"k\":\"\"}\n{}");
+        let page = get(engine.http_port(), PATH).unwrap().body;
+        page.lines().any(|line| line.starts_with("eventstream_window_rows_omitted") && line.ends_with(" 2"))
+    });
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn a_user_sees_only_the_rows_that_it_may_subscribe_to() {
     let ([port], users) = (free_ports(), Users::new());
     let scraper = users.add("scraper", &["--admin", "metrics", "--subscribe", "m/public"]);

@@ -78,6 +78,7 @@ fn a_group_keeps_its_filter_and_its_position_advances_without_matches() {
 
     let second = engine(&dir);
     assert_eq!([&group(&second)["where"], &group(&second)["lag"]], [&json!("n == 0"), &json!(0)]);
+    assert!(second.ask(&["subscriptions", "list"]).contains("a where n == 0"));
     let mut consumer = Consumer::connect(second.tcp_port());
     for other in [member("n == 1"), json!({"sub": 1, "filter": "a", "group": "g"})] {
         let refusal = consumer.ask(SUBSCRIBE, &other).unwrap_err();
@@ -97,7 +98,7 @@ fn invalid_and_excess_filters_are_refused_in_request_order() {
     for (filter, advice) in [
         ("n = 1", "where: column 3: unknown operator `=`; did you mean `==`?"),
         ("severity < warnin", "column 12: expected a number"),
-        ("n matches '(a|b)*a(a|b){20}'", "column 11: the regular expression needs more than"),
+        ("n matches '(a|b)*a(a|b){200}'", "column 11: the regular expression needs more than"),
         (&"n".repeat(4097), "the limit is 4096"),
     ] {
         let refusal = consumer.ask(SUBSCRIBE, &request(filter, json!({}))).unwrap_err();
@@ -165,6 +166,40 @@ fn costly_filters_lose_live_events_and_other_subscribers_do_not() {
     exited.assert_balanced();
     let withheld = exited.count("/subscriptions/filtered") + exited.count("/subscriptions/dropped/filter_time");
     assert_eq!(withheld, 32 * exited.processed() / 2);
+}
+
+/// Starts a server that responds to `$esc/hello` as the first release does. Returns its address.
+fn old_engine() -> String {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.write_all(&event(
+                Priority::Critical,
+                "$esc/ok",
+                br#"{"version":1,"features":["ack","subscribe"]}"#,
+            ));
+            let _ = std::io::copy(&mut stream, &mut std::io::sink());
+        }
+    });
+    address
+}
+
+#[test]
+fn clients_skip_nodes_that_are_too_old_for_filters() {
+    use eventstream_client::{Error, Subscriber, Subscription};
+    let (engine, old) = (Setup::default().start(), old_engine());
+    let (mixed, wanted) = (format!("{old},127.0.0.1:{}", engine.tcp_port()), || Subscription::new("a").where_("n"));
+    Subscriber::new(&mixed, wanted()).unwrap();
+    assert_eq!(
+        Subscriber::new(&format!("{old},{}", old_engine()), wanted()).unwrap_err(),
+        Error::Unsupported("where".into())
+    );
+    let gateway = eventstream_tests::serve::Gateway::start_at(&mixed, "", "", "");
+    gateway.subscribe("/v1/events?filter=a&where=n", &[]);
+    engine.drain().assert_balanced();
+    let error = Subscriber::with_patience(&mixed, wanted(), Some(std::time::Duration::from_millis(300))).unwrap_err();
+    assert!(error.to_string().contains(&format!("{old} is too old")), "{error}");
 }
 
 #[test]

@@ -3,9 +3,21 @@
 use std::collections::BTreeSet;
 
 use eventstream_tests::bridge::web::{Reply, Server};
-use eventstream_tests::bridge::{Gateway, engine, publish_to, wait_until};
+use eventstream_tests::bridge::{Gateway, check, engine, publish_to, wait_until};
 use eventstream_tests::data_directory::DataDir;
 use serde_json::{Value, json};
+
+#[test]
+fn the_check_refuses_an_invalid_or_empty_filter() {
+    for (filter, expected) in
+        [("a = 1", "where: column 3"), ("", "where: expected a string"), ("''", "where: column 1")]
+    {
+        let bridge =
+            format!("- name: a\n  filter: a\n  where: {filter}\n  target: {{http: {{url: 'http://127.0.0.1:1'}}}}");
+        let (status, output) = check(format!("engine: {{address: '127.0.0.1:1'}}\nbridges:\n{bridge}\n").as_bytes());
+        assert!(!status.success() && output.contains(expected), "{output}");
+    }
+}
 
 #[test]
 fn a_bridge_forwards_only_matching_events_even_when_it_reads_ahead() {

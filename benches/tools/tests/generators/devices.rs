@@ -78,4 +78,5 @@ fn generators_refuse_traffic_that_they_cannot_send() {
     for arguments in ["gso --devices syslog --count 0", "tcp --devices ipfix --count 0"] {
         assert!(blast(arguments).unwrap_err().starts_with("--devices"), "{arguments}");
     }
+    assert!(blast("udp --devices syslog --count 0 --malformed 0.1").unwrap_err().starts_with("--malformed"));
 }

@@ -3,19 +3,19 @@
 
 mod lexer;
 mod parser;
+mod regex;
 
 use std::cmp::Ordering;
 use std::fmt;
 
 use memchr::memmem::Finder;
-use regex_automata::dfa::{Automaton, dense::DFA};
-use regex_automata::util::primitives::StateID;
 
+use self::regex::Regex;
 use crate::error::SpecError;
 use crate::json::Scanner;
 use crate::schema::Schema;
 use crate::time;
-use crate::value::{Address, FieldId, Record, Value};
+use crate::value::{Address, FieldId, Record, Value, parse_mac};
 
 /// The reason why a filter is invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ pub(crate) enum Test {
         is_negated: bool,
     },
     Contains(Box<Finder<'static>>),
-    Matches(Box<DFA<Vec<u32>>>, StateID),
+    Matches(Regex),
 }
 
 #[derive(Clone, Debug)]
@@ -104,6 +104,7 @@ impl Literal {
         match (value, self) {
             (Value::Text(text), Self::Scalar(Value::Address(_))) => Address::parse(text).map_or(value, Value::Address),
             (Value::Text(text), Self::Scalar(Value::Time(_))) => time::rfc3339(text).map_or(value, Value::Time),
+            (Value::Text(text), Self::Scalar(Value::Mac(_))) => parse_mac(text).map_or(value, Value::Mac),
             _ => value,
         }
     }
@@ -138,7 +139,7 @@ impl Test {
             }
             (Self::In { sets, is_negated }, _) => sets.iter().any(|ranges| is_in(ranges, value)) != *is_negated,
             (Self::Contains(finder), Value::Text(text)) => finder.find(text).is_some(),
-            (Self::Matches(dfa, start), Value::Text(text)) => is_match(dfa, *start, text),
+            (Self::Matches(regex), Value::Text(text)) => regex.is_match(text),
             _ => false,
         }
     }
@@ -148,15 +149,4 @@ fn is_in(ranges: &[(Literal, Literal)], value: Value<'_>) -> bool {
     let value = ranges.first().map_or(value, |(low, _)| low.coerce(value));
     let index = ranges.partition_point(|(_, high)| value.compare(high.value()) == Some(Ordering::Greater));
     ranges.get(index).and_then(|(low, _)| value.compare(low.value())).is_some_and(Ordering::is_ge)
-}
-
-/// Steps the DFA here, because release builds do not optimize the regex crates.
-fn is_match(dfa: &DFA<Vec<u32>>, mut state: StateID, text: &[u8]) -> bool {
-    for &byte in text {
-        state = dfa.next_state(state, byte);
-        if dfa.is_special_state(state) && (dfa.is_match_state(state) || dfa.is_dead_state(state)) {
-            return dfa.is_match_state(state);
-        }
-    }
-    dfa.is_match_state(dfa.next_eoi_state(state))
 }

@@ -3,23 +3,18 @@
 use std::cmp::Ordering;
 
 use memchr::memmem::Finder;
-use regex_automata::Anchored;
-use regex_automata::dfa::{Automaton, StartKind, dense};
-use regex_automata::nfa::thompson;
-use regex_automata::util::{start, syntax};
 
 use super::lexer::{Error, Token, tokens};
+use super::regex::Regex;
 use super::{Filter, Literal, Test};
 use crate::schema::{Kind, Schema, shown, suggest};
-use crate::value::{Address, Value};
+use crate::value::{Address, Value, parse_mac};
 use crate::{flow, syslog, time};
 
 const BYTES_MAX: usize = 4096;
 const TESTS_MAX: usize = 64;
 const DEPTH_MAX: usize = 32;
 const REGEXES_MAX: usize = 4;
-/// Limit for each stage of compiling a regular expression. It bounds the compile time too.
-const REGEX_BYTES_MAX: usize = 128 * 1024;
 
 const OPERATORS: [&str; 9] = ["==", "!=", "<", "<=", ">", ">=", "in", "contains", "matches"];
 
@@ -108,6 +103,9 @@ impl<'a> Parser<'a> {
             Token::Name(name) => name,
             _ => return Err(self.expected("a field name")),
         };
+        if let (Token::Word(_), Some(path)) = (self.peek(), name.strip_prefix("$.").or(name.strip_prefix('.'))) {
+            return Err(self.error(format!("a path starts with its first key; did you mean `{}`?", shown(path))));
+        }
         self.test_count += 1;
         if self.test_count > TESTS_MAX {
             return Err(self.error(format!("the filter has more than {TESTS_MAX} conditions; use `in` with a set")));
@@ -152,7 +150,7 @@ impl<'a> Parser<'a> {
             _ if self.regex_count > REGEXES_MAX => {
                 Err(format!("the filter has more than {REGEXES_MAX} regular expressions; combine them with `|`"))
             }
-            _ => regex(&text),
+            _ => Regex::new(&text).map(Test::Matches),
         };
         let test = test.map_err(|message| self.error(message))?;
         self.index += 1;
@@ -161,6 +159,12 @@ impl<'a> Parser<'a> {
 
     fn set(&mut self, name: &str, kind: Kind) -> Result<Vec<Vec<Range>>, Error> {
         if self.accept(&["{"]).is_none() {
+            if let Token::Text(text) = self.peek()
+                && kind == Kind::Any
+                && network(&text).is_some()
+            {
+                return Err(self.error(format!("quotes make this text, not a network; did you mean `in {text}`?")));
+            }
             return Ok(vec![vec![self.range(name, kind)?]]);
         }
         let mut sets: Vec<Vec<Range>> = Vec::new();
@@ -222,9 +226,8 @@ impl<'a> Parser<'a> {
             network
         } else if let Some(time_ns) = time::rfc3339(text.as_bytes()).filter(|_| allows(Kind::Time)) {
             scalar(Value::Time(time_ns))
-        } else if let Some(mac) = mac(text).filter(|_| parses_as(Kind::Mac)) {
-            let as_text = text.to_ascii_lowercase().replace('-', ":").into_bytes();
-            if kind == Kind::Mac { scalar(Value::Mac(mac)) } else { single(Literal::Text(as_text.into())) }
+        } else if let Some(mac) = parse_mac(text.as_bytes()).filter(|_| parses_as(Kind::Mac)) {
+            scalar(Value::Mac(mac))
         } else if let Some(boolean) = text.parse().ok().filter(|_| kind == Kind::Any && !is_quoted) {
             scalar(Value::Bool(boolean))
         } else if is_quoted && allows(Kind::Text) {
@@ -239,6 +242,9 @@ impl<'a> Parser<'a> {
                 Kind::Any => "a number, an address, `true`, `false` or text in quotes",
             });
             let advice = match kind {
+                _ if !is_quoted && text.eq_ignore_ascii_case("null") => {
+                    format!("; null counts as absent, so test it with `not {0}` or `{0}`", shown(name))
+                }
                 Kind::Any if !names.is_empty() => {
                     format!("; {} (text needs quotes)", suggest(text, names.iter().map(|(name, _)| *name)))
                 }
@@ -286,29 +292,4 @@ fn network(text: &str) -> Option<Range> {
     };
     let (address, hosts) = (Address::parse(address.as_bytes())?.0, u128::MAX.unbounded_shr(128 - host_bits));
     Some([address & !hosts, address | hosts].map(|end| Literal::Scalar(Value::Address(Address(end)))).into())
-}
-
-fn mac(text: &str) -> Option<u64> {
-    let push = |mac: u64, pair: &str| Some(mac << 8 | u64::from_str_radix(pair, 16).ok().filter(|_| pair.len() == 2)?);
-    text.split([':', '-']).try_fold(0, push).filter(|_| text.len() == 17)
-}
-
-fn regex(pattern: &str) -> Result<Test, String> {
-    let too_complex =
-        || format!("the regular expression needs more than {REGEX_BYTES_MAX} bytes; shorten its repetitions");
-    let tree = syntax::parse_with(pattern, &syntax::Config::new().unicode(false).utf8(false).nest_limit(32));
-    // The parser's message repeats the pattern, and ends with the reason.
-    let tree = tree.map_err(|error| {
-        let reason = error.to_string();
-        format!("invalid regular expression: {}", shown(reason.rsplit("error: ").next().unwrap_or_default()))
-    })?;
-    let limit = Some(REGEX_BYTES_MAX);
-    let config =
-        thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None).nfa_size_limit(limit);
-    let nfa = thompson::Compiler::new().configure(config).build_from_hir(&tree).map_err(|_| too_complex())?;
-    let config = dense::Config::new().start_kind(StartKind::Unanchored).accelerate(false);
-    let config = config.dfa_size_limit(limit).determinize_size_limit(limit);
-    let dfa = dense::Builder::new().configure(config).build_from_nfa(&nfa).map_err(|_| too_complex())?;
-    let start = dfa.start_state(&start::Config::new().anchored(Anchored::No)).map_err(|error| error.to_string())?;
-    Ok(Test::Matches(Box::new(dfa), start))
 }

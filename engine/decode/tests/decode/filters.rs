@@ -67,9 +67,25 @@ proptest! {
     }
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn expressions_that_are_too_large_for_a_dfa_match_like_small_ones(
+        pattern in r"((a|b|\.|\[ab\]|\(a\|b \)| )(|\*|\?|\{1,2\})|\^|\$|\\b|\\B|\|){1,6}",
+        texts in prop::collection::vec("[ab ]{0,6}", 30),
+    ) {
+        let [mut small, mut large] =
+            ["", "|z.{12}y"].map(|more| PayloadFilter::new(&format!("t matches '{pattern}{more}'")).unwrap());
+        for payload in texts.iter().map(|text| json!({"t": text}).to_string()) {
+            prop_assert_eq!(large.matches(payload.as_bytes()), small.matches(payload.as_bytes()), "{}", payload);
+        }
+    }
+}
+
 #[test]
 fn json_values_are_compared_by_type() {
-    let payload = br#"{"ip":"10.1.2.3","t":"2026-03-14T10:00:00+01:00","m":"a\u00e4\ud83d\ude00 42","severity":3,"x.y":-1.5,"ok":false}"#;
+    let payload = br#"{"mac":"00:00:5E:00:53:0A","text":"error on a disk","ip":"10.1.2.3","t":"2026-03-14T10:00:00+01:00","m":"a\u00e4\ud83d\ude00 42","severity":3,"x.y":-1.5,"ok":false}"#;
     for (text, expected) in [
         ("ip in {\"x\", 5, 10.0.0.0/8}", true),
         ("ip not in 10.1.0.0/16", false),
@@ -79,6 +95,9 @@ fn json_values_are_compared_by_type() {
         (r#"m matches "\b4\b""#, false),
         ("severity <= warning && `x.y` < -1 && ok == false", true),
         ("severity == \"3\"", false),
+        ("mac == 00:00:5e:00:53:0a and mac in {00-00-5E-00-53-0A}", true),
+        ("text matches 'error.{0,100}disk' and text matches '(?i)E.{10}D'", true),
+        ("text matches 'error.{0,5}disk' or text matches 'e.{11}d'", false),
     ] {
         assert_eq!(PayloadFilter::new(text).unwrap().matches(payload), expected, "{text}");
     }
@@ -93,6 +112,21 @@ fn an_input_filters_on_typed_fields() {
 }
 
 #[test]
+fn json_conditions_that_could_never_match_are_errors() {
+    let fields = Vec::from_iter((0..64).map(|field| format!("f{field}"))).join(" or ");
+    for (text, advice) in [
+        ("ip in '10.0.0.0/8'", "`in 10.0.0.0/8`"),
+        (".a == 1", "`a`"),
+        ("$.a.b == 1", "`a.b`"),
+        ("a != null", "`not a` or `a`"),
+        (&fields, "limit of 63"),
+    ] {
+        assert!(PayloadFilter::new(text).unwrap_err().message.contains(advice), "{text}");
+    }
+    assert!(PayloadFilter::new("`.a` and $schema and prefix == '10.0.0.0/8'").is_ok());
+}
+
+#[test]
 fn errors_have_a_column_and_advice() {
     for (text, column, advice) in [
         ("app == 'ä' and sevrity < 3", 16, "did you mean `severity`?"),
@@ -100,10 +134,12 @@ fn errors_have_a_column_and_advice() {
         ("app = 'x'", 5, "did you mean `==`?"),
         ("app == cron", 8, "did you mean \"cron\"?"),
         ("app contain 'x'", 5, "did you mean `contains`?"),
+        ("app matches 'Gr[öo]ße'", 13, "(ö|o)"),
+        ("app == null", 8, "`not app`"),
         ("(app", 5, "expected `)`"),
         ("severity in 5..3", 13, "range is empty"),
         ("app matches '('", 13, "unclosed group"),
-        ("app matches '(a|b)*a(a|b){20}'", 13, "needs more than"),
+        ("app matches '(a|b)*a(a|b){200}'", 13, "needs more than"),
         (&"(".repeat(4000), 34, "nested"),
         (&"app or ".repeat(70), 449, "more than 64 conditions"),
         (&" ".repeat(5000), 4097, "limit is 4096"),

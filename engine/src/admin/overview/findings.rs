@@ -62,6 +62,7 @@ pub(super) fn of(overview: &Overview, step: &Step<'_>) -> Vec<Finding> {
     found.extend(refused_sources(overview));
     found.extend(flooding_sender(overview));
     found.extend(overview.consumers.iter().filter_map(stalled_consumer));
+    found.extend(missed_live_events(step));
     found.extend(rejected(overview, step.rejects_only_samples()));
     found.extend(decoders::findings(step, &overview.exporter_losses));
     found.extend(network::findings(step.now));
@@ -250,6 +251,26 @@ fn stalled_consumer(consumer: &Consumer) -> Option<Finding> {
             "{late} of {members} clients are not acknowledging events; {behind}, and {in_flight} are in flight."
         );
         problem(format!("A consumer is stalled: {kind} {name}"), detail, remedy)
+    })
+}
+
+/// Reports live events that subscribers missed although they were reading.
+fn missed_live_events(step: &Step<'_>) -> impl Iterator<Item = Finding> {
+    let skipped = step.rate(|report| report.ledger.subscriptions.dropped.get("filter_time").copied().unwrap_or(0));
+    let causes = [
+        (
+            skipped,
+            "Subscription filters are out of time",
+            "Simplify the clients' `where` filters, narrow their topic filters, or log these events.",
+        ),
+        (
+            step.rate(|report| report.ledger.subscriptions.overflowed),
+            "The thread that serves subscribers is overloaded",
+            "Reduce the number of subscribers or replays, or add a CPU that has no data thread.",
+        ),
+    ];
+    causes.into_iter().filter(|(per_s, ..)| *per_s > 0.0).map(|(per_s, title, remedy)| {
+        problem(title.into(), format!("{} live events/s are not reaching subscribers.", short(per_s.ceil())), remedy)
     })
 }
 

@@ -44,6 +44,16 @@ fn rates_cover_the_interval_since_the_last_report() {
 }
 
 #[test]
+fn missed_live_events_are_reported_while_they_last() {
+    let mut run = Run::new();
+    run.after(1.0, |_| {});
+    let overview = run.after(1.0, |report| _ = report.ledger.subscriptions.dropped.insert("filter_time", 5));
+    assert_eq!(Run::titles(&overview), ["Subscription filters are out of time"]);
+    let overview = run.after(1.0, |report| report.ledger.subscriptions.overflowed = 5);
+    assert_eq!(Run::titles(&overview), ["The thread that serves subscribers is overloaded"]);
+}
+
+#[test]
 fn a_full_queue_is_blamed_on_the_handler_unless_the_disk_failed() {
     let mut run = Run::new();
     run.after(1.0, |_| {});

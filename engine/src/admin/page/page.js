@@ -15,6 +15,8 @@ export function element(name, attributes = {}, ...children) {
 }
 
 export function short(value) {
+  if (value >= 1e15) return value.toExponential(2).replace('+', '');
+  if (value >= 1e12) return `${(value / 1e12).toFixed(2)}T`;
   if (value >= 1e9) return `${(value / 1e9).toFixed(2)}G`;
   if (value >= 1e6) return `${(value / 1e6).toFixed(2)}M`;
   if (value >= 1e4) return `${(value / 1e3).toFixed(1)}k`;

@@ -29,6 +29,7 @@ function measure(value) {
 
 const tick = new Intl.NumberFormat('en', { maximumSignificantDigits: 3 });
 function axisLabel(value) {
+  if (Math.abs(value) >= 1e15) return measure(value);
   const [unit, suffix] = [[1e12, 'T'], [1e9, 'G'], [1e6, 'M'], [1e3, 'k']].find(([least]) => Math.abs(value) >= least) ?? [1, ''];
   return tick.format(value / unit) + suffix;
 }

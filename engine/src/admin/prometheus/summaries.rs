@@ -30,10 +30,11 @@ pub(in crate::admin) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str
         common.extend((!is_statsd).then(|| ("summary".to_owned(), window.index.to_string())));
         let names = column_names(window);
         // Different keys can have the same text, such as the number 3 and the string "3".
-        let mut seen = HashSet::new();
+        let (mut seen, mut omitted_count) = (HashSet::new(), window.omitted_count);
         for row in window.report.rows.iter().filter(|row| may_read(&row.topic)) {
             let labels = [common.clone(), row_labels(window, &names, row)].concat();
             if !seen.insert(labels.clone()) {
+                omitted_count += 1;
                 continue;
             }
             for ((column, name), cell) in window.aggregation.columns.iter().zip(&names).zip(&row.cells) {
@@ -55,8 +56,8 @@ pub(in crate::admin) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str
         if !seen.is_empty() || (window.report.rows.is_empty() && may_read(&window.aggregation.topic)) {
             let seconds = (window.report.window.end_ns - window.report.window.start_ns) as f64 / 1e9;
             add("eventstream_window_seconds".to_owned(), "Length of the last window.", &common, seconds);
-            let help = "Rows of the last window that exceed the limit of this page.";
-            add("eventstream_window_rows_omitted".to_owned(), help, &common, window.omitted_count as f64);
+            let help = "Rows of the last window that exceed the limit of this page, or repeat the labels of another.";
+            add("eventstream_window_rows_omitted".to_owned(), help, &common, omitted_count as f64);
         }
     }
     let mut page = String::new();

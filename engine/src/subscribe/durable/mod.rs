@@ -203,10 +203,12 @@ impl DurableConsumers {
         let (is_shared, new) = (consumer.is_shared, saved(&consumer));
         self.have_owners_changed |= !is_shared && consumer.owner.is_some();
         let id = self.insert(consumer, now);
-        let kept = match &self.store {
+        let store = self.store.as_mut().filter(|_| !is_shared);
+        let filter = store.map_or(Ok(()), |store| store.set_filter(new.kind, &new.name, new.payload_filter.as_deref()));
+        let kept = filter.and_then(|()| match &self.store {
             Some(store) if !is_shared && !self.is_stale => store.add(&new),
             _ => self.save_of(is_shared),
-        };
+        });
         if let Err(error) = kept {
             self.remove(id);
             self.is_stale |= !is_shared;
@@ -413,6 +415,10 @@ impl DurableConsumers {
             self.consumers.insert(id, Consumer { is_dirty: true, ..consumer });
             self.save_due = Some(0);
             return Err(format!("cannot write subscription positions: {error}"));
+        }
+        if let Some(store) = self.store.as_mut().filter(|_| !consumer.is_shared) {
+            // A filter that stays behind is harmless, because creating the name again replaces it.
+            let _ = store.set_filter(kind, name, None);
         }
         self.ids.remove(&name_of(&consumer));
         Ok(kind)

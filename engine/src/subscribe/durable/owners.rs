@@ -19,6 +19,12 @@ pub(super) fn owner_key(kind: NameKind, name: &str) -> String {
     format!("{KEY_PREFIX}{} {name}", kind.as_str())
 }
 
+/// Returns the key of a consumer's `where` filter in the cluster's log. It has the prefix of an owner, because older
+/// versions ignore an unknown owner, and report any other entry as an unreadable position.
+pub(super) fn filter_key(kind: NameKind, name: &str) -> String {
+    format!("{KEY_PREFIX}where {} {name}", kind.as_str())
+}
+
 /// Splits the cluster's entries into owners and positions.
 pub(super) fn split_owners(entries: Positions) -> (Vec<(String, String)>, Positions) {
     let (owners, positions): (Positions, _) = entries.into_iter().partition(|(key, _)| key.starts_with(KEY_PREFIX));

@@ -4,13 +4,14 @@
 //! - **Invariant**: a node serves these consumers only after it has loaded the positions that all earlier leaders
 //!   saved. A node that loses leadership disconnects the members and saves nothing more.
 
+use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use super::consumer::{Consumer, restored, saved};
-use super::owners::{owner_key, split_owners};
+use super::owners::{filter_key, owner_key, split_owners};
 use super::pending::Key;
 use super::store::{self, Saved};
 use super::{DurableConsumers, NameKind};
@@ -71,13 +72,15 @@ pub(super) struct Cluster {
     next_check: Nanos,
     /// The keys of deleted consumers whose deletion has not been saved yet.
     deleted: Vec<String>,
+    /// The owners and `where` filters that may be in the log, by key. They can outlive their consumers.
+    attributes: HashMap<String, String>,
     /// The pending periodic save. Cleared once its result has been checked.
     saving: Option<Saving>,
 }
 
 impl Cluster {
     pub fn new(positions: Box<dyn SharedPositions>) -> Self {
-        Self { positions, term: None, next_check: 0, deleted: Vec::new(), saving: None }
+        Self { positions, term: None, next_check: 0, deleted: Vec::new(), attributes: HashMap::new(), saving: None }
     }
 
     pub const fn serves(&self) -> bool {
@@ -102,12 +105,12 @@ impl Cluster {
     }
 
     pub fn delete(&mut self, kind: NameKind, name: &str) {
-        self.deleted.extend([key(kind, name), owner_key(kind, name)]);
+        self.deleted.extend([key(kind, name), owner_key(kind, name), filter_key(kind, name)]);
     }
 
     /// Cancels a pending deletion, because it could not be saved.
     pub fn keep(&mut self, kind: NameKind, name: &str) {
-        let kept = [key(kind, name), owner_key(kind, name)];
+        let kept = [key(kind, name), owner_key(kind, name), filter_key(kind, name)];
         self.deleted.retain(|deleted| !kept.contains(deleted));
     }
 }
@@ -166,11 +169,13 @@ impl DurableConsumers {
         self.keep_returned();
         if let Some((term, positions)) = loaded {
             let (owners, positions) = split_owners(positions);
+            let attributes: HashMap<_, _> = owners.iter().cloned().collect();
             for (name, line) in positions {
                 let saved: Option<Saved> = line.strip_suffix(b"\n").and_then(store::decode);
                 match saved.ok_or(name).and_then(|saved| restored(saved, streams)) {
                     Ok(consumer) => {
-                        self.insert(Consumer { is_shared: true, is_dirty: false, ..consumer }, now);
+                        let payload_filter = attributes.get(&filter_key(consumer.kind, &consumer.name)).cloned();
+                        self.insert(Consumer { is_shared: true, is_dirty: false, payload_filter, ..consumer }, now);
                     }
                     Err(name) => {
                         tracing::error!(%name, "the cluster has a subscription position that this engine version cannot read; that \
@@ -180,7 +185,7 @@ impl DurableConsumers {
             }
             self.restore_owners(owners, true);
             if let Some(cluster) = &mut self.cluster {
-                cluster.term = Some(term);
+                (cluster.term, cluster.attributes) = (Some(term), attributes);
             }
         }
         gone
@@ -224,7 +229,16 @@ impl DurableConsumers {
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         let Some(term) = cluster.term else { return Ok(()) };
         let dirty = || self.consumers.values().filter(|consumer| consumer.is_shared && consumer.is_dirty);
-        let mut changed: Positions = dirty().map(|one| (key(one.kind, &one.name), kept(one))).collect();
+        // Filters come first, so that no position exists without its filter. An empty one removes a leftover filter.
+        let mut changed = Positions::new();
+        for one in dirty() {
+            let (key, text) = (filter_key(one.kind, &one.name), one.payload_filter.clone().unwrap_or_default());
+            if !text.is_empty() || cluster.attributes.contains_key(&key) {
+                cluster.attributes.insert(key.clone(), text.clone());
+                changed.push((key, text.into()));
+            }
+        }
+        changed.extend(dirty().map(|one| (key(one.kind, &one.name), kept(one))));
         // Owners can be included every time, because the cluster does not log unchanged entries again.
         changed.extend(dirty().filter_map(|one| Some((owner_key(one.kind, &one.name), one.owner.clone()?.into()))));
         changed.extend(cluster.deleted.iter().map(|name| (name.clone(), Vec::new())));
@@ -232,7 +246,7 @@ impl DurableConsumers {
             return Ok(());
         }
         save(cluster, term, changed).map_err(not_logged)?;
-        cluster.deleted.clear();
+        cluster.deleted.drain(..).for_each(|key| _ = cluster.attributes.remove(&key));
         self.mark_shared(false);
         Ok(())
     }

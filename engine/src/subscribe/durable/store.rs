@@ -6,6 +6,7 @@
 //!   subscriptions/positions.new   the new file, while it is being written
 //!   subscriptions/added           consumers created since the last save, so that creating one appends only a line
 //!   subscriptions/owners          one line for each consumer that a user has created
+//!   subscriptions/filters         one line for each consumer that has a `where` filter
 //!   subscriptions/damaged-N       a copy of a positions file that had a corrupt line
 //! ```
 //!
@@ -30,6 +31,7 @@ const FILE: &str = "positions";
 const NEW: &str = "positions.new";
 const ADDED: &str = "added";
 const OWNERS: &str = "owners";
+const FILTERS: &str = "filters";
 
 /// The kind of a consumer: a durable subscription, which has one member at a time, or a group, which can have many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,8 +57,9 @@ pub struct Saved {
     pub kind: NameKind,
     pub name: String,
     pub filter: String,
-    /// The text of the `where` filter. Omitted if there is none, because older versions reject unknown keys.
-    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+    /// The text of the `where` filter. It is stored separately, because older versions discard a position that has an
+    /// unknown key.
+    #[serde(skip)]
     pub payload_filter: Option<String>,
     pub classes: [bool; 3],
     pub stream: String,
@@ -81,6 +84,8 @@ const FORMAT: u32 = 1;
 pub struct Store {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
+    /// The `where` filters that may be on disk. `None` marks one whose removal has failed.
+    filters: BTreeMap<(NameKind, String), Option<String>>,
     /// Keeps the data directory locked for as long as the store can be written.
     _directory: Option<Arc<DataDirectory>>,
 }
@@ -111,7 +116,8 @@ impl Store {
     ) -> Result<(Self, Vec<Saved>), StorageError> {
         make_directory(&*disk, directory)?;
         let names = disk.list(directory).map_err(StorageError::at(directory, "list"))?;
-        let this = Self { disk, directory: directory.to_owned(), _directory: data_directory };
+        let mut this =
+            Self { disk, directory: directory.to_owned(), filters: BTreeMap::new(), _directory: data_directory };
         let read = |file| names.iter().any(|name| name == file).then(|| this.read(file)).transpose();
         let (mut saved, is_intact) = read(FILE)?.map_or((Vec::new(), true), |bytes| parse(&bytes));
         if let Some(added) = read(ADDED)? {
@@ -137,7 +143,34 @@ impl Store {
             saved.iter().for_each(|saved| encode(&mut lines, saved));
             this.write(saved.len(), [&lines[..]])?;
         }
+        let filters = read(FILTERS)?.unwrap_or_default();
+        for line in filters.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+            match decode(line) {
+                Some((key, text)) => _ = this.filters.insert(key, Some(text)),
+                None => tracing::error!(
+                    file = %directory.join(FILTERS).display(),
+                    "a subscription's saved filter is corrupt; the subscription keeps its position, but has no filter"
+                ),
+            }
+        }
+        for one in &mut saved {
+            one.payload_filter = this.filters.get(&(one.kind, one.name.clone())).cloned().flatten();
+        }
         Ok((this, saved))
+    }
+
+    /// Durably sets or removes a consumer's `where` filter. Call this before adding a consumer, and after deleting one.
+    pub(super) fn set_filter(&mut self, kind: NameKind, name: &str, text: Option<&str>) -> Result<(), StorageError> {
+        let key = (kind, name.to_owned());
+        if text.is_none() && !self.filters.contains_key(&key) {
+            return Ok(());
+        }
+        self.filters.insert(key, text.map(str::to_owned));
+        let (path, mut bytes) = (self.directory.join(FILTERS), Vec::new());
+        self.filters.iter().filter(|(_, text)| text.is_some()).for_each(|filter| encode(&mut bytes, &filter));
+        self.replace(&path, &bytes).map_err(StorageError::at(&path, "write"))?;
+        self.filters.retain(|_, text| text.is_some());
+        Ok(())
     }
 
     fn read(&self, file: &str) -> Result<Vec<u8>, StorageError> {
@@ -300,6 +333,19 @@ mod tests {
         assert_eq!(std::fs::read(directory.join("damaged-1")).unwrap(), bytes);
         // The previous open repaired the file.
         assert_eq!(open().1, all[..2]);
+    }
+
+    #[test]
+    fn a_filter_is_stored_apart_from_its_position() {
+        let scratch = tempfile::tempdir().unwrap();
+        let open = || Store::open(Arc::new(RealDisk), scratch.path(), None).unwrap();
+        let (mut store, filtered) = (open().0, [Saved { payload_filter: Some("n > 1".into()), ..saved("a", 9) }]);
+        assert_eq!(lines(&filtered), lines(&[saved("a", 9)]), "older versions must be able to read the position");
+        store.set_filter(NameKind::Group, "a", Some("n > 1")).unwrap();
+        store.add(&filtered[0]).unwrap();
+        assert_eq!(open().1, filtered);
+        open().0.set_filter(NameKind::Group, "a", None).unwrap();
+        assert_eq!(open().1, [saved("a", 9)]);
     }
 
     #[test]

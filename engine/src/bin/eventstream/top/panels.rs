@@ -50,6 +50,7 @@ fn count(number: u64) -> Cell {
 /// Formats a measurement, which can be negative or a fraction.
 fn measure(number: f64) -> Cell {
     let text = match number.abs() {
+        size if size < 0.1 && size > 0.0 => format!("{number:.2e}"),
         size if size < 1_000.0 && size.fract() != 0.0 => format!("{number:.2}"),
         size => format!("{}{}", if number < 0.0 { "-" } else { "" }, short(size)),
     };
@@ -164,6 +165,14 @@ fn consumers(consumers: &[Consumer]) -> Panel {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn very_small_and_very_large_measurements_keep_three_digits() {
+        assert_eq!(
+            [0.001, -0.5, 0.0, 2e12, 7.2e16].map(|number| measure(number).text),
+            ["1.00e-3", "-0.50", "0", "2.00T", "7.20e16"]
+        );
+    }
 
     #[test]
     fn numbers_sort_descending_and_text_ascending() {
