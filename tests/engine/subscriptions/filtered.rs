@@ -177,7 +177,7 @@ fn old_engine() -> String {
             let _ = stream.write_all(&event(
                 Priority::Critical,
                 "$esc/ok",
-                br#"{"version":1,"features":["ack","subscribe"]}"#,
+                br#"{"version":1,"max_frame":65536,"features":["ack","subscribe"]}"#,
             ));
             let _ = std::io::copy(&mut stream, &mut std::io::sink());
         }
