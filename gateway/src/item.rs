@@ -48,6 +48,11 @@ impl UniqueTimes {
     }
 }
 
+/// Returns a payload without the NULs that many senders append.
+pub fn without_trailing_nuls(payload: &[u8]) -> &[u8] {
+    &payload[..payload.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]
+}
+
 impl Item {
     pub fn new(event: Event, log: Arc<str>, stream: Arc<str>, times: &mut UniqueTimes) -> Self {
         let (route, is_stored, rejection, was_seen_by_keeper) = Default::default();

@@ -13,9 +13,9 @@
 //! positions sets of log positions
 //! schema    column types and table definitions
 //! template  templates that derive target names from topics and fields
-//! routes    reads the fields that names depend on
 //! config    the configuration file
 //! item      a delivered event with its unique key
+//! routes    reads the fields that names depend on
 //! target    the destinations: PostgreSQL, ClickHouse, Parquet, Kafka, NATS, syslog and HTTP
 //! lane      the queue between the reader thread and a writer thread
 //! policy    failure handling

@@ -9,6 +9,7 @@ use eventstream_client::Event;
 use eventstream_decode::FieldReader;
 use foldhash::HashSet;
 
+use crate::item::without_trailing_nuls;
 use crate::template::{FIELD_SEPARATOR, field_text, truncate};
 
 /// The value of every field once the limit is reached.
@@ -40,7 +41,7 @@ impl Routes {
 
     /// Returns an event's route, and whether its values were replaced because of the limit.
     pub fn of(&mut self, event: &Event) -> (String, bool) {
-        let (fields, mut route) = (self.reader.read(&event.payload), String::new());
+        let (fields, mut route) = (self.reader.read(without_trailing_nuls(&event.payload)), String::new());
         for (index, name) in self.names.iter().enumerate() {
             let value = fields.map(|fields| field_text(fields.get(index))).filter(|value| !value.is_empty());
             route.extend([name, FIELD_SEPARATOR]);
@@ -75,6 +76,7 @@ mod tests {
         for (payload, expected) in [
             (r#"{"app":"Web/a b\u0000*","http":{"status":500}}"#, "web_a_b__-500.logs"),
             (r#"{"app":".kibana"}"#, "topic.kibana-_.logs"),
+            ("{\"app\":\".kibana\"}\0", "topic.kibana-_.logs"),
             ("not JSON", "topic_-_.logs"),
             (r#"{"app":"fourth"}"#, "other-other.logs"),
             (r#"{"app":".kibana"}"#, "topic.kibana-_.logs"),

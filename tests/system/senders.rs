@@ -26,21 +26,21 @@ const FLOWS: usize = 40;
 const FLOWS_PER_DATAGRAM: usize = 30;
 
 /// The directory with the unpacked packages.
-struct Programs(PathBuf);
+pub struct Programs(PathBuf);
 
 impl Programs {
-    fn unpack() -> eventstream_support::Result<Self> {
+    pub fn unpack() -> eventstream_support::Result<Self> {
         let suite = Suite::open("bookworm")?;
         suite
             .programs("senders-and-proxy", &["rsyslog", "rsyslog-gnutls", "haproxy", "softflowd", "python3-statsd"])
             .map(Self)
     }
 
-    fn find(&self, name: &str) -> PathBuf {
+    pub fn find(&self, name: &str) -> PathBuf {
         self.0.join("usr/sbin").join(name)
     }
 
-    fn libraries(&self) -> PathBuf {
+    pub fn libraries(&self) -> PathBuf {
         self.0.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH))
     }
 

@@ -359,6 +359,11 @@ mod tests {
                 "either this key or `s3`",
             ),
             ("http: {url: 'http://127.0.0.1:1'}", "parquet: {directory: a, columns: {Hour: text}}", "reserved"),
+            (
+                "http: {url: 'http://127.0.0.1:1'}",
+                "parquet: {directory: a, schema: flow, columns: {Bytes: text}}",
+                "case",
+            ),
             ("http: {url: 'http://127.0.0.1:1'}", "parquet: {directory: a, columns: {a: int}}", "int8 to int64"),
             ("http: {url: 'http://127.0.0.1:1'}", "parquet: {s3: {bucket: a/b}}", "parquet.s3.bucket"),
             ("http: {url: 'http://127.0.0.1:1'}", "syslog: {address: 'a:1', transport: tcp, tls: {}}", "transport tls"),

@@ -10,7 +10,7 @@ use ureq::http::Uri;
 use super::target::{default_timeout_ms, web_address};
 use super::tls::TlsFiles;
 use super::within;
-use crate::schema::{Records, Type};
+use crate::schema::{OTHER_FIELDS, Records, Type};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -87,9 +87,14 @@ impl ParquetTarget {
         // Readers such as DuckDB and Spark ignore case, and take `date` and `hour` from the path.
         let mut names =
             ["date", "hour", "received", "topic", "log", "stream", "epoch", "offset"].map(str::to_owned).to_vec();
+        let fields = self.schema.iter().flat_map(|records| records.fields()).map(|(name, _)| name);
+        // A column may replace one of these if it has exactly the same name.
+        names.extend(fields.chain([OTHER_FIELDS]).filter(|name| !self.columns.contains_key(*name)).map(str::to_owned));
         for name in self.columns.keys() {
             if name.is_empty() || names.contains(&name.to_lowercase()) {
-                return Err(format!("columns: the name {name:?} is empty, reserved or repeated"));
+                return Err(format!(
+                    "columns: the name {name:?} is empty or reserved, or differs from another column only in case"
+                ));
             }
             names.push(name.to_lowercase());
         }

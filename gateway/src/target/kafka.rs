@@ -18,7 +18,7 @@ use rdkafka::{ClientContext, Message as _};
 
 use super::{Failure, Fault, Response, Target, classify, documents, read_secret};
 use crate::config::{Compression, KafkaTarget, RecordKey};
-use crate::item::Item;
+use crate::item::{Item, without_trailing_nuls};
 use crate::template::{Names, Naming, field_text};
 
 /// How long an attempt waits for the delivery reports of new records.
@@ -311,7 +311,8 @@ impl Session {
             RecordKey::Topic => Some(event.topic.as_str()),
             RecordKey::Id => id.as_deref(),
             RecordKey::Template(template) => {
-                let fields = self.key_reader.as_mut().and_then(|reader| reader.read(&event.payload));
+                let fields =
+                    self.key_reader.as_mut().and_then(|reader| reader.read(without_trailing_nuls(&event.payload)));
                 let index = |name: &str| self.key_fields.iter().position(|known| known == name);
                 let value =
                     |name: &str| fields.zip(index(name)).map_or("", |(fields, index)| field_text(fields.get(index)));

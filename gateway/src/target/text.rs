@@ -2,9 +2,7 @@
 
 use std::borrow::Cow;
 
-pub fn without_trailing_nuls(payload: &[u8]) -> &[u8] {
-    &payload[..payload.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]
-}
+use crate::item::without_trailing_nuls;
 
 /// Appends an RFC 3339 time in UTC, with microseconds.
 pub fn write_time(time_ns: i64, out: &mut Vec<u8>) {

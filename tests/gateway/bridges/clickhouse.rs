@@ -31,7 +31,7 @@ impl Table {
     fn respond(&mut self, request: &Request) -> (u16, &'static str) {
         match (request.path.split_once("&query=").unwrap().1.split('%').next().unwrap(), self.condition) {
             (_, Some(Condition::Misconfigured)) => (403, "Code: 516. DB::Exception: Authentication failed"),
-            ("SELECT", _) => (200, "events\tMergeTree\t26.1.1.1\n"),
+            ("SELECT", _) => (200, "events\tMergeTree\t26.1.1.1\tpayload\n"),
             ("DESCRIBE", _) => (200, "payload\tString\t\t\t\t\t\n"),
             (_, Some(Condition::Throttled)) => (500, "Code: 252. DB::Exception: Too many parts"),
             _ => {

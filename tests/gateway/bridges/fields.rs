@@ -10,8 +10,9 @@ use serde_json::{Value, json};
 
 use super::brokers::Brokers;
 
+/// Returns events whose payloads end with a NUL, as those of many senders do.
 fn events(payloads: impl IntoIterator<Item = Value>) -> impl Iterator<Item = (String, Vec<u8>)> {
-    payloads.into_iter().map(|payload| ("orders/all".to_owned(), payload.to_string().into()))
+    payloads.into_iter().map(|payload| ("orders/all".to_owned(), format!("{payload}\0").into()))
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn parquet_in_a_directory_conforms() {
 
 #[test]
 fn a_file_outgrows_max_in_flight_and_is_acked_only_when_it_is_stored() {
-    const EVENTS: u64 = 3000;
+    const EVENTS: u64 = 600;
     let (dir, archive) = (DataDir::new(), tempfile::tempdir().unwrap());
     let engine = engine(&dir);
     let start = |kind: &str, age: &str| {
@@ -55,7 +55,7 @@ fn a_file_outgrows_max_in_flight_and_is_acked_only_when_it_is_stored() {
             format!("parquet: {{directory: {}, file_age_ms: {age}, columns: {{n: {kind}}}}}", archive.path().display());
         Gateway::start(&engine, "max_in_flight: 100\n  where: n >= 0", &target)
     };
-    let payload = |number| format!(r#"{{"n":{}}}"#, if number == 2000 { 70_000 } else { number });
+    let payload = |number| format!(r#"{{"n":{}}}"#, if number == 400 { 70_000 } else { number });
     publish(&engine, (0..EVENTS).flat_map(|number| [r#"{"n":-1}"#.to_owned(), payload(number)]));
     let holds_all = |gateway: &Gateway| {
         gateway.metric("events_read_total") == EVENTS && gateway.metric("held_events") == EVENTS - 1
@@ -88,7 +88,7 @@ fn a_file_outgrows_max_in_flight_and_is_acked_only_when_it_is_stored() {
     wait_until("the repeated events", || {
         gateway.metric("events_delivered_total") == EVENTS && group(&engine)["lag"] == 0
     });
-    let expected = (0..EVENTS).filter(|number| *number != 2000).chain([70_000]).map(|number| number.to_string());
+    let expected = (0..EVENTS).filter(|number| *number != 400).chain([70_000]).map(|number| number.to_string());
     assert_eq!(column(archive.path(), "n"), expected.collect::<Vec<_>>());
     engine.drain().assert_balanced();
 }

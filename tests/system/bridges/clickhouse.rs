@@ -62,6 +62,16 @@ fn clickhouse_18_conforms_over_tls() {
     server.ask(&format!("CREATE TABLE events ({KEY}, text String, n UInt8) ENGINE = MergeTree ORDER BY offset"));
     fs::write(server.file("password"), PASSWORD).unwrap();
     run(&mut Table { relay: Relay::to(server.tls.as_ref().unwrap().0), server: &server });
+
+    server.ask(&format!("CREATE TABLE mixed ({KEY}, at DateTime('UTC'), level Enum8('low' = 1, 'high' = 2)) {ENGINE}"));
+    let dir = DataDir::new();
+    let engine = engine(&dir);
+    publish(&engine, [r#"{"at":86400.5}"#, r#"{"level":"high"}"#].into_iter().map(str::to_owned));
+    let gateway = Gateway::start(&engine, "", &server.target("mixed"));
+    wait_until("both events", || gateway.metric("events_delivered_total") == 2);
+    assert_eq!(server.ask("SELECT toUInt32(at), level FROM mixed ORDER BY offset"), "86400\tlow\n0\thigh");
+    assert!(!gateway.log().contains("sorting key"), "{}", gateway.log());
+    engine.drain().assert_balanced();
 }
 
 #[test]
@@ -82,24 +92,29 @@ fn current_clickhouse_conforms_and_gets_typed_values() {
     let payloads = [
         r#"{"v4":"192.0.2.1","v6":"2001:db8::1","day":"2026-03-14T23:00:00Z","at":"2026-03-14T09:26:53.1239Z","ratio":0.5,
             "small":-3,"flag":true,"code":"x","a":{"b`'":"ü"},"level":"high","price":1.10,"site":"away"}"#,
+        r#"{"offset":99}"#,
         r#"{"level":"medium"}"#,
         r#"{"v4":"2001:db8::1"}"#,
-        r#"{"offset":99}"#,
     ];
     let dir = DataDir::new();
     let engine = engine(&dir);
     publish(&engine, payloads.into_iter().map(str::to_owned));
-    let gateway = Gateway::start(&engine, "batch: {wait_ms: 20}", &server.target("default.typed"));
-    wait_until("all outcomes", || {
-        ["delivered", "rejected"].map(|name| gateway.metric(&format!("events_{name}_total"))) == [2, 2]
-    });
-    assert_eq!(
-        server
-            .ask("SELECT * EXCEPT (log, stream, epoch, other_fields), twice FROM typed ORDER BY offset")
-            .replace('\t', "|"),
-        "0|192.0.2.1|2001:db8::1|2026-03-14|2026-03-14 18:26:53.123|0.5|-3|true|x\\0|ü|high|1.1|away|-6\n\
-         3|0.0.0.0|\\N|1970-01-01|1970-01-01 09:00:00.000|0|0|false|\\0\\0|\\N|low|0|home|0"
-    );
+    // Single events go in the `Native` format. Together, they need `JSONEachRow`, because only some get defaults.
+    for options in ["batch: {events: 1}", "batch: {wait_ms: 200}\n  group: together"] {
+        let gateway = Gateway::start(&engine, options, &server.target("default.typed"));
+        wait_until("all outcomes", || {
+            ["delivered", "rejected"].map(|name| gateway.metric(&format!("events_{name}_total"))) == [2, 2]
+        });
+        assert_eq!(
+            server
+                .ask("SELECT * EXCEPT (log, stream, epoch, other_fields), twice FROM typed ORDER BY offset")
+                .replace('\t', "|"),
+            "0|192.0.2.1|2001:db8::1|2026-03-14|2026-03-14 18:26:53.123|0.5|-3|true|x\\0|ü|high|1.1|away|-6\n\
+             1|0.0.0.0|\\N|1970-01-01|1970-01-01 09:00:00.000|0|0|false|\\0\\0|\\N|low|0|home|0"
+        );
+        assert!(!gateway.log().contains("sorting key"), "{}", gateway.log());
+        server.ask("TRUNCATE TABLE typed");
+    }
     wait_until("both reasons", || {
         ["medium", "takes IPv4 addresses"].iter().all(|reason| dead_letters(&engine).contains(reason))
     });

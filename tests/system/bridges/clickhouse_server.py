@@ -25,7 +25,7 @@ def run(parameters, body, encoding):
         return session.query(query + body.decode(), "TabSeparated").bytes()
     (directory / "body").write_bytes(body)
     insert, format_name = query.rsplit(" FORMAT ", 1)
-    settings = ", ".join(f"{name} = {value}" for name, value in {"max_threads": 1, **parameters}.items())
+    settings = ", ".join(f"{name} = '{value}'" for name, value in {"max_threads": 1, **parameters}.items())
     source = f"FROM INFILE '{directory}/body' COMPRESSION '{encoding}'"
     session.query(f"{insert} {source} SETTINGS {settings} FORMAT {format_name}")
     return b""

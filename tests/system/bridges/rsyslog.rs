@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::TcpStream;
 
-use eventstream_support::debian::Suite;
 use eventstream_support::process::child_command;
 use eventstream_tests::bridge::conformance::{Condition, Target, run};
 use eventstream_tests::bridge::{Gateway, engine, publish, wait_until};
@@ -15,6 +14,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::daemon::Daemon;
+use crate::senders::Programs;
 
 struct Rsyslog {
     daemon: Daemon,
@@ -25,18 +25,15 @@ struct Rsyslog {
 impl Rsyslog {
     /// Starts rsyslog with inputs that include a TCP listener on `port`. It writes each message in the format `template`.
     fn start(test: &str, port: u16, inputs: &str, template: &str) -> Option<Self> {
-        let unpacked =
-            Suite::open("bookworm").and_then(|suite| suite.programs("rsyslog", &["rsyslog", "rsyslog-gnutls"]));
-        let root = unpacked.inspect_err(|error| skipped(test, &error.to_string())).ok()?;
-        let (dir, libraries) =
-            (TempDir::new().unwrap(), root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH)));
+        let programs = Programs::unpack().inspect_err(|error| skipped(test, &error.to_string())).ok()?;
+        let (dir, libraries) = (TempDir::new().unwrap(), programs.libraries());
         let config = format!(
             "{inputs}\ntemplate(name=\"line\" type=\"string\" string=\"{template}\\n\")\n\
              if $inputname != 'rsyslogd' then action(type=\"omfile\" file=\"{}/messages\" template=\"line\")\n",
             dir.path().display()
         );
         fs::write(dir.path().join("rsyslog.conf"), config).unwrap();
-        let mut command = child_command(root.join("usr/sbin/rsyslogd"));
+        let mut command = child_command(programs.find("rsyslogd"));
         command
             .args(["-n", "-iNONE", "-f"])
             .arg(dir.path().join("rsyslog.conf"))

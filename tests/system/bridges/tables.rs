@@ -174,7 +174,7 @@ fn fields_fill_the_columns_of_their_names(rig: &Rig) {
     let payloads = [
         r#"{"id":7,"address":"2001:db8::1","port":80,"at":"2026-03-14T09:26:53.5+01:00","price":1.10,"code":"\\N\t",
             "a.b\"":"x\u0000\n\\.\n","doc":"text","site":"away"}"#,
-        r#"{"offset":0,"id":8,"doc":{"a":[1]}}"#,
+        r#"{"offset":"\u0000","id":8,"doc":{"a":["\\u0000 \ud800 \ud83d\ude00"]}}"#,
         r#"{"port":40000}"#,
         r#"{"address":"nowhere"}"#,
         r#"{"code":"long"}"#,
@@ -183,7 +183,7 @@ fn fields_fill_the_columns_of_their_names(rig: &Rig) {
     let query = "SELECT id, address, port, at AT TIME ZONE 'UTC', price, code, \"a.b\"\"\", doc, site, twice, other_fields \
                  FROM fields ORDER BY \"offset\"";
     let expected = "7|2001:db8::1|80|2026-03-14 08:26:53.5|1.10|\\N\t|x\u{fffd}\n\\.\n|\"text\"|away|160|\n\
-                    8|||||||{\"a\": [1]}|home||{\"offset\": 0}";
+                    8|||||||{\"a\": [\"\\\\u0000 \u{fffd} \u{1f600}\"]}|home||{\"offset\": \"\u{fffd}\"}";
     // The second bridge finds one of its rows in the table, so it uses INSERT instead of COPY.
     for _ in 0..2 {
         wait_for_counts(&rig.bridge(&rig.database.url(), "table: fields, json: true"), 2, 7);

@@ -4,6 +4,7 @@
 //! Each row therefore carries its event's key, and the generated table and view collapse the copies.
 
 mod native;
+mod rows;
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -89,13 +90,13 @@ impl ClickHouse {
         let (database, name) = self.config.table_name();
         let rows_name = format!("{name}{ROWS_SUFFIX}");
         let tables = self.select(&format!(
-            "SELECT name, engine, version() FROM system.tables WHERE database = {} AND name IN ({}, {}) \
+            "SELECT name, engine, version(), sorting_key FROM system.tables WHERE database = {} AND name IN ({}, {}) \
              AND engine != 'View' ORDER BY name",
             database.map_or("currentDatabase()".to_owned(), |database| quote(database, '\'')),
             quote(name, '\''),
             quote(&rows_name, '\''),
         ))?;
-        let [name, engine, version] = tables.first().ok_or_else(|| {
+        let [name, engine, version, sorting_key] = tables.first().ok_or_else(|| {
             format!(
                 "there is no table named {}, or the user may not insert into it; `eventstream-gateway schema` prints \
                  a definition",
@@ -118,15 +119,12 @@ impl ClickHouse {
         if columns.is_empty() {
             return Err(format!("the server sent no columns for table {name}"));
         }
-        let has_key =
-            ["log", "stream", "epoch", "offset"].iter().all(|key| columns.iter().any(|column| column.name == *key));
-        if !(has_key && (engine.contains("Replacing") || engine == "Distributed"))
-            && !std::mem::replace(&mut self.has_warned, true)
-        {
+        if let Some(risk) = key_risk(engine, sorting_key).filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
             tracing::warn!(
                 table = name,
-                "the table is not a ReplacingMergeTree with the columns log, stream, epoch and offset, so events that \
-                 are sent again after a failure will appear twice"
+                engine,
+                sorting_key,
+                "{risk}; use a ReplacingMergeTree whose sorting key contains log, stream, epoch and offset"
             );
         }
         let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
@@ -142,15 +140,28 @@ impl ClickHouse {
     fn insert(&self, table: &Table, block: &Block) -> Result<(), Failure> {
         let columns = table.layout.columns();
         let names: Vec<String> = block.included().map(|(index, _)| quote(&columns[index].name, '`')).collect();
-        let data = native::encode(block, columns, &table.encodings);
+        let is_mixed =
+            block.included().any(|(index, values)| columns[index].has_default && values.is_present.contains(&false));
+        let (format, data) = match is_mixed {
+            true => ("JSONEachRow", rows::encode(block, columns, &table.encodings)),
+            false => ("Native", native::encode(block, columns, &table.encodings)),
+        };
         let default = if table.is_modern { BodyCompression::Zstd } else { BodyCompression::Gzip };
         let (body, encoding) = compress(data, self.config.compression.unwrap_or(default))
             .map_err(|error| Fault::UNAVAILABLE.because(format!("cannot compress a batch: {error}")))?;
-        // A user's profile could otherwise make the server respond before it has stored the rows.
-        let settings =
-            if table.is_modern { "&insert_distributed_sync=1&async_insert=0" } else { "&insert_distributed_sync=1" };
-        let query = format!("INSERT INTO {} ({}) FORMAT Native", table.name, names.join(", "));
-        match self.post(&query, settings, &body, encoding)?.trim() {
+        // A user's profile could otherwise make the server respond before it has stored the rows, or skip invalid ones.
+        let settings = [
+            "&insert_distributed_sync=1",
+            if table.is_modern { "&async_insert=0" } else { "" },
+            if is_mixed {
+                "&date_time_input_format=best_effort&input_format_allow_errors_num=0&input_format_allow_errors_ratio=0"
+            } else {
+                ""
+            },
+        ]
+        .concat();
+        let query = format!("INSERT INTO {} ({}) FORMAT {format}", table.name, names.join(", "));
+        match self.post(&query, &settings, &body, encoding)?.trim() {
             "" => Ok(()),
             text => Err(Fault::UNAVAILABLE.because(format!("unexpected response to an insert: {}", quoted(text)))),
         }
@@ -164,19 +175,33 @@ impl Target for ClickHouse {
             Ok(table) => table,
             Err(reason) => return Response::unavailable(reason),
         };
-        let (blocks, mut failures) = table.layout.blocks(items);
-        let mut outage: Option<Failure> = None;
-        for block in &blocks {
-            let Some(failure) = outage.clone().or_else(|| self.insert(&table, block).err()) else { continue };
-            if block.row_count() == items.len() {
-                return Response::Failed(failure);
-            }
-            failures.extend(block.event_indexes.iter().map(|index| (*index, failure.clone())));
-            outage = matches!(failure.fault, Fault::Target { .. }).then_some(failure);
+        let (block, failures) = table.layout.block(items);
+        if block.row_count() > 0
+            && let Err(failure) = self.insert(&table, &block)
+        {
+            return Response::Failed(failure);
         }
         // After any failure the definition is read again, because the operator may be fixing the table.
         self.table = failures.is_empty().then_some(table);
         Response::stored_except(items.len(), failures)
+    }
+}
+
+/// Returns why a table may not end up with exactly one row for each event.
+fn key_risk(engine: &str, sorting_key: &str) -> Option<&'static str> {
+    let is_sorted_by = |name: &str| sorting_key.split(',').any(|part| part.trim().trim_matches('`') == name);
+    let has_key = ["log", "stream", "epoch", "offset"].into_iter().all(is_sorted_by);
+    let merges_rows =
+        ["Replacing", "Collapsing", "Summing", "Aggregating", "Coalescing"].iter().any(|kind| engine.contains(kind));
+    match engine {
+        "Distributed" => {
+            Some("the gateway cannot check how the tables behind this one treat events that are sent again")
+        }
+        _ if merges_rows && !has_key => {
+            Some("ClickHouse will merge different events into one row if their sorting keys are equal")
+        }
+        _ if engine.contains("Replacing") => None,
+        _ => Some("events that are sent again after a failure will be counted twice"),
     }
 }
 
@@ -227,4 +252,24 @@ fn unescaped(value: &str) -> String {
         letter => Some(letter),
     };
     std::iter::from_fn(next).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_replacing_table_with_the_events_key_is_safe() {
+        const KEY: &str = "toDate(received), log, stream, epoch, `offset`";
+        assert_eq!(key_risk("ReplicatedReplacingMergeTree", KEY), None);
+        for (engine, sorting_key, risk) in [
+            ("ReplacingMergeTree", "received, src_addr", "merge different events"),
+            ("ReplacingMergeTree", "log, stream, epoch, intDiv(offset, 8)", "merge different events"),
+            ("SummingMergeTree", KEY, "twice"),
+            ("MergeTree", KEY, "twice"),
+            ("Distributed", "", "cannot check"),
+        ] {
+            assert!(key_risk(engine, sorting_key).unwrap().contains(risk), "{engine} {sorting_key}");
+        }
+    }
 }

@@ -67,6 +67,10 @@ impl Encoding {
         Self { kind, is_cast: false, name: name.to_owned(), is_nullable, width, tick_ns }
     }
 
+    pub fn is_date(&self) -> bool {
+        self.tick_ns > SECOND_NS
+    }
+
     fn write(&self, values: &Values, out: &mut Vec<u8>) {
         if self.is_nullable {
             out.extend(values.is_present.iter().map(|is_present| u8::from(!is_present)));

@@ -10,11 +10,12 @@ mod values;
 use std::sync::Arc;
 
 use eventstream_decode::{Field, FieldReader, Fields};
+use foldhash::HashMap;
 
 pub use self::values::{Cell, Values};
-use super::text::{text, without_trailing_nuls};
+use super::text::text;
 use super::{Failure, Fault, documents};
-use crate::item::Item;
+use crate::item::{Item, without_trailing_nuls};
 use crate::schema::{OTHER_FIELDS, Type};
 
 /// The column that holds the original bytes of a payload that is not plain UTF-8.
@@ -123,17 +124,11 @@ pub struct Block {
     pub columns: Vec<Values>,
     /// The indexes of the columns to leave out of the insert, so that they get their defaults.
     omitted: Vec<usize>,
-    /// The index of each row's event in its batch.
-    pub event_indexes: Vec<usize>,
 }
 
 impl Block {
     fn new(columns: &[Column], omitted: Vec<usize>) -> Self {
-        Self {
-            columns: columns.iter().map(|column| Values::new(column.kind)).collect(),
-            omitted,
-            event_indexes: Vec::new(),
-        }
+        Self { columns: columns.iter().map(|column| Values::new(column.kind)).collect(), omitted }
     }
 
     pub fn row_count(&self) -> usize {
@@ -182,26 +177,37 @@ impl Layout {
         append(&self.columns, &self.sources, item, read(&mut self.reader, item)?, block)
     }
 
-    /// Converts a batch. Returns its blocks, and the index of each event that does not fit, with the reason.
+    /// Converts a batch into one block, which omits a column with a default only if no row has a value for it. Also
+    /// returns the index of each event that does not fit, with the reason.
+    pub fn block(&mut self, items: &[Arc<Item>]) -> (Block, Vec<(usize, Failure)>) {
+        let mut block = self.empty_block();
+        let mut add = |item: &Item| self.append(item, &mut block);
+        let invalid = items.iter().enumerate().filter_map(|(index, item)| Some((index, add(item).err()?))).collect();
+        let is_unused =
+            |index: &usize| self.columns[*index].has_default && !block.columns[*index].is_present.contains(&true);
+        block.omitted = (0..self.columns.len()).filter(is_unused).collect();
+        (block, invalid)
+    }
+
+    /// Like [`block`](Self::block), but with one block for each combination of columns that get their defaults.
     pub fn blocks(&mut self, items: &[Arc<Item>]) -> (Vec<Block>, Vec<(usize, Failure)>) {
         let defaults: Vec<usize> = (0..self.columns.len()).filter(|index| self.columns[*index].has_default).collect();
-        let (mut blocks, mut omitted) = (Vec::<Block>::new(), Vec::new());
-        let mut add = |event_index, item: &Item| {
+        let (mut blocks, mut indexes, mut omitted) = (Vec::new(), HashMap::default(), Vec::new());
+        let mut add = |item: &Item| {
             let fields = read(&mut self.reader, item)?;
             let is_absent = |source: Source| {
                 source.field(fields) == Field::Absent && source.property.is_none_or(|property| property.is_absent(item))
             };
             omitted.clear();
             omitted.extend(defaults.iter().copied().filter(|index| is_absent(self.sources[*index])));
-            let index = blocks.iter().position(|block| block.omitted == omitted).unwrap_or_else(|| {
+            let index = indexes.get(&omitted).copied().unwrap_or_else(|| {
+                indexes.insert(omitted.clone(), blocks.len());
                 blocks.push(Block::new(&self.columns, omitted.clone()));
                 blocks.len() - 1
             });
             append(&self.columns, &self.sources, item, fields, &mut blocks[index])
-                .map(|()| blocks[index].event_indexes.push(event_index))
         };
-        let invalid =
-            items.iter().enumerate().filter_map(|(index, item)| Some((index, add(index, item).err()?))).collect();
+        let invalid = items.iter().enumerate().filter_map(|(index, item)| Some((index, add(item).err()?))).collect();
         blocks.retain(|block| block.row_count() > 0);
         (blocks, invalid)
     }

@@ -1,16 +1,14 @@
-//! Encodes Parquet files in memory, and reads back which events a file contains.
+//! Encodes Parquet files in memory.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use eventstream_decode::FieldType;
 use parquet::basic::{Compression, Encoding, LogicalType, Repetition, TimeUnit, Type as Physical, ZstdLevel};
-use parquet::column::reader::get_typed_column_reader;
 use parquet::column::writer::ColumnWriter;
-use parquet::data_type::{ByteArray, Int64Type};
+use parquet::data_type::ByteArray;
 use parquet::errors::{ParquetError, Result};
-use parquet::file::metadata::{KeyValue, ParquetMetaDataReader};
+use parquet::file::metadata::KeyValue;
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
 use parquet::file::reader::{FileReader as _, SerializedFileReader};
 use parquet::file::writer::SerializedFileWriter;
@@ -30,7 +28,7 @@ const SIZE_CHECK_ROWS: usize = 16;
 /// Number of rows that are converted for the library at a time, so that they stay in the cache.
 const CHUNK_ROWS: usize = 4096;
 /// The footer entry that holds a file's [`Span`].
-const SPAN_KEY: &str = "eventstream.positions";
+pub const SPAN_KEY: &str = "eventstream.positions";
 /// The columns that come first in every file.
 const EVENT_COLUMNS: [(&str, Type); 6] = [
     ("received", Type::TIME),
@@ -41,7 +39,7 @@ const EVENT_COLUMNS: [(&str, Type); 6] = [
     ("offset", Type::signed(64)),
 ];
 /// The indexes of `epoch` and `offset`.
-const POSITION_COLUMNS: [usize; 2] = [4, 5];
+pub const POSITION_COLUMNS: [usize; 2] = [4, 5];
 
 /// Returns the columns of a bridge's files.
 pub fn columns(config: &ParquetTarget) -> Vec<Column> {
@@ -291,42 +289,4 @@ fn cell(field: &Field) -> Result<Cell<'_>> {
         Field::TimestampMicros(microseconds) => microseconds.saturating_mul(1000),
         _ => return Err(invalid("unexpected column type")),
     }))
-}
-
-/// Reads a file's span from its footer.
-pub fn span(size_bytes: u64, read: impl Fn(Range<u64>) -> Result<Bytes, String>) -> Result<Span, String> {
-    const NOT_PARQUET: &str = "it is not a Parquet file";
-    let footer_end = size_bytes.checked_sub(8).ok_or(NOT_PARQUET)?;
-    let &[a, b, c, d, b'P', b'A', b'R', b'1'] = &read(footer_end..size_bytes)?[..] else {
-        return Err(NOT_PARQUET.into());
-    };
-    let footer_start = footer_end.checked_sub(u32::from_le_bytes([a, b, c, d]).into()).ok_or(NOT_PARQUET)?;
-    let footer =
-        ParquetMetaDataReader::decode_metadata(&read(footer_start..footer_end)?).map_err(|error| error.to_string())?;
-    let entry = footer.file_metadata().key_value_metadata().into_iter().flatten().find(|entry| entry.key == SPAN_KEY);
-    let span = entry.and_then(|entry| serde_json::from_str(entry.value.as_ref()?).ok());
-    let (first, last) = span.ok_or("it was not written by the gateway")?;
-    Ok(Span { first, last })
-}
-
-/// Returns the positions of a file's rows.
-pub fn positions(content: Bytes) -> Result<PositionSet> {
-    let (file, mut positions) = (SerializedFileReader::new(content)?, PositionSet::default());
-    for index in 0..file.num_row_groups() {
-        let group = file.get_row_group(index)?;
-        let [epochs, offsets] = POSITION_COLUMNS.map(|column| {
-            if group.metadata().columns().get(column).is_none_or(|chunk| chunk.column_type() != Physical::INT64) {
-                return Err(invalid("it has no position columns"));
-            }
-            let (mut reader, mut numbers) =
-                (get_typed_column_reader::<Int64Type>(group.get_column_reader(column)?), Vec::new());
-            reader.read_records(group.metadata().num_rows() as usize, Some(&mut Vec::new()), None, &mut numbers)?;
-            Ok(numbers)
-        });
-        epochs?
-            .into_iter()
-            .zip(offsets?)
-            .for_each(|(epoch, offset)| _ = positions.insert((epoch as u32, offset as u64)));
-    }
-    Ok(positions)
 }

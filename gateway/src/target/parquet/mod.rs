@@ -18,6 +18,7 @@ mod file;
 mod partition;
 mod s3;
 mod signature;
+mod stored;
 #[cfg(test)]
 mod tests;
 
@@ -78,10 +79,10 @@ impl Parquet {
             None => Partition::open(&*self.store, &self.writer, item)?,
         };
         self.partitions.push(partition);
-        match self.partitions.iter_mut().nth_back(OPEN_FILES_MAX) {
-            Some(unused) => unused.finish_file(),
-            None => Ok(()),
+        if let Some(unused) = self.partitions.iter_mut().nth_back(OPEN_FILES_MAX) {
+            unused.finish_file();
         }
+        Ok(())
     }
 
     fn append(&mut self, items: &[Arc<Item>]) -> Result<Vec<(usize, Failure)>, String> {
@@ -94,7 +95,7 @@ impl Parquet {
             let due = Instant::now() + self.age_max;
             for item in run {
                 if !partition.skip_if_stored(&*self.store, item)? {
-                    let appended = partition.append(item, &mut self.layout, &self.format, due)?;
+                    let appended = partition.append(item, &mut self.layout, &self.format, due);
                     invalid.extend(appended.err().map(|failure| (index, failure)));
                 }
                 index += 1;

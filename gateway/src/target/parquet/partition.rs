@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Store;
-use super::file::{self, Finished, Format, Span, Writer};
+use super::file::{Finished, Format, Span, Writer};
+use super::stored::Location;
 use crate::item::Item;
 use crate::positions::{LogPosition, PositionSet};
 use crate::target::columns::Layout;
@@ -17,8 +18,7 @@ const EXTENSION: &str = ".parquet";
 const ATTEMPTS_MAX: usize = 5;
 
 struct StoredFile {
-    path: String,
-    size_bytes: u64,
+    location: Location,
     span: Span,
     /// The positions of the rows. They are loaded only if an event falls within `span`.
     positions: Option<PositionSet>,
@@ -34,19 +34,16 @@ impl StoredFile {
     fn positions(&mut self, store: &dyn Store) -> Result<&PositionSet, String> {
         let positions = match self.positions.take() {
             Some(positions) => positions,
-            None => file::positions(store.read(&self.path, 0..self.size_bytes)?)
-                .map_err(|error| corrupt(&self.path, &error))?,
+            None => self.location.positions(store)?,
         };
         Ok(self.positions.insert(positions))
     }
 }
 
-fn corrupt(path: &str, error: &dyn std::fmt::Display) -> String {
-    format!("cannot check which events are in {path}: {error}; if the file is corrupt, move it elsewhere")
-}
-
-fn cannot_encode(error: parquet::errors::ParquetError) -> String {
-    format!("cannot encode a Parquet file: {error}")
+/// Stops the bridge if a file cannot be encoded, which only a bug or a lack of memory can cause. The buffered rows would
+/// be lost, and only a restart makes the engine deliver their events again.
+fn encoded<T>(result: parquet::errors::Result<T>) -> T {
+    result.unwrap_or_else(|error| panic!("cannot encode a Parquet file: {error}"))
 }
 
 pub struct Partition {
@@ -99,18 +96,17 @@ impl Partition {
         self.stored.iter_mut().for_each(|(number, file)| file.is_missing = !listed.contains_key(number));
         for (number, (name, size_bytes)) in listed {
             if !self.stored.contains_key(&number) {
-                let path = format!("{}/{name}", self.directory);
-                let span =
-                    file::span(size_bytes, |range| store.read(&path, range)).map_err(|error| corrupt(&path, &error))?;
-                self.add_stored(number, path, size_bytes, span);
+                let location = Location { path: format!("{}/{name}", self.directory), size_bytes };
+                let span = location.span(store)?;
+                self.add_stored(number, location, span);
             }
         }
         Ok(())
     }
 
-    fn add_stored(&mut self, number: u64, path: String, size_bytes: u64, span: Span) {
+    fn add_stored(&mut self, number: u64, location: Location, span: Span) {
         self.last_stored = self.last_stored.max(Some(span.last));
-        self.stored.insert(number, StoredFile { path, size_bytes, span, positions: None, is_missing: false });
+        self.stored.insert(number, StoredFile { location, span, positions: None, is_missing: false });
     }
 
     /// Frees the positions of files that the bridge has passed.
@@ -128,38 +124,38 @@ impl Partition {
         if self.stored.values().any(|file| is_candidate(file) && file.positions.is_none()) {
             self.refresh(store)?;
         }
+        // Load every candidate, or the next event would list the partition again.
+        let mut is_stored = false;
         for file in self.stored.values_mut().filter(|file| is_candidate(file)) {
-            if file.positions(store)?.contains(position) {
-                self.repeated.get_or_insert_with(|| Receipt::new(self.log.clone())).positions.insert(position);
-                return Ok(true);
-            }
+            is_stored |= file.positions(store)?.contains(position);
         }
-        Ok(false)
+        if is_stored {
+            self.repeated.get_or_insert_with(|| Receipt::new(self.log.clone())).positions.insert(position);
+        }
+        Ok(is_stored)
     }
 
-    /// Appends an event to the open file. The inner error rejects the event. A new file must be stored by `due`.
+    /// Appends an event to the open file. A new file must be stored by `due`.
     pub fn append(
         &mut self,
         item: &Item,
         layout: &mut Layout,
         format: &Arc<Format>,
         due: Instant,
-    ) -> Result<Result<(), Failure>, String> {
+    ) -> Result<(), Failure> {
         let (writer, _) = match &mut self.open {
             Some(open) => open,
-            none => none.insert((Writer::new(format, layout).map_err(cannot_encode)?, due)),
+            none => none.insert((encoded(Writer::new(format, layout)), due)),
         };
         let appended = writer.append(item.position(), |block| layout.append(item, block));
-        if writer.is_full().map_err(cannot_encode)? {
-            self.finish_file()?;
+        if encoded(writer.is_full()) {
+            self.finish_file();
         }
-        Ok(appended)
+        appended
     }
 
-    pub fn finish_file(&mut self) -> Result<(), String> {
-        let Some((writer, _)) = self.open.take() else { return Ok(()) };
-        self.finished.extend(writer.finish().map_err(cannot_encode)?);
-        Ok(())
+    pub fn finish_file(&mut self) {
+        self.finished.extend(self.open.take().and_then(|(writer, _)| encoded(writer.finish())));
     }
 
     /// Returns when [`flush`](Self::flush) must be called.
@@ -179,7 +175,7 @@ impl Partition {
             return Ok(self.repeated.take());
         }
         if self.finished.is_empty() {
-            self.finish_file()?;
+            self.finish_file();
         }
         let Some(file) = self.finished.pop_front() else { return Ok(None) };
         match self.store(store, &file, layout, format) {
@@ -207,7 +203,7 @@ impl Partition {
             }
             let rewritten;
             let file = if known.intersects(&file.positions) {
-                rewritten = file.without(&known, format, layout).map_err(cannot_encode)?;
+                rewritten = encoded(file.without(&known, format, layout));
                 let Some(rest) = &rewritten else { return Ok(()) };
                 rest
             } else {
@@ -216,8 +212,7 @@ impl Partition {
             let number = self.stored.last_key_value().map_or(0, |(number, _)| number.saturating_add(1));
             let path = format!("{}/{}{number:06}{EXTENSION}", self.directory, self.prefix);
             if store.create(&path, &file.content)? {
-                let size_bytes = file.content.len() as u64;
-                self.add_stored(number, path, size_bytes, file.span);
+                self.add_stored(number, Location { path, size_bytes: file.content.len() as u64 }, file.span);
                 return Ok(());
             }
         }

@@ -15,6 +15,8 @@ struct Files {
     /// Files that appear just before the next file is created.
     in_flight: BTreeMap<String, Bytes>,
     loses_response: bool,
+    list_count: usize,
+    read_bytes: u64,
 }
 
 #[derive(Clone, Default)]
@@ -22,6 +24,7 @@ struct Memory(Arc<Mutex<Files>>);
 
 impl Store for Memory {
     fn list(&self, directory: &str, _: &str) -> Result<Vec<(String, u64)>, String> {
+        self.0.lock().unwrap().list_count += 1;
         let file = |(path, content): (&String, &Bytes)| {
             Some((path.strip_prefix(directory)?[1..].to_owned(), content.len() as u64))
         };
@@ -29,11 +32,12 @@ impl Store for Memory {
     }
 
     fn read(&self, path: &str, range: Range<u64>) -> Result<Bytes, String> {
+        self.0.lock().unwrap().read_bytes += range.end - range.start;
         Ok(self.0.lock().unwrap().by_path[path].slice(range.start as usize..range.end as usize))
     }
 
     fn create(&self, path: &str, content: &[u8]) -> Result<bool, String> {
-        let Files { by_path, in_flight, loses_response } = &mut *self.0.lock().unwrap();
+        let Files { by_path, in_flight, loses_response, .. } = &mut *self.0.lock().unwrap();
         by_path.append(in_flight);
         let is_new = !by_path.contains_key(path);
         by_path.entry(path.to_owned()).or_insert(Bytes::copy_from_slice(content));
@@ -116,4 +120,20 @@ fn hours_epochs_and_logs_are_kept_apart() {
         assert_eq!((writer.send(&items), flush(&mut writer)), (Response::Stored, 6));
         assert_eq!(store.offsets(), [vec![0, 2, 0], vec![0], vec![1, 3]]);
     }
+}
+
+#[test]
+fn repeated_events_cost_few_requests_and_no_download() {
+    let store = Memory::default();
+    flush(&mut store.writer((1..99).chain([100])));
+    let mut writer = store.writer([0]);
+    let noise: String =
+        (0..20_000u64).map(|number| format!("{:x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15))).collect();
+    writer.send(&[item(99, "a", format!(r#"{{"message":"{noise}"}}"#).as_bytes())]);
+    flush(&mut writer);
+    store.0.lock().unwrap().list_count = 0;
+    assert_eq!(flush(&mut store.writer(1..101)), 100);
+    let Files { by_path, list_count, read_bytes, .. } = &*store.0.lock().unwrap();
+    assert_eq!((by_path.len(), *list_count), (2, 2));
+    assert!(*read_bytes < by_path.values().map(|content| content.len() as u64).sum::<u64>() / 2, "{read_bytes}");
 }

@@ -51,9 +51,27 @@ fn write_value(cell: Cell<'_>, kind: Type, out: &mut Vec<u8>) -> bool {
         (Cell::Bytes(bytes), Type::Bytes) => {
             out.extend(b"\\x".iter().copied().chain(bytes.iter().copied().flat_map(hex_digits)))
         }
+        (Cell::Bytes(bytes), Type::Json) => write_json(text(bytes).as_bytes(), out),
         (Cell::Bytes(bytes), _) => out.extend_from_slice(text(bytes).as_bytes()),
     }
     true
+}
+
+/// Appends JSON text, with U+FFFD for the escapes that `jsonb` refuses: NUL, and half of a surrogate pair.
+fn write_json(mut json: &[u8], out: &mut Vec<u8>) {
+    let unit = |text: &[u8]| u16::from_str_radix(str::from_utf8(text.get(..6)?.strip_prefix(b"\\u")?).ok()?, 16).ok();
+    while let Some(start) = json.iter().position(|byte| *byte == b'\\') {
+        let (before, escape) = json.split_at(start);
+        let (length, is_refused) = match (unit(escape), escape.get(6..).and_then(unit)) {
+            (Some(0xd800..0xdc00), Some(0xdc00..0xe000)) => (12, false),
+            (Some(0 | 0xd800..0xe000), _) => (6, true),
+            _ => (escape.len().min(2), false),
+        };
+        out.extend_from_slice(before);
+        out.extend_from_slice(if is_refused { b"\\ufffd" } else { &escape[..length] });
+        json = &escape[length..];
+    }
+    out.extend_from_slice(json);
 }
 
 /// Sends a block in the text format: <https://www.postgresql.org/docs/current/sql-copy.html#id-1.9.3.55.9.2>.

@@ -5,7 +5,7 @@
 use eventstream_decode::{Field, FieldReader, Fields, parse_time};
 
 use crate::config::{Framing, SyslogTarget, Transport};
-use crate::item::Item;
+use crate::item::{Item, without_trailing_nuls};
 use crate::target::text::write_time;
 use crate::target::{Failure, Fault};
 
@@ -35,7 +35,7 @@ impl Formatter {
     pub fn append(&mut self, item: &Item, out: &mut Vec<u8>) -> Result<(), Failure> {
         let payload = &item.event.payload;
         self.message.clear();
-        let fields = self.reader.as_mut().and_then(|reader| reader.read(payload));
+        let fields = self.reader.as_mut().and_then(|reader| reader.read(without_trailing_nuls(payload)));
         let is_decoded = fields.and_then(|fields| write_rfc5424(fields, item, &mut self.message)).is_some();
         let (message, start) = (if is_decoded { &self.message } else { payload }, out.len());
         let length = match self.framing {

@@ -2,7 +2,7 @@
 //!
 //! A batch counts as delivered once the kernel has transmitted all of it, which takes space in the receiver's window.
 //! With `confirm`, the gateway also closes its side and waits for the receiver to close the other. A receiver that
-//! closes with unread data causes a reset instead.
+//! closes with unread data, or before the data arrives, causes a reset instead.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -20,6 +20,8 @@ use crate::target::tls;
 
 /// Idle time before a keepalive probe, which detects a dead receiver and keeps the state in firewalls.
 const KEEPALIVE: Duration = Duration::from_secs(30);
+/// How often a closing socket is checked. `poll` has no event for the end of the close.
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 pub struct Stream {
     config: Arc<SyslogTarget>,
@@ -52,8 +54,10 @@ impl Stream {
         self.socket.set_read_timeout(Some(timeout))?;
         self.socket.set_write_timeout(Some(timeout))?;
         SockRef::from(&self.socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
-        // The socket is now writable only if it has no unsent data, so megabytes cannot pile up behind a dead receiver.
-        SockRef::from(&self.socket).set_tcp_notsent_lowat(1)?;
+        if !self.config.confirm {
+            // The socket is now writable only if it has no unsent data, so megabytes cannot pile up behind a dead receiver.
+            SockRef::from(&self.socket).set_tcp_notsent_lowat(1)?;
+        }
         while let Some(tls) = self.tls.as_mut().filter(|tls| tls.is_handshaking()) {
             tls.complete_io(&mut self.socket)?;
         }
@@ -132,7 +136,12 @@ impl Stream {
             if is_written && self.config.confirm {
                 self.wait(PollFlags::IN, deadline)?;
                 if self.has_closed()? {
-                    return self.socket.take_error()?.map_or(Ok(true), Err);
+                    // The receiver's FIN may have crossed the batch. The socket keeps its peer until either our own FIN,
+                    // and with it every byte, is acknowledged, or the batch has provoked a reset.
+                    if self.socket.peer_addr().is_err() {
+                        return self.socket.take_error()?.map_or(Ok(true), Err);
+                    }
+                    std::thread::sleep(CLOSE_CHECK_INTERVAL);
                 }
                 continue;
             }
