@@ -31,6 +31,8 @@ pub enum Type {
     Text,
     Bytes,
     FixedBytes(usize),
+    /// A number that keeps its digits, as text.
+    Decimal,
     Json,
     /// A type that the gateway cannot encode. The column accepts only absent values.
     Unsupported,

@@ -99,6 +99,10 @@ pub fn clickhouse(status: u16, body: &str, retry_after: Option<Duration>) -> Fau
         Some(6 | 26 | 27 | 38 | 41 | 69 | 72 | 117 | 130 | 131 | 153 | 321 | 349 | 376 | 407 | 675 | 676 | 691) => {
             Fault::Content
         }
+        // The same, for empty text, escapes, enums and collections.
+        Some(25 | 32 | 36 | 53 | 70 | 128 | 190) => Fault::Content,
+        // ClickHouse 18 reports an invalid enum value as a logical error.
+        Some(49) if mentions(body, &["unknown element"]) => Fault::Content,
         // `throwIf`, and a violated constraint.
         Some(395 | 469) => Fault::Content,
         Some(252) if mentions(body, &["too many partitions for single insert"]) => Fault::Size,

@@ -63,13 +63,19 @@ fn clickhouse_18_conforms_over_tls() {
     fs::write(server.file("password"), PASSWORD).unwrap();
     run(&mut Table { relay: Relay::to(server.tls.as_ref().unwrap().0), server: &server });
 
-    server.ask(&format!("CREATE TABLE mixed ({KEY}, at DateTime('UTC'), level Enum8('low' = 1, 'high' = 2)) {ENGINE}"));
+    server.ask(&format!("CREATE TABLE mixed ({KEY}, at DateTime('UTC'), level Enum8('low' = 1, 'high' = 2), price Decimal(9, 2), tags Array(String)) {ENGINE}"));
     let dir = DataDir::new();
     let engine = engine(&dir);
-    publish(&engine, [r#"{"at":86400.5}"#, r#"{"level":"high"}"#].into_iter().map(str::to_owned));
+    publish(
+        &engine,
+        [r#"{"at":86400.5}"#, r#"{"level":"high","price":1.25,"tags":["a"]}"#].into_iter().map(str::to_owned),
+    );
     let gateway = Gateway::start(&engine, "", &server.target("mixed"));
     wait_until("both events", || gateway.metric("events_delivered_total") == 2);
-    assert_eq!(server.ask("SELECT toUInt32(at), level FROM mixed ORDER BY offset"), "86400\tlow\n0\thigh");
+    assert_eq!(
+        server.ask("SELECT toUInt32(at), level, toFloat64(price), length(tags) FROM mixed ORDER BY offset"),
+        "86400\tlow\t0\t0\n0\thigh\t1.25\t1"
+    );
     assert!(!gateway.log().contains("sorting key"), "{}", gateway.log());
     engine.drain().assert_balanced();
 }
@@ -99,7 +105,7 @@ fn current_clickhouse_conforms_and_gets_typed_values() {
     let dir = DataDir::new();
     let engine = engine(&dir);
     publish(&engine, payloads.into_iter().map(str::to_owned));
-    // Single events go in the `Native` format. Together, they need `JSONEachRow`, because only some get defaults.
+    // Alone, the event without fields goes in the `Native` format. Everything else needs `JSONEachRow`.
     for options in ["batch: {events: 1}", "batch: {wait_ms: 200}\n  group: together"] {
         let gateway = Gateway::start(&engine, options, &server.target("default.typed"));
         wait_until("all outcomes", || {

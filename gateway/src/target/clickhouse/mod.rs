@@ -21,7 +21,7 @@ use super::web::{Client, encoded};
 use super::{Failure, Fault, Response, Target, classify, read_secret};
 use crate::config::{BodyCompression, ClickHouseTarget};
 use crate::item::Item;
-use crate::schema::ROWS_SUFFIX;
+use crate::schema::{ROWS_SUFFIX, Type};
 
 /// How long a table's definition is used before it is read again.
 const DEFINITION_LIFETIME: Duration = Duration::from_secs(10);
@@ -104,10 +104,14 @@ impl ClickHouse {
             )
         })?;
         let name = database.into_iter().chain([&**name]).map(|part| quote(part, '`')).collect::<Vec<_>>().join(".");
+        let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
         let (mut columns, mut encodings) = (Vec::new(), Vec::new());
         for [name, kind, default] in self.select(&format!("DESCRIBE TABLE {name}"))? {
             if !["MATERIALIZED", "ALIAS"].contains(&&*default) {
-                let encoding = Encoding::of(&name, &kind);
+                let mut encoding = Encoding::of(&name, &kind);
+                if matches!(encoding.kind, Type::Time { first: 0, .. }) && major < Some(MODERN_VERSION) {
+                    encoding.kind = native::OLD_TIMES;
+                }
                 columns.push(Column {
                     name,
                     kind: encoding.kind,
@@ -127,7 +131,6 @@ impl ClickHouse {
                 "{risk}; use a ReplacingMergeTree whose sorting key contains log, stream, epoch and offset"
             );
         }
-        let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
         Ok(Table {
             name,
             layout: Layout::new(columns, self.config.json),
@@ -140,9 +143,10 @@ impl ClickHouse {
     fn insert(&self, table: &Table, block: &Block) -> Result<(), Failure> {
         let columns = table.layout.columns();
         let names: Vec<String> = block.included().map(|(index, _)| quote(&columns[index].name, '`')).collect();
-        let is_mixed =
-            block.included().any(|(index, values)| columns[index].has_default && values.is_present.contains(&false));
-        let (format, data) = match is_mixed {
+        let needs_json = block.included().any(|(index, values)| {
+            table.encodings[index].is_cast || (columns[index].has_default && values.is_present.contains(&false))
+        });
+        let (format, data) = match needs_json {
             true => ("JSONEachRow", rows::encode(block, columns, &table.encodings)),
             false => ("Native", native::encode(block, columns, &table.encodings)),
         };
@@ -153,7 +157,7 @@ impl ClickHouse {
         let settings = [
             "&insert_distributed_sync=1",
             if table.is_modern { "&async_insert=0" } else { "" },
-            if is_mixed {
+            if needs_json {
                 "&date_time_input_format=best_effort&input_format_allow_errors_num=0&input_format_allow_errors_ratio=0"
             } else {
                 ""

@@ -1,7 +1,7 @@
 //! ClickHouse's `Native` format: <https://clickhouse.com/docs/interfaces/formats/Native>.
 //!
 //! A block names the type of each column, so the server never misreads the data if a table has just been altered. The
-//! server itself adds `LowCardinality`, and casts strings to the types that have no encoding here.
+//! server itself adds `LowCardinality`.
 
 use crate::schema::Type;
 use crate::target::columns::{Block, Cell, Column, Values};
@@ -10,11 +10,15 @@ const SECOND_NS: i64 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;
 /// The range of `DateTime64` and `Date32`, which starts in 1900. It ends later than any time in nanoseconds.
 const SINCE_1900: Type = Type::Time { first: -2_208_988_800, last: i64::MAX };
+/// The range of `Date` and `DateTime` in ClickHouse 18, which ends with the year 2105.
+pub const OLD_TIMES: Type = Type::Time { first: 0, last: 4_291_660_799 };
+const STRING_COLLECTIONS: [&str; 4] =
+    ["Array(String)", "Array(LowCardinality(String))", "Map(String, String)", "Map(LowCardinality(String), String)"];
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Encoding {
     pub kind: Type,
-    /// Whether the server parses the value from a string. An absent value must then be omitted.
+    /// Whether the type has no encoding here, so that its values must be sent as JSON.
     pub is_cast: bool,
     /// The name of the type in a block.
     name: String,
@@ -52,8 +56,13 @@ impl Encoding {
             ("FixedString", Some(length), _) => (Type::FixedBytes(length as usize), length as usize, 1),
             ("String", ..) => (if column == "payload" { Type::Bytes } else { Type::Text }, 0, 1),
             _ => {
-                // A cast to a nullable type would silently turn an invalid value into NULL.
-                let kind = if is_nullable { Type::Unsupported } else { Type::Text };
+                let kind = match family {
+                    "Decimal" => Type::Decimal,
+                    "Enum8" | "Enum16" | "UUID" => Type::Text,
+                    // ClickHouse silently wraps the numbers in a collection, so only those of strings are supported.
+                    _ if STRING_COLLECTIONS.contains(&plain) => Type::Text,
+                    _ => Type::Unsupported,
+                };
                 return Self {
                     kind,
                     is_cast: true,

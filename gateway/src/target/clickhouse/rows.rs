@@ -1,6 +1,6 @@
 //! ClickHouse's `JSONEachRow` format: <https://clickhouse.com/docs/interfaces/formats/JSONEachRow>.
 //!
-//! It is slower than `Native`, but each row can leave out other columns. The alternative would be one insert, and one part
+//! It is slower than `Native`, but it has all types, and each row can leave out other columns. The alternative would be one insert, and one part
 //! on disk, for each combination of absent fields that senders come up with.
 
 use std::net::Ipv6Addr;
@@ -59,6 +59,7 @@ fn write_value(cell: Cell<'_>, encoding: &Encoding, out: &mut Vec<u8>) {
             let text = if is_ipv4_only { address.to_canonical().to_string() } else { address.to_string() };
             write_string(text.as_bytes(), out);
         }
+        (Cell::Bytes(number), Type::Decimal) => out.extend_from_slice(number),
         // Arrays and maps. The check keeps a string that only starts like one from adding columns or rows.
         (Cell::Bytes(nested @ [b'[' | b'{', ..]), _)
             if encoding.is_cast && serde_json::from_slice::<IgnoredAny>(nested).is_ok() =>
@@ -91,7 +92,7 @@ mod tests {
     #[test]
     fn each_row_omits_its_own_absent_fields() {
         let encodings =
-            [("day", "Date"), ("list", "Array(UInt8)")].map(|(name, kind)| (name, Encoding::of(name, kind)));
+            [("day", "Date"), ("list", "Array(String)")].map(|(name, kind)| (name, Encoding::of(name, kind)));
         let column = |(name, encoding): &(&str, Encoding)| Column {
             name: (*name).to_owned(),
             kind: encoding.kind,

@@ -138,6 +138,7 @@ impl Values {
     pub fn push_text(&mut self, text: &[u8]) -> Option<()> {
         let fits = match self.kind {
             Type::FixedBytes(length) => text.len() <= length,
+            Type::Decimal => float(text).is_some(),
             kind => matches!(kind, Type::Text | Type::Bytes | Type::Json),
         };
         self.push_if(fits, Cell::Bytes(text))
@@ -179,6 +180,7 @@ pub fn rule(kind: Type) -> String {
         }
         Type::Integer { bits, is_signed: false } => format!("takes integers from 0 to {}", (1i128 << bits) - 1),
         Type::Float { bits } => format!("takes {bits}-bit floating-point numbers"),
+        Type::Decimal => "takes numbers".to_owned(),
         Type::Bool => "takes true or false".to_owned(),
         Type::Time { first, last } => {
             format!("takes RFC 3339 times or Unix seconds between the years {} and {}", year(first), year(last))
@@ -220,6 +222,7 @@ mod tests {
             (text("1969-12-31T23:59:59.9Z"), Type::Time { first: 0, last: 9 }, None),
             (text("2001:db8::1"), Type::Address { is_ipv4_only: true }, None),
             (text("abc"), Type::FixedBytes(2), None),
+            (text(""), Type::Decimal, None),
             (Field::Nested(b"[1]"), Type::signed(8), None),
             (Field::Bool(true), Type::TIME, None),
         ] {

@@ -154,7 +154,9 @@ impl Table {
         let query = "SELECT attname::text, atttypid, format_type(atttypid, atttypmod), ARRAY(SELECT indexrelid FROM pg_index \
                      WHERE indrelid = attrelid AND indisunique AND indisvalid AND indimmediate AND indpred IS NULL \
                      AND indexprs IS NULL AND attnum = ANY((indkey::int2[])[0:indnkeyatts - 1])), \
-                     format_type(atttypid, -1), atthasdef OR attidentity = 'd', attgenerated = '' AND attidentity <> 'a' \
+                     format_type(atttypid, -1), atthasdef OR attidentity = 'd' \
+                     OR EXISTS (SELECT FROM pg_type WHERE oid = atttypid AND typdefaultbin IS NOT NULL), \
+                     attgenerated = '' AND attidentity <> 'a' \
                      FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
         let rows = client.query_typed(query, &[(&quoted_table(&config.table), Type::TEXT)]).await?;
         Ok(Self::of(&config.table, &rows, config.json))

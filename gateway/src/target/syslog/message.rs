@@ -2,6 +2,8 @@
 //!
 //! **Invariant**: one event becomes exactly one message, whatever its sender put into it.
 
+use std::net::IpAddr;
+
 use eventstream_decode::{Field, FieldReader, Fields, parse_time};
 
 use crate::config::{Framing, SyslogTarget, Transport};
@@ -89,6 +91,12 @@ fn write_rfc5424(fields: Fields<'_>, item: &Item, out: &mut Vec<u8>) -> Option<(
     let [source, facility, severity, time, hostname, app, procid, msgid, data, message] =
         std::array::from_fn(|index| fields.get(index));
     let (Field::Text(source), Field::Text(message)) = (source, message) else { return None };
+    // An application's own JSON can have these names too, and must not lose its other fields.
+    let is_the_decoders =
+        |member: &[u8]| member.starts_with(b"\"sampling_rate\"") || member.starts_with(b"\"truncated\"");
+    if str::from_utf8(source).ok()?.parse::<IpAddr>().is_err() || !fields.others().all(is_the_decoders) {
+        return None;
+    }
     let priority = number(facility, 24)? * 8 + number(severity, 8)?;
     for part in ["<", itoa::Buffer::new().format(priority), ">1 "] {
         out.extend_from_slice(part.as_bytes());
@@ -171,6 +179,7 @@ mod tests {
             record(r#""structured_data":"[a b]","message":"""#),
             "<34>1 2023-11-14T22:13:20.123456Z 192.0.2.1 - - - - [a b]"
         );
+        assert!(record(r#""message":"m","user":"bob""#).ends_with(r#""user":"bob"}"#));
         assert_eq!(framed(None, r#"{"message":"a"}"#).unwrap(), r#"{"message":"a"}"#);
     }
 
