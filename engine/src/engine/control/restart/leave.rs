@@ -42,7 +42,7 @@ impl ControlPlane {
             tracing::warn!(
                 target: LOG_TARGET,
                 "some senders did not close their connections to a TCP input within drain.timeout_ms; messages \
-                 that they send before they reconnect are lost"
+                 that they send before they reconnect may be lost"
             );
         }
         self.lock().tls.iter().for_each(TlsThreads::drain);
