@@ -76,7 +76,8 @@ fn twenty_backups_under_load_verify_and_have_every_acknowledged_event() {
 #[test]
 fn a_restored_engine_has_the_events_ids_positions_and_dead_letters() {
     let (dir, backup) = (DataDir::new(), DataDir::new());
-    let setup = Setup::default().config(&config(&dir, "fsync: every"));
+    // A segment that is compressed between two backups would be copied again.
+    let setup = Setup::default().config(&config(&dir, "compression: none"));
     let subscription = json!({"sub": 1, "filter": "log/#", "durable": "billing", "start": "earliest"});
     let engine = setup.start();
     assert_eq!(statuses(&engine, Priority::Medium, TOPICS[0], 10_000..10_100), [DURABLE]);
