@@ -16,7 +16,7 @@ pub struct Item {
     pub stream: Arc<str>,
     /// The timestamp assigned by [`UniqueTimes`].
     pub unique_time_ns: u64,
-    /// The route, if it is more than the topic.
+    /// The route, if it includes payload fields. Otherwise the route is the topic.
     route: Option<Box<str>>,
     is_stored: AtomicBool,
     /// The reason why the target rejected the event.

@@ -29,7 +29,7 @@
 //! **Invariant**: a bridge acks an event only after the target has confirmed it, and rejects an event only after the
 //! target has refused that particular event. All other events wait, and are redelivered if the gateway exits.
 #![forbid(unsafe_code)]
-// The configuration of a target that is left out is still parsed, so that it can be refused with a clear error.
+// The configuration of a target that is not compiled in is still parsed, so that it can be refused with a clear error.
 #![cfg_attr(not(all(feature = "kafka", feature = "parquet")), allow(dead_code, unused_imports))]
 
 mod ahead;

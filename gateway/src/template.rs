@@ -39,8 +39,8 @@ pub fn field_text(field: Field<'_>) -> &str {
     }
 }
 
-/// A string with placeholders: `{topic}` for the whole topic, `{1}`, `{2}` and so on for its levels, and `{payload.app}`
-/// for a field.
+/// A string with placeholders: `{topic}` for the whole topic, `{1}`, `{2}` and so on for its levels, and
+/// `{payload.app}` for a field.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Template(Vec<Part>);

@@ -136,7 +136,8 @@ impl Positions {
         true
     }
 
-    /// Advances the position past the events that the `where` filter removed. `notice` is the payload of `$esc/position`.
+    /// Advances the position past the events that the `where` filter removed. `notice` is the payload of
+    /// `$esc/position`.
     pub fn skip_filtered(&mut self, notice: &[u8]) -> Result<(), Error> {
         let notice = Value::Object(crate::wire::decode_json(notice)?);
         let epoch = notice["epoch"].as_u64().and_then(|epoch| u32::try_from(epoch).ok());

@@ -122,7 +122,8 @@ impl Search {
         Self { distinct: names(fields), ..self }
     }
 
-    /// Returns the `count` rows with the largest first sum or count, and adds up the rest in a row with `"other": true`.
+    /// Returns the `count` rows with the largest first sum or count, and adds up the rest in a row with
+    /// `"other": true`.
     pub fn top(self, count: u64) -> Self {
         Self { top: Some(count), ..self }
     }

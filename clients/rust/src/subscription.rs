@@ -72,8 +72,8 @@ impl Subscription {
     }
 
     /// Receives only events whose JSON payload matches `filter`, such as `severity <= err`. The engine evaluates the
-    /// filter. Subscribing fails with the code `bad_where` if it is invalid, and with [`Error::Unsupported`] if the engine
-    /// is too old.
+    /// filter. Subscribing fails with the code `bad_where` if it is invalid, and with [`Error::Unsupported`] if the
+    /// engine is too old.
     pub fn where_(self, filter: &str) -> Self {
         self.with(WHERE, filter.into())
     }

@@ -27,9 +27,9 @@ macro_rules! named {
 }
 
 named! {
-    /// A counter without a reason.
+    /// A counter that is not broken down by reason.
     Counter {
-        /// Datagrams or lines that were processed to their end.
+        /// Datagrams or lines that were processed completely.
         Datagrams = "datagrams",
         /// Datagrams without an error.
         Intact = "intact",
@@ -89,7 +89,7 @@ named! {
     Undecodable {
         /// The datagram has no content.
         Empty = "empty",
-        /// The datagram ends before a length in it says.
+        /// The datagram is shorter than one of its length fields indicates.
         Truncated = "truncated",
         /// The datagram starts with an unknown version number.
         UnknownVersion = "unknown_version",

@@ -287,7 +287,7 @@ impl Sink for Output<'_> {
     }
 }
 
-/// A buffer, and the place for the lengths of the topic and the payload in it.
+/// A buffer, and an output for the lengths of the topic and the payload that are written to it.
 type Target<'a> = (&'a mut [u8], &'a mut Option<(usize, usize)>);
 
 /// Renders an event into the first target that it fits. Returns `false` if it is too large.

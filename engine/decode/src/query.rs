@@ -56,7 +56,7 @@ pub struct PayloadQuery {
     filter: Option<Filter>,
     summary: Option<GrowingSummary>,
     special: SpecialFields,
-    /// The query's fields that no payload has had so far.
+    /// The query's fields that have not appeared in any payload yet.
     unseen: Vec<FieldId>,
     valid_count: u64,
     invalid_count: u64,

@@ -76,7 +76,8 @@ pub struct Spec {
     pub flush: Duration,
     /// statsd: maximum number of series per agent and flush.
     pub max_series: usize,
-    /// statsd: timer values and set members that are stored one by one, and again the number of different ones after that.
+    /// statsd: number of timer values and set members that are stored individually. Also limits the number of distinct
+    /// ones that are counted after that.
     pub max_values: usize,
 }
 
@@ -115,7 +116,7 @@ pub struct SummarySpec {
     pub filter: Option<String>,
     /// The fields of the key.
     pub by: Vec<String>,
-    /// Fields to add up. The first one ranks the rows. Without any, the count does.
+    /// Fields to add up. The first one ranks the rows. If there are none, rows are ranked by count.
     pub sum: Vec<String>,
     /// Fields whose minimum is reported.
     pub min: Vec<String>,

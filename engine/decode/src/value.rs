@@ -135,7 +135,7 @@ pub(crate) fn split_before(text: &[u8], is_end: impl Fn(u8) -> bool) -> (&[u8], 
 pub(crate) trait Record {
     fn get(&self, field: FieldId) -> Value<'_>;
 
-    /// Returns a field as summaries add it up: flow counters are scaled by the sampling rate.
+    /// Returns a field's value for use in a sum: flow counters are scaled by the sampling rate.
     #[inline(always)]
     fn measure(&self, field: FieldId) -> Value<'_> {
         self.get(field)

@@ -306,7 +306,7 @@ pub(crate) fn plain_prefix(word: u64) -> usize {
     (special & (ONES * 0x80)).trailing_zeros() as usize / 8
 }
 
-/// Converts a number below 100,000,000 by splitting all lanes of a word at once: into fours, pairs and digits.
+/// Converts a number below 100,000,000 to digits with SWAR arithmetic: first groups of four, then pairs, then digits.
 #[inline(always)]
 fn eight_digits(number: u32) -> [u8; 8] {
     let fours = u64::from(number / 10_000) | u64::from(number % 10_000) << 32;

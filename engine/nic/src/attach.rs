@@ -201,7 +201,8 @@ fn create<T>(command: libc::c_int, arguments: &mut T) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }
 
-/// Calls bpf(2). `arguments` are the leading fields of the command's `bpf_attr`, and the kernel treats the rest as zero.
+/// Calls bpf(2). `arguments` are the leading fields of the command's `bpf_attr`, and the kernel treats the rest as
+/// zero.
 fn bpf<T>(command: libc::c_int, arguments: &mut T) -> io::Result<i32> {
     // SAFETY: the kernel accesses only `arguments`, which are plain integers, and the buffers whose addresses and sizes
     // they hold. The callers in this file keep those buffers alive during the call.

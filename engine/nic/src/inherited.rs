@@ -18,8 +18,8 @@ const FIRST_PASSED: RawFd = 3;
 /// Time for packets that passed a socket's filter on another core to reach its queue.
 const FILTER_PAUSE: Duration = Duration::from_millis(1);
 
-/// Takes the descriptors that a service manager passed to this process, as described in sd_listen_fds(3). Only the first
-/// call returns any.
+/// Takes the descriptors that a service manager passed to this process, as described in sd_listen_fds(3). Only the
+/// first call returns any.
 pub fn take_passed_descriptors() -> Vec<OwnedFd> {
     static IS_TAKEN: AtomicBool = AtomicBool::new(false);
     let number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
@@ -48,8 +48,8 @@ pub fn peer_pid(socket: BorrowedFd<'_>) -> Option<i32> {
 
 impl UdpSocket {
     /// Wraps a predecessor's socket, and makes it accept datagrams in case the predecessor was paused. `is_first` is
-    /// whether it [receives its port's broadcasts](Self::bind_port). Drops are counted from `counted_drops`, or from now
-    /// if that is unknown.
+    /// whether it [receives its port's broadcasts](Self::bind_port). Drops are counted from `counted_drops`, or from
+    /// now if that is unknown.
     pub fn inherit(fd: OwnedFd, is_first: bool, counted_drops: Option<u32>) -> io::Result<Self> {
         let mut socket = Self::new(fd)?;
         socket.leaves_copies = !is_first;
@@ -65,8 +65,8 @@ impl UdpSocket {
         self.handle().share_port(is_allowed);
     }
 
-    /// Makes the kernel deliver new datagrams to the port's other sockets, even while other processes hold this one. The
-    /// queued datagrams can still be read.
+    /// Makes the kernel deliver new datagrams to the port's other sockets, even while other processes hold this one.
+    /// The queued datagrams can still be read.
     pub fn step_aside(&self) -> io::Result<()> {
         // A connected socket matches only its peer, and is skipped in a SO_REUSEPORT group. Nothing is sent.
         let mut peer = self.local_address();

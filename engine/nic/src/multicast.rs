@@ -163,7 +163,7 @@ impl UdpSocket {
     ) -> Result<(Self, Membership), String> {
         self.reconfigure(options)?;
         match self.request_membership(channel, interface_index) {
-            // The kernel reports an existing membership with the first error, and an existing source with the second.
+            // The kernel reports an existing membership as EADDRINUSE, and an existing source as EADDRNOTAVAIL.
             Err(error) if !matches!(error.raw_os_error(), Some(libc::EADDRINUSE | libc::EADDRNOTAVAIL)) => {
                 return Err(describe_join_error(error));
             }

@@ -132,8 +132,8 @@ impl UdpSocket {
         })
     }
 
-    /// Applies the buffer size and GRO setting to an inherited socket. GRO is never turned off, because the kernel would
-    /// then deliver the coalesced messages in the queue as single datagrams.
+    /// Applies the buffer size and GRO setting to an inherited socket. GRO is never turned off, because the kernel
+    /// would then deliver the coalesced messages in the queue as single datagrams.
     pub(super) fn reconfigure(&mut self, options: &UdpSocketOptions) -> Result<(), String> {
         configure(self.as_fd(), options).map_err(|(step, error)| refusal(options.address, options, step, &error))?;
         self.receive_buffer_bytes = sockopt::socket_recv_buffer_size(&self.fd).unwrap_or(self.receive_buffer_bytes);
@@ -141,7 +141,7 @@ impl UdpSocket {
         Ok(())
     }
 
-    /// Returns the value of [`drops`](Self::drops) up to which a ledger has counted. The socket's reader updates it.
+    /// Returns how many of the [`drops`](Self::drops) a ledger has already counted. The socket's reader updates it.
     pub fn counted_drops(&self) -> &Arc<AtomicU32> {
         &self.counted_drops
     }

@@ -132,7 +132,8 @@ impl Which {
     }
 }
 
-/// The listening control socket. Dropping it removes the socket file, unless the socket was handed over to the next run.
+/// The listening control socket. Dropping it removes the socket file, unless the socket was handed over to the next
+/// run.
 pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,

@@ -101,7 +101,7 @@ fn table(window: &LastWindow, may_read: &impl Fn(&str) -> bool) -> Option<Summar
         let id = if row.is_other { String::new() } else { key_id(aggregation, row).to_string() };
         SummaryRow { id, cells: columns.iter().map(cell).collect(), is_other: row.is_other }
     };
-    // The topics of the rows that the window has not kept are unknown.
+    // The topics of omitted rows are unknown, so report their number only if the user may read all other rows.
     let unkept_count = if readable.len() == report.rows.len() { window.omitted_count } else { 0 };
     Some(SummaryTable {
         input: window.input.clone(),

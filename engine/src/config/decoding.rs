@@ -229,7 +229,7 @@ impl Decoding {
             max_series: optional(s, "max_series", range(1, 4_000_000, "series")),
             max_values: optional(s, "max_values", range(1, 32_000_000, "values")),
         };
-        // Each summary is compiled alone while its section is open, and apart from errors in the input's other keys.
+        // Compile each summary separately while its section is open, so that errors in other keys do not affect it.
         let plain = Spec { filter: None, keep: Keep::None, ..decoding.spec("t", name, port, topic_bytes) };
         let read_summary = |s: &mut Section<'_, '_>| {
             let summary = Summary::read(s)?;

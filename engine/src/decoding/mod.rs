@@ -205,7 +205,7 @@ impl DecodingState {
 }
 
 impl InputDecoder {
-    /// Returns whether no record becomes an event of its own.
+    /// Returns whether records are only aggregated, and never become individual events.
     pub fn only_aggregates(&self) -> bool {
         let spec = self.plan.spec();
         spec.keep == Keep::None || spec.decoder == Decoder::Statsd

@@ -28,7 +28,7 @@ pub(crate) struct Batch {
 }
 
 pub(crate) enum Content {
-    /// This many rows of an input.
+    /// Summary rows or statsd series, with their input's state and the row count.
     Rows(Arc<DecodingState>, u64),
     /// A record that is larger than the slots of the agent that decoded it.
     Record,

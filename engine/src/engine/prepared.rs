@@ -84,7 +84,7 @@ impl<F: HandlerFactory> EngineBuilder<F> {
         Ok(prepared)
     }
 
-    /// Like [`prepare`](Self::prepare), with the parts of an earlier run that need privileges to obtain.
+    /// Like [`prepare`](Self::prepare), but reuses an earlier run's resources, which require privileges to obtain.
     pub(super) fn prepare_again(
         self,
         machine: Machine,
@@ -232,7 +232,7 @@ fn parse_names(names: &[String]) -> Vec<Name> {
     names.iter().filter_map(|name| Name::parse(name)).collect()
 }
 
-/// Sorts out the inherited descriptors. Also returns the state file and its contents.
+/// Builds the table of inherited descriptors. Also returns the state file and its contents.
 fn inherit(
     mut bundle: Bundle,
     backup: Option<Backup>,

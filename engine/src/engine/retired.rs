@@ -25,8 +25,8 @@ impl Engine {
         self.shared.close_connections();
     }
 
-    /// Like [`drain`](Self::drain), but leaves new datagrams queued, and saves the state for the next run. Call this after
-    /// [`commit_to_restart`](Self::commit_to_restart).
+    /// Like [`drain`](Self::drain), but leaves new datagrams queued, and saves the state for the next run. Call this
+    /// after [`commit_to_restart`](Self::commit_to_restart).
     #[doc(hidden)]
     pub fn retire(self) -> RetiredEngine {
         let drained = self.shared.on_control_thread(ControlPlane::retire);

@@ -1,8 +1,8 @@
 //! Passes an engine's sockets to its next run, so that datagrams queue in the kernel during a restart.
 //!
-//! Each run registers its sockets, its XDP link and one memory file with its [`state`] as [named](Name) descriptors. The
-//! next run receives that set as a [`Bundle`], reuses what its configuration wants, and empties the rest. The set comes
-//! from one of two places:
+//! Each run registers its sockets, its XDP link and one memory file with its [`state`] as [named](Name) descriptors.
+//! The next run receives that set as a [`Bundle`], reuses what its configuration wants, and empties the rest. The set
+//! comes from one of two places:
 //!
 //! - systemd's descriptor [`store`], which holds a copy at all times, and therefore also covers a crash.
 //! - The predecessor, in a [`takeover`] over its control socket:

@@ -126,7 +126,7 @@ impl Successor {
             send(stream, &Message::Descriptor(name.clone()), Some(descriptor.as_fd()))
         };
         if bundle.iter().try_for_each(send_one).is_err() {
-            // The successor must not start with a part of them. `release` reports the failure.
+            // The successor must not start with only some descriptors. `release` reports the failure.
             let _ = self.peer.signal(Signal::KILL);
             let _ = stream.shutdown(std::net::Shutdown::Write);
         }
@@ -148,7 +148,7 @@ impl Successor {
             );
             return Release::Hung(self);
         }
-        // A confirmation that was sent just before the kill is void.
+        // Discard any confirmation that the successor sent just before it was killed.
         while self.wait_for_confirmation() {}
         Release::Failed(reason, self.new_sockets)
     }
@@ -192,7 +192,7 @@ pub struct Predecessor {
     peer: Peer,
     offer: Option<Offer>,
     writer: Writer,
-    /// The heartbeat thread. A message tells it that step 4 has started, and closing the channel stops it.
+    /// The heartbeat thread. A message notifies it that step 4 has started, and closing the channel stops it.
     heartbeat: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
     is_waiting: bool,
 }
@@ -228,7 +228,7 @@ impl Writer {
 }
 
 impl Predecessor {
-    /// Requests a takeover from the engine on the first of `paths` that has one. Returns `None` if none has.
+    /// Requests a takeover on the first of `paths` where an engine is listening. Returns `None` if there is none.
     pub fn connect(paths: impl IntoIterator<Item = PathBuf>) -> Result<Option<Self>, String> {
         for path in paths {
             let failed = |error| format!("cannot take over from the engine at {}: {error}", path.display());

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use eventstream_decode::{Counter, Counts, Dropped, Undecodable};
 use serde::{Deserialize, Serialize};
 
-/// The limits of a flow input, each with the counter of what it refused.
+/// The limits of a flow input, each with the counter of its refusals.
 pub(crate) const LIMITS: [(&str, Counter); 3] = [
     ("exporters", Counter::ExportersRefused),
     ("templates", Counter::TemplatesRefused),
@@ -42,7 +42,7 @@ pub struct InputRecords {
     pub shortened: u64,
     /// Options records, and sFlow samples that are not flows. Not included in `decoded`.
     pub metadata: u64,
-    /// Times that a flow input's limit refused something, by limit.
+    /// Number of times that a flow input refused an exporter, template or option, by limit.
     pub refused: BTreeMap<String, u64>,
     /// Summary rows and statsd series.
     pub rows: InputRows,

@@ -1,4 +1,4 @@
-//! The account of the time between two runs.
+//! Reports the gap between two runs, and the losses during it.
 
 use std::fmt;
 
@@ -16,8 +16,8 @@ pub struct RestartReport {
     pub previous_run_id: String,
     /// Whether the previous run exited without draining.
     pub is_after_crash: bool,
-    /// Time for which no engine read the sockets. After a crash, it starts at the previous run's last checkpoint. Absent
-    /// if the sockets were closed in between.
+    /// Time for which no engine read the sockets. After a crash, it starts at the previous run's last checkpoint.
+    /// Absent if the sockets were closed in between.
     pub gap_seconds: Option<f64>,
     /// Time for which traffic went to the kernel socket instead of AF_XDP. Absent unless both runs use XDP.
     pub xdp_gap_seconds: Option<f64>,
@@ -42,7 +42,7 @@ impl fmt::Display for RestartReport {
 impl Ledger {
     /// Adds the final ledger of an earlier run of this process. The caller must then call [`settle`](Self::settle).
     pub(crate) fn add_earlier(&mut self, earlier: &Self) {
-        // Dead letters that both runs held count once. The others were in memory.
+        // Dead letters that both runs held count once. The rest were only in memory, and count as evicted.
         let mut earlier = earlier.clone();
         let carried = earlier.dlq.held.min(self.dlq.held_at_start);
         earlier.dlq.evicted += std::mem::take(&mut earlier.dlq.held) - carried;

@@ -71,7 +71,7 @@ impl Catalog {
         remaining.any(|filter| own.is_empty() || overlaps(filter, own))
     }
 
-    /// Reports the events of `topics` that are missing at any time.
+    /// Returns the omissions for `topics` that apply regardless of the time range.
     pub(super) fn omissions(&self, topics: &[TopicFilter]) -> Vec<Omission> {
         let mut omissions = Vec::new();
         let mut unstored = self.unstored.iter().filter(|(filter, _)| overlaps(filter, topics));
@@ -96,8 +96,8 @@ impl Catalog {
         omissions
     }
 
-    /// Returns the streams from which retention may have deleted events of `topics` since `since_ns`, each with the time
-    /// from which it is complete.
+    /// Returns the streams from which retention may have deleted events of `topics` since `since_ns`, each with the
+    /// time from which it is complete.
     pub(super) fn expired(&self, topics: &[TopicFilter], since_ns: u64) -> Vec<(&str, u64)> {
         let streams = self.streams.iter().enumerate().filter(|(index, _)| self.stores(*index, topics));
         let expired = streams.filter_map(|(_, Stream { view, .. })| {

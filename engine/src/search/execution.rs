@@ -47,7 +47,7 @@ impl Plan {
             newest_first: matches!(self.output, Output::Last(_)),
         };
         let mut scan = Scan::new(&catalog.streams, &query);
-        // This follows the start of the scan, which reports all later deletions.
+        // Check retention after starting the scan, because the scan reports all later deletions.
         let expired = self.since_ns.map(|since_ns| catalog.expired(&self.topics, since_ns)).unwrap_or_default();
         let mut execution = Execution {
             end: SearchEnd { incomplete: catalog.omissions(&self.topics), ..SearchEnd::default() },

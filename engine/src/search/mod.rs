@@ -9,8 +9,8 @@
 //! ```
 //!
 //! - **Threads**: in an engine, [`service`] gives each search a low-priority thread of its own.
-//! - **Overload**: searches beyond the limit wait, and are refused when too many are waiting. A client that reads slowly
-//!   slows down only its own search.
+//! - **Overload**: searches beyond the limit wait, and are refused when too many are waiting. A client that reads
+//!   slowly slows down only its own search.
 //! - **Invariant**: the last item of a search is an error or a `SearchEnd`, which lists every known reason why the
 //!   result may lack events.
 

@@ -27,7 +27,7 @@ pub struct Limits {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Output {
     Events,
-    /// This many of the newest events.
+    /// The newest events, up to the given number.
     Last(u64),
     Rows {
         every: Option<Duration>,

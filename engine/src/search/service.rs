@@ -1,7 +1,7 @@
 //! Runs the searches of an engine, each on a thread of its own.
 //!
-//! The delivery agent only queues a request. One low-priority thread checks the limits, compiles the request, and starts
-//! a thread for it if it is valid. A client that repeats requests therefore delays no subscriber.
+//! The delivery agent only queues a request. One low-priority thread checks the limits, compiles the request, and
+//! starts a thread for it if it is valid. A client that repeats requests therefore delays no subscriber.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
@@ -21,8 +21,8 @@ use crate::runtime::waker::Waker;
 use crate::runtime::{State, StateCell};
 use crate::storage::TopicFilter;
 
-/// The nice value of a search. It gets about 1 % of a CPU that a data thread wants, and 10 % beside an ordinary thread.
-/// At 19, a search would hardly advance during the flood that it is meant to explain.
+/// The nice value of a search. It gets about 1 % of a CPU when competing with a data thread, and 10 % with an ordinary
+/// thread. At 19, a search would stall during the flood that it is investigating.
 const NICENESS: i32 = 10;
 /// Maximum number of requests that wait to be compiled.
 const REQUESTS_MAX: usize = 128;

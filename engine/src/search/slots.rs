@@ -19,7 +19,7 @@ pub(super) enum Use {
     Live,
 }
 
-/// The use of a slot and its user, if the engine has users.
+/// A slot's purpose, and its user if the engine has users.
 type Holder = (Use, Option<String>);
 
 pub(super) struct Slots {
@@ -69,7 +69,7 @@ impl Slots {
 }
 
 impl Slot {
-    /// Waits briefly for a running slot. Returns whether this slot has become one.
+    /// Waits briefly for a running slot. Returns whether the search may now run.
     pub(super) fn try_run(&mut self) -> bool {
         let (slots, wanted) = (&*self.slots, (Use::Running, self.holder.1.clone()));
         let is_full = |holders: &mut Vec<Holder>| slots.is_full(holders, &wanted);

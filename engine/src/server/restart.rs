@@ -1,7 +1,8 @@
 //! The TCP agent's part in a restart: it closes its connections, and leaves the listeners' backlogs to the next run.
 //!
 //! - **Thread**: the TCP agent's runner, during housekeeping. The control thread requests each step.
-//! - **Invariant**: an input's connection is read until its sender closes it, or until the control thread stops waiting.
+//! - **Invariant**: an input's connection is read until its sender closes it, or until the control thread stops
+//!   waiting.
 
 use std::os::fd::{AsFd, OwnedFd};
 

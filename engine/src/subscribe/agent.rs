@@ -81,7 +81,7 @@ pub struct DeliveryAgent {
     durable: DurableConsumers,
     compiler: Compiler,
     filter_budget: FilterBudget,
-    /// Whether a log reader is waiting because its filter is out of time.
+    /// Whether a log reader is waiting because its filter has used up its time budget.
     has_paused_reader: bool,
     searches: searches::ClientSearches,
     /// The connections that have output to write.

@@ -83,7 +83,7 @@ pub struct Client {
     /// The client's read permissions. `None` allows everything.
     pub identity: Option<Arc<dyn Permissions>>,
     pub subs: HashMap<u32, Sub>,
-    /// The connection's share of the time for filters, while it has any.
+    /// The connection's share of the filter time budget. It exists while the connection has filters.
     pub filter_share: Weak<Share>,
     out: Vec<u8>,
     /// Number of bytes at the start of `out` that have been sent.

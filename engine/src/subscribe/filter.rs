@@ -67,7 +67,7 @@ struct Pool {
 }
 
 impl Pool {
-    /// Returns the cost of an evaluation in seconds. It is real time, because that is what other subscribers wait.
+    /// Returns the cost of an evaluation in seconds. It uses elapsed time, which is how long other subscribers wait.
     fn cost(&mut self, start: Instant, now: Instant) -> f64 {
         let mut cost = now - start;
         if now - self.cpu.1 >= CPU_READ_INTERVAL {

@@ -32,7 +32,7 @@ use crate::policy::{Evidence, Outcomes, Policy};
 use crate::positions::{LogPosition, PositionSet, position};
 use crate::target::{Receipt, Target};
 
-/// How long the engine may be unreachable, or in use by another gateway, before a subscription is started afresh.
+/// How long the engine may be unreachable, or in use by another gateway, before a subscription is restarted.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 /// Delay before a refused or failed subscription is requested again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

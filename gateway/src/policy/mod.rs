@@ -41,7 +41,8 @@ const GUESS_LIFETIME: Duration = Duration::from_secs(600);
 /// Receives the final outcome of each event.
 pub trait Outcomes {
     fn stored(&self, items: &[Arc<Item>]);
-    /// Records that a buffering target has stored events. For such a target, `stored` only means that they are buffered.
+    /// Records that a buffering target has stored events. For such a target, `stored` only means that they are
+    /// buffered.
     fn flushed(&self, _: Receipt) {}
     fn rejected(&self, item: &Item, reason: &str);
     /// Records a failed attempt to write events that will be retried.

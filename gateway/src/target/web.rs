@@ -85,8 +85,8 @@ impl Client {
             _ => request.body(body).map(|request| self.agent.run(request)),
         };
         let response = response.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
-            // A server may respond with 413 and close before it has read the body (RFC 9110, section 15.5.14). The write then
-            // fails, and the response is lost.
+            // A server may respond with 413 and close before it has read the body (RFC 9110, section 15.5.14). The
+            // write then fails, and the response is lost.
             let is_cut_off = body.len() > SINGLE_WRITE_BYTES
                 && matches!(&error, ureq::Error::Io(io) if matches!(io.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset));
             if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(error.to_string())

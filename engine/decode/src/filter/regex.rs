@@ -76,7 +76,7 @@ pub(crate) struct BitNfa {
     accepting: [States; 256],
     /// The states that wait for each assertion.
     assertions: Vec<(Look, States)>,
-    /// For each byte of a set of states, the successors of each of its values.
+    /// Lookup tables of successor states: one for each byte of a [`States`] bit set, indexed by that byte's value.
     successors: Vec<[States; 256]>,
 }
 

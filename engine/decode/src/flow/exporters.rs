@@ -89,7 +89,7 @@ pub struct ExporterInfo {
     /// Missing sequence numbers: records for NetFlow v5 and IPFIX, datagrams for NetFlow v9 and sFlow. It decreases
     /// when a datagram arrives late.
     pub lost: u64,
-    /// Number of times that the sequence started again.
+    /// Number of times that the sequence restarted.
     pub restarts: u64,
     /// Sets that are waiting for a template.
     pub held_sets: usize,
@@ -155,7 +155,7 @@ struct Device {
     options_version: Arc<AtomicU64>,
 }
 
-/// The locked state. Its mutex orders all changes, so the atomics only tell agents when to take it.
+/// The locked state. Its mutex orders all changes, so the atomics only signal when agents must lock it.
 #[derive(Debug, Default)]
 pub(super) struct Store {
     limits: FlowLimits,
@@ -211,8 +211,8 @@ impl Exporters {
         keys.into_iter().filter_map(|key| self.lock().info(key)).collect()
     }
 
-    /// Restores the templates and options of a saved [`list`](Self::list). Call it before any agent starts. Returns
-    /// the counts of what exceeded a limit.
+    /// Restores the templates and options of a saved [`list`](Self::list). Call it before any agent starts. Returns the
+    /// counts of the entries that exceeded a limit.
     pub fn restore(&self, saved: &[ExporterInfo], now_ns: i64) -> Counts {
         let (mut store, mut counts) = (self.lock(), Counts::default());
         for info in saved.iter().filter(|info| !info.templates.is_empty()) {

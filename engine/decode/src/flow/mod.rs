@@ -5,7 +5,7 @@
 //!
 //! - **Threads**: each ingest agent has a [`FlowDecoder`] with a private cache of the shared [`Exporters`]. It takes
 //!   their lock only for a new exporter, a new or changed template or option, and data without a template.
-//! - **Overload**: what exceeds a limit in [`FlowLimits`] is refused and counted.
+//! - **Overload**: anything that exceeds a limit in [`FlowLimits`] is refused and counted.
 
 mod cache;
 mod exporters;

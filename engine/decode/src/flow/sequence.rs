@@ -14,7 +14,7 @@ const KNOWN: u64 = 1 << 63;
 #[derive(Debug, Default)]
 pub(super) struct Sequence {
     state: AtomicU64,
-    /// The number that follows the last unexplained message from the past. If it comes next, the exporter restarted.
+    /// The number expected after the last unexplained backward jump. If it arrives next, the exporter restarted.
     candidate: AtomicU64,
     /// The number that followed the latest gap. A repeated message from there on is a duplicate, not a late one.
     gap_end: AtomicU32,
@@ -46,7 +46,7 @@ impl Sequence {
     fn behind(&self, number: u32, count: u32, gap: i32, state: u64, next: u64) {
         let last_count = (state >> 32 & 0xffff) as i32;
         if count > 0 && gap == count as i32 - last_count && !self.is_inclusive.swap(true, Relaxed) {
-            // All gaps so far came from reading the numbers the wrong way.
+            // All gaps so far came from assuming that a sequence number excludes the message's own records.
             self.lost.store(0, Relaxed);
             return self.state.store(0, Relaxed);
         }

@@ -8,8 +8,8 @@ use crate::value::Address;
 const FLOW_SAMPLE: u32 = 1;
 const EXPANDED_FLOW_SAMPLE: u32 = 3;
 const RAW_HEADER: u32 = 1;
-/// Stands for the device itself. Larger values mean a discarded packet, or several interfaces. An expanded sample has
-/// a separate word for those, and uses `u32::MAX` for the device.
+/// The interface index of the device itself. Larger values mean a discarded packet, or several interfaces. An expanded
+/// sample has a separate word for those, and uses `u32::MAX` for the device.
 const INTERNAL_INTERFACE: u32 = 0x3fff_ffff;
 
 impl FlowDecoder {

@@ -1,7 +1,7 @@
 //! Reads named fields from JSON objects, for programs that turn payloads into rows.
 //!
-//! Unlike a filter, a table wants most of a payload's fields, and it wants numbers as they were written. Payloads from
-//! one source list their keys in the same order, so the reader first tries the key that came next the last time.
+//! Unlike a filter, a table needs most of a payload's fields, and the source text of numbers. Payloads from one source
+//! list their keys in the same order, so the reader first tries the key that followed in the previous payload.
 
 use std::ops::Range;
 

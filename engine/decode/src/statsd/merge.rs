@@ -118,7 +118,7 @@ impl SeriesMerger {
         rows
     }
 
-    /// Applies the latest absolute value, and the relative changes that were not all before it.
+    /// Applies the latest absolute value, and each table's relative changes unless they all preceded that value.
     fn gauge(&mut self, shares: &[Share]) -> f64 {
         let measures = shares.iter().map(|share| &share.measures);
         let (value, updated_ns) = self.gauges.entry(shares[0].key.clone()).or_default();

@@ -23,7 +23,7 @@ pub(crate) const FIELDS: [(&str, Kind); 5] = [
     ("tags", Kind::Text),
     ("value", Kind::Number),
 ];
-/// The fields that a timer's event has in addition.
+/// The additional fields of a timer's event.
 pub(crate) const TIMER_FIELDS: [&str; 7] = ["count", "sum", "min", "max", "p50", "p90", "p99"];
 const VALUE: FieldId = 4;
 pub(crate) const TAG_PREFIX: &str = "tags.";

@@ -24,7 +24,7 @@ pub(super) const OPEN_PATH: &str = "/livez";
 /// Path of the readiness probe. It needs no authentication, because callers such as the kubelet cannot send a token.
 pub(super) const READY_PATH: &str = "/ready";
 
-/// The version of the user directory from before a request was authenticated. A long response stops when it changes.
+/// The user directory's version, read before authenticating a request. A streaming response stops when it changes.
 #[derive(Clone, Copy)]
 pub(super) struct UsersVersion(pub u32);
 

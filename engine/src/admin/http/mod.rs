@@ -120,8 +120,8 @@ async fn metrics(Extract(control): Extract<Control>) -> Result<impl IntoResponse
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
 }
 
-/// Returns a test for the topics whose event data the client may see: those that its user may subscribe to. Without
-/// users, event data is served only on loopback.
+/// Returns a predicate for the topics whose event data the client may see: those that its user may subscribe to.
+/// Without users, event data is served only on loopback.
 fn readable_topics(user: Option<Extension<Arc<Identity>>>, is_loopback: bool) -> Option<impl Fn(&str) -> bool> {
     let may_read_any = user.is_some() || is_loopback;
     may_read_any.then_some(move |topic: &str| user.as_ref().is_none_or(|user| user.may_read(topic.as_bytes())))

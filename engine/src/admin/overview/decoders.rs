@@ -40,7 +40,7 @@ pub struct ExporterLoss {
     pub unit: String,
 }
 
-/// The reasons for dropping or refusing that a limit causes, each with its fix.
+/// The drop and refusal reasons that are caused by a limit, each with its fix.
 const LIMITS: [(&str, &str); 8] = [
     ("exporters", "Raise the input's max_exporters, or restrict its senders with `allow`."),
     ("templates", "Raise the input's max_templates. `eventstream templates` lists the known ones."),
@@ -158,7 +158,7 @@ impl Step<'_> {
         self.now.exporters.iter().filter(|exporter| exporter.lost > 0).map(loss).collect()
     }
 
-    /// Returns whether samples of undecodable messages explain the new `rejected` dead letters, so that no handler does.
+    /// Returns whether all new `rejected` dead letters are samples of undecodable messages, not handler rejections.
     pub(super) fn rejects_only_samples(&self) -> bool {
         let rejected = |report: &Report| report.ledger.events.dead_lettered.get("rejected").copied().unwrap_or(0);
         let samples = |report: &Report| records(report).map(|(_, records)| records.dead_lettered).sum::<u64>();

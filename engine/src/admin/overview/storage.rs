@@ -3,7 +3,7 @@
 use super::findings::{Finding, problem, warning};
 use crate::metrics::Report;
 
-/// Number of segments waiting for compression above which it is reported as behind.
+/// Number of segments waiting for compression above which a backlog is reported.
 const BACKLOG_SEGMENTS_MAX: u64 = 8;
 
 pub(super) fn findings(report: &Report) -> Vec<Finding> {

@@ -24,7 +24,7 @@ fn local_stream(directory: &DataDirectory, name: &str) -> Result<Stream, String>
     let survey = Survey::of_live(&*disk, &dir, name, Trust::Indexes).map_err(|error| error.to_string())?;
     let (view, findings) = survey.into_view(disk, dir, name);
     let end = view.end_offset();
-    // A torn tail alone was never acknowledged. With a corrupt header, corrupt records look like one.
+    // A torn tail was never acknowledged. But if the header is corrupt, corrupt records also look like a torn tail.
     let has_lost_tail = findings.cut.iter().any(|cut| findings.headers.contains(&cut.segment))
         || findings.missing.iter().any(|missing| missing.until > end)
         || findings.quarantined.iter().any(|corrupt| corrupt.range.from >= end);

@@ -209,8 +209,8 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Returns the paging policy, which determines when memory becomes resident. Layouts that are tuned for latency prefault
-/// their memory at startup.
+/// Returns the paging policy, which determines when memory becomes resident. Layouts that are tuned for latency
+/// prefault their memory at startup.
 pub(crate) fn paging(config: &Config, plan: &Plan) -> Paging {
     let spins = plan.runners.iter().any(|runner| runner.idle == IdleStrategy::BusySpin);
     if spins || config.layout.mode == LayoutMode::Dedicated { Paging::Prefault } else { Paging::OnDemand }

@@ -2,7 +2,7 @@
 //!
 //! - **Overload**: as for [lines](super::payloads), the rest of a datagram waits for free slots, and the backend stops
 //!   receiving.
-//! - **Invariant**: a datagram counts as parsed unless it is empty. The decoder's own counts record what became of it.
+//! - **Invariant**: a datagram counts as parsed unless it is empty. The decoder's own counts record its outcome.
 
 use super::Intake;
 use super::payloads::Split;

@@ -22,7 +22,8 @@ use crate::metrics::Counter;
 const INLINE_BYTES_MAX: usize = 512;
 /// Number of requests that may wait for a filter, in addition to one per allowed subscription.
 const EXTRA_REQUESTS_MAX: usize = 1024;
-/// Priority of the thread. It must not keep the raised priority that it inherits, or it would compete with data threads.
+/// Priority of the thread. It must not keep the raised priority that it inherits, or it would compete with data
+/// threads.
 const NICENESS: i32 = 5;
 
 type Compiled = Result<PayloadFilter, Refusal>;

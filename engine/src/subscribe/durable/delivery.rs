@@ -97,7 +97,8 @@ impl Consumer {
     }
 
     /// Returns whether the consumer can use a shared reader. It must have capacity for new records, and no records
-    /// waiting to be delivered or dead-lettered. A consumer with a `where` filter keeps its own reader, which can pause.
+    /// waiting to be delivered or dead-lettered. A consumer with a `where` filter keeps its own reader, which can
+    /// pause.
     pub fn may_share_reader(&self) -> bool {
         self.payload_filter.is_none()
             && self.pending.may_read()

@@ -417,7 +417,7 @@ impl DurableConsumers {
             return Err(format!("cannot write subscription positions: {error}"));
         }
         if let Some(store) = self.store.as_mut().filter(|_| !consumer.is_shared) {
-            // A filter that stays behind is harmless, because creating the name again replaces it.
+            // A leftover filter is harmless, because creating a consumer with the same name replaces it.
             let _ = store.set_filter(kind, name, None);
         }
         self.ids.remove(&name_of(&consumer));

@@ -52,8 +52,8 @@ impl Subscription {
         self
     }
 
-    /// Receives only events whose JSON payload matches `filter`, such as `severity <= err`. An invalid filter is refused
-    /// with the code `bad_where`.
+    /// Receives only events whose JSON payload matches `filter`, such as `severity <= err`. An invalid filter is
+    /// refused with the code `bad_where`.
     pub fn where_(self, filter: impl Into<String>) -> Self {
         self.with("where", filter.into())
     }

@@ -234,7 +234,7 @@ impl<'t> Target<'t> {
     }
 
     /// Deletes the files in a directory that are older than the first segment in `kept`, and not in `kept` themselves.
-    /// Retention deletes only the oldest segments, so the source has lost any other file that it lacks.
+    /// Retention deletes only the oldest segments, so any other file missing from the source was lost, and is kept.
     pub fn remove_others(&mut self, directory: &str, kept: &[String]) -> Result<(), StorageError> {
         let path = self.path(directory);
         let mut files = self.disk.list(&path).map_err(StorageError::at(&path, "list"))?;

@@ -1,4 +1,4 @@
-//! Tests backups that meet retention, corruption and a failing disk.
+//! Tests backups under retention, corruption and disk failures.
 
 use std::cell::RefCell;
 use std::path::PathBuf;

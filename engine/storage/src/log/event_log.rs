@@ -78,7 +78,7 @@ pub struct EventLog {
     pub(super) retry_at: Nanos,
     /// Segments that are no longer visible to readers, but whose files have not been deleted yet.
     pub(super) pending_removals: VecDeque<SegmentName>,
-    /// Whether their deletion is waiting for a background thread.
+    /// Whether the deletion of `pending_removals` is waiting for a background thread.
     pub(crate) is_removal_deferred: bool,
     pub(super) dates: SegmentDates,
     /// Set until the current epoch has been stored on disk. No records are written before then.

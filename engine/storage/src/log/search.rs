@@ -73,7 +73,7 @@ pub enum Searched {
 pub struct SearchProgress {
     /// Number of records in the segments that may match. It is fixed when the search starts.
     pub total_records: u64,
-    /// Number of those that have been searched or skipped.
+    /// Number of records that have been searched or skipped.
     pub done_records: u64,
     /// Number of records in the blocks that had to be read.
     pub scanned_records: u64,

@@ -11,7 +11,7 @@ use super::write_rate::WriteRate;
 use super::{LOG_TARGET, MaintenanceStatus};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest pause after consecutive failures. A failed attempt may have compressed most of a segment without success.
+/// Longest pause after consecutive failures. A failed attempt may have compressed most of a segment before it failed.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 pub(super) fn run(status: &MaintenanceStatus) {

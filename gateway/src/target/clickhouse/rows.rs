@@ -1,7 +1,7 @@
 //! ClickHouse's `JSONEachRow` format: <https://clickhouse.com/docs/interfaces/formats/JSONEachRow>.
 //!
-//! It is slower than `Native`, but it has all types, and each row can leave out other columns. The alternative would be one insert, and one part
-//! on disk, for each combination of absent fields that senders come up with.
+//! It is slower than `Native`, but it supports all types, and each row can omit different columns. `Native` would need
+//! one insert, and one part on disk, for each combination of absent fields.
 
 use std::net::Ipv6Addr;
 

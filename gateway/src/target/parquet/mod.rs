@@ -10,8 +10,8 @@
 //! other repeats step 3.
 //!
 //! - **Thread**: the bridge's only writer thread.
-//! - **Overload**: at most [`OPEN_FILES_MAX`] files are being filled. While a finished file cannot be stored, the failure
-//!   policy sends no more events.
+//! - **Overload**: at most [`OPEN_FILES_MAX`] files are being filled. While a finished file cannot be stored, the
+//!   failure policy sends no more events.
 
 mod directory;
 mod file;

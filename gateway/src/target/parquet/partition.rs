@@ -40,8 +40,8 @@ impl StoredFile {
     }
 }
 
-/// Stops the bridge if a file cannot be encoded, which only a bug or a lack of memory can cause. The buffered rows would
-/// be lost, and only a restart makes the engine deliver their events again.
+/// Stops the bridge if a file cannot be encoded, which only a bug or a lack of memory can cause. The buffered rows
+/// would be lost, and only a restart makes the engine deliver their events again.
 fn encoded<T>(result: parquet::errors::Result<T>) -> T {
     result.unwrap_or_else(|error| panic!("cannot encode a Parquet file: {error}"))
 }

@@ -220,8 +220,9 @@ impl Table {
 
     /// Returns the clause that makes an `INSERT` skip the events that are already stored.
     pub async fn conflict_clause(&self, client: &Client) -> Result<String, Error> {
-        // Without a conflict target, a conflict on any other key would drop the event. Naming the target requires the SELECT privilege,
-        // so it is named only when necessary: https://www.postgresql.org/docs/current/sql-insert.html#SQL-ON-CONFLICT
+        // Without a conflict target, a conflict on any other key would drop the event. Naming the target requires the
+        // SELECT privilege, so it is named only when necessary:
+        // https://www.postgresql.org/docs/current/sql-insert.html#SQL-ON-CONFLICT
         let target = if self.has_other_keys(client).await? { format!("({})", self.key_list()) } else { String::new() };
         Ok(format!("ON CONFLICT {target} DO NOTHING"))
     }

@@ -38,7 +38,7 @@ impl Datagrams {
         self.opened_at.elapsed() < LIFETIME
     }
 
-    /// Sends the messages that end at `ends`. Unless the receiver `is_trusted`, the first one tests whether it is there.
+    /// Sends the messages that end at `ends`. Unless the receiver `is_trusted`, the first one probes for a closed port.
     pub fn send(&mut self, messages: &[u8], ends: &[usize], is_trusted: bool) -> io::Result<()> {
         let mut start = 0;
         for &end in ends {

@@ -65,7 +65,7 @@ impl Formatter {
     }
 }
 
-/// Writes a message as one line. Bytes that receivers take for the end of a message are escaped in octal, as rsyslog does.
+/// Writes a message as one line. Bytes that receivers treat as a terminator are escaped in octal, as rsyslog does.
 fn write_line(mut message: &[u8], out: &mut Vec<u8>) {
     while let [rest @ .., 0 | b'\n' | b'\r'] = message {
         message = rest;

@@ -20,8 +20,9 @@ use super::{Failure, Response, Target};
 use crate::config::{SyslogTarget, Transport};
 use crate::item::Item;
 
-/// How long a new socket is watched for a refusal before it is trusted. A proxy without a backend, a TLS 1.3 server that
-/// rejects the client's certificate, and a closed UDP port all report their errors only after the first step succeeded.
+/// How long a new socket is watched for a refusal before it is trusted. A proxy without a backend, a TLS 1.3 server
+/// that rejects the client's certificate, and a closed UDP port all report their errors only after the first step
+/// succeeded.
 const PROBATION: Duration = Duration::from_millis(200);
 
 pub struct Syslog {

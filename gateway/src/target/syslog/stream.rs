@@ -1,8 +1,8 @@
 //! Syslog over TCP or TLS.
 //!
-//! A batch counts as delivered once the kernel has transmitted all of it, which takes space in the receiver's window.
-//! With `confirm`, the gateway also closes its side and waits for the receiver to close the other. A receiver that
-//! closes with unread data, or before the data arrives, causes a reset instead.
+//! A batch counts as delivered once the kernel has transmitted all of it, which requires free space in the receiver's
+//! window. With `confirm`, the gateway also closes its side and waits for the receiver to close the other. A receiver
+//! that closes with unread data, or before the data arrives, causes a reset instead.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -55,7 +55,8 @@ impl Stream {
         self.socket.set_write_timeout(Some(timeout))?;
         SockRef::from(&self.socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
         if !self.config.confirm {
-            // The socket is now writable only if it has no unsent data, so megabytes cannot pile up behind a dead receiver.
+            // The socket is now writable only if it has no unsent data, so megabytes cannot pile up behind a dead
+            // receiver.
             SockRef::from(&self.socket).set_tcp_notsent_lowat(1)?;
         }
         while let Some(tls) = self.tls.as_mut().filter(|tls| tls.is_handshaking()) {
@@ -136,8 +137,8 @@ impl Stream {
             if is_written && self.config.confirm {
                 self.wait(PollFlags::IN, deadline)?;
                 if self.has_closed()? {
-                    // The receiver's FIN may have crossed the batch. The socket keeps its peer until either our own FIN,
-                    // and with it every byte, is acknowledged, or the batch has provoked a reset.
+                    // The receiver's FIN may have crossed the batch. The socket keeps its peer until either our own
+                    // FIN, and with it every byte, is acknowledged, or the batch has provoked a reset.
                     if self.socket.peer_addr().is_err() {
                         return self.socket.take_error()?.map_or(Ok(true), Err);
                     }

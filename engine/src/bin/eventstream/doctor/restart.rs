@@ -38,8 +38,8 @@ impl Traffic {
         Some(Self { datagrams_per_s: datagrams as f64 / (after.seconds - before.seconds), datagram_bytes })
     }
 
-    /// Returns the time in which this traffic fills a buffer. The kernel charges each datagram for its whole allocation,
-    /// which on veth and loopback is 832 bytes for a payload of 100, and 2,304 for one of 1,400.
+    /// Returns the time in which this traffic fills a buffer. The kernel charges each datagram for its whole
+    /// allocation, which on veth and loopback is 832 bytes for a payload of 100, and 2,304 for one of 1,400.
     fn seconds_to_fill(self, buffer_bytes: u64) -> f64 {
         let allocation = self.datagram_bytes + 384;
         let charged_bytes = 256 + if allocation <= 576 { 576 } else { allocation.next_power_of_two() };

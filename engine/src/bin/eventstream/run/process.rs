@@ -1,7 +1,7 @@
-//! The life of the process: how its engine gets its sockets, and what follows a handover.
+//! The process lifecycle: how the engine gets its sockets, and what happens after a handover.
 //!
-//! A process normally has one run. It starts another if its successor fails after the commit point. Each run has its own
-//! runtime, so that no admin connection outlives the engine that it reports on.
+//! A process normally has one run. It starts another if its successor fails after the commit point. Each run has its
+//! own runtime, so that no admin connection outlives the engine that it reports on.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ pub struct Process<'a> {
     pub ready_at: Option<Instant>,
     /// Whether SIGHUP arrived while no run was serving.
     pub is_reload_pending: bool,
-    /// The error that ended the process after its last run had drained.
+    /// The error that makes the process exit after its last run has drained.
     pub failure: Option<String>,
     has_successor: bool,
 }
@@ -137,7 +137,7 @@ impl<'a> Process<'a> {
         let text = |error: EngineError| error.to_string();
         let builder = Engine::builder().config(config).hold_clients();
         let prepared = if let Some(predecessor) = &mut self.predecessor {
-            // Until the handover, a signal ends this process and leaves the predecessor running.
+            // Until the handover, a signal terminates this process and leaves the predecessor running.
             let offer = predecessor.offer().cloned().unwrap_or_default();
             let mut prepared = builder.prepare(offer.names()).map_err(text)?;
             prepared.prepare_takeover(&offer).map_err(text)?;
@@ -155,8 +155,8 @@ impl<'a> Process<'a> {
         prepared.start(descriptors, backup).map_err(text)
     }
 
-    /// With `--linger`, waits for a signal after a takeover. Also returns once no engine is running any more, so that the
-    /// supervisor starts one.
+    /// With `--linger`, waits for a signal after a takeover. Also returns once no engine is running any more, so that
+    /// the supervisor starts one.
     pub fn linger(&mut self, config: &Config) -> Result<(), String> {
         if self.has_successor && self.options.linger {
             tracing::info!(target: LOG_TARGET, "waiting for SIGTERM (--linger)");

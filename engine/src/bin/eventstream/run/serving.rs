@@ -25,14 +25,14 @@ use crate::output::Output;
 
 const LOG_TARGET: &str = "eventstream::run";
 
-/// How a run ended.
+/// The outcome of a run.
 pub enum Outcome {
     Stopped(Box<Report>),
     /// The engine has drained, and the successor is waiting for these descriptors to be released.
     HandedOver(Box<RetiredEngine>, Bundle, Successor),
 }
 
-/// The reason to end a run.
+/// The reason for stopping a run.
 enum Ending {
     Shutdown,
     /// systemd is restarting the service, and holds its sockets.

@@ -63,7 +63,7 @@ enum Source {
     Time,
     Topic,
     Field,
-    /// A field that is `(other)` in the row of all other groups.
+    /// A grouping field. It is shown as `(other)` in the row that combines the remaining groups.
     Key,
     Payload,
     /// The payload, if it has more than the listed fields.
@@ -149,7 +149,7 @@ impl Columns {
 
     pub fn line(&self, record: &Record) -> String {
         let line = self.join(|column| column.cell(record, self.style));
-        // An event of another kind than those in the sample must not appear empty.
+        // An event that has none of the columns' fields must not appear empty.
         let is_shown = |column: &Column| match column.source {
             Source::Time | Source::Topic => false,
             Source::Field => record.get(&column.name).is_some(),

@@ -135,7 +135,7 @@ impl Printer {
     fn progress(&mut self, SearchProgress { done, total, matched }: SearchProgress) -> io::Result<()> {
         self.progress_count += 1;
         let is_long = self.progress_count >= QUIET_PROGRESS_COUNT;
-        // CSV keeps waiting, so that its columns do not depend on the speed of the search. So do the bars of rows.
+        // CSV and aggregate rows stay buffered, so that columns and bars do not depend on the speed of the search.
         if is_long && self.format == Format::Table && self.keys.is_empty() && !self.sample.is_empty() {
             self.print_sample()?;
         }

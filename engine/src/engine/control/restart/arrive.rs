@@ -27,7 +27,7 @@ const LOST_WHILE_CLOSED: &str = "datagrams that were queued in the sockets, or a
 const LOST_WITHOUT_STATE: &str =
     "datagrams that the kernel dropped before this run, because the saved state is missing";
 
-/// What a restarted run has inherited.
+/// The state and sockets that a restarted run has inherited.
 pub(crate) struct Arrival {
     pub previous: Option<State>,
     /// The UDP sockets, each with the drop count that the previous run reached.
@@ -121,7 +121,7 @@ impl ControlPlane {
     }
 }
 
-/// Empties a socket that no input can interpret, and counts its datagrams as dropped. Returns the number that were queued.
+/// Empties a socket that no input can interpret, and counts its datagrams as dropped. Returns how many were queued.
 fn discard(guarded: &mut ControlState, socket: &UdpSocket) -> u64 {
     let counted = socket.counted_drops().load(std::sync::atomic::Ordering::Relaxed);
     let queued_count = socket.discard_queue().unwrap_or(0);

@@ -30,8 +30,8 @@ impl ControlPlane {
         self.descriptors.bundle()
     }
 
-    /// Waits for the inputs' senders to disconnect, and then drains the clients. Runs on the caller's thread, so that the
-    /// control thread keeps working.
+    /// Waits for the inputs' senders to disconnect, and then drains the clients. Runs on the caller's thread, so that
+    /// the control thread keeps working.
     pub fn close_connections(&self) {
         if self.state.get() == runtime::State::Paused {
             // A paused engine does not read its connections until it drains.
@@ -98,7 +98,7 @@ impl ControlPlane {
         drained
     }
 
-    /// Returns what another run in this process needs from this retired one.
+    /// Returns the configuration, machine description and interface for another run in this process.
     pub fn take_parts_for_next_run(&self) -> (Config, Machine, Option<PreparedNic>) {
         let mut guarded = self.lock();
         (guarded.config.clone(), guarded.restarts.machine.clone(), guarded.nic.take().map(NicSetup::recycle))

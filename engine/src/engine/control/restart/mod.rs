@@ -93,7 +93,7 @@ impl Control {
 }
 
 impl ControlPlane {
-    /// Saves a checkpoint if a crash would leave it to the next run.
+    /// Saves a checkpoint if the next run would inherit it after a crash.
     pub(super) fn checkpoint_if_needed(&self, guarded: &mut ControlState) {
         if guarded.restarts.takes_checkpoints {
             guarded.restarts.takes_checkpoints = self.save(guarded, &self.checkpoint());
