@@ -34,7 +34,11 @@ fn scrub(status: &MaintenanceStatus, view: &View) {
     let segments = view.segments();
     for (index, segment) in segments.iter().enumerate().filter(|(_, segment)| segment.index().is_some()) {
         let next_offset = segments.get(index + 1).map_or(segment.next_offset(), |next| next.base_offset());
-        while status.is_paused.load(Ordering::Relaxed) && status.sleep(RETRY_INTERVAL) {}
+        while status.is_paused.load(Ordering::Relaxed) {
+            if !status.sleep(RETRY_INTERVAL) {
+                return;
+            }
+        }
         let verified = verify(status, view, segment, next_offset);
         if status.is_stopping() {
             return;
