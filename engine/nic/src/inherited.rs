@@ -115,6 +115,26 @@ mod tests {
     use crate::{Gro, UdpSocketOptions, send_in_segments};
 
     #[test]
+    fn an_unprivileged_successor_keeps_a_large_buffer_but_can_shrink_it() {
+        let address = Ipv4Addr::LOCALHOST.into();
+        let large =
+            UdpSocketOptions { address, port: 0, reuse_port: false, receive_buffer_bytes: 1 << 29, gro: Gro::Off };
+        let mut socket = UdpSocket::bind(&large).unwrap();
+        let granted = socket.receive_buffer_bytes();
+        // Capabilities are per thread.
+        let successor = std::thread::spawn(move || {
+            let mut own = rustix::thread::capabilities(None).unwrap();
+            own.effective -= rustix::thread::CapabilitySet::NET_ADMIN;
+            rustix::thread::set_capabilities(None, own).unwrap();
+            [large.clone(), UdpSocketOptions { receive_buffer_bytes: 16_384, ..large }].map(|options| {
+                socket.reconfigure(&options).unwrap();
+                socket.receive_buffer_bytes()
+            })
+        });
+        assert_eq!(successor.join().unwrap(), [granted, 32_768]);
+    }
+
+    #[test]
     fn each_coalesced_datagram_counts_as_discarded() {
         let address = Ipv4Addr::LOCALHOST.into();
         let options =

@@ -225,12 +225,26 @@ fn configure(fd: BorrowedFd<'_>, options: &UdpSocketOptions) -> Result<(), (&'st
     // SO_RCVBUFFORCE ignores net.core.rmem_max but needs CAP_NET_ADMIN. SO_RCVBUF is silently capped at that limit.
     let wanted = options.receive_buffer_bytes as usize;
     sockopt::set_socket_recv_buffer_size_force(fd, wanted)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(fd, wanted))
+        .or_else(|_| set_capped_buffer(fd, wanted))
         .map_err(|error| ("SO_RCVBUF", error.into()))?;
     match options.gro {
         Gro::On => set_int(fd, libc::SOL_UDP, UDP_GRO, 1).map_err(|error| ("UDP_GRO", error)),
         Gro::Auto | Gro::Off => Ok(()),
     }
+}
+
+/// Sets the buffer size without `CAP_NET_ADMIN`. If the host's limit is below `wanted`, a buffer that a privileged
+/// predecessor made larger than that limit is kept.
+fn set_capped_buffer(fd: BorrowedFd<'_>, wanted: usize) -> Result<(), Errno> {
+    // A buffer cannot grow again once it has been capped, so find the limit with another socket.
+    let probe = rustix::net::socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_recv_buffer_size(&probe, wanted)?;
+    let available = sockopt::socket_recv_buffer_size(&probe)?;
+    // The kernel reports twice the granted size.
+    if available / 2 < wanted && available < sockopt::socket_recv_buffer_size(fd)? {
+        return Ok(());
+    }
+    sockopt::set_socket_recv_buffer_size(fd, wanted)
 }
 
 pub(super) fn drops_of(fd: BorrowedFd<'_>) -> io::Result<u32> {

@@ -160,6 +160,17 @@ impl ControlSocket {
         Self::open(paths, control.descriptors().clone(), Some(takeovers))
     }
 
+    /// Checks that a successor will have a control socket on one of `paths`. `inherited` is its predecessor's path.
+    pub fn check(paths: impl IntoIterator<Item = PathBuf>, inherited: Option<&Path>) -> Result<(), String> {
+        let mut is_inherited = false;
+        let before_inherited = paths.into_iter().take_while(|path| {
+            is_inherited = Some(path.as_path()) == inherited;
+            !is_inherited
+        });
+        // Dropping the socket removes its file again.
+        Self::bind(before_inherited).map(drop).or_else(|error| if is_inherited { Ok(()) } else { Err(error) })
+    }
+
     fn open(
         paths: impl IntoIterator<Item = PathBuf>,
         descriptors: Descriptors,

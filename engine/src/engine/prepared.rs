@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use super::build::reserved::Reserved;
 use super::build::{self, Context, sources};
-use super::control::{self, Arrival, ControlPlane, control_loop};
+use super::control::{self, ControlPlane, Inheritance, control_loop};
 use super::{Engine, EngineBuilder, EngineError, check_multicast, wait_until};
 use crate::config::{Config, XdpRequire};
 use crate::handover::state::State;
 use crate::handover::takeover::Offer;
-use crate::handover::{Backup, Bundle, Descriptors, Name, Role};
+use crate::handover::{Bundle, Descriptors, Name, NewSocketHook, Role};
 use crate::memory::are_huge_pages_forbidden;
 use crate::metrics::Report;
 use crate::nic::{PortKind, PreparedNic, holder_of};
@@ -147,7 +147,7 @@ impl<F: HandlerFactory> PreparedEngine<F> {
 
     /// Opens the interface, the sockets and the data directory, and starts the threads. If `inherited` is not empty, no
     /// UDP socket is read until [`Control::start_serving`](super::Control::start_serving) is called.
-    pub fn start(self, inherited: Bundle, backup: Option<Backup>) -> Result<Engine, EngineError> {
+    pub fn start(self, inherited: Bundle, on_new_socket: Option<NewSocketHook>) -> Result<Engine, EngineError> {
         let Self {
             builder,
             certificates,
@@ -165,7 +165,7 @@ impl<F: HandlerFactory> PreparedEngine<F> {
         let run_id =
             format!("{:016x}", std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), Instant::now()));
         let is_restart = !inherited.is_empty();
-        let (descriptors, state_file, mut previous) = inherit(inherited, backup.filter(|_| is_restart))?;
+        let (descriptors, state_file, mut previous) = inherit(inherited, on_new_socket.filter(|_| is_restart))?;
         if let Some(path) = config.storage.directory.as_ref().filter(|_| is_restart || follows_another) {
             // Any remaining error is reported when the directory is opened.
             wait_until(LOCK_TIMEOUT, || lock_error(path).is_none_or(|error| !error.contains("in use")));
@@ -199,8 +199,8 @@ impl<F: HandlerFactory> PreparedEngine<F> {
                  which is slower. Raise the limit to use huge pages"
             );
         }
-        let arrival = is_restart.then_some(Arrival { previous, sockets: inherited_udp });
-        let restarts = control::Restarts::new(arrival, state_file, built.crashed_run.take(), earlier, machine);
+        let inheritance = is_restart.then_some(Inheritance { previous, sockets: inherited_udp });
+        let restarts = control::Restarts::new(inheritance, state_file, built.crashed_run.take(), earlier, machine);
         built.observers.blocks.push(restarts.counters());
         let parts = control::Parts {
             config,
@@ -235,7 +235,7 @@ fn parse_names(names: &[String]) -> Vec<Name> {
 /// Builds the table of inherited descriptors. Also returns the state file and its contents.
 fn inherit(
     mut bundle: Bundle,
-    backup: Option<Backup>,
+    on_new_socket: Option<NewSocketHook>,
 ) -> Result<(Descriptors, Option<File>, Option<State>), EngineError> {
     let failed = |error| EngineError(format!("cannot use the inherited descriptors: {error}"));
     let file = bundle.extract_if(.., |(name, _)| Name::parse(name) == Some(Name::only(Role::State))).next();
@@ -244,7 +244,7 @@ fn inherit(
         let warn = |error: &_| tracing::warn!(target: LOG_TARGET, %error, "cannot read the previous run's state");
         State::read(file).inspect_err(warn).ok()
     });
-    let descriptors = Descriptors::inherit(bundle, state.as_ref().map(|state| &state.counted_drops), backup);
+    let descriptors = Descriptors::inherit(bundle, state.as_ref().map(|state| &state.counted_drops), on_new_socket);
     Ok((descriptors.map_err(failed)?, file, state))
 }
 
@@ -266,6 +266,10 @@ fn check_ports(config: &Config, offered: &[Name]) -> Result<(), EngineError> {
     }
     if config.cluster.is_on() {
         wanted.push((Role::Cluster, build::cluster::listen_address(config)?));
+    }
+    // The engine starts without its admin port, but a takeover must not lose one that works.
+    if config.admin.enabled && offered.iter().any(|name| name.role == Role::Admin) {
+        wanted.push((Role::Admin, SocketAddr::new(config.admin.address, config.admin.port)));
     }
     for (role, mut address) in wanted {
         // A release without takeovers does not list its sockets.

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::store::Store;
-use super::{Backup, Bundle, Name, Role};
+use super::{Bundle, Name, NewSocketHook, Role};
 use crate::nic::{Channel, Membership, SocketHandle, UdpSocket, UdpSocketOptions};
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
@@ -29,7 +29,7 @@ struct Table {
     inherited: Leftovers,
     in_use: BTreeMap<Name, Entry>,
     /// Present until the run starts to serve.
-    backup: Option<Backup>,
+    on_new_socket: Option<NewSocketHook>,
     store: Option<Store>,
     is_handed_over: bool,
 }
@@ -58,8 +58,8 @@ impl Entry {
 }
 
 impl Table {
-    fn back_up(&self, name: Name, socket: BorrowedFd<'_>) {
-        self.backup.iter().for_each(|backup| backup(&name.to_string(), socket));
+    fn share_new_socket(&self, name: Name, socket: BorrowedFd<'_>) {
+        self.on_new_socket.iter().for_each(|hook| hook(&name.to_string(), socket));
     }
 }
 
@@ -68,7 +68,7 @@ impl Descriptors {
     pub(crate) fn inherit(
         bundle: Bundle,
         counted_drops: Option<&BTreeMap<String, u32>>,
-        backup: Option<Backup>,
+        on_new_socket: Option<NewSocketHook>,
     ) -> io::Result<Self> {
         let mut inherited = Leftovers::default();
         for (text, descriptor) in bundle {
@@ -83,7 +83,7 @@ impl Descriptors {
                 None => tracing::warn!(target: LOG_TARGET, name = %text, "closing an unknown inherited descriptor"),
             }
         }
-        Ok(Self(Arc::new(Mutex::new(Table { inherited, backup, ..Table::default() }))))
+        Ok(Self(Arc::new(Mutex::new(Table { inherited, on_new_socket, ..Table::default() }))))
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
@@ -112,8 +112,10 @@ impl Descriptors {
         let is_port_shared = others.map(|(_, socket)| socket.allow_sharing(true)).count() > 0;
         let sockets = UdpSocket::complete_port(options, count, sockets, is_port_shared)?;
         for (index, socket) in (0..).zip(&sockets).skip(names.len()) {
-            table
-                .back_up(Name::socket(role, SocketAddr::new(address.ip(), socket.local_port()), index), socket.as_fd());
+            table.share_new_socket(
+                Name::socket(role, SocketAddr::new(address.ip(), socket.local_port()), index),
+                socket.as_fd(),
+            );
         }
         Ok(sockets)
     }
@@ -135,7 +137,7 @@ impl Descriptors {
         let others = inherited.iter().filter(|(name, _)| is_in_the_way(name)).map(|(_, socket)| socket.handle());
         let unicast = [unicast, &others.collect::<Vec<_>>()].concat();
         let joined = UdpSocket::join_channel(channel, interface_index, options, &unicast);
-        joined.inspect(|(socket, _)| table.back_up(name, socket.as_fd()))
+        joined.inspect(|(socket, _)| table.share_new_socket(name, socket.as_fd()))
     }
 
     /// Returns listener number `index` of the `count` that share a TCP port, and the port's number.
@@ -168,7 +170,7 @@ impl Descriptors {
         }
         let port = SocketAddr::try_from(rustix::net::getsockname(&socket)?)?.port();
         if name.is_none() {
-            table.back_up(Name::socket(role, SocketAddr::new(address.ip(), port), index), socket.as_fd());
+            table.share_new_socket(Name::socket(role, SocketAddr::new(address.ip(), port), index), socket.as_fd());
         }
         Ok((socket, port))
     }
@@ -227,7 +229,7 @@ impl Descriptors {
     /// Takes the inherited descriptors that this run does not use.
     pub(crate) fn take_leftovers(&self) -> Leftovers {
         let mut table = self.lock();
-        table.backup = None;
+        table.on_new_socket = None;
         std::mem::take(&mut table.inherited)
     }
 

@@ -13,7 +13,7 @@
 //!                ◄──────────────────────── offer   the names of its descriptors
 //!   2. loads files and the XDP program, allocates memory, and tests new ports
 //!      ready ────────────────────────────────────►
-//!   ═══════════════ commit point: the predecessor reads `ready` ═══════════════
+//!   ═══════════════ commit point: the predecessor accepts `ready` ═══════════════
 //!   3.           ◄────────────────── descriptors
 //!                                                  closes TCP connections while it still reads datagrams, then stops
 //!                                                  reading, drains, closes the log and saves its state
@@ -49,4 +49,4 @@ pub type Bundle = Vec<(String, Arc<OwnedFd>)>;
 
 /// Gives the holder of the inherited descriptors a copy of a socket that was bound during startup. Such a socket
 /// receives traffic at once, which must not vanish if the start fails.
-pub type Backup = Box<dyn Fn(&str, BorrowedFd<'_>) + Send>;
+pub type NewSocketHook = Box<dyn Fn(&str, BorrowedFd<'_>) + Send>;

@@ -27,6 +27,8 @@ pub(crate) struct State {
     pub is_final: bool,
     /// The last time at which the run is known to have read its sockets, on the monotonic clock.
     pub stopped_ns: Nanos,
+    /// Events that the drain could not write to the log or did not complete in time.
+    pub lost_events: u64,
     /// The time at which the run stopped using AF_XDP, if it used it.
     pub xdp_stopped_ns: Option<Nanos>,
     /// The kernel's drop count of each UDP socket, as far as the run's ledger has counted it.

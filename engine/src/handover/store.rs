@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::channel::send_with;
-use super::{Backup, Bundle};
+use super::{Bundle, NewSocketHook};
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
 
@@ -65,7 +65,7 @@ impl Store {
     }
 
     /// Returns a function that stores a new socket before the run serves. systemd ignores the later duplicate.
-    pub fn backup(&self) -> Option<Backup> {
+    pub fn new_socket_hook(&self) -> Option<NewSocketHook> {
         let socket = self.socket.try_clone().ok()?;
         // A failure is reported when the socket is stored again.
         Some(Box::new(move |name, descriptor| {

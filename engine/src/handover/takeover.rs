@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub use super::channel::Offer;
 use super::channel::{Channel, Message, send};
-use super::{Backup, Bundle};
+use super::{Bundle, NewSocketHook};
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
 
@@ -88,7 +88,7 @@ impl Successor {
         let _ = send(stream, &Message::Error(reason.to_owned()), None);
     }
 
-    /// Sends the offer, and waits until the successor is ready. Success is the commit point.
+    /// Sends the offer, and waits until the successor is ready. The caller then commits, or refuses.
     pub fn negotiate(stream: UnixStream, offer: Offer) -> Result<Self, String> {
         let mut successor = Self { peer: Peer::of(&stream), channel: Channel::new(stream), new_sockets: Bundle::new() };
         let stream = &successor.channel.stream;
@@ -236,7 +236,8 @@ impl Predecessor {
                 Ok(stream) => return Self::request(stream).map(Some).map_err(failed),
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {}
                 Err(error) => {
-                    let rule = "a successor must run as root or as the engine's user";
+                    let rule = "a successor must run as root or as the running engine's user, even after it has \
+                                switched to process.user. To change the user, stop the engine and start it again";
                     return Err(failed(io::Error::other(format!("{error}; {rule}"))));
                 }
             }
@@ -265,13 +266,18 @@ impl Predecessor {
         Ok(Self { channel, peer, offer: Some(offer), writer, heartbeat: Some((released, thread)), is_waiting: false })
     }
 
+    /// Returns the path to which the predecessor's control socket is bound.
+    pub fn socket_path(&self) -> Option<PathBuf> {
+        Some(self.channel.stream.peer_addr().ok()?.as_pathname()?.to_owned())
+    }
+
     /// Returns whether the predecessor has released its descriptors, and would resume if this process exited.
     pub fn is_waiting(&self) -> bool {
         self.is_waiting
     }
 
     /// Returns a function that sends a new socket to the predecessor.
-    pub fn backup(&self) -> Backup {
+    pub fn new_socket_hook(&self) -> NewSocketHook {
         let writer = self.writer.clone();
         Box::new(move |name, socket| writer.send(&Message::Descriptor(name.to_owned()), Some(socket)))
     }

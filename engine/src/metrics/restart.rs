@@ -16,6 +16,9 @@ pub struct RestartReport {
     pub previous_run_id: String,
     /// Whether the previous run exited without draining.
     pub is_after_crash: bool,
+    /// Events that the previous run accepted, but could not write or complete before it handed over. They are counted
+    /// in that run's ledger.
+    pub previous_run_lost_events: u64,
     /// Time for which no engine read the sockets. After a crash, it starts at the previous run's last checkpoint.
     /// Absent if the sockets were closed in between.
     pub gap_seconds: Option<f64>,
@@ -34,6 +37,9 @@ impl fmt::Display for RestartReport {
         write!(f, "follows run {}{}", self.previous_run_id, if self.is_after_crash { ", which crashed" } else { "" })?;
         if let Some(seconds) = self.gap_seconds {
             write!(f, "; gap of {:.0} ms", seconds * 1e3)?;
+        }
+        if self.previous_run_lost_events > 0 {
+            write!(f, "; that run lost {} events while it handed over", self.previous_run_lost_events)?;
         }
         self.unknown_losses.iter().try_for_each(|loss| write!(f, "\n  not counted: {loss}"))
     }

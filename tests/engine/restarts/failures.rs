@@ -1,14 +1,16 @@
 //! Successors that fail at each step leave a running engine, whose ledger covers every datagram.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 
 use eventstream_support::process::{capture, tool};
-use eventstream_tests::client::WAIT_TIMEOUT;
+use eventstream_tests::client::{WAIT_TIMEOUT, connect};
 use eventstream_tests::data_directory::DataDir;
-use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::engine_process::{Engine, Setup, count};
 use eventstream_tests::numbered::{self, Sender, assert_each_once};
+use eventstream_tests::ports::free_ports;
 use eventstream_tests::veth::Veth;
 use rustix::process::{Signal, kill_process};
 
@@ -145,4 +147,52 @@ fn a_release_without_takeovers_is_not_stopped_for_a_successor_that_cannot_start(
     BufReader::new(&stream).read_line(&mut String::new()).unwrap();
     writeln!(&stream, r#"{{"error":"invalid request: unknown variant `take_over`"}}"#).unwrap();
     assert!(successor.refused().1.contains("EADDRINUSE"));
+}
+
+#[test]
+fn a_successor_that_would_lose_the_admin_port_or_the_control_socket_does_not_take_over() {
+    let dir = DataDir::new();
+    let engine = buffered(&dir).with_http().start();
+    let (run_id, socket) = (engine.status()["run_id"].clone(), engine.socket().display().to_string());
+    // The address is reserved for documentation, so this host cannot bind it.
+    let without_admin = buffered(&dir).with_http().admin("address: 192.0.2.1");
+    let without_control = Setup::default().taking_over(Path::new("/dev/null/control.sock")).arguments(&[&socket]);
+    let successors = [(without_admin, "192.0.2.1"), (without_control, "cannot open a control socket")];
+    for (failures, (successor, expected)) in (1..).zip(successors) {
+        let (status, message) = successor.launch().refused();
+        assert!(status.code() == Some(2) && message.contains(expected), "{status}: {message}");
+        wait_for_failures(&engine, failures);
+    }
+    assert_eq!(balanced(engine.drain())["run_id"], run_id);
+}
+
+#[test]
+fn a_failing_disk_prevents_a_takeover_and_a_later_loss_is_reported() {
+    let (mut dir, [port]) = (DataDir::new(), free_ports());
+    let setup = Setup::default().taking_over(&dir.path().with_extension("sock")).config(&format!(
+        "{}drain: {{timeout_ms: 9000}}\ninputs: [{{tcp_port: {port}, format: lines, topic: a, priority: medium}}]\n",
+        dir.storage("fsync: always")
+    ));
+    let old = setup.clone().environment("EVENTSTREAM_DISK_FAULT", &dir.next_run()).start();
+    let is_failing = |report: &serde_json::Value| report["disk_troubles"].is_array();
+    let mut sender = connect(port);
+    dir.fault("write=EIO");
+    sender.write_all(b"waits for the disk\n").unwrap();
+    old.wait_until("the disk fault", is_failing);
+    let (_, message) = setup.launch().refused();
+    assert!(message.contains("cannot write to its disk"), "{message}");
+    dir.fault("");
+    old.wait_until("the recovery", |report| {
+        !is_failing(report) && count(report, "/events/processed/transactional") == 1
+    });
+
+    // The half-close comes after the commit point, and the old engine then waits for this sender.
+    let new = setup.launch();
+    assert_eq!(sender.read(&mut [0]).unwrap(), 0);
+    dir.fault("write=EIO");
+    sender.write_all(b"lost\n").unwrap();
+    drop(sender);
+    let (new, old) = (new.ready(), old.exited());
+    assert_eq!((old.status.code(), old.count("/events/lost/log_disk")), (Some(3), 1), "{:#?}", old.log);
+    assert_eq!(balanced(new.drain())["restart"]["previous_run_lost_events"], 1);
 }

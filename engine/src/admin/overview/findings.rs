@@ -85,6 +85,9 @@ fn lossy_restart(report: &Report) -> Option<Finding> {
     let dropped = report.ledger.datagrams.socket_restart_dropped;
     let detail = match restart.is_after_crash {
         true => format!("The previous run crashed. Not counted: {}.", restart.unknown_losses.join("; ")),
+        false if restart.previous_run_lost_events > 0 => {
+            format!("The previous run lost {} events while it handed over.", restart.previous_run_lost_events)
+        }
         false if dropped > 0 => format!("{dropped} datagrams were dropped between the previous run and this one."),
         false => return None,
     };

@@ -10,6 +10,9 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("restart_after_crash", &[], "1 if the previous run crashed, so that its losses are unknown.", |all, out| {
         out.add(&[], u8::from(all.report.restart.as_ref().is_some_and(|restart| restart.is_after_crash)));
     }),
+    gauge("restart_lost_events", &[], "Events that the previous run lost while it handed over.", |all, out| {
+        out.add(&[], all.report.restart.as_ref().map_or(0, |restart| restart.previous_run_lost_events));
+    }),
     counter(
         "datagrams_socket_restart_dropped",
         &[],

@@ -59,7 +59,7 @@ use crate::subscribe::{self, Events, NameControl, SubscribeError, Subscription, 
 use crate::topology::Plan;
 use crate::trace::Exporter;
 
-pub(super) use restart::{Arrival, Restarts};
+pub(super) use restart::{Inheritance, Restarts};
 pub(super) use tasks::ControlTask;
 
 const LOG_TARGET: &str = "eventstream::engine::shared";

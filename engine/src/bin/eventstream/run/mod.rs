@@ -51,13 +51,16 @@ pub struct RunOptions {
     /// Write the final report to this file, as JSON.
     #[arg(long)]
     report: Option<PathBuf>,
-    /// Take over the sockets of the running engine without losing datagrams, or start normally if there is none. SOCKET is
-    /// that engine's control socket, and is needed only if control.socket has changed.
+    /// Take over the sockets of the running engine, or start normally if there is none.
+    ///
+    /// No datagrams are lost. SOCKET is the running engine's control socket, and is needed only if
+    /// control.socket has changed.
     #[arg(long, value_name = "SOCKET", num_args = 0..=1, conflicts_with = "check_config")]
     take_over: Option<Option<PathBuf>>,
-    /// After a successor has taken over, wait for SIGTERM, or until no engine is running, instead of exiting.
-    /// Use this if a supervisor such as Kubernetes
-    /// would restart the process.
+    /// After a successor has taken over, wait for SIGTERM instead of exiting.
+    ///
+    /// Use this if a supervisor such as Kubernetes would restart the process. The process also exits
+    /// once no engine is running.
     #[arg(long)]
     linger: bool,
     /// Do not print the status line.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use eventstream::admin::{self, Signal, Signals};
+use eventstream::admin::{self, ControlSocket, Signal, Signals};
 use eventstream::config::Config;
 use eventstream::engine::{Engine, EngineError};
 use eventstream::handover::store::Store;
@@ -134,6 +134,11 @@ impl<'a> Process<'a> {
             Some(None) => Predecessor::connect(socket_paths(&config, admin::existing_private_folder))?,
             None => None,
         };
+        if let Some(predecessor) = &self.predecessor {
+            let _context = runtime.enter();
+            ControlSocket::check(socket_paths(&config, admin::private_folder), predecessor.socket_path().as_deref())
+                .map_err(|error| format!("cannot open a control socket: {error}"))?;
+        }
         let text = |error: EngineError| error.to_string();
         let builder = Engine::builder().config(config).hold_clients();
         let prepared = if let Some(predecessor) = &mut self.predecessor {
@@ -151,8 +156,12 @@ impl<'a> Process<'a> {
             self.signals = Some(install_signals(runtime)?);
             builder.prepare(&descriptors.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>()).map_err(text)?
         };
-        let backup = self.predecessor.as_ref().map(Predecessor::backup).or_else(|| self.store.as_ref()?.backup());
-        prepared.start(descriptors, backup).map_err(text)
+        let on_new_socket = self
+            .predecessor
+            .as_ref()
+            .map(Predecessor::new_socket_hook)
+            .or_else(|| self.store.as_ref()?.new_socket_hook());
+        prepared.start(descriptors, on_new_socket).map_err(text)
     }
 
     /// With `--linger`, waits for a signal after a takeover. Also returns once no engine is running any more, so that

@@ -173,7 +173,7 @@ impl Process<'_> {
         let end =
             tokio::time::sleep(self.options.seconds.map_or(Duration::MAX, Duration::from_secs).saturating_sub(elapsed));
         tokio::pin!(end);
-        let (mut negotiation, mut negotiating) = (JoinSet::new(), None);
+        let (mut negotiation, mut negotiating) = (JoinSet::new(), None::<UnixStream>);
         let ending = loop {
             tokio::select! {
                 signal = signals.next() => match signal {
@@ -187,19 +187,26 @@ impl Process<'_> {
                     Successor::refuse(&stream, "systemd holds this engine's sockets; use `systemctl restart`");
                 } else if !negotiation.is_empty() {
                     Successor::refuse(&stream, "another takeover is in progress");
+                } else if let Some(reason) = control.takeover_obstacle() {
+                    Successor::refuse(&stream, &reason);
+                    count_failure(control, &reason);
                 } else {
                     tracing::info!(target: LOG_TARGET, "a successor is preparing to take over");
                     let offer = control.offer();
                     negotiating = stream.try_clone().ok();
                     negotiation.spawn_blocking(|| Successor::negotiate(stream, offer));
                 },
-                Some(result) = negotiation.join_next() => match result.unwrap_or_else(|error| Err(error.to_string())) {
-                    Ok(successor) => return Ending::Takeover(successor),
-                    Err(reason) => {
-                        negotiating = None;
-                        control.count_failed_takeover();
-                        tracing::warn!(target: LOG_TARGET, %reason, "the takeover failed before its commit point; continuing");
+                Some(result) = negotiation.join_next() => {
+                    // The disk may have failed while the successor was preparing.
+                    match (result.unwrap_or_else(|error| Err(error.to_string())), control.takeover_obstacle()) {
+                        (Ok(successor), None) => return Ending::Takeover(successor),
+                        (Ok(_), Some(reason)) => {
+                            negotiating.iter().for_each(|stream| Successor::refuse(stream, &reason));
+                            count_failure(control, &reason);
+                        }
+                        (Err(reason), _) => count_failure(control, &reason),
                     }
+                    negotiating = None;
                 },
                 _ = tick.tick() => {
                     self.log.print_held_back();
@@ -214,6 +221,11 @@ impl Process<'_> {
         negotiating.iter().for_each(|stream| Successor::refuse(stream, "the running engine is shutting down"));
         ending
     }
+}
+
+fn count_failure(control: &Control, reason: &str) {
+    control.count_failed_takeover();
+    tracing::warn!(target: LOG_TARGET, %reason, "the takeover failed before its commit point; continuing");
 }
 
 async fn stop(task: Option<JoinHandle<()>>) {

@@ -79,11 +79,12 @@ impl ControlPlane {
         self.decoding.keep_held_data();
         let drained = self.drain_stages(guarded);
         let ledger = &drained.report.ledger;
+        let lost_events = ledger.events.in_flight + self.observers.lost_to_disk();
         // After a failed drain, the table may hold ids of events that are not in the log.
-        let is_complete = ledger.events.in_flight == 0 && self.observers.lost_to_disk() == 0;
-        let table = self.observers.dedup.as_ref().filter(|_| is_complete);
+        let table = self.observers.dedup.as_ref().filter(|_| lost_events == 0);
         let state = State {
             is_final: true,
+            lost_events,
             stopped_ns,
             xdp_stopped_ns,
             inputs: self.decoding.carry_out(),

@@ -2,7 +2,7 @@
 //!
 //! - **Thread**: control, except where noted.
 
-mod arrive;
+mod inherit;
 mod leave;
 
 use std::fs::File;
@@ -10,7 +10,7 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 
-pub(crate) use self::arrive::Arrival;
+pub(crate) use self::inherit::Inheritance;
 use super::{Control, ControlPlane, ControlState};
 use crate::config::Config;
 use crate::handover::state::State;
@@ -26,7 +26,7 @@ const LOG_TARGET: &str = "eventstream::engine::handover";
 /// This run's relation to the runs before and after it.
 pub(crate) struct Restarts {
     /// Present until a restarted run starts to read its sockets.
-    arrival: Option<Arrival>,
+    inheritance: Option<Inheritance>,
     pub(super) report: Option<RestartReport>,
     /// Datagrams that were lost between the runs.
     pub(super) dropped_count: u64,
@@ -43,15 +43,15 @@ pub(crate) struct Restarts {
 
 impl Restarts {
     pub fn new(
-        arrival: Option<Arrival>,
+        inheritance: Option<Inheritance>,
         state_file: Option<File>,
         crashed_run: Option<String>,
         earlier: Option<Report>,
         machine: Machine,
     ) -> Self {
         Self {
-            report: arrive::initial_report(arrival.as_ref(), crashed_run),
-            arrival,
+            report: inherit::initial_report(inheritance.as_ref(), crashed_run),
+            inheritance,
             dropped_count: 0,
             counters: Counters::default(),
             state_file,
@@ -83,6 +83,17 @@ impl Control {
     pub fn offer(&self) -> Offer {
         let names = self.0.descriptors.bundle().into_iter().map(|(name, _)| name).collect();
         Offer { run_id: self.0.run_id.clone(), data_directory: self.0.data_directory.clone(), names }
+    }
+
+    /// Returns the reason why a handover would lose events now, if there is one.
+    #[doc(hidden)]
+    pub fn takeover_obstacle(&self) -> Option<String> {
+        let fault = self.0.observers.disk.list().into_iter().next()?;
+        Some(format!(
+            "the running engine cannot write to its disk ({}: {}), and would lose the events that are waiting; fix \
+             the disk, then try again",
+            fault.what, fault.error
+        ))
     }
 
     /// Counts a takeover that failed before its commit point.

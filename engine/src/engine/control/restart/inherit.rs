@@ -28,15 +28,15 @@ const LOST_WITHOUT_STATE: &str =
     "datagrams that the kernel dropped before this run, because the saved state is missing";
 
 /// The state and sockets that a restarted run has inherited.
-pub(crate) struct Arrival {
+pub(crate) struct Inheritance {
     pub previous: Option<State>,
     /// The UDP sockets, each with the drop count that the previous run reached.
     pub sockets: Vec<(SocketHandle, u32)>,
 }
 
 /// Returns what is known about the previous run at startup. `crashed_run` comes from the data directory.
-pub(super) fn initial_report(arrival: Option<&Arrival>, crashed_run: Option<String>) -> Option<RestartReport> {
-    let (previous_run_id, is_after_crash, other_loss) = match arrival.map(|arrival| &arrival.previous) {
+pub(super) fn initial_report(inheritance: Option<&Inheritance>, crashed_run: Option<String>) -> Option<RestartReport> {
+    let (previous_run_id, is_after_crash, other_loss) = match inheritance.map(|inheritance| &inheritance.previous) {
         Some(Some(previous)) => (previous.run_id.clone(), !previous.is_final, None),
         Some(None) => (crashed_run.unwrap_or_else(|| "unknown".to_owned()), true, Some(LOST_WITHOUT_STATE)),
         None => (crashed_run?, true, Some(LOST_WHILE_CLOSED)),
@@ -49,7 +49,21 @@ pub(super) fn initial_report(arrival: Option<&Arrival>, crashed_run: Option<Stri
             "the previous run crashed; these losses cannot be counted: {}", unknown_losses.join("; ")
         );
     }
-    Some(RestartReport { previous_run_id, is_after_crash, unknown_losses, ..RestartReport::default() })
+    let previous = inheritance.and_then(|inheritance| inheritance.previous.as_ref());
+    let previous_run_lost_events = previous.map_or(0, |previous| previous.lost_events);
+    if previous_run_lost_events > 0 {
+        tracing::error!(
+            target: LOG_TARGET, run = %previous_run_id, events = previous_run_lost_events,
+            "the previous run lost events while it handed over; its log gives the cause"
+        );
+    }
+    Some(RestartReport {
+        previous_run_id,
+        is_after_crash,
+        previous_run_lost_events,
+        unknown_losses,
+        ..RestartReport::default()
+    })
 }
 
 impl Control {
@@ -63,14 +77,14 @@ impl Control {
 impl ControlPlane {
     fn start_serving(&self, store: Option<Store>) {
         let guarded = &mut *self.lock();
-        let arrival = guarded.restarts.arrival.take();
-        if arrival.is_some() || store.is_some() {
+        let inheritance = guarded.restarts.inheritance.take();
+        if inheritance.is_some() || store.is_some() {
             // The inherited state becomes stale with the first event.
             guarded.restarts.takes_checkpoints = self.save(guarded, &self.checkpoint()) && store.is_some();
         }
         self.admission.open();
-        if let Some(arrival) = arrival {
-            self.arrive(guarded, arrival);
+        if let Some(inheritance) = inheritance {
+            self.read_inherited_sockets(guarded, inheritance);
         }
         if let Some(store) = store {
             self.register_state_and_link(guarded);
@@ -78,7 +92,7 @@ impl ControlPlane {
         }
     }
 
-    fn arrive(&self, guarded: &mut ControlState, Arrival { previous, mut sockets }: Arrival) {
+    fn read_inherited_sockets(&self, guarded: &mut ControlState, Inheritance { previous, mut sockets }: Inheritance) {
         let seconds_since = |time_ns: Nanos| kernel_now().saturating_sub(time_ns) as f64 / 1e9;
         let mut report = guarded.restarts.report.take().unwrap_or_default();
         let Leftovers { udp, others } = self.descriptors.take_leftovers();
