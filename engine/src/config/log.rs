@@ -120,7 +120,7 @@ mod tests {
 
     /// Returns the log targets of the files under `directory`, without the leading `eventstream::`.
     ///
-    /// A file's target is its module path, `module`, unless it sets `LOG_TARGET`.
+    /// A file's target is its module path, `module`, unless it sets `LOG_TARGET` or imports its parent's.
     fn log_targets(directory: &Path, module: &str) -> BTreeSet<String> {
         let mut targets = BTreeSet::new();
         for path in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
@@ -135,7 +135,7 @@ mod tests {
             let text = std::fs::read_to_string(&path).unwrap();
             let levels = ["error", "warn", "info", "debug", "trace"];
             let calls: usize = levels.iter().map(|level| text.matches(&format!("tracing::{level}!(")).count()).sum();
-            if calls == 0 {
+            if calls == 0 || text.contains("use super::{LOG_TARGET") {
                 continue;
             }
             let pinned = text.lines().find_map(|line| line.strip_prefix("const LOG_TARGET: &str = \""));

@@ -17,6 +17,8 @@ use crate::storage::format::RecordView;
 use crate::storage::log::{Gap, Query, Searched};
 use crate::time;
 
+const LOG_TARGET: &str = "eventstream::storage::search";
+
 /// Interval between progress items. Sending one also shows whether the client is still there.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -104,7 +106,7 @@ impl<E> Execution<'_, E> {
                 Ok(Some(Searched::Expired(gap))) => self.add_gap("retention", stream, gap),
                 Err(error) => {
                     let stream = &catalog.streams[stream].view.stream;
-                    tracing::warn!(%stream, %error, "a search cannot read the event log");
+                    tracing::warn!(target: LOG_TARGET, %stream, %error, "a search cannot read the event log");
                     let cause = if self.plan.shows_paths { error.to_string() } else { "see the engine's log".into() };
                     self.omit("unreadable", format!("cannot read the rest of stream {stream}: {cause}"));
                 }

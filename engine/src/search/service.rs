@@ -21,6 +21,8 @@ use crate::runtime::waker::Waker;
 use crate::runtime::{State, StateCell};
 use crate::storage::TopicFilter;
 
+const LOG_TARGET: &str = "eventstream::storage::search";
+
 /// The nice value of a search. It gets about 1 % of a CPU when competing with a data thread, and 10 % with an ordinary
 /// thread. At 19, a search would stall during the flood that it is investigating.
 const NICENESS: i32 = 10;
@@ -72,7 +74,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) {
     // On failure, the outboxes are dropped, which sends their clients an error.
     if let Err(error) = std::thread::Builder::new().name(name.into()).spawn(run) {
-        tracing::warn!(%error, "cannot start a thread for a search");
+        tracing::warn!(target: LOG_TARGET, %error, "cannot start a thread for a search");
     }
 }
 

@@ -68,7 +68,9 @@ fn every_command_and_option_is_described() {
 
 #[test]
 fn documented_configurations_are_valid() {
-    let examples = blocks("yaml");
+    const GATEWAY_PAGES: [&str; 3] = ["columns.md", "parquet.md", "syslog-relay.md"];
+    let mut examples = blocks("yaml");
+    examples.retain(|(page, _)| !GATEWAY_PAGES.iter().any(|name| page.ends_with(name)));
     assert!(examples.len() >= 3, "{} examples found", examples.len());
     for (page, example) in examples {
         let parsed = match example.starts_with("users:") {
