@@ -125,7 +125,8 @@ impl Successor {
         let send_one = |(name, descriptor): &(String, Arc<OwnedFd>)| {
             send(stream, &Message::Descriptor(name.clone()), Some(descriptor.as_fd()))
         };
-        if bundle.iter().try_for_each(send_one).is_err() {
+        let has_exited = |error: &io::Error| matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset);
+        if bundle.iter().try_for_each(send_one).is_err_and(|error| !has_exited(&error)) {
             // The successor must not start with only some descriptors. `release` reports the failure.
             let _ = self.peer.signal(Signal::KILL);
             let _ = stream.shutdown(std::net::Shutdown::Write);
