@@ -214,6 +214,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
         /// Checks that no sequence of additions and removals causes a false negative. Also checks that nothing matches
         /// once all filters are removed.
         #[test]

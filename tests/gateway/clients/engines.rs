@@ -66,7 +66,9 @@ fn a_frozen_engine_closes_subscriptions_and_fails_readiness() {
     let mut events = gateway.subscribe("/v1/events?filter=a", &[]);
     assert_eq!(gateway.status("/readyz").status, 200);
     kill_process(engine.pid(), Signal::STOP).unwrap();
-    let (readiness, last) = (gateway.status("/readyz"), events.next());
+    // The engine's threads stop one by one, so it may still respond to a first probe.
+    let failed = (0..100).map(|_| gateway.status("/readyz")).find(|response| response.status != 200);
+    let (readiness, last) = (failed.expect("the gateway stays ready"), events.next());
     kill_process(engine.pid(), Signal::CONT).unwrap();
     assert!(readiness.status == 503 && readiness.body.contains("no response"), "{readiness:?}");
     assert_eq!(last.unwrap().data["error"]["code"], "engine_unreachable");
