@@ -29,7 +29,7 @@ use crate::setup::{Installer, Purpose};
 use image::Image;
 use kernel::{Kernel, RELEASES, Release};
 use machine::{Console, Emulator};
-use scenario::{Programs, SCENARIOS, Scenario};
+use scenario::{Programs, SCENARIOS, SLOW_SCENARIO, Scenario};
 
 /// Host tools that the tests and the engine run.
 const TOOLS: [&str; 8] = ["ip", "ethtool", "taskset", "setpriv", "sh", "cat", "sleep", "ping"];
@@ -83,15 +83,17 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     if outcome.failed == 0 { Ok(()) } else { Err(Error::Reported) }
 }
 
-/// Runs the `vm` step of `cargo xtask verify`: all scenarios on the latest kernel, and a startup test on the oldest
-/// kernel. With `all_kernels`, the startup test runs on every older kernel.
-pub fn check(all_kernels: bool) -> Result<Outcome> {
+/// Runs the `vm` step of `cargo xtask verify`: the scenarios on the latest kernel, and a startup test on the oldest
+/// kernel. With `is_full`, it adds the slow scenario, and the startup test runs on every older kernel.
+pub fn check(is_full: bool) -> Result<Outcome> {
     let host = match Host::prepare() {
         Ok(host) => host,
         Err(error) => return Ok(Outcome::skip(format!("emulator: {error}"))),
     };
     let run = |release: Release| {
-        let scenarios: Vec<_> = SCENARIOS.iter().filter(|scenario| scenario.runs_on(release)).collect();
+        let is_selected =
+            |scenario: &&Scenario| scenario.runs_on(release) && (is_full || scenario.name != SLOW_SCENARIO);
+        let scenarios: Vec<_> = SCENARIOS.iter().filter(is_selected).collect();
         match release.fetch() {
             Ok(kernel) => host.run_on(release, &kernel, &scenarios),
             Err(error) => Ok(Outcome::skip(format!("Linux {}: {error}", release.name))),
@@ -101,7 +103,7 @@ pub fn check(all_kernels: bool) -> Result<Outcome> {
     let mut outcome = run(latest)?;
     // Run these guests in parallel. Each mostly uses one CPU to boot, and runs a single scenario.
     std::thread::scope(|scope| {
-        let releases = if all_kernels { &older[..] } else { &older[older.len() - 1..] };
+        let releases = if is_full { &older[..] } else { &older[older.len() - 1..] };
         let guests: Vec<_> = releases.iter().map(|release| scope.spawn(move || run(*release))).collect();
         for guest in guests {
             outcome += guest.join().map_err(|_| Error::failed("the thread of an emulated machine panicked"))??;

@@ -29,6 +29,9 @@ const fn latest(name: &'static str, what: &'static str, tests: &'static [&'stati
     Scenario { name, what, tests, kernels: Kernels::Latest }
 }
 
+/// The scenario that `verify` runs only with `--full`, because it takes minutes.
+pub const SLOW_SCENARIO: &str = "takeover";
+
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "start",
