@@ -122,7 +122,8 @@ fn compare_flows(test: &str, (exporter, collector): (&str, &str), arguments: imp
         }
         has_exited
     });
-    assert!(exporter.wait().unwrap().success());
+    // The exit code is not checked, because pmacctd reports a failure if its plugin happens to exit first.
+    exporter.wait().unwrap();
     let mut ours = BTreeMap::<String, [u64; 2]>::new();
     for row in collectors.stop() {
         let total = ours.entry(row["src_addr"].as_str().unwrap().to_owned()).or_default();

@@ -9,6 +9,8 @@ use super::*;
 use crate::power_cut::power_cut;
 
 const ROUNDS: u64 = 5;
+/// Rounds have a fixed length, so a slow machine needs more of them to get enough acks.
+const ROUNDS_MAX: u64 = 100;
 const PUBLISHERS: u64 = 2;
 
 /// Runs an engine that rejects every event, until the process is killed.
@@ -18,6 +20,14 @@ fn reject_until_killed(dir: &Path) {
     loop {
         std::thread::park();
     }
+}
+
+fn acked(publishers: &[Publisher], status: u8) -> u64 {
+    publishers.iter().filter_map(|publisher| publisher.statuses().get(&status)).sum()
+}
+
+fn has_enough_acks(publishers: &[Publisher]) -> bool {
+    acked(publishers, DEAD_LETTERED) > ROUNDS * 100 && acked(publishers, DUPLICATE | DEAD_LETTERED) > 0
 }
 
 /// A client does not resend an event that was acked as dead-lettered, so the dead letter must be durable by then.
@@ -31,7 +41,10 @@ fn acknowledged_dead_letters_survive_every_power_cut() {
     let (mut dir, mut random) = (DataDir::new(), Rng::with_seed(seed));
     let mut publishers: Vec<_> = (1..=PUBLISHERS).map(|number| Publisher::new(number, 1, &["t/0", "t/1"])).collect();
     let mut changed_files = 0;
-    for _ in 0..ROUNDS {
+    for round in 0..ROUNDS_MAX {
+        if round >= ROUNDS && has_enough_acks(&publishers) && changed_files > 0 {
+            break;
+        }
         let disk = dir.next_run();
         let mut rejecting = ChildEngine::start(&dir.path(), Some(&disk));
         let (port, stop) = (rejecting.receive("port ", 1) as u16, AtomicBool::new(false));
@@ -52,9 +65,8 @@ fn acknowledged_dead_letters_survive_every_power_cut() {
     let (port, stop) = (engine.control().ports().tcp.unwrap(), AtomicBool::new(true));
     publishers.iter_mut().for_each(|publisher| assert!(publisher.publish(port, &stop)));
     end(engine);
-    let acked = |status| publishers.iter().filter_map(|publisher| publisher.statuses().get(&status)).sum::<u64>();
     let all: u64 = publishers.iter().flat_map(|publisher| publisher.statuses().values()).sum();
-    assert_eq!(acked(DEAD_LETTERED) + acked(DUPLICATE | DEAD_LETTERED), all);
-    assert!(acked(DEAD_LETTERED) > ROUNDS * 100 && acked(DUPLICATE | DEAD_LETTERED) > 0, "{all}");
+    assert_eq!(acked(&publishers, DEAD_LETTERED) + acked(&publishers, DUPLICATE | DEAD_LETTERED), all);
+    assert!(has_enough_acks(&publishers), "{all}");
     assert!(changed_files > 0, "the power cuts changed no files");
 }
