@@ -84,6 +84,8 @@ fn a_restored_engine_has_the_events_ids_positions_and_dead_letters() {
     let mut consumer = Consumer::subscribed(engine.tcp_port(), &subscription);
     consumer.take(1, 100);
     consumer.unsubscribe(1);
+    let filtered = json!({"sub": 1, "filter": "log/#", "durable": "errors", "where": "severity <= err"});
+    Consumer::subscribed(engine.tcp_port(), &filtered).unsubscribe(1);
     engine.drain().assert_balanced();
     let engine = setup.start();
     let first = back_up(&engine, &backup);
@@ -102,6 +104,8 @@ fn a_restored_engine_has_the_events_ids_positions_and_dead_letters() {
     assert_eq!(count(&engine.status(), "/dlq/held"), LETTERS);
     let delivered = Consumer::subscribed(engine.tcp_port(), &subscription).take(1, 100);
     assert!(delivered.iter().map(|event| event.offset).eq(100..200));
+    // The engine refuses this request unless the subscription still has the same filter.
+    Consumer::subscribed(engine.tcp_port(), &filtered).unsubscribe(1);
     assert_ne!(fs::read(dir.path().join("identity")).unwrap(), identity);
     engine.drain().assert_balanced();
 

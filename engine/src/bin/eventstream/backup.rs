@@ -1,6 +1,6 @@
 //! `eventstream backup`: copies a data directory, whether or not an engine is running on it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use eventstream::admin::Request;
 use eventstream::cli::{Verdict, back_up};
@@ -30,8 +30,11 @@ impl BackupOptions {
         back_up(&source, &self.target, self.json)
     }
 
-    /// Returns the data directory of the running engine or, if none is running, the one in the configuration.
+    /// Returns the data directory in the configuration. The running engine's is used only if there is no configuration
+    /// or its path is relative, because a different engine may be using the same control socket.
     fn engine_directory(&self) -> Result<PathBuf, String> {
+        let configured = self.config.as_deref().and_then(|path| Config::load(path).ok());
+        let configured = configured.map(|config| config.storage.directory);
         let directory = match (ask(&Request::Status, self.config.as_deref()), &self.config) {
             (Ok(report), _) => {
                 if report["cluster"]["role"].as_str().is_some_and(|role| role != "leader") {
@@ -45,9 +48,10 @@ impl BackupOptions {
             (Err(_), Some(_)) => None,
             (Err(error), None) => return Err(format!("{error}; to copy a stopped engine's data, pass --directory")),
         };
-        let directory = match (directory, &self.config) {
-            (None, Some(path)) => Config::load(path).map_err(|errors| errors.to_string())?.storage.directory,
-            (directory, _) => directory,
+        let directory = match (configured, directory, &self.config) {
+            (Some(configured), ..) if configured.as_deref().is_none_or(Path::is_absolute) => configured,
+            (_, None, Some(path)) => Config::load(path).map_err(|errors| errors.to_string())?.storage.directory,
+            (_, directory, _) => directory,
         };
         directory
             .ok_or_else(|| "the engine has no data directory (storage.directory); pass one with --directory".into())

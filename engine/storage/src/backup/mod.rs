@@ -28,7 +28,8 @@ use target::{Extent, Target};
 
 /// The files that are not segments, in the order in which they must be read. The engine moves entries from `added` to
 /// `positions`. The log's identity is left out, because a restored log reuses positions that clients have seen.
-const SMALL_FILES: [&str; 4] = ["subscriptions/added", "subscriptions/positions", "subscriptions/owners", "templates"];
+const SMALL_FILES: [&str; 5] =
+    ["subscriptions/added", "subscriptions/positions", "subscriptions/owners", "subscriptions/filters", "templates"];
 
 /// Maximum number of attempts to capture both dead letter queues consistently.
 const CAPTURE_ATTEMPTS: usize = 6;
@@ -134,6 +135,8 @@ fn has_replays_since(queue: &Arc<View>, time_ns: u64) -> Result<bool, StorageErr
             Ok(Some(Item::Record(record))) if record.kind == Kind::Replayed && times.contains(&record.time_ns) => {
                 return Ok(true);
             }
+            // A replay has deleted a file since the queue was captured.
+            Ok(Some(Item::Gap(gap))) if queue.has_expired(gap.from) => return Ok(true),
             Ok(Some(_)) => {}
             Ok(None) => return Ok(false),
             Err(error) if error.error.kind() == ErrorKind::NotFound => return Ok(true),
