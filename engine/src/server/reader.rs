@@ -392,6 +392,11 @@ impl Reader {
                 c.readable = false;
                 return Step::Go;
             }
+            // A decoder has read messages, but none of them became an event.
+            Err(Errno::INTR) => {
+                (c.last_active, *left) = (now, 0);
+                return Step::Go;
+            }
             Err(_) => return self.close_now(c, intake),
         };
         *left -= count.min(*left);

@@ -93,6 +93,21 @@ fn records_are_filtered_and_get_their_topic_over_udp_and_tcp() {
 }
 
 #[test]
+fn a_tcp_sender_whose_messages_are_all_filtered_is_not_idle() {
+    let [port] = free_ports();
+    let input = format!("{{tcp_port: {port}, decode: syslog, topic: t, where: 'severity <= err'}}");
+    let engine = Setup::default().config(&format!("tcp: {{idle_timeout_ms: 1000}}\ninputs: [{input}]\n")).start();
+    let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
+    for _ in 0..100 {
+        client.write_all(b"<15>noise\n").unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(30));
+    }
+    assert_eq!(records(&wait_for_messages(&engine, 0, 100), 0)["filtered"], 100);
+    drop(client);
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn only_a_sample_of_undecodable_datagrams_is_dead_lettered() {
     let ([port], dir) = (free_ports(), DataDir::new());
     let input = format!("inputs: [{{udp_port: {port}, decode: flow, topic: flows, name: routers}}]\n");

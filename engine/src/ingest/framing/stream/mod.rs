@@ -132,9 +132,13 @@ impl Lines {
     }
 
     /// Reads frames, like a non-blocking `recv`. A connection error is reported as the end of the stream.
+    ///
+    /// Returns `EINTR` if a decoder has consumed a read without keeping a record, so that the caller gets to serve other
+    /// connections.
     pub(crate) fn receive(&mut self, socket: &OwnedFd, into: &mut [u8], flags: RecvFlags) -> Result<usize, Errno> {
         // Bytes may have arrived since the last call, and epoll reports them only once.
         self.is_socket_empty = false;
+        let mut has_read = false;
         loop {
             let frames = self.frames.filled();
             if !frames.is_empty() {
@@ -147,10 +151,13 @@ impl Lines {
             }
             if !self.needs_bytes {
                 self.encode();
-            } else if self.end == End::Open {
-                self.read_more(socket)?;
-            } else {
+            } else if self.end != End::Open {
                 return Ok(0);
+            } else if has_read && self.entry.decoder.is_some() {
+                return Err(Errno::INTR);
+            } else {
+                self.read_more(socket)?;
+                has_read = true;
             }
         }
     }
