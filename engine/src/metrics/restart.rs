@@ -53,6 +53,10 @@ impl Ledger {
         let carried = earlier.dlq.held.min(self.dlq.held_at_start);
         earlier.dlq.evicted += std::mem::take(&mut earlier.dlq.held) - carried;
         self.dlq.held_at_start -= carried;
+        // Flow data that was waiting for a template has been carried over, and this run counts it again.
+        for records in earlier.inputs.iter_mut().filter_map(|input| input.records.as_mut()) {
+            records.decoded -= std::mem::take(&mut records.waiting_for_template);
+        }
         if let (Ok(mut sum), Ok(earlier)) = (serde_json::to_value(&*self), serde_json::to_value(earlier)) {
             add_counts(&mut sum, earlier);
             *self = serde_json::from_value(sum).unwrap_or_else(|_| self.clone());

@@ -32,7 +32,7 @@ use tokio::task::JoinHandle;
 use super::page;
 use super::prometheus::{self, Readings, SlowReadings};
 use crate::engine::Control;
-use crate::handover::Role;
+use crate::handover::{Descriptors, Role};
 use crate::server::access::Identity;
 
 /// How long a scrape waits for metrics that need disk access. Prometheus's default scrape timeout is 10 s.
@@ -43,12 +43,21 @@ static DISK: Semaphore = Semaphore::const_new(1);
 
 /// Binds `address` and serves requests until the runtime shuts down. Returns the bound address.
 pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, String> {
-    start(address, control).map(|(bound, _)| bound)
+    // The engine's own table would keep the port open after the runtime has shut down.
+    start_in(&Descriptors::default(), address, control).map(|(bound, _)| bound)
 }
 
-/// Like [`serve`], but also returns the task that accepts connections.
+/// Like [`serve`], but keeps the port open across a restart, and also returns the task that accepts connections.
 pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinHandle<()>), String> {
-    let listener = control.descriptors().listen_alone(Role::Admin, address).and_then(TcpListener::from_std);
+    start_in(&control.descriptors().clone(), address, control)
+}
+
+fn start_in(
+    table: &Descriptors,
+    address: SocketAddr,
+    control: Control,
+) -> Result<(SocketAddr, JoinHandle<()>), String> {
+    let listener = table.listen_alone(Role::Admin, address).and_then(TcpListener::from_std);
     let listener = listener.map_err(|error| format!("cannot bind {address}: {error}"))?;
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
     let is_loopback = bound.ip().to_canonical().is_loopback();
