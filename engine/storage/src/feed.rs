@@ -332,7 +332,7 @@ impl LogProducer {
             self.linger = Linger::Since(since);
             return;
         }
-        if now >= since + self.linger_ns {
+        if matches!(self.linger, Linger::Since(_)) || now >= since + self.linger_ns {
             let _ = self.linger_start.compare_exchange(since, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
         self.current.lingered_ns = self.current.lingered_ns.max(now.saturating_sub(since));
