@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import unittest
 
-from eventstream.reconnect import Addresses, Addresses, Attempts, Policy
+from eventstream.reconnect import Addresses, Attempts, Policy
 
 
 class OutdatedNodes(unittest.TestCase):

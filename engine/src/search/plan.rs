@@ -1,6 +1,6 @@
 //! Validates and compiles a search.
 
-use std::ops::Range;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use eventstream_client::{Search, SearchError, SearchStart};
@@ -12,7 +12,7 @@ use crate::time;
 
 /// Maximum number of rows per interval. They are all in memory when they are ranked.
 pub(super) const ROWS_MAX: u64 = 100_000;
-const INTERVALS: Range<Duration> = Duration::from_millis(1)..Duration::from_secs(367 * 86_400);
+const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(366 * 86_400);
 
 /// The limits of one search.
 #[derive(Clone, Copy, Debug)]

@@ -373,6 +373,7 @@ fn write(mut policy: Policy<impl Outcomes>, status: &Status, number: usize) {
         lane.set_refused(policy.is_refusing_topics());
     }
     policy.flush(None);
+    status.note(number, policy.hold_reason().as_deref());
 }
 
 /// Reports the outcomes of events to the engine, and counts them.

@@ -30,9 +30,18 @@ impl Engine {
     pub async fn search(&self, caller: &Caller, search: &Search) -> Result<(RunningSearch, SearchItem), Problem> {
         let mut last = Err(Problem::invalid("no engine address is configured"));
         for node in &self.connector.nodes {
-            last = self.search_at(node, &caller.token, search).await;
-            if !last.as_ref().is_err_and(|problem| problem.is_unreachable() || problem.code == "unsupported") {
-                break;
+            match self.search_at(node, &caller.token, search).await {
+                Err(problem) if problem.is_unreachable() => last = Err(problem),
+                // The caller should retry if a newer node may serve it later.
+                Err(problem) if problem.code == "unsupported" => {
+                    if !last.as_ref().is_err_and(Problem::is_unreachable) {
+                        last = Err(problem);
+                    }
+                }
+                result => {
+                    last = result;
+                    break;
+                }
             }
         }
         last.inspect_err(|problem| self.attempts.note(&caller.token, problem))
