@@ -173,7 +173,7 @@ fn statsd_series_equal_those_of_the_reference() {
     let (package, scratch) = (target_directory().unwrap().join("npm"), tempfile::tempdir().unwrap());
     let install = ["install", "statsd@0.9.0", "--omit=optional", "--ignore-scripts", "--no-audit", "--prefix"];
     if let Err(error) = capture(tool("npm").args(install).arg(&package)) {
-        return skipped(TEST, &error.to_string());
+        return skipped("download_for_the_reference_statsd", &error.to_string());
     }
     let mut collectors = Collectors::start("decode: statsd, topic: t, flush: 24h", |port| {
         let backend = scratch.path().join("backend.js");

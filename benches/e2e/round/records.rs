@@ -84,7 +84,8 @@ impl Environment<'_> {
                 high = per_s;
             }
         }
-        Err(Error::failed(format!("it loses records even at {high:.0} per second")))
+        let best = best.map(|round| Round { is_paced: false, ..round });
+        best.ok_or_else(|| Error::failed(format!("it loses records even at {high:.0} per second")))
     }
 
     fn trial(&self, work: Work, per_s: Option<u64>, candidate: &Candidate, seconds: f64) -> Result<Trial> {

@@ -16,6 +16,9 @@ use super::{balanced, setup, take_over};
 
 #[test]
 fn the_number_of_sockets_and_their_addresses_can_change() {
+    if !super::can_buffer("the_number_of_sockets_and_their_addresses_can_change") {
+        return;
+    }
     let (dir, [udp_port, tcp_port]) = (DataDir::new(), free_ports());
     let layout = |(address, count): (&str, u32)| {
         let listen = format!("udp_address: '{address}', tcp_address: '{address}'");

@@ -56,6 +56,9 @@ fn wait_for_failures(engine: &Engine, count: u64) {
 
 #[test]
 fn a_successor_that_fails_before_the_commit_point_changes_nothing() {
+    if !super::can_buffer("a_successor_that_fails_before_the_commit_point_changes_nothing") {
+        return;
+    }
     let dir = DataDir::new();
     let engine = buffered(&dir).start();
     let (run_id, sender) = (engine.status()["run_id"].clone(), Sender::local(engine.udp_port(), 1000));
@@ -91,6 +94,9 @@ fn a_successor_that_fails_before_the_commit_point_changes_nothing() {
 
 #[test]
 fn the_engine_resumes_if_its_successor_exits_or_hangs_after_the_commit_point() {
+    if !super::can_buffer("the_engine_resumes_if_its_successor_exits_or_hangs_after_the_commit_point") {
+        return;
+    }
     let dir = DataDir::new();
     let setup = buffered(&dir);
     let mut engine = setup.start();

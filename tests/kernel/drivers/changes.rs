@@ -119,8 +119,8 @@ fn after_a_kill_under_load_the_same_command_has_zero_copy_again() {
 #[ignore = "runs in the emulated machine: cargo xtask vm"]
 fn a_takeover_keeps_zero_copy_and_loses_only_what_the_driver_resets() {
     const TAKEOVERS: u64 = 3;
-    /// The receive rings of the four queues, which are each reset when a socket closes and when one is bound.
-    const RESET_PACKETS_MAX: u64 = 2 * 4 * 1024;
+    /// The packets that arrive in a tenth of a second. Resetting the queues takes far less.
+    const RESET_PACKETS_MAX: u64 = 200;
     let (wire, dir) = (Wire::to("nic1"), tempfile::tempdir().unwrap());
     let setup = Setup::default().interface("nic1").taking_over(&dir.path().join("control.sock"));
     let setup = setup.config("udp: {receive_buffer_bytes: 67108864}\n");

@@ -51,5 +51,6 @@ pub fn in_full_run<T>(test: &str, prepare: impl FnOnce() -> eventstream_support:
         skipped(test, "it needs a large download, so only `cargo xtask verify --full` runs it");
         return None;
     }
-    prepare().inspect_err(|error| skipped(test, &error.to_string())).ok()
+    // This name is not on the list of allowed skips.
+    prepare().inspect_err(|error| skipped(&format!("download_for_{test}"), &error.to_string())).ok()
 }

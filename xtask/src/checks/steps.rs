@@ -26,7 +26,7 @@ const CHAOS_TESTS: &str = "cluster::chaos::";
 
 /// The browser test modules in `system`. These and `PACKAGE_TESTS` have their own steps, and the `servers` step runs
 /// all other modules.
-const BROWSER_TESTS: [&str; 2] = ["admin_page::", "live_page::"];
+const BROWSER_TESTS: [&str; 3] = ["admin_page::", "events_page::", "live_page::"];
 const PACKAGE_TESTS: [&str; 3] = ["package::", "kubernetes::", "releases::"];
 
 #[derive(Clone, Copy)]
@@ -100,9 +100,12 @@ pub const VERIFY: &[Step] = &[
     step("vm", "real NIC drivers and other kernels, emulated", &[], |context| vm::check(context.is_full)),
 ];
 
-/// Steps that run only with `verify --full` or when named explicitly. They use different features, so every dependency
-/// must be checked again.
-pub const FULL: &[Step] = &[step("embedding", "the library without the `cli` feature", &[], embedding)];
+/// Steps that run only with `verify --full` or when named explicitly. `restarts` needs a fast machine, and `embedding`
+/// must check every dependency again.
+pub const FULL: &[Step] = &[
+    step("restarts", "twenty takeovers at 100,000 datagrams per second", &[], restarts),
+    step("embedding", "the library without the `cli` feature", &[], embedding),
+];
 
 fn checked(command: &mut Command) -> Result<Outcome> {
     println!("    {}", shown(command));
@@ -144,6 +147,13 @@ fn doctests(context: &Context) -> Result<Outcome> {
         return Ok(Outcome::default());
     }
     selection(context, &["--doc"]).run_with_cargo()
+}
+
+fn restarts(context: &Context) -> Result<Outcome> {
+    const TARGETS: &[&str] = &["--test", "engine"];
+    build(context, TARGETS)?;
+    let environment = &[("EVENTSTREAM_TEST_FULL", "1")];
+    Selection { filters: &["restarts::"], environment, ..selection(context, TARGETS) }.run()
 }
 
 fn embedding(_: &Context) -> Result<Outcome> {
