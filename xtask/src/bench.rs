@@ -23,8 +23,8 @@ pub enum Bench {
     Core(Arguments),
     /// Compare the whole engine with other collectors, NATS, Redis and minimal receivers. Takes about twelve minutes.
     E2e(Arguments),
-    /// Compare the gateway with the native protocol, and its bridges with each target's own client. Takes about a
-    /// minute.
+    /// Compare the gateway with the native protocol, and its bridges with each target's own client. Downloads
+    /// ClickHouse and DuckDB, and takes over four minutes.
     Gateway(Arguments),
     /// Compare the client libraries and commands with the NATS JetStream clients. Takes about two minutes.
     Clients(Arguments),

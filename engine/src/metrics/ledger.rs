@@ -14,7 +14,8 @@ use crate::frame::Class;
 /// Counts keyed by reason. Reasons that never occurred are omitted.
 pub type ByReason = BTreeMap<&'static str, u64>;
 
-/// Reasons for dropping an event for a subscription: the client was too slow, or had disconnected.
+/// Reasons for dropping an event for a subscription: the client was too slow or had disconnected, or its filter ran out
+/// of time.
 const SUBSCRIPTION_DROPS: [(&str, Counter); 3] = [
     ("slow", Counter::SUBSCRIPTION_DROPPED_SLOW),
     ("gone", Counter::SUBSCRIPTION_DROPPED_GONE),

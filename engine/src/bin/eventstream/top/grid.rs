@@ -1,4 +1,4 @@
-//! Arranges the tables on the screen. Those that do not fit go on further pages.
+//! Arranges the tables on the screen. Tables that do not fit move to further pages.
 
 use std::ops::Range;
 
