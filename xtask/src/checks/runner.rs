@@ -12,6 +12,8 @@ use crate::build::cargo_for_tests;
 use crate::libtest;
 use crate::outcome::Outcome;
 
+const THREADS_VARIABLE: &str = "NEXTEST_TEST_THREADS";
+
 /// The tests to run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Selection<'a> {
@@ -34,6 +36,11 @@ impl Selection<'_> {
         let report = workspace_root().join("target/nextest/xtask/junit.xml");
         let _ = std::fs::remove_file(&report);
         let mut command = self.command(&["nextest", "run", "--profile", "xtask"])?;
+        if std::env::var_os(THREADS_VARIABLE).is_none() {
+            // The integration tests spend half of their time waiting.
+            let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
+            command.env(THREADS_VARIABLE, (cpu_count + 1).to_string());
+        }
         println!("    {}", shown(&command));
         let status = command.status().map_err(|error| Error::of_io(&shown(&command), &error))?;
         // There is no report if the build fails.
