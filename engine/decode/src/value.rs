@@ -77,8 +77,7 @@ impl Value<'_> {
     /// Parses a decimal number. Returns `Absent` for any other text.
     #[inline]
     pub(crate) fn parse_number(text: &[u8]) -> Self {
-        let float = || str::from_utf8(text).ok()?.parse().ok().map(Self::number);
-        decimal(text).map(Self::Unsigned).or_else(float).unwrap_or(Self::Absent)
+        decimal(text).map_or_else(|| parse_float(text).map_or(Self::Absent, Self::number), Self::Unsigned)
     }
 
     #[inline]
@@ -125,6 +124,33 @@ pub(crate) fn decimal(text: &[u8]) -> Option<u64> {
     text.iter().try_fold(0, push).filter(|_| !text.is_empty())
 }
 
+/// Parses a finite decimal number.
+#[inline(always)]
+pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
+    parse_short_float(text).or_else(|| parse_any_float(text))
+}
+
+/// Parses a number like `12` or `12.345` with at most 15 digits. The division rounds correctly, because a float holds
+/// both of its operands exactly.
+#[inline(always)]
+fn parse_short_float(text: &[u8]) -> Option<f64> {
+    let (mut digits, mut scale) = (0_i64, 0_i64);
+    for byte in Some(text).filter(|text| text.len() <= 15 && text.first().is_some_and(u8::is_ascii_digit))? {
+        match byte {
+            b'0'..=b'9' => (digits, scale) = (digits * 10 + i64::from(byte - b'0'), scale * 10),
+            b'.' if scale == 0 => scale = 1,
+            _ => return None,
+        }
+    }
+    Some(digits as f64 / scale.max(1) as f64)
+}
+
+#[inline(never)]
+fn parse_any_float(text: &[u8]) -> Option<f64> {
+    // The addition turns a negative zero into zero.
+    str::from_utf8(text).ok()?.parse().ok().filter(|number: &f64| number.is_finite()).map(|number| number + 0.0)
+}
+
 /// Splits `text` before the first byte for which `is_end` holds, or at its end.
 #[inline(always)]
 pub(crate) fn split_before(text: &[u8], is_end: impl Fn(u8) -> bool) -> (&[u8], &[u8]) {
@@ -139,5 +165,19 @@ pub(crate) trait Record {
     #[inline(always)]
     fn measure(&self, field: FieldId) -> Value<'_> {
         self.get(field)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn floats_parse_as_in_the_standard_library(text in "[0-9]{0,16}\\.?[0-9]{0,16}|[-+.e0-9]{0,6}") {
+            prop_assert_eq!(parse_float(text.as_bytes()), text.parse().ok().filter(|number: &f64| number.is_finite()));
+        }
     }
 }

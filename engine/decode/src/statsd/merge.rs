@@ -6,7 +6,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 
-use super::table::Measures;
+use super::table::{Measures, NEVER};
 use super::{Metric, MetricType, SeriesPlan, SeriesTable};
 use crate::rows::{Row, RowWriter, Window};
 use crate::value::{Address, Record, Value};
@@ -72,19 +72,16 @@ impl SeriesMerger {
     pub(crate) fn absorb(&mut self, table: &mut SeriesTable) {
         let outcome = table.apply_queue();
         debug_assert!(outcome.is_ok(), "only values that cannot be dropped stay in the queue");
-        let first = self.shares.len();
-        self.shares.extend(table.series.iter().map(|series| {
-            let (name, tags) = table.name_and_tags(&series.key);
+        let (first, mut counts) = (self.shares.len(), vec![0; table.series.len()]);
+        table.values().for_each(|(index, ..)| counts[index] += 1);
+        self.shares.extend(table.series.iter().zip(&table.keys).zip(counts).map(|((series, key), count)| {
+            let (name, tags) = table.name_and_tags(key);
             let mut tags: Vec<_> = tags.split(|&byte| byte == b',').filter(|tag| !tag.is_empty()).collect();
             tags.sort_unstable();
             tags.dedup();
-            let key = Key {
-                name: name.to_vec(),
-                tags: tags.join(&b','),
-                metric_type: series.key.metric_type,
-                source: series.key.source,
-            };
-            Share { key, measures: series.measures, values: Vec::new() }
+            let key =
+                Key { name: name.to_vec(), tags: tags.join(&b','), metric_type: key.metric_type, source: key.source };
+            Share { key, measures: series.measures, values: Vec::with_capacity(count) }
         }));
         table.values().for_each(|(index, bits, count)| self.shares[first + index].values.push((bits, count)));
         table.clear();
@@ -123,10 +120,9 @@ impl SeriesMerger {
         let measures = shares.iter().map(|share| &share.measures);
         let (value, updated_ns) = self.gauges.entry(shares[0].key.clone()).or_default();
         let latest =
-            measures.clone().filter(|measures| measures.set_ns.is_some()).max_by_key(|measures| measures.set_ns);
-        let set_ns = latest.and_then(|latest| latest.set_ns);
-        let changes =
-            measures.clone().filter(|measures| measures.set_ns.is_none() && Some(measures.updated_ns) >= set_ns);
+            measures.clone().filter(|measures| measures.set_ns != NEVER).max_by_key(|measures| measures.set_ns);
+        let set_ns = latest.map_or(NEVER, |latest| latest.set_ns);
+        let changes = measures.clone().filter(|measures| measures.set_ns == NEVER && measures.updated_ns >= set_ns);
         *value = latest.map_or(*value, |latest| latest.sum) + changes.map(|measures| measures.sum).sum::<f64>();
         *updated_ns = measures.map(|measures| measures.updated_ns).fold(0, i64::max);
         *value

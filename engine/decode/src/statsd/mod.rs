@@ -14,7 +14,7 @@ use crate::rows::{Column, Role};
 use crate::schema::{Kind, Schema};
 use crate::spec::Spec;
 use crate::topic::Topic;
-use crate::value::{Address, FieldId, Record, SOURCE, Value, split_before};
+use crate::value::{Address, FieldId, Record, SOURCE, Value, parse_float, split_before};
 
 pub(crate) const FIELDS: [(&str, Kind); 5] = [
     ("source", Kind::Address),
@@ -166,7 +166,7 @@ fn parse_line<'a>(
             if let [b'@', section @ ..] = section {
                 let rate;
                 (rate, rest) = split_before(section, |byte| byte == b'|' || byte == b':');
-                weight = Value::parse_number(rate).as_f64().filter(|rate| *rate >= 1e-12)?.recip();
+                weight = parse_float(rate).filter(|rate| *rate >= 1e-12)?.recip();
             } else {
                 rest = &section[memchr(b'|', section).unwrap_or(section.len())..];
             }
@@ -178,7 +178,7 @@ fn parse_line<'a>(
         for text in values.split(|&byte| byte == b':' && metric_type != MetricType::Set) {
             let value = match metric_type {
                 MetricType::Set => Some(f64::NAN),
-                _ => Value::parse_number(text).as_f64().filter(|value| *value >= 0.0 || code != b"ms"),
+                _ => parse_float(text).filter(|value| *value >= 0.0 || code != b"ms"),
             };
             let metric = value.map(|value| Metric { schema, source, name, tags, metric_type, text, value, weight });
             sink(metric.as_ref().ok_or(Dropped::Malformed));

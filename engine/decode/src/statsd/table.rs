@@ -3,18 +3,20 @@
 //! Timer values and set members are appended to a log, which causes no cache misses. Once the log is full they are
 //! counted in a hash map, timer values by logarithmic bucket, so memory no longer depends on the rate.
 //!
-//! A lookup misses the cache three times: at the bucket, the series and its name. Values are therefore queued, and the
-//! memory for a whole queue is loaded at once.
+//! A series is identified by a randomly seeded 96-bit hash of its key, so that a lookup never reads its name. That
+//! leaves two cache misses, at the bucket and at the series. Values are therefore queued, and the memory for a whole
+//! queue is loaded at once.
 //!
 //! **Overload**: values beyond the limits are dropped and counted.
 
-use std::hash::{BuildHasher, Hasher};
+use std::hash::BuildHasher;
 use std::hint::black_box;
 use std::sync::Arc;
 
 use foldhash::HashMap;
 use foldhash::fast::RandomState;
 use foldhash::quality::FixedState;
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::{Metric, MetricType, SERIES_BYTES_MAX, SeriesPlan};
 use crate::counts::Dropped;
@@ -28,6 +30,10 @@ const CELL_BITS: u32 = 40;
 const BUCKET_SHIFT: u32 = 46;
 const QUEUE_VALUES: usize = 64;
 const QUEUE_TEXT_BYTES: usize = 4 * SERIES_BYTES_MAX;
+pub(super) const NEVER: i64 = i64::MIN;
+
+/// The hash of a series' key.
+type Id = [u32; 3];
 
 /// The aggregated values of a series.
 #[derive(Clone, Copy, Debug)]
@@ -37,8 +43,8 @@ pub(super) struct Measures {
     pub(super) count: f64,
     pub(super) min: f64,
     pub(super) max: f64,
-    /// The time at which a gauge was last set. `None` if `sum` is only a relative change.
-    pub(super) set_ns: Option<i64>,
+    /// The time at which a gauge was last set, or [`NEVER`] if `sum` is only a relative change.
+    pub(super) set_ns: i64,
     pub(super) updated_ns: i64,
 }
 
@@ -60,18 +66,22 @@ impl Key {
     }
 }
 
+/// The part of a series that each value needs. It fills one cache line.
+#[repr(align(64))]
 pub(super) struct Series {
-    pub(super) key: Key,
+    id: Id,
     /// The next series in the bucket, counting from 1.
     next: u32,
     pub(super) measures: Measures,
 }
 
+const _: () = assert!(size_of::<Series>() == 64);
+
 /// A value that has not been added to its series yet.
 #[derive(Clone, Copy)]
 struct QueuedValue {
     key: Key,
-    bucket: usize,
+    id: Id,
     /// The bits of the value, or the hash of a set's member.
     bits: u64,
     weight: f64,
@@ -85,6 +95,8 @@ pub(crate) struct SeriesTable {
     /// The first series of each bucket, counting from 1.
     buckets: Vec<u32>,
     pub(super) series: Vec<Series>,
+    /// The key of each series.
+    pub(super) keys: Vec<Key>,
     text: Vec<u8>,
     /// A series index, and the bits of a value or the hash of a member.
     log: Vec<(u32, u64)>,
@@ -99,6 +111,7 @@ impl SeriesTable {
             hasher: RandomState::default(),
             buckets: vec![0; plan.max_series.next_power_of_two()],
             series: Vec::with_capacity(plan.max_series),
+            keys: Vec::with_capacity(plan.max_series),
             text: Vec::with_capacity(plan.max_series * KEY_BYTES + SERIES_BYTES_MAX),
             log: Vec::with_capacity(plan.max_values),
             cells: HashMap::with_capacity_and_hasher(plan.max_values, RandomState::default()),
@@ -115,13 +128,12 @@ impl SeriesTable {
         let (start, name_bytes, tags_bytes) = (self.queued_text.len() as u32, name.len() as u16, tags.len() as u16);
         self.queued_text.extend_from_slice(name);
         self.queued_text.extend_from_slice(tags);
-        let mut hasher = self.hasher.build_hasher();
-        hasher.write(name);
-        hasher.write(tags);
-        hasher.write_u128(source.0);
+        // Without tags, hash the datagram's bytes. Reading the copy would wait for the stores above.
+        let text = if tags.is_empty() { name } else { &self.queued_text[start as usize..] };
+        let hash = xxh3_128_with_seed(text, self.hasher.hash_one((source, metric_type as u8, name_bytes)));
         self.queue.push(QueuedValue {
             key: Key { source, metric_type, start, name_bytes, tags_bytes },
-            bucket: hasher.finish() as usize & (self.buckets.len() - 1),
+            id: [0, 32, 64].map(|shift| (hash >> shift) as u32),
             bits: match metric_type {
                 MetricType::Set => FixedState::default().hash_one(metric.text) >> (64 - CELL_BITS),
                 _ => metric.value.to_bits(),
@@ -142,12 +154,10 @@ impl SeriesTable {
     #[inline(never)]
     pub(super) fn apply_queue(&mut self) -> Result<(), Dropped> {
         // No unpredictable branch depends on these loads, so the CPU overlaps their cache misses.
-        let links = || self.queue.iter().map(|value| self.buckets[value.bucket] as usize);
-        let series = || links().filter_map(|link| self.series.get(link.saturating_sub(1)));
+        let links = || self.queue.iter().map(|value| self.buckets[self.bucket(value.id)] as usize);
         black_box(links().sum::<usize>());
-        black_box(series().fold(0, |loaded, series| loaded ^ series.measures.updated_ns ^ i64::from(series.key.start)));
-        let texts = series().map(|series| series.key.text(&self.text));
-        black_box(texts.fold(0, |loaded, text| loaded ^ text[0] ^ text[text.len() - 1]));
+        let series = links().filter_map(|link| self.series.get(link.saturating_sub(1)));
+        black_box(series.fold(0, |loaded, series| loaded ^ series.next));
         let mut outcome = Ok(());
         for index in 0..self.queue.len() {
             outcome = self.apply(self.queue[index]);
@@ -159,8 +169,8 @@ impl SeriesTable {
 
     #[inline(always)]
     fn apply(&mut self, queued: QueuedValue) -> Result<(), Dropped> {
-        let QueuedValue { key, bucket, bits, weight, is_relative, arrival_ns } = queued;
-        let index = self.find(bucket, &key).map_or_else(|| self.insert(bucket, key), Ok)?;
+        let QueuedValue { key, id, bits, weight, is_relative, arrival_ns } = queued;
+        let index = self.find(id).map_or_else(|| self.insert(id, key), Ok)?;
         match key.metric_type {
             MetricType::Timer => self.store(index, bits, BUCKET_SHIFT)?,
             MetricType::Set => self.store(index, bits, 0)?,
@@ -169,7 +179,7 @@ impl SeriesTable {
         let (measures, value) = (&mut self.series[index].measures, f64::from_bits(bits));
         match key.metric_type {
             MetricType::Counter => measures.sum += value * weight,
-            MetricType::Gauge if !is_relative => (measures.sum, measures.set_ns) = (value, Some(arrival_ns)),
+            MetricType::Gauge if !is_relative => (measures.sum, measures.set_ns) = (value, arrival_ns),
             MetricType::Gauge => measures.sum += value,
             MetricType::Timer => {
                 measures.sum += value;
@@ -187,28 +197,33 @@ impl SeriesTable {
     }
 
     #[inline(always)]
-    fn find(&self, bucket: usize, queued: &Key) -> Option<usize> {
-        let mut link = self.buckets[bucket];
+    fn bucket(&self, id: Id) -> usize {
+        id[0] as usize & (self.buckets.len() - 1)
+    }
+
+    #[inline(always)]
+    fn find(&self, id: Id) -> Option<usize> {
+        let mut link = self.buckets[self.bucket(id)];
         loop {
             let index = link.checked_sub(1)? as usize;
-            let Series { key, next, .. } = &self.series[index];
-            let kind = |key: &Key| (key.metric_type, key.source, key.name_bytes);
-            if kind(key) == kind(queued) && key.text(&self.text) == queued.text(&self.queued_text) {
+            if self.series[index].id == id {
                 return Some(index);
             }
-            link = *next;
+            link = self.series[index].next;
         }
     }
 
     #[inline(never)]
-    fn insert(&mut self, bucket: usize, queued: Key) -> Result<usize, Dropped> {
+    fn insert(&mut self, id: Id, queued: Key) -> Result<usize, Dropped> {
         let text = queued.text(&self.queued_text);
         if self.series.len() == self.plan.max_series || self.text.len() + text.len() > self.text.capacity() {
             return Err(Dropped::SeriesLimit);
         }
-        let measures = Measures { sum: 0.0, count: 0.0, min: f64::MAX, max: f64::MIN, set_ns: None, updated_ns: 0 };
+        let measures = Measures { sum: 0.0, count: 0.0, min: f64::MAX, max: f64::MIN, set_ns: NEVER, updated_ns: 0 };
         let key = Key { start: self.text.len() as u32, ..queued };
-        self.series.push(Series { key, next: self.buckets[bucket], measures });
+        let bucket = self.bucket(id);
+        self.series.push(Series { id, next: self.buckets[bucket], measures });
+        self.keys.push(key);
         self.buckets[bucket] = self.series.len() as u32;
         self.text.extend_from_slice(text);
         Ok(self.series.len() - 1)
@@ -234,7 +249,7 @@ impl SeriesTable {
         let cells = self.cells.iter().map(|(cell, &count)| {
             let (index, bits) = ((cell >> CELL_BITS) as usize, cell & ((1 << CELL_BITS) - 1));
             let middle = if bits == 0 { 0 } else { bits << BUCKET_SHIFT | 1 << (BUCKET_SHIFT - 1) };
-            (index, if self.series[index].key.metric_type == MetricType::Timer { middle } else { bits }, count)
+            (index, if self.keys[index].metric_type == MetricType::Timer { middle } else { bits }, count)
         });
         self.log.iter().map(|&(index, bits)| (index as usize, bits, 1)).chain(cells)
     }
@@ -242,6 +257,7 @@ impl SeriesTable {
     pub(super) fn clear(&mut self) {
         self.buckets.fill(0);
         self.series.clear();
+        self.keys.clear();
         self.text.clear();
         self.log.clear();
         self.cells.clear();
