@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use eventstream::frame::Priority;
-use eventstream_tests::client::event;
+use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Setup, count};
 use eventstream_tests::subscriber::Subscriber;
 
@@ -71,6 +71,17 @@ fn without_multi_buffer_jumbo_datagrams_use_the_kernel_socket() {
         let datagram = event(Priority::High, "t", &text(8_000));
         link.at_sender(move || UdpSocket::bind("0.0.0.0:0").unwrap().send_to(&datagram, to).unwrap());
         engine.wait_until("the datagram", |report| count(report, "/datagrams/socket_received") == 1);
+        engine.drain().assert_balanced();
+    });
+}
+
+#[test]
+fn raising_the_mtu_of_a_running_engine_logs_that_it_needs_a_restart() {
+    with_host("raising_the_mtu_of_a_running_engine_logs_that_it_needs_a_restart", 1, |_| {
+        ip(&format!("link set {ENGINE} mtu 1500")).unwrap();
+        let engine = Setup::default().interface(ENGINE).start();
+        ip(&format!("link set {ENGINE} mtu 3000")).unwrap();
+        assert!(engine.wait_for_log("the MTU was raised", WAIT_TIMEOUT).is_some());
         engine.drain().assert_balanced();
     });
 }

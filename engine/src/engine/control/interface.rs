@@ -39,6 +39,7 @@ impl ControlPlane {
         interfaces.extend(guarded.config.xdp.interface.as_deref());
         guarded.links.check(&interfaces);
         let Some(nic) = &mut guarded.nic else { return };
+        guarded.links.check_mtu(&nic.interface, guarded.config.xdp.frame_bytes);
         // The netlink events are not needed, because `follow` and `keep` below compare the current state.
         if let Err(error) = nic.watch.poll() {
             return tracing::error!(target: LOG_TARGET, %error, "cannot read from netlink; address and link changes will not be detected");

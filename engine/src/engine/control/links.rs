@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 
 use crate::metrics::InterfaceReport;
-use crate::nic::LinkStatus;
+use crate::nic::{Interface, LinkStatus};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::interface";
 
@@ -20,6 +20,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct Links {
     known: BTreeMap<String, Option<LinkStatus>>,
     next_check: Option<Instant>,
+    /// The largest MTU of the XDP interface that its queues were set up for, or that has been reported.
+    xdp_mtu: Option<u32>,
 }
 
 impl Links {
@@ -39,6 +41,19 @@ impl Links {
             };
             log_change(name, self.known.get(*name), status.as_ref());
             self.known.insert((*name).to_owned(), status);
+        }
+    }
+
+    /// Warns if the MTU of the XDP interface has outgrown the packet size that was chosen at startup.
+    pub fn check_mtu(&mut self, interface: &Interface, frame_bytes: u32) {
+        let known = self.xdp_mtu.get_or_insert(interface.mtu);
+        if interface.mtu > *known && interface.jumbo_packet_bytes(frame_bytes).is_some() {
+            *known = interface.mtu;
+            tracing::warn!(
+                target: LOG_TARGET, interface = %interface.name, mtu = interface.mtu,
+                "the MTU was raised; larger packets use the kernel socket, and native XDP may be unavailable, until \
+                 you restart the engine"
+            );
         }
     }
 
