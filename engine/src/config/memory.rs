@@ -4,6 +4,10 @@ use super::findings::Findings;
 use super::{Config, rules};
 
 const MIB: u64 = 1 << 20;
+/// All searches together may use one part in this many of the memory limit.
+const SEARCHES_SHARE: u64 = 8;
+/// The same for the backlogs of all subscribers. A backlog's buffer can be twice as large as its content.
+const BACKLOGS_SHARE: u64 = 16;
 
 /// A function that halves one buffer size and returns the new value, or `None` if the size is already at its minimum.
 type Halve = fn(&mut Config) -> Option<u64>;
@@ -33,7 +37,8 @@ fn halve<T: Copy + Ord + From<u8> + Into<u64> + std::ops::Div<Output = T>>(size:
 }
 
 impl Config {
-    /// Halves the default buffer sizes `halvings` times, and adds a warning that lists the affected keys.
+    /// Halves the default buffer sizes `halvings` times, and adds a warning that lists the affected keys. Limits
+    /// searches and subscribers' backlogs to a share of `limit_bytes`, unless that is zero.
     ///
     /// Sizes that are set in the file are left unchanged. No size is reduced below the minimum that the rest of the
     /// configuration requires.
@@ -47,6 +52,11 @@ impl Config {
             lowered.extend(size.map(|size| format!("{key}: {size}")));
         }
         self.topics = topics;
+        self.places.memory_limit_bytes = Some(limit_bytes).filter(|limit| *limit > 0);
+        if limit_bytes > 0 && !self.places.has("search.memory_bytes") {
+            let share_bytes = limit_bytes / SEARCHES_SHARE / u64::from(self.search.concurrent.max(1));
+            self.search.memory_bytes = self.search.memory_bytes.min(share_bytes.max(MIB));
+        }
         if !lowered.is_empty() {
             self.places.warnings.push(format!(
                 "the cgroup's memory limit is {} MiB, so these defaults were reduced: {}. Set a key explicitly to \
@@ -55,6 +65,22 @@ impl Config {
                 lowered.join(", ")
             ));
         }
+    }
+
+    /// Adds a warning that the buffers, at their smallest defaults, need `needed_bytes` when they are all full.
+    #[doc(hidden)]
+    pub fn warn_of_excess_memory(&mut self, needed_bytes: u64) {
+        self.places.warnings.push(format!(
+            "the engine needs {} MiB if all of its buffers fill up, which exceeds the cgroup's memory limit; the \
+             kernel may then kill it. Raise the limit, or lower limits.frame_bytes",
+            needed_bytes.div_ceil(MIB)
+        ));
+    }
+
+    /// Returns the limit for the backlogs of all subscribers together, if there is one.
+    pub(crate) fn all_backlogs_bytes(&self) -> Option<u64> {
+        let limit_bytes = self.places.memory_limit_bytes.filter(|_| !self.places.has("subscriptions.backlog_bytes"));
+        limit_bytes.map(|limit| limit / BACKLOGS_SHARE)
     }
 
     fn try_halve(&mut self, key: &str, halve: Halve) -> Option<u64> {
@@ -89,6 +115,17 @@ mod tests {
         let warning = config.warnings().join("\n");
         assert!(warning.contains("128 MiB") && warning.contains("dedup.capacity: 131072"), "{warning}");
         assert!(!warning.contains("tcp.slots"), "{warning}");
+    }
+
+    #[test]
+    fn searches_and_backlogs_get_a_share_of_the_limit_unless_they_are_configured() {
+        let limits = |config: Config| (config.search.memory_bytes, config.all_backlogs_bytes());
+        assert_eq!(limits(shrunk("search: {concurrent: 2}")), (8 * MIB, Some(8 * MIB)));
+        let configured = "search: {memory_bytes: 64MiB}\nsubscriptions: {backlog_bytes: 4MiB}";
+        assert_eq!(limits(shrunk(configured)), (64 * MIB, None));
+        let mut unlimited = Config::default();
+        unlimited.shrink_default_buffers(0, 0);
+        assert_eq!(limits(unlimited), (128 * MIB, None));
     }
 
     #[test]

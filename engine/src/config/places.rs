@@ -12,6 +12,8 @@ pub struct Places {
     overrides: HashMap<&'static str, &'static str>,
     /// Warnings about the file's text that cannot be derived from the parsed values.
     pub(super) warnings: Vec<String>,
+    /// The cgroup's memory limit, if the defaults were fitted to one.
+    pub(super) memory_limit_bytes: Option<u64>,
 }
 
 /// Always returns `true`, so that comparing two configurations ignores where their values came from.

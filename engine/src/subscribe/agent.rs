@@ -54,6 +54,17 @@ pub struct DeliveryLimits {
     pub subs_per_connection: usize,
     /// Maximum number of bytes buffered for one socket.
     pub backlog_bytes: usize,
+    /// Maximum number of bytes buffered for all sockets together.
+    pub all_backlogs_bytes: Option<usize>,
+}
+
+impl DeliveryLimits {
+    /// Returns the maximum backlog for each of `client_count` sockets.
+    fn backlog_bytes_of(&self, client_count: usize) -> usize {
+        const BACKLOG_BYTES_MIN: usize = 64 << 10;
+        let share_bytes = self.all_backlogs_bytes.map_or(usize::MAX, |all| all / client_count.max(1));
+        self.backlog_bytes.min(share_bytes.max(BACKLOG_BYTES_MIN))
+    }
 }
 
 /// The parameters for creating a [`DeliveryAgent`].

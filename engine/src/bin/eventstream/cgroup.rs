@@ -73,29 +73,37 @@ fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> 
 /// Lowers the default buffer sizes until the engine fits the memory limit of its cgroup.
 pub fn fit_memory_limit(config: &mut Config) {
     // A reload must get the same sizes as the running engine, even if the limit has changed.
-    static HALVINGS: OnceLock<(u32, u64)> = OnceLock::new();
-    let (halvings, limit_bytes) = *HALVINGS.get_or_init(|| {
-        let limit_bytes = Limits::of(None).memory_bytes;
-        limit_bytes.and_then(|limit| Some((halvings_for(config, limit)?, limit))).unwrap_or_default()
-    });
-    config.shrink_default_buffers(halvings, limit_bytes);
+    static FIT: OnceLock<Option<Fit>> = OnceLock::new();
+    let Some(fit) = FIT.get_or_init(|| Fit::find(config, Limits::of(None).memory_bytes?)) else { return };
+    config.shrink_default_buffers(fit.halvings, fit.limit_bytes);
+    if fit.needed_bytes > fit.limit_bytes {
+        config.warn_of_excess_memory(fit.needed_bytes);
+    }
 }
 
-/// Returns how many times the default buffer sizes must be halved to fit the memory limit, or `None` if no layout can
-/// be planned for the configuration.
-fn halvings_for(config: &Config, limit_bytes: u64) -> Option<u32> {
-    const HALVINGS_MAX: u32 = 3;
-    // The rest is for socket buffers and the page cache, which count against the limit too.
-    let budget_bytes = limit_bytes / 8 * 7;
-    let (machine, (nic, _)) = (Machine::discover(), Nic::wanted(config).ok()?);
-    for halvings in 0..HALVINGS_MAX {
-        let mut smaller = config.clone();
-        smaller.shrink_default_buffers(halvings, limit_bytes);
-        if Plan::derive(&smaller, &machine, &nic).ok()?.memory_bytes() <= budget_bytes {
-            return Some(halvings);
-        }
+/// The reduction of the default buffer sizes for a memory limit.
+struct Fit {
+    limit_bytes: u64,
+    halvings: u32,
+    /// The engine's memory use after the reduction, with all buffers full.
+    needed_bytes: u64,
+}
+
+impl Fit {
+    /// Finds the smallest reduction that fits, or else the largest. Returns `None` if no layout can be planned.
+    fn find(config: &Config, limit_bytes: u64) -> Option<Self> {
+        const HALVINGS_MAX: u32 = 3;
+        // The rest is for socket buffers and the page cache, which count against the limit too.
+        let budget_bytes = limit_bytes / 8 * 7;
+        let (machine, (nic, _)) = (Machine::discover(), Nic::wanted(config).ok()?);
+        let mut fits = (0..=HALVINGS_MAX).map_while(|halvings| {
+            let mut smaller = config.clone();
+            smaller.shrink_default_buffers(halvings, limit_bytes);
+            let needed_bytes = Plan::derive(&smaller, &machine, &nic).ok()?.memory_bytes();
+            Some(Self { limit_bytes, halvings, needed_bytes })
+        });
+        fits.find(|fit| fit.needed_bytes <= budget_bytes || fit.halvings == HALVINGS_MAX)
     }
-    Some(HALVINGS_MAX)
 }
 
 #[cfg(test)]

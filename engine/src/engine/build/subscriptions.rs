@@ -123,6 +123,7 @@ impl Subscribing {
             limits: DeliveryLimits {
                 subs_per_connection: config.per_connection as usize,
                 backlog_bytes: config.backlog_bytes as usize,
+                all_backlogs_bytes: context.config.all_backlogs_bytes().map(|bytes| bytes as usize),
             },
             kept: durable,
             readers,

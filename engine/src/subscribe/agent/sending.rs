@@ -28,7 +28,7 @@ impl DeliveryAgent {
         self.follow_cluster();
         let mut count = 0;
         if self.now >= self.disk_retry_at {
-            let (room, mut touched) = (self.spec.limits.backlog_bytes / 2, Vec::new());
+            let (room, mut touched) = (self.spec.limits.backlog_bytes_of(self.clients.len()) / 2, Vec::new());
             let mut context = DeliveryContext {
                 clients: &mut self.clients,
                 counters: &mut self.counters,
@@ -164,7 +164,7 @@ impl DeliveryAgent {
     /// Sends each fan-out's encoded events to its members.
     pub(super) fn send_fan_outs(&mut self) {
         let touched = self.fan_outs.take_touched();
-        let (backlog, mut matched) = (self.spec.limits.backlog_bytes, 0);
+        let (backlog, mut matched) = (self.spec.limits.backlog_bytes_of(self.clients.len()), 0);
         let (mut blocked, mut left_behind) = (Vec::new(), Vec::new());
         for place in &touched {
             let Some(fan_out) = self.fan_outs.get_mut(*place) else { continue };
@@ -244,7 +244,7 @@ impl DeliveryAgent {
             return 0;
         }
         let (mut count, mut caught_up, mut failed) = (0, Vec::new(), None);
-        let room = self.spec.limits.backlog_bytes / 2;
+        let room = self.spec.limits.backlog_bytes_of(self.clients.len()) / 2;
         for ((connection, sub), cursor) in &mut self.cursors {
             let Some(client) = self.clients.get_mut(connection) else { continue };
             if client.waiting_bytes() > 0 {
