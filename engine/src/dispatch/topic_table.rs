@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 
@@ -265,6 +265,7 @@ pub struct TopicTableCell {
     windows: Arc<WindowProfiles>,
     /// Window limits for unconfigured batch topics.
     unnamed_window: Option<WindowLimits>,
+    has_realtime: Arc<AtomicBool>,
     current: ArcSwap<TopicTable>,
     control: std::sync::Mutex<ControlState>,
 }
@@ -293,6 +294,7 @@ impl TopicTableCell {
             version: AtomicU64::new(0),
             windows: Arc::new(windows),
             unnamed_window,
+            has_realtime: Arc::new(has_realtime(entries).into()),
             current: ArcSwap::new(table),
             control: std::sync::Mutex::new(control),
         })
@@ -306,6 +308,7 @@ impl TopicTableCell {
         let table = Arc::new(TopicTable::build(entries, parser, numbers, &assigned));
         let count = table.len();
         snapshots.push(table.clone());
+        self.has_realtime.store(has_realtime(entries), Ordering::Relaxed);
         self.current.store(table);
         // Release: pairs with the Acquire in `newer_than`.
         self.version.fetch_add(1, Ordering::Release);
@@ -345,12 +348,21 @@ impl TopicTableCell {
         self.current.load().find(hash, || topic).map_or_else(|| shape.priority().class(), |found| found.class)
     }
 
+    /// Returns a flag that is set while the table contains a realtime topic.
+    pub(crate) fn has_realtime(&self) -> Arc<AtomicBool> {
+        self.has_realtime.clone()
+    }
+
     /// Returns whether a table newer than `version` has been published. This is a single load, done once per duty
     /// cycle.
     #[inline]
     pub fn newer_than(&self, version: u64) -> bool {
         self.version.load(Ordering::Acquire) != version
     }
+}
+
+fn has_realtime(entries: &[TopicEntry]) -> bool {
+    entries.iter().any(|entry| entry.class == Class::Realtime)
 }
 
 fn wanted(unnamed: Option<WindowLimits>, entries: &[TopicEntry]) -> impl Iterator<Item = WindowLimits> {

@@ -57,6 +57,7 @@ impl std::error::Error for EngineError {}
 pub struct EngineBuilder<F> {
     config: Config,
     handlers: F,
+    has_custom_handlers: bool,
     holds_clients: bool,
 }
 
@@ -70,7 +71,12 @@ pub struct Engine {
 impl Engine {
     /// Returns a builder with the default configuration and the default handler.
     pub fn builder() -> EngineBuilder<fn(Class, usize) -> CountingHandler> {
-        EngineBuilder { config: Config::default(), handlers: |_, _| CountingHandler::default(), holds_clients: false }
+        EngineBuilder {
+            config: Config::default(),
+            handlers: |_, _| CountingHandler::default(),
+            has_custom_handlers: false,
+            holds_clients: false,
+        }
     }
 
     /// Returns a handle for monitoring and controlling the engine from other threads.
@@ -120,7 +126,7 @@ impl<F: HandlerFactory> EngineBuilder<F> {
 
     /// Sets the handler factory. It is called once per worker, with the worker's class and index.
     pub fn handlers<G: HandlerFactory>(self, handlers: G) -> EngineBuilder<G> {
-        EngineBuilder { config: self.config, handlers, holds_clients: self.holds_clients }
+        EngineBuilder { config: self.config, handlers, has_custom_handlers: true, holds_clients: self.holds_clients }
     }
 
     /// Delays accepting TCP clients until [`Control::admit_clients`] is called, so that the application can finish its

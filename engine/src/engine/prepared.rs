@@ -161,7 +161,7 @@ impl<F: HandlerFactory> PreparedEngine<F> {
             follows_another,
             earlier,
         } = self;
-        let EngineBuilder { config, mut handlers, holds_clients } = builder;
+        let EngineBuilder { config, mut handlers, has_custom_handlers, holds_clients } = builder;
         let run_id =
             format!("{:016x}", std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), Instant::now()));
         let is_restart = !inherited.is_empty();
@@ -180,6 +180,7 @@ impl<F: HandlerFactory> PreparedEngine<F> {
         }
         let inherited_udp = descriptors.inherited_udp();
         let mut context = Context::new(&config, &plan, clock.clone(), run_id.clone())?;
+        context.has_custom_handlers = has_custom_handlers;
         (context.access, context.descriptors, context.reserved) = (access.clone(), descriptors.clone(), reserved);
         (context.is_restart, context.previous_ids) = (is_restart, previous.as_mut().and_then(State::take_ids));
         let carried = previous.as_mut().map(|state| std::mem::take(&mut state.inputs)).unwrap_or_default();

@@ -6,12 +6,16 @@
 //!
 //! - **Thread**: the ingest agent's thread.
 //! - **Overload**: if a read does not empty the source, the next read follows immediately.
-//! - **Invariant**: no event is delayed by more than `layout.coalesce_us`, and the delay is short enough to avoid
-//!   overflowing the kernel's buffer.
+//! - **Invariant**: no event reaches a handler or a subscriber more than `layout.coalesce_us` later than it otherwise
+//!   would, and the delay is short enough to avoid overflowing the kernel's buffer.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::Intake;
 use crate::frame::{Class, FrameView, ParsedFrame, Shape};
 use crate::runtime::clock::Nanos;
+use crate::storage::LingerDeadline;
 
 /// Minimum expected batch size for a delay to be worthwhile, in datagrams.
 const BATCH_MIN: u64 = 4;
@@ -34,6 +38,27 @@ const DATAGRAM_BUFFER_BYTES: usize = 2304;
 /// A function that returns an event's class, given its topic hash, shape and topic.
 pub(crate) type ClassOf = Box<dyn Fn(u32, Shape, &[u8]) -> Class + Send>;
 
+/// The time that events wait for the event log's next sync. Nothing observes a logged event before then, so an input's
+/// datagrams can spend this time in their socket instead, and share one wakeup with the sync.
+pub(crate) struct LogWait {
+    pub linger_ns: Nanos,
+    pub deadline: LingerDeadline,
+    /// Whether any configured topic is realtime, so that an input's event may bypass the log.
+    pub has_realtime_topics: Arc<AtomicBool>,
+}
+
+/// The kind of datagrams that a source receives, which determines how long they may wait.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Traffic {
+    /// Frames, or any mix of traffic.
+    #[default]
+    Mixed,
+    /// The payloads of one input, which become events.
+    Input,
+    /// The payloads of one input, which only count in summaries or statsd series.
+    Aggregated,
+}
+
 /// Schedules the next read of one socket or rx ring.
 #[derive(Debug, Default)]
 pub(super) struct Coalescer {
@@ -50,8 +75,11 @@ pub(super) struct Coalescer {
     /// Whether any datagram has arrived since the source was last empty.
     has_arrivals: bool,
     realtime_until_ns: Nanos,
-    /// Whether the source's datagrams only count in summaries or statsd series.
-    pub is_aggregated: bool,
+    /// The time by which the datagrams that are waiting for the next read must reach the log writer.
+    next_log_due_ns: Option<Nanos>,
+    /// The same for the datagrams that have been read, until the workers are told.
+    log_due_ns: Option<Nanos>,
+    pub traffic: Traffic,
 }
 
 impl Coalescer {
@@ -99,7 +127,20 @@ impl Coalescer {
                 self.realtime_until_ns = now + REALTIME_HOLD_NS;
                 self.stop();
             }
-            self.record(sampler.budget_ns, now, count as u64, is_empty);
+            let budget_ns = sampler.budget_for(self.traffic);
+            self.record(budget_ns, now, count as u64, is_empty);
+            let uses_log_wait = self.traffic == Traffic::Input && self.next_read_ns > now + sampler.budget_ns;
+            let next = uses_log_wait.then_some(now + budget_ns);
+            self.log_due_ns = self.log_due_ns.or(std::mem::replace(&mut self.next_log_due_ns, next));
+        }
+    }
+
+    /// Deducts the time that the datagrams waited from the log's wait. Call this once they have all been ingested, so
+    /// that they share a sync.
+    #[inline]
+    pub fn after_burst(&mut self, intake: &Intake, now: Nanos) {
+        if let (Some(due), Some(log)) = (self.log_due_ns.take(), &intake.realtime.log) {
+            log.deadline.set(now, due);
         }
     }
 
@@ -110,7 +151,6 @@ impl Coalescer {
         if elapsed_ns >= WINDOW_NS {
             let gap_ns = elapsed_ns / std::mem::take(&mut self.window_count).max(1);
             let batch = BATCH_MAX.min(self.capacity / 4);
-            let budget_ns = if self.is_aggregated { AGGREGATED_FACTOR * budget_ns } else { budget_ns };
             let delay_ns = budget_ns.min(self.fill_ns).min(gap_ns.saturating_mul(batch));
             let pays = delay_ns >= DELAY_MIN_NS.max(gap_ns.saturating_mul(BATCH_MIN)) && now >= self.realtime_until_ns;
             self.delay_ns = if pays { delay_ns } else { 0 };
@@ -129,6 +169,7 @@ pub(super) struct RealtimeSampler {
     /// Maximum delay, or zero if the agent does not coalesce wakeups.
     budget_ns: Nanos,
     class_of: Option<ClassOf>,
+    log: Option<LogWait>,
     samples_left: usize,
     has_found: bool,
 }
@@ -137,6 +178,17 @@ impl RealtimeSampler {
     /// Performs a dummy class lookup at startup, because the first lookup on each thread allocates memory.
     pub fn start(&self) {
         self.class_of.iter().for_each(|class_of| _ = class_of(0, Shape::default(), b""));
+    }
+
+    /// Returns the maximum delay for `traffic`.
+    #[inline]
+    fn budget_for(&self, traffic: Traffic) -> Nanos {
+        // Relaxed: seeing a reload late only affects the length of one delay.
+        match (traffic, self.log.as_ref().filter(|log| !log.has_realtime_topics.load(Ordering::Relaxed))) {
+            (Traffic::Aggregated, _) => AGGREGATED_FACTOR * self.budget_ns,
+            (Traffic::Input, Some(log)) => self.budget_ns + log.linger_ns,
+            (Traffic::Input | Traffic::Mixed, _) => self.budget_ns,
+        }
     }
 
     #[inline]
@@ -161,8 +213,8 @@ impl RealtimeSampler {
 
 impl Intake {
     /// Allows the agent's sources to delay a read by up to `budget_ns`.
-    pub(crate) fn with_coalescing(mut self, budget_ns: Nanos, class_of: ClassOf) -> Self {
-        self.realtime = RealtimeSampler { budget_ns, class_of: Some(class_of), ..RealtimeSampler::default() };
+    pub(crate) fn with_coalescing(mut self, budget_ns: Nanos, class_of: ClassOf, log: Option<LogWait>) -> Self {
+        self.realtime = RealtimeSampler { budget_ns, class_of: Some(class_of), log, ..RealtimeSampler::default() };
         self
     }
 }
@@ -201,9 +253,17 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_that_are_only_aggregated_wait_longer() {
-        let mut coalescer = Coalescer { is_aggregated: true, ..Coalescer::for_socket(16 << 20) };
-        assert_eq!(largest_read(&mut coalescer, 100_000), 100);
+    fn datagrams_wait_longer_only_if_nothing_can_observe_the_delay() {
+        let budgets = |has_realtime_topics: Option<bool>| {
+            let log = has_realtime_topics.map(|has_any| LogWait {
+                linger_ns: 5,
+                deadline: LingerDeadline::default(),
+                has_realtime_topics: Arc::new(has_any.into()),
+            });
+            let sampler = RealtimeSampler { budget_ns: 1, log, ..RealtimeSampler::default() };
+            [Traffic::Mixed, Traffic::Input, Traffic::Aggregated].map(|traffic| sampler.budget_for(traffic))
+        };
+        assert_eq!([None, Some(false), Some(true)].map(budgets), [[1, 1, 10], [1, 6, 10], [1, 1, 10]]);
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub mod xdp;
 
 pub use crate::runtime::DrainStatus;
 pub use changes::Changes;
+pub(crate) use coalescing::LogWait;
 pub use intake::{Arrival, Intake, IntakeSpec};
 pub use released::*;
 

@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering;
 
 pub(crate) use self::ports::UdpRestartStep;
 pub use self::ports::{GroupChange, UdpChange, UdpPorts};
-use super::coalescing::Coalescer;
+use super::coalescing::{Coalescer, Traffic};
 use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
 use super::readiness::Readiness;
 use super::senders::Gate;
@@ -48,6 +48,8 @@ const SLOT_PAUSE_NS: Nanos = 1_000_000;
 /// The limit is needed because one coalesced message can contain thousands of small frames. The value corresponds to 64
 /// datagrams of 1.5 kB with 64-byte events.
 const BURST_EVENTS: usize = 2048;
+/// The same limit for an input. Its events are larger, and decoding writes them to slots of their own.
+const INPUT_BURST_EVENTS: usize = 128;
 /// Batch size after a read that found no messages. It is small because every header must be initialized even if no
 /// message arrives.
 const FIRST_BATCH: usize = 8;
@@ -354,7 +356,11 @@ impl Backend for UdpBackend {
         self.waits_for = self.waits_for.filter(|lane| intake.is_congested(*lane));
         let reads = self.waits_for.is_none() && self.pending.is_empty() && self.is_due(state, cycle);
         if reads {
-            self.coalescer.is_aggregated = self.input().is_some_and(|to| intake.only_aggregates(to));
+            self.coalescer.traffic = match self.input() {
+                Some(to) if intake.only_aggregates(to) => Traffic::Aggregated,
+                Some(_) => Traffic::Input,
+                None => Traffic::Mixed,
+            };
             self.coalescer.before_read(intake);
             let read = self.read(intake);
             done = read - self.pending.len(); // truncated datagrams and copies
@@ -373,7 +379,7 @@ impl Backend for UdpBackend {
             };
             done += datagrams;
             self.waits_for = intake.take_congested_lane().filter(|_| self.is_input);
-            if intake.is_blocked() || events >= BURST_EVENTS {
+            if intake.is_blocked() || events >= if self.is_input { INPUT_BURST_EVENTS } else { BURST_EVENTS } {
                 break;
             }
         }
@@ -382,6 +388,9 @@ impl Backend for UdpBackend {
         }
         if reads && !self.should_refuse {
             self.coalescer.after_read(intake, cycle.now, done, self.next_poll != 0);
+        }
+        if self.pending.is_empty() && self.next_poll != 0 {
+            self.coalescer.after_burst(intake, cycle.now);
         }
         let waits = self.starving || self.waits_for.is_some() || self.is_suspended(state);
         self.needs_wakeups = !waits && self.coalescer.deadline().is_none();

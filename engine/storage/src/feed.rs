@@ -11,14 +11,18 @@
 //!   gets a few large batches, and a fast disk gets small batches with low latency. The exception is a small
 //!   batch that no client waits for, which may [linger](LogProducer::with_linger).
 
+mod linger;
+
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use eventstream_core::clock::Nanos;
 use eventstream_core::frame::Class;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::waker::Waker;
 
+use self::linger::Linger;
+pub use self::linger::LingerDeadline;
 use super::format::{self, Prefix, RecordView, event_bytes};
 use super::replay::REPLAYED_MAX;
 
@@ -31,11 +35,6 @@ const FRAMES_PER_BATCH_MIN: usize = 2;
 /// Maximum number of frames per worker that can be waiting to be logged. The disk needs more than a second to write
 /// this many, so a larger limit would only delay acknowledgements.
 pub const OUTSTANDING_MAX: usize = 1 << 18;
-/// Batch size above which a batch is handed over without delay, because waking the writer is cheap compared with
-/// writing that much data.
-const LINGER_BYTES: usize = 128 << 10;
-/// Interval at which a worker polls the log writer for results when batches are allowed to linger.
-const OUTCOME_POLL_NS: Nanos = 20_000_000;
 
 /// A buffer of consecutive records that have not been assigned offsets yet.
 #[derive(Debug)]
@@ -135,20 +134,8 @@ pub struct LogProducer {
     waits: Arc<AtomicBool>,
     /// Wakes the log writer's runner.
     waker: Option<Waker>,
-    linger_ns: Nanos,
     linger: Linger,
-    /// Time since which any worker's batch has been lingering, or zero. Relaxed, because it publishes no other data.
-    linger_start: Arc<AtomicU64>,
     polls: Arc<AtomicBool>,
-}
-
-/// The handover state of the current batch.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Linger {
-    NotStarted,
-    Since(Nanos),
-    /// The batch is handed over as soon as possible.
-    Over,
 }
 
 /// The log writer's end of a feed.
@@ -201,27 +188,13 @@ pub fn feed(
         largest: event_bytes(frame_bytes_max),
         waits: Arc::default(),
         waker: writer,
-        linger_ns: 0,
-        linger: Linger::NotStarted,
-        linger_start: Arc::default(),
+        linger: Linger::default(),
         polls: polls.clone(),
     };
     (sender, LogConsumer { full: filled, empty: back, settled: settled_in, waker: worker, polls })
 }
 
 impl LogProducer {
-    /// Lets [`publish_when_due`](Self::publish_when_due) hold a small batch back for `linger_ns`, so that the writer
-    /// wakes up once per sync instead of once per event. The writer deducts this time from its sync interval.
-    pub fn with_linger(self, linger_ns: Nanos) -> Self {
-        Self { linger_ns, ..self }
-    }
-
-    /// Makes the batches of all workers with the same `linger_start` due together. Otherwise an event could be logged
-    /// before one that another worker handled earlier.
-    pub fn with_linger_start(self, linger_start: Arc<AtomicU64>) -> Self {
-        Self { linger_start, ..self }
-    }
-
     /// Returns a flag that is set while the worker is waiting for the log. A worker in that state is not considered
     /// stalled.
     pub fn waits(&self) -> Arc<AtomicBool> {
@@ -306,54 +279,13 @@ impl LogProducer {
             if let Some(next) = self.empty.take() {
                 self.empty.release();
                 self.hand_over(next);
-                self.linger = Linger::NotStarted;
+                self.linger.reset();
             }
         }
         if self.full.publish() > 0
             && let Some(waker) = &self.waker
         {
             waker.wake();
-        }
-    }
-
-    /// Like [`publish`](Self::publish), but delays a small batch unless a client is waiting for an outcome.
-    #[inline]
-    pub fn publish_when_due(&mut self, now: Nanos, is_awaited: bool) {
-        if self.linger_ns == 0 || self.current.bytes.is_empty() {
-            return self.publish();
-        }
-        let is_urgent = is_awaited || self.current.bytes.len() >= LINGER_BYTES || self.spare.is_none();
-        let since = match self.linger {
-            Linger::Since(since) => since,
-            Linger::NotStarted if !is_urgent => self.join_linger(now),
-            Linger::NotStarted | Linger::Over => now,
-        };
-        if !is_urgent && self.linger != Linger::Over && now < since + self.linger_ns {
-            self.linger = Linger::Since(since);
-            return;
-        }
-        if matches!(self.linger, Linger::Since(_)) || now >= since + self.linger_ns {
-            let _ = self.linger_start.compare_exchange(since, 0, Ordering::Relaxed, Ordering::Relaxed);
-        }
-        self.current.lingered_ns = self.current.lingered_ns.max(now.saturating_sub(since));
-        // Relaxed: publishing the batch orders this store before the writer's check for that batch. The flag is clear if
-        // the writer has no empty batch to return, because the worker must then retry as soon as it has one.
-        self.polls.store(!is_urgent && self.empty.available(1) > 0, Ordering::Relaxed);
-        self.linger = Linger::Over;
-        self.publish();
-    }
-
-    /// Returns the time since which batches have been lingering, which is `now` for the first.
-    fn join_linger(&self, now: Nanos) -> Nanos {
-        self.linger_start.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed).err().unwrap_or(now)
-    }
-
-    /// Returns the time by which the worker must call [`publish_when_due`](Self::publish_when_due) and
-    /// [`take_settled`](Self::take_settled) again, even if it is not woken.
-    pub fn due_ns(&self, now: Nanos) -> Option<Nanos> {
-        match self.linger {
-            Linger::Since(since) => Some(since + self.linger_ns),
-            _ => (self.linger_ns > 0 && self.outstanding > 0).then_some(now + OUTCOME_POLL_NS),
         }
     }
 
@@ -394,7 +326,7 @@ mod tests {
     use super::*;
     use eventstream_core::frame::LENGTH_BYTES;
 
-    fn taken(inlet: &mut LogConsumer) -> Vec<Vec<u8>> {
+    pub(super) fn taken(inlet: &mut LogConsumer) -> Vec<Vec<u8>> {
         let mut frames = Vec::new();
         while let Some(batch) = inlet.full.take() {
             let mut at = 0;
@@ -474,36 +406,5 @@ mod tests {
         inlet.settled.publish();
         assert_eq!((sender.take_settled(), sender.take_settled()), (Some(settled), None));
         assert_eq!(sender.fits(std::iter::repeat_n(4, 100)), 3);
-    }
-
-    #[test]
-    fn the_batches_of_all_workers_are_due_together() {
-        let start = Arc::<AtomicU64>::default();
-        let mut workers = [Class::Batch, Class::Transactional]
-            .map(|class| feed(class, 100, None, None).0.with_linger(5).with_linger_start(start.clone()));
-        for (index, now, due) in [(0, 10, 15), (1, 13, 15), (0, 15, 15 + OUTCOME_POLL_NS), (0, 17, 22)] {
-            workers[index].append(b"\0\0\x01t", None);
-            workers[index].publish_when_due(now, false);
-            assert_eq!(workers[index].due_ns(now), Some(due));
-        }
-    }
-
-    #[test]
-    fn a_small_batch_lingers_until_it_is_due_or_awaited() {
-        let (producer, mut inlet) = feed(Class::Batch, 100, None, None);
-        let mut producer = producer.with_linger(5);
-        for now in [10, 14] {
-            producer.append(b"\0\0\x01t", None);
-            producer.publish_when_due(now, false);
-        }
-        assert_eq!((taken(&mut inlet).len(), producer.due_ns(14)), (0, Some(15)));
-        producer.publish_when_due(15, false);
-        assert_eq!((taken(&mut inlet).len(), producer.due_ns(15)), (2, Some(15 + OUTCOME_POLL_NS)));
-        assert!(inlet.polls.load(Ordering::Relaxed));
-
-        producer.append(b"\0\0\x01t", None);
-        producer.publish_when_due(16, true);
-        assert_eq!(taken(&mut inlet).len(), 1);
-        assert!(!inlet.polls.load(Ordering::Relaxed));
     }
 }

@@ -35,9 +35,9 @@ use super::streams::Streams;
 
 const LOG_TARGET: &str = "eventstream::storage::log_writer";
 
-/// Threshold for light load, in records per sync. Up to this threshold, the writer syncs inline, because using the sync
-/// thread would cost two extra wakeups. Under such a load, the workers can buffer events during a slow sync.
-const LIGHT_RECORDS: usize = 64;
+/// Threshold for light load, in bytes per sync. Up to this threshold, the writer syncs inline, because using the sync
+/// thread would cost two extra wakeups. Under such a load, the workers can buffer events during a sync of 50 ms.
+const LIGHT_BYTES: usize = 64 << 10;
 
 /// The result of appending a worker's frames.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -232,10 +232,9 @@ impl LogWriter {
 
     /// Writes appended records and syncs the streams that are due. Logs once when a stream fails, when its error
     /// changes, and when it recovers.
-    fn flush(&mut self, received: usize) {
+    fn flush(&mut self) {
         let is_urgent = self.state.get() == State::Draining || self.sources.iter().any(Source::is_half_full);
         let lingered_ns = std::mem::take(&mut self.lingered_ns);
-        let is_light = lingered_ns > 0 && received <= LIGHT_RECORDS;
         for (log, health) in self.streams.logs_mut().iter_mut().zip(&mut self.health) {
             let mut flushed = log.end_sync(self.now).and_then(|()| log.write(self.now));
             flushed = flushed.and_then(|()| log.close_segment_if_due(self.now));
@@ -245,6 +244,7 @@ impl LogWriter {
             }
             // Also sync after a failure, because only a successful sync makes the log writable again.
             if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {
+                let is_light = lingered_ns > 0 && log.pending_bytes() <= LIGHT_BYTES;
                 flushed = if is_light { log.sync(self.now) } else { log.begin_sync(self.now) };
             }
             let (stream, subject) = (log.stream(), || format!("event log {}", log.stream()));
@@ -387,7 +387,7 @@ impl Agent for LogWriter {
         // Opening and closing segments is allowed here, because this thread blocks on the disk anyway.
         off_data_path(|| {
             let taken = self.receive();
-            self.flush(taken);
+            self.flush();
             let work = taken + self.abandon_if_due() + self.settle();
             self.retainer.follow_writes(self.streams.logs_mut(), &self.disk_errors, self.now);
             work

@@ -230,8 +230,7 @@ impl FramePool {
         self.free.len()
     }
 
-    /// Checks every interleaving with up to three preemptions. Two are enough to cover every order of two releases and
-    /// a reuse.
+    /// Returns the number of slots that the kernel owns.
     #[inline]
     pub fn kernel(&self) -> usize {
         self.kernel_count as usize

@@ -27,7 +27,7 @@ const HOUSEKEEPING_NS: Nanos = 1_000_000;
 const BLOCK_MAX_NS: Nanos = 100_000_000;
 /// Housekeeping interval for a lightly loaded runner, meaning one that does a single round of work per wakeup. Its
 /// caches are cold after each wakeup, so housekeeping every time would cost as much as the work itself.
-const LIGHT_HOUSEKEEPING_NS: Nanos = 10_000_000;
+const LIGHT_HOUSEKEEPING_NS: Nanos = 20_000_000;
 /// Time without work after which a runner counts as stalled, and sleeps for at least [`STALLED_SLEEP_NS`] at a time.
 /// Agents that are waiting for capacity request shorter sleeps, but those only help during a brief stall.
 const STALLED_AFTER_NS: Nanos = 20_000_000;
@@ -370,7 +370,8 @@ impl Runner {
     /// poll everything.
     fn wait(&mut self, now: Nanos) -> Option<Nanos> {
         let is_published = self.housekept_ns == now;
-        let mut until = if is_published { now + BLOCK_MAX_NS } else { self.housekept_ns + LIGHT_HOUSEKEEPING_NS };
+        // Under a steady load, work ends the wait before the doubled interval does, which saves a wakeup.
+        let mut until = if is_published { now + BLOCK_MAX_NS } else { self.housekept_ns + 2 * LIGHT_HOUSEKEEPING_NS };
         for agent in &self.spec.agents {
             match agent.blocking() {
                 Blocking::Allowed => {}

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::Context;
+use super::{Context, linger};
 use crate::dispatch::{BurstLimits, Dispatcher, TopicTableCell};
 use crate::ingest::Intake;
 use crate::queue::{Backpressure, Lane};
@@ -38,7 +38,8 @@ impl DatagramSources {
         }
         let topics = self.topics.clone();
         let class_of = move |hash, shape, topic: &[u8]| topics.class_of(hash, shape, topic);
-        let intake = intake.with_coalescing(context.coalescing_ns(&source.name), Box::new(class_of));
+        let log = linger::log_wait(context, &source.name, &self.topics);
+        let intake = intake.with_coalescing(context.coalescing_ns(&source.name), Box::new(class_of), log);
         if context.config.control.burst.is_zero() {
             return intake;
         }

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 
 use super::sources::AckRings;
-use super::{Context, disk_space, maintenance};
+use super::{Context, disk_space, linger, maintenance};
 use crate::acks::{AckSender, AckStatus};
 use crate::config::{FsyncPolicy, Input, InputTopics};
 use crate::dedup::{Claimer, EventId, Outcome, Scope};
@@ -134,8 +134,9 @@ impl Logging {
             let frame_bytes = context.config.limits.frame_bytes as usize;
             let wakers = (Some(waker.clone()), Some(context.waker_of(&worker.name)));
             let (sender, inlet) = feed(class, frame_bytes, wakers.0, wakers.1);
-            let linger_ns = linger_ns(storage, context.coalescing_ns(&worker.name));
-            senders.insert(worker.name, sender.with_linger(linger_ns).with_linger_start(linger_start.clone()));
+            let linger_ns = linger::length_ns(storage, context.coalescing_ns(&worker.name));
+            let sender = sender.with_linger(linger_ns).with_linger_start(linger_start.clone());
+            senders.insert(worker.name, sender.with_linger_deadline(context.linger_deadline.clone()));
             inlets.push(inlet);
         }
         let done = if never { AckStatus::WRITTEN } else { AckStatus::DURABLE };
@@ -512,18 +513,4 @@ fn remove_replayed(streams: &Streams, queues: &mut Queues<'_>) -> Result<u64, St
         count += u64::from(removed == Ok(true));
     }
     Ok(count)
-}
-
-/// Returns how long a worker may buffer records that no client is waiting for.
-///
-/// A record becomes durable and visible to subscribers only at the next sync, so buffering it until then adds no
-/// latency. Buffered records are lost if the process crashes, so the delay is capped.
-fn linger_ns(storage: &crate::config::Storage, coalescing_ns: u64) -> u64 {
-    const LINGER_MAX_NS: u64 = 5_000_000;
-    let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
-    let limits = policies.map(|policy| match policy.fsync {
-        FsyncPolicy::Every if coalescing_ns > 0 => LINGER_MAX_NS.min(policy.fsync_every.as_nanos() as u64),
-        FsyncPolicy::Every | FsyncPolicy::Always | FsyncPolicy::Never => 0,
-    });
-    limits.min().unwrap_or(0)
 }

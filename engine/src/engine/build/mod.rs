@@ -7,6 +7,7 @@ mod decoding;
 pub(super) mod deduplication;
 pub(super) mod disk_space;
 pub(super) mod inputs;
+mod linger;
 mod logging;
 mod maintenance;
 pub(super) mod multicast;
@@ -55,6 +56,7 @@ use crate::runtime::waker::Waker;
 use crate::runtime::{IdleStrategy, RunnerHandle, RunnerSpec, Shutdown, StateCell};
 use crate::server::{Admission, RelayedPort};
 use crate::storage::LetterControl;
+use crate::storage::LingerDeadline;
 use crate::subscribe::SubscriptionLink;
 use crate::topology::{AgentPlan, Plan, REPLAY, Role};
 use crate::trace::{Exporter, Trace};
@@ -97,6 +99,9 @@ pub(crate) struct Context<'a> {
     pub is_restart: bool,
     /// The predecessor's deduplication table.
     pub previous_ids: Option<(SavedDedup, SavedIds)>,
+    /// Whether the application has its own handlers, which see events before the log does.
+    pub has_custom_handlers: bool,
+    linger_deadline: LingerDeadline,
     /// The previous run's id, if the data directory shows that it crashed.
     crashed_run: Option<String>,
     /// The runner index of each agent, keyed by agent name. The index also selects the runner's waker in `wakers`.
@@ -170,6 +175,8 @@ impl<'a> Context<'a> {
             reserved: Reserved::default(),
             is_restart: false,
             previous_ids: None,
+            has_custom_handlers: false,
+            linger_deadline: LingerDeadline::default(),
             crashed_run: None,
             runner_of,
             wakers,

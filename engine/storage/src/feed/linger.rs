@@ -1,0 +1,183 @@
+//! Delays the handover of a batch that no client waits for, so that the log writer wakes up once per sync instead of
+//! once per event.
+//!
+//! - **Thread**: the worker's.
+//! - **Invariant**: the writer deducts the delay from its sync interval, so lingering does not postpone a sync.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use eventstream_core::clock::Nanos;
+
+use super::{BATCH_BYTES_MIN, LogProducer};
+
+/// Batch size above which a batch is handed over without delay.
+const LINGER_BYTES: usize = BATCH_BYTES_MIN / 4 * 3;
+/// Interval at which a worker polls the log writer for results when batches are allowed to linger.
+const OUTCOME_POLL_NS: Nanos = 20_000_000;
+
+/// Lets a source shorten the lingering of the workers on its thread, after its events have waited in the kernel.
+#[derive(Clone, Debug, Default)]
+pub struct LingerDeadline(Arc<AtomicU64>);
+
+impl LingerDeadline {
+    /// Makes all events that the workers have handled by `now` due at `deadline` or earlier.
+    pub fn set(&self, now: Nanos, deadline: Nanos) {
+        // Relaxed: only one thread uses the value.
+        let earlier = Some(self.0.load(Ordering::Relaxed)).filter(|earlier| *earlier >= now);
+        self.0.store(deadline.max(now).min(earlier.unwrap_or(Nanos::MAX)), Ordering::Relaxed);
+    }
+}
+
+/// The lingering of one worker's batches.
+#[derive(Default)]
+pub(super) struct Linger {
+    length_ns: Nanos,
+    state: State,
+    /// Time since which any worker's batch has been lingering, or zero. Relaxed, because it publishes no other data.
+    start: Arc<AtomicU64>,
+    deadline: LingerDeadline,
+}
+
+/// The handover state of the current batch.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    NotStarted,
+    Since(Nanos),
+    /// The batch is handed over as soon as possible.
+    Over,
+}
+
+impl Linger {
+    /// Records that the current batch has been handed over.
+    pub(super) fn reset(&mut self) {
+        self.state = State::NotStarted;
+    }
+
+    /// Returns the time since which batches have been lingering, which is `now` for the first.
+    fn join(&self, now: Nanos) -> Nanos {
+        self.start.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed).err().unwrap_or(now)
+    }
+
+    fn due_ns(&self, since: Nanos) -> Nanos {
+        let (deadline, latest) = (self.deadline.0.load(Ordering::Relaxed), since + self.length_ns);
+        if deadline >= since { deadline.min(latest) } else { latest }
+    }
+}
+
+impl LogProducer {
+    /// Lets [`publish_when_due`](Self::publish_when_due) hold a batch back for `linger_ns`.
+    pub fn with_linger(mut self, linger_ns: Nanos) -> Self {
+        self.linger.length_ns = linger_ns;
+        self
+    }
+
+    /// Makes the batches of all workers with the same `linger_start` due together. Otherwise an event could be logged
+    /// before one that another worker handled earlier.
+    pub fn with_linger_start(mut self, linger_start: Arc<AtomicU64>) -> Self {
+        self.linger.start = linger_start;
+        self
+    }
+
+    /// Lets the holders of `deadline` make a batch due early.
+    pub fn with_linger_deadline(mut self, deadline: LingerDeadline) -> Self {
+        self.linger.deadline = deadline;
+        self
+    }
+
+    /// Like [`publish`](Self::publish), but delays a batch unless it is large or a client is waiting for an outcome.
+    #[inline]
+    pub fn publish_when_due(&mut self, now: Nanos, is_awaited: bool) {
+        let linger = &mut self.linger;
+        if linger.length_ns == 0 || self.current.bytes.is_empty() {
+            return self.publish();
+        }
+        let is_urgent = is_awaited || self.current.bytes.len() >= LINGER_BYTES || self.spare.is_none();
+        let since = match linger.state {
+            State::Since(since) => since,
+            State::NotStarted if !is_urgent => linger.join(now),
+            State::NotStarted | State::Over => now,
+        };
+        let due = linger.due_ns(since);
+        if !is_urgent && linger.state != State::Over && now < due {
+            linger.state = State::Since(since);
+            return;
+        }
+        if matches!(linger.state, State::Since(_)) || now >= due {
+            let _ = linger.start.compare_exchange(since, 0, Ordering::Relaxed, Ordering::Relaxed);
+        }
+        self.current.lingered_ns = self.current.lingered_ns.max((now + linger.length_ns).saturating_sub(due));
+        // Relaxed: publishing the batch orders this store before the writer's check for that batch. The flag is clear if
+        // the writer has no empty batch to return, because the worker must then retry as soon as it has one.
+        self.polls.store(!is_urgent && self.empty.available(1) > 0, Ordering::Relaxed);
+        linger.state = State::Over;
+        self.publish();
+    }
+
+    /// Returns the time by which the worker must call [`publish_when_due`](Self::publish_when_due) and
+    /// [`take_settled`](Self::take_settled) again, even if it is not woken.
+    pub fn due_ns(&self, now: Nanos) -> Option<Nanos> {
+        match self.linger.state {
+            State::Since(since) => Some(self.linger.due_ns(since)),
+            _ => (self.linger.length_ns > 0 && self.outstanding > 0).then_some(now + OUTCOME_POLL_NS),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use eventstream_core::frame::Class;
+
+    use super::super::feed;
+    use super::super::tests::taken;
+    use super::*;
+
+    #[test]
+    fn the_time_that_events_waited_in_the_kernel_counts_as_lingering() {
+        let (deadline, (producer, mut inlet)) = (LingerDeadline::default(), feed(Class::Batch, 100, None, None));
+        let mut producer = producer.with_linger(5).with_linger_deadline(deadline.clone());
+        producer.append(b"\0\0\x01t", None);
+        // The second source must not postpone the first one's deadline.
+        [12, 14].into_iter().for_each(|due| deadline.set(10, due));
+        producer.publish_when_due(10, false);
+        assert_eq!(producer.due_ns(10), Some(12));
+        producer.publish_when_due(12, false);
+        assert_eq!(inlet.full.take().map(|batch| batch.lingered_ns), Some(5));
+
+        producer.append(b"\0\0\x01t", None);
+        producer.publish_when_due(13, false);
+        assert_eq!(producer.due_ns(13), Some(18));
+    }
+
+    #[test]
+    fn the_batches_of_all_workers_are_due_together() {
+        let start = Arc::<AtomicU64>::default();
+        let mut workers = [Class::Batch, Class::Transactional]
+            .map(|class| feed(class, 100, None, None).0.with_linger(5).with_linger_start(start.clone()));
+        for (index, now, due) in [(0, 10, 15), (1, 13, 15), (0, 15, 15 + OUTCOME_POLL_NS), (0, 17, 22)] {
+            workers[index].append(b"\0\0\x01t", None);
+            workers[index].publish_when_due(now, false);
+            assert_eq!(workers[index].due_ns(now), Some(due));
+        }
+    }
+
+    #[test]
+    fn a_small_batch_lingers_until_it_is_due_or_awaited() {
+        let (producer, mut inlet) = feed(Class::Batch, 100, None, None);
+        let mut producer = producer.with_linger(5);
+        for now in [10, 14] {
+            producer.append(b"\0\0\x01t", None);
+            producer.publish_when_due(now, false);
+        }
+        assert_eq!((taken(&mut inlet).len(), producer.due_ns(14)), (0, Some(15)));
+        producer.publish_when_due(15, false);
+        assert_eq!((taken(&mut inlet).len(), producer.due_ns(15)), (2, Some(15 + OUTCOME_POLL_NS)));
+        assert!(inlet.polls.load(Ordering::Relaxed));
+
+        producer.append(b"\0\0\x01t", None);
+        producer.publish_when_due(16, true);
+        assert_eq!(taken(&mut inlet).len(), 1);
+        assert!(!inlet.polls.load(Ordering::Relaxed));
+    }
+}
