@@ -4,8 +4,8 @@ use std::process::{Command, Stdio};
 
 use crate::lap::STAGES;
 
-/// Environment variable that names one candidate, such as `1_topic/ours`. If it is set, this binary only runs a few
-/// passes of that candidate, for callgrind to count.
+/// Environment variable that names a case and one of its setups, such as `1_topic/0`. If it is set, this binary only
+/// runs a few passes of that candidate, for callgrind to count.
 pub const COUNTED: &str = "EVENTSTREAM_BENCH_COUNTED";
 
 /// Returns the instructions per event for each stage. If valgrind is missing or fails, prints the reason to stderr and

@@ -27,11 +27,26 @@ use crate::pipeline::{Pipeline, Threads};
 use crate::plain::Plain;
 use crate::traffic::{Packing, Traffic};
 
-/// A comparison of a candidate and a baseline under the same load.
+/// A comparison of a candidate and its baselines under the same load.
 struct Case {
     name: &'static str,
     ours: Setup,
-    baseline: (&'static str, Setup),
+    baselines: Vec<(&'static str, Setup)>,
+}
+
+impl Case {
+    /// Returns the candidate, followed by the baselines.
+    fn setups(&self) -> impl Iterator<Item = Setup> {
+        std::iter::once(self.ours).chain(self.baselines.iter().map(|(_, setup)| *setup))
+    }
+
+    /// Returns a row for each baseline. `values` has the rounds of each of the [setups](Self::setups).
+    fn rows(&self, metric: &str, unit: &str, values: Vec<Vec<f64>>) -> Vec<Row> {
+        let row = |((name, _), theirs): (&(&str, Setup), &Vec<f64>)| {
+            Row::of_rounds((self.name, metric, unit), &values[0], name, theirs, Better::Less)
+        };
+        self.baselines.iter().zip(&values[1..]).map(row).collect()
+    }
 }
 
 /// Parameters of a candidate. Candidates are built on demand because their topic tables are large.
@@ -39,6 +54,7 @@ struct Case {
 enum Setup {
     Pipeline(Traffic, Threads),
     Plain(Traffic),
+    PlainWithSocket(Traffic),
 }
 
 impl Setup {
@@ -46,6 +62,7 @@ impl Setup {
         match self {
             Self::Pipeline(traffic, threads) => Box::new(Pipeline::new(traffic, threads)),
             Self::Plain(traffic) => Box::new(Plain::new(traffic)),
+            Self::PlainWithSocket(traffic) => Box::new(Plain::with_socket(traffic)),
         }
     }
 }
@@ -55,22 +72,28 @@ fn cases() -> Vec<Case> {
     let against_plain = |name, traffic| Case {
         name,
         ours: Setup::Pipeline(traffic, Threads::One),
-        baseline: ("plain loop", Setup::Plain(traffic)),
+        baselines: vec![("plain loop", Setup::Plain(traffic))],
+    };
+    let one_per_packet = |name, packing| {
+        let traffic = Traffic { event_bytes: 128, packing, ..one };
+        let mut case = against_plain(name, traffic);
+        case.baselines.push(("AF_XDP loop", Setup::PlainWithSocket(traffic)));
+        case
     };
     let with_ids = Setup::Pipeline(Traffic { has_ids: true, ..one }, Threads::One);
     vec![
         against_plain("1_topic", one),
         against_plain("1000_topics", Traffic { topics: 1000, ..one }),
         against_plain("100000_topics", Traffic { topics: 100_000, ..one }),
-        against_plain("single_events", Traffic { event_bytes: 128, packing: Packing::Single, ..one }),
-        against_plain("inputs", Traffic { event_bytes: 128, packing: Packing::Input, ..one }),
+        one_per_packet("single_events", Packing::Single),
+        one_per_packet("inputs", Packing::Input),
         against_plain("1kb_events", Traffic { event_bytes: 1024, ..one }),
         against_plain("1_topic_ids", Traffic { has_ids: true, ..one }),
-        Case { name: "deduplicated", ours: with_ids, baseline: ("no ids", Setup::Pipeline(one, Threads::One)) },
+        Case { name: "deduplicated", ours: with_ids, baselines: vec![("no ids", Setup::Pipeline(one, Threads::One))] },
         Case {
             name: "two_cores",
             ours: Setup::Pipeline(one, Threads::Two),
-            baseline: ("one core", Setup::Pipeline(one, Threads::One)),
+            baselines: vec![("one core", Setup::Pipeline(one, Threads::One))],
         },
     ]
 }
@@ -91,15 +114,13 @@ fn main() -> ExitCode {
     measure_cases("core", &cases(), |case| case.name, |case| measure(case, scale()))
 }
 
-/// Measures the candidate and the baseline alternately, swapping the order each round so that noise affects both
-/// equally.
+/// Measures the candidate and the baselines in turn, rotating the order each round so that noise affects them equally.
 fn measure(case: &Case, (rounds, laps): (usize, usize)) -> Vec<Row> {
-    let (baseline, theirs) = case.baseline;
-    let mut candidates = [case.ours.make(), theirs.make()];
-    let mut costs: [Vec<Cost>; 2] = Default::default();
+    let mut candidates = Vec::from_iter(case.setups().map(Setup::make));
+    let mut costs = vec![Vec::new(); candidates.len()];
     // Round 0 warms up the caches and branch predictors.
     for round in 0..=rounds {
-        for index in [round % 2, 1 - round % 2] {
+        for index in (0..costs.len()).map(|turn| (round + turn) % (case.baselines.len() + 1)) {
             let mut cost = Cost::default();
             (0..laps).for_each(|_| cost += candidates[index].lap());
             if round > 0 {
@@ -107,13 +128,12 @@ fn measure(case: &Case, (rounds, laps): (usize, usize)) -> Vec<Row> {
             }
         }
     }
-    let row = |metric: &str, of: &dyn Fn(&Cost) -> f64| {
-        let [ours, theirs] = costs.each_ref().map(|costs| costs.iter().map(of).collect::<Vec<_>>());
-        Row::of_rounds((case.name, metric, "ns/event"), &ours, baseline, &theirs, Better::Less)
+    let times = |metric: &str, of: &dyn Fn(&Cost) -> f64| {
+        case.rows(metric, "ns/event", costs.iter().map(|costs| costs.iter().map(of).collect()).collect())
     };
-    let mut rows = vec![row("all", &Cost::ns)];
+    let mut rows = times("all", &Cost::ns);
     if costs.iter().flatten().all(Cost::has_stages) {
-        rows.extend(STAGES.iter().enumerate().map(|(stage, name)| row(name, &|cost| cost.stage_ns(stage))));
+        rows.extend(STAGES.iter().enumerate().flat_map(|(stage, name)| times(name, &|cost| cost.stage_ns(stage))));
         rows.extend(instructions_of(case));
     }
     rows
@@ -124,21 +144,20 @@ fn instructions_of(case: &Case) -> Vec<Row> {
     if Effort::requested() == Effort::Test {
         return Vec::new();
     }
-    let counted = ["ours", "baseline"].map(|which| instructions::count(&format!("{}/{which}", case.name)));
-    let [Some(ours), Some(theirs)] = counted else { return Vec::new() };
-    let row = |stage: &str, ours: f64, theirs: f64| {
-        let what = (case.name, &*format!("instructions, {stage}"), "per event");
-        Row::of_rounds(what, &[ours], case.baseline.0, &[theirs], Better::Less)
+    let counts = (0..=case.baselines.len()).map(|index| instructions::count(&format!("{}/{index}", case.name)));
+    let Some(counts) = counts.collect::<Option<Vec<_>>>() else { return Vec::new() };
+    let rows = |stage: &str, of: &dyn Fn(&[f64]) -> f64| {
+        case.rows(&format!("instructions, {stage}"), "per event", counts.iter().map(|all| vec![of(all)]).collect())
     };
-    let stages = STAGES.iter().zip(ours).zip(theirs).map(|((stage, ours), theirs)| row(stage, ours, theirs));
-    std::iter::once(row("all", ours.iter().sum(), theirs.iter().sum())).chain(stages).collect()
+    let stages = STAGES.iter().enumerate().flat_map(|(stage, name)| rows(name, &|all| all[stage]));
+    rows("all", &|all| all.iter().sum()).into_iter().chain(stages).collect()
 }
 
 /// Runs a few laps under callgrind and prints the number of events processed.
 fn run_counted(candidate: &str) -> ExitCode {
     let found = cases().into_iter().find_map(|case| {
-        let (name, of) = candidate.split_once('/')?;
-        (case.name == name).then_some(if of == "ours" { case.ours } else { case.baseline.1 })
+        let (_, index) = candidate.split_once('/').filter(|(name, _)| *name == case.name)?;
+        case.setups().nth(index.parse().ok()?)
     });
     let Some(setup) = found else {
         eprintln!("core: unknown candidate {candidate}");
@@ -146,7 +165,7 @@ fn run_counted(candidate: &str) -> ExitCode {
     };
     let mut candidate: Box<dyn Candidate> = match setup {
         Setup::Pipeline(traffic, threads) => Box::new(Pipeline::counted(traffic, threads)),
-        Setup::Plain(traffic) => Box::new(Plain::new(traffic)),
+        Setup::Plain(_) | Setup::PlainWithSocket(_) => setup.make(),
     };
     let mut cost = Cost::default();
     (0..4).for_each(|_| cost += candidate.lap());

@@ -212,7 +212,7 @@ impl Candidate for Pipeline {
         let started = self.clock.now();
         let mut stages_ns = [0; 3];
         let mut now = started;
-        while self.handled() < until {
+        while self.left.load(Ordering::Relaxed) > 0 || self.handled() < until {
             if let Some(time) = &self.time {
                 time.fetch_add(TURN_NS, Ordering::Relaxed);
             }

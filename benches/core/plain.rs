@@ -3,17 +3,23 @@
 //! It has the same structure as the data path: a descriptor queue with a sequence number per cell, a topic table, one
 //! ring per class, and reference-counted slots. It omits backpressure, the ledger, clocks, topic name comparison, and
 //! all validation except length checks.
+//!
+//! The plain loop also finds its payloads at fixed positions. The *AF_XDP loop* adds the work that no AF_XDP receiver
+//! can avoid: it reads descriptors, refills the fill ring, checks the IP and UDP headers, and keeps the sender's
+//! address.
 
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
 use eventstream::memory::{CACHE_LINE_BYTES, Slab, prefetch};
+use eventstream::nic::Rings as _;
 use fastrand::Rng;
 use foldhash::fast::FixedState;
 
-use crate::lap::{Candidate, Cost, PACKETS, core_dispatch, core_ingest, core_work};
-use crate::traffic::{HEADERS, Packing, SEED, SOURCE_AT, Traffic};
+use crate::lap::{Candidate, Cost, PACKETS, SLOTS, core_dispatch, core_ingest, core_work};
+use crate::rings::{Left, MemoryRings};
+use crate::traffic::{HEADERS, INPUT_PORT, Packing, SEED, SOURCE_AT, Traffic};
 
 const SLOT_BYTES: usize = 2048;
 const QUEUE: usize = 8192;
@@ -49,7 +55,16 @@ struct Ring {
     consumed: u64,
 }
 
+/// The additional state of the AF_XDP loop.
+struct Socket {
+    rings: MemoryRings,
+    left: Left,
+    /// The address and port of each slot's sender.
+    senders: Vec<[u8; 6]>,
+}
+
 pub struct Plain {
+    socket: Option<Socket>,
     traffic: Traffic,
     memory: Vec<u8>,
     next_number: u64,
@@ -72,7 +87,20 @@ const TOPIC_BITS: u64 = (1 << 24) - 1;
 
 impl Plain {
     pub fn new(traffic: Traffic) -> Self {
-        let mut memory = vec![0; PACKETS * SLOT_BYTES];
+        Self::with_slots(traffic, PACKETS)
+    }
+
+    /// Creates the AF_XDP loop, with as many slots as the engine has.
+    pub fn with_socket(traffic: Traffic) -> Self {
+        let left = Left::default();
+        let mut rings = MemoryRings::new(&traffic, left.clone());
+        // SAFETY: the simulated rings never write to the slots.
+        unsafe { rings.fill(&Vec::from_iter(0..SLOTS as u32)) };
+        Self { socket: Some(Socket { rings, left, senders: vec![[0; 6]; SLOTS] }), ..Self::with_slots(traffic, SLOTS) }
+    }
+
+    fn with_slots(traffic: Traffic, slots: usize) -> Self {
+        let mut memory = vec![0; slots * SLOT_BYTES];
         let mut random = Rng::with_seed(SEED);
         memory.chunks_exact_mut(SLOT_BYTES).for_each(|slot| traffic.write_packet(slot, &mut random));
         let hasher = FixedState::with_seed(7);
@@ -88,6 +116,7 @@ impl Plain {
         let queue = cells();
         queue.iter().zip(0..).for_each(|(cell, at)| cell.sequence.store(at, Ordering::Relaxed));
         Self {
+            socket: None,
             traffic,
             memory,
             next_number: 0,
@@ -97,7 +126,7 @@ impl Plain {
             pushed: AtomicU64::new(0),
             taken: 0,
             rings: std::array::from_fn(|_| Ring { cells: cells(), produced: AtomicU64::new(0), consumed: 0 }),
-            references: (0..PACKETS).map(|_| AtomicU32::new(0)).collect(),
+            references: (0..slots).map(|_| AtomicU32::new(0)).collect(),
             ids: Slab::from_fn(if traffic.has_ids { ID_WORDS } else { 0 }, |_| AtomicU64::new(0)),
             released: 0,
             counts: [0; 3],
@@ -105,10 +134,30 @@ impl Plain {
         }
     }
 
+    /// Takes a burst of packets from the rx ring, and ingests those that are UDP datagrams.
+    fn receive(&mut self, socket: &mut Socket, slots: &mut [u32; BURST]) {
+        for (index, place) in slots.iter_mut().enumerate().take(socket.rings.receive(BURST)) {
+            let descriptor = socket.rings.descriptor(index);
+            let slot = descriptor.address as usize / SLOT_BYTES;
+            let packet = &self.memory[slot * SLOT_BYTES..][..descriptor.length as usize];
+            let head: &[u8; HEADERS] = packet.first_chunk().expect("complete headers");
+            let word = |at: usize| usize::from(u16::from_be_bytes([head[at], head[at + 1]]));
+            assert!(head[12..15] == [0x08, 0x00, 0x45] && word(20) & 0x3fff == 0 && head[23] == 17, "not UDP");
+            assert!(word(38) + 20 == word(16) && word(38) + 34 <= packet.len(), "wrong lengths");
+            socket.senders[slot] = [26, 27, 28, 29, 34, 35].map(|at| head[at]);
+            if word(36) == usize::from(INPUT_PORT) {
+                self.ingest_payload(slot)
+            } else {
+                self.ingest::<false>(slot)
+            }
+            *place = slot as u32;
+        }
+    }
+
     /// Prefetches the next packet and claims queue cells for this one. Returns the position of the first cell.
     #[inline(always)]
     fn claim_cells(&self, slot: usize) -> u64 {
-        let next = &self.memory[(slot + 1) % PACKETS * SLOT_BYTES..];
+        let next = &self.memory[((slot + 1) * SLOT_BYTES) & (self.memory.len() - 1)..];
         next[..self.traffic.packet_bytes()].chunks(CACHE_LINE_BYTES).for_each(|line| prefetch(&line[0]));
         let count = self.traffic.events_in_packet() as u64;
         let first = self.pushed.load(Ordering::Relaxed);
@@ -252,16 +301,23 @@ impl Candidate for Plain {
             self.traffic.renew_packet(slot, &mut self.next_number);
         }
         let (handled, released) = (self.counts.iter().sum::<u64>(), self.released);
+        let (mut socket, mut slots) = (self.socket.take(), [0; BURST]);
+        socket.iter().for_each(|socket| socket.left.store(PACKETS, Ordering::Relaxed));
         let started = Instant::now();
         let mut stages_ns = [0; 3];
         for first in (0..PACKETS).step_by(BURST) {
             let begun = started.elapsed();
-            core_ingest(|| match self.traffic.has_ids {
+            core_ingest(|| match (&mut socket, self.traffic.has_ids) {
+                (Some(socket), _) => {
+                    self.receive(socket, &mut slots);
+                    // SAFETY: the simulated rings never write to the slots.
+                    unsafe { socket.rings.fill(&slots) };
+                }
                 _ if self.traffic.packing == Packing::Input => {
                     (first..first + BURST).for_each(|slot| self.ingest_payload(slot))
                 }
-                false => (first..first + BURST).for_each(|slot| self.ingest::<false>(slot)),
-                true => (first..first + BURST).for_each(|slot| self.ingest::<true>(slot)),
+                (None, false) => (first..first + BURST).for_each(|slot| self.ingest::<false>(slot)),
+                (None, true) => (first..first + BURST).for_each(|slot| self.ingest::<true>(slot)),
             });
             let mut ended = started.elapsed();
             stages_ns[0] += (ended - begun).as_nanos() as u64;
@@ -279,7 +335,8 @@ impl Candidate for Plain {
         }
         let total_ns = started.elapsed().as_nanos() as u64;
         let events = (PACKETS * self.traffic.events_in_packet()) as u64;
-        std::hint::black_box(self.sum);
+        self.socket = socket;
+        std::hint::black_box(&self);
         assert_eq!((self.counts.iter().sum::<u64>() - handled, self.released - released), (events, PACKETS as u64));
         Cost { events, total_ns, stages_ns }
     }

@@ -141,7 +141,7 @@ pub const CASES: &[Case] = &[
     ),
     Case {
         // A round is as long as the default flush interval, so that it includes one flush.
-        length: RunLength { rounds: 2, seconds: 10.0 },
+        length: RunLength { rounds: 3, seconds: 10.0 },
         ..decoding("decode_statsd", "100,000 values/s in 10,000 series, 37 per datagram.", Work::Statsd, AGGREGATES)
     },
     decoding("decode_10x_exporters", "200,000 flows/s, summed by source address.", Work::SumFlows, EXPORTERS),
@@ -243,7 +243,7 @@ const fn collectors(
 const fn decoding(name: &'static str, about: &'static str, work: Work, candidates: &'static [Candidate]) -> Case {
     let per_s = if matches!(work, Work::SumFlows | Work::StoreFlows) { 200_000 } else { 100_000 };
     let metrics = &[metric::PROCESS_TIME, metric::CPU, metric::DELIVERED, metric::MEMORY];
-    let length = RunLength { rounds: 3, seconds: 1.2 };
+    let length = RunLength { rounds: 5, seconds: 1.2 };
     Case { name, about, load: Load::Records { work, per_s }, candidates, metrics, length }
 }
 
