@@ -112,14 +112,7 @@ fn with_environment<R>(programs: &Programs, stop: &Stop, work: impl FnOnce(&Envi
     receive_through_napi(&testbed)?;
     let scratch = TempDirectory::create(&testbed.namespace)?;
     let cpus = Cpus::chosen(programs, &scratch.0)?;
-    Ok(work(&Environment {
-        programs,
-        link: &testbed,
-        cpus,
-        directory: scratch.0.join("round"),
-        stop,
-        is_preempted: false,
-    }))
+    Ok(work(&Environment { programs, link: &testbed, cpus, directory: scratch.0.join("round"), stop }))
 }
 
 /// Makes the link receive every packet through NAPI, as a NIC does. Without an XDP program, veth does that only if the

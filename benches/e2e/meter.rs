@@ -72,31 +72,15 @@ impl Napi {
         }
         Ok(napi)
     }
-
-    /// Lets the threads preempt the receiver, as a softirq does. Otherwise a receiver that runs for a whole time slice
-    /// overflows veth's ring of 256 packets.
-    pub fn preempt(&self) -> Result<()> {
-        let raised = self.threads.iter().try_for_each(|(thread, _)| set_realtime(*thread, true));
-        raised.map_err(|error| Error::of_io("cannot raise the priority of a NAPI thread", &error))
-    }
 }
 
 impl Drop for Napi {
     fn drop(&mut self) {
         for (thread, affinity) in &self.threads {
             let _ = sched_setaffinity(Some(*thread), affinity);
-            let _ = set_realtime(*thread, false);
         }
         let _ = fs::write(&self.file, &self.previous);
     }
-}
-
-fn set_realtime(thread: Pid, is_realtime: bool) -> std::io::Result<()> {
-    let policy = if is_realtime { libc::SCHED_FIFO } else { libc::SCHED_OTHER };
-    let parameters = libc::sched_param { sched_priority: is_realtime.into() };
-    // SAFETY: `parameters` outlives the call, which only reads it.
-    let result = unsafe { libc::sched_setscheduler(thread.as_raw_nonzero().get(), policy, &raw const parameters) };
-    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
 /// Returns the kernel threads named `napi/IFACE-ID`.

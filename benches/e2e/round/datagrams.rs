@@ -93,9 +93,6 @@ impl Environment<'_> {
         load: impl FnOnce() -> Result<R>,
     ) -> Result<(R, Option<Usage>)> {
         let napi = Napi::pin(&self.link.iface, self.cpus.receiver)?;
-        if self.is_preempted {
-            napi.preempt()?;
-        }
         let meter = Meter::start([receiver], Some(&napi), self.stop)?;
         Ok((load()?, Some(meter.finish(self.stop)?)))
     }

@@ -19,7 +19,7 @@ use super::metric::Round;
 use super::{Cpus, Programs};
 
 /// The environment shared by all measurements of a run.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Environment<'a> {
     pub programs: &'a Programs,
     pub link: &'a Link,
@@ -27,8 +27,6 @@ pub struct Environment<'a> {
     /// Directory for the receiver's files. It is recreated for each measurement.
     pub directory: PathBuf,
     pub stop: &'a Stop,
-    /// Whether the NAPI thread [preempts](crate::meter::Napi::preempt) the receiver.
-    pub is_preempted: bool,
 }
 
 impl Environment<'_> {

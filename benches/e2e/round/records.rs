@@ -69,8 +69,7 @@ impl Environment<'_> {
         }
         let read_per_s = flood.round.received.events as f64 / flood.round.seconds;
         let (mut low, mut high) = (read_per_s / SEARCH_FACTOR, flood.sent.events_per_s.min(read_per_s * SEARCH_FACTOR));
-        // The flood ran without preemption, which would have starved the receiver.
-        let (mut best, preempted) = (None, Self { is_preempted: true, ..self.clone() });
+        let mut best = None;
         for step in 0..TRIALS_MAX {
             match best {
                 Some(round) if step >= SEARCH_STEPS => return Ok(Round { is_paced: false, ..round }),
@@ -78,7 +77,7 @@ impl Environment<'_> {
                 _ => {}
             }
             let per_s = (low * high).sqrt();
-            let trial = preempted.trial(work, Some(per_s as u64), candidate, seconds)?;
+            let trial = self.trial(work, Some(per_s as u64), candidate, seconds)?;
             if trial.is_lossless(work) {
                 (low, best) = (per_s, Some(trial.round));
             } else {
