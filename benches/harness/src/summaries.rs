@@ -15,12 +15,6 @@ pub const HEADLINES: &[Line] = &[
     ("flows summed by address, 200,000/s: CPU", "e2e/decode_flow_sums", "CPU", "nfacctd"),
     ("flows to disk as JSON, 200,000/s: CPU", "e2e/decode_flow_log", "CPU", "nfcapd"),
     ("syslog parsed and filtered, 100,000/s: CPU", "e2e/decode_syslog", "CPU", "rsyslog"),
-    (
-        "syslog parsed and filtered: highest rate without a drop, even on the link",
-        "e2e/decode_max_syslog",
-        "lossless rate",
-        "rsyslog",
-    ),
     ("statsd, 100,000/s: CPU", "e2e/decode_statsd", "CPU", "statsd"),
     ("syslog to disk, unparsed, 1,000/s: CPU", "e2e/syslog_disk_1k", "CPU", "rsyslog"),
     ("syslog to disk, unparsed, 50,000/s: CPU", "e2e/syslog_disk_50k", "CPU", "rsyslog"),
