@@ -8,7 +8,7 @@
 //! - **Overload**: a fixed number of batches circulates. While the writer holds all the others, the worker fills the
 //!   last one and then stops reading its input ring, which applies backpressure.
 //! - **Invariant**: a batch is handed over as soon as an empty one is available to replace it. A slow disk therefore
-//!   gets a few large batches, and a fast disk gets small batches with low latency. The exception is a small
+//!   gets a few large batches, and a fast disk gets small batches with low latency. The exception is a
 //!   batch that no client waits for, which may [linger](LogProducer::with_linger).
 
 mod linger;

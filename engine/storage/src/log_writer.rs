@@ -35,8 +35,9 @@ use super::streams::Streams;
 
 const LOG_TARGET: &str = "eventstream::storage::log_writer";
 
-/// Threshold for light load, in bytes per sync. Up to this threshold, the writer syncs inline, because using the sync
-/// thread would cost two extra wakeups. Under such a load, the workers can buffer events during a sync of 50 ms.
+/// Threshold for light load, in unsynced bytes of all streams. Up to this threshold, the writer syncs inline, because
+/// using the sync thread would cost two extra wakeups. Under such a load, the workers can buffer events during a slow
+/// sync.
 const LIGHT_BYTES: usize = 64 << 10;
 
 /// The result of appending a worker's frames.
@@ -235,6 +236,8 @@ impl LogWriter {
     fn flush(&mut self) {
         let is_urgent = self.state.get() == State::Draining || self.sources.iter().any(Source::is_half_full);
         let lingered_ns = std::mem::take(&mut self.lingered_ns);
+        let pending_bytes = || self.streams.logs().iter().map(EventLog::pending_bytes).sum::<usize>();
+        let is_light = lingered_ns > 0 && pending_bytes() <= LIGHT_BYTES;
         for (log, health) in self.streams.logs_mut().iter_mut().zip(&mut self.health) {
             let mut flushed = log.end_sync(self.now).and_then(|()| log.write(self.now));
             flushed = flushed.and_then(|()| log.close_segment_if_due(self.now));
@@ -244,7 +247,6 @@ impl LogWriter {
             }
             // Also sync after a failure, because only a successful sync makes the log writable again.
             if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {
-                let is_light = lingered_ns > 0 && log.pending_bytes() <= LIGHT_BYTES;
                 flushed = if is_light { log.sync(self.now) } else { log.begin_sync(self.now) };
             }
             let (stream, subject) = (log.stream(), || format!("event log {}", log.stream()));
