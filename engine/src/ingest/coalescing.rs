@@ -7,7 +7,8 @@
 //! - **Thread**: the ingest agent's thread.
 //! - **Overload**: if a read does not empty the source, the next read follows immediately.
 //! - **Invariant**: no event reaches a custom handler or a subscriber more than `layout.coalesce_us` later than it
-//!   otherwise would, and the delay is short enough to avoid overflowing the kernel's buffer.
+//!   otherwise would, apart from the rounding of the timer. The delay is short enough to avoid overflowing the kernel's
+//!   buffer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -113,14 +114,13 @@ impl Coalescer {
     }
 
     #[inline]
-    pub fn before_read(&self, intake: &mut Intake) {
-        intake.realtime.samples_left = self.samples_left;
+    pub fn before_read(&self, sampler: &mut RealtimeSampler) {
+        sampler.samples_left = self.samples_left;
     }
 
     /// Records a read of `count` datagrams. `is_empty` indicates whether the read emptied the source.
     #[inline]
-    pub fn after_read(&mut self, intake: &mut Intake, now: Nanos, count: usize, is_empty: bool) {
-        let sampler = &mut intake.realtime;
+    pub fn after_read(&mut self, sampler: &mut RealtimeSampler, now: Nanos, count: usize, is_empty: bool) {
         if sampler.budget_ns > 0 {
             self.samples_left = std::mem::take(&mut sampler.samples_left);
             if std::mem::take(&mut sampler.has_found) {
@@ -138,8 +138,8 @@ impl Coalescer {
     /// Deducts the time that the datagrams waited from the log's wait. Call this once they have all been ingested, so
     /// that they share a sync.
     #[inline]
-    pub fn after_burst(&mut self, intake: &Intake, now: Nanos) {
-        if let (Some(due), Some(log)) = (self.log_due_ns.take(), &intake.realtime.log) {
+    pub fn after_burst(&mut self, sampler: &RealtimeSampler, now: Nanos) {
+        if let (Some(due), Some(log)) = (self.log_due_ns.take(), &sampler.log) {
             log.deadline.set(now, due);
         }
     }
@@ -264,6 +264,29 @@ mod tests {
             [Traffic::Mixed, Traffic::Input, Traffic::Aggregated].map(|traffic| sampler.budget_for(traffic))
         };
         assert_eq!([None, Some(false), Some(true)].map(budgets), [[1, 1, 10], [1, 6, 10], [1, 1, 10]]);
+    }
+
+    #[test]
+    fn a_logged_input_is_read_once_per_sync_and_its_events_are_then_due_at_once() {
+        const LINGER_NS: Nanos = 5_000_000;
+        let deadline = LingerDeadline::default();
+        let log = LogWait { linger_ns: LINGER_NS, deadline: deadline.clone(), has_realtime_topics: Arc::default() };
+        let mut sampler = RealtimeSampler { budget_ns: BUDGET_NS, log: Some(log), ..RealtimeSampler::default() };
+        let mut coalescer = Coalescer { traffic: Traffic::Input, ..Coalescer::for_socket(16 << 20) };
+        coalescer.after_read(&mut sampler, WINDOW_NS, 40, true);
+        coalescer.after_burst(&sampler, WINDOW_NS);
+        let now = coalescer.deadline().unwrap();
+        assert_eq!(now, WINDOW_NS + BUDGET_NS + LINGER_NS);
+
+        let (producer, mut inlet) = crate::storage::feed(Class::Batch, 100, None, None);
+        let mut producer = producer.with_linger(LINGER_NS).with_linger_deadline(deadline);
+        coalescer.after_read(&mut sampler, now, 60, true);
+        producer.append(b"\0\0\x01t", None);
+        producer.publish_when_due(now, false);
+        assert!(inlet.full.take().is_none(), "the rest of the burst must share the batch");
+        coalescer.after_burst(&sampler, now);
+        producer.publish_when_due(now, false);
+        assert!(inlet.full.take().is_some());
     }
 
     #[test]

@@ -361,7 +361,7 @@ impl Backend for UdpBackend {
                 Some(_) => Traffic::Input,
                 None => Traffic::Mixed,
             };
-            self.coalescer.before_read(intake);
+            self.coalescer.before_read(&mut intake.realtime);
             let read = self.read(intake);
             done = read - self.pending.len(); // truncated datagrams and copies
         }
@@ -387,10 +387,10 @@ impl Backend for UdpBackend {
             intake.wake();
         }
         if reads && !self.should_refuse {
-            self.coalescer.after_read(intake, cycle.now, done, self.next_poll != 0);
+            self.coalescer.after_read(&mut intake.realtime, cycle.now, done, self.next_poll != 0);
         }
         if self.pending.is_empty() && self.next_poll != 0 {
-            self.coalescer.after_burst(intake, cycle.now);
+            self.coalescer.after_burst(&intake.realtime, cycle.now);
         }
         let waits = self.starving || self.waits_for.is_some() || self.is_suspended(state);
         self.needs_wakeups = !waits && self.coalescer.deadline().is_none();

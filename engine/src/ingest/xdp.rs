@@ -245,7 +245,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
         self.now = cycle.now;
         let reads = self.batch.is_empty() && !self.coalescer.holds_back(cycle.now);
         if reads {
-            self.coalescer.before_read(intake);
+            self.coalescer.before_read(&mut intake.realtime);
             self.refill_and_receive(intake, cycle.now);
         }
         let mut ingested = 0;
@@ -272,7 +272,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
         if let Some(readiness) = &mut self.readiness {
             if reads && state.takes_in() {
                 let is_empty = !self.queue.had_fragments() && self.batch.is_empty() && ingested < BURST;
-                self.coalescer.after_read(intake, cycle.now, ingested, is_empty);
+                self.coalescer.after_read(&mut intake.realtime, cycle.now, ingested, is_empty);
             }
             if !cycle.busy
                 && let Some(socket) = self.queue.file()
