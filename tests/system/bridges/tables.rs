@@ -118,14 +118,18 @@ fn repeated_events_need_only_the_insert_privilege(rig: &Rig, pooler_port: u16) {
 }
 
 fn a_refused_copy_reports_its_cause_and_row_level_security_works(rig: &Rig) {
-    rig.database.ask(&format!("CREATE TABLE secured ({COLUMNS}, UNIQUE ({KEY})); CREATE USER tenant"));
-    let gateway = rig.bridge(&rig.database.url().replace("test@", "tenant@"), "table: secured");
+    // A user's settings apply only to new connections, so they must be in place before the bridge starts.
+    rig.database.ask(&format!(
+        "CREATE TABLE secured ({COLUMNS}, UNIQUE ({KEY})); CREATE USER tenant; CREATE USER standby; \
+         GRANT INSERT ON secured TO standby; ALTER USER standby SET default_transaction_read_only = on"
+    ));
+    let bridge_as = |user| rig.bridge(&rig.database.url().replace("test@", &format!("{user}@")), "table: secured");
+    wait_for_reason(&bridge_as("standby"), "read-only transaction");
+    let gateway = bridge_as("tenant");
     wait_for_reason(&gateway, "permission denied for table secured");
-    rig.database.ask("ALTER USER tenant SET default_transaction_read_only = on; GRANT INSERT ON secured TO tenant");
-    wait_for_reason(&gateway, "read-only transaction");
     rig.database.ask(
         "ALTER TABLE secured ENABLE ROW LEVEL SECURITY; CREATE POLICY anyone ON secured FOR INSERT WITH CHECK (true); \
-         ALTER USER tenant RESET default_transaction_read_only",
+         GRANT INSERT ON secured TO tenant",
     );
     wait_for_counts(&gateway, 3, 0);
     assert_eq!(rig.database.count("secured"), 3);
