@@ -70,7 +70,7 @@ pub use options::{Attach, Channel, ChecksumPolicy, Mode, PortSenders, Require, S
 pub use port_holder::{PortKind, holder_of, port_holder};
 pub use privileges::missing_rights;
 pub use program::{QueueVerdicts, SteerProgram, Switch, program_in_the_way};
-pub use queue::{BURST, Batch, PREFETCH_AHEAD, Receipt, Received, XskQueue};
+pub use queue::{BURST, Batch, PREFETCH_AHEAD, PREFETCHED_BYTES, Receipt, Received, XskQueue};
 #[cfg(any(test, feature = "fakes"))]
 pub use rings::fake;
 pub use rings::{Descriptor, Rings, XskStatistics};

@@ -13,10 +13,11 @@ mod fragments;
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
-pub use self::ahead::PREFETCH_AHEAD;
+pub use self::ahead::{PREFETCH_AHEAD, PREFETCHED_BYTES};
 use self::fragments::Fragments;
 use super::renewal::Renewal;
 use super::rings::{Descriptor, Rings, XskStatistics};
@@ -160,14 +161,7 @@ impl<R: Rings> XskQueue<R> {
                 return filled;
             }
             let mut slots = [0; FILL_BURST];
-            let mut count = 0;
-            while count < FILL_BURST
-                && (self.kept == 0 || pool.free() > self.kept)
-                && let Some(slot) = pool.acquire()
-            {
-                slots[count] = pool.into_kernel(slot);
-                count += 1;
-            }
+            let count = pool.free_into_kernel(&mut slots, self.kept);
             // SAFETY: the pool manages this queue's region (asserted above) and has just marked these slots as owned by
             // the kernel. It does not hand them out again until `from_kernel` reclaims them.
             if count > 0 && !unsafe { self.rings.fill(&slots[..count]) } {
@@ -195,13 +189,38 @@ impl<R: Rings> XskQueue<R> {
     /// Takes up to [`BURST`] packets off the rx ring.
     #[inline]
     pub fn receive(&mut self, pool: &mut FramePool, batch: &mut Batch) -> Receipt {
+        let taken = self.poll(pool);
+        self.collect(pool, batch, taken)
+    }
+
+    /// Takes up to [`BURST`] descriptors off the rx ring, and returns their indices. Before the next poll, the caller
+    /// must take each slot back from the kernel, in order, with [`collect`](Self::collect) or on its own.
+    #[inline]
+    pub fn poll(&mut self, pool: &FramePool) -> Range<usize> {
         let count = self.rings.receive(BURST);
         self.is_rx_empty = count == 0;
         if self.is_rx_empty {
             self.prefetch_next(pool);
         }
-        let mut receipt = Receipt::default();
         for index in 0..count {
+            ahead::prefetch_packet(pool, self.rings.descriptor(index).address);
+        }
+        0..count
+    }
+
+    /// Returns the [polled](Self::poll) descriptors with the given indices, up to the first one that is only part of a
+    /// packet. They have not been validated.
+    #[inline(always)]
+    pub fn whole_packets(&self, indices: Range<usize>) -> impl Iterator<Item = Descriptor> {
+        let indices = if self.in_packet { 0..0 } else { indices };
+        indices.map(|index| self.rings.descriptor(index)).take_while(|descriptor| !descriptor.continues)
+    }
+
+    /// Adds the packets of the [polled](Self::poll) descriptors with the given indices to `batch`.
+    #[inline]
+    pub fn collect(&mut self, pool: &mut FramePool, batch: &mut Batch, indices: Range<usize>) -> Receipt {
+        let mut receipt = Receipt::default();
+        for index in indices {
             let descriptor = self.rings.descriptor(index);
             let Some(received) = Self::validate(pool, &descriptor) else {
                 receipt.invalid += 1;
@@ -214,8 +233,6 @@ impl<R: Rings> XskQueue<R> {
                 receipt.in_pieces += usize::from(!is_kept && !descriptor.continues);
                 continue;
             }
-            pool.prefetch_state(&received.slot);
-            ahead::prefetch_headers(pool, pool.position(&received.slot) + received.offset);
             batch.push_back(received);
             receipt.packets += 1;
         }
@@ -227,7 +244,7 @@ impl<R: Rings> XskQueue<R> {
     fn validate(pool: &mut FramePool, descriptor: &Descriptor) -> Option<Received> {
         let slot = pool.from_kernel(descriptor.address)?;
         let slot_bytes = pool.slot_bytes() as u64;
-        let offset = descriptor.address % slot_bytes;
+        let offset = descriptor.address & (slot_bytes - 1);
         if descriptor.length > slot_bytes - offset {
             pool.give_back(slot);
             return None;

@@ -64,7 +64,9 @@ impl StampReader {
     #[inline]
     pub fn is_due(&mut self) -> bool {
         let is_due = self.skip_count == 0;
-        self.skip_count = self.skip_count.saturating_sub(1);
+        if !is_due {
+            self.skip(1);
+        }
         is_due
     }
 

@@ -12,6 +12,7 @@
 //! ingests those already steered, so the rx ring is empty and the fill ring is full when steering resumes.
 
 mod reassembly;
+mod rx_waits;
 mod single_events;
 
 use std::ops::Range;
@@ -21,13 +22,14 @@ use eventstream_steer::maps::{AddressKey, v4_mapped};
 use eventstream_steer::stamp::STAMP_BYTES;
 use eventstream_steer::{Datagram, Packet};
 
+use self::rx_waits::RxWaits;
 use super::coalescing::Coalescer;
 use super::inputs::{Destination, InterfaceId, Multicast};
 use super::readiness::Readiness;
 use super::{Arrival, Backend, Intake};
 use crate::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
-use crate::metrics::{Counter, Histogram, MalformedReason, Span, Spans};
-use crate::nic::{BURST, Batch, PREFETCH_AHEAD, Received, Rings, StampReader, XskQueue, XskRings};
+use crate::metrics::{Counter, MalformedReason, Span, Spans};
+use crate::nic::{BURST, Batch, PREFETCH_AHEAD, Received, Rings, XskQueue, XskRings};
 use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
@@ -57,10 +59,7 @@ pub struct XdpBackend<R: Rings = XskRings> {
     queue: XskQueue<R>,
     /// Packets taken from the rx ring but not yet passed to the intake.
     batch: Batch,
-    /// Time at which the batch was taken from the rx ring.
-    consumed_ns: Nanos,
-    stamps: StampReader,
-    rx_to_consumed: Histogram,
+    waits: RxWaits,
     drain: Drain,
     last_wake: Nanos,
     now: Nanos,
@@ -68,8 +67,7 @@ pub struct XdpBackend<R: Rings = XskRings> {
     /// Whether the queue's socket was replaced since the runner last fetched the descriptors.
     is_renewed: bool,
     interface: InterfaceId,
-    /// Whether the last packet on the general path produced exactly one event, which suggests that the fast path is
-    /// worth trying.
+    /// Whether the last packets produced one event each, which suggests that the fast path is worth trying.
     expects_single_events: bool,
     coalescer: Coalescer,
     /// Set if the backend may coalesce wakeups.
@@ -82,9 +80,7 @@ impl<R: Rings> XdpBackend<R> {
         Self {
             queue,
             batch: XskQueue::<R>::batch(),
-            consumed_ns: 0,
-            stamps: StampReader::new(clock),
-            rx_to_consumed: Histogram::default(),
+            waits: RxWaits::new(clock),
             drain: Drain::Open,
             last_wake: 0,
             now: 0,
@@ -114,25 +110,34 @@ impl<R: Rings> XdpBackend<R> {
         self.readiness = self.queue.file().and_then(|socket| Readiness::new(socket).ok());
     }
 
-    /// Refills the fill ring, then receives packets. Refilling first gives the kernel free frames as early as possible.
+    /// Refills the fill ring, then polls the rx ring and returns the indices of its descriptors. Refilling first gives
+    /// the kernel free frames as early as possible.
     #[inline]
-    fn refill_and_receive(&mut self, intake: &mut Intake, now: Nanos) {
+    fn refill_and_poll(&mut self, intake: &mut Intake, now: Nanos) -> Range<usize> {
         if self.queue.fill(&mut intake.pool) > 0 && self.queue.wake_if_asked() {
             intake.counters.add(Counter::NEED_WAKEUP_FILL, 1);
         }
         self.starving = self.queue.is_starving(&intake.pool);
-        let receipt = self.queue.receive(&mut intake.pool, &mut self.batch);
-        if receipt.is_empty() {
+        let polled = self.queue.poll(&intake.pool);
+        if polled.is_empty() {
             self.found_empty(intake, now);
-            return;
+        } else {
+            self.drain = Drain::Open;
+            // The cycle's timestamp may be stale, because other sources and their later stages may have run since.
+            self.waits.consumed_ns = self.waits.stamps.now();
         }
-        self.drain = Drain::Open;
+        polled
+    }
+
+    /// Moves the first `count` of the `polled` packets to the batch, for the general path.
+    fn collect(&mut self, intake: &mut Intake, polled: &mut Range<usize>, count: usize) {
+        let first = polled.start;
+        polled.start = polled.end.min(first + count);
+        let receipt = self.queue.collect(&mut intake.pool, &mut self.batch, first..polled.start);
         // The first packets have not been prefetched, unless they were already in the ring during the last batch.
         for first in self.batch.iter().take(PREFETCH_AHEAD) {
             intake.pool.prefetch_range(&first.slot, first.offset, first.length);
         }
-        // The cycle's timestamp may be stale, because other sources and their later stages may have run since.
-        self.consumed_ns = self.stamps.now();
         let in_pieces = receipt.in_pieces as u64;
         intake.counters.add(Counter::DATAGRAMS_CONSUMED, receipt.packets as u64 + in_pieces);
         intake.counters.add(Counter::RX_DESCRIPTOR_INVALID, receipt.invalid as u64);
@@ -149,24 +154,6 @@ impl<R: Rings> XdpBackend<R> {
             self.last_wake = now;
             intake.counters.add(Counter::NEED_WAKEUP_RX, 1);
         }
-    }
-
-    /// Returns the arrival time of a packet.
-    #[inline]
-    fn arrival(&mut self, pool: &FramePool, received: &Received) -> Arrival {
-        let waited = if self.stamps.is_due() { self.waited(pool, received) } else { None };
-        Arrival { consumed_ns: self.consumed_ns, waited_ns: waited.unwrap_or(0) }
-    }
-
-    /// Returns how long a packet waited in the rx ring, if it has a timestamp.
-    #[cold]
-    fn waited(&mut self, pool: &FramePool, received: &Received) -> Option<u32> {
-        let before = pool.bytes(&received.slot).get(..received.offset)?.last_chunk()?;
-        let former = pool.former_arrival_ns(&received.slot);
-        let waited = self.stamps.waited(before, former, self.consumed_ns)?;
-        self.rx_to_consumed.record(waited, 1);
-        // Zero means unknown; waits above 4.3 s are recorded as 4.3 s.
-        Some(waited.clamp(1, u64::from(u32::MAX)) as u32)
     }
 
     /// Converts a packet to events, and returns the number of events. The XDP program has already checked the headers,
@@ -244,27 +231,42 @@ impl<R: Rings> Backend for XdpBackend<R> {
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
         let reads = self.batch.is_empty() && !self.coalescer.holds_back(cycle.now);
+        let mut polled = 0..0;
         if reads {
             self.coalescer.before_read(&mut intake.realtime);
-            self.refill_and_receive(intake, cycle.now);
+            polled = self.refill_and_poll(intake, cycle.now);
         }
         let mut ingested = 0;
         loop {
-            if self.expects_single_events && !self.batch.is_empty() {
-                ingested += self.ingest_single_events(intake);
+            let mut singles = 0;
+            if self.batch.is_empty() && !polled.is_empty() {
+                if self.expects_single_events {
+                    singles = self.ingest_single_events(intake, polled.clone());
+                    polled.start += singles;
+                    ingested += singles;
+                }
+                if !polled.is_empty() {
+                    // If the fast path made progress, try it again after the packet that stopped it.
+                    self.collect(intake, &mut polled, if singles > 0 { 1 } else { BURST });
+                }
             }
             let Some(received) = self.batch.pop_front() else { break };
-            let arrival = self.arrival(&intake.pool, &received);
+            let (pool, Received { slot, offset, .. }) = (&intake.pool, &received);
+            let before = || (&pool.bytes(slot)[..*offset], pool.former_arrival_ns(slot));
+            let arrival = self.waits.declined.take().unwrap_or_else(|| self.waits.arrival(before));
             let ahead = self.queue.ahead(&intake.pool, &self.batch, PREFETCH_AHEAD - 1);
-            if self.stamps.is_due_within(PREFETCH_AHEAD) {
+            if self.waits.stamps.is_due_within(PREFETCH_AHEAD) {
                 intake.pool.prefetch(ahead.start.saturating_sub(STAMP_BYTES));
             }
             let Some(events) = self.ingest_packet(intake, received, ahead, arrival) else { break };
-            self.expects_single_events = events == 1;
+            self.expects_single_events = events == 1 || singles > 0;
             ingested += 1;
             if intake.is_blocked() {
                 break;
             }
+        }
+        if !polled.is_empty() {
+            self.collect(intake, &mut polled, BURST);
         }
         if ingested > 0 {
             intake.wake();
@@ -305,11 +307,11 @@ impl<R: Rings> Backend for XdpBackend<R> {
     }
 
     fn spans(&self) -> Spans {
-        vec![(Span::RxToConsumed, self.rx_to_consumed.clone())]
+        vec![(Span::RxToConsumed, self.waits.histogram.clone())]
     }
 
     fn housekeeping(&mut self, intake: &mut Intake, _now: Nanos) {
-        self.stamps.compare_clocks();
+        self.waits.stamps.compare_clocks();
         if let (_, Some(pool)) = intake.pools() {
             pool.reclaim();
             pool.publish_gauges();

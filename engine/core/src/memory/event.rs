@@ -112,6 +112,13 @@ const SHAPE_SHIFT: u32 = u32::BITS;
 const POOL_SHIFT: u32 = SHAPE_SHIFT + Shape::BITS;
 
 impl Event {
+    #[inline(always)]
+    pub(super) fn new(pool: u8, position: u32, length: u32, route: Route, reference: SlotReference) -> Self {
+        let Route { shape, topic, connection, arrival_delta_ns } = route;
+        let place = u64::from(pool) << POOL_SHIFT | u64::from(shape.bits()) << SHAPE_SHIFT | u64::from(position);
+        Self { place, length, topic, connection, arrival_delta_ns, reference }
+    }
+
     /// Returns the offset of the frame's body within the pool's memory region. The body starts after the length field.
     #[inline(always)]
     fn position(&self) -> u32 {
@@ -210,6 +217,7 @@ impl<'a> EventMaker<'a> {
 }
 
 impl Drop for EventMaker<'_> {
+    #[inline]
     fn drop(&mut self) {
         debug_assert!(self.remaining == 0 || std::thread::panicking(), "{} references have no event", self.remaining);
     }

@@ -38,7 +38,7 @@ pub use leak_checker::LostSlot;
 pub use node::{Placement, Policy, on_node};
 pub use paging::{HUGE_PAGE_BYTES, Paging};
 pub use peer::Peer;
-pub use pool::{FramePool, PoolGauges, PoolSpec};
+pub use pool::{FramePool, KernelPacket, PacketEvent, PacketSealer, PoolGauges, PoolSpec};
 pub use pool_memory::PoolMemory;
 pub use prefetch::{CACHE_LINE_BYTES, prefetch};
 pub use region::{Backing, Region, are_huge_pages_forbidden};

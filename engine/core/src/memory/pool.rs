@@ -10,6 +10,7 @@
 //! The return stack is a Treiber stack whose only pop operation takes all nodes. This avoids the ABA problem, because
 //! no thread unlinks a single node by comparing the head with an earlier value.
 
+mod kernel;
 mod returns;
 
 use std::ops::Range;
@@ -18,6 +19,7 @@ use std::sync::atomic::AtomicU64; // only for gauges, which need no model checki
 
 use crossbeam_utils::CachePadded;
 
+pub use self::kernel::{KernelPacket, PacketEvent, PacketSealer};
 pub(super) use self::returns::Returns;
 use super::event::EventMaker;
 use super::leak_checker::{LeakChecker, LostSlot};
@@ -37,8 +39,33 @@ pub(super) struct SlotState {
     pub(super) references: AtomicU32,
     next: AtomicU32,
     /// The slot's timestamp. The owner writes it before publishing the slot's first event, and event holders read it.
-    pub(super) arrival_ns: UnsafeCell<Nanos>,
+    arrival_ns: UnsafeCell<Nanos>,
     pub(super) peer: UnsafeCell<Peer>,
+}
+
+impl SlotState {
+    /// Returns the slot's timestamp. The caller must be the pool's owner, or hold a reference to the slot.
+    #[inline(always)]
+    pub(super) fn arrival_ns(&self) -> Nanos {
+        self.arrival_ns.with(|arrival_ns| {
+            // SAFETY: only the owner writes this. It does so before publishing the slot's first event, and not again
+            // until the last one is released.
+            unsafe { *arrival_ns }
+        })
+    }
+
+    /// Sets the slot's timestamp and sender. The caller must be the pool's owner, and the slot must have no events.
+    #[inline(always)]
+    fn stamp(&self, arrival_ns: Nanos, peer: Peer) {
+        self.arrival_ns.with_mut(|place| {
+            // SAFETY: the owner has exclusive access to the slot until its first event is published.
+            unsafe { *place = arrival_ns };
+        });
+        self.peer.with_mut(|place| {
+            // SAFETY: as above.
+            unsafe { *place = peer };
+        });
+    }
 }
 
 /// Pool state shared between the owner and every thread that holds an event.
@@ -85,7 +112,7 @@ impl PoolShared {
     /// Drops `count` references to a slot. Dropping the last reference returns the slot to the pool.
     #[inline]
     pub(super) fn release(&self, slot: u32, count: u32) {
-        Returns::new(self).release(slot, count);
+        Returns::new(self).release(slot, count, |_| {});
     }
 }
 
@@ -222,6 +249,7 @@ impl FramePool {
         self.shared.states.len()
     }
 
+    #[inline]
     pub fn slot_bytes(&self) -> usize {
         1 << self.shared.slot_shift
     }
@@ -289,42 +317,15 @@ impl FramePool {
         // Acquire: pairs with the Release in `returns::push`, so all reads of the frames have finished.
         let mut slot = self.shared.returned.swap(NONE, Ordering::Acquire);
         let before = self.free.len();
-        while slot != NONE {
+        let states = &*self.shared.states;
+        while let Some(state) = states.get(slot as usize) {
             self.shared.leak_checker().freed(slot);
             self.free.push(slot);
-            slot = self.shared.states[slot as usize].next.load(Ordering::Relaxed);
+            slot = state.next.load(Ordering::Relaxed);
         }
         let count = self.free.len() - before;
         self.in_flight -= count as u32;
         count
-    }
-
-    /// Marks the slot as handed to the kernel and returns its index.
-    #[inline]
-    pub fn into_kernel(&mut self, slot: Slot) -> u32 {
-        self.check(slot.pool);
-        self.in_kernel[slot.index as usize] = true;
-        self.kernel_count += 1;
-        self.in_flight -= 1;
-        slot.reference.end();
-        self.shared.leak_checker().given_to_kernel(slot.index);
-        slot.index
-    }
-
-    /// Takes back the slot that contains byte `position` from the kernel. Returns `None` if the kernel does not own
-    /// that slot, because descriptors are untrusted input.
-    #[inline]
-    #[cfg_attr(debug_assertions, track_caller)]
-    pub fn from_kernel(&mut self, position: u64) -> Option<Slot> {
-        let index = usize::try_from(position >> self.shared.slot_shift).ok()?;
-        let held = self.in_kernel.get_mut(index)?;
-        if !std::mem::take(held) {
-            return None;
-        }
-        self.kernel_count -= 1;
-        self.in_flight += 1;
-        let reference = self.shared.leak_checker().acquired(index as u32);
-        Some(Slot { index: index as u32, pool: self.shared.index, reference })
     }
 
     /// Returns the slot's byte offset in the region.
@@ -392,7 +393,7 @@ impl FramePool {
             self.free.push(slot.index);
         } else {
             self.shared.leak_checker().sealed(slot.index, events, arrival_ns);
-            self.stamp(slot.index, arrival_ns, peer);
+            self.shared.states[slot.index as usize].stamp(arrival_ns, peer);
             // Relaxed: publishing the events to a queue orders this store before any release.
             self.shared.states[slot.index as usize].references.store(events, Ordering::Relaxed);
         }
@@ -403,7 +404,7 @@ impl FramePool {
     #[inline]
     pub fn open(&mut self, slot: Slot, arrival_ns: Nanos, peer: Peer) -> OpenSlot {
         self.check(slot.pool);
-        self.stamp(slot.index, arrival_ns, peer);
+        self.shared.states[slot.index as usize].stamp(arrival_ns, peer);
         // The owner holds one reference, so that the slot cannot be returned while it is open.
         self.shared.states[slot.index as usize].references.store(1, Ordering::Relaxed);
         self.shared.leak_checker().opened(slot.index, arrival_ns);
@@ -463,33 +464,14 @@ impl FramePool {
     #[inline]
     pub fn arrival_ns(&self, open: &OpenSlot) -> Nanos {
         self.check(open.pool);
-        self.shared.states[open.index as usize].arrival_ns.with(|arrival_ns| {
-            // SAFETY: only the owner writes this field, and `self` is the owner.
-            unsafe { *arrival_ns }
-        })
+        self.shared.states[open.index as usize].arrival_ns()
     }
 
     /// Returns the arrival time recorded when the slot was last used.
     #[inline]
     pub fn former_arrival_ns(&self, slot: &Slot) -> Nanos {
         self.check(slot.pool);
-        self.shared.states[slot.index as usize].arrival_ns.with(|arrival_ns| {
-            // SAFETY: as above.
-            unsafe { *arrival_ns }
-        })
-    }
-
-    #[inline(always)]
-    fn stamp(&mut self, slot: u32, arrival_ns: Nanos, peer: Peer) {
-        let state = &self.shared.states[slot as usize];
-        state.arrival_ns.with_mut(|place| {
-            // SAFETY: the owner has exclusive access to the slot until its first event is published.
-            unsafe { *place = arrival_ns };
-        });
-        state.peer.with_mut(|place| {
-            // SAFETY: as above.
-            unsafe { *place = peer };
-        });
+        self.shared.states[slot.index as usize].arrival_ns()
     }
 
     /// Publishes the `free`, `kernel` and `in_flight` gauges. Call this between duty cycles.

@@ -111,6 +111,15 @@ impl<T: Send> Claim<'_, T> {
         self.left -= self.ring.push_each(self.left, make);
     }
 
+    /// Fills cells until `values` ends or the ring wraps around, and gives up the rest of the claim. Returns the number
+    /// of cells filled.
+    #[inline(always)]
+    pub fn fill_while(mut self, values: impl Iterator<Item = T>) -> usize {
+        let limit = self.ring.occupied() + self.left as u64;
+        self.give_up_rest();
+        self.ring.push_contiguous(limit, values)
+    }
+
     /// Fills the claim with one value per element of `sources`, whose length must equal the size of the claim.
     #[inline(always)]
     pub fn fill_from<S>(mut self, sources: &[S], mut make: impl FnMut(&S) -> T) {

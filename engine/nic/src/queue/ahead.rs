@@ -1,6 +1,5 @@
 //! Locates upcoming packets, so that they can be prefetched into the cache.
 //!
-//!
 //! - **Invariant**: the positions are only hints. They are prefetched but never read, so a wrong one only costs time.
 
 use std::ops::Range;
@@ -13,6 +12,8 @@ use crate::Rings;
 /// Prefetch distance, in packets. Distances of one and four were each 1 % slower. Eight was 7 % slower, because the
 /// data was evicted from the L1 cache before use.
 pub const PREFETCH_AHEAD: usize = 2;
+/// Number of bytes at the start of each packet that [`XskQueue::poll`] prefetches.
+pub const PREFETCHED_BYTES: usize = 2 * CACHE_LINE_BYTES;
 
 impl<R: Rings> XskQueue<R> {
     /// Returns the byte range in the region of the packet at `index` in the batch. Indices past the batch continue into
@@ -43,16 +44,17 @@ impl<R: Rings> XskQueue<R> {
     #[inline]
     pub(super) fn prefetch_next(&self, pool: &FramePool) {
         for position in self.rings.likely_next().into_iter().flatten() {
-            pool.prefetch_state_at(position as usize);
-            prefetch_headers(pool, position as usize);
+            prefetch_packet(pool, position);
         }
     }
 }
 
-/// Prefetches the two cache lines that contain a datagram's headers and first frame. The kernel may have written them
-/// on another core.
+/// Prefetches a slot's state, and the two cache lines that contain a datagram's headers and first frame. The kernel may
+/// have written them on another core.
 #[inline(always)]
-pub(super) fn prefetch_headers(pool: &FramePool, position: usize) {
+pub(super) fn prefetch_packet(pool: &FramePool, address: u64) {
+    let position = address as usize;
+    pool.prefetch_state_at(position);
     pool.prefetch(position);
     pool.prefetch(position.wrapping_add(CACHE_LINE_BYTES));
 }

@@ -1,46 +1,40 @@
 //! Feeds the intake's [fast path](Intake::single_events) from a burst of packets.
 
+use std::ops::Range;
+
 use eventstream_steer::stamp::STAMP_BYTES;
 
 use super::XdpBackend;
-use crate::ingest::Intake;
 use crate::ingest::intake::UnicastDatagram;
-use crate::memory::CACHE_LINE_BYTES;
-use crate::nic::{Received, Rings};
+use crate::ingest::{Arrival, Intake};
+use crate::nic::Rings;
 
-/// Number of bytes at the start of each packet that the queue has already prefetched.
-const PREFETCHED_BYTES: usize = 2 * CACHE_LINE_BYTES;
 const PROTOCOL_UDP: u8 = 17;
 /// The prefix of an IPv4-mapped address, read as a little-endian number.
 const V4_MAPPED: u128 = 0xffff << 80;
 
 impl<R: Rings> XdpBackend<R> {
-    /// Ingests packets from the front of the batch until a packet needs the general path. Returns the number of packets
-    /// ingested.
+    /// Ingests the polled packets with the given indices, until a packet needs the general path. Returns the number of
+    /// packets ingested.
     #[inline(never)]
-    pub(super) fn ingest_single_events(&mut self, intake: &mut Intake) -> usize {
-        let limit = self.batch.len().min(self.stamps.packets_until_due());
-        let Some(mut events) = intake.single_events(limit, self.consumed_ns) else { return 0 };
-        if let Some(stamped) = self.batch.get(limit) {
-            events.pool.prefetch((events.pool.position(&stamped.slot) + stamped.offset).saturating_sub(STAMP_BYTES));
+    pub(super) fn ingest_single_events(&mut self, intake: &mut Intake, indices: Range<usize>) -> usize {
+        let Self { queue, waits, .. } = self;
+        let stamped = indices.start + waits.stamps.packets_until_due();
+        if let Some(stamped) = queue.whole_packets(stamped..indices.end).next() {
+            intake.pool.prefetch((stamped.address as usize).saturating_sub(STAMP_BYTES));
         }
-        let mut count = 0;
-        while count < limit
-            && let Some(Received { slot, offset, length }) = self.batch.pop_front()
-        {
-            // The later stages read the rest. Most messages need only one more line.
-            let rest = events.pool.position(&slot) + offset + PREFETCHED_BYTES;
-            events.pool.prefetch(rest);
-            if length > PREFETCHED_BYTES + CACHE_LINE_BYTES {
-                events.pool.prefetch_positions(rest + CACHE_LINE_BYTES..rest + length - PREFETCHED_BYTES);
-            }
-            if let Err(slot) = events.push(slot, |bytes| locate(bytes, offset, length)) {
-                self.batch.push_front(Received { slot, offset, length });
-                break;
-            }
-            count += 1;
-        }
-        self.stamps.skip(count);
+        let (mut offered, mut waited_ns) = (0, 0);
+        let count = intake.single_events(
+            queue.whole_packets(indices.clone()),
+            indices.len(),
+            #[inline(always)]
+            |packet, length| {
+                let arrival = waits.arrival(|| (&packet.bytes[..packet.offset], packet.former_arrival_ns));
+                (offered, waited_ns) = (offered + 1, arrival.waited_ns);
+                Some((locate(packet.bytes, packet.offset, length)?, arrival))
+            },
+        );
+        waits.declined = (offered > count).then_some(Arrival { consumed_ns: waits.consumed_ns, waited_ns });
         count
     }
 }

@@ -12,6 +12,7 @@ use crate::frame::{FrameHeader, Limits, Parser, Priority, Transport, encode};
 use crate::ingest::IntakeSpec;
 use crate::ingest::inputs::{InputCell, InputReader};
 use crate::memory::{Event, Frames, PoolSpec, Region, Releaser};
+use crate::metrics::Histogram;
 use crate::nic::fake::FakeRings;
 use crate::nic::{Descriptor, XskStatistics};
 use crate::queue::mpsc;
@@ -163,7 +164,24 @@ fn a_timestamp_measures_the_wait_in_the_rx_ring() {
     }
     releaser.flush_timed(|run| runs.push((run.arrived_ns, run.waited_ns, run.count)));
     assert_eq!(runs, [(5_000, 0, 2), (5_000, 700, 3), (5_000, 0, 1)]);
-    assert_eq!(Histogram::summarize([&bench.backend.rx_to_consumed]).max, 700);
+    assert_eq!(Histogram::summarize([&bench.backend.waits.histogram]).max, 700);
+}
+
+#[test]
+fn a_timestamp_is_read_once_whether_or_not_the_fast_path_takes_its_packet() {
+    for count in [1, 2] {
+        let mut bench = bench(64, 1024);
+        bench.time.store(5_000, Ordering::Relaxed);
+        bench.step();
+        bench.backend.expects_single_events = true;
+        bench.deliver_with_metadata(stamp(4_300).as_flattened(), &packet(&events(count)));
+        assert_eq!(bench.step(), 1);
+        let taken = bench.take();
+        let batches = taken.iter().map(|event| bench.frames.run_of_one(event));
+        assert_eq!(Vec::from_iter(batches.map(|batch| (batch.arrived_ns, batch.waited_ns))), vec![(5_000, 700); count]);
+        assert_eq!(Histogram::summarize([&bench.backend.waits.histogram]).count, 1);
+        bench.release(taken);
+    }
 }
 
 #[test]
@@ -344,7 +362,8 @@ fn outcome(packets: &[Vec<u8>], burst: usize) -> impl PartialEq + std::fmt::Debu
         bench.release(taken);
     }
     bench.intake.flush_counters();
-    let counters = [Counter::BYTES_RECEIVED, Counter::DATAGRAMS_PARSED, Counter::EVENTS_ACCEPTED];
+    let counters =
+        [Counter::BYTES_RECEIVED, Counter::DATAGRAMS_CONSUMED, Counter::DATAGRAMS_PARSED, Counter::EVENTS_ACCEPTED];
     let flows: Vec<_> = cell.known().iter().map(|input| format!("{:?}", input.flow())).collect();
     (events, counters.map(|counter| bench.count(counter)), bench.count(Counter::ACK_FLAG_IGNORED), flows)
 }

@@ -63,12 +63,7 @@ impl Frames {
     #[inline]
     pub fn arrival_ns(&self, event: &Event) -> Nanos {
         let pool = self.pool(event.pool());
-        let arrival = pool.states[(event.position() >> pool.slot_shift) as usize].arrival_ns.with(|arrival_ns| {
-            // SAFETY: the owner writes this before publishing the slot's first event, and not again until the last is
-            // released.
-            unsafe { *arrival_ns }
-        });
-        arrival + u64::from(event.arrival_delta_ns)
+        pool.states[(event.position() >> pool.slot_shift) as usize].arrival_ns() + u64::from(event.arrival_delta_ns)
     }
 
     /// Returns an [`ArrivalBatch`] that contains only this event.
@@ -103,7 +98,8 @@ impl Frames {
             return bytes.first_chunk().map_or(Peer::NONE, Peer::from_bytes).socket_address();
         }
         let peer = pool.states[(event.position() >> pool.slot_shift) as usize].peer.with(|peer| {
-            // SAFETY: as in `arrival_ns`.
+            // SAFETY: the owner writes this before publishing the slot's first event, and not again until the last is
+            // released.
             unsafe { *peer }
         });
         peer.socket_address()

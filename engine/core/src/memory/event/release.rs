@@ -52,14 +52,10 @@ fn drop_references(
 ) {
     let pool = returns.pool;
     let slot = slot.start() >> pool.slot_shift;
-    let arrival = pool.states[slot as usize].arrival_ns.with(|arrival_ns| {
-        // SAFETY: the owner writes this before publishing the slot's first event, and not again until the last
-        // reference is dropped. This call still holds `count` references.
-        unsafe { *arrival_ns }
+    returns.release(slot, count, |state| {
+        let arrived_ns = state.arrival_ns() + u64::from(arrival_delta_ns);
+        ended(ArrivalBatch { arrived_ns, waited_ns: pool.waited_ns(arrival_delta_ns), count });
     });
-    let waited_ns = pool.waited_ns(arrival_delta_ns);
-    ended(ArrivalBatch { arrived_ns: arrival + u64::from(arrival_delta_ns), waited_ns, count });
-    returns.release(slot, count);
 }
 
 /// Releases events, batching the reference count updates of events that arrived together.

@@ -1,11 +1,15 @@
 //! Drops references to slots, and pushes the slots that become free onto their pool's return stack.
 
-use super::{NONE, PoolShared};
+use crossbeam_utils::CachePadded;
+
+use super::{NONE, PoolShared, SlotState};
 use crate::sync::Ordering;
 
 /// A list of free slots. Dropping it returns all of them to the pool with one compare-and-swap.
 pub(in crate::memory) struct Returns<'a> {
     pub pool: &'a PoolShared,
+    /// A copy of the pool's field, which the compiler would load again after every atomic operation.
+    states: &'a [CachePadded<SlotState>],
     head: u32,
     tail: u32,
 }
@@ -13,13 +17,15 @@ pub(in crate::memory) struct Returns<'a> {
 impl<'a> Returns<'a> {
     #[inline(always)]
     pub fn new(pool: &'a PoolShared) -> Self {
-        Self { pool, head: NONE, tail: NONE }
+        Self { pool, states: &pool.states, head: NONE, tail: NONE }
     }
 
-    /// Drops `count` references to a slot. Dropping the last reference adds the slot to the list.
+    /// Calls `read` with a slot's state, and then drops `count` references to the slot. Dropping the last reference adds
+    /// the slot to the list.
     #[inline(always)]
-    pub fn release(&mut self, slot: u32, count: u32) {
-        let state = &self.pool.states[slot as usize];
+    pub fn release(&mut self, slot: u32, count: u32, read: impl FnOnce(&SlotState)) {
+        let state = &self.states[slot as usize];
+        read(state);
         // Release: orders this thread's reads of the frame before the owner reuses it. Acquire: lets the last releaser
         // synchronize with all earlier ones.
         let before = state.references.fetch_sub(count, Ordering::AcqRel);

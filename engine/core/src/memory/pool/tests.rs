@@ -36,6 +36,29 @@ fn a_slot_comes_back_with_its_last_event() {
 }
 
 #[test]
+fn a_packet_is_sealed_only_while_the_kernel_owns_its_slot() {
+    let mut pool = pool(3);
+    let (frames, slot_bytes) = (Frames::new(&[&pool]), pool.slot_bytes() as u64);
+    let mut indices = [9; 3];
+    assert_eq!((pool.free_into_kernel(&mut indices, 1), indices), (2, [0, 1, 9]));
+    let parse = |packet: KernelPacket<'_>| {
+        packet.bytes[packet.offset] = 7;
+        let (offset, route) = (packet.offset as u32, Route::default());
+        Some(PacketEvent { offset, length: 1, route, arrival_ns: 5, peer: Peer::NONE })
+    };
+    let mut sealer = pool.packet_sealer();
+    assert!(sealer.seal(slot_bytes + 8, |_| None).is_none());
+    let event = sealer.seal(slot_bytes + 8, parse).expect("a declined packet stays with the kernel");
+    for position in [slot_bytes, 2 * slot_bytes, 3 * slot_bytes, u64::MAX] {
+        assert!(sealer.seal(position, parse).is_none(), "{position}");
+    }
+    drop(sealer);
+    assert_eq!((frames.bytes(&event), frames.arrival_ns(&event), pool.kernel()), (&[7][..], 5, 1));
+    Releaser::new(frames).release(event);
+    assert_eq!((pool.reclaim(), pool.leave_kernel(), pool.free()), (1, 1, 3));
+}
+
+#[test]
 fn events_released_together_are_batched_by_slot_and_arrival() {
     let mut pool = pool(2);
     let frames = Frames::new(&[&pool]);
