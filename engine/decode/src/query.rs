@@ -5,10 +5,10 @@ use memchr::memmem::Finder;
 use crate::error::SpecError;
 use crate::filter::{Filter, compile_filter};
 use crate::json::{self, JsonRecord, Scanner};
-use crate::rows::{Column, Row, Window};
+use crate::rows::Column;
 use crate::schema::Schema;
 use crate::spec::SummarySpec;
-use crate::summary::GrowingSummary;
+use crate::summary::{GrowingSummary, Ranking};
 use crate::value::{FieldId, Record, SOURCE, Value};
 
 const FLOW_FORMATS: [&[u8]; 4] = [b"netflow5", b"netflow9", b"ipfix", b"sflow5"];
@@ -111,9 +111,9 @@ impl PayloadQuery {
         self.summary.as_ref().map_or(&[], GrowingSummary::columns)
     }
 
-    /// Returns the summary's rows for the events since the last call.
-    pub fn finish(&mut self, window: Window) -> Vec<Row> {
-        self.summary.as_mut().map(|summary| summary.finish(window)).unwrap_or_default()
+    /// Returns the summary's rows for the events since the last call, if there is a summary.
+    pub fn finish(&mut self) -> Option<Ranking> {
+        self.summary.as_mut().map(GrowingSummary::finish)
     }
 
     /// Returns whether a summary had too many keys for its memory. Its totals are exact, but its rows can be too low.

@@ -6,6 +6,8 @@ use super::{Config, rules};
 const MIB: u64 = 1 << 20;
 /// All searches together may use one part in this many of the memory limit.
 const SEARCHES_SHARE: u64 = 8;
+/// Memory that a search uses for reading the log and sending its result, in addition to `search.memory_bytes`.
+const SEARCH_BUFFER_BYTES: u64 = 2 * MIB;
 /// The same for the backlogs of all subscribers. A backlog's buffer can be twice as large as its content.
 const BACKLOGS_SHARE: u64 = 16;
 
@@ -55,7 +57,8 @@ impl Config {
         self.places.memory_limit_bytes = Some(limit_bytes).filter(|limit| *limit > 0);
         if limit_bytes > 0 && !self.places.has("search.memory_bytes") {
             let share_bytes = limit_bytes / SEARCHES_SHARE / u64::from(self.search.concurrent.max(1));
-            self.search.memory_bytes = self.search.memory_bytes.min(share_bytes.max(MIB));
+            self.search.memory_bytes =
+                self.search.memory_bytes.min(share_bytes.saturating_sub(SEARCH_BUFFER_BYTES).max(MIB));
         }
         if !lowered.is_empty() {
             self.places.warnings.push(format!(
@@ -120,7 +123,7 @@ mod tests {
     #[test]
     fn searches_and_backlogs_get_a_share_of_the_limit_unless_they_are_configured() {
         let limits = |config: Config| (config.search.memory_bytes, config.all_backlogs_bytes());
-        assert_eq!(limits(shrunk("search: {concurrent: 2}")), (8 * MIB, Some(8 * MIB)));
+        assert_eq!(limits(shrunk("search: {concurrent: 2}")), (6 * MIB, Some(8 * MIB)));
         let configured = "search: {memory_bytes: 64MiB}\nsubscriptions: {backlog_bytes: 4MiB}";
         assert_eq!(limits(shrunk(configured)), (64 * MIB, None));
         let mut unlimited = Config::default();

@@ -175,11 +175,11 @@ impl<E> Execution<'_, E> {
         } else {
             (window.start_ns, window.end_ns) = (since_ns.unwrap_or(window.start_ns), until_ns.unwrap_or(window.end_ns));
         }
-        let rows = self.plan.query.finish(window);
-        if !has_top && rows.len() as u64 > ROWS_MAX {
+        let Some(ranking) = self.plan.query.finish() else { return Ok(Continue(())) };
+        if !has_top && ranking.row_count() as u64 > ROWS_MAX {
             self.omit("rows", format!("the groups beyond the first {ROWS_MAX} are added up in the row `other`"));
         }
-        for row in rows {
+        for row in ranking.rows(window) {
             let row = serde_json::from_slice(&row.payload).unwrap_or_default();
             if self.emit_result(SearchItem::Row(row))?.is_break() {
                 return Ok(Break(()));

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use super::{Summary, SummaryMerger, SummaryTable, table};
+use super::{Ranking, Summary, SummaryMerger, SummaryTable, table};
 use crate::error::SpecError;
-use crate::rows::{Column, Row, Window};
+use crate::rows::Column;
 use crate::schema::Schema;
 use crate::spec::{Decoder, Spec, SummarySpec};
 use crate::value::{Record, Value};
@@ -33,8 +33,8 @@ impl GrowingSummary {
         let unranked = SummarySpec { top: None, ..spec.clone() };
         let mut summary = Summary::compile(&unranked, &Spec::new(Decoder::Json, ""), schema)?;
         let row_bytes = 8 * (table::HEAD_WORDS + summary.measure_words() + summary.key_words) + summary.sketch_bytes();
-        // The last table is merged too, so it counts twice.
-        summary.max_keys = (memory_bytes / 4 / row_bytes).clamp(1, summary.max_keys);
+        // Up to two tables are merged beyond the merger's half, and their rows grow when they are merged.
+        summary.max_keys = (memory_bytes / 10 / row_bytes).clamp(1, summary.max_keys);
         summary.top = spec.top.unwrap_or(usize::MAX);
         let summary = Arc::new(summary);
         Ok(Self {
@@ -71,12 +71,12 @@ impl GrowingSummary {
     }
 
     /// Returns the rows of the records that were added since the last call.
-    pub(crate) fn finish(&mut self, window: Window) -> Vec<Row> {
+    pub(crate) fn finish(&mut self) -> Ranking {
         self.table.apply_queue();
         // The first row is `other`, and its first measure is the count.
         self.has_overflowed |= self.table.rows().next().is_some_and(|(_, measures, _)| measures[0] > 0);
         self.merger.absorb(&mut self.table);
         self.merged_bytes = 0;
-        self.merger.finish(window)
+        self.merger.rank()
     }
 }

@@ -62,6 +62,11 @@ impl SummaryMerger {
     }
 
     pub(crate) fn finish(&mut self, window: Window) -> Vec<Row> {
+        self.rank().rows(window).collect()
+    }
+
+    /// Takes the merged rows, and adds those beyond the top ones to `other`.
+    pub(super) fn rank(&mut self) -> Ranking {
         let summary = &*self.summary;
         let mut other = self.rows.remove(&Vec::new()).unwrap_or_else(|| Measures::new(summary));
         let mut ranked: Vec<_> = self.rows.drain().map(|(key, row)| (row.rank(summary), key, row)).collect();
@@ -69,16 +74,35 @@ impl SummaryMerger {
         for (_, _, row) in ranked.drain(summary.top.min(ranked.len())..) {
             other.add(summary, &row.words, &row.sketches);
         }
+        Ranking { summary: self.summary.clone(), ranked, other: Some(other).filter(|other| other.words[0] > 0) }
+    }
+}
+
+/// The rows of a summary in their final order. They are rendered one at a time, because a rendered row is several
+/// times as large.
+pub struct Ranking {
+    summary: Arc<Summary>,
+    ranked: Vec<(f64, Vec<u64>, Measures)>,
+    other: Option<Measures>,
+}
+
+impl Ranking {
+    /// Returns the number of rows, including `other`.
+    pub fn row_count(&self) -> usize {
+        self.ranked.len() + usize::from(self.other.is_some())
+    }
+
+    /// Renders the rows for `window`.
+    pub fn rows(&self, window: Window) -> impl Iterator<Item = Row> {
+        let summary = &*self.summary;
         let mut writer = RowWriter::new(&summary.topic, &summary.columns, window);
-        let mut render = |key: &[u64], row: &Measures, is_other| {
+        let ranked = self.ranked.iter().map(|(_, key, row)| (&key[..], row, false));
+        ranked.chain(self.other.iter().map(|other| (&[0][..], other, true))).map(move |(key, row, is_other)| {
             let bytes: Vec<u8> = key.iter().flat_map(|word| word.to_le_bytes()).collect();
             let mut values = key::decode(key, &bytes, summary.by.len());
             values.extend(row.values(summary));
             writer.row(&values, &Values(&values), is_other)
-        };
-        let mut rows: Vec<_> = ranked.iter().map(|(_, key, row)| render(key, row, false)).collect();
-        rows.extend((other.words[0] > 0).then(|| render(&[0], &other, true)));
-        rows
+        })
     }
 }
 

@@ -12,6 +12,7 @@ mod table;
 use std::cmp::Ordering;
 
 pub(crate) use self::growing::GrowingSummary;
+pub use self::merge::Ranking;
 pub(crate) use self::merge::SummaryMerger;
 pub(crate) use self::table::SummaryTable;
 use crate::error::{SpecError, check_interval, check_range};
