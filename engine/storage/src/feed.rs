@@ -46,6 +46,8 @@ pub struct Batch {
     checksummed: usize,
     /// How long the worker delayed the batch, in nanoseconds.
     pub(crate) lingered_ns: Nanos,
+    /// Whether a client is waiting for the outcome of one of the worker's records.
+    pub(crate) is_awaited: bool,
 }
 
 impl Batch {
@@ -55,6 +57,7 @@ impl Batch {
             replayed: Vec::with_capacity(REPLAYED_MAX),
             checksummed: 0,
             lingered_ns: 0,
+            is_awaited: false,
         }
     }
 
@@ -315,7 +318,7 @@ impl LogConsumer {
         batch.bytes.clear();
         batch.replayed.clear();
         batch.checksummed = 0;
-        batch.lingered_ns = 0;
+        (batch.lingered_ns, batch.is_awaited) = (0, false);
         let pushed = self.empty.push(batch);
         debug_assert!(pushed.is_ok(), "the ring can hold every batch");
     }

@@ -75,6 +75,10 @@ struct Source {
     unsettled: VecDeque<UnsettledRecords>,
     /// The number of unsettled frames.
     frames: usize,
+    /// The offset after the worker's last record, indexed by stream.
+    ends: Vec<u64>,
+    /// The shortest sync interval among the streams of the awaited batches received in this duty cycle.
+    awaited_interval_ns: Option<Nanos>,
 }
 
 impl Source {
@@ -84,9 +88,18 @@ impl Source {
         self.frames >= OUTSTANDING_MAX / 2
     }
 
+    /// Returns how soon `stream` must be synced for this worker's sake. Outcomes are reported in order, so its unsynced
+    /// records would otherwise delay the acks of a stream with a shorter interval.
+    fn sync_within_ns(&self, stream: usize, log: &EventLog) -> Option<Nanos> {
+        self.awaited_interval_ns.filter(|_| self.ends[stream] > log.durable_offset())
+    }
+
     fn note(&mut self, destination: Destination, taken: &Appended) {
         let Appended { offset, records, .. } = *taken;
         self.frames += records as usize;
+        if let Destination::Stream(stream) = destination {
+            self.ends[stream] = offset + u64::from(records);
+        }
         match self.unsettled.back_mut() {
             Some(last) if last.destination == destination && last.next_offset + u64::from(last.count) == offset => {
                 last.count += records;
@@ -152,7 +165,14 @@ pub struct LogWriter {
 impl LogWriter {
     pub fn new(spec: LogWriterSpec) -> Self {
         let LogWriterSpec { streams, directory, inlets, replays, state, drain_wait_ns } = spec;
-        let source = |feed| Source { feed, batch: None, unsettled: VecDeque::new(), frames: 0 };
+        let source = |feed| Source {
+            feed,
+            batch: None,
+            unsettled: VecDeque::new(),
+            frames: 0,
+            ends: vec![0; streams.logs().len()],
+            awaited_interval_ns: None,
+        };
         Self {
             maintenance: None,
             sources: inlets.into_iter().map(source).collect(),
@@ -202,6 +222,7 @@ impl LogWriter {
         let (time_ns, mut count) = (unix_now(), 0);
         let Self { sources, streams, replays, lingered_ns, .. } = self;
         for source in sources {
+            source.awaited_interval_ns = None;
             while let Some((batch, mut at)) =
                 source.batch.take().or_else(|| source.feed.full.take().map(|batch| (batch, 0)))
             {
@@ -215,6 +236,11 @@ impl LogWriter {
                         }
                         Err((Refused::Full, _)) => break,
                     };
+                    if batch.is_awaited {
+                        let interval_ns = streams.logs()[stream].sync_interval_ns();
+                        source.awaited_interval_ns =
+                            Some(interval_ns.min(source.awaited_interval_ns.unwrap_or(Nanos::MAX)));
+                    }
                     source.note(noted.0, &noted.1);
                     at += noted.1.bytes;
                     count += noted.1.records as usize;
@@ -238,12 +264,16 @@ impl LogWriter {
         let lingered_ns = std::mem::take(&mut self.lingered_ns);
         let pending_bytes = || self.streams.logs().iter().map(EventLog::pending_bytes).sum::<usize>();
         let is_light = lingered_ns > 0 && pending_bytes() <= LIGHT_BYTES;
-        for (log, health) in self.streams.logs_mut().iter_mut().zip(&mut self.health) {
+        for (index, (log, health)) in self.streams.logs_mut().iter_mut().zip(&mut self.health).enumerate() {
             let mut flushed = log.end_sync(self.now).and_then(|()| log.write(self.now));
             flushed = flushed.and_then(|()| log.close_segment_if_due(self.now));
             log.start_sync_interval_at(self.now.saturating_sub(lingered_ns));
             if is_urgent {
                 log.expedite_sync(self.now);
+            } else if let Some(wait_ns) =
+                self.sources.iter().filter_map(|source| source.sync_within_ns(index, log)).min()
+            {
+                log.expedite_sync(self.now.saturating_add(wait_ns));
             }
             // Also sync after a failure, because only a successful sync makes the log writable again.
             if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {

@@ -12,6 +12,7 @@ mod files;
 mod full_disk;
 mod replays;
 mod restart;
+mod streams;
 
 use std::collections::HashMap;
 use std::io::Write as _;

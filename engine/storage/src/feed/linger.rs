@@ -89,6 +89,7 @@ impl LogProducer {
     /// Like [`publish`](Self::publish), but delays a batch unless it is large or a client is waiting for an outcome.
     #[inline]
     pub fn publish_when_due(&mut self, now: Nanos, is_awaited: bool) {
+        self.current.is_awaited = is_awaited;
         let linger = &mut self.linger;
         if linger.length_ns == 0 || self.current.bytes.is_empty() {
             return self.publish();

@@ -45,6 +45,14 @@ impl EventLog {
         self.sync_due = self.sync_due.map(|due| due.min(now));
     }
 
+    /// Returns the longest time for which a written record waits before its sync starts.
+    pub(crate) fn sync_interval_ns(&self) -> Nanos {
+        match self.options.fsync {
+            Fsync::Every(interval) => interval,
+            Fsync::Always | Fsync::Never => 0,
+        }
+    }
+
     /// Moves the sync deadline for written records to at most one interval after `start`.
     pub(crate) fn start_sync_interval_at(&mut self, start: Nanos) {
         if let Fsync::Every(interval) = self.options.fsync {
