@@ -51,7 +51,7 @@ pub(crate) struct LogWait {
 /// The kind of datagrams that a source receives, which determines how long they may wait.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Traffic {
-    /// Frames, or any mix of traffic.
+    /// Frames, payloads with ids, or any mix of traffic.
     #[default]
     Mixed,
     /// The payloads of one input, which become events.

@@ -29,6 +29,7 @@ pub(super) use self::head::{Head, Sources};
 use self::head_cache::{HeadCache, Template};
 use self::unknown::Sampler;
 pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
+use super::coalescing::Traffic;
 use super::framing::stream::{Refusal, StreamTotals};
 use crate::config::{Config, Input, InputFormat, Limits};
 use crate::decoding::{AgentDecoder, AgentDecoders, DecodingHub, DecodingState, InputDecoder};
@@ -375,9 +376,15 @@ impl InputReader {
         self.table.entries[index].decoder.is_some()
     }
 
-    pub(super) fn only_aggregates(&mut self, to: Destination<'_>) -> bool {
-        let decoder = self.find(to).and_then(|(index, _)| self.table.entries[index].decoder.as_ref());
-        decoder.is_some_and(|decoder| decoder.only_aggregates())
+    pub(super) fn traffic_of(&mut self, to: Destination<'_>) -> Traffic {
+        match self.find(to).map(|(index, _)| &self.table.entries[index]) {
+            Some(entry) if entry.decoder.as_ref().is_some_and(|decoder| decoder.only_aggregates()) => {
+                Traffic::Aggregated
+            }
+            // A message that only one copy of an A/B feed has would arrive far out of order after a longer wait.
+            Some(entry) if !entry.head.has_ids() => Traffic::Input,
+            _ => Traffic::Mixed,
+        }
     }
 
     /// Returns an input's decoder, with its counts and the parser for its frames.

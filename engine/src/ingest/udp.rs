@@ -356,11 +356,7 @@ impl Backend for UdpBackend {
         self.waits_for = self.waits_for.filter(|lane| intake.is_congested(*lane));
         let reads = self.waits_for.is_none() && self.pending.is_empty() && self.is_due(state, cycle);
         if reads {
-            self.coalescer.traffic = match self.input() {
-                Some(to) if intake.only_aggregates(to) => Traffic::Aggregated,
-                Some(_) => Traffic::Input,
-                None => Traffic::Mixed,
-            };
+            self.coalescer.traffic = self.input().map_or(Traffic::Mixed, |to| intake.traffic_of(to));
             self.coalescer.before_read(&mut intake.realtime);
             let read = self.read(intake);
             done = read - self.pending.len(); // truncated datagrams and copies

@@ -7,6 +7,7 @@
 use super::Intake;
 use super::payloads::Split;
 use crate::decoding::Output;
+use crate::ingest::coalescing::Traffic;
 use crate::ingest::framing::datagram::Next;
 use crate::ingest::inputs::Destination;
 use crate::memory::Slot;
@@ -14,8 +15,8 @@ use crate::metrics::{Counter, MalformedReason};
 
 impl Intake {
     /// Returns whether datagrams for `to` only count in summaries or statsd series.
-    pub(in crate::ingest) fn only_aggregates(&mut self, to: Destination<'_>) -> bool {
-        self.inputs.as_mut().is_some_and(|inputs| inputs.only_aggregates(to))
+    pub(in crate::ingest) fn traffic_of(&mut self, to: Destination<'_>) -> Traffic {
+        self.inputs.as_mut().map_or(Traffic::Mixed, |inputs| inputs.traffic_of(to))
     }
 
     /// Fills one slot with decoded events. Returns their number, and the reason for stopping.
