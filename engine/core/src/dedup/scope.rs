@@ -56,9 +56,22 @@ impl Scope {
 
 #[inline(never)]
 fn in_topic(id: [u8; 16], topic: &[u8]) -> EventId {
-    let mut hasher = DefaultHasher::new();
-    Scope::secret().into_iter().for_each(|half| hasher.write_u64(half));
-    hasher.write(topic);
     let (producer, sequence) = EventId(id).parts();
-    EventId::from_parts(producer ^ hasher.finish(), sequence)
+    EventId::from_parts(producer ^ topic_hash(Scope::secret(), topic), sequence)
+}
+
+fn topic_hash(secret: [u64; 2], topic: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    secret.into_iter().for_each(|half| hasher.write_u64(half));
+    hasher.write(topic);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    /// A successor inherits ids that contain this hash, but the standard library may change its algorithm.
+    #[test]
+    fn the_topic_hash_is_the_same_in_every_release() {
+        assert_eq!(super::topic_hash([1, 2], b"orders/new"), 0x2d96_9bcd_00c0_e17f);
+    }
 }
