@@ -5,8 +5,9 @@
 //! general path.
 
 use super::{Arrival, Intake, miscount};
-use crate::frame::{FLAG_ACK, ParsedFrame};
-use crate::memory::{CACHE_LINE_BYTES, KernelPacket, PacketEvent, Peer, Route};
+use crate::frame::{FLAG_ACK, ParsedFrame, Parser};
+use crate::ingest::inputs::InputReader;
+use crate::memory::{CACHE_LINE_BYTES, KernelPacket, PacketEvent, PacketSealer, Peer, Route};
 use crate::metrics::Counter;
 use crate::nic::{Descriptor, PREFETCHED_BYTES};
 
@@ -39,44 +40,23 @@ impl Intake {
         let Self { pool, counters, parser, inputs, queue, .. } = self;
         let Some(claim) = queue.claim(limit) else { return 0 };
         let (mut sealer, mut inputs, mut bytes) = (pool.packet_sealer(), inputs.as_deref_mut(), 0);
-        let count = claim.fill_while(packets.map_while(
+        let events = packets.map_while(
             #[inline(always)]
-            |Descriptor { address: position, length, .. }| {
-                // The later stages read the rest. Most messages need only one more line.
-                let (rest, packet_bytes) = (position as usize + PREFETCHED_BYTES, length as usize);
-                sealer.prefetch(rest);
-                if packet_bytes > PREFETCHED_BYTES + CACHE_LINE_BYTES {
-                    sealer.prefetch_positions(rest + CACHE_LINE_BYTES..rest + packet_bytes - PREFETCHED_BYTES);
-                }
+            |Descriptor { address, length, .. }| {
+                prefetch_rest(&sealer, address as usize, length as usize);
                 sealer.seal(
-                    position,
+                    address,
                     #[inline(always)]
                     |packet| {
-                        let (datagram, Arrival { consumed_ns, waited_ns }) = locate(&packet, packet_bytes)?;
-                        let UnicastDatagram { at, length, port, address, source_port } = datagram;
-                        let (headroom, rest) = packet.bytes.split_at_mut_checked(at)?;
-                        let frame = match &mut inputs {
-                            Some(inputs) if inputs.frame_port() != port => {
-                                inputs.single_event(port, address, headroom, length)?
-                            }
-                            _ => parser
-                                .single_frame(rest.get(..length)?)
-                                .filter(|frame| !frame.shape.has(FLAG_ACK))
-                                .map(|frame| ParsedFrame { offset: at as u32 + frame.offset, ..frame })?,
-                        };
-                        bytes += length as u64;
-                        let ParsedFrame { offset, length, shape, topic_hash: topic } = frame;
-                        Some(PacketEvent {
-                            offset,
-                            length,
-                            route: Route { shape, topic, connection: 0, arrival_delta_ns: waited_ns },
-                            arrival_ns: consumed_ns.saturating_sub(waited_ns.into()),
-                            peer: Peer { address: address.to_le_bytes(), port: source_port },
-                        })
+                        let (datagram, arrival) = locate(&packet, length as usize)?;
+                        let event = parse(packet.bytes, &datagram, arrival, parser, inputs.as_deref_mut())?;
+                        bytes += datagram.length as u64;
+                        Some(event)
                     },
                 )
             },
-        ));
+        );
+        let count = claim.fill_while(events);
         if count > 0 {
             counters.add(Counter::BYTES_RECEIVED, bytes);
             counters.add(Counter::DATAGRAMS_CONSUMED, count as u64);
@@ -85,4 +65,36 @@ impl Intake {
         }
         count
     }
+}
+
+/// Prefetches the part of a packet that only the later stages read. Most messages need only one more cache line.
+#[inline(always)]
+fn prefetch_rest(sealer: &PacketSealer<'_>, position: usize, length: usize) {
+    sealer.prefetch(position + PREFETCHED_BYTES);
+    if length > PREFETCHED_BYTES + CACHE_LINE_BYTES {
+        sealer.prefetch_positions(position + PREFETCHED_BYTES + CACHE_LINE_BYTES..position + length);
+    }
+}
+
+/// Returns the only event of a datagram in `slot`, or `None` if the datagram needs the general path.
+#[inline(always)]
+fn parse(
+    slot: &mut [u8],
+    datagram: &UnicastDatagram,
+    Arrival { consumed_ns, waited_ns }: Arrival,
+    parser: &Parser,
+    inputs: Option<&mut InputReader>,
+) -> Option<PacketEvent> {
+    let UnicastDatagram { at, length, port, address, source_port } = *datagram;
+    let (headroom, rest) = slot.split_at_mut_checked(at)?;
+    let ParsedFrame { offset, length, shape, topic_hash } = match inputs {
+        Some(inputs) if inputs.frame_port() != port => inputs.single_event(port, address, headroom, length)?,
+        _ => parser
+            .single_frame(rest.get(..length)?)
+            .filter(|frame| !frame.shape.has(FLAG_ACK))
+            .map(|frame| ParsedFrame { offset: at as u32 + frame.offset, ..frame })?,
+    };
+    let route = Route { shape, topic: topic_hash, connection: 0, arrival_delta_ns: waited_ns };
+    let peer = Peer { address: address.to_le_bytes(), port: source_port };
+    Some(PacketEvent { offset, length, route, arrival_ns: consumed_ns.saturating_sub(waited_ns.into()), peer })
 }
