@@ -33,7 +33,7 @@ use crate::dedup::Claimer;
 use crate::dispatch::topic_word;
 use crate::fault::{self, Stage};
 use crate::frame::{Class, FLAG_TIME};
-use crate::memory::{ArrivalBatch, Event, Frames, Releaser};
+use crate::memory::{Event, Frames, Releaser};
 use crate::metrics::{Counter, Counters, DeadLetterReason, Spans};
 use crate::queue::spsc;
 use crate::runtime::StateCell;
@@ -378,25 +378,14 @@ impl<H: Handler> Worker<H> {
 #[inline(never)]
 fn release(ring: &mut spsc::Consumer<Event>, count: usize, frames: &Frames, waits: &Waits, started: Nanos) {
     let mut left = count;
-    // Datagrams that were read together share an arrival time, and are recorded as one sample.
-    let mut same_time = ArrivalBatch { arrived_ns: 0, waited_ns: 0, count: 0 };
     // A burst may wrap around the end of the ring.
     for _ in 0..2 {
         let events = ring.take_contiguous(left);
         left -= events.len();
-        frames.release_all(events, |batch| {
-            if (batch.arrived_ns, batch.waited_ns) == (same_time.arrived_ns, same_time.waited_ns) {
-                same_time.count += batch.count;
-            } else if let previous @ ArrivalBatch { count: 1.., .. } = std::mem::replace(&mut same_time, batch) {
-                waits.ended(previous, started);
-            }
-        });
+        frames.release_all(events, |batch| waits.ended(batch, started));
         if left == 0 {
             break;
         }
-    }
-    if same_time.count > 0 {
-        waits.ended(same_time, started);
     }
 }
 

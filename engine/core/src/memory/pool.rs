@@ -112,7 +112,8 @@ impl PoolShared {
     /// Drops `count` references to a slot. Dropping the last reference returns the slot to the pool.
     #[inline]
     pub(super) fn release(&self, slot: u32, count: u32) {
-        Returns::new(self).release(slot, count, |_| {});
+        let mut returns = Returns::new(self);
+        returns.release(returns.slot_at(slot << self.slot_shift), count);
     }
 }
 

@@ -96,5 +96,5 @@ fn parse(
     };
     let route = Route { shape, topic: topic_hash, connection: 0, arrival_delta_ns: waited_ns };
     let peer = Peer { address: address.to_le_bytes(), port: source_port };
-    Some(PacketEvent { offset, length, route, arrival_ns: consumed_ns.saturating_sub(waited_ns.into()), peer })
+    Some(PacketEvent { offset, length, route, arrival_ns: consumed_ns - u64::from(waited_ns), peer })
 }

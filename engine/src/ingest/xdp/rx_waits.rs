@@ -27,12 +27,12 @@ impl RxWaits {
         Arrival { consumed_ns: self.consumed_ns, waited_ns: waited.unwrap_or(0) }
     }
 
-    /// Returns how long a packet waited, if it has a timestamp.
+    /// Returns how long a packet waited, if it has a timestamp. The result is at most `consumed_ns`.
     #[cold]
     fn waited(&mut self, (before, former_ns): (&[u8], Nanos)) -> Option<u32> {
         let waited = self.stamps.waited(before.last_chunk()?, former_ns, self.consumed_ns)?;
         self.histogram.record(waited, 1);
         // Zero means unknown; waits above 4.3 s are recorded as 4.3 s.
-        Some(waited.clamp(1, u64::from(u32::MAX)) as u32)
+        Some(waited.clamp(1, u64::from(u32::MAX)).min(self.consumed_ns) as u32)
     }
 }

@@ -44,25 +44,43 @@ impl<R: Rings> XdpBackend<R> {
 fn locate(slot: &[u8], offset: usize, length: usize) -> Option<UnicastDatagram> {
     let packet = slot.get(offset..offset + length)?;
     let head: &[u8; 42] = packet.first_chunk()?;
-    let word = |bytes: &[u8], at: usize| usize::from(u16::from_be_bytes([bytes[at], bytes[at + 1]]));
-    let (address, udp_at, ip_payload_bytes) = if head[12..15] == [0x08, 0x00, 0x45] {
-        let is_fragment = word(head, 20) & 0x3fff != 0;
-        if head[23] != PROTOCOL_UDP || is_fragment || head[30] >> 4 == 0xe {
+    // The EtherType and IP version, and for IPv4 the fragment fields and the protocol.
+    let [version, fragment] =
+        [12, 20].map(|at| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]));
+    if version & 0x00ff_ffff == 0x0045_0008 {
+        if fragment & 0xff00_ff3f != u32::from(PROTOCOL_UDP) << 24 || head[30] >> 4 == 0xe {
             return None;
         }
-        (
-            u128::from(u32::from_le_bytes(*head[26..].first_chunk()?)) << 96 | V4_MAPPED,
-            34,
-            word(head, 16).wrapping_sub(20),
-        )
-    } else if head[12..14] == [0x86, 0xdd] && head[14] >> 4 == 6 && head[20] == PROTOCOL_UDP && head[38] != 0xff {
-        (u128::from_le_bytes(*head[22..].first_chunk()?), 54, word(head, 18))
+        let address = u128::from(u32::from_le_bytes(*head[26..].first_chunk()?)) << 96 | V4_MAPPED;
+        udp_at::<34>(packet, offset, address, word(head, 16).wrapping_sub(20))
+    } else if version & 0x00f0_ffff == 0x0060_dd86 && head[20] == PROTOCOL_UDP && head[38] != 0xff {
+        udp_at::<54>(packet, offset, u128::from_le_bytes(*head[22..].first_chunk()?), word(head, 18))
     } else {
-        return None;
-    };
-    let (udp, rest) = packet.get(udp_at..)?.split_first_chunk::<8>()?;
-    let length = word(udp, 4).checked_sub(udp.len()).filter(|length| *length <= rest.len())?;
+        None
+    }
+}
+
+/// Returns the datagram whose UDP header is at byte `AT` of `packet`, if its length agrees with the IP header's.
+#[inline(always)]
+fn udp_at<const AT: usize>(
+    packet: &[u8],
+    offset: usize,
+    address: u128,
+    ip_payload_bytes: usize,
+) -> Option<UnicastDatagram> {
+    let (udp, rest) = packet.get(AT..)?.split_first_chunk::<8>()?;
+    let (length, at) = (word(udp, 4).wrapping_sub(udp.len()), offset + AT + udp.len());
     let (source_port, port) = (word(udp, 0) as u16, word(udp, 2) as u16);
-    let at = offset + udp_at + udp.len();
-    (word(udp, 4) == ip_payload_bytes).then_some(UnicastDatagram { at, length, port, address, source_port })
+    (length <= rest.len() && word(udp, 4) == ip_payload_bytes).then_some(UnicastDatagram {
+        at,
+        length,
+        port,
+        address,
+        source_port,
+    })
+}
+
+#[inline(always)]
+fn word(bytes: &[u8], at: usize) -> usize {
+    u16::from_be_bytes([bytes[at], bytes[at + 1]]).into()
 }

@@ -146,13 +146,7 @@ impl EventSlot {
 
     #[inline]
     pub fn has(&self, event: &Event) -> bool {
-        self.distance(event) == 0
-    }
-
-    /// Returns zero if the event is in this slot, and nonzero otherwise.
-    #[inline(always)]
-    pub(super) fn distance(&self, event: &Event) -> u64 {
-        event.place & self.mask ^ self.place
+        event.place & self.mask == self.place
     }
 
     #[inline]

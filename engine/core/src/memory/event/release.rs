@@ -2,15 +2,22 @@
 
 use super::{Event, EventSlot, Frames};
 use crate::clock::Nanos;
-use crate::memory::pool::Returns;
+use crate::memory::pool::{PoolShared, Returns};
 
-/// A group of events that share a slot and an arrival time.
+/// A group of consecutive events that share an arrival time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArrivalBatch {
     pub arrived_ns: Nanos,
     /// Time from the kernel's receive timestamp to `arrived_ns`, in nanoseconds. Zero if unknown.
     pub waited_ns: u32,
     pub count: u32,
+}
+
+impl ArrivalBatch {
+    #[inline(always)]
+    fn new(pool: &PoolShared, slot_ns: Nanos, delta_ns: u32, count: u32) -> Self {
+        Self { arrived_ns: slot_ns + u64::from(delta_ns), waited_ns: pool.waited_ns(delta_ns), count }
+    }
 }
 
 impl Frames {
@@ -21,41 +28,34 @@ impl Frames {
         let mut next = events.next();
         // Each iteration handles consecutive events from one pool.
         while let Some(first) = next.take() {
-            let mut returns = Returns::new(self.pool(first.pool()));
-            let (mut slot, mut arrival_delta_ns, mut count) = (self.slot(&first), first.arrival_delta_ns, 1);
+            let pool = self.pool(first.pool());
+            let (mut returns, mut slot) = (Returns::new(pool), self.slot(&first));
+            let mut held = returns.slot_at(first.position());
+            let (mut slot_ns, mut delta_ns) = (held.arrival_ns(), first.arrival_delta_ns);
+            // The number of events in the current slot, and the number with the current arrival time.
+            let (mut references, mut count) = (1, 1);
             first.reference.end();
             for event in events.by_ref() {
-                if slot.distance(&event) | u64::from(event.arrival_delta_ns ^ arrival_delta_ns) != 0 {
+                if !slot.has(&event) {
                     if event.pool() != slot.pool() {
                         next = Some(event);
                         break;
                     }
-                    drop_references(&mut returns, slot, arrival_delta_ns, count, &mut ended);
-                    (slot, arrival_delta_ns, count) = (slot.in_same_pool(&event), event.arrival_delta_ns, 0);
+                    returns.release(held, std::mem::take(&mut references));
+                    (slot, held) = (slot.in_same_pool(&event), returns.slot_at(event.position()));
+                }
+                if (held.arrival_ns() ^ slot_ns) | u64::from(event.arrival_delta_ns ^ delta_ns) != 0 {
+                    std::hint::cold_path();
+                    ended(ArrivalBatch::new(pool, slot_ns, delta_ns, std::mem::take(&mut count)));
+                    (slot_ns, delta_ns) = (held.arrival_ns(), event.arrival_delta_ns);
                 }
                 event.reference.end();
-                count += 1;
+                (references, count) = (references + 1, count + 1);
             }
-            drop_references(&mut returns, slot, arrival_delta_ns, count, &mut ended);
+            returns.release(held, references);
+            ended(ArrivalBatch::new(pool, slot_ns, delta_ns, count));
         }
     }
-}
-
-/// Drops the slot references of `count` completed events.
-#[inline(always)]
-fn drop_references(
-    returns: &mut Returns<'_>,
-    slot: EventSlot,
-    arrival_delta_ns: u32,
-    count: u32,
-    ended: impl FnOnce(ArrivalBatch),
-) {
-    let pool = returns.pool;
-    let slot = slot.start() >> pool.slot_shift;
-    returns.release(slot, count, |state| {
-        let arrived_ns = state.arrival_ns() + u64::from(arrival_delta_ns);
-        ended(ArrivalBatch { arrived_ns, waited_ns: pool.waited_ns(arrival_delta_ns), count });
-    });
 }
 
 /// Releases events, batching the reference count updates of events that arrived together.
@@ -101,8 +101,11 @@ impl Releaser {
     pub fn flush_timed(&mut self, ended: impl FnOnce(ArrivalBatch)) {
         let count = std::mem::take(&mut self.count);
         if count > 0 {
-            let mut returns = Returns::new(self.frames.pool(self.slot.pool()));
-            drop_references(&mut returns, self.slot, self.arrival_delta_ns, count, ended);
+            let pool = self.frames.pool(self.slot.pool());
+            let mut returns = Returns::new(pool);
+            let held = returns.slot_at(self.slot.start());
+            ended(ArrivalBatch::new(pool, held.arrival_ns(), self.arrival_delta_ns, count));
+            returns.release(held, count);
         }
     }
 }

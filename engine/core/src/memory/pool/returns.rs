@@ -3,13 +3,29 @@
 use crossbeam_utils::CachePadded;
 
 use super::{NONE, PoolShared, SlotState};
+use crate::clock::Nanos;
 use crate::sync::Ordering;
+
+/// A slot to which the caller holds references.
+#[derive(Clone, Copy)]
+pub(in crate::memory) struct HeldSlot<'a> {
+    index: u32,
+    state: &'a SlotState,
+}
+
+impl HeldSlot<'_> {
+    #[inline(always)]
+    pub fn arrival_ns(&self) -> Nanos {
+        self.state.arrival_ns()
+    }
+}
 
 /// A list of free slots. Dropping it returns all of them to the pool with one compare-and-swap.
 pub(in crate::memory) struct Returns<'a> {
-    pub pool: &'a PoolShared,
-    /// A copy of the pool's field, which the compiler would load again after every atomic operation.
+    pool: &'a PoolShared,
+    /// Copies of the pool's fields, which the compiler would load again after every atomic operation.
     states: &'a [CachePadded<SlotState>],
+    slot_shift: u32,
     head: u32,
     tail: u32,
 }
@@ -17,15 +33,19 @@ pub(in crate::memory) struct Returns<'a> {
 impl<'a> Returns<'a> {
     #[inline(always)]
     pub fn new(pool: &'a PoolShared) -> Self {
-        Self { pool, states: &pool.states, head: NONE, tail: NONE }
+        Self { pool, states: &pool.states, slot_shift: pool.slot_shift, head: NONE, tail: NONE }
     }
 
-    /// Calls `read` with a slot's state, and then drops `count` references to the slot. Dropping the last reference adds
-    /// the slot to the list.
+    /// Returns the slot that contains byte `position` of the pool.
     #[inline(always)]
-    pub fn release(&mut self, slot: u32, count: u32, read: impl FnOnce(&SlotState)) {
-        let state = &self.states[slot as usize];
-        read(state);
+    pub fn slot_at(&self, position: u32) -> HeldSlot<'a> {
+        let index = position >> self.slot_shift;
+        HeldSlot { index, state: &self.states[index as usize] }
+    }
+
+    /// Drops `count` references to a slot. Dropping the last reference adds the slot to the list.
+    #[inline(always)]
+    pub fn release(&mut self, HeldSlot { index: slot, state }: HeldSlot<'_>, count: u32) {
         // Release: orders this thread's reads of the frame before the owner reuses it. Acquire: lets the last releaser
         // synchronize with all earlier ones.
         let before = state.references.fetch_sub(count, Ordering::AcqRel);
