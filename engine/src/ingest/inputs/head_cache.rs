@@ -9,6 +9,9 @@ use crate::memory::Peer;
 
 /// Maximum size of a cached header. This is enough for a topic of 57 bytes, such as `syslog/` and any address.
 const HEAD_BYTES: usize = 64;
+/// A header that starts at or after this position fits over the packet's own headers. Copying only that part avoids a
+/// cache miss on the line before the packet.
+const SHORT_START: usize = HEAD_BYTES - 40;
 /// Number of entries, about 128 KiB in all. Senders that map to the same entry evict each other.
 const ENTRIES: usize = 1024;
 
@@ -65,8 +68,12 @@ impl HeadCache {
         }
         let Entry { frame, bytes, .. } = self.entries[index].as_ref()?;
         let start = headroom.len().checked_sub(HEAD_BYTES)? as u32;
-        let target = headroom.last_chunk_mut()?;
-        *target = *bytes;
+        let target: &mut [u8; HEAD_BYTES] = headroom.last_chunk_mut()?;
+        if frame.offset as usize >= SHORT_START + LENGTH_BYTES {
+            target[SHORT_START..].copy_from_slice(&bytes[SHORT_START..]);
+        } else {
+            *target = *bytes;
+        }
         let length = frame.length + length;
         *target.get_mut(..frame.offset as usize)?.last_chunk_mut::<LENGTH_BYTES>()? = length.to_be_bytes();
         Some(ParsedFrame { offset: start + frame.offset, length, ..*frame })
