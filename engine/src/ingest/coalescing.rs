@@ -222,6 +222,8 @@ impl Intake {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::frame::{Limits, Parser, Priority, Transport};
+    use crate::ingest::inputs::{Destination, InputCell, InputReader};
 
     const BUDGET_NS: Nanos = 1_000_000;
 
@@ -250,6 +252,19 @@ mod tests {
         assert_eq!(largest_read(&mut Coalescer::for_ring(4096), 1_000), BATCH_MAX);
         assert_eq!(largest_read(&mut Coalescer::for_socket(100 * DATAGRAM_BUFFER_BYTES), 10_000), 20);
         assert_eq!(largest_read(&mut Coalescer::for_ring(64), 10_000), 1);
+    }
+
+    #[test]
+    fn an_input_with_ids_gets_no_extra_delay() {
+        let inputs = "inputs:
+          - {udp_port: 1, format: datagram, topic: a}
+          - {udp_port: 2, format: datagram, topic: b, id: payload}
+          - {udp_port: 3, decode: statsd, topic: c}";
+        let cell = InputCell::new(&crate::config::Config::parse(inputs, "test").unwrap().inputs);
+        let limits = Limits { frame_bytes: 128, topic_bytes: 64 };
+        let mut reader = InputReader::new(cell, 8082, Parser::new(limits, Transport::Udp, Priority::Critical, 1));
+        let traffic = [1, 2, 3].map(|port| reader.traffic_of(Destination { port, multicast: None }));
+        assert_eq!(traffic, [Traffic::Input, Traffic::Mixed, Traffic::Aggregated]);
     }
 
     #[test]
