@@ -97,6 +97,9 @@ impl Disk for FaultyDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.shared.faults.before_step()?;
+        if to.exists() {
+            self.shared.journal.add(to, &Change::Existed);
+        }
         self.shared.journal.add(from, &Change::Renamed(to.to_owned()));
         let mut known = self.shared.allocated.lock().expect("mutex poisoned");
         if let Some(allocated) = known.remove(from) {

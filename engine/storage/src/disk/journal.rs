@@ -13,6 +13,8 @@ use std::sync::Mutex;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Created,
+    /// The file exists, and is about to be replaced. It may be older than the journal.
+    Existed,
     Removed,
     Renamed(PathBuf),
     /// The contents changed starting at `position`. Records the old bytes, and the file's length before and after.
@@ -70,6 +72,7 @@ impl Journal {
         field(&text(path));
         match change {
             Change::Created => field(b"C"),
+            Change::Existed => field(b"E"),
             Change::Removed => field(b"R"),
             Change::Renamed(to) => {
                 field(b"N");
@@ -124,6 +127,7 @@ fn parse(entry: &mut &[u8]) -> Option<Entry> {
     let of = path(take(entry)?)?;
     let change = match take(entry)? {
         b"C" => Change::Created,
+        b"E" => Change::Existed,
         b"R" => Change::Removed,
         b"N" => Change::Renamed(path(take(entry)?)?),
         b"W" => {

@@ -63,6 +63,9 @@ fn files(entries: &[Entry]) -> BTreeMap<PathBuf, FileState<'_>> {
             Change::Created => {
                 files.insert(path.clone(), FileState::default());
             }
+            Change::Existed => {
+                files.entry(path.clone()).or_insert_with(existing);
+            }
             Change::Removed => {
                 files.remove(path);
             }
@@ -213,6 +216,20 @@ mod tests {
         };
         let left: BTreeSet<_> = (0..40).map(left).collect();
         assert_eq!(left.len(), 2);
+    }
+
+    #[test]
+    fn a_file_from_an_earlier_run_is_not_lost_by_replacing_it() {
+        for seed in 0..40 {
+            let scratch = TempDir::new().unwrap();
+            let [journal, old, new] = ["journal", "old", "new"].map(|name| scratch.path().join(name));
+            std::fs::write(&old, "a").unwrap();
+            let disk = FaultyDisk::new(&journal).unwrap();
+            disk.create(&new).unwrap().fdatasync().unwrap();
+            disk.rename(&new, &old).unwrap();
+            power_cut(&journal, scratch.path(), seed).unwrap();
+            assert!(old.exists(), "seed {seed}");
+        }
     }
 
     #[test]
