@@ -7,8 +7,8 @@
 //! - **Thread**: the ingest agent's thread.
 //! - **Overload**: if a read does not empty the source, the next read follows immediately.
 //! - **Invariant**: no event reaches a custom handler or a subscriber more than `layout.coalesce_us` later than it
-//!   otherwise would, apart from the rounding of the timer. The delay is short enough to avoid overflowing the kernel's
-//!   buffer.
+//!   otherwise would, apart from the rounding of the timer. The delay is too short for a burst at a typical peak rate
+//!   to overflow the kernel's buffer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

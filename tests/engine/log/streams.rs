@@ -1,4 +1,4 @@
-//! Streams with different `fsync` policies do not delay each other's acks.
+//! Acks on streams with different `fsync` policies.
 
 use std::io::Write as _;
 

@@ -14,7 +14,7 @@ use crate::memory::Slot;
 use crate::metrics::{Counter, MalformedReason};
 
 impl Intake {
-    /// Returns whether datagrams for `to` only count in summaries or statsd series.
+    /// Returns the kind of the datagrams for `to`, which determines how long they may wait in their socket.
     pub(in crate::ingest) fn traffic_of(&mut self, to: Destination<'_>) -> Traffic {
         self.inputs.as_mut().map_or(Traffic::Mixed, |inputs| inputs.traffic_of(to))
     }
