@@ -108,14 +108,10 @@ impl SummaryTable {
         let records = queue.chunks_exact(self.record_words).take(count);
         // No branch depends on these loads, so the CPU overlaps their cache misses.
         black_box(records.clone().fold(0, |loaded, record| loaded ^ self.buckets[record[BUCKET] as usize]));
-        let first_row = |record: &[u64]| self.buckets[record[BUCKET] as usize] as usize * self.row_words;
-        let load = |start: usize, record: &[u64]| {
-            self.words[start] ^ self.words[start + self.key_offset + record[KEY_LENGTH] as usize - 1]
-        };
-        black_box(records.clone().fold(0, |loaded, record| loaded ^ load(first_row(record), record)));
-        // Few buckets have a second row, but waiting for each of those would take a quarter of the time.
-        let second_row = |record: &[u64]| self.words[first_row(record) + NEXT] as usize * self.row_words;
-        black_box(records.clone().fold(0, |loaded, record| loaded ^ load(second_row(record), record)));
+        black_box(records.clone().fold(0, |loaded, record| {
+            let start = self.buckets[record[BUCKET] as usize] as usize * self.row_words;
+            loaded ^ self.words[start] ^ self.words[start + self.key_offset + record[KEY_LENGTH] as usize - 1]
+        }));
         records.for_each(|record| self.apply(record));
         self.queue = queue;
     }
