@@ -2,7 +2,7 @@
 //!
 //! 1. The control thread compiles an input's [`Spec`] into a [`Plan`].
 //! 2. Each ingest agent runs a [`Processor`] for the plan. It decodes a datagram, applies the filter, updates the
-//!    agent's [`Partial`] tables, samples, and renders the kept records as JSON.
+//!    agent's [`Partial`] tables, samples, and writes the kept records as frames with JSON payloads.
 //! 3. At the end of an interval, the agents swap their tables for empty ones, and a [`Merger`] off the data path
 //!    combines them into a [`Report`].
 //!
@@ -20,11 +20,13 @@ mod error;
 mod event_fields;
 mod filter;
 mod flow;
+mod frames;
 mod json;
 mod plan;
 mod processor;
 mod query;
 mod rows;
+mod scalars;
 mod schema;
 mod spec;
 mod statsd;
@@ -44,6 +46,7 @@ pub use flow::{
     ColdPath, Element, ElementType, ExporterInfo, Exporters, FlowFormat, FlowLimits, HeldData, OptionInfo, OptionKey,
     Template, TemplateField,
 };
+pub use frames::{FRAME_HEADER_BYTES, events};
 pub use json::{Field, FieldReader, Fields};
 pub use plan::Plan;
 pub use processor::{Processor, Step};

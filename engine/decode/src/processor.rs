@@ -8,29 +8,19 @@ use std::sync::Arc;
 
 use crate::aggregation::{Aggregation, Partial, Table};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
-use crate::flow::{Exporters, Flow, FlowDecoder, Sink};
+use crate::flow::{Exporters, Flow, FlowDecoder, OriginCache, Sink};
+use crate::frames::{FrameWriter, Target};
 use crate::json::Scanner;
 use crate::plan::Plan;
 use crate::spec::{Decoder, Keep};
 use crate::value::{Address, Record};
-use crate::writer::{MinuteCache, SLACK_BYTES, Writer};
 use crate::{statsd, syslog};
 
-/// The result of [`Processor::next`].
+/// The reason why [`Processor::fill`] stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The buffer now starts with an event's topic, directly followed by its payload.
-    Event {
-        /// Length of the topic.
-        topic_bytes: usize,
-        /// Length of the payload.
-        payload_bytes: usize,
-    },
-    /// The next event does not fit. Call `next` again with a larger buffer, or use [`Processor::take_pending`].
-    Full {
-        /// Length of the event's topic and payload together.
-        needed_bytes: usize,
-    },
+    /// The next event does not fit. Call `fill` again with another buffer, or use [`Processor::take_pending`].
+    Full,
     /// The payload has no more events. Holds the reason if all or part of it could not be decoded.
     Done(Option<Undecodable>),
 }
@@ -58,11 +48,8 @@ struct Stages {
     counts: Counts,
     tables: Vec<Partial>,
     sampler: Sampler,
-    cache: MinuteCache,
-    /// Holds the event that did not fit into the caller's buffer.
-    spill: Box<[u8]>,
-    /// The lengths of the topic and the payload in `spill`.
-    pending: Option<(usize, usize)>,
+    origin: OriginCache,
+    frames: FrameWriter,
 }
 
 impl Processor {
@@ -83,11 +70,16 @@ impl Processor {
             counts: Counts::default(),
             tables: plan.aggregations().iter().map(Aggregation::partial).collect(),
             sampler: Sampler::new(if let Keep::OneIn(count) = spec.keep { count.into() } else { 1 }),
-            cache: MinuteCache::default(),
-            spill: vec![0; spec.event_bytes_max + SLACK_BYTES].into(),
-            pending: None,
+            origin: OriginCache::default(),
+            frames: FrameWriter::new(spec.event_bytes_max),
         };
         Self { state, stages, source: Address::default(), now_ns: 0, outcome: Some(None) }
+    }
+
+    /// Sets the priority in the header of each frame.
+    pub fn with_priority(mut self, priority: u8) -> Self {
+        self.stages.frames.priority = priority;
+        self
     }
 
     /// Starts a datagram or line. The previous one must have reached [`Step::Done`].
@@ -95,18 +87,23 @@ impl Processor {
     /// `source` is the sender's address, IPv6-mapped if it is IPv4. `now_ns` is the arrival time since the Unix epoch.
     #[inline]
     pub fn start(&mut self, source: [u8; 16], now_ns: i64) {
-        debug_assert!(self.outcome.is_some() && self.stages.pending.is_none());
+        debug_assert!(self.outcome.is_some() && !self.stages.frames.has_pending());
         (self.source, self.now_ns, self.outcome) = (Address(u128::from_be_bytes(source)), now_ns, None);
         if let State::Flow(decoder) = &mut self.state {
             decoder.start(self.source, now_ns);
         }
     }
 
-    /// Processes `payload` up to its next event, and writes that to `buffer`. The payload must have the same content
-    /// in every call, but it may move. The buffer may be empty, and its bytes after the event are overwritten.
-    pub fn next(&mut self, payload: &[u8], buffer: &mut [u8]) -> Step {
-        if self.outcome.is_none() && self.stages.pending.is_none() {
-            let mut output = Output { stages: &mut self.stages, buffer, written: None };
+    /// Processes `payload`, and writes its events to `buffer` as frames. Returns their total size.
+    ///
+    /// The payload must have the same content in every call, but it may move. The buffer may be empty, and its bytes
+    /// after the frames are overwritten.
+    pub fn fill(&mut self, payload: &[u8], buffer: &mut [u8]) -> (usize, Step) {
+        let mut output = Output { stages: &mut self.stages, target: Target { buffer, used: 0 } };
+        while output.stages.frames.flush(&mut output.target) {
+            if let Some(outcome) = self.outcome {
+                return (output.target.used, Step::Done(outcome));
+            }
             let result = match &mut self.state {
                 _ if payload.is_empty() => Err(Undecodable::Empty),
                 State::Flow(decoder) => decoder.run(payload, &mut output),
@@ -116,27 +113,17 @@ impl Processor {
                     scanner.scan(payload, Some(self.source)).map(|record| output.json(&record, payload))
                 }
             };
-            let written = output.written;
             if result != Ok(false) {
                 self.outcome = Some(result.err());
-                self.stages.counts.count_datagram(result.err());
-            }
-            if let Some((topic_bytes, payload_bytes)) = written {
-                return Step::Event { topic_bytes, payload_bytes };
+                output.stages.counts.count_datagram(result.err());
             }
         }
-        let Some((topic_bytes, payload_bytes)) = self.stages.pending else { return Step::Done(self.outcome.flatten()) };
-        let needed_bytes = topic_bytes + payload_bytes;
-        let Some(target) = buffer.get_mut(..needed_bytes) else { return Step::Full { needed_bytes } };
-        target.copy_from_slice(&self.stages.spill[..needed_bytes]);
-        self.stages.pending = None;
-        Step::Event { topic_bytes, payload_bytes }
+        (output.target.used, Step::Full)
     }
 
     /// Removes the event that caused [`Step::Full`], and returns its topic and payload. It is already counted as kept.
     pub fn take_pending(&mut self) -> Option<(&[u8], &[u8])> {
-        let (topic_bytes, payload_bytes) = self.stages.pending.take()?;
-        Some(self.stages.spill[..topic_bytes + payload_bytes].split_at(topic_bytes))
+        self.stages.frames.take_pending()
     }
 
     /// Exchanges this agent's table for `partial`, which must be empty and come from [`Aggregation::partial`]. Returns
@@ -219,25 +206,22 @@ impl Stages {
     }
 }
 
-/// The stages, together with the caller's buffer for one call of `next`.
+/// The stages, together with the caller's buffer for one call of `fill`.
 struct Output<'a> {
     stages: &'a mut Stages,
-    buffer: &'a mut [u8],
-    /// The lengths of the topic and the payload in `buffer`.
-    written: Option<(usize, usize)>,
+    target: Target<'a>,
 }
 
 impl Output<'_> {
     fn syslog(&mut self, text: &[u8], source: Address, now_ns: i64) -> bool {
-        let Stages { plan, counts, tables, sampler, cache, spill, pending } = self.stages;
+        let Stages { plan, counts, tables, sampler, frames, .. } = self.stages;
         let message = syslog::Message::new(text, source, &plan.spec.time_zone, now_ns);
         counts.count(Counter::Decoded);
         if admit(plan, tables, sampler, counts, &message) {
             let mut text_bytes_max = None;
             let is_kept = loop {
-                let targets = [(&mut *self.buffer, &mut self.written), (&mut **spill, &mut *pending)];
-                let is_kept = render(plan, &message, cache, targets, |out, cache| {
-                    message.render(out, cache, sampler.one_in, text_bytes_max)
+                let is_kept = frames.write(plan, &message, &mut self.target, |buffer, cache| {
+                    message.render(buffer, cache, sampler.one_in, text_bytes_max)
                 });
                 if is_kept || text_bytes_max == Some(0) {
                     break is_kept;
@@ -253,24 +237,27 @@ impl Output<'_> {
     }
 
     fn json(&mut self, record: &impl Record, payload: &[u8]) -> bool {
-        let Stages { plan, counts, tables, sampler, cache, spill, pending } = self.stages;
+        let Stages { plan, counts, tables, sampler, frames, .. } = self.stages;
         counts.count(Counter::Decoded);
         if admit(plan, tables, sampler, counts, record) {
-            let targets = [(&mut *self.buffer, &mut self.written), (&mut **spill, pending)];
-            count_rendered(counts, render(plan, record, cache, targets, |out, _| out.raw(payload)));
+            let is_kept = frames.write(plan, record, &mut self.target, |buffer, _| {
+                buffer.get_mut(..payload.len())?.copy_from_slice(payload);
+                Some(payload.len())
+            });
+            count_rendered(counts, is_kept);
         }
         true
     }
 
+    /// Writes a flow. Returns whether there may be space for another.
     #[inline(never)]
     fn keep_flow(&mut self, flow: &Flow<'_>) -> bool {
-        let Stages { plan, counts, sampler, cache, spill, pending, .. } = self.stages;
-        let targets = [(&mut *self.buffer, &mut self.written), (&mut **spill, pending)];
-        let is_kept = render(plan, flow, cache, targets, |out, cache| {
-            flow.render(out, cache, sampler.one_in, &plan.element_keys)
+        let Stages { plan, counts, sampler, origin, frames, .. } = self.stages;
+        let is_kept = frames.write(plan, flow, &mut self.target, |buffer, cache| {
+            flow.render(buffer, cache, origin, sampler.one_in, &plan.element_keys)
         });
         count_rendered(counts, is_kept);
-        is_kept
+        !frames.has_pending()
     }
 }
 
@@ -278,37 +265,13 @@ impl Sink for Output<'_> {
     #[inline(always)]
     fn flow(&mut self, flow: &Flow<'_>) -> bool {
         let Stages { plan, counts, tables, sampler, .. } = self.stages;
-        !(admit(plan, tables, sampler, counts, flow) && self.keep_flow(flow))
+        !admit(plan, tables, sampler, counts, flow) || self.keep_flow(flow)
     }
 
     #[inline(always)]
     fn counts(&mut self) -> &mut Counts {
         &mut self.stages.counts
     }
-}
-
-/// A buffer, and an output for the lengths of the topic and the payload that are written to it.
-type Target<'a> = (&'a mut [u8], &'a mut Option<(usize, usize)>);
-
-/// Renders an event into the first target that it fits. Returns `false` if it is too large.
-#[inline(always)]
-fn render(
-    plan: &Plan,
-    record: &impl Record,
-    cache: &mut MinuteCache,
-    targets: [Target<'_>; 2],
-    payload: impl Fn(&mut Writer<'_>, &mut MinuteCache),
-) -> bool {
-    for (buffer, lengths) in targets {
-        let Some(topic_bytes) = plan.topic.render(record, buffer, cache) else { continue };
-        let mut out = Writer::new(&mut buffer[topic_bytes..]);
-        payload(&mut out, cache);
-        if let Some(payload_bytes) = out.finish().filter(|bytes| topic_bytes + bytes <= plan.spec.event_bytes_max) {
-            *lengths = Some((topic_bytes, payload_bytes));
-            return true;
-        }
-    }
-    false
 }
 
 #[inline(always)]

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use crate::scalars::HourCache;
 use crate::topic::Topic;
 use crate::value::{Record, Value};
-use crate::writer::{MinuteCache, SLACK_BYTES, Writer, key};
+use crate::writer::{SLACK_BYTES, Writer, key};
 
 /// The time that a report covers, in nanoseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,12 +88,12 @@ pub(crate) struct RowWriter<'a> {
     window: Window,
     keys: Vec<Vec<u8>>,
     buffer: Vec<u8>,
-    cache: MinuteCache,
+    cache: HourCache,
 }
 
 impl<'a> RowWriter<'a> {
     pub(crate) fn new(topic: &'a Topic, columns: &[Column], window: Window) -> Self {
-        let mut writer = Self { topic, window, keys: Vec::new(), buffer: vec![0; 4096], cache: MinuteCache::default() };
+        let mut writer = Self { topic, window, keys: Vec::new(), buffer: vec![0; 4096], cache: HourCache::default() };
         let key = |column: &Column| {
             writer.write(|out, cache| {
                 out.member(b",", Value::Text(column.name.as_bytes()), cache);
@@ -103,7 +104,7 @@ impl<'a> RowWriter<'a> {
         writer
     }
 
-    fn write(&mut self, write: impl Fn(&mut Writer<'_>, &mut MinuteCache)) -> Vec<u8> {
+    fn write(&mut self, write: impl Fn(&mut Writer<'_>, &mut HourCache)) -> Vec<u8> {
         loop {
             let mut out = Writer::new(&mut self.buffer);
             write(&mut out, &mut self.cache);

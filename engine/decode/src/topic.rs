@@ -1,11 +1,12 @@
 //! Builds topics from fields. A value stays within one topic level, whatever the sender puts in it.
 
 use crate::error::SpecError;
+use crate::scalars::HourCache;
 use crate::schema::{Kind, shown};
 use crate::spec::Spec;
 use crate::syslog::floor_char_boundary;
 use crate::value::{FieldId, Record, Value};
-use crate::writer::{MinuteCache, Writer, utf8_sequence};
+use crate::writer::{Writer, utf8_sequence};
 
 const VALUE_BYTES_MAX: usize = 128;
 /// Enough for any value that is not text. The longest is an IPv6 address.
@@ -53,8 +54,8 @@ impl Topic {
     }
 
     /// Writes the topic to the start of `buffer`. Returns its length, or `None` if it does not fit.
-    #[inline]
-    pub(crate) fn render(&self, record: &impl Record, buffer: &mut [u8], cache: &mut MinuteCache) -> Option<usize> {
+    #[inline(always)]
+    pub(crate) fn render(&self, record: &impl Record, buffer: &mut [u8], cache: &mut HourCache) -> Option<usize> {
         let mut out = Writer::new(buffer);
         for (text, field) in &self.parts {
             out.raw(text);
@@ -65,7 +66,7 @@ impl Topic {
     }
 
     #[inline(never)]
-    fn level(&self, value: Value<'_>, out: &mut Writer<'_>, cache: &mut MinuteCache) {
+    fn level(&self, value: Value<'_>, out: &mut Writer<'_>, cache: &mut HourCache) {
         let text = match value {
             Value::Absent | Value::Text(b"" | b"." | b"..") => return out.raw(b"_"),
             Value::Text(text) => text,

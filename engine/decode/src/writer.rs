@@ -5,61 +5,15 @@
 
 use std::fmt::{self, Write};
 
-use crate::time::{self, DAY_SECONDS, SECOND_NS};
-use crate::value::{Address, Value};
+use crate::scalars::{self, HEX, HourCache, WINDOW_BYTES, Window, hex};
+use crate::value::Value;
 
 /// Spare capacity that guarantees that output fits.
-pub(crate) const SLACK_BYTES: usize = 32;
+pub(crate) const SLACK_BYTES: usize = WINDOW_BYTES;
 
 /// A length beyond any buffer, so that all writes after a failed one fail too.
 const OVERFLOWED: u32 = u32::MAX / 2;
-const HEX: &[u8; 16] = b"0123456789abcdef";
 const ONES: u64 = u64::from_ne_bytes([1; 8]);
-
-/// Each byte value in decimal followed by a dot, and the length of that text.
-const OCTETS: [([u8; 4], u8); 256] = {
-    let mut table = [([0; 4], 0); 256];
-    let mut index = 0;
-    while index < 256 {
-        let [a, b, c] = [b'0' + (index / 100) as u8, b'0' + (index / 10 % 10) as u8, b'0' + (index % 10) as u8];
-        table[index] = match index {
-            0..10 => ([c, b'.', 0, 0], 2),
-            10..100 => ([b, c, b'.', 0], 3),
-            _ => ([a, b, c, b'.'], 4),
-        };
-        index += 1;
-    }
-    table
-};
-
-/// The text of the most recently rendered minute: `2026-03-14T09:26`.
-#[derive(Debug)]
-pub(crate) struct MinuteCache {
-    minute: i64,
-    text: [u8; 16],
-}
-
-impl Default for MinuteCache {
-    fn default() -> Self {
-        Self { minute: 0, text: *b"1970-01-01T00:00" }
-    }
-}
-
-impl MinuteCache {
-    #[inline(never)]
-    fn set(&mut self, minute: i64) {
-        const DAY_MINUTES: i64 = DAY_SECONDS / 60;
-        if minute.div_euclid(DAY_MINUTES) != self.minute.div_euclid(DAY_MINUTES) {
-            let (year, month, day) = time::date(minute.div_euclid(DAY_MINUTES));
-            let [a, b, c, d, e, f, g, h] = eight_digits((year * 10_000 + month * 100 + day) as u32);
-            self.text[..10].copy_from_slice(&[a, b, c, d, b'-', e, f, b'-', g, h]);
-        }
-        let of_day = minute.rem_euclid(DAY_MINUTES) as u32;
-        let [.., a, b, c, d] = eight_digits(of_day / 60 * 100 + of_day % 60);
-        self.text[11..].copy_from_slice(&[a, b, b':', c, d]);
-        self.minute = minute;
-    }
-}
 
 pub(crate) struct Writer<'a> {
     buffer: &'a mut [u8],
@@ -97,47 +51,32 @@ impl<'a> Writer<'a> {
         self.put(bytes, bytes.len());
     }
 
-    /// Runs a function that is not inlined on a writer of its own, so that this one can stay in registers.
+    /// Writes `key` and the value that `format` produces, with one bounds check for both.
     #[inline(always)]
-    fn outlined(&mut self, write: impl FnOnce(&mut Writer<'_>)) {
+    fn scalar(&mut self, key: &[u8], quote: &[u8], format: impl FnOnce(&mut Window) -> usize) {
+        let (start, lead_bytes) = (self.length as usize, key.len() + quote.len());
+        let target = self.buffer.get_mut(start..start + lead_bytes + WINDOW_BYTES);
+        let Some((lead, window)) = target.and_then(<[u8]>::split_last_chunk_mut) else {
+            return self.length = OVERFLOWED;
+        };
+        lead[..key.len()].copy_from_slice(key);
+        lead[key.len()..].copy_from_slice(quote);
+        let length = format(window);
+        // The remainder changes nothing, but removes the bounds check.
+        window[length % WINDOW_BYTES..][..quote.len()].copy_from_slice(quote);
+        self.length += (lead_bytes + length + quote.len()) as u32;
+    }
+
+    /// Writes `key` and the value that `write` produces, whose length has no small limit.
+    #[inline(always)]
+    fn long(&mut self, key: &[u8], quote: &[u8], write: impl FnOnce(&mut Writer<'_>)) {
+        self.raw(key);
+        self.raw(quote);
+        // A writer of its own lets this one stay in registers, although `write` is not inlined.
         let mut inner = Writer { buffer: self.buffer, length: self.length };
         write(&mut inner);
         self.length = inner.length;
-    }
-
-    #[inline(always)]
-    pub(crate) fn unsigned(&mut self, number: u64) {
-        if number < 256 {
-            let (text, length) = &OCTETS[number as usize];
-            self.put(text, usize::from(*length) - 1);
-        } else if number < 100_000_000 {
-            let digits = u64::from_le_bytes(eight_digits(number as u32));
-            let zeros = (digits & (ONES * 0x0f)).trailing_zeros() / 8;
-            self.put(&(digits >> (zeros * 8)).to_le_bytes(), 8 - zeros as usize);
-        } else {
-            self.outlined(|writer| writer.large(number));
-        }
-    }
-
-    #[inline(never)]
-    fn large(&mut self, number: u64) {
-        self.unsigned(number / 100_000_000);
-        self.raw(&eight_digits((number % 100_000_000) as u32));
-    }
-
-    #[inline(always)]
-    pub(crate) fn address(&mut self, address: Address) {
-        let Some(v4) = address.v4() else { return self.outlined(|writer| writer.ipv6(address.0)) };
-        let start = self.length as usize;
-        let Some(target) = self.buffer.get_mut(start..start + 32) else { return self.length = OVERFLOWED };
-        let mut at = 0;
-        for octet in v4.to_be_bytes() {
-            let (text, length) = &OCTETS[usize::from(octet)];
-            target[at..at + 4].copy_from_slice(text);
-            // The mask changes nothing, but removes the bounds checks.
-            at += usize::from(length & 7);
-        }
-        self.length += at as u32 - 1;
+        self.raw(quote);
     }
 
     /// Writes the canonical form of RFC 5952.
@@ -161,38 +100,6 @@ impl<'a> Writer<'a> {
                 self.raw(b"::");
             }
         }
-    }
-
-    #[inline(always)]
-    fn mac(&mut self, mac: u64) {
-        let mut text = [b':'; 18];
-        for (pair, byte) in text.chunks_exact_mut(3).zip(&mac.to_be_bytes()[2..]) {
-            pair[..2].copy_from_slice(&hex(*byte));
-        }
-        self.put(&text, 17);
-    }
-
-    /// Writes RFC 3339 in UTC, with 0, 3, 6 or 9 digits of fraction.
-    #[inline(always)]
-    fn time(&mut self, time_ns: i64, cache: &mut MinuteCache) {
-        let (minute, of_minute) = (time_ns.div_euclid(60 * SECOND_NS), time_ns.rem_euclid(60 * SECOND_NS) as u64);
-        if minute != cache.minute {
-            cache.set(minute);
-        }
-        self.raw(&cache.text);
-        let (micros, nanos) = ((of_minute / 1000) as u32, (of_minute % 1000) as u32);
-        let digits = eight_digits(micros);
-        self.raw(&[b':', digits[0], digits[1], b'.']);
-        let fraction = (u64::from_le_bytes(digits) >> 16).to_le_bytes();
-        if nanos != 0 {
-            self.put(&fraction, 6);
-            self.raw(&eight_digits(nanos)[5..]);
-        } else if micros % 1_000_000 != 0 {
-            self.put(&fraction, if micros % 1000 == 0 { 3 } else { 6 });
-        } else {
-            self.length -= 1;
-        }
-        self.raw(b"Z");
     }
 
     /// Writes the inside of a JSON string. Bytes that are not valid UTF-8 are read as Latin-1.
@@ -239,34 +146,50 @@ impl<'a> Writer<'a> {
 
     /// Writes a value without quotes.
     #[inline(always)]
-    pub(crate) fn bare(&mut self, value: Value<'_>, cache: &mut MinuteCache) {
-        match value {
-            Value::Absent => {}
-            Value::Unsigned(number) => self.unsigned(number),
-            Value::Float(number) => self.outlined(|writer| writer.float(number)),
-            Value::Text(text) => self.outlined(|writer| writer.escaped(text)),
-            Value::Address(address) => self.address(address),
-            Value::Mac(mac) => self.mac(mac),
-            Value::Time(time_ns) => self.time(time_ns, cache),
-            Value::Bool(is_true) => self.raw(if is_true { b"true" } else { b"false" }),
-        }
+    pub(crate) fn bare(&mut self, value: Value<'_>, cache: &mut HourCache) {
+        self.value(b"", b"", value, cache);
     }
 
     /// Writes `key`, which includes its punctuation, and the value. Writes nothing if the value is absent.
     #[inline(always)]
-    pub(crate) fn member(&mut self, key: &[u8], value: Value<'_>, cache: &mut MinuteCache) {
+    pub(crate) fn member(&mut self, key: &[u8], value: Value<'_>, cache: &mut HourCache) {
+        self.value(key, b"\"", value, cache);
+    }
+
+    #[inline(always)]
+    fn value(&mut self, key: &[u8], quote: &[u8], value: Value<'_>, cache: &mut HourCache) {
         match value {
             Value::Absent => {}
-            Value::Unsigned(_) | Value::Float(_) | Value::Bool(_) => {
-                self.raw(key);
-                self.bare(value, cache);
-            }
-            _ => {
-                self.raw(key);
-                self.raw(b"\"");
-                self.bare(value, cache);
-                self.raw(b"\"");
-            }
+            Value::Unsigned(number) => self.scalar(
+                key,
+                b"",
+                #[inline(always)]
+                |out| scalars::unsigned(out, number),
+            ),
+            Value::Float(number) => self.long(key, b"", |writer| writer.float(number)),
+            Value::Text(text) => self.long(key, quote, |writer| writer.escaped(text)),
+            Value::Address(address) => match address.v4() {
+                Some(v4) => self.scalar(
+                    key,
+                    quote,
+                    #[inline(always)]
+                    |out| scalars::ipv4(out, v4),
+                ),
+                None => self.long(key, quote, |writer| writer.ipv6(address.0)),
+            },
+            Value::Mac(mac) => self.scalar(
+                key,
+                quote,
+                #[inline(always)]
+                |out| scalars::mac(out, mac),
+            ),
+            Value::Time(time_ns) => self.scalar(
+                key,
+                quote,
+                #[inline(always)]
+                |out| cache.time(out, time_ns),
+            ),
+            Value::Bool(is_true) => self.long(key, b"", |writer| writer.raw(if is_true { b"true" } else { b"false" })),
         }
     }
 }
@@ -292,11 +215,6 @@ pub(crate) fn utf8_sequence(text: &[u8]) -> Option<&[u8]> {
     str::from_utf8(sequence).is_ok().then_some(sequence)
 }
 
-#[inline(always)]
-fn hex(byte: u8) -> [u8; 2] {
-    [HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]
-}
-
 /// Returns the number of leading bytes that are ASCII and need no escape in a JSON string.
 #[inline(always)]
 pub(crate) fn plain_prefix(word: u64) -> usize {
@@ -306,26 +224,17 @@ pub(crate) fn plain_prefix(word: u64) -> usize {
     (special & (ONES * 0x80)).trailing_zeros() as usize / 8
 }
 
-/// Converts a number below 100,000,000 to digits with SWAR arithmetic: first groups of four, then pairs, then digits.
-#[inline(always)]
-fn eight_digits(number: u32) -> [u8; 8] {
-    let fours = u64::from(number / 10_000) | u64::from(number % 10_000) << 32;
-    let hundreds = ((fours * 10_486) >> 20) & 0x7f_0000_007f;
-    let pairs = hundreds | (fours - hundreds * 100) << 16;
-    let tens = ((pairs * 103) >> 10) & 0x000f_000f_000f_000f;
-    (tens | (pairs - tens * 10) << 8 | (ONES * 0x30)).to_le_bytes()
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::time;
 
     fn bare(value: Value<'_>) -> String {
         let mut buffer = [0; 2048];
         let mut writer = Writer::new(&mut buffer);
-        writer.bare(value, &mut MinuteCache::default());
+        writer.bare(value, &mut HourCache::default());
         let length = writer.finish().unwrap();
         String::from_utf8(buffer[..length].to_vec()).unwrap()
     }
@@ -350,6 +259,16 @@ mod tests {
         fn times_round_trip(time_ns in i64::MIN / 2..i64::MAX, unit in 0..4u32) {
             let time_ns = time_ns - time_ns % 1000_i64.pow(unit);
             prop_assert_eq!(time::rfc3339(bare(Value::Time(time_ns)).as_bytes()), Some(time_ns));
+        }
+
+        #[test]
+        fn the_cached_hour_does_not_affect_a_time(first: i64, steps_ms in prop::collection::vec(-4_000_000..4_000_000_i64, 20)) {
+            let mut cache = HourCache::default();
+            for time_ns in steps_ms.into_iter().map(|step_ms| first.saturating_add(step_ms * 1_000_000)).chain([i64::MIN, i64::MAX]) {
+                let mut window = Window::default();
+                let length = cache.time(&mut window, time_ns);
+                prop_assert_eq!(str::from_utf8(&window[..length]).unwrap(), bare(Value::Time(time_ns)));
+            }
         }
 
         #[test]

@@ -6,15 +6,11 @@
 
 use std::sync::Arc;
 
-use eventstream_decode::{Processor, Step};
+use eventstream_decode::{FRAME_HEADER_BYTES, Processor, Step};
 
 use super::exchange::Exchange;
 use super::{Content, DecodingHub, InputDecoder, lock};
-use crate::frame::{HEADER_BYTES, LENGTH_BYTES};
 use crate::memory::{Peer, off_data_path};
-
-/// Size of the header in front of a decoded event's topic.
-pub(crate) const FRAME_HEADER_BYTES: usize = LENGTH_BYTES + HEADER_BYTES;
 
 /// The decoders that an agent has used.
 #[derive(Default)]
@@ -31,16 +27,6 @@ pub(crate) struct AgentDecoder {
     is_busy: bool,
     /// Whether a message has been started since the last housekeeping.
     was_used: bool,
-}
-
-/// The result of [`AgentDecoder::next`].
-pub(crate) enum Output {
-    /// The buffer now starts with a frame of this many bytes.
-    Frame(usize),
-    /// The next frame does not fit in the buffer.
-    Full,
-    /// The message has no more frames.
-    Done,
 }
 
 impl AgentDecoders {
@@ -61,7 +47,8 @@ impl AgentDecoders {
         let (hub, exchange) = (input.hub.upgrade()?, Arc::<Exchange>::default());
         lock(&hub.new_exchanges).push((input.clone(), exchange.clone()));
         hub.wake_thread();
-        let (processor, input) = (Processor::new(&input.plan, &input.state.exporters), input.clone());
+        let processor = Processor::new(&input.plan, &input.state.exporters).with_priority(input.priority as u8);
+        let input = input.clone();
         self.0.push(AgentDecoder { input, hub, processor, exchange, peer: Peer::NONE, is_busy: false, was_used: true });
         Some(self.0.len() - 1)
     }
@@ -88,36 +75,27 @@ impl AgentDecoders {
 }
 
 impl AgentDecoder {
-    /// Starts a message. The previous one must have reached [`Output::Done`].
+    /// Starts a message. The previous one must have reached [`Step::Done`].
     #[inline]
     pub fn start(&mut self, peer: Peer, unix_ns: i64) {
         (self.peer, self.is_busy, self.was_used) = (peer, true, true);
         self.processor.start(peer.address, unix_ns);
     }
 
-    /// Decodes `message` up to its next event, and writes that to `buffer` as a frame.
+    /// Decodes `message`, and writes its events to `buffer` as frames. Returns their total size.
     #[inline]
-    pub fn next(&mut self, message: &[u8], buffer: &mut [u8]) -> Output {
-        let (header, body) = buffer.split_at_mut(FRAME_HEADER_BYTES.min(buffer.len()));
-        match self.processor.next(message, body) {
-            Step::Event { topic_bytes, payload_bytes } => {
-                let [a, b, c, d] = ((HEADER_BYTES + topic_bytes + payload_bytes) as u32).to_be_bytes();
-                let [e, f] = (topic_bytes as u16).to_be_bytes();
-                header.copy_from_slice(&[a, b, c, d, self.input.priority as u8, e, f]);
-                Output::Frame(FRAME_HEADER_BYTES + topic_bytes + payload_bytes)
-            }
-            Step::Full { .. } => Output::Full,
-            Step::Done(error) => {
-                self.is_busy = false;
-                if let Some(reason) = error {
-                    self.input.sample(&self.hub, message, self.peer, reason);
-                }
-                Output::Done
+    pub fn fill(&mut self, message: &[u8], buffer: &mut [u8]) -> (usize, Step) {
+        let (bytes, step) = self.processor.fill(message, buffer);
+        if let Step::Done(error) = step {
+            self.is_busy = false;
+            if let Some(reason) = error {
+                self.input.sample(&self.hub, message, self.peer, reason);
             }
         }
+        (bytes, step)
     }
 
-    /// Sends the event that caused [`Output::Full`] through the outbox, because it exceeds the agent's slots. Returns
+    /// Sends the event that caused [`Step::Full`] through the outbox, because it exceeds the agent's slots. Returns
     /// `false` if it must wait.
     #[cold]
     pub fn divert(&mut self) -> bool {

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use eventstream_decode::{Decoder, Exporters, FlowLimits, Gauge, Keep, Plan, Totals, Undecodable};
 
-pub(crate) use self::agent::{AgentDecoder, AgentDecoders, FRAME_HEADER_BYTES, Output};
+pub(crate) use self::agent::{AgentDecoder, AgentDecoders};
 pub(crate) use self::carry_over::CarriedInput;
 use self::exchange::Exchange;
 pub(crate) use self::last_window::LastWindow;

@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use eventstream_decode::{Row, Undecodable};
+use eventstream_decode::{FRAME_HEADER_BYTES, Row, Undecodable};
 
-use super::{DecodingState, FRAME_HEADER_BYTES, InputDecoder, lock};
+use super::{DecodingState, InputDecoder, lock};
 use crate::config::SOCKET_SLOT_BYTES;
 use crate::frame::{FrameHeader, Priority, encode};
 use crate::memory::Peer;

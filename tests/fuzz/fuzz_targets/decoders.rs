@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use eventstream_decode::{Decoder, Exporters, FlowLimits, Plan, Processor, Spec, Step, SummarySpec, Window};
+use eventstream_decode::{Decoder, Exporters, FlowLimits, Plan, Processor, Spec, Step, SummarySpec, Window, events};
 use libfuzzer_sys::fuzz_target;
 
 const NOW_NS: i64 = 1_773_480_413_000_000_000;
@@ -30,14 +30,11 @@ fuzz_target!(|bytes: &[u8]| {
     for datagram in bytes.split(|&byte| byte == 0xfe) {
         processor.start([1; 16], NOW_NS);
         loop {
-            let (topic, payload) = match processor.next(datagram, &mut buffer) {
-                Step::Event { topic_bytes, payload_bytes } => {
-                    buffer[..topic_bytes + payload_bytes].split_at(topic_bytes)
-                }
-                Step::Full { .. } => processor.take_pending().unwrap(),
-                Step::Done(_) => break,
-            };
-            check(topic, payload);
+            let (bytes, step) = processor.fill(datagram, &mut buffer);
+            events(&buffer[..bytes]).chain(processor.take_pending()).for_each(|(topic, payload)| check(topic, payload));
+            if step != Step::Full {
+                break;
+            }
         }
     }
     assert!(processor.take_counts().is_balanced());

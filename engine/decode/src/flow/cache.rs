@@ -120,7 +120,7 @@ impl Cache {
         found
     }
 
-    pub(super) fn set_option(&mut self, index: usize, option: OptionInfo, counts: &mut Counts) {
+    pub(super) fn set_option(&self, index: usize, option: OptionInfo, counts: &mut Counts) {
         let exporter = &self.exporters[index];
         let is_current = exporter.shared.options_version.load(Relaxed) == exporter.options_version;
         if !is_current || exporter.option(option.key) != Some(option) {

@@ -25,7 +25,7 @@ pub use self::exporters::{ColdPath, ExporterInfo, Exporters, FlowLimits, HeldDat
 pub(crate) use self::layout::ELEMENTS_MAX;
 use self::layout::Spans;
 pub use self::layout::{Element, ElementType};
-pub(crate) use self::record::{FIELDS, Flow, PROTOCOLS};
+pub(crate) use self::record::{FIELDS, Flow, OriginCache, PROTOCOLS};
 pub use self::template::{Template, TemplateField};
 use crate::counts::{Counts, Undecodable};
 use crate::value::Address;

@@ -24,6 +24,14 @@ pub(super) struct DataSet {
     is_waiting: bool,
 }
 
+/// The reason why the decoding of a set stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    End,
+    Truncated,
+    Paused,
+}
+
 #[rustfmt::skip]
 pub(super) fn v5_spans() -> Spans {
     use Slot::*;
@@ -212,31 +220,20 @@ impl FlowDecoder {
     #[inline(always)]
     fn run_records(&mut self, datagram: &[u8], sink: &mut impl Sink) -> bool {
         let Some(mut set) = self.cursor.set else { return true };
-        loop {
-            let exporter = &self.cache.exporters[set.exporter];
-            let layout = &exporter.templates[set.template].1;
-            let source = self.released.last().filter(|_| set.is_released).map_or(datagram, |held| &held.bytes);
-            let bytes = &source[set.position..set.end];
+        let exporter = &self.cache.exporters[set.exporter];
+        let layout = &exporter.templates[set.template].1;
+        let source = self.released.last().filter(|_| set.is_released).map_or(datagram, |held| &held.bytes);
+        let (mut bytes, mut count) = (&source[set.position..set.end], 0);
+        let stop = loop {
             if bytes.len() < layout.record_bytes_min || (bytes.len() < 4 && bytes.iter().all(|&byte| byte == 0)) {
-                break;
+                break Stop::End;
             }
             let length = if layout.is_fixed { Some(layout.fixed_bytes) } else { layout.locate(bytes, &mut self.spans) };
-            let Some(length) = length else {
-                if !set.is_released {
-                    self.fail(Undecodable::BadLength);
-                }
-                break;
-            };
-            set.position += length;
-            if let Some(count) = &mut self.cursor.record_count {
-                *count += u32::from(!set.is_released);
-            }
+            let Some(rest) = length.and_then(|length| bytes.get(length..)) else { break Stop::Truncated };
             let view = View { bytes, spans: if layout.is_fixed { &layout.spans } else { &self.spans } };
+            (bytes, count) = (rest, count + 1);
             if layout.is_options {
-                sink.counts().count(Counter::Metadata);
-                for option in options(view, set.header.key.domain).into_iter().flatten() {
-                    self.cache.set_option(set.exporter, option, sink.counts());
-                }
+                self.read_options(view, &set, sink.counts());
                 continue;
             }
             let sampling_rate = self.sampling_rate(|| match layout.has_sampling_rate.then(|| view.sampling_rate()) {
@@ -245,15 +242,29 @@ impl FlowDecoder {
             });
             sink.counts().count(if std::mem::take(&mut set.is_waiting) { Counter::Released } else { Counter::Decoded });
             if !sink.flow(&Flow { view, header: &set.header, elements: &self.cache.elements, sampling_rate }) {
-                self.cursor.set = Some(set);
-                return false;
+                break Stop::Paused;
             }
+        };
+        set.position = set.end - bytes.len();
+        if let Some(total) = self.cursor.record_count.as_mut().filter(|_| !set.is_released) {
+            *total += count;
         }
-        self.cursor.set = None;
-        if set.is_released {
-            self.close_released(set.is_waiting.then_some(Dropped::NoFlows), sink.counts());
+        self.cursor.set = (stop == Stop::Paused).then_some(set);
+        match stop {
+            Stop::Paused => return false,
+            _ if set.is_released => self.close_released(set.is_waiting.then_some(Dropped::NoFlows), sink.counts()),
+            Stop::Truncated => self.fail(Undecodable::BadLength),
+            Stop::End => {}
         }
         true
+    }
+
+    #[cold]
+    fn read_options(&self, view: View<'_>, set: &DataSet, counts: &mut Counts) {
+        counts.count(Counter::Metadata);
+        for option in options(view, set.header.key.domain).into_iter().flatten() {
+            self.cache.set_option(set.exporter, option, counts);
+        }
     }
 }
 

@@ -1,10 +1,11 @@
 //! The fields of a flow, and their JSON form.
 
 use super::layout::{Element, ElementType, Slot, View};
-use super::{FlowFormat, Header};
+use super::{ExporterKey, FlowFormat, Header};
+use crate::scalars::HourCache;
 use crate::schema::Kind;
 use crate::value::{Address, FieldId, Record, Value, split_before};
-use crate::writer::{MinuteCache, Writer, key};
+use crate::writer::{Writer, key};
 
 #[rustfmt::skip]
 pub(crate) const PROTOCOLS: &[(&str, u64)] = &[
@@ -15,6 +16,7 @@ pub(crate) const PROTOCOLS: &[(&str, u64)] = &[
 /// Seconds from 1900, where NTP time starts, to the Unix epoch.
 const NTP_EPOCH_SECONDS: u32 = 2_208_988_800;
 
+#[derive(Clone, Copy)]
 pub(crate) struct Flow<'a> {
     pub(super) view: View<'a>,
     pub(super) header: &'a Header,
@@ -23,9 +25,32 @@ pub(crate) struct Flow<'a> {
     pub(super) sampling_rate: u64,
 }
 
+/// The JSON of the most recent flow's origin: the leading fields, which the flows of a datagram normally share.
+#[derive(Debug)]
+pub(crate) struct OriginCache {
+    /// The flow's exporter, with the `exporter` field in place of the agent address.
+    key: Option<ExporterKey>,
+    /// Fits two IPv6 addresses and the largest domain.
+    text: [u8; 192],
+    length: usize,
+}
+
+impl Default for OriginCache {
+    fn default() -> Self {
+        Self { key: None, text: [0; _], length: 0 }
+    }
+}
+
 /// Defines the schema, lookup by id and rendering from one list, so that they cannot disagree.
 macro_rules! fields {
-    ($flow:ident; $($name:ident: $kind:ident = $value:expr,)*) => {
+    ($flow:ident; origin { $($origin:tt)* } $($rest:tt)*) => {
+        fields!(@schema $flow; $($origin)* $($rest)*);
+        impl Flow<'_> {
+            fields!(@render render_origin $flow; $($origin)*);
+            fields!(@render render_rest $flow; $($rest)*);
+        }
+    };
+    (@schema $flow:ident; $($name:ident: $kind:ident = $value:expr,)*) => {
         #[allow(non_camel_case_types)]
         enum Id { source, $($name,)* Configured }
 
@@ -42,21 +67,23 @@ macro_rules! fields {
                     _ => self.configured(field - Id::Configured as usize),
                 }
             }
-
-            #[inline(always)]
-            fn render_standard(&self, out: &mut Writer<'_>, cache: &mut MinuteCache) {
-                let $flow = self;
-                out.member(b"{\"source\":", Value::Address(self.header.key.source), cache);
-                $(out.member(key!(stringify!($name)), $value, cache);)*
-            }
+        }
+    };
+    (@render $function:ident $flow:ident; $($name:ident: $kind:ident = $value:expr,)*) => {
+        #[inline(always)]
+        fn $function(&self, out: &mut Writer<'_>, cache: &mut HourCache) {
+            let $flow = self;
+            $(out.member(key!(stringify!($name)), $value, cache);)*
         }
     };
 }
 
 fields! { flow;
-    format: Text = Value::Text(flow.header.key.format.name().as_bytes()),
-    exporter: Address = Value::Address(specified(flow.view.address(Slot::Exporter)).unwrap_or(flow.header.key.agent)),
-    domain: Number = Value::Unsigned(flow.header.key.domain.into()),
+    origin {
+        format: Text = Value::Text(flow.header.key.format.name().as_bytes()),
+        exporter: Address = Value::Address(flow.exporter()),
+        domain: Number = Value::Unsigned(flow.header.key.domain.into()),
+    }
     start: Time = flow.time(Slot::Start),
     end: Time = flow.time(Slot::End),
     src_addr: Address = address(flow.view.address(flow.by_family(Slot::Src4, Slot::Src6))),
@@ -112,15 +139,42 @@ impl Record for Flow<'_> {
 
 impl Flow<'_> {
     /// Renders the flow as one of `one_in` flows. `keys` holds the rendered keys of the configured elements.
-    #[inline(always)]
-    pub(crate) fn render(&self, out: &mut Writer<'_>, cache: &mut MinuteCache, one_in: u64, keys: &[Box<[u8]>]) {
+    #[inline(never)]
+    pub(crate) fn render(
+        &self,
+        buffer: &mut [u8],
+        cache: &mut HourCache,
+        origin: &mut OriginCache,
+        one_in: u64,
+        keys: &[Box<[u8]>],
+    ) -> Option<usize> {
+        let key = Some(ExporterKey { agent: self.exporter(), ..self.header.key });
+        if origin.key != key {
+            (origin.key, origin.length) = (key, self.write_origin(&mut origin.text, cache));
+        }
+        let mut out = Writer::new(buffer);
+        out.raw(&origin.text[..origin.length]);
         let sampling_rate =
             if one_in > 1 { self.sampling_rate.max(1).saturating_mul(one_in) } else { self.sampling_rate };
-        Flow { sampling_rate, ..*self }.render_standard(out, cache);
+        Flow { sampling_rate, ..*self }.render_rest(&mut out, cache);
         for (index, key) in keys.iter().enumerate() {
             out.member(key, self.configured(index), cache);
         }
         out.raw(b"}");
+        out.finish()
+    }
+
+    #[inline(never)]
+    fn write_origin(&self, buffer: &mut [u8], cache: &mut HourCache) -> usize {
+        let mut out = Writer::new(buffer);
+        out.member(b"{\"source\":", Value::Address(self.header.key.source), cache);
+        self.render_origin(&mut out, cache);
+        out.finish().expect("the buffer fits the longest origin")
+    }
+
+    #[inline(always)]
+    fn exporter(&self) -> Address {
+        specified(self.view.address(Slot::Exporter)).unwrap_or(self.header.key.agent)
     }
 
     #[inline(always)]
@@ -146,7 +200,7 @@ impl Flow<'_> {
 
     /// Decides the family of a record that has both: the one that is not all zeros, or else the first.
     #[inline(never)]
-    fn is_ipv6(&self) -> bool {
+    fn is_ipv6(self) -> bool {
         let is_used = |slots: [Slot; 2]| slots.iter().any(|&slot| specified(self.view.address(slot)).is_some());
         is_used([Slot::Src6, Slot::Dst6]) && (self.view.spans.is_ipv6_first || !is_used([Slot::Src4, Slot::Dst4]))
     }
@@ -173,7 +227,7 @@ impl Flow<'_> {
 
     /// Derives the start from the end, or the end from the start.
     #[inline(never)]
-    fn time_from_duration(&self, slot: Slot) -> Option<i64> {
+    fn time_from_duration(self, slot: Slot) -> Option<i64> {
         let duration = |slot, unit_ns| scaled(self.view.number(slot)?, unit_ns);
         let duration_ns = duration(Slot::DurationUs, 1000).or_else(|| duration(Slot::DurationMs, 1_000_000))?;
         match slot {

@@ -10,9 +10,10 @@ use std::cell::OnceCell;
 
 use self::header::Header;
 pub use self::zone::TimeZone;
+use crate::scalars::HourCache;
 use crate::schema::Kind;
 use crate::value::{Address, FieldId, Record, Value, decimal};
-use crate::writer::{MinuteCache, Writer, key};
+use crate::writer::{Writer, key};
 
 pub(crate) const FIELDS: [(&str, Kind); 10] = [
     ("source", Kind::Address),
@@ -68,14 +69,15 @@ impl<'a> Message<'a> {
     }
 
     /// Renders the message. With `text_bytes_max`, its two unbounded fields are cut, and it is marked as truncated.
+    #[inline(never)]
     pub(crate) fn render(
         &self,
-        out: &mut Writer<'_>,
-        cache: &mut MinuteCache,
+        buffer: &mut [u8],
+        cache: &mut HourCache,
         one_in: u64,
         text_bytes_max: Option<usize>,
-    ) {
-        let header = self.header();
+    ) -> Option<usize> {
+        let (header, mut out) = (self.header(), Writer::new(buffer));
         let cut = |text: &'a [u8]| text_bytes_max.map_or(text, |bytes| &text[..floor_char_boundary(text, bytes)]);
         out.member(b"{\"source\":", Value::Address(self.source), cache);
         out.member(key!("time"), self.time(), cache);
@@ -94,6 +96,7 @@ impl<'a> Message<'a> {
             out.member(key!("truncated"), Value::Bool(true), cache);
         }
         out.raw(b"}");
+        out.finish()
     }
 
     fn time(&self) -> Value<'static> {

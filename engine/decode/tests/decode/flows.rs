@@ -23,6 +23,31 @@ fn netflow5_has_all_fields_across_an_uptime_wrap() {
 }
 
 #[test]
+fn consecutive_flows_each_report_their_own_origin() {
+    // Element 130 is the address of the original exporter.
+    let sets = [set(2, &shorts(&[256, 1, 130, 4])), set(256, &words(&[0x0a00_0001, 0x0a00_0002, 0]))];
+    let mut input = Input::of(Decoder::Flow);
+    for (host, domain) in [(1, 1), (1, 2), (2, 2)] {
+        let source = format!("192.0.2.{host}");
+        let expected = ["10.0.0.1", "10.0.0.2", &source]
+            .map(|exporter| json!({"source": source, "format": "ipfix", "exporter": exporter, "domain": domain}));
+        assert_eq!(input.send_to(0, host, ipfix(domain, 0, &sets)), expected);
+    }
+    assert_fields(&input.send_to(0, 2, v5(0, 1)), &[json!({"format": "netflow5", "domain": 0})]);
+}
+
+#[test]
+fn the_longest_origin_is_complete() {
+    let (address, plan) = ([0xab; 16], Plan::new(Spec::new(Decoder::Flow, "flows")).unwrap());
+    let (mut processor, mut buffer) = (Processor::new(&plan, &Exporters::default()), [0; 1024]);
+    processor.start(address, NOW_NS);
+    let (bytes, _) = processor.fill(&v9(u32::MAX, &[set(0, &shorts(&[256, 1, 1, 4])), set(256, &[0; 4])]), &mut buffer);
+    let flow: serde_json::Value = serde_json::from_slice(events(&buffer[..bytes]).next().unwrap().1).unwrap();
+    let address = std::net::Ipv6Addr::from(address).to_string();
+    assert_fields(&[flow], &[json!({"source": address, "exporter": address, "domain": u32::MAX})]);
+}
+
+#[test]
 fn sampled_frames_are_parsed_in_sflow_and_ipfix() {
     let element = Element { name: "service".into(), enterprise: 32_473, id: 1, element_type: ElementType::String };
     let mut input = Input::new(Spec { elements: vec![element], ..Spec::new(Decoder::Flow, "flows") });

@@ -56,15 +56,16 @@ impl Input {
         let (agent, mut buffer, mut events) = (&mut self.agents[agent], vec![0; self.buffer_bytes], Vec::new());
         agent.start(sender(host), NOW_NS);
         loop {
-            let (topic, json) = match agent.next(payload.as_ref(), &mut buffer) {
-                Step::Event { topic_bytes, payload_bytes } => {
-                    buffer[..topic_bytes + payload_bytes].split_at(topic_bytes)
-                }
-                Step::Full { .. } => agent.take_pending().unwrap(),
-                Step::Done(_) => break,
-            };
-            self.topics.push(String::from_utf8(topic.to_vec()).unwrap());
-            events.push(serde_json::from_slice(json).unwrap());
+            let (bytes, step) = agent.fill(payload.as_ref(), &mut buffer);
+            // As in the engine, an event that fits into an empty buffer waits for the next one.
+            let oversized = if bytes == 0 { agent.take_pending() } else { None };
+            for (topic, json) in eventstream_decode::events(&buffer[..bytes]).chain(oversized) {
+                self.topics.push(String::from_utf8(topic.to_vec()).unwrap());
+                events.push(serde_json::from_slice(json).unwrap());
+            }
+            if step != Step::Full {
+                break;
+            }
         }
         self.totals.add(&agent.take_counts());
         self.counts();

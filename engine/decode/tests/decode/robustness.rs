@@ -64,7 +64,7 @@ fn the_steady_state_does_not_allocate() {
         let mut run = || {
             for _ in 0..100 {
                 processor.start(sender(1), NOW_NS);
-                while let Step::Event { .. } = processor.next(&payload, &mut buffer) {}
+                while let (_, Step::Full) = processor.fill(&payload, &mut buffer) {}
             }
             assert!(partials.iter_mut().all(|partial| processor.swap(partial)));
         };

@@ -4,9 +4,10 @@
 //!   receiving.
 //! - **Invariant**: a datagram counts as parsed unless it is empty. The decoder's own counts record its outcome.
 
+use eventstream_decode::Step;
+
 use super::Intake;
 use super::payloads::Split;
-use crate::decoding::Output;
 use crate::ingest::coalescing::Traffic;
 use crate::ingest::framing::datagram::Next;
 use crate::ingest::inputs::Destination;
@@ -31,12 +32,13 @@ impl Intake {
         let mut used = 0;
         let progress = loop {
             if let Some(range) = message.clone() {
-                match decoder.next(&source[range], &mut buffer[used..]) {
-                    Output::Frame(bytes) => used += bytes,
-                    Output::Done => *message = None,
-                    Output::Full if used > 0 => break Progress::SlotFull,
-                    Output::Full if decoder.divert() => counts.events += 1,
-                    Output::Full => break Progress::Blocked,
+                let (bytes, step) = decoder.fill(&source[range], &mut buffer[used..]);
+                used += bytes;
+                match step {
+                    Step::Done(_) => *message = None,
+                    Step::Full if used > 0 => break Progress::SlotFull,
+                    Step::Full if decoder.divert() => counts.events += 1,
+                    Step::Full => break Progress::Blocked,
                 }
                 continue;
             }

@@ -145,7 +145,7 @@ impl<'a> OfflineInput<'a> {
             let message = line.filter(|_| has_lines).unwrap_or(message);
             if !message.is_empty() {
                 self.processor.start(datagram.source, self.now_ns);
-                while let Step::Full { .. } = self.processor.next(message, &mut []) {
+                while let (_, Step::Full) = self.processor.fill(message, &mut []) {
                     self.processor.take_pending().map_or(Ok(()), |(topic, payload)| out.print(topic, payload))?;
                 }
             }

@@ -25,7 +25,7 @@ use self::buffer::Buffer;
 pub(crate) use self::splitter::Refusal;
 use self::splitter::{End, Part, Splitter};
 pub use self::totals::StreamTotals;
-use crate::decoding::{AgentDecoders, Output, unix_now_ns};
+use crate::decoding::{AgentDecoders, unix_now_ns};
 use crate::frame::ParsedFrame;
 use crate::ingest::inputs::{HEAD_BYTES_MAX, InputEntry, Sources};
 use crate::memory::Peer;
@@ -276,11 +276,7 @@ impl Lines {
         let used = DECODERS.with_borrow_mut(|decoders| {
             let decoder = decoders.get(entry.decoder.as_ref()?)?;
             (spare.len() >= decoder.frame_bytes_max(message.len())).then(|| decoder.start(*peer, now_ns))?;
-            let mut used = 0;
-            while let Output::Frame(bytes) = decoder.next(message, &mut spare[used..]) {
-                used += bytes;
-            }
-            Some(used)
+            Some(decoder.fill(message, spare).0)
         })?;
         frames.commit(used);
         if used == 0 {
