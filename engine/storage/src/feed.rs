@@ -61,6 +61,7 @@ impl Batch {
         }
     }
 
+    #[inline]
     fn room(&self) -> usize {
         self.bytes.capacity() - self.bytes.len()
     }
@@ -76,6 +77,11 @@ impl Batch {
     /// Returns the bytes of all records. Their offsets are not assigned yet.
     pub fn records(&self) -> &[u8] {
         &self.bytes
+    }
+
+    /// Returns the buffer, unless it contains a replayed record. It may be exchanged for one of the same capacity.
+    pub(crate) fn buffer(&mut self) -> Option<&mut Vec<u8>> {
+        self.replayed.is_empty().then_some(&mut self.bytes)
     }
 
     /// Returns the part of the batch that starts at byte position `at`. A part is either a sequence of ordinary records
@@ -245,6 +251,7 @@ impl LogProducer {
 
     /// Appends a frame, given without its length prefix. `replayed` is the replay number of a replayed event. The
     /// caller must have checked [`fits`](Self::fits).
+    #[inline]
     pub fn append(&mut self, body: &[u8], replayed: Option<u32>) {
         let bytes = event_bytes(body.len());
         if self.current.room() < bytes

@@ -25,6 +25,11 @@ impl LogReaders {
         fence(Ordering::SeqCst);
     }
 
+    /// Returns whether any readers were active recently.
+    pub(super) fn are_active(&self) -> bool {
+        self.has_readers.load(Ordering::Relaxed)
+    }
+
     /// Wakes the readers, if there are any. Call this after publishing records.
     pub(super) fn wake(&self) {
         // Pairs with the fence in `set`.

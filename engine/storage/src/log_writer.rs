@@ -13,7 +13,10 @@
 //! - **Invariant**: each frame gets exactly one outcome, and success is reported only once its stream's fsync policy is
 //!   satisfied.
 
-use std::collections::VecDeque;
+mod source;
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 
 use eventstream_core::clock::{Nanos, unix_now};
@@ -22,9 +25,10 @@ use eventstream_core::memory::off_data_path;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::{State, StateCell};
 
+use self::source::{Destination, Source};
 use super::directory::DataDirectory;
 use super::disk_status::{Change, DiskTroubles};
-use super::feed::{Batch, LogConsumer, LogOutcome, OUTSTANDING_MAX, Part, Settled};
+use super::feed::{Batch, LogConsumer, Part};
 use super::format::{Prefix, Record, topic_of};
 use super::log::{Appended, EventLog, Refused};
 use super::log_readers::LogReaders;
@@ -39,25 +43,9 @@ const LOG_TARGET: &str = "eventstream::storage::log_writer";
 /// using the sync thread would cost two extra wakeups. Under such a load, the workers can buffer events during a slow
 /// sync.
 const LIGHT_BYTES: usize = 64 << 10;
-
-/// The result of appending a worker's frames.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Destination {
-    /// The frames were appended to the stream with this index.
-    Stream(usize),
-    /// The frames are too large for a segment.
-    Refused,
-    /// The frames' stream was abandoned.
-    GivenUp,
-}
-
-/// Consecutive records from one worker that were appended to the same stream. Their outcome has not been reported yet.
-#[derive(Clone, Copy)]
-struct UnsettledRecords {
-    destination: Destination,
-    next_offset: u64,
-    count: u32,
-}
+/// Time after which the writer checks on a background sync that nothing waits for. Under a steady load the next batch
+/// arrives first, which saves a wakeup.
+const SYNC_POLL_NS: Nanos = 10_000_000;
 
 /// The write status of a stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,65 +53,6 @@ enum Health {
     Works,
     Fails,
     GivenUp,
-}
-
-/// One worker's feed and its outstanding records.
-struct Source {
-    feed: LogConsumer,
-    /// A partially consumed batch, and the byte position reached in it.
-    batch: Option<(Batch, usize)>,
-    unsettled: VecDeque<UnsettledRecords>,
-    /// The number of unsettled frames.
-    frames: usize,
-    /// The offset after the worker's last record, indexed by stream.
-    ends: Vec<u64>,
-    /// The shortest sync interval among the streams of the awaited batches received in this duty cycle.
-    awaited_interval_ns: Option<Nanos>,
-}
-
-impl Source {
-    /// Returns whether the worker's outstanding frames have reached half of the limit, which means that the worker may
-    /// soon stall.
-    fn is_half_full(&self) -> bool {
-        self.frames >= OUTSTANDING_MAX / 2
-    }
-
-    /// Returns how soon `stream` must be synced for this worker's sake. Outcomes are reported in order, so its unsynced
-    /// records would otherwise delay the acks of a stream with a shorter interval.
-    fn sync_within_ns(&self, stream: usize, log: &EventLog) -> Option<Nanos> {
-        self.awaited_interval_ns.filter(|_| self.ends[stream] > log.durable_offset())
-    }
-
-    fn note(&mut self, destination: Destination, taken: &Appended) {
-        let Appended { offset, records, .. } = *taken;
-        self.frames += records as usize;
-        if let Destination::Stream(stream) = destination {
-            self.ends[stream] = offset + u64::from(records);
-        }
-        match self.unsettled.back_mut() {
-            Some(last) if last.destination == destination && last.next_offset + u64::from(last.count) == offset => {
-                last.count += records;
-            }
-            _ => self.unsettled.push_back(UnsettledRecords { destination, next_offset: offset, count: records }),
-        }
-    }
-
-    /// Marks this worker's records in `stream` at or after offset `durable` as lost.
-    fn abandon(&mut self, stream: usize, durable: u64) {
-        for mut records in std::mem::take(&mut self.unsettled) {
-            if records.destination == Destination::Stream(stream) {
-                let kept = durable.saturating_sub(records.next_offset).min(records.count.into()) as u32;
-                if kept > 0 {
-                    self.unsettled.push_back(UnsettledRecords { count: kept, ..records });
-                }
-                records =
-                    UnsettledRecords { destination: Destination::GivenUp, count: records.count - kept, ..records };
-            }
-            if records.count > 0 {
-                self.unsettled.push_back(records);
-            }
-        }
-    }
 }
 
 /// The parts needed to construct a [`LogWriter`].
@@ -160,22 +89,16 @@ pub struct LogWriter {
     readers: Option<LogReaders>,
     /// The longest time for which a worker delayed any record received in this duty cycle.
     lingered_ns: Nanos,
+    /// Set while the end of a background sync would not wake the writer.
+    sync_poll_at: Option<Nanos>,
 }
 
 impl LogWriter {
     pub fn new(spec: LogWriterSpec) -> Self {
         let LogWriterSpec { streams, directory, inlets, replays, state, drain_wait_ns } = spec;
-        let source = |feed| Source {
-            feed,
-            batch: None,
-            unsettled: VecDeque::new(),
-            frames: 0,
-            ends: vec![0; streams.logs().len()],
-            awaited_interval_ns: None,
-        };
         Self {
             maintenance: None,
-            sources: inlets.into_iter().map(source).collect(),
+            sources: inlets.into_iter().map(|feed| Source::new(feed, streams.logs().len())).collect(),
             health: vec![Health::Works; streams.logs().len()],
             disk_errors: DiskTroubles::default(),
             retainer: Retainer::new(streams.logs().len()),
@@ -189,6 +112,7 @@ impl LogWriter {
             now: 0,
             readers: None,
             lingered_ns: 0,
+            sync_poll_at: None,
         }
     }
 
@@ -223,12 +147,12 @@ impl LogWriter {
         let Self { sources, streams, replays, lingered_ns, .. } = self;
         for source in sources {
             source.awaited_interval_ns = None;
-            while let Some((batch, mut at)) =
+            while let Some((mut batch, mut at)) =
                 source.batch.take().or_else(|| source.feed.full.take().map(|batch| (batch, 0)))
             {
                 *lingered_ns = batch.lingered_ns.max(*lingered_ns);
-                while let Some(part) = batch.part(at) {
-                    let (stream, taken) = append(streams, replays, &part, time_ns);
+                source.is_awaited = batch.is_awaited;
+                while let Some((stream, taken)) = append(streams, replays, (&mut batch, at), time_ns) {
                     let noted = match taken {
                         Ok(taken) => (Destination::Stream(stream), taken),
                         Err((Refused::TooLarge, bytes)) => {
@@ -259,11 +183,17 @@ impl LogWriter {
 
     /// Writes appended records and syncs the streams that are due. Logs once when a stream fails, when its error
     /// changes, and when it recovers.
-    fn flush(&mut self) {
+    fn flush(&mut self, has_new_records: bool) {
         let is_urgent = self.state.get() == State::Draining || self.sources.iter().any(Source::is_half_full);
         let lingered_ns = std::mem::take(&mut self.lingered_ns);
         let pending_bytes = || self.streams.logs().iter().map(EventLog::pending_bytes).sum::<usize>();
         let is_light = lingered_ns > 0 && pending_bytes() <= LIGHT_BYTES;
+        let is_awaited = is_urgent
+            || self.sources.iter().any(Source::is_waiting)
+            || self.readers.as_ref().is_some_and(LogReaders::are_active);
+        if self.sync_poll_at.take_if(|at| has_new_records || is_awaited || *at <= self.now).is_some() {
+            self.streams.logs().iter().for_each(|log| log.set_sync_wakeup(true));
+        }
         for (index, (log, health)) in self.streams.logs_mut().iter_mut().zip(&mut self.health).enumerate() {
             let mut flushed = log.end_sync(self.now).and_then(|()| log.write(self.now));
             flushed = flushed.and_then(|()| log.close_segment_if_due(self.now));
@@ -278,6 +208,10 @@ impl LogWriter {
             // Also sync after a failure, because only a successful sync makes the log writable again.
             if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {
                 flushed = if is_light { log.sync(self.now) } else { log.begin_sync(self.now) };
+                if lingered_ns > 0 && !is_light && !is_awaited {
+                    log.set_sync_wakeup(false);
+                    self.sync_poll_at = Some(self.now + SYNC_POLL_NS);
+                }
             }
             let (stream, subject) = (log.stream(), || format!("event log {}", log.stream()));
             match flushed {
@@ -336,39 +270,7 @@ impl LogWriter {
 
     /// Reports to the workers which of their frames have become durable. Returns the number of frames.
     fn settle(&mut self) -> usize {
-        let mut count = 0;
-        for source in &mut self.sources {
-            let mut settled = 0;
-            while let Some(records) = source.unsettled.front_mut() {
-                let (ended, kept) = match records.destination {
-                    Destination::Refused => (records.count, LogOutcome::Refused),
-                    Destination::GivenUp => (records.count, LogOutcome::GivenUp),
-                    Destination::Stream(stream) => {
-                        let log = &self.streams.logs()[stream];
-                        let ended =
-                            log.durable_offset().saturating_sub(records.next_offset).min(records.count.into()) as u32;
-                        (ended, if log.is_synced() { LogOutcome::Durable } else { LogOutcome::Written })
-                    }
-                };
-                if ended == 0 {
-                    break;
-                }
-                let pushed = source.feed.settled.push(Settled { count: ended, kept });
-                debug_assert!(pushed.is_ok(), "the ring can hold an outcome for every outstanding frame");
-                records.count -= ended;
-                records.next_offset += u64::from(ended);
-                settled += ended as usize;
-                if records.count == 0 {
-                    source.unsettled.pop_front();
-                }
-            }
-            source.frames -= settled;
-            source.feed.settled.publish();
-            if settled > 0 {
-                source.feed.wake_worker();
-            }
-            count += settled;
-        }
+        let count = self.sources.iter_mut().map(|source| source.settle(self.streams.logs())).sum();
         if count > 0
             && let Some(readers) = &self.readers
         {
@@ -382,29 +284,34 @@ impl LogWriter {
     }
 }
 
-/// Appends the leading records of `part` to the stream that stores their topic. Returns the stream's index and the
-/// result. On success, the result describes the appended records. On failure, it contains the error and the size of the
-/// rejected record.
+/// The appended records, or the error and the size of the rejected record.
+type AppendResult = Result<Appended, (Refused, usize)>;
+
+/// Appends the records of `batch` from byte position `at` on, for as long as they belong to the same stream. Returns the
+/// stream's index and the result, or `None` at the end of the batch.
 fn append(
     streams: &mut Streams,
     replays: &Replays,
-    part: &Part<'_>,
+    (batch, at): (&mut Batch, usize),
     time_ns: u64,
-) -> (usize, Result<Appended, (Refused, usize)>) {
-    match part {
+) -> Option<(usize, AppendResult)> {
+    match batch.part(at)? {
         Part::Records(records) => {
             let (stream, end) = streams.of_first(records);
             let first = Prefix::parse(records).map_or(records.len(), |prefix| prefix.bytes);
-            let taken = streams.logs_mut()[stream].append_unplaced(&records[..end], time_ns);
-            (stream, taken.map_err(|refused| (refused, first)))
+            let log = &mut streams.logs_mut()[stream];
+            let whole = batch.buffer().filter(|buffer| buffer.len() == end);
+            let adopted = whole.and_then(|buffer| log.adopt_unplaced(buffer, time_ns));
+            let taken = adopted.map_or_else(|| log.append_unplaced(&batch.records()[at..at + end], time_ns), Ok);
+            Some((stream, taken.map_err(|refused| (refused, first))))
         }
         Part::Replayed(record, bytes, number) => {
             let stream = streams.of_topic(topic_of(record.frame));
-            let reference = replays.reference(*number);
+            let reference = replays.reference(number);
             let record = Record { reference, ..Record::event(time_ns, record.class, record.frame) };
             let taken = streams.logs_mut()[stream].append(&record);
-            let taken = taken.map(|offset| Appended { offset, records: 1, bytes: *bytes });
-            (stream, taken.map_err(|refused| (refused, *bytes)))
+            let taken = taken.map(|offset| Appended { offset, records: 1, bytes });
+            Some((stream, taken.map_err(|refused| (refused, bytes))))
         }
     }
 }
@@ -419,7 +326,7 @@ impl Agent for LogWriter {
         // Opening and closing segments is allowed here, because this thread blocks on the disk anyway.
         off_data_path(|| {
             let taken = self.receive();
-            self.flush();
+            self.flush(taken > 0);
             let work = taken + self.abandon_if_due() + self.settle();
             self.retainer.follow_writes(self.streams.logs_mut(), &self.disk_errors, self.now);
             work
@@ -444,7 +351,7 @@ impl Agent for LogWriter {
         let stuck = self.sources.iter().any(|source| source.batch.is_some());
         let failing = self.health.contains(&Health::Fails);
         let give_up = self.give_up_at.filter(|_| failing).map(|at| at.max(self.now));
-        match self.next_due().into_iter().chain(give_up).min() {
+        match self.next_due().into_iter().chain(give_up).chain(self.sync_poll_at).min() {
             Some(due) => Blocking::Until(due),
             // Only a sync frees buffer space. If none is due, space is already available.
             None if stuck => Blocking::Forbidden,

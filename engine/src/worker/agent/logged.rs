@@ -59,11 +59,26 @@ impl Logged {
 
     pub(super) fn append(&mut self, body: &[u8], token: Option<ClaimToken>, request: Option<AckRequest>) {
         self.producer.append(body, request.as_ref().and_then(AckRequest::replayed));
-        self.count += 1;
         self.awaited += usize::from(request.is_some());
-        let new = Unsettled { count: 1, token, request };
+        self.push(Unsettled { count: 1, token, request });
+    }
+
+    /// Appends events that have neither a deduplication claim nor an ack request.
+    #[inline(never)]
+    fn append_bare<'a>(&mut self, bodies: impl Iterator<Item = &'a [u8]>) {
+        let mut count = 0;
+        for body in bodies {
+            self.producer.append(body, None);
+            count += 1;
+        }
+        self.push(Unsettled { count, token: None, request: None });
+    }
+
+    #[inline]
+    fn push(&mut self, new: Unsettled) {
+        self.count += new.count as usize;
         match self.unsettled.back_mut() {
-            Some(last) if last.is_bare() && new.is_bare() => last.count += 1,
+            Some(last) if last.is_bare() && new.is_bare() => last.count += new.count,
             _ => self.unsettled.push_back(new),
         }
     }
@@ -163,15 +178,19 @@ impl<H: Handler> Worker<H> {
         let Self { spec, burst, acks, logged, waits, .. } = self;
         let Some(logged) = logged else { return };
         burst.tokens.sort_unstable_by_key(|(index, _)| *index);
-        let mut tokens = burst.tokens.drain(..).peekable();
-        for (index, event) in spec.rings[ring].peek(0..count).enumerate() {
-            if let Verdict::Done = burst.verdicts[index] {
+        let events = spec.rings[ring].peek(0..count);
+        if burst.tokens.is_empty() && !burst.may_request_ack && burst.duplicates == 0 {
+            logged.append_bare(events.map(|event| spec.frames.bytes(event)));
+        } else {
+            let mut tokens = burst.tokens.drain(..).peekable();
+            for (index, event) in
+                events.enumerate().filter(|(index, _)| matches!(burst.verdicts[*index], Verdict::Done))
+            {
                 let token = tokens.next_if(|(of, _)| *of as usize == index).map(|(_, token)| token);
                 let request = if burst.may_request_ack { acks.request(event, &spec.frames) } else { None };
                 logged.append(spec.frames.bytes(event), token, request);
             }
         }
-        drop(tokens);
         logged.checksum_bodies();
         super::release(&mut spec.rings[ring], count, &spec.frames, waits, started);
         self.counters.add(Counter::DUPLICATE, self.burst.duplicates);

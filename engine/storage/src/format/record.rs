@@ -172,7 +172,7 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
     let consumer_flag = record.consumer.map_or(0, |_| FLAG_CONSUMER);
     let rejection_flag = record.rejection.map_or(0, |_| FLAG_REJECTION);
     let flags = arrival_flag | reference_flag | consumer_flag | rejection_flag;
-    push_head(out, bytes, [record.class as u8, record.kind as u8, record.reason, flags]);
+    out.extend_from_slice(&unplaced_head(bytes, [record.class as u8, record.kind as u8, record.reason, flags]));
     if let Some(arrival) = record.arrival_ns {
         out.extend_from_slice(&arrival.to_be_bytes());
     }
@@ -195,20 +195,28 @@ pub fn encode(out: &mut Vec<u8>, record: &Record<'_>, offset: u64, epoch: u32, s
 
 /// Appends an event record of [`event_bytes`] bytes without its position or checksum. Call [`checksum_body`] and then
 /// [`place`] to complete it.
+#[inline]
 pub(crate) fn encode_unplaced(out: &mut Vec<u8>, class: Class, body: &[u8]) {
     let (start, bytes) = (out.len(), event_bytes(body.len()));
-    push_head(out, bytes, [class as u8, Kind::Event as u8, 0, 0]);
-    out.extend_from_slice(&(body.len() as u32).to_be_bytes());
+    let mut head = [0; RECORD_BYTES_MIN + LENGTH_BYTES];
+    head[..RECORD_BYTES_MIN].copy_from_slice(&unplaced_head(bytes, [class as u8, Kind::Event as u8, 0, 0]));
+    head[RECORD_BYTES_MIN..].copy_from_slice(&(body.len() as u32).to_be_bytes());
+    out.extend_from_slice(&head);
     out.extend_from_slice(body);
+    // A whole word of padding avoids a loop whose length the CPU cannot predict.
+    if out.capacity() - out.len() >= RECORD_ALIGN {
+        out.extend_from_slice(&[0; RECORD_ALIGN]);
+    }
     out.resize(start + bytes, 0);
 }
 
-/// Appends the prefix and head, with zeros for the fields that are not known yet.
-fn push_head(out: &mut Vec<u8>, bytes: usize, [class, kind, reason, flags]: [u8; 4]) {
+/// Returns the prefix and head, with zeros for the fields that are not known yet.
+#[inline]
+fn unplaced_head(bytes: usize, [class, kind, reason, flags]: [u8; 4]) -> [u8; RECORD_BYTES_MIN] {
     let mut head = [0; RECORD_BYTES_MIN];
     head[..4].copy_from_slice(&((bytes - PREFIX_BYTES) as u32).to_be_bytes());
     head[CLASS_AT..CLASS_AT + 4].copy_from_slice(&[class, kind, reason, flags]);
-    out.extend_from_slice(&head);
+    head
 }
 
 /// Computes the part of the checksum that does not depend on the record's offset, and stores it in the record for

@@ -1,10 +1,15 @@
 //! Appends records to the in-memory buffer and assigns their offsets.
 
+use eventstream_core::memory::{CACHE_LINE_BYTES, prefetch};
+
 use super::super::format::{
-    HEADER_BYTES, Place, Prefix, RECORD_BYTES_MAX, RECORD_BYTES_MIN, Record, encode, encoded_bytes, place, topic_of,
+    Contents, HEADER_BYTES, Place, Prefix, RECORD_BYTES_MAX, RECORD_BYTES_MIN, Record, encode, encoded_bytes, place,
+    topic_of,
 };
+use super::super::topics::TopicSet;
 use super::event_log::EventLog;
 use super::index::RecordRange;
+use super::pending::Pending;
 
 /// The reason why a record could not be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,27 +65,17 @@ impl EventLog {
         while let Some(first) = Prefix::parse(&records[taken.bytes..]).filter(|first| first.bytes <= largest) {
             let rest = &records[taken.bytes..];
             let most = self.pending.free().min(RecordRange::BYTES_MAX.max(first.bytes));
-            let mut to = Place { offset: self.next_offset, epoch: self.view.epoch, time_ns, salt: self.salt };
-            let (topics, contents) = (&mut self.topics, &mut self.contents);
+            let (pending, mut placer) = self.placer(time_ns);
             // Copy before parsing. Each record's position depends on the previous record, so parsing first would
             // serialize the cache misses.
-            let appended = self.pending.append(first.bytes, time_ns, |out| {
-                let mut at = out.len();
-                let part = most.min(out.capacity() - at).min(rest.len());
-                out.extend_from_slice(&rest[..part]);
-                while let Some(prefix) = Prefix::parse(&out[at..]).filter(|prefix| prefix.bytes <= largest) {
-                    let Some(record) = out.get_mut(at..at + prefix.bytes) else { break };
-                    place(record, &to);
-                    topics.add(topic_of(&record[RECORD_BYTES_MIN..]));
-                    contents.add(&record[RECORD_BYTES_MIN..], false);
-                    at += prefix.bytes;
-                    to.offset += 1;
-                }
-                out.truncate(at);
-                (to.offset - self.next_offset) as u32
+            let appended = pending.append(first.bytes, time_ns, |out| {
+                let at = out.len();
+                out.extend_from_slice(&rest[..most.min(out.capacity() - at).min(rest.len())]);
+                let range = placer.place(&mut out[at..]);
+                out.truncate(at + range.bytes);
+                range.records
             });
             let Some(range) = appended else { break };
-            self.next_offset += u64::from(range.records);
             taken.records += range.records;
             taken.bytes += range.bytes;
         }
@@ -90,5 +85,55 @@ impl EventLog {
             _ if taken.records == 0 => Err(Refused::TooLarge),
             _ => Ok(taken),
         }
+    }
+
+    /// Appends all of `records` like [`append_unplaced`](Self::append_unplaced), but takes the buffer and leaves an empty
+    /// one in its place. Returns `None` and does nothing if the records must be copied instead.
+    pub(crate) fn adopt_unplaced(&mut self, records: &mut Vec<u8>, time_ns: u64) -> Option<Appended> {
+        let (offset, bytes) = (self.next_offset, records.len());
+        if bytes > self.largest() || !self.pending.should_adopt(records) {
+            return None;
+        }
+        let (pending, mut placer) = self.placer(time_ns);
+        pending.adopt(records, |rest| {
+            let first_bytes = Prefix::parse(rest).expect("a batch consists of whole records").bytes;
+            let end = RecordRange::BYTES_MAX.max(first_bytes).min(rest.len());
+            rest[..end].iter().step_by(CACHE_LINE_BYTES).for_each(prefetch);
+            placer.place(&mut rest[..end])
+        });
+        self.counts.records_appended += self.next_offset - offset;
+        Some(Appended { offset, records: (self.next_offset - offset) as u32, bytes })
+    }
+
+    fn placer(&mut self, time_ns: u64) -> (&mut Pending, Placer<'_>) {
+        let (largest, to) = (self.largest(), Place { offset: 0, epoch: self.view.epoch, time_ns, salt: self.salt });
+        let Self { pending, next_offset, topics, contents, .. } = self;
+        (pending, Placer { to, largest, next_offset, topics, contents })
+    }
+}
+
+/// Assigns offsets to the records of a batch, and adds them to the summaries of the segment.
+struct Placer<'a> {
+    to: Place,
+    largest: usize,
+    next_offset: &'a mut u64,
+    topics: &'a mut TopicSet,
+    contents: &'a mut Contents,
+}
+
+impl Placer<'_> {
+    /// Places the leading records of `bytes`, up to the first that is incomplete or too large.
+    fn place(&mut self, bytes: &mut [u8]) -> RecordRange {
+        let mut range = RecordRange { bytes: 0, records: 0, time_ns: self.to.time_ns };
+        while let Some(prefix) = Prefix::parse(&bytes[range.bytes..]).filter(|prefix| prefix.bytes <= self.largest) {
+            let Some(record) = bytes.get_mut(range.bytes..range.bytes + prefix.bytes) else { break };
+            place(record, &Place { offset: *self.next_offset + u64::from(range.records), ..self.to });
+            self.topics.add(topic_of(&record[RECORD_BYTES_MIN..]));
+            self.contents.add(&record[RECORD_BYTES_MIN..], false);
+            range.bytes += prefix.bytes;
+            range.records += 1;
+        }
+        *self.next_offset += u64::from(range.records);
+        range
     }
 }

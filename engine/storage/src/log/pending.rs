@@ -10,7 +10,7 @@
 //!
 //! Records stay in the buffer until they are durable, so that they can be rewritten after a failed write or sync. The
 //! most recently freed chunk is reused first, while it is still cached. Chunks are never deallocated, so their number
-//! reflects the peak demand.
+//! reflects the peak demand. A worker's large batch becomes a chunk without being copied.
 
 use std::collections::VecDeque;
 
@@ -19,6 +19,8 @@ use super::index::RecordRange;
 
 /// Size of a chunk, which is written with one system call. A larger record gets a larger chunk.
 const CHUNK_BYTES: usize = 256 << 10;
+/// Minimum size of a batch that becomes a chunk. A smaller one would leave most of its buffer unused until the sync.
+const ADOPTED_BYTES_MIN: usize = 128 << 10;
 
 #[derive(Debug)]
 pub(super) struct Pending {
@@ -87,11 +89,43 @@ impl Pending {
         Some(range)
     }
 
+    /// Returns whether [`adopt`](Self::adopt) may take `records`, and is cheaper than a copy. Counting the capacity of the
+    /// chunks keeps those that are partly empty from more than doubling the memory use.
+    pub fn should_adopt(&self, records: &Vec<u8>) -> bool {
+        let capacity = || self.chunks.iter().map(Vec::capacity).sum::<usize>() + records.capacity();
+        records.len() >= ADOPTED_BYTES_MIN && capacity() <= self.bound
+    }
+
+    /// Appends all of `records` by exchanging it for an empty chunk of the same capacity. `place` is called with the
+    /// remaining records until there are none, and must return the range of those that it has completed.
+    pub fn adopt(&mut self, records: &mut Vec<u8>, mut place: impl FnMut(&mut [u8]) -> RecordRange) {
+        let mut at = 0;
+        while at < records.len() {
+            let range = place(&mut records[at..]);
+            self.note(range, at == 0);
+            at += range.bytes;
+        }
+        self.end += at;
+        let capacity = records.capacity();
+        let empty = self.take_spare(|spare| spare == capacity).unwrap_or_else(|| {
+            // Take the page faults here instead of on the worker's thread.
+            let mut chunk = Vec::with_capacity(capacity);
+            chunk.resize(at, 0);
+            std::hint::black_box(&mut chunk).clear();
+            chunk
+        });
+        self.chunks.push_back(std::mem::replace(records, empty));
+    }
+
     #[cold]
     fn open_chunk(&mut self, bytes: usize) {
-        let place = self.spare.iter().rposition(|chunk| chunk.capacity() >= bytes);
-        let chunk = place.map(|place| self.spare.remove(place));
+        let chunk = self.take_spare(|capacity| capacity >= bytes);
         self.chunks.push_back(chunk.unwrap_or_else(|| Vec::with_capacity(bytes.max(CHUNK_BYTES))));
+    }
+
+    fn take_spare(&mut self, is_suitable: impl Fn(usize) -> bool) -> Option<Vec<u8>> {
+        let index = self.spare.iter().rposition(|chunk| is_suitable(chunk.capacity()))?;
+        Some(self.spare.remove(index))
     }
 
     fn note(&mut self, range: RecordRange, is_apart: bool) {

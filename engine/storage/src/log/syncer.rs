@@ -9,6 +9,7 @@
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::Instant;
@@ -32,6 +33,8 @@ pub(super) struct Syncer {
     work: Option<Sender<Arc<dyn DiskFile>>>,
     done: Receiver<io::Result<()>>,
     thread: Option<JoinHandle<()>>,
+    /// Whether the end of the current sync wakes the writer.
+    wakes: Arc<AtomicBool>,
 }
 
 impl Syncer {
@@ -40,6 +43,8 @@ impl Syncer {
     pub fn new(waker: Option<Waker>, took_ns: Histogram) -> io::Result<Self> {
         let (work, files) = channel::<Arc<dyn DiskFile>>();
         let (ended, done) = channel();
+        let wakes = Arc::new(AtomicBool::new(true));
+        let should_wake = wakes.clone();
         let sync = move || {
             threads::begin(ThreadWork::Data);
             for file in files {
@@ -47,11 +52,20 @@ impl Syncer {
                 if ended.send(timed(&*file, &took_ns)).is_err() {
                     return;
                 }
-                waker.iter().for_each(Waker::wake);
+                // Pairs with the fence in `set_wakeup`: either the writer sees the result, or this thread sees the flag.
+                fence(Ordering::SeqCst);
+                waker.iter().filter(|_| should_wake.load(Ordering::Relaxed)).for_each(Waker::wake);
             }
         };
         let thread = std::thread::Builder::new().name("sync".to_owned()).spawn(sync)?;
-        Ok(Self { work: Some(work), done, thread: Some(thread) })
+        Ok(Self { work: Some(work), done, thread: Some(thread), wakes })
+    }
+
+    /// Sets whether the end of a sync wakes the writer. After turning this on, call [`ended`](Self::ended).
+    pub fn set_wakeup(&self, wakes: bool) {
+        self.wakes.store(wakes, Ordering::Relaxed);
+        // Pairs with the fence in the sync thread.
+        fence(Ordering::SeqCst);
     }
 
     /// Starts syncing a file. No other sync may be in progress. Returns `false` if the thread has exited.

@@ -92,6 +92,11 @@ impl EventLog {
         Ok(())
     }
 
+    /// Sets whether the sync thread signals the end of a sync. After turning this on, call [`end_sync`](Self::end_sync).
+    pub(crate) fn set_sync_wakeup(&self, wakes: bool) {
+        self.syncer.iter().for_each(|syncer| syncer.set_wakeup(wakes));
+    }
+
     /// Processes the result of the background sync if it has finished, and returns any error.
     pub fn end_sync(&mut self, now: Nanos) -> Result<(), StorageError> {
         let under_way = self.syncer.as_ref().filter(|_| self.syncing.is_some());
