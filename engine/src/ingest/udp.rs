@@ -50,9 +50,9 @@ const SLOT_PAUSE_NS: Nanos = 1_000_000;
 const BURST_EVENTS: usize = 2048;
 /// The same limit for an input. Its events are larger, and decoding writes them to slots of their own.
 const INPUT_BURST_EVENTS: usize = 128;
-/// Batch size after a read that found no messages. It is small because every header must be initialized even if no
-/// message arrives.
-const FIRST_BATCH: usize = 8;
+/// Minimum batch size. Each message header and slot must be prepared even if no message arrives, so a read offers only
+/// as many as the previous one suggests.
+const BATCH_MIN: usize = 8;
 
 /// Space reserved for the frame header in front of an input's datagram. This limits datagrams to 65,248 bytes.
 const HEADROOM: usize = HEAD_BYTES_MAX.next_multiple_of(32);
@@ -114,8 +114,8 @@ pub struct UdpBackend {
     /// Earliest time at which a busy runner polls the socket again.
     next_poll: Nanos,
     now: Nanos,
-    /// Whether the last read returned no messages.
-    was_empty: bool,
+    /// Number of messages that the next read has space for.
+    next_batch: usize,
     /// Whether the pool had no free slot at the last read.
     starving: bool,
     /// The congested [`Lane`] that this input is waiting for. Datagrams stay in the socket buffer until the congestion
@@ -159,7 +159,7 @@ impl UdpBackend {
             pending: VecDeque::with_capacity(batch),
             next_poll: 0,
             now: 0,
-            was_empty: false,
+            next_batch: batch.min(BATCH_MIN),
             starving: false,
             waits_for: None,
             should_refuse: false,
@@ -218,8 +218,7 @@ impl UdpBackend {
     #[inline]
     fn read(&mut self, intake: &mut Intake) -> usize {
         // An input under backpressure holds on to its slots, so it leaves half of the free slots for other inputs.
-        while self.slots.len() < self.messages.capacity() && (!self.is_input || self.slots.len() <= intake.pool.free())
-        {
+        while self.slots.len() < self.next_batch && (!self.is_input || self.slots.len() <= intake.pool.free()) {
             let Some(slot) = intake.pool.acquire() else { break };
             self.slots.push(slot);
         }
@@ -227,9 +226,10 @@ impl UdpBackend {
         if self.starving {
             return 0;
         }
-        let offered = if self.was_empty { self.slots.len().min(FIRST_BATCH) } else { self.slots.len() };
+        let offered = self.slots.len().min(self.next_batch);
         let received = self.messages.receive(&self.socket, &intake.pool, &mut self.slots[..offered]);
-        self.was_empty = received.is_err();
+        let expected = received.as_ref().map_or(0, |count| if *count < offered { 2 * count } else { usize::MAX });
+        self.next_batch = expected.max(BATCH_MIN).min(self.messages.capacity());
         let received = match received {
             Ok(received) => received,
             Err(error) => {

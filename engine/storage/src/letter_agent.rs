@@ -96,6 +96,8 @@ pub struct LetterAgent {
     retained_at: Nanos,
     now: Nanos,
     writable: bool,
+    /// Whether everything that was received is durable and acknowledged.
+    is_settled: bool,
     /// Whether a warning about the missing reserve segment has been logged.
     lacks_reserve: bool,
     disk_errors: DiskTroubles,
@@ -120,6 +122,7 @@ impl LetterAgent {
             retained_at: 0,
             now: 0,
             writable: true,
+            is_settled: false,
             lacks_reserve: false,
             disk_errors: DiskTroubles::default(),
             spec,
@@ -154,7 +157,11 @@ impl LetterAgent {
     fn receive(&mut self) -> usize {
         let (time_ns, mut count) = (unix_now(), 0);
         for link in 0..self.spec.links.len() {
-            for _ in 0..self.spec.links[link].available(BURST) {
+            let available = self.spec.links[link].available(BURST);
+            if available == 0 {
+                continue;
+            }
+            for _ in 0..available {
                 let place = if fault::drops(Stage::DeadLetter) { None } else { self.keep_next(link, time_ns) };
                 if let Some(Err(Refused::Full)) = place {
                     break;
@@ -353,6 +360,12 @@ impl LetterAgent {
         1
     }
 
+    fn has_nothing_in_progress(&self) -> bool {
+        let is_flushed = |letters: &Letters| letters.log().pending_bytes() == 0 && letters.due(self.now).is_none();
+        let is_replaying = self.replayer.as_ref().is_some_and(Replayer::is_busy);
+        self.writable && !is_replaying && is_flushed(&self.spec.failed) && is_flushed(&self.spec.shed)
+    }
+
     fn retain_if_due(&mut self) {
         let begun = self.queues().map(|letters| letters.log().counts().segments_begun).iter().sum();
         if begun != self.segments_begun || self.now.saturating_sub(self.retained_at) >= RETENTION_INTERVAL_NS {
@@ -391,9 +404,13 @@ impl Agent for LetterAgent {
             let mut work = self.run_command();
             work += self.receive();
             work += self.replay();
-            self.flush();
-            self.settle();
-            self.retain_if_due();
+            // Most wakeups are meant for the log writer. Each would pay for the cache misses of two idle queues.
+            if work > 0 || !self.is_settled || self.now >= self.retained_at + RETENTION_INTERVAL_NS {
+                self.flush();
+                self.settle();
+                self.retain_if_due();
+                self.is_settled = self.has_nothing_in_progress();
+            }
             work
         })
     }

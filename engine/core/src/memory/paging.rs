@@ -1,7 +1,8 @@
 //! Controls whether new regions and slabs are pre-faulted or paged in on first use.
 //!
 //! Pre-faulting keeps page faults off the data path, and reveals a memory shortage at startup. Demand paging keeps
-//! unused features from occupying memory. Both use transparent huge pages for large allocations.
+//! unused features from occupying memory. Both use transparent huge pages for large allocations, except
+//! for the start of a demand-paged pool or queue.
 
 use std::cell::Cell;
 use std::ffi::c_void;
@@ -14,6 +15,18 @@ use rustix::param::page_size;
 
 /// Size of the smallest huge page on x86-64 and most arm64 systems, in bytes.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// Size of the leading part of a pool or queue that keeps regular pages under demand paging. A light load stays within it,
+/// and would otherwise stall for up to 4 ms each time that the kernel zeroes a huge page.
+const REGULAR_START_BYTES: usize = 2 * HUGE_PAGE_BYTES;
+
+/// The order in which an allocation is used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// From its start, as far as the load requires.
+    FromStart,
+    Random,
+}
 
 /// Controls when memory becomes resident.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,10 +63,14 @@ impl Paging {
     ///
     /// The range must be a mapping or allocation with no other references. It must be page-aligned unless it is smaller
     /// than a page.
-    pub(super) unsafe fn prepare(self, start: *mut c_void, bytes: usize) -> Result<(), Errno> {
+    pub(super) unsafe fn prepare(self, start: *mut c_void, bytes: usize, access: Access) -> Result<(), Errno> {
         if bytes >= HUGE_PAGE_BYTES {
             // SAFETY: this advice changes how the memory is backed, but not its contents.
             let _ = unsafe { madvise(start, bytes, Advice::LinuxHugepage) };
+            if self == Self::OnDemand && access == Access::FromStart {
+                // SAFETY: as above.
+                let _ = unsafe { madvise(start, bytes.min(REGULAR_START_BYTES), Advice::LinuxNoHugepage) };
+            }
         }
         if self == Self::OnDemand || bytes < page_size() {
             return Ok(());

@@ -7,7 +7,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::node::{Placement, on_node};
-use super::paging::{HUGE_PAGE_BYTES, Paging};
+use super::paging::{Access, HUGE_PAGE_BYTES, Paging};
 use super::prefetch::{CACHE_LINE_BYTES, prefetch_at};
 
 /// The kind of memory that backs a region. Printed at startup.
@@ -75,7 +75,7 @@ impl Region {
         // Reserved huge pages occupy memory whether or not they are used.
         let paging = if backing == Backing::HugePages { Paging::Prefault } else { Paging::current() };
         // SAFETY: the mapping was just created, so it is page-aligned and has no other references.
-        let populated = unsafe { paging.prepare(base, bytes) };
+        let populated = unsafe { paging.prepare(base, bytes, Access::FromStart) };
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mmap returned null"))?;
         let region = Self { base, bytes, backing, _keeper: None };
         match populated {

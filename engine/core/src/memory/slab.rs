@@ -9,7 +9,7 @@ use std::ptr::NonNull;
 
 use rustix::param::page_size;
 
-use super::paging::{HUGE_PAGE_BYTES, Paging};
+use super::paging::{Access, HUGE_PAGE_BYTES, Paging};
 
 /// Allocations of at least this size are rounded up to whole huge pages, which wastes at most half of the memory.
 const HUGE_FROM_BYTES: usize = 1 << 20;
@@ -39,8 +39,13 @@ impl<T> Slab<T> {
     /// # Panics
     ///
     /// Panics if the size exceeds the address space. Configuration validation rules this out.
-    pub fn from_fn(len: usize, mut make: impl FnMut(usize) -> T) -> Self {
-        let mut slab = Self::with_capacity(len);
+    pub fn from_fn(len: usize, make: impl FnMut(usize) -> T) -> Self {
+        Self::for_access(Access::Random, len, make)
+    }
+
+    /// Like [`from_fn`](Self::from_fn), but chooses the page size for `access`.
+    pub(crate) fn for_access(access: Access, len: usize, mut make: impl FnMut(usize) -> T) -> Self {
+        let mut slab = Self::with_capacity(len, access);
         for index in 0..len {
             // SAFETY: the allocation is large enough for `len` elements.
             let place = unsafe { slab.start.add(index) };
@@ -64,13 +69,13 @@ impl<T> Slab<T> {
         if cfg!(any(loom_model, shuttle_model)) {
             return Self::from_fn(len, |_| T::default());
         }
-        let mut slab = Self::with_capacity(len);
+        let mut slab = Self::with_capacity(len, Access::Random);
         slab.len = len;
         slab
     }
 
     /// Creates an empty slab with zeroed memory for `capacity` elements.
-    fn with_capacity(capacity: usize) -> Self {
+    fn with_capacity(capacity: usize, access: Access) -> Self {
         let bytes = Self::bytes(capacity);
         let align = match bytes {
             0 => return Self { start: NonNull::dangling(), len: 0, allocation: None },
@@ -85,7 +90,7 @@ impl<T> Slab<T> {
         // SAFETY: the offset is less than `align`, so `bytes` of the allocation remain after it.
         let start = unsafe { memory.add(memory.align_offset(align)) };
         // SAFETY: the memory was just allocated, and is page-aligned if it is at least one page long.
-        let _ = unsafe { Paging::current().prepare(start.as_ptr().cast(), bytes) };
+        let _ = unsafe { Paging::current().prepare(start.as_ptr().cast(), bytes, access) };
         Self { start: start.cast(), len: 0, allocation: Some((memory, layout)) }
     }
 }
@@ -162,6 +167,17 @@ mod tests {
         let resident = pages.iter().filter(|page| **page & 1 == 1).count();
         assert!(resident < pages.len() / 8, "{resident} pages are resident");
         assert!(slab.iter().step_by(page_size()).all(|byte| *byte == 0));
+    }
+
+    #[test]
+    fn a_lightly_used_queue_occupies_no_huge_page() {
+        let uninit = |_| std::mem::MaybeUninit::<u8>::uninit();
+        let mut slab = Paging::OnDemand.scope(|| Slab::for_access(Access::FromStart, 64 << 20, uninit));
+        std::hint::black_box(slab[0].write(1));
+        let mut pages = vec![0_u8; HUGE_PAGE_BYTES / page_size()];
+        // SAFETY: the range is mapped and page-aligned, and the kernel writes one byte per page.
+        assert_eq!(unsafe { libc::mincore(slab.as_mut_ptr().cast(), HUGE_PAGE_BYTES, pages.as_mut_ptr()) }, 0);
+        assert!(pages.iter().filter(|page| **page & 1 == 1).count() < pages.len() / 8);
     }
 
     #[test]

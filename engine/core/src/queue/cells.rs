@@ -2,7 +2,7 @@
 
 use std::mem::MaybeUninit;
 
-use crate::memory::Slab;
+use crate::memory::{Access, Slab};
 use crate::sync::UnsafeCell;
 
 /// An array of queue cells whose length is a power of two.
@@ -14,7 +14,7 @@ impl<C> Cells<C> {
     /// Panics if `count` is not a power of two. Configuration validation rules this out.
     pub(super) fn new(count: usize, cell: impl FnMut(usize) -> C) -> Self {
         assert!(count.is_power_of_two(), "queue capacity {count} is not a power of two");
-        Self(Slab::from_fn(count, cell))
+        Self(Slab::for_access(Access::FromStart, count, cell))
     }
 
     #[inline(always)]

@@ -5,7 +5,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use eventstream_core::memory::{Placement, Region};
+use eventstream_core::memory::{Paging, Placement, Region};
 
 use super::{NicSetup, load_program, open_prepared};
 use crate::attach::Link;
@@ -79,5 +79,6 @@ pub(super) fn find_queues(options: &XdpOptions) -> Result<(Interface, Vec<u32>),
 }
 
 pub(super) fn map_memory(options: &XdpOptions, interface: &Interface) -> io::Result<(Region, Placement)> {
-    Region::map_on(options.memory_node.or(interface.numa_node), options.umem_bytes())
+    // Registering the UMEM makes all of it resident in any case.
+    Paging::Prefault.scope(|| Region::map_on(options.memory_node.or(interface.numa_node), options.umem_bytes()))
 }

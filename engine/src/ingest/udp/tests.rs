@@ -358,7 +358,10 @@ fn a_busy_runner_polls_an_empty_socket_at_an_interval() {
     assert_eq!((bench.step(true), bench.step(false)), (0, 1), "an idle runner polls immediately");
     send_each(&sender, 0..129, frame);
     bench.now += interval;
-    assert_eq!([bench.step(true), bench.step(true), bench.step(true), bench.step(true)], [64, 64, 1, 0]);
+    assert_eq!(
+        [bench.step(true), bench.step(true), bench.step(true), bench.step(true)],
+        [BATCH_MIN, 64, 65 - BATCH_MIN, 0]
+    );
     bench.numbers();
 }
 
@@ -422,10 +425,14 @@ fn a_port_is_shared_only_if_every_socket_allows_it() {
 }
 
 #[test]
-fn the_first_read_after_an_empty_one_uses_a_small_batch() {
+fn a_read_offers_as_many_messages_as_the_previous_one_suggests() {
     let mut bench = bench(&PLAIN);
     let sender = bench.sender("127.0.0.1");
     assert_eq!(bench.step(false), 0);
     send_each(&sender, 0..50, frame);
-    assert_eq!([bench.step(false), bench.step(true)], [FIRST_BATCH, 50 - FIRST_BATCH]);
+    assert_eq!([bench.step(false), bench.step(true)], [BATCH_MIN, 50 - BATCH_MIN]);
+    send_each(&sender, 0..6, frame);
+    assert_eq!(bench.step(false), 6);
+    send_each(&sender, 0..50, frame);
+    assert_eq!([bench.step(false), bench.step(true)], [12, 38]);
 }
