@@ -23,6 +23,7 @@ use crate::nic::{PortKind, PreparedNic, holder_of};
 use crate::runtime::clock::Clock;
 use crate::server::access::{AccessControl, Directory};
 use crate::server::tls::{Prepared, TlsTasks, TlsThreads};
+use crate::storage::StorageError;
 use crate::storage::directory::{DataDirectory, Owner};
 use crate::topology::{Machine, Nic, Plan, PlanError};
 use crate::worker::HandlerFactory;
@@ -137,8 +138,9 @@ impl<F: HandlerFactory> PreparedEngine<F> {
             config.storage.directory.as_ref().filter(|path| Some(*path) != offer.data_directory.as_ref())
         {
             // The predecessor may know the same directory under another path.
-            let error = lock_error(path).filter(|error| !(error.contains("in use") && error.contains(&offer.run_id)));
-            error.map_or(Ok(()), |error| Err(EngineError(error)))?;
+            let is_predecessor = |error: &StorageError| error.is_locked() && error.to_string().contains(&offer.run_id);
+            let error = lock_error(path).filter(|error| !is_predecessor(error));
+            error.map_or(Ok(()), |error| Err(EngineError(error.to_string())))?;
         }
         self.reserved = Reserved::allocate(config, &Plan::derive(config, &self.machine, &self.wanted)?)?;
         self.follows_another = true;
@@ -168,7 +170,7 @@ impl<F: HandlerFactory> PreparedEngine<F> {
         let (descriptors, state_file, mut previous) = inherit(inherited, on_new_socket.filter(|_| is_restart))?;
         if let Some(path) = config.storage.directory.as_ref().filter(|_| is_restart || follows_another) {
             // Any remaining error is reported when the directory is opened.
-            wait_until(LOCK_TIMEOUT, || lock_error(path).is_none_or(|error| !error.contains("in use")));
+            wait_until(LOCK_TIMEOUT, || lock_error(path).is_none_or(|error| !error.is_locked()));
         }
         let mut nic = nic.map(|nic| sources::open_nic(nic, is_restart.then_some(&descriptors))).transpose()?;
         let napi = sources::pin_napi(&config, nic.as_ref())?;
@@ -250,8 +252,8 @@ fn inherit(
 }
 
 /// Returns the reason why a data directory cannot be locked now.
-fn lock_error(path: &Path) -> Option<String> {
-    DataDirectory::lock_or_make(path, Owner::this("the engine", "")).err().map(|error| error.to_string())
+fn lock_error(path: &Path) -> Option<StorageError> {
+    DataDirectory::lock_or_make(path, Owner::this("the engine", "")).err()
 }
 
 /// Binds and closes each configured address. If the predecessor holds the port, only the address is tested.

@@ -138,7 +138,8 @@ impl DataDirectory {
                 let holder =
                     lock.read_to_string(&mut text).ok().and_then(|_| serde_json::from_str::<Owner>(&text).ok());
                 let holder = holder.map_or_else(|| "another process".to_owned(), |owner| owner.to_string());
-                return Err(StorageError::new(path, "lock", std::io::Error::other(format!("in use by {holder}"))));
+                let error = std::io::Error::new(ErrorKind::ResourceBusy, format!("in use by {holder}"));
+                return Err(StorageError::new(path, "lock", error));
             }
             Err(error) => return Err(StorageError::new(&lock_path, "lock", error.into())),
         }

@@ -27,6 +27,11 @@ impl StorageError {
         is_full(&self.error)
     }
 
+    /// Returns whether another process holds the lock of the data directory.
+    pub fn is_locked(&self) -> bool {
+        self.error.kind() == io::ErrorKind::ResourceBusy
+    }
+
     /// Creates an error for a file or directory with invalid contents.
     pub fn invalid(path: &Path, doing: &'static str, why: impl Into<String>) -> Self {
         Self::new(path, doing, io::Error::new(io::ErrorKind::InvalidData, why.into()))
