@@ -39,9 +39,14 @@ impl Built {
     }
 
     fn is_gone(&self) -> bool {
-        match Self::index(&self.link) {
-            None => !Path::new("/run/netns").join(&self.link.namespace).exists(),
-            now => now != self.index,
+        // A namespace without its link may belong to another process that is still building its testbed.
+        let deadline = Instant::now() + Duration::from_secs(10);
+        loop {
+            match Self::index(&self.link) {
+                None if !Path::new("/run/netns").join(&self.link.namespace).exists() => return true,
+                None if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(10)),
+                now => return now.is_some() && now != self.index,
+            }
         }
     }
 }
