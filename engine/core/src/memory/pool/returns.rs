@@ -46,9 +46,15 @@ impl<'a> Returns<'a> {
     /// Drops `count` references to a slot. Dropping the last reference adds the slot to the list.
     #[inline(always)]
     pub fn release(&mut self, HeldSlot { index: slot, state }: HeldSlot<'_>, count: u32) {
-        // Release: orders this thread's reads of the frame before the owner reuses it. Acquire: lets the last releaser
-        // synchronize with all earlier ones.
-        let before = state.references.fetch_sub(count, Ordering::AcqRel);
+        // Acquire, here and below: lets the last releaser synchronize with all earlier ones.
+        let mut before = state.references.load(Ordering::Acquire);
+        if before == count {
+            // No other thread holds a reference or can add one, which saves an atomic subtraction per datagram.
+            state.references.store(0, Ordering::Relaxed);
+        } else {
+            // Release: orders this thread's reads of the frame before the owner reuses it.
+            before = state.references.fetch_sub(count, Ordering::AcqRel);
+        }
         debug_assert!(before >= count, "slot {slot} was released more times than it was referenced");
         if before == count {
             state.next.store(self.head, Ordering::Relaxed);
