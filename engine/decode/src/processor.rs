@@ -1,7 +1,7 @@
 //! Turns one input's payloads into events on one ingest agent: decode, filter, summarize, sample, render.
 //!
-//! - **Overload**: a kept record that does not fit into the caller's buffer waits here, and decoding pauses. Nothing is
-//!   decoded or counted twice.
+//! - **Overload**: a kept record that does not fit into the caller's buffer waits in the [`FrameWriter`], and decoding
+//!   pauses. Nothing is decoded or counted twice.
 //! - **Invariant**: no allocation or lock per record.
 
 use std::sync::Arc;

@@ -262,9 +262,10 @@ mod tests {
         }
 
         #[test]
-        fn the_cached_hour_does_not_affect_a_time(first: i64, steps_ms in prop::collection::vec(-4_000_000..4_000_000_i64, 20)) {
+        fn the_cached_hour_does_not_affect_a_time(first: i64, steps: [i16; 20]) {
             let mut cache = HourCache::default();
-            for time_ns in steps_ms.into_iter().map(|step_ms| first.saturating_add(step_ms * 1_000_000)).chain([i64::MIN, i64::MAX]) {
+            let nearby = steps.map(|step| first.saturating_add(i64::from(step) * 123_000_000));
+            for time_ns in nearby.into_iter().chain([i64::MIN, i64::MAX]) {
                 let mut window = Window::default();
                 let length = cache.time(&mut window, time_ns);
                 prop_assert_eq!(str::from_utf8(&window[..length]).unwrap(), bare(Value::Time(time_ns)));

@@ -287,8 +287,8 @@ impl LogWriter {
 /// The appended records, or the error and the size of the rejected record.
 type AppendResult = Result<Appended, (Refused, usize)>;
 
-/// Appends the records of `batch` from byte position `at` on, for as long as they belong to the same stream. Returns the
-/// stream's index and the result, or `None` at the end of the batch.
+/// Appends the records of `batch` from byte position `at` on, for as long as they belong to the same stream. Returns
+/// the stream's index and the result, or `None` at the end of the batch.
 fn append(
     streams: &mut Streams,
     replays: &Replays,

@@ -1,6 +1,6 @@
 //! CRC-32C, tuned for inputs of the size of a record.
 //!
-//! The `crc32c` crate is the portable twin. It computes inputs of up to 768 bytes as one chain of dependent instructions.
+//! The `crc32c` crate is the portable fallback. It handles such inputs with one chain of dependent instructions.
 
 /// Extends the checksum `sum` with `bytes`.
 #[inline]

@@ -16,8 +16,8 @@ use rustix::param::page_size;
 /// Size of the smallest huge page on x86-64 and most arm64 systems, in bytes.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// Size of the leading part of a pool or queue that keeps regular pages under demand paging. A light load stays within it,
-/// and would otherwise stall for up to 4 ms each time that the kernel zeroes a huge page.
+/// Size of the leading part of a pool or queue that keeps regular pages under demand paging. A light load stays within
+/// it, and would otherwise stall for up to 4 ms each time that the kernel zeroes a huge page.
 const REGULAR_START_BYTES: usize = 2 * HUGE_PAGE_BYTES;
 
 /// The order in which an allocation is used.

@@ -87,8 +87,8 @@ impl EventLog {
         }
     }
 
-    /// Appends all of `records` like [`append_unplaced`](Self::append_unplaced), but takes the buffer and leaves an empty
-    /// one in its place. Returns `None` and does nothing if the records must be copied instead.
+    /// Appends all of `records` like [`append_unplaced`](Self::append_unplaced), but takes the buffer and leaves an
+    /// empty one in its place. Returns `None` and does nothing if the records must be copied instead.
     pub(crate) fn adopt_unplaced(&mut self, records: &mut Vec<u8>, time_ns: u64) -> Option<Appended> {
         let (offset, bytes) = (self.next_offset, records.len());
         if bytes > self.largest() || !self.pending.should_adopt(records) {

@@ -89,8 +89,8 @@ impl Pending {
         Some(range)
     }
 
-    /// Returns whether [`adopt`](Self::adopt) may take `records`, and is cheaper than a copy. Counting the capacity of the
-    /// chunks keeps those that are partly empty from more than doubling the memory use.
+    /// Returns whether [`adopt`](Self::adopt) may take `records`, and is cheaper than a copy. Counting the capacity of
+    /// the chunks keeps those that are partly empty from more than doubling the memory use.
     pub fn should_adopt(&self, records: &Vec<u8>) -> bool {
         let capacity = || self.chunks.iter().map(Vec::capacity).sum::<usize>() + records.capacity();
         records.len() >= ADOPTED_BYTES_MIN && capacity() <= self.bound

@@ -52,7 +52,7 @@ impl Syncer {
                 if ended.send(timed(&*file, &took_ns)).is_err() {
                     return;
                 }
-                // Pairs with the fence in `set_wakeup`: either the writer sees the result, or this thread sees the flag.
+                // Pairs with the fence in `set_wakeup`: the writer sees the result, or this thread sees the flag.
                 fence(Ordering::SeqCst);
                 waker.iter().filter(|_| should_wake.load(Ordering::Relaxed)).for_each(Waker::wake);
             }

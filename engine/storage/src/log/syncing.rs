@@ -92,7 +92,7 @@ impl EventLog {
         Ok(())
     }
 
-    /// Sets whether the sync thread signals the end of a sync. After turning this on, call [`end_sync`](Self::end_sync).
+    /// Sets whether the end of a sync wakes the caller. After turning this on, call [`end_sync`](Self::end_sync).
     pub(crate) fn set_sync_wakeup(&self, wakes: bool) {
         self.syncer.iter().for_each(|syncer| syncer.set_wakeup(wakes));
     }
