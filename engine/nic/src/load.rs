@@ -87,7 +87,7 @@ fn refusal(error: &ProgramError) -> String {
 /// Returns the verifier's error, which is the last line before the statistics at the end of the log.
 fn verifier_cause(log: &str) -> Option<&str> {
     let is_statistics = |line: &&str| {
-        ["processed ", "verification time ", "stack depth ", "insns processed "]
+        ["processed ", "verification time ", "stack depth ", "insns processed ", "subprog "]
             .iter()
             .any(|start| line.starts_with(start))
     };
@@ -102,6 +102,7 @@ mod tests {
     fn the_cause_is_the_line_before_the_statistics() {
         let log = "0: R1=ctx() R10=fp0\n; let x = 1;\n217: (85) call bpf_xdp_adjust_meta#54\n\
             program of this type cannot use helper bpf_xdp_adjust_meta#54\nverification time 171 usec\nstack depth 40\n\
+            subprog 1 (memset) static insns_self 676 insns_total 676 stack 0\n\
             processed 182 insns (limit 1000000) max_states_per_insn 0 total_states 12 peak_states 12 mark_read 3\n\0";
         assert_eq!(verifier_cause(log), Some("program of this type cannot use helper bpf_xdp_adjust_meta#54"));
         assert_eq!(verifier_cause("processed 0 insns"), None);
