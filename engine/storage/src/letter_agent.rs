@@ -335,6 +335,12 @@ impl LetterAgent {
             return 0;
         };
         let now = self.now;
+        if !matches!(command, LetterCommand::Status(_)) {
+            // Commands read the queues from disk, so they would miss dead letters that are waiting for a sync.
+            self.queues().into_iter().for_each(|letters| letters.expedite_sync(now));
+            self.flush();
+            self.settle();
+        }
         let LetterAgentSpec { failed, shed, claims, .. } = &mut self.spec;
         // Ignore send errors: the caller may have timed out.
         match command {

@@ -24,19 +24,19 @@ struct Fixture {
     disk: FaultyDisk,
     bytes: u64,
     buffer_bytes: usize,
+    fsync: Fsync,
 }
 
 impl Fixture {
     fn new() -> Self {
         let scratch = TempDir::new().unwrap();
         let disk = FaultyDisk::new(&scratch.path().join("journal")).unwrap();
-        Self { scratch, disk, bytes: 16 << 20, buffer_bytes: 64 << 10 }
+        Self { scratch, disk, bytes: 16 << 20, buffer_bytes: 64 << 10, fsync: Fsync::Always }
     }
 
     fn open(&self, queue: LetterQueue) -> Letters {
         let (bytes, buffer_bytes) = (self.bytes, self.buffer_bytes);
-        let options =
-            LetterOptions { fsync: Fsync::Always, bytes, buffer_bytes, frame_bytes: 2000, after_crash: false };
+        let options = LetterOptions { fsync: self.fsync, bytes, buffer_bytes, frame_bytes: 2000, after_crash: false };
         let directory = self.scratch.path().join(queue.as_str());
         Letters::open(Arc::new(self.disk.clone()), &directory, queue, &options).unwrap().0
     }
@@ -317,4 +317,17 @@ fn event_completes_once_its_dead_letter_is_durable() {
     stage.step();
     assert_eq!((stage.told(), state(&table, 4)), (vec![(4, rejected)], None));
     stage.assert_balanced();
+}
+
+#[test]
+fn a_command_first_syncs_the_dead_letters_that_are_waiting() {
+    let fixture = Fixture { fsync: Fsync::Every(3_600_000_000_000), ..Fixture::new() };
+    let (mut stage, (commands, received)) = (fixture.start(None), std::sync::mpsc::channel());
+    stage.agent.spec.commands = Some(LetterCommands(received));
+    stage.send(1, 10, DeadLetterReason::Rejected).unwrap();
+    stage.step();
+    assert_eq!(stage.agent.spec.failed.log().durable_offset(), 0);
+    commands.send(LetterCommand::Held(std::sync::mpsc::channel().0)).unwrap();
+    stage.step();
+    assert_eq!(stage.agent.spec.failed.log().durable_offset(), 1);
 }
