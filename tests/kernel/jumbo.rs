@@ -61,6 +61,31 @@ fn jumbo_datagrams_are_steered_verified_and_delivered_intact() {
 }
 
 #[test]
+fn decoded_records_that_exceed_a_frame_keep_their_order() {
+    const CONFIG: &str = "xdp: {frames: 256, rx_ring: 256}\n\
+                          inputs: [{udp_port: 5140, decode: syslog, format: lines, topic: t, priority: high}]\n";
+    with_host("decoded_records_that_exceed_a_frame_keep_their_order", 1, |link| {
+        let engine = Setup::default().interface(ENGINE).listen("udp_address: '::'").config(CONFIG).start();
+        let mut subscriber = Subscriber::connect(engine.tcp_port());
+        subscriber.subscribe(r#"{"sub":1,"filter":"t"}"#);
+        // Each control character takes six bytes in JSON. There are more large records than jumbo slots.
+        let messages = Vec::from_iter((0..300).map(|number| format!("{number}{}", "\x01".repeat(number % 3 * 400))));
+        let datagrams = Vec::from_iter(messages.chunks(3).map(|lines| lines.join("\n")));
+        link.at_sender(move || {
+            let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+            datagrams.iter().for_each(|text| _ = socket.send_to(text.as_bytes(), "198.18.0.1:5140").unwrap());
+        });
+        for (event, expected) in subscriber.events(messages.len()).into_iter().zip(&messages) {
+            let record: serde_json::Value = serde_json::from_slice(&event.payload).unwrap();
+            assert_eq!(record["message"], **expected);
+        }
+        let ended = engine.drain();
+        ended.assert_balanced();
+        assert_eq!([ended.count("/datagrams/steered"), ended.count("/events/accepted")], [100, 300]);
+    });
+}
+
+#[test]
 fn without_multi_buffer_jumbo_datagrams_use_the_kernel_socket() {
     with_host("without_multi_buffer_jumbo_datagrams_use_the_kernel_socket", 1, |link| {
         raise_mtu(&link);

@@ -32,6 +32,10 @@ impl FrameWriter {
         Self { priority: 0, cache: HourCache::default(), spill, pending_bytes: 0 }
     }
 
+    pub(crate) fn pending_bytes(&self) -> usize {
+        self.pending_bytes
+    }
+
     #[inline(always)]
     pub(crate) fn has_pending(&self) -> bool {
         self.pending_bytes > 0

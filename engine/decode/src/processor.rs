@@ -121,6 +121,18 @@ impl Processor {
         (output.target.used, Step::Full)
     }
 
+    /// Returns the size of the frame that caused [`Step::Full`].
+    pub fn pending_bytes(&self) -> usize {
+        self.stages.frames.pending_bytes()
+    }
+
+    /// Moves only that frame to `buffer`, and returns its size. Returns 0 if it does not fit.
+    pub fn write_pending(&mut self, buffer: &mut [u8]) -> usize {
+        let mut target = Target { buffer, used: 0 };
+        self.stages.frames.flush(&mut target);
+        target.used
+    }
+
     /// Removes the event that caused [`Step::Full`], and returns its topic and payload. It is already counted as kept.
     pub fn take_pending(&mut self) -> Option<(&[u8], &[u8])> {
         self.stages.frames.take_pending()

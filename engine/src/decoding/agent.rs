@@ -20,7 +20,7 @@ pub(crate) struct AgentDecoders(Vec<AgentDecoder>);
 pub(crate) struct AgentDecoder {
     input: Arc<InputDecoder>,
     pub hub: Arc<DecodingHub>,
-    processor: Processor,
+    pub processor: Processor,
     exchange: Arc<Exchange>,
     peer: Peer,
     /// Whether a message has been started and not finished.
@@ -95,7 +95,7 @@ impl AgentDecoder {
         (bytes, step)
     }
 
-    /// Sends the event that caused [`Step::Full`] through the outbox, because it exceeds the agent's slots. Returns
+    /// Sends the event that caused [`Step::Full`] through the outbox, because it exceeds all of the agent's slots. Returns
     /// `false` if it must wait.
     #[cold]
     pub fn divert(&mut self) -> bool {

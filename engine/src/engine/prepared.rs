@@ -177,12 +177,13 @@ impl<F: HandlerFactory> PreparedEngine<F> {
         let ready = nic.as_mut().map(|nic| std::mem::take(&mut nic.queues)).unwrap_or_default();
         let got = Nic { queues: ready.iter().map(|ready| ready.queue).collect(), ..wanted };
         let mut plan = Plan::derive(&config, &machine, &got)?;
-        if nic.as_ref().is_some_and(|nic| nic.is_multi_buffer()) {
+        let is_multi_buffer = nic.as_ref().is_some_and(|nic| nic.is_multi_buffer());
+        if is_multi_buffer || plan.decodes_into_jumbo_pools(&config) {
             plan.add_jumbo_pools(&config);
         }
         let inherited_udp = descriptors.inherited_udp();
         let mut context = Context::new(&config, &plan, clock.clone(), run_id.clone())?;
-        context.has_custom_handlers = has_custom_handlers;
+        (context.has_custom_handlers, context.is_multi_buffer) = (has_custom_handlers, is_multi_buffer);
         (context.access, context.descriptors, context.reserved) = (access.clone(), descriptors.clone(), reserved);
         (context.is_restart, context.previous_ids) = (is_restart, previous.as_mut().and_then(State::take_ids));
         let carried = previous.as_mut().map(|state| std::mem::take(&mut state.inputs)).unwrap_or_default();

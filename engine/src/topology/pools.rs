@@ -100,7 +100,14 @@ pub(super) fn pools(
 const JUMBO_SLOT_BYTES: u64 = (JUMBO_PACKET_BYTES_MAX + PACKET_HEADROOM_BYTES) as u64;
 
 impl Plan {
-    /// Adds a pool for reassembled jumbo datagrams to each AF_XDP queue, on the node of its UMEM.
+    /// Returns whether the queues should get jumbo pools for decoded records. With very many queues, there are not
+    /// enough pool indexes.
+    #[doc(hidden)]
+    pub fn decodes_into_jumbo_pools(&self, config: &Config) -> bool {
+        config.inputs.iter().any(|input| input.decoding.is_some()) && 2 * self.pools.len() <= usize::from(u8::MAX)
+    }
+
+    /// Adds a pool for jumbo datagrams and large decoded records to each AF_XDP queue, on the node of its UMEM.
     #[doc(hidden)]
     pub fn add_jumbo_pools(&mut self, config: &Config) {
         let slots = u64::from(config.xdp.frames / 16).max(16);

@@ -87,9 +87,8 @@ pub fn planned(config: &Config, machine: &Machine) -> Result<Plan, String> {
     let mut plan = Plan::derive(config, machine, &nic).map_err(|error| error.to_string())?;
     plan.notes.extend(assumed);
     let interface = config.xdp.interface.as_deref().and_then(|name| eventstream::nic::Interface::named(name).ok());
-    if config.xdp.multi_buffer
-        && interface.is_some_and(|found| found.jumbo_packet_bytes(config.xdp.frame_bytes).is_some())
-    {
+    let has_jumbo_frames = interface.is_some_and(|found| found.jumbo_packet_bytes(config.xdp.frame_bytes).is_some());
+    if (config.xdp.multi_buffer && has_jumbo_frames) || plan.decodes_into_jumbo_pools(config) {
         plan.add_jumbo_pools(config);
     }
     Ok(plan)

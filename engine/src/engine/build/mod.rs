@@ -96,6 +96,8 @@ pub(crate) struct Context<'a> {
     pub reserved: Reserved,
     /// Whether this run inherited descriptors.
     pub is_restart: bool,
+    /// Whether the AF_XDP sockets deliver packets that span several frames.
+    pub is_multi_buffer: bool,
     /// The predecessor's deduplication table.
     pub previous_ids: Option<(SavedDedup, SavedIds)>,
     /// Whether the application has its own handlers, which see events before the log does.
@@ -173,6 +175,7 @@ impl<'a> Context<'a> {
             descriptors: Descriptors::default(),
             reserved: Reserved::default(),
             is_restart: false,
+            is_multi_buffer: false,
             previous_ids: None,
             has_custom_handlers: false,
             linger_deadline: LingerDeadline::default(),

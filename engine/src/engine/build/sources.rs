@@ -232,7 +232,7 @@ pub(crate) struct Sources {
     xsk: Vec<XskReady>,
     udp: Vec<(UdpPorts, FramePool)>,
     tcp: Vec<TcpSource>,
-    /// The jumbo pool of each AF_XDP queue. Empty unless the sockets are multi-buffer.
+    /// The jumbo pool of each AF_XDP queue. Empty unless the sockets are multi-buffer or an input decodes.
     jumbo: Vec<FramePool>,
     /// The ports of the TCP agents, if their clients use TLS.
     pub relayed: Vec<RelayedPort>,
@@ -429,9 +429,8 @@ impl Sources {
                 XdpBackend::new(ready.rings, context.clock.clone()).on_interface(config.xdp.interface.as_deref());
             let coalesces = context.coalescing_ns(&format!("xdp-{}", ready.queue)) > 0;
             let backend = if coalesces { backend.coalescing(config.xdp.rx_ring) } else { backend };
-            let jumbo = jumbo_pools.next();
-            let backend = if jumbo.is_some() { backend.reassembling() } else { backend };
-            place(context, ready.pool, jumbo, Transport::Udp, config.xdp.max_priority, boxed(backend));
+            let backend = if context.is_multi_buffer { backend.reassembling() } else { backend };
+            place(context, ready.pool, jumbo_pools.next(), Transport::Udp, config.xdp.max_priority, boxed(backend));
         }
         for (backend, pool) in self.udp {
             place(context, pool, None, Transport::Udp, config.udp.max_priority, boxed(backend));

@@ -1,4 +1,4 @@
-//! A second frame pool for datagrams that are too large for the intake's normal slots.
+//! A second frame pool for datagrams and decoded records that are too large for the intake's normal slots.
 //!
 //! - **Invariant**: the pools are swapped only within [`Intake::in_jumbo_pool`], so the code that parses and publishes
 //!   datagrams only ever deals with one pool.
@@ -31,6 +31,11 @@ impl Intake {
 
     pub(crate) fn jumbo_pool_index(&self) -> Option<u8> {
         self.jumbo.as_ref().map(|jumbo| jumbo.pool.index())
+    }
+
+    /// Returns the size of a jumbo slot. Returns 0 if there is no jumbo pool, or if it is in use as the main pool.
+    pub(super) fn jumbo_slot_bytes(&self) -> usize {
+        self.jumbo.as_ref().map_or(0, |jumbo| jumbo.pool.slot_bytes())
     }
 
     /// Calls `ingest` with the jumbo pool in place of [`pool`](Self::pool). Returns `None` if there is no jumbo pool.

@@ -14,8 +14,8 @@ use crate::metrics::{Counters, DeadLetterReason};
 use crate::runtime::clock::Nanos;
 use crate::storage::{DeadLetterSender, Sent};
 
-/// Maximum number of batches per call, so that a large window does not delay incoming datagrams.
-const BATCHES_MAX: usize = 2;
+/// Size after which a call stops publishing, so that a large window does not delay incoming datagrams.
+const CALL_BYTES_MAX: usize = 120 << 10;
 
 /// The receiving end of the outbox.
 pub(crate) struct OutboxReader {
@@ -44,7 +44,13 @@ impl Intake {
 
     pub(in crate::ingest) fn publish_outbox(&mut self, now: Nanos) {
         let Some(mut reader) = self.outbox.take_if(|reader| !reader.hub.outbox.is_empty()) else { return };
-        if (0..BATCHES_MAX).map_while(|_| off_data_path(|| self.publish_batch(&mut reader, now))).count() > 0 {
+        let mut published_bytes = 0;
+        while published_bytes < CALL_BYTES_MAX
+            && let Some(bytes) = off_data_path(|| self.publish_batch(&mut reader, now))
+        {
+            published_bytes += bytes;
+        }
+        if published_bytes > 0 {
             self.wake();
             // The later stages may share this runner, which is about to block.
             reader.hub.outbox.wake();
@@ -52,8 +58,9 @@ impl Intake {
         self.outbox = Some(reader);
     }
 
+    /// Publishes the oldest batch, and returns its size.
     #[cold]
-    fn publish_batch(&mut self, reader: &mut OutboxReader, now: Nanos) -> Option<()> {
+    fn publish_batch(&mut self, reader: &mut OutboxReader, now: Nanos) -> Option<usize> {
         let parser = &self.inputs.as_ref().filter(|_| self.pending.is_empty())?.parser;
         let mut slot = self.pool.acquire()?;
         let Some(batch) = reader.hub.outbox.try_pop() else {
@@ -87,6 +94,6 @@ impl Intake {
                 releaser.flush();
             }
         }
-        Some(())
+        Some(batch.frames.len())
     }
 }

@@ -205,6 +205,10 @@ impl Intake {
                 split.slot.into_iter().for_each(|slot| self.pool.give_back(slot));
                 return events;
             }
+            if progress == Progress::NeedsJumboSlot {
+                let Some(count) = self.accept_large_record(&split) else { break };
+                events += count;
+            }
             if !self.pending.is_empty() || progress == Progress::Blocked {
                 break;
             }

@@ -23,7 +23,8 @@ impl Intake {
     /// Fills one slot with decoded events. Returns their number, and the reason for stopping.
     pub(super) fn decode_payloads(&mut self, split: &mut Split, mut target: Slot) -> (usize, Progress) {
         let Split { slot, payloads, index, arrival, peer, is_parsed, message, .. } = split;
-        let Some((decoder, counts, parser)) = self.inputs.as_mut().and_then(|inputs| inputs.decoder(*index)) else {
+        let jumbo_slot_bytes = self.jumbo_slot_bytes();
+        let Some((decoder, counts, _)) = self.inputs.as_mut().and_then(|inputs| inputs.decoder(*index)) else {
             self.pool.give_back(target);
             return (0, Progress::Done);
         };
@@ -37,6 +38,9 @@ impl Intake {
                 match step {
                     Step::Done(_) => *message = None,
                     Step::Full if used > 0 => break Progress::SlotFull,
+                    Step::Full if decoder.processor.pending_bytes() <= jumbo_slot_bytes => {
+                        break Progress::NeedsJumboSlot;
+                    }
                     Step::Full if decoder.divert() => counts.events += 1,
                     Step::Full => break Progress::Blocked,
                 }
@@ -60,17 +64,35 @@ impl Intake {
                 Next::End => break Progress::Done,
             }
         };
-        if used == 0 {
-            self.pool.give_back(target);
-            return (0, progress);
-        }
-        let parsed = parser.datagram(&buffer[..used], &mut self.frames);
+        (self.accept_decoded(split, target, used), progress)
+    }
+
+    /// Publishes the record that caused [`Progress::NeedsJumboSlot`]. Returns `None` if no jumbo slot is free.
+    #[cold]
+    pub(super) fn accept_large_record(&mut self, split: &Split) -> Option<usize> {
+        self.in_jumbo_pool(|intake| {
+            let (decoder, ..) = intake.inputs.as_mut()?.decoder(split.index)?;
+            let mut target = intake.pool.acquire()?;
+            let used = decoder.processor.write_pending(intake.pool.bytes_mut(&mut target));
+            Some(intake.accept_decoded(split, target, used))
+        })?
+    }
+
+    /// Publishes the frames in the first `used` bytes of `slot`, and returns their number.
+    #[inline]
+    fn accept_decoded(&mut self, split: &Split, slot: Slot, used: usize) -> usize {
+        let Some(inputs) = self.inputs.as_mut().filter(|_| used > 0) else {
+            self.pool.give_back(slot);
+            return 0;
+        };
+        let frames = &self.pool.bytes(&slot)[..used];
+        let parsed = inputs.parser.datagram(frames, &mut self.frames);
         debug_assert!(parsed.is_ok(), "{parsed:?}");
         if let Some(throttle) = &mut self.throttle {
-            throttle.note(buffer, self.frames.first());
+            throttle.note(frames, self.frames.first());
         }
-        counts.events += self.frames.len() as u64;
-        (self.accept(target, 0, *arrival, *peer), progress)
+        inputs.count(split.index).events += self.frames.len() as u64;
+        self.accept(slot, 0, split.arrival, split.peer)
     }
 }
 
@@ -79,6 +101,8 @@ impl Intake {
 pub(super) enum Progress {
     Done,
     SlotFull,
+    /// The next record exceeds a normal slot.
+    NeedsJumboSlot,
     /// An oversized record is waiting for capacity in the outbox.
     Blocked,
 }
