@@ -89,6 +89,8 @@ pub struct LogWriter {
     readers: Option<LogReaders>,
     /// The longest time for which a worker delayed any record received in this duty cycle.
     lingered_ns: Nanos,
+    /// Whether the latest records were delayed, which shows that they need not be written immediately.
+    is_lingering: bool,
     /// Set while the end of a background sync would not wake the writer.
     sync_poll_at: Option<Nanos>,
 }
@@ -112,6 +114,7 @@ impl LogWriter {
             now: 0,
             readers: None,
             lingered_ns: 0,
+            is_lingering: false,
             sync_poll_at: None,
         }
     }
@@ -186,6 +189,9 @@ impl LogWriter {
     fn flush(&mut self, has_new_records: bool) {
         let is_urgent = self.state.get() == State::Draining || self.sources.iter().any(Source::is_half_full);
         let lingered_ns = std::mem::take(&mut self.lingered_ns);
+        if has_new_records {
+            self.is_lingering = lingered_ns > 0;
+        }
         let pending_bytes = || self.streams.logs().iter().map(EventLog::pending_bytes).sum::<usize>();
         let is_light = lingered_ns > 0 && pending_bytes() <= LIGHT_BYTES;
         let is_awaited = is_urgent
@@ -195,7 +201,11 @@ impl LogWriter {
             self.streams.logs().iter().for_each(|log| log.set_sync_wakeup(true));
         }
         for (index, (log, health)) in self.streams.logs_mut().iter_mut().zip(&mut self.health).enumerate() {
-            let mut flushed = log.end_sync(self.now).and_then(|()| log.write(self.now));
+            let mut flushed = log.end_sync(self.now);
+            // Subscribers read from the page cache, and acks are faster if writes overlap the previous sync.
+            let may_bypass_cache = self.is_lingering && !is_awaited && log.unwritten_bytes() > LIGHT_BYTES;
+            let mut is_polled = may_bypass_cache && log.begin_direct_write(self.now);
+            flushed = flushed.and_then(|()| log.write_unless_busy(self.now));
             flushed = flushed.and_then(|()| log.close_segment_if_due(self.now));
             log.start_sync_interval_at(self.now.saturating_sub(lingered_ns));
             if is_urgent {
@@ -208,10 +218,11 @@ impl LogWriter {
             // Also sync after a failure, because only a successful sync makes the log writable again.
             if flushed.is_ok() && log.due(self.now).is_some_and(|due| due <= self.now) {
                 flushed = if is_light { log.sync(self.now) } else { log.begin_sync(self.now) };
-                if lingered_ns > 0 && !is_light && !is_awaited {
-                    log.set_sync_wakeup(false);
-                    self.sync_poll_at = Some(self.now + SYNC_POLL_NS);
-                }
+                is_polled = lingered_ns > 0 && !is_light && !is_awaited;
+            }
+            if is_polled {
+                log.set_sync_wakeup(false);
+                self.sync_poll_at = Some(self.now + SYNC_POLL_NS);
             }
             let (stream, subject) = (log.stream(), || format!("event log {}", log.stream()));
             match flushed {

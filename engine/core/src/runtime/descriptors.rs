@@ -18,7 +18,7 @@ const RESERVED: u64 = 128;
 /// The purpose of a file descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// A TCP client connection.
+    /// A TCP client connection, or a file that only saves CPU time.
     Client,
     /// A descriptor for an operator or monitoring connection, or for a log file that a subscriber reads.
     Reader,

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 use super::sources::AckRings;
 use super::{Context, disk_space, linger, maintenance};
 use crate::acks::{AckSender, AckStatus};
-use crate::config::{FsyncPolicy, Input, InputTopics};
+use crate::config::{Compression, FsyncPolicy, Input, InputTopics};
 use crate::dedup::{Claimer, EventId, Outcome, Scope};
 use crate::dispatch::{TopicTable, TopicTableCell, topic_word};
 use crate::engine::EngineError;
@@ -322,6 +322,9 @@ impl Logging {
         } = self;
         for log in streams.logs_mut() {
             context.observers.spans.push((Span::LogSync, log.sync_took_ns()));
+            if context.config.storage.compression == Compression::None {
+                log.allow_direct_writes();
+            }
             if let Err(error) = log.sync_beside(Some(waker.clone())) {
                 let stream = log.stream();
                 tracing::warn!(

@@ -32,6 +32,9 @@ use std::sync::Arc;
 
 use super::error::StorageError;
 
+/// Alignment of the address, length and position of a [direct](Disk::open_direct) write.
+pub const DIRECT_BLOCK_BYTES: usize = 4096;
+
 /// File and directory operations used by storage.
 pub trait Disk: Send + Sync {
     /// Creates a directory and its parents. Succeeds if it already exists.
@@ -44,6 +47,10 @@ pub trait Disk: Send + Sync {
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
     /// Opens an existing file read-only.
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
+    /// Opens an existing file for writes that bypass the page cache. Other descriptors read the new data afterwards.
+    fn open_direct(&self, _path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Renames a file within its directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;

@@ -11,6 +11,7 @@ use super::super::disk::{Disk, DiskFile};
 use super::super::error::StorageError;
 use super::super::format::{Contents, Prefix, RecordView, SegmentHeader, SegmentName, topic_of};
 use super::super::topics::TopicSet;
+use super::direct::AlignedBuffer;
 use super::files::Files;
 use super::index::Index;
 use super::options::{Fsync, LogOptions};
@@ -72,6 +73,9 @@ pub struct EventLog {
     pub(super) syncer: Option<Syncer>,
     /// The written position at the start of the current background sync.
     pub(super) syncing: Option<Written>,
+    pub(super) allows_direct_writes: bool,
+    /// The buffer for direct writes, once there has been one. The sync thread shares it while it writes.
+    pub(super) aligned: Option<Arc<AlignedBuffer>>,
     /// Number of failures since records last became durable.
     pub(super) failures: u32,
     /// The time of the next retry after a failure.
@@ -88,6 +92,8 @@ pub struct EventLog {
 /// The segment that is currently being written.
 pub(super) struct Active {
     pub(super) file: Arc<dyn DiskFile>,
+    /// The same file, if it can be written with direct I/O.
+    pub(super) direct_file: Option<Arc<dyn DiskFile>>,
     pub(super) segment: Arc<Segment>,
     pub(super) index: Index,
     /// The state of `index` at the last durable record. The segment is rolled back to it if it is abandoned.
@@ -145,6 +151,8 @@ impl EventLog {
             sync_took_ns: Histogram::default(),
             syncer: None,
             syncing: None,
+            allows_direct_writes: false,
+            aligned: None,
             failures: 0,
             retry_at: 0,
             pending_removals: VecDeque::new(),
@@ -204,6 +212,11 @@ impl EventLog {
         self.pending.len()
     }
 
+    /// Returns the size of the records that are not yet written, in bytes.
+    pub(crate) fn unwritten_bytes(&self) -> usize {
+        self.pending.unwritten_bytes()
+    }
+
     /// Returns `false` after a write or sync failure, until records become durable again.
     pub fn writable(&self) -> bool {
         self.failures == 0
@@ -224,6 +237,9 @@ impl EventLog {
     }
 
     fn write_all(&mut self, now: Nanos) -> Result<(), StorageError> {
+        if self.is_writing_directly() {
+            self.await_sync()?;
+        }
         if self.pending_epoch.is_some() {
             self.begin_epoch()?;
         }
@@ -231,7 +247,7 @@ impl EventLog {
             if self.active.is_none() {
                 self.begin_segment()?;
             }
-            let (Some(active), Some(part)) = (&mut self.active, self.pending.unwritten().next()) else { break };
+            let (Some(active), Some(part)) = (&self.active, self.pending.unwritten().next()) else { break };
             let position = active.index.end;
             let room = self.options.segment_bytes.saturating_sub(position);
             let bytes = whole_records(part, room);
@@ -244,20 +260,19 @@ impl EventLog {
                 .file
                 .pwrite_all(&part[..bytes], position)
                 .map_err(StorageError::at(path, "write to its last segment"))?;
-            self.pending.wrote(bytes, |range| active.index.add_range(range));
-            active.write_times = Some((active.write_times.map_or(now, |(first, _)| first), now));
-            self.written_offset = active.index.next_offset;
-            self.counts.bytes_written += bytes as u64;
-            match self.options.fsync {
-                Fsync::Never => self.confirm_all(),
-                // Unsynced records occupy buffer space, so sync early once the buffer is half full.
-                Fsync::Every(interval) if self.pending.len() < self.options.buffer_bytes / 2 => {
-                    self.sync_due.get_or_insert(now.saturating_add(interval));
-                }
-                Fsync::Every(_) | Fsync::Always => self.sync_due = Some(now),
-            }
+            self.record_write(bytes, now);
+            self.schedule_sync(now);
         }
         Ok(())
+    }
+
+    /// Adds the next `bytes` of unwritten records to the active segment.
+    pub(super) fn record_write(&mut self, bytes: usize, now: Nanos) {
+        let Some(active) = &mut self.active else { return };
+        self.pending.wrote(bytes, |range| active.index.add_range(range));
+        active.write_times = Some((active.write_times.map_or(now, |(first, _)| first), now));
+        self.written_offset = active.index.next_offset;
+        self.counts.bytes_written += bytes as u64;
     }
 
     pub(super) fn begin_segment(&mut self) -> Result<(), StorageError> {
@@ -267,13 +282,15 @@ impl EventLog {
         let stream = self.options.stream.clone();
         let header = SegmentHeader { name, epoch: self.view.epoch, created_ns, stream };
         let file = Arc::from(self.files.begin(&header)?);
+        let direct_file = self.allows_direct_writes.then(|| self.files.disk.open_direct(&self.files.path(&name)));
+        let direct_file = direct_file.and_then(Result::ok).map(Arc::from);
         let index = Index::new(header, self.options.segment_bytes);
         let segment = Arc::new(Segment::indexed_by(&index));
         let mut segments = self.view.segments().to_vec();
         segments.push(segment.clone());
         self.view.replace_segments(segments);
         let confirmed = Confirmed::of(&index);
-        self.active = Some(Active { file, segment, index, confirmed, write_times: None });
+        self.active = Some(Active { file, direct_file, segment, index, confirmed, write_times: None });
         self.counts.segments_begun += 1;
         Ok(())
     }

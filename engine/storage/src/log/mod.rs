@@ -16,6 +16,7 @@ mod append;
 mod closing;
 mod compress;
 mod compressed;
+mod direct;
 mod event_log;
 mod files;
 mod index;

@@ -156,6 +156,10 @@ impl Pending {
         self.ranges.get(self.written_ranges).map(|range| range.time_ns)
     }
 
+    pub fn unwritten_bytes(&self) -> usize {
+        self.end - self.written
+    }
+
     pub fn has_unwritten(&self) -> bool {
         self.written < self.end
     }
@@ -254,6 +258,16 @@ mod tests {
 
     fn total(records: &[Vec<u8>]) -> (usize, u32) {
         (records.iter().map(Vec::len).sum(), records.len() as u32)
+    }
+
+    #[test]
+    fn a_large_batch_is_adopted_without_a_copy() {
+        let (mut pending, mut batch) = (Pending::new(4 * CHUNK_BYTES), record(0, ADOPTED_BYTES_MIN));
+        let (address, capacity) = (batch.as_ptr(), batch.capacity());
+        assert!(pending.should_adopt(&batch) && !pending.should_adopt(&record(0, 100)));
+        pending.adopt(&mut batch, |rest| RecordRange { bytes: rest.len(), records: 1, time_ns: 0 });
+        assert_eq!(pending.unwritten().next().map(<[u8]>::as_ptr), Some(address));
+        assert_eq!((batch.len(), batch.capacity()), (0, capacity));
     }
 
     proptest! {

@@ -8,13 +8,15 @@ use super::super::error::StorageError;
 use super::event_log::{Confirmed, EventLog};
 use super::options::Fsync;
 use super::pending::Unconfirmed;
-use super::syncer::{Syncer, timed};
+use super::syncer::{SyncJob, Syncer};
 
 /// The position up to which a segment has been written.
 #[derive(Clone, Copy)]
 pub(super) struct Written {
     pending: Unconfirmed,
     confirmed: Confirmed,
+    /// Whether the sync thread also writes the records.
+    is_direct: bool,
 }
 
 impl EventLog {
@@ -83,13 +85,38 @@ impl EventLog {
         if !self.pending.has_unconfirmed() {
             return Ok(());
         }
-        if !syncer.begin(active.file.clone()) {
+        if !syncer.begin(SyncJob { file: active.file.clone(), direct: None }) {
             return self.sync(now);
         }
-        self.syncing = Some(Written { pending: self.pending.unconfirmed(), confirmed: Confirmed::of(&active.index) });
+        self.record_sync_start(false);
+        Ok(())
+    }
+
+    pub(super) fn record_sync_start(&mut self, is_direct: bool) {
+        self.syncing = self.written().map(|written| Written { is_direct, ..written });
         self.sync_due = None;
         self.counts.syncs += 1;
-        Ok(())
+    }
+
+    fn written(&self) -> Option<Written> {
+        let confirmed = Confirmed::of(&self.active.as_ref()?.index);
+        Some(Written { pending: self.pending.unconfirmed(), confirmed, is_direct: false })
+    }
+
+    pub(crate) fn is_writing_directly(&self) -> bool {
+        self.syncing.is_some_and(|written| written.is_direct)
+    }
+
+    /// Applies the fsync policy to new records.
+    pub(super) fn schedule_sync(&mut self, now: Nanos) {
+        match self.options.fsync {
+            Fsync::Never => self.confirm_all(),
+            // Unsynced records occupy buffer space, so sync early once the buffer is half full.
+            Fsync::Every(interval) if self.pending.len() < self.options.buffer_bytes / 2 => {
+                self.sync_due.get_or_insert(now.saturating_add(interval));
+            }
+            Fsync::Every(_) | Fsync::Always => self.sync_due = Some(now),
+        }
     }
 
     /// Sets whether the end of a sync wakes the caller. After turning this on, call [`end_sync`](Self::end_sync).
@@ -131,15 +158,16 @@ impl EventLog {
         self.await_sync()?;
         let Some(active) = self.active.as_ref().filter(|_| self.pending.has_unconfirmed()) else { return Ok(()) };
         self.counts.syncs += 1;
-        timed(&*active.file, &self.sync_took_ns).map_err(|error| self.sync_error(error))?;
+        let job = SyncJob { file: active.file.clone(), direct: None };
+        job.run(&self.sync_took_ns).map_err(|error| self.sync_error(error))?;
         self.sync_due = None;
         self.confirm_all();
         Ok(())
     }
 
-    pub(super) fn confirm_all(&mut self) {
-        if let Some(active) = &self.active {
-            self.confirm(Written { pending: self.pending.unconfirmed(), confirmed: Confirmed::of(&active.index) });
+    fn confirm_all(&mut self) {
+        if let Some(written) = self.written() {
+            self.confirm(written);
         }
     }
 

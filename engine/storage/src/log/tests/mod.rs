@@ -1,6 +1,7 @@
 //! Tests the log's guarantees on healthy and faulty disks.
 
 mod compression;
+mod direct;
 mod failing;
 mod model;
 mod power;

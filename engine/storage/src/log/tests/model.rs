@@ -9,6 +9,7 @@ use super::*;
 enum Action {
     Append(usize),
     Write,
+    WriteDirectly,
     Sync,
     BeginSync,
     EndSync,
@@ -24,6 +25,7 @@ fn action() -> impl Strategy<Value = Action> {
     prop_oneof![
         8 => (0..600usize).prop_map(Action::Append),
         5 => Just(Action::Write),
+        4 => Just(Action::WriteDirectly),
         2 => Just(Action::Sync),
         4 => Just(Action::BeginSync),
         4 => Just(Action::EndSync),
@@ -70,15 +72,17 @@ proptest! {
     fn log_matches_the_model(
         actions in prop::collection::vec(action(), 1..150),
         beside in any::<bool>(),
+        segment_bytes in prop_oneof![Just(4096), Just(10_000u64)],
         fsync in prop_oneof![Just(Fsync::Always), Just(Fsync::Every(100)), Just(Fsync::Never)],
     ) {
         let fixture = Fixture::new();
         let faults = fixture.disk.faults();
-        let options = LogOptions { retention_bytes: 8192, ..options(fsync) };
+        let options = LogOptions { segment_bytes, retention_bytes: 2 * segment_bytes, ..options(fsync) };
         let open = || {
             let (mut log, recovery) = fixture.open(&options);
             if beside {
                 log.sync_beside(None).unwrap();
+                log.allow_direct_writes();
             }
             (log, recovery)
         };
@@ -100,6 +104,8 @@ proptest! {
                     }
                 }
                 Action::Write => drop(log.write(now)),
+                Action::WriteDirectly if log.unwritten_bytes() > 0 && log.begin_direct_write(now) => {}
+                Action::WriteDirectly => drop(log.write_unless_busy(now)),
                 Action::Sync => drop(log.sync(now)),
                 Action::BeginSync => drop(log.begin_sync(now)),
                 Action::EndSync => drop(log.end_sync(now)),
