@@ -60,6 +60,11 @@ impl EpollSet {
 }
 
 impl Ready {
+    /// Returns whether the wait timed out.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
     /// Returns a bitmask of an agent's ready descriptors.
     pub fn of(&self, agent: usize) -> u32 {
         let tokens = self.events[..self.count].iter().map(|event| event.data.u64());

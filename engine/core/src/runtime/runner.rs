@@ -386,7 +386,7 @@ impl Runner {
         let shortest_ns = if now > self.worked_ns + STALLED_AFTER_NS { STALLED_SLEEP_NS } else { 0 };
         let ready = self.poll.wait(Duration::from_nanos(shortest_ns.max(until - now)))?;
         let woken = self.spec.clock.now();
-        self.spin.note_sleep(woken.saturating_sub(now));
+        self.spin.note_sleep(woken.saturating_sub(now), ready.is_empty());
         for (index, source) in self.spec.agents[..self.sources].iter_mut().enumerate() {
             source.woken(woken, ready.of(index));
         }

@@ -1,8 +1,11 @@
 //! Adaptive spinning, which decides whether an idle `Backoff` runner spins for a while or blocks immediately.
 //!
-//! Spinning saves a sleep and a wakeup if work arrives soon, and wastes CPU time otherwise. Two rules keep its cost
-//! proportional to the load. First, a spin lasts at most a few times as long as the preceding work. Second, after
-//! unsuccessful spins the runner backs off exponentially, skipping spins until one finds work again.
+//! Spinning saves a sleep and a wakeup if work arrives soon, and wastes CPU time otherwise. Three rules keep its cost
+//! proportional to the load:
+//!
+//! - A spin lasts at most a few times as long as the preceding work.
+//! - After unsuccessful spins the runner backs off exponentially, skipping spins until one finds work again.
+//! - Work that a timer started is not followed by a spin, because the next batch also waits for its timer.
 
 use crate::clock::Nanos;
 
@@ -25,6 +28,8 @@ pub(super) struct Spin {
     misses: u32,
     /// Number of upcoming idle periods in which to skip spinning.
     skips: u32,
+    /// Whether the last sleep ended at its deadline.
+    has_timed_out: bool,
 }
 
 impl Spin {
@@ -40,7 +45,7 @@ impl Spin {
 
     /// Returns whether the next idle period will start with a spin.
     pub fn is_due(&self) -> bool {
-        self.skips == 0
+        self.skips == 0 && !self.has_timed_out
     }
 
     /// Counts an idle period.
@@ -50,7 +55,8 @@ impl Spin {
 
     /// Records how long the runner slept. If the backoff is at its maximum and the sleep was much longer than any spin,
     /// the next spin is skipped because it is unlikely to find work.
-    pub fn note_sleep(&mut self, slept_ns: Nanos) {
+    pub fn note_sleep(&mut self, slept_ns: Nanos, has_timed_out: bool) {
+        self.has_timed_out = has_timed_out;
         if self.misses == BACKOFF_MAX && slept_ns > 2 * SPIN_MAX_NS {
             self.skips = self.skips.max(1);
         }
@@ -101,6 +107,15 @@ mod tests {
         let mut spin = Spin::default();
         simulate(&mut spin, 5_000, 100_000);
         assert!(simulate(&mut spin, 5_000, 20_000).1 < 1 << BACKOFF_MAX);
+    }
+
+    #[test]
+    fn a_timeout_suspends_spinning_until_the_next_wakeup() {
+        let mut spin = Spin::default();
+        spin.note_sleep(6_000_000, true);
+        assert_eq!(simulate(&mut spin, 10_000, 40_000), (0, 1_000));
+        spin.note_sleep(40_000, false);
+        assert_eq!(simulate(&mut spin, 10_000, 40_000).1, 0);
     }
 
     #[test]

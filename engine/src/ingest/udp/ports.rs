@@ -161,7 +161,8 @@ impl UdpPorts {
     }
 
     fn receive_inputs(&mut self, intake: &mut Intake, cycle: &Cycle) -> usize {
-        if !cycle.busy || cycle.now >= self.next_poll {
+        // A poll cannot add anything while all sockets are in the ready queue.
+        if self.ready.len() < self.count && (!cycle.busy || cycle.now >= self.next_poll) {
             self.poll_sockets(cycle.now);
         }
         let mut done = 0;
