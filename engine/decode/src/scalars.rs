@@ -10,7 +10,7 @@ pub(crate) type Window = [u8; WINDOW_BYTES];
 pub(crate) const WINDOW_BYTES: usize = 32;
 
 pub(crate) const HEX: &[u8; 16] = b"0123456789abcdef";
-const HOUR_MS: i64 = 3_600_000;
+const HOUR_NS: i64 = 3600 * time::SECOND_NS;
 const MILLION: u64 = 1_000_000;
 
 /// The numbers below 1,000 with leading zeros, as little-endian text.
@@ -116,13 +116,14 @@ pub(crate) fn hex(byte: u8) -> [u8; 2] {
 /// The text of the most recently formatted hour.
 #[derive(Debug)]
 pub(crate) struct HourCache {
-    start_ms: i64,
+    /// The time at which the hour starts. It is within the range of `i64`, as is its end.
+    start_ns: i64,
     text: [u8; 16],
 }
 
 impl Default for HourCache {
     fn default() -> Self {
-        Self { start_ms: 0, text: *b"1970-01-01T00:00" }
+        Self { start_ns: 0, text: *b"1970-01-01T00:00" }
     }
 }
 
@@ -130,18 +131,20 @@ impl HourCache {
     /// Writes RFC 3339 in UTC, with 0, 3, 6 or 9 digits of fraction.
     #[inline(always)]
     pub(crate) fn time(&mut self, out: &mut Window, time_ns: i64) -> usize {
-        let (time_ms, nanos) = (time_ns.div_euclid(MILLION as i64), time_ns.rem_euclid(MILLION as i64) as u32);
-        let of_hour_ms = time_ms - self.start_ms;
-        let of_hour_ms = if (0..HOUR_MS).contains(&of_hour_ms) { of_hour_ms as u32 } else { self.move_to(time_ms) };
-        let (minute, of_minute_ms) = (of_hour_ms / 60_000, of_hour_ms % 60_000);
-        let [_, a, b, c, d, e, ..] = six_digits(of_minute_ms).to_le_bytes();
+        let of_hour_ns = time_ns.wrapping_sub(self.start_ns) as u64;
         out[..16].copy_from_slice(&self.text);
-        out[14..16].copy_from_slice(&three_digits(minute.into()).to_le_bytes()[1..3]);
-        out[16..23].copy_from_slice(&[b':', a, b, b'.', c, d, e]);
+        let of_hour_ns = if of_hour_ns < HOUR_NS as u64 { of_hour_ns } else { self.move_to(out, time_ns) };
+        let (of_hour_ms, nanos) = ((of_hour_ns / MILLION) as u32, (of_hour_ns % MILLION) as u32);
+        let (seconds, millis) = (of_hour_ms / 1000, of_hour_ms % 1000);
+        // Each separator replaces the leading zero of three digits.
+        let two_digits = |separator: u8, number: u32| THREE_DIGITS[number as usize % 64] ^ u32::from(b'0' ^ separator);
+        out[13..17].copy_from_slice(&two_digits(b':', seconds / 60).to_le_bytes());
+        out[16..20].copy_from_slice(&two_digits(b':', seconds % 60).to_le_bytes());
+        out[19..23].copy_from_slice(&(THREE_DIGITS[millis as usize] << 8 | u32::from(b'.')).to_le_bytes());
         let length = if nanos != 0 {
             out[23..31].copy_from_slice(&six_digits(nanos).to_le_bytes());
             if nanos % 1000 == 0 { 26 } else { 29 }
-        } else if of_minute_ms % 1000 != 0 {
+        } else if millis != 0 {
             23
         } else {
             19
@@ -150,16 +153,19 @@ impl HourCache {
         length + 1
     }
 
-    /// Caches the hour of `time_ms`, and returns the time since its start.
+    /// Writes and caches the hour of `time_ns`, and returns the time since its start.
     #[cold]
     #[inline(never)]
-    fn move_to(&mut self, time_ms: i64) -> u32 {
-        let hour = time_ms.div_euclid(HOUR_MS);
-        self.start_ms = hour * HOUR_MS;
+    fn move_to(&mut self, out: &mut Window, time_ns: i64) -> u64 {
+        let (hour, mut text) = (time_ns.div_euclid(HOUR_NS), self.text);
         let (year, month, day) = time::date(hour.div_euclid(24));
         for (at, number) in [(0, year / 100), (2, year % 100), (5, month), (8, day), (11, hour.rem_euclid(24))] {
-            self.text[at..at + 2].copy_from_slice(&three_digits(number as u64).to_le_bytes()[1..3]);
+            text[at..at + 2].copy_from_slice(&three_digits(number as u64).to_le_bytes()[1..3]);
         }
-        (time_ms - self.start_ms) as u32
+        out[..16].copy_from_slice(&text);
+        if let Some(start_ns) = hour.checked_mul(HOUR_NS).filter(|start_ns| start_ns.checked_add(HOUR_NS).is_some()) {
+            *self = Self { start_ns, text };
+        }
+        time_ns.rem_euclid(HOUR_NS) as u64
     }
 }

@@ -11,39 +11,47 @@ use crate::value::Value;
 /// Spare capacity that guarantees that output fits.
 pub(crate) const SLACK_BYTES: usize = WINDOW_BYTES;
 
-/// A length beyond any buffer, so that all writes after a failed one fail too.
-const OVERFLOWED: u32 = u32::MAX / 2;
 const ONES: u64 = u64::from_ne_bytes([1; 8]);
 
 pub(crate) struct Writer<'a> {
-    buffer: &'a mut [u8],
-    /// Narrower than `usize`, so that the compiler needs no overflow check when it adds a length.
-    length: u32,
+    /// The unused part of the buffer. It is emptied by a failed write, so that later writes fail too.
+    free: &'a mut [u8],
+    /// Size of the whole buffer, or `None` after a failed write.
+    capacity: Option<usize>,
 }
 
 impl<'a> Writer<'a> {
     #[inline(always)]
     pub(crate) fn new(buffer: &'a mut [u8]) -> Self {
-        Self { buffer, length: 0 }
+        Self { capacity: Some(buffer.len()), free: buffer }
     }
 
     /// Returns the length of the output, or `None` if it did not fit.
     #[inline(always)]
     pub(crate) fn finish(self) -> Option<usize> {
-        Some(self.length as usize).filter(|length| *length <= self.buffer.len())
+        Some(self.capacity? - self.free.len())
+    }
+
+    /// Lets `write` fill the next `bytes` bytes, and keeps as many as it returns.
+    #[inline(always)]
+    fn advance(&mut self, bytes: usize, write: impl FnOnce(&mut [u8]) -> usize) {
+        let free = std::mem::take(&mut self.free);
+        if let Some(target) = free.get_mut(..bytes) {
+            let used = write(target);
+            self.free = &mut free[used.min(bytes)..];
+        } else {
+            std::hint::cold_path();
+            self.capacity = None;
+        }
     }
 
     /// Writes all of `bytes`, and keeps the first `used`.
     #[inline(always)]
     fn put(&mut self, bytes: &[u8], used: usize) {
-        let start = self.length as usize;
-        match self.buffer.get_mut(start..start + bytes.len()) {
-            Some(target) => {
-                target.copy_from_slice(bytes);
-                self.length += used as u32;
-            }
-            None => self.length = OVERFLOWED,
-        }
+        self.advance(bytes.len(), |target| {
+            target.copy_from_slice(bytes);
+            used
+        });
     }
 
     #[inline(always)]
@@ -54,17 +62,20 @@ impl<'a> Writer<'a> {
     /// Writes `key` and the value that `format` produces, with one bounds check for both.
     #[inline(always)]
     fn scalar(&mut self, key: &[u8], quote: &[u8], format: impl FnOnce(&mut Window) -> usize) {
-        let (start, lead_bytes) = (self.length as usize, key.len() + quote.len());
-        let target = self.buffer.get_mut(start..start + lead_bytes + WINDOW_BYTES);
-        let Some((lead, window)) = target.and_then(<[u8]>::split_last_chunk_mut) else {
-            return self.length = OVERFLOWED;
-        };
-        lead[..key.len()].copy_from_slice(key);
-        lead[key.len()..].copy_from_slice(quote);
-        let length = format(window);
-        // The remainder changes nothing, but removes the bounds check.
-        window[length % WINDOW_BYTES..][..quote.len()].copy_from_slice(quote);
-        self.length += (lead_bytes + length + quote.len()) as u32;
+        let lead_bytes = key.len() + quote.len();
+        self.advance(
+            lead_bytes + WINDOW_BYTES,
+            #[inline(always)]
+            |target| {
+                let Some((lead, window)) = target.split_last_chunk_mut() else { return 0 };
+                lead[..key.len()].copy_from_slice(key);
+                lead[key.len()..].copy_from_slice(quote);
+                // The remainder changes nothing, but removes the bounds checks.
+                let length = format(window) % WINDOW_BYTES;
+                window[length..][..quote.len()].copy_from_slice(quote);
+                lead_bytes + length + quote.len()
+            },
+        );
     }
 
     /// Writes `key` and the value that `write` produces, whose length has no small limit.
@@ -73,9 +84,9 @@ impl<'a> Writer<'a> {
         self.raw(key);
         self.raw(quote);
         // A writer of its own lets this one stay in registers, although `write` is not inlined.
-        let mut inner = Writer { buffer: self.buffer, length: self.length };
+        let mut inner = Writer { free: std::mem::take(&mut self.free), capacity: self.capacity };
         write(&mut inner);
-        self.length = inner.length;
+        *self = inner;
         self.raw(quote);
     }
 

@@ -233,7 +233,7 @@ impl FlowDecoder {
             let view = View { bytes, spans: if layout.is_fixed { &layout.spans } else { &self.spans } };
             (bytes, count) = (rest, count + 1);
             if layout.is_options {
-                self.read_options(view, &set, sink.counts());
+                self.read_options(view.bytes, view.spans, &set, sink.counts());
                 continue;
             }
             let sampling_rate = self.sampling_rate(|| match layout.has_sampling_rate.then(|| view.sampling_rate()) {
@@ -259,10 +259,11 @@ impl FlowDecoder {
         true
     }
 
+    /// Takes the parts of a view, because a whole one would be passed through memory, which slows down every record.
     #[cold]
-    fn read_options(&self, view: View<'_>, set: &DataSet, counts: &mut Counts) {
+    fn read_options(&self, bytes: &[u8], spans: &Spans, set: &DataSet, counts: &mut Counts) {
         counts.count(Counter::Metadata);
-        for option in options(view, set.header.key.domain).into_iter().flatten() {
+        for option in options(View { bytes, spans }, set.header.key.domain).into_iter().flatten() {
             self.cache.set_option(set.exporter, option, counts);
         }
     }
