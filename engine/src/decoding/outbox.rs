@@ -105,3 +105,19 @@ impl Outbox {
         dropped_count
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_records_wait_while_the_backlog_is_at_its_limit() {
+        let (outbox, payload) = (Outbox::default(), vec![0; RECORD_BYTES_MAX / 128]);
+        for _ in 0..128 {
+            assert!(outbox.has_capacity());
+            outbox.push_event(Content::Record, Peer::NONE, Priority::Low, b"t", &payload);
+        }
+        assert!(!outbox.has_capacity());
+        assert!(outbox.try_pop().is_some() && outbox.has_capacity());
+    }
+}

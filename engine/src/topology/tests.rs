@@ -329,6 +329,16 @@ fn a_queue_the_interface_does_not_have_is_refused() {
 }
 
 #[test]
+fn decoded_records_get_jumbo_pools_while_there_are_enough_pool_indexes() {
+    let config = config("inputs: [{udp_port: 2055, decode: flow, topic: flows}]");
+    let gets_pools = |queue_count| {
+        let nic = Nic { queues: (0..queue_count).collect(), node: Some(0) };
+        Plan::derive(&config, &machine(TWO_SOCKETS), &nic).unwrap().decodes_into_jumbo_pools(&config)
+    };
+    assert_eq!([2, 112, 128].map(gets_pools), [true, true, false]);
+}
+
+#[test]
 fn a_shared_control_cpu_produces_a_note() {
     let plan = Plan::derive(&Config::default(), &Machine::flat([0]), &Nic::default()).unwrap();
     assert_eq!((cpus(&plan), plan.control_cpus), (vec![Some(0)], vec![0]));
