@@ -14,6 +14,7 @@ pub struct Faults {
     failing_syncs: AtomicU32,
     write_errno: AtomicI32,
     is_full: AtomicBool,
+    pub(super) refuses_readers: AtomicBool,
     slow_us: AtomicU64,
     zeros: AtomicU64,
     /// Number of changes and syncs that may still succeed, if that is limited.
@@ -76,6 +77,11 @@ impl Faults {
     /// Simulates a full disk, on which only preallocated space can be written.
     pub fn fill(&self, full: bool) {
         self.is_full.store(full, SeqCst);
+    }
+
+    /// Simulates that readers have used up their share of the file descriptors.
+    pub fn refuse_readers(&self) {
+        self.refuses_readers.store(true, SeqCst);
     }
 
     /// Lets `steps` more writes, syncs and directory changes succeed, and fails all later ones, as if the process had

@@ -85,6 +85,9 @@ impl Disk for FaultyDisk {
     }
 
     fn open_to_read(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        if self.shared.faults.refuses_readers.load(SeqCst) {
+            return Err(rustix::io::Errno::MFILE.into());
+        }
         RealDisk.open_to_read(path)
     }
 

@@ -117,11 +117,13 @@ impl Files {
 
     fn create_reserve(&self) -> Result<(), StorageError> {
         let path = self.directory.join(RESERVE);
-        match self.disk.open_to_read(&path).and_then(|file| file.length()) {
+        // `open_to_read` would fail once the readers have used up their share of the file descriptors.
+        match self.disk.open(&path).and_then(|file| file.length()) {
             Ok(length) if length == self.segment_bytes => return Ok(()),
             // The reserve was created for a different segment size.
             Ok(_) => self.disk.remove(&path).map_err(StorageError::at(&path, "remove"))?,
-            Err(_) => {}
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => return Err(StorageError::new(&path, "open", error)),
         }
         if !may_preallocate(&*self.disk, &self.directory, self.segment_bytes) {
             return Err(StorageError::new(&path, "reserve space", std::io::ErrorKind::StorageFull.into()));

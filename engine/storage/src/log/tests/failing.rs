@@ -74,6 +74,15 @@ fn records_are_buffered_until_writes_recover() {
 }
 
 #[test]
+fn the_reserve_is_kept_while_readers_have_no_file_descriptors() {
+    let fixture = Fixture::new();
+    let (mut log, _) = fixture.open(&LogOptions { keeps_reserve: true, ..options(Fsync::Always) });
+    fixture.disk.faults().refuse_readers();
+    log.retain(0, 0, |_| {}).unwrap();
+    assert!(fixture.directory().join("reserve").exists());
+}
+
+#[test]
 fn full_disk_uses_the_reserve_segment() {
     let fixture = Fixture::new();
     let (mut log, _) = fixture.open(&LogOptions { keeps_reserve: true, ..options(Fsync::Always) });
