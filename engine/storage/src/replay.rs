@@ -306,7 +306,11 @@ impl Replayer {
         if self.status.running && self.running.is_none() && self.under_way() == 0 {
             self.status.running = false;
             self.source.wanted.end();
-            tracing::info!(target: LOG_TARGET, status = ?self.status, "dead letter replay finished");
+            let ReplayStatus { replayed, processed, duplicate, dead_lettered, kept, returned, .. } = self.status;
+            tracing::info!(
+                target: LOG_TARGET, replayed, processed, duplicate, dead_lettered, kept, returned,
+                "dead letter replay finished"
+            );
         }
         work
     }

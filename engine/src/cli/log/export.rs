@@ -153,7 +153,10 @@ impl Export {
     }
 
     fn report_gap(&self, stream: &str, Gap { from, until }: Gap, out: &mut impl Write) -> Result<(), String> {
-        eprintln!("eventstream: stream {stream}: offsets {from} to {until} (exclusive) cannot be read");
+        eprintln!(
+            "eventstream: stream {stream}: offsets {from} to {until} (exclusive) cannot be read: they are corrupt, or \
+             retention has deleted them"
+        );
         match self.format {
             Format::Frames => Ok(()),
             Format::Json => printed(writeln!(out, "{}", serde_json::json!({"gap": {"from": from, "until": until}}))),

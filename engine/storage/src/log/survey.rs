@@ -65,6 +65,10 @@ impl Findings {
 
     /// Describes the corrupt or missing data for an operator, in one line of bounded length.
     pub(crate) fn describe_corruption(&self) -> String {
+        describe(self.corruption())
+    }
+
+    fn corruption(&self) -> impl Iterator<Item = String> {
         let ranges = self.quarantined.iter().map(|Damaged { segment, range }| {
             let Quarantined { position, bytes, from, until } = range;
             format!(
@@ -77,35 +81,30 @@ impl Findings {
             .iter()
             .map(|gap| format!("{} records from offset {} are missing", gap.until - gap.from, gap.from));
         let headers = self.headers.iter().map(|segment| format!("the header of {segment} is corrupt"));
-        ranges.chain(missing).chain(headers).take(NAMED).collect::<Vec<_>>().join("; ")
+        ranges.chain(missing).chain(headers)
     }
 }
 
-/// Maximum number of findings of each kind listed in a log line. `eventstream log info` lists them all.
-const NAMED: usize = 3;
+/// Maximum number of findings listed in a log line. `eventstream log info` lists them all.
+const NAMED: usize = 5;
 
-/// Formats the findings as a single line of bounded length.
+fn describe(mut findings: impl Iterator<Item = String>) -> String {
+    let named = findings.by_ref().take(NAMED).collect::<Vec<_>>().join("; ");
+    match findings.count() {
+        0 if named.is_empty() => "nothing".to_owned(),
+        0 => named,
+        more => format!("{named}; and {more} more"),
+    }
+}
+
+/// Formats the findings as a single line of bounded length, with the corruption first.
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut has_output = false;
-        let mut list = |what: &str, count: usize, named: Vec<String>| {
-            if count == 0 {
-                return Ok(());
-            }
-            let separator = if std::mem::replace(&mut has_output, true) { "; " } else { "" };
-            let more = if count > named.len() { format!(" and {} more", count - named.len()) } else { String::new() };
-            write!(f, "{separator}{count} {what}: {}{more}", named.join(", "))
-        };
-        fn few<T: fmt::Debug>(of: &[T]) -> Vec<String> {
-            of.iter().take(NAMED).map(|found| format!("{found:?}")).collect()
-        }
-        list("cut", self.cut.len(), few(&self.cut))?;
-        list("quarantined", self.quarantined.len(), few(&self.quarantined))?;
-        list("missing", self.missing.len(), few(&self.missing))?;
-        list("corrupt headers", self.headers.len(), few(&self.headers))?;
-        list("discarded", self.discarded.len(), few(&self.discarded))?;
-        list("superseded", self.superseded.len(), few(&self.superseded))?;
-        if has_output { Ok(()) } else { f.write_str("nothing") }
+        let cut = self.cut.iter().map(|Cut { segment, position, bytes, offset }| {
+            format!("{bytes} bytes at {position} of {segment} are an incomplete write (from offset {offset})")
+        });
+        let unused = self.discarded.iter().chain(&self.superseded).map(|file| format!("{file} is unused"));
+        f.write_str(&describe(self.corruption().chain(cut).chain(unused)))
     }
 }
 
@@ -433,8 +432,12 @@ mod tests {
     fn findings_display_has_bounded_length() {
         assert_eq!(Findings::default().to_string(), "nothing");
         let discarded = (1..=5).map(|number| format!("{number}.segment")).collect();
-        let findings = Findings { discarded, headers: vec!["h".to_owned()], ..Findings::default() };
-        let text = findings.to_string();
-        assert_eq!(text, r#"1 corrupt headers: "h"; 5 discarded: "1.segment", "2.segment", "3.segment" and 2 more"#);
+        let cut = vec![Cut { segment: "c".to_owned(), position: 128, bytes: 9, offset: 7 }];
+        let findings = Findings { cut, discarded, headers: vec!["h".to_owned()], ..Findings::default() };
+        assert_eq!(
+            findings.to_string(),
+            "the header of h is corrupt; 9 bytes at 128 of c are an incomplete write (from offset 7); 1.segment is \
+             unused; 2.segment is unused; 3.segment is unused; and 2 more"
+        );
     }
 }
