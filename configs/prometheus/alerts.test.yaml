@@ -227,6 +227,16 @@ tests:
         eval_time: 3m
         exp_samples: [{labels: '{alertname="EventStreamDiskFails", instance="bad"}', value: 1}]
 
+  - name: a disk that hangs
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_log_stalled{instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_log_stalled{instance="good"}', values: '0x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="EventStreamLogStalled", instance="bad"}', value: 1}]
+
   - name: a corrupt segment
     interval: 1m
     input_series:

@@ -217,6 +217,14 @@ groups:
           summary: The engine cannot write to its data directory.
           description: "`eventstream status` shows the error. TCP publishers are blocked until the disk works again."
 
+      - alert: EventStreamLogStalled
+        expr: eventstream_log_stalled > 0 unless eventstream_disk_troubles > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The event log makes no progress, although the disk reports no error.
+          description: Check the data disk. TCP publishers are blocked, and UDP events are lost once the queues are full.
+
       - alert: EventStreamLogCorrupt
         expr: eventstream_log_corrupt_segments > 0
         for: 1m

@@ -70,9 +70,13 @@ fn an_engine_whose_disk_is_full_or_hangs_is_not_ready() {
     let port = engine.tcp_port();
     let publisher = std::thread::spawn(move || publish(port, Priority::Medium, 200_000));
     wait_for(engine.http_port(), &["log_stalled"]);
+    assert!(http::get(engine.http_port(), "/metrics").unwrap().body.contains("\neventstream_log_stalled 1\n"));
     dir.fault("");
     publisher.join().unwrap();
     wait_for(engine.http_port(), &[]);
+    for text in ["the event log is stalled", "the event log is making progress again"] {
+        assert!(engine.wait_for_log(text, Duration::from_secs(10)).is_some(), "{text}");
+    }
     engine.drain().assert_balanced();
 }
 

@@ -119,6 +119,8 @@ impl StatusLine {
         }
         if let Some(fault) = report.disk_troubles.first() {
             line += &format!("  {}: {}", disk_fault_label(fault), fault.what);
+        } else if report.is_log_stalled {
+            line += "  LOG STALLED";
         }
         line
     }
@@ -141,6 +143,9 @@ pub fn status_page(report: &Report) -> String {
     );
     for fault in &report.disk_troubles {
         let _ = writeln!(out, "{}: {}: {}", disk_fault_label(fault), fault.what, fault.error);
+    }
+    if report.is_log_stalled {
+        out += "LOG STALLED: workers are waiting for the disk\n";
     }
     if let Some(restart) = &report.restart {
         let _ = writeln!(out, "{restart}");
@@ -329,5 +334,14 @@ mod tests {
         report.disk_troubles.push(DiskTrouble { what, disk_full: true, error });
         assert!(StatusLine::default().next(&report).ends_with("DISK FULL: event log default"));
         assert!(status_page(&report).contains("DISK FULL: event log default: no space\n"));
+    }
+
+    #[test]
+    fn a_stalled_log_is_in_the_status_line_and_on_the_page() {
+        for is_log_stalled in [false, true] {
+            let report = Report { is_log_stalled, ..Report::default() };
+            let texts = [StatusLine::default().next(&report), status_page(&report)];
+            assert_eq!(texts.map(|text| text.contains("LOG STALLED")), [is_log_stalled; 2]);
+        }
     }
 }

@@ -318,6 +318,9 @@ pub struct Report {
     /// Components that currently cannot write to disk, with their errors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disk_troubles: Vec<DiskTrouble>,
+    /// Whether workers are blocked on the event log, and it has accepted nothing for 2 s.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_log_stalled: bool,
     /// The size and health of the event log. Absent without a data directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage: Option<super::StorageReport>,

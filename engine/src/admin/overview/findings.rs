@@ -54,7 +54,7 @@ pub(super) fn of(overview: &Overview, step: &Step<'_>) -> Vec<Finding> {
     }));
     found.extend(overview.cluster.iter().flat_map(cluster::findings));
     // Do not report workers as slow when they are waiting for the disk.
-    if overview.disk_troubles.is_empty() {
+    if overview.disk_troubles.is_empty() && !step.now.is_log_stalled {
         found.extend(slow_workers(overview));
     }
     found.extend(hot_queue(&overview.ingest));

@@ -1,4 +1,4 @@
-//! Findings about the event log's compression and integrity.
+//! Findings about the event log's progress, compression and integrity.
 
 use super::findings::{Finding, problem, warning};
 use crate::metrics::Report;
@@ -7,8 +7,15 @@ use crate::metrics::Report;
 const BACKLOG_SEGMENTS_MAX: u64 = 8;
 
 pub(super) fn findings(report: &Report) -> Vec<Finding> {
-    let Some(storage) = &report.storage else { return Vec::new() };
     let mut found = Vec::new();
+    if report.is_log_stalled && report.disk_troubles.is_empty() {
+        found.push(problem(
+            "The event log is stalled".into(),
+            "Workers are waiting for the disk. TCP publishers are blocked, and UDP events may be lost.".into(),
+            "Check the disk that contains storage.directory. The engine resumes automatically.",
+        ));
+    }
+    let Some(storage) = &report.storage else { return found };
     if let Some(first) = storage.corruption.first() {
         found.push(problem(
             "The event log is corrupt".into(),

@@ -66,6 +66,8 @@ fn a_full_queue_is_blamed_on_the_handler_unless_the_disk_failed() {
         overview.findings[0].detail,
         "The queue to batch-0 is 98 % full. 4000 events/s are being dead-lettered."
     );
+    let overview = run.after(1.0, |report| report.is_log_stalled = true);
+    assert_eq!(Run::titles(&overview), ["The event log is stalled"]);
     let overview = run.after(1.0, |report| {
         let (what, error) = ("event log default".into(), "No space left on device (os error 28)".into());
         report.disk_troubles.push(DiskTrouble { what, disk_full: true, error });

@@ -326,6 +326,9 @@ const METRICS: &[Metric] = &[
     gauge("disk_full", &[], "1 if a component cannot write because the disk is full, otherwise 0.", |all, out| {
         out.add(&[], u8::from(all.report.disk_troubles.iter().any(|trouble| trouble.disk_full)));
     }),
+    gauge("log_stalled", &[], "1 if workers are blocked on an event log that makes no progress.", |all, out| {
+        out.add(&[], u8::from(all.report.is_log_stalled));
+    }),
     gauge("log_size_bytes", &[], "Size of the event log, without the replicated stream.", |all, out| {
         all.report.storage.iter().for_each(|log| out.add(&[], log.log_bytes));
     }),

@@ -107,6 +107,7 @@ impl ControlPlane {
             dedup: self.observers.dedup(),
             stalled_links: self.observers.stalled_links(),
             disk_troubles: self.observers.disk.list(),
+            is_log_stalled: guarded.log_watch.is_stalled(),
             storage: self.observers.maintenance.as_ref().map(|status| status.report()),
             cluster: self.cluster.as_ref().map(NodeLink::report),
             counters,
