@@ -513,6 +513,7 @@ storage:
 
   # Compression of closed segments, on a background thread. Releases without this key cannot open a data directory that
   # has compressed segments; `eventstream log decompress` converts it back. The replicated stream is not compressed.
+  # With `none`, the engine can write a flood of events with direct I/O, which takes less CPU time.
   # zstd | none
   compression: zstd
 
