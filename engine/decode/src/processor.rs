@@ -265,8 +265,9 @@ impl Output<'_> {
     #[inline(never)]
     fn keep_flow(&mut self, flow: &Flow<'_>) -> bool {
         let Stages { plan, counts, sampler, origin, frames, .. } = self.stages;
+        let rendered = if sampler.one_in > 1 { &flow.sampled(sampler.one_in) } else { flow };
         let is_kept = frames.write(plan, flow, &mut self.target, |buffer, cache| {
-            flow.render(buffer, cache, origin, sampler.one_in, &plan.element_keys)
+            rendered.render(buffer, cache, origin, &plan.element_keys)
         });
         count_rendered(counts, is_kept);
         !frames.has_pending()

@@ -90,6 +90,16 @@ impl<'a> Writer<'a> {
         self.raw(quote);
     }
 
+    #[inline(always)]
+    pub(crate) fn ipv4(&mut self, key: &[u8], quote: &[u8], address: u32) {
+        self.scalar(
+            key,
+            quote,
+            #[inline(always)]
+            |out| scalars::ipv4(out, address),
+        );
+    }
+
     /// Writes the canonical form of RFC 5952.
     #[inline(never)]
     fn ipv6(&mut self, address: u128) {
@@ -180,12 +190,7 @@ impl<'a> Writer<'a> {
             Value::Float(number) => self.long(key, b"", |writer| writer.float(number)),
             Value::Text(text) => self.long(key, quote, |writer| writer.escaped(text)),
             Value::Address(address) => match address.v4() {
-                Some(v4) => self.scalar(
-                    key,
-                    quote,
-                    #[inline(always)]
-                    |out| scalars::ipv4(out, v4),
-                ),
+                Some(v4) => self.ipv4(key, quote, v4),
                 None => self.long(key, quote, |writer| writer.ipv6(address.0)),
             },
             Value::Mac(mac) => self.scalar(

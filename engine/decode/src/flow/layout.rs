@@ -112,6 +112,12 @@ impl Spans {
         self.spans[slot as usize].1 > 0
     }
 
+    /// Returns the element in the `Start` or the `End` slot.
+    #[inline(always)]
+    pub(super) fn time_element(&self, slot: Slot) -> u16 {
+        self.time_elements[usize::from(slot == Slot::End)]
+    }
+
     #[inline(always)]
     pub(super) fn range(&self, index: usize) -> std::ops::Range<usize> {
         let (offset, length) = self.spans[index];

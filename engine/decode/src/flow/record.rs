@@ -41,6 +41,43 @@ impl Default for OriginCache {
     }
 }
 
+/// The content of a field.
+trait Member: Sized {
+    fn value(self) -> Value<'static>;
+
+    #[inline(always)]
+    fn write(self, key: &[u8], out: &mut Writer<'_>, cache: &mut HourCache) {
+        out.member(key, self.value(), cache);
+    }
+}
+
+impl Member for Value<'static> {
+    #[inline(always)]
+    fn value(self) -> Self {
+        self
+    }
+}
+
+/// An address as it appears in a record. It is empty if the record has none.
+#[derive(Clone, Copy)]
+struct AddressBytes<'a>(&'a [u8]);
+
+impl Member for AddressBytes<'_> {
+    #[inline(always)]
+    fn value(self) -> Value<'static> {
+        Address::read(self.0).map_or(Value::Absent, Value::Address)
+    }
+
+    /// Separates IPv4 by its length, so that the compiler need not widen it to 128 bits and test for it again.
+    #[inline(always)]
+    fn write(self, key: &[u8], out: &mut Writer<'_>, cache: &mut HourCache) {
+        match <[u8; 4]>::try_from(self.0) {
+            Ok(v4) => out.ipv4(key, b"\"", u32::from_be_bytes(v4)),
+            Err(_) => self.value().write(key, out, cache),
+        }
+    }
+}
+
 /// Defines the schema, lookup by id and rendering from one list, so that they cannot disagree.
 macro_rules! fields {
     ($flow:ident; origin { $($origin:tt)* } $($rest:tt)*) => {
@@ -63,7 +100,7 @@ macro_rules! fields {
                 let $flow = self;
                 match field {
                     _ if field == Id::source as usize => Value::Address(self.header.key.source),
-                    $(_ if field == Id::$name as usize => $value,)*
+                    $(_ if field == Id::$name as usize => $value.value(),)*
                     _ => self.configured(field - Id::Configured as usize),
                 }
             }
@@ -73,7 +110,7 @@ macro_rules! fields {
         #[inline(always)]
         fn $function(&self, out: &mut Writer<'_>, cache: &mut HourCache) {
             let $flow = self;
-            $(out.member(key!(stringify!($name)), $value, cache);)*
+            $($value.write(key!(stringify!($name)), out, cache);)*
         }
     };
 }
@@ -86,8 +123,8 @@ fields! { flow;
     }
     start: Time = flow.time(Slot::Start),
     end: Time = flow.time(Slot::End),
-    src_addr: Address = address(flow.view.address(flow.by_family(Slot::Src4, Slot::Src6))),
-    dst_addr: Address = address(flow.view.address(flow.by_family(Slot::Dst4, Slot::Dst6))),
+    src_addr: Address = flow.address(flow.by_family(Slot::Src4, Slot::Src6)),
+    dst_addr: Address = flow.address(flow.by_family(Slot::Dst4, Slot::Dst6)),
     src_port: Number = flow.number(Slot::SrcPort),
     dst_port: Number = flow.number(Slot::DstPort),
     protocol: Number = flow.number(Slot::Protocol),
@@ -104,7 +141,7 @@ fields! { flow;
     dst_as: Number = flow.number(Slot::DstAs),
     src_mask: Number = flow.number(flow.by_family(Slot::SrcMask4, Slot::SrcMask6)),
     dst_mask: Number = flow.number(flow.by_family(Slot::DstMask4, Slot::DstMask6)),
-    next_hop: Address = address(flow.next_hop()),
+    next_hop: Address = flow.address(flow.next_hop()),
     src_mac: Mac = flow.view.number(Slot::SrcMac).map_or(Value::Absent, Value::Mac),
     dst_mac: Mac = flow.view.number(Slot::DstMac).map_or(Value::Absent, Value::Mac),
     vlan: Number = unsigned(flow.view.number(Slot::Vlan).map(|tag| tag & 0xfff)),
@@ -118,8 +155,8 @@ impl Record for Flow<'_> {
     fn get(&self, field: FieldId) -> Value<'_> {
         // The most common keys avoid the call, which returns its value through memory.
         match field {
-            _ if field == Id::src_addr as usize => address(self.view.address(self.by_family(Slot::Src4, Slot::Src6))),
-            _ if field == Id::dst_addr as usize => address(self.view.address(self.by_family(Slot::Dst4, Slot::Dst6))),
+            _ if field == Id::src_addr as usize => self.address(self.by_family(Slot::Src4, Slot::Src6)).value(),
+            _ if field == Id::dst_addr as usize => self.address(self.by_family(Slot::Dst4, Slot::Dst6)).value(),
             _ => self.field(field),
         }
     }
@@ -138,14 +175,19 @@ impl Record for Flow<'_> {
 }
 
 impl Flow<'_> {
-    /// Renders the flow as one of `one_in` flows. `keys` holds the rendered keys of the configured elements.
+    /// Returns the flow with a sampling rate that accounts for keeping only one of `one_in` flows.
+    #[inline(always)]
+    pub(crate) fn sampled(&self, one_in: u64) -> Self {
+        Self { sampling_rate: self.sampling_rate.max(1).saturating_mul(one_in), ..*self }
+    }
+
+    /// Renders the flow. `keys` holds the rendered keys of the configured elements.
     #[inline(never)]
     pub(crate) fn render(
         &self,
         buffer: &mut [u8],
         cache: &mut HourCache,
         origin: &mut OriginCache,
-        one_in: u64,
         keys: &[Box<[u8]>],
     ) -> Option<usize> {
         let key = Some(ExporterKey { agent: self.exporter(), ..self.header.key });
@@ -154,9 +196,7 @@ impl Flow<'_> {
         }
         let mut out = Writer::new(buffer);
         out.raw(&origin.text[..origin.length]);
-        let sampling_rate =
-            if one_in > 1 { self.sampling_rate.max(1).saturating_mul(one_in) } else { self.sampling_rate };
-        Flow { sampling_rate, ..*self }.render_rest(&mut out, cache);
+        self.render_rest(&mut out, cache);
         for (index, key) in keys.iter().enumerate() {
             out.member(key, self.configured(index), cache);
         }
@@ -183,6 +223,11 @@ impl Flow<'_> {
     }
 
     #[inline(always)]
+    fn address(&self, slot: Slot) -> AddressBytes<'_> {
+        AddressBytes(self.view.bytes.get(self.view.spans.range(slot as usize)).unwrap_or_default())
+    }
+
+    #[inline(always)]
     fn bytes(&self) -> Option<u64> {
         self.view.number(Slot::Bytes).or_else(|| self.view.number(Slot::FrameBytes))
     }
@@ -200,15 +245,17 @@ impl Flow<'_> {
 
     /// Decides the family of a record that has both: the one that is not all zeros, or else the first.
     #[inline(never)]
-    fn is_ipv6(self) -> bool {
+    fn is_ipv6(&self) -> bool {
         let is_used = |slots: [Slot; 2]| slots.iter().any(|&slot| specified(self.view.address(slot)).is_some());
         is_used([Slot::Src6, Slot::Dst6]) && (self.view.spans.is_ipv6_first || !is_used([Slot::Src4, Slot::Dst4]))
     }
 
+    /// Chooses the next hop: the first that is not all zeros, or else the first.
     #[inline(always)]
-    fn next_hop(&self) -> Option<Address> {
-        let (v4, v6) = (self.view.address(Slot::NextHop4), self.view.address(Slot::NextHop6));
-        if v6.is_none() { v4 } else { specified(v4).or(specified(v6)).or(v4).or(v6) }
+    fn next_hop(&self) -> Slot {
+        let (v4, v6) = (|| self.view.address(Slot::NextHop4), || self.view.address(Slot::NextHop6));
+        let is_v6 = v6().is_some() && (v4().is_none() || specified(v4()).is_none() && specified(v6()).is_some());
+        if is_v6 { Slot::NextHop6 } else { Slot::NextHop4 }
     }
 
     /// Reads the ICMP type or code. Exporters without elements for them use the destination port.
@@ -222,44 +269,51 @@ impl Flow<'_> {
 
     #[inline(always)]
     fn time(&self, slot: Slot) -> Value<'static> {
-        self.time_ns(slot).or_else(|| self.time_from_duration(slot)).map_or(Value::Absent, Value::Time)
+        self.common_time_ns(slot).or_else(|| self.other_time_ns(slot)).map_or(Value::Absent, Value::Time)
     }
 
-    /// Derives the start from the end, or the end from the start.
-    #[inline(never)]
-    fn time_from_duration(self, slot: Slot) -> Option<i64> {
-        let duration = |slot, unit_ns| scaled(self.view.number(slot)?, unit_ns);
-        let duration_ns = duration(Slot::DurationUs, 1000).or_else(|| duration(Slot::DurationMs, 1_000_000))?;
-        match slot {
-            Slot::Start => self.time_ns(Slot::End)?.checked_sub(duration_ns),
-            _ => self.time_ns(Slot::Start)?.checked_add(duration_ns),
-        }
-    }
-
+    /// Reads a time in seconds or milliseconds. sFlow samples have no time of their own.
     #[inline(always)]
-    fn time_ns(&self, slot: Slot) -> Option<i64> {
-        let export_ms = self.header.export_ms;
-        if self.header.key.format == FlowFormat::Sflow5 {
-            return export_ms.checked_mul(1_000_000);
+    fn common_time_ns(&self, slot: Slot) -> Option<i64> {
+        let (export_ms, element) = (self.header.export_ms, self.view.spans.time_element(slot));
+        if let 21 | 22 = element {
+            let since_boot = |boot_ms: u64| (export_ms as u64).wrapping_sub(boot_ms) as u32;
+            let uptime_ms = self.view.number(Slot::BootTime).map(since_boot).or(self.header.uptime_ms)?;
+            // The signed difference survives a wrap of the uptime, and flows that end after the header's time.
+            let age_ms = uptime_ms.wrapping_sub(self.view.number(slot)? as u32) as i32;
+            (export_ms - i64::from(age_ms)).checked_mul(1_000_000)
+        } else if let 152 | 153 | 323 = element {
+            scaled(self.view.number(slot)?, 1_000_000)
+        } else if let 150 | 151 | 322 = element {
+            scaled(self.view.number(slot)?, 1_000_000_000)
+        } else {
+            export_ms.checked_mul(1_000_000).filter(|_| self.header.key.format == FlowFormat::Sflow5)
         }
+    }
+
+    /// Reads a time in a rare unit, or else derives the start from the end, or the end from the start.
+    #[inline(never)]
+    fn other_time_ns(&self, slot: Slot) -> Option<i64> {
+        self.rare_time_ns(slot).or_else(|| {
+            let duration = |slot, unit_ns| scaled(self.view.number(slot)?, unit_ns);
+            let duration_ns = duration(Slot::DurationUs, 1000).or_else(|| duration(Slot::DurationMs, 1_000_000))?;
+            let (other, sign) = if slot == Slot::Start { (Slot::End, -1) } else { (Slot::Start, 1) };
+            self.common_time_ns(other).or_else(|| self.rare_time_ns(other))?.checked_add(sign * duration_ns)
+        })
+    }
+
+    fn rare_time_ns(&self, slot: Slot) -> Option<i64> {
         let number = self.view.number(slot)?;
-        match self.view.spans.time_elements[usize::from(slot == Slot::End)] {
-            21 | 22 => {
-                let since_boot = |boot_ms: u64| (export_ms as u64).wrapping_sub(boot_ms) as u32;
-                let uptime_ms = self.view.number(Slot::BootTime).map(since_boot).or(self.header.uptime_ms)?;
-                // The signed difference survives a wrap of the uptime, and flows that end after the header's time.
-                (export_ms - i64::from(uptime_ms.wrapping_sub(number as u32) as i32)).checked_mul(1_000_000)
-            }
-            152 | 153 | 323 => scaled(number, 1_000_000),
-            150 | 151 | 322 => scaled(number, 1_000_000_000),
-            158 | 159 => export_ms.checked_mul(1_000_000)?.checked_sub(scaled(number, 1000)?),
-            element => {
+        match self.view.spans.time_element(slot) {
+            158 | 159 => self.header.export_ms.checked_mul(1_000_000)?.checked_sub(scaled(number, 1000)?),
+            element @ (154..=157 | 324 | 325) => {
                 let seconds = ((number >> 32) as u32).wrapping_sub(NTP_EPOCH_SECONDS);
                 let fraction_ns = ((number & 0xffff_ffff) * 1_000_000_000 + (1 << 31)) >> 32;
                 let is_micros = matches!(element, 154 | 155 | 324);
                 let fraction_ns = if is_micros { (fraction_ns + 500) / 1000 * 1000 } else { fraction_ns };
                 Some(i64::from(seconds) * 1_000_000_000 + fraction_ns as i64)
             }
+            _ => None,
         }
     }
 
@@ -300,9 +354,4 @@ fn specified(address: Option<Address>) -> Option<Address> {
 #[inline(always)]
 fn unsigned(number: Option<u64>) -> Value<'static> {
     number.map_or(Value::Absent, Value::Unsigned)
-}
-
-#[inline(always)]
-fn address(address: Option<Address>) -> Value<'static> {
-    address.map_or(Value::Absent, Value::Address)
 }
