@@ -163,14 +163,12 @@ impl Record for Flow<'_> {
 
     #[inline(always)]
     fn measure(&self, field: FieldId) -> Value<'_> {
-        let counter = match field {
-            _ if field == Id::bytes as usize => self.bytes(),
-            _ if field == Id::packets as usize => self.packets(),
-            _ if field == Id::reverse_bytes as usize => self.view.number(Slot::ReverseBytes),
-            _ if field == Id::reverse_packets as usize => self.view.number(Slot::ReversePackets),
-            _ => return self.field(field),
-        };
-        unsigned(counter.map(|counter| counter.saturating_mul(self.sampling_rate.max(1))))
+        // With more cases, this would compile to a jump table, which is slower.
+        match field {
+            _ if field == Id::bytes as usize => self.estimate(self.bytes()),
+            _ if field == Id::packets as usize => self.estimate(self.packets()),
+            _ => self.other_measure(field),
+        }
     }
 }
 
@@ -210,6 +208,21 @@ impl Flow<'_> {
         out.member(b"{\"source\":", Value::Address(self.header.key.source), cache);
         self.render_origin(&mut out, cache);
         out.finish().expect("the buffer fits the longest origin")
+    }
+
+    /// Scales a counter by the sampling rate.
+    #[inline(always)]
+    fn estimate(&self, counter: Option<u64>) -> Value<'static> {
+        unsigned(counter.map(|counter| counter.saturating_mul(self.sampling_rate.max(1))))
+    }
+
+    #[inline(never)]
+    fn other_measure(&self, field: FieldId) -> Value<'_> {
+        match field {
+            _ if field == Id::reverse_bytes as usize => self.estimate(self.view.number(Slot::ReverseBytes)),
+            _ if field == Id::reverse_packets as usize => self.estimate(self.view.number(Slot::ReversePackets)),
+            _ => self.field(field),
+        }
     }
 
     #[inline(always)]

@@ -1,15 +1,16 @@
 //! One agent's table for one summary. It never allocates after it is created.
 //!
-//! A lookup misses the cache twice, at the bucket and at the row. Records are therefore queued, and the memory for a
-//! whole queue is loaded at once.
+//! A lookup misses the cache twice, at the bucket and at the row. Records are therefore queued, and their memory
+//! is prefetched while the following records are decoded.
 //!
 //! **Overload**: each row has a credit that grows with its records' weights. In a full table, a record with a new key
 //! takes its weight from the credit of the next row in turn, and replaces that row once the credit is used up. Random
 //! keys therefore wear all rows down evenly, and a key with more than `1 / max_keys` of the weight outgrows it.
 //! Replaced rows and refused records are added to `other`, so totals stay exact.
 
-use std::hint::black_box;
 use std::sync::Arc;
+
+use eventstream_core::memory::prefetch;
 
 use super::{Summary, add, distinct, improve, key};
 use crate::value::Record;
@@ -26,6 +27,8 @@ const OTHER: usize = 0;
 /// follow.
 const BUCKET: usize = NEXT;
 const QUEUE_RECORDS: usize = 64;
+/// Number of records between the prefetch of a record's bucket and the prefetch of its row.
+const PREFETCH_DISTANCE: usize = 8;
 
 pub(crate) struct SummaryTable {
     pub(crate) summary: Arc<Summary>,
@@ -95,10 +98,23 @@ impl SummaryTable {
         let weight = sums.first().map_or(1.0, |&[whole, rest]| whole as f64 + f64::from_bits(rest).abs());
         let bucket = key::hash(&key[..length], summary.seed) & (self.buckets.len() as u64 - 1);
         head.copy_from_slice(&[bucket, length as u64, weight.to_bits(), 1]);
+        prefetch(&self.buckets[bucket as usize]);
+        if let Some(earlier) = self.queued_count.checked_sub(PREFETCH_DISTANCE) {
+            self.prefetch_row(&self.queue[earlier * self.record_words..]);
+        }
         self.queued_count += 1;
         if self.queued_count == QUEUE_RECORDS {
             self.apply_queue();
         }
+    }
+
+    /// Prefetches the first row in the bucket of a queued record.
+    #[inline(always)]
+    fn prefetch_row(&self, record: &[u64]) {
+        let row = &self.words[self.buckets[record[BUCKET] as usize] as usize * self.row_words..];
+        prefetch(&row[NEXT]);
+        prefetch(&row[self.key_offset / 2]);
+        prefetch(&row[self.key_offset + record[KEY_LENGTH] as usize - 1]);
     }
 
     /// Adds the queued records to their rows.
@@ -106,12 +122,7 @@ impl SummaryTable {
     pub(super) fn apply_queue(&mut self) {
         let (queue, count) = (std::mem::take(&mut self.queue), std::mem::take(&mut self.queued_count));
         let records = queue.chunks_exact(self.record_words).take(count);
-        // No branch depends on these loads, so the CPU overlaps their cache misses.
-        black_box(records.clone().fold(0, |loaded, record| loaded ^ self.buckets[record[BUCKET] as usize]));
-        black_box(records.clone().fold(0, |loaded, record| {
-            let start = self.buckets[record[BUCKET] as usize] as usize * self.row_words;
-            loaded ^ self.words[start] ^ self.words[start + self.key_offset + record[KEY_LENGTH] as usize - 1]
-        }));
+        records.clone().skip(count.saturating_sub(PREFETCH_DISTANCE)).for_each(|record| self.prefetch_row(record));
         records.for_each(|record| self.apply(record));
         self.queue = queue;
     }
