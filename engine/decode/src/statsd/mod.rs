@@ -1,12 +1,12 @@
 //! The statsd decoder, with the DogStatsD extensions. Each value is one record.
 
 mod merge;
+mod scan;
 mod table;
-
-use memchr::{memchr, memchr_iter};
 
 pub use self::merge::Gauge;
 pub(crate) use self::merge::SeriesMerger;
+use self::scan::find;
 pub(crate) use self::table::SeriesTable;
 use crate::counts::Dropped;
 use crate::error::{SpecError, check_interval, check_range};
@@ -118,10 +118,10 @@ pub(crate) fn parse<'a>(
     schema: &'a Schema,
     mut sink: impl FnMut(Result<&Metric<'a>, Dropped>),
 ) {
-    let mut start = 0;
-    for end in memchr_iter(b'\n', datagram).chain([datagram.len()]) {
-        let mut line = &datagram[start..end];
-        start = end + 1;
+    let mut unread = datagram;
+    while !unread.is_empty() {
+        let mut line = &unread[..find(unread, b'\n').unwrap_or(unread.len())];
+        unread = unread.get(line.len() + 1..).unwrap_or_default();
         while let [rest @ .., 0 | b'\r' | b' '] = line {
             line = rest;
         }
@@ -141,7 +141,7 @@ fn parse_line<'a>(
     schema: &'a Schema,
     sink: &mut impl FnMut(Result<&Metric<'a>, Dropped>),
 ) -> Option<()> {
-    let (name, mut rest) = line.split_at(memchr(b':', line).filter(|colon| *colon > 0)?);
+    let (name, mut rest) = line.split_at(find(line, b':').filter(|colon| *colon > 0)?);
     let (mut tags, mut has_tags): (&[u8], _) = (&[], false);
     while let [b':', group @ ..] = rest {
         let (values, after) = split_before(group, |byte| byte == b'|');
@@ -159,7 +159,7 @@ fn parse_line<'a>(
             && let Some(start) = rest.windows(2).position(|pair| pair == b"|#")
         {
             tags = &rest[start + 2..];
-            tags = &tags[..memchr(b'|', tags).unwrap_or(tags.len())];
+            tags = &tags[..find(tags, b'|').unwrap_or(tags.len())];
         }
         let mut weight = 1.0;
         while let [b'|', section @ ..] = rest {
@@ -168,7 +168,7 @@ fn parse_line<'a>(
                 (rate, rest) = split_before(section, |byte| byte == b'|' || byte == b':');
                 weight = parse_float(rate).filter(|rate| *rate >= 1e-12)?.recip();
             } else {
-                rest = &section[memchr(b'|', section).unwrap_or(section.len())..];
+                rest = &section[find(section, b'|').unwrap_or(section.len())..];
             }
         }
         if name.len() + tags.len() > SERIES_BYTES_MAX {

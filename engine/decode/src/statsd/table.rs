@@ -4,15 +4,15 @@
 //! counted in a hash map, timer values by logarithmic bucket, so memory no longer depends on the rate.
 //!
 //! A series is identified by a randomly seeded 96-bit hash of its key, so that a lookup never reads its name. That
-//! leaves two cache misses, at the bucket and at the series. Values are therefore queued, and the memory for a whole
-//! queue is loaded at once.
+//! leaves two cache misses, at the bucket and at the series. Values are therefore queued, and their memory is
+//! prefetched while the following values are parsed.
 //!
 //! **Overload**: values beyond the limits are dropped and counted.
 
 use std::hash::BuildHasher;
-use std::hint::black_box;
 use std::sync::Arc;
 
+use eventstream_core::memory::prefetch;
 use foldhash::HashMap;
 use foldhash::fast::RandomState;
 use foldhash::quality::FixedState;
@@ -30,6 +30,8 @@ const CELL_BITS: u32 = 40;
 const BUCKET_SHIFT: u32 = 46;
 const QUEUE_VALUES: usize = 64;
 const QUEUE_TEXT_BYTES: usize = 4 * SERIES_BYTES_MAX;
+/// Number of values between the prefetch of a value's bucket and the prefetch of its series.
+const PREFETCH_DISTANCE: usize = 8;
 pub(super) const NEVER: i64 = i64::MIN;
 
 /// The hash of a series' key.
@@ -131,9 +133,14 @@ impl SeriesTable {
         // Without tags, hash the datagram's bytes. Reading the copy would wait for the stores above.
         let text = if tags.is_empty() { name } else { &self.queued_text[start as usize..] };
         let hash = xxh3_128_with_seed(text, self.hasher.hash_one((source, metric_type as u8, name_bytes)));
+        let id = [0, 32, 64].map(|shift| (hash >> shift) as u32);
+        prefetch(&self.buckets[self.bucket(id)]);
+        if let Some(earlier) = self.queue.len().checked_sub(PREFETCH_DISTANCE) {
+            self.prefetch_series(&self.queue[earlier]);
+        }
         self.queue.push(QueuedValue {
             key: Key { source, metric_type, start, name_bytes, tags_bytes },
-            id: [0, 32, 64].map(|shift| (hash >> shift) as u32),
+            id,
             bits: match metric_type {
                 MetricType::Set => FixedState::default().hash_one(metric.text) >> (64 - CELL_BITS),
                 _ => metric.value.to_bits(),
@@ -150,14 +157,17 @@ impl SeriesTable {
         if is_full || is_near_limit { self.apply_queue() } else { Ok(()) }
     }
 
+    /// Prefetches the first series in the bucket of a queued value.
+    #[inline(always)]
+    fn prefetch_series(&self, value: &QueuedValue) {
+        let link = self.buckets[self.bucket(value.id)] as usize;
+        self.series.get(link.saturating_sub(1)).into_iter().for_each(prefetch);
+    }
+
     /// Adds the queued values to their series. Returns the outcome of the last one.
     #[inline(never)]
     pub(super) fn apply_queue(&mut self) -> Result<(), Dropped> {
-        // No unpredictable branch depends on these loads, so the CPU overlaps their cache misses.
-        let links = || self.queue.iter().map(|value| self.buckets[self.bucket(value.id)] as usize);
-        black_box(links().sum::<usize>());
-        let series = links().filter_map(|link| self.series.get(link.saturating_sub(1)));
-        black_box(series.fold(0, |loaded, series| loaded ^ series.next));
+        self.queue.iter().rev().take(PREFETCH_DISTANCE).for_each(|value| self.prefetch_series(value));
         let mut outcome = Ok(());
         for index in 0..self.queue.len() {
             outcome = self.apply(self.queue[index]);
