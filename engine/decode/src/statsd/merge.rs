@@ -99,7 +99,7 @@ impl SeriesMerger {
             let mut values = [Value::Absent; 12];
             (usize::from(!plan.is_per_source)..4).for_each(|field| values[field] = metric.get(field));
             match metric_type {
-                MetricType::Counter => values[4] = Value::number(shares.iter().map(|share| share.measures.sum).sum()),
+                MetricType::Counter => values[4] = Value::number(total(shares.iter().map(|share| share.measures.sum))),
                 MetricType::Gauge => values[4] = Value::number(self.gauge(shares)),
                 MetricType::Set => values[4] = Value::Unsigned(member_count(shares)),
                 MetricType::Timer => values[5..].copy_from_slice(&timer(shares).map(Value::number)),
@@ -123,10 +123,16 @@ impl SeriesMerger {
             measures.clone().filter(|measures| measures.set_ns != NEVER).max_by_key(|measures| measures.set_ns);
         let set_ns = latest.map_or(NEVER, |latest| latest.set_ns);
         let changes = measures.clone().filter(|measures| measures.set_ns == NEVER && measures.updated_ns >= set_ns);
-        *value = latest.map_or(*value, |latest| latest.sum) + changes.map(|measures| measures.sum).sum::<f64>();
+        *value = total(changes.map(|measures| measures.sum).chain([latest.map_or(*value, |latest| latest.sum)]));
         *updated_ns = measures.map(|measures| measures.updated_ns).fold(0, i64::max);
         *value
     }
+}
+
+/// Adds numbers, and stops at the limits of a float. JSON has no infinity, and a gauge would never return from it.
+fn total(numbers: impl Iterator<Item = f64>) -> f64 {
+    let finite = |number: f64| number.clamp(f64::MIN, f64::MAX);
+    finite(numbers.map(finite).sum())
 }
 
 fn member_count(shares: &[Share]) -> u64 {
@@ -138,16 +144,17 @@ fn member_count(shares: &[Share]) -> u64 {
 
 /// Returns the count, sum, minimum, maximum and three quantiles. The ranks are those of the reference statsd.
 fn timer(shares: &[Share]) -> [f64; 7] {
-    let merge = |[count, sum, min, max]: [f64; 4], Share { measures, .. }: &Share| {
-        [count + measures.count, sum + measures.sum, min.min(measures.min), max.max(measures.max)]
+    let merge = |[count, min, max]: [f64; 3], Share { measures, .. }: &Share| {
+        [count + measures.count, min.min(measures.min), max.max(measures.max)]
     };
-    let [count, sum, min, max] = shares.iter().fold([0.0, 0.0, f64::MAX, f64::MIN], merge);
+    let [count, min, max] = shares.iter().fold([0.0, f64::MAX, f64::MIN], merge);
+    let sum = total(shares.iter().map(|share| share.measures.sum));
     let values = shares.iter().flat_map(|share| &share.values);
     let mut values: Vec<_> = values.map(|&(bits, count)| (f64::from_bits(bits), count)).collect();
     values.sort_unstable_by(|a, b| a.0.total_cmp(&b.0));
-    let total: u64 = values.iter().map(|(_, count)| count).sum();
+    let value_count: u64 = values.iter().map(|(_, count)| count).sum();
     let quantile = |percent: u64| {
-        let (rank, mut seen) = ((total * percent + 50) / 100, 0);
+        let (rank, mut seen) = ((value_count * percent + 50) / 100, 0);
         let found = values.iter().find(|(_, count)| {
             seen += count;
             seen >= rank

@@ -115,6 +115,16 @@ fn statsd_aggregates_across_agents_and_flushes() {
 }
 
 #[test]
+fn statsd_sums_stop_at_the_largest_float() {
+    let mut input = Input::of(Decoder::Statsd);
+    input.send("c:1e308:1e308|c\ng:+1e308:+1e308|g\nt:1e308:1e308|ms");
+    let largest = json!({"value": f64::MAX});
+    assert_fields(&input.flush(), &[largest.clone(), largest, json!({"sum": f64::MAX})]);
+    input.send(format!("g:-{:e}|g", f64::MAX));
+    assert_fields(&input.flush(), &[json!({"value": 0})]);
+}
+
+#[test]
 fn quantiles_are_within_one_percent_beyond_the_log() {
     let mut input = Input::new(Spec { max_values: 2000, ..Spec::new(Decoder::Statsd, "metrics") });
     let values: Vec<f64> = (0..20_000).map(|index| 1.0005_f64.powi(index) / 100.0).collect();
