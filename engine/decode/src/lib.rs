@@ -11,7 +11,7 @@
 //!
 //! **Invariant**: every record has exactly one outcome in [`Counts`], and so does every datagram.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 #![warn(missing_docs, unreachable_pub)]
 
 mod aggregation;
@@ -23,6 +23,7 @@ mod flow;
 mod frames;
 mod json;
 mod plan;
+mod prefetch;
 mod processor;
 mod query;
 mod rows;

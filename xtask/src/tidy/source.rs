@@ -1,7 +1,7 @@
 //! Rules for source files.
 
-/// Paths in which unsafe code is allowed: the kernel interface, memory management, the lock-free structures and the
-/// clock. Tests, benchmarks and the XDP program are exempt because they are not part of the engine.
+/// Paths in which unsafe code is allowed: the kernel interface, memory management, the lock-free structures, the clock
+/// and prefetching. Tests, benchmarks and the XDP program are exempt because they are not part of the engine.
 const UNSAFE_ALLOWED: &[&str] = &[
     "engine/nic/",
     "engine/core/src/clock.rs",
@@ -11,6 +11,7 @@ const UNSAFE_ALLOWED: &[&str] = &[
     "engine/core/src/queue/",
     "engine/core/examples/",
     "engine/core/tests/",
+    "engine/decode/src/prefetch.rs",
     "tests/",
     "benches/",
     "ebpf/program/",

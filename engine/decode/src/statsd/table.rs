@@ -12,7 +12,6 @@
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-use eventstream_core::memory::prefetch;
 use foldhash::HashMap;
 use foldhash::fast::RandomState;
 use foldhash::quality::FixedState;
@@ -20,6 +19,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::{Metric, MetricType, SERIES_BYTES_MAX, SeriesPlan};
 use crate::counts::Dropped;
+use crate::prefetch::prefetch;
 use crate::value::Address;
 
 /// Average size of a name and its tags for which there is capacity.

@@ -10,9 +10,8 @@
 
 use std::sync::Arc;
 
-use eventstream_core::memory::prefetch;
-
 use super::{Summary, add, distinct, improve, key};
+use crate::prefetch::prefetch;
 use crate::value::Record;
 
 /// A row starts with the link to the next row in its bucket, its key's length and its credit. Its measures and its key
