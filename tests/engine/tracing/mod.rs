@@ -119,6 +119,7 @@ fn nothing_is_sent_before_retry_after_has_passed() {
     publish_with_id(&engine, Priority::Medium, "orders/new", [1; 16]);
     engine.wait_until("the lost trace", |_| counter(&engine, "traces_lost") == 1);
     publish_with_id(&engine, Priority::Medium, "orders/new", [2; 16]);
+    engine.wait_until("both events", |status| status["ledger"]["events"]["accepted"] == 2);
     let ended = engine.drain();
     ended.assert_balanced();
     assert_eq!(ended.report["counters"]["traces_lost"], 2);
