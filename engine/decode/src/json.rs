@@ -6,9 +6,10 @@ use std::ops::Range;
 
 pub use self::fields::{Field, FieldReader, Fields};
 use crate::counts::Undecodable;
+use crate::scan::plain_prefix;
 use crate::schema::Schema;
 use crate::value::{Address, FieldId, Record, SOURCE, Value};
-use crate::writer::{plain_prefix, utf8_sequence};
+use crate::writer::utf8_sequence;
 
 const DEPTH_MAX: usize = 64;
 

@@ -28,6 +28,7 @@ mod processor;
 mod query;
 mod rows;
 mod scalars;
+mod scan;
 mod schema;
 mod spec;
 mod statsd;

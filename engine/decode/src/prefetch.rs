@@ -3,6 +3,9 @@
 
 #![allow(unsafe_code)]
 
+/// Number of records between the prefetch of a record's hash bucket and the prefetch of the entry that it points to.
+pub(crate) const PREFETCH_DISTANCE: usize = 8;
+
 /// Prefetches the cache line that contains `place`. This is only a performance hint.
 #[inline]
 pub(crate) fn prefetch<T>(place: &T) {

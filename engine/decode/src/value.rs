@@ -124,6 +124,12 @@ pub(crate) fn decimal(text: &[u8]) -> Option<u64> {
     text.iter().try_fold(0, push).filter(|_| !text.is_empty())
 }
 
+/// Clamps to the range of a float. JSON has no infinity, and a sum would never return from it.
+#[inline(always)]
+pub(crate) fn finite(number: f64) -> f64 {
+    number.clamp(f64::MIN, f64::MAX)
+}
+
 /// Parses a finite decimal number.
 #[inline(always)]
 pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {

@@ -6,12 +6,11 @@
 use std::fmt::{self, Write};
 
 use crate::scalars::{self, HEX, HourCache, WINDOW_BYTES, Window, hex};
+use crate::scan::plain_prefix;
 use crate::value::Value;
 
 /// Spare capacity that guarantees that output fits.
 pub(crate) const SLACK_BYTES: usize = WINDOW_BYTES;
-
-const ONES: u64 = u64::from_ne_bytes([1; 8]);
 
 pub(crate) struct Writer<'a> {
     /// The unused part of the buffer. It is emptied by a failed write, so that later writes fail too.
@@ -229,15 +228,6 @@ pub(crate) use key;
 pub(crate) fn utf8_sequence(text: &[u8]) -> Option<&[u8]> {
     let sequence = text.get(..text.first()?.leading_ones().max(2) as usize)?;
     str::from_utf8(sequence).is_ok().then_some(sequence)
-}
-
-/// Returns the number of leading bytes that are ASCII and need no escape in a JSON string.
-#[inline(always)]
-pub(crate) fn plain_prefix(word: u64) -> usize {
-    // A subtraction sets a byte's high bit if the byte is too small. Its borrow can only affect later bytes.
-    let equal = |byte: u8| (word ^ (ONES * u64::from(byte))).wrapping_sub(ONES);
-    let special = word | word.wrapping_sub(ONES * 0x20) | equal(b'"') | equal(b'\\');
-    (special & (ONES * 0x80)).trailing_zeros() as usize / 8
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::table::{Measures, NEVER};
 use super::{Metric, MetricType, SeriesPlan, SeriesTable};
 use crate::rows::{Row, RowWriter, Window};
-use crate::value::{Address, Record, Value};
+use crate::value::{Address, Record, Value, finite};
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Key {
@@ -129,9 +129,7 @@ impl SeriesMerger {
     }
 }
 
-/// Adds numbers, and stops at the limits of a float. JSON has no infinity, and a gauge would never return from it.
 fn total(numbers: impl Iterator<Item = f64>) -> f64 {
-    let finite = |number: f64| number.clamp(f64::MIN, f64::MAX);
     finite(numbers.map(finite).sum())
 }
 

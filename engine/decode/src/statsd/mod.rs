@@ -1,20 +1,19 @@
 //! The statsd decoder, with the DogStatsD extensions. Each value is one record.
 
 mod merge;
-mod scan;
 mod table;
 
 pub use self::merge::Gauge;
 pub(crate) use self::merge::SeriesMerger;
-use self::scan::find;
 pub(crate) use self::table::SeriesTable;
 use crate::counts::Dropped;
 use crate::error::{SpecError, check_interval, check_range};
 use crate::rows::{Column, Role};
+use crate::scan::find;
 use crate::schema::{Kind, Schema};
 use crate::spec::Spec;
 use crate::topic::Topic;
-use crate::value::{Address, FieldId, Record, SOURCE, Value, parse_float, split_before};
+use crate::value::{Address, FieldId, Record, SOURCE, Value, finite, parse_float, split_before};
 
 pub(crate) const FIELDS: [(&str, Kind); 5] = [
     ("source", Kind::Address),
@@ -85,6 +84,14 @@ pub(crate) struct Metric<'a> {
     weight: f64,
 }
 
+impl Metric<'_> {
+    /// Returns the value, corrected by the sample rate if it is a counter's. It is finite, so that no sum becomes NaN.
+    #[inline(always)]
+    fn scaled(&self) -> f64 {
+        if self.metric_type == MetricType::Counter { finite(self.value * self.weight) } else { self.value }
+    }
+}
+
 impl Record for Metric<'_> {
     /// The numbers are positions in [`FIELDS`].
     fn get(&self, field: FieldId) -> Value<'_> {
@@ -105,8 +112,7 @@ impl Record for Metric<'_> {
     }
 
     fn measure(&self, field: FieldId) -> Value<'_> {
-        let is_counter = field == VALUE && self.metric_type == MetricType::Counter;
-        if is_counter { Value::number(self.value * self.weight) } else { self.get(field) }
+        if field == VALUE { Value::number(self.scaled()) } else { self.get(field) }
     }
 }
 

@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::{Metric, MetricType, SERIES_BYTES_MAX, SeriesPlan};
 use crate::counts::Dropped;
-use crate::prefetch::prefetch;
+use crate::prefetch::{PREFETCH_DISTANCE, prefetch};
 use crate::value::Address;
 
 /// Average size of a name and its tags for which there is capacity.
@@ -30,8 +30,6 @@ const CELL_BITS: u32 = 40;
 const BUCKET_SHIFT: u32 = 46;
 const QUEUE_VALUES: usize = 64;
 const QUEUE_TEXT_BYTES: usize = 4 * SERIES_BYTES_MAX;
-/// Number of values between the prefetch of a value's bucket and the prefetch of its series.
-const PREFETCH_DISTANCE: usize = 8;
 pub(super) const NEVER: i64 = i64::MIN;
 
 /// The hash of a series' key.
@@ -84,7 +82,7 @@ const _: () = assert!(size_of::<Series>() == 64);
 struct QueuedValue {
     key: Key,
     id: Id,
-    /// The bits of the value, or the hash of a set's member.
+    /// The bits of the scaled value, or the hash of a set's member.
     bits: u64,
     weight: f64,
     is_relative: bool,
@@ -143,7 +141,7 @@ impl SeriesTable {
             id,
             bits: match metric_type {
                 MetricType::Set => FixedState::default().hash_one(metric.text) >> (64 - CELL_BITS),
-                _ => metric.value.to_bits(),
+                _ => metric.scaled().to_bits(),
             },
             weight,
             is_relative: matches!(metric.text, [b'+' | b'-', ..]),
@@ -188,9 +186,8 @@ impl SeriesTable {
         }
         let (measures, value) = (&mut self.series[index].measures, f64::from_bits(bits));
         match key.metric_type {
-            MetricType::Counter => measures.sum += value * weight,
             MetricType::Gauge if !is_relative => (measures.sum, measures.set_ns) = (value, arrival_ns),
-            MetricType::Gauge => measures.sum += value,
+            MetricType::Counter | MetricType::Gauge => measures.sum += value,
             MetricType::Timer => {
                 measures.sum += value;
                 (measures.min, measures.max) = (measures.min.min(value), measures.max.max(value));

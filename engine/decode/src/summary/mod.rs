@@ -21,7 +21,7 @@ use crate::rows::{Column, Role};
 use crate::schema::{Kind, Schema, shown};
 use crate::spec::{Spec, SummarySpec};
 use crate::topic::Topic;
-use crate::value::{FieldId, Value};
+use crate::value::{FieldId, Value, finite};
 
 const LIST_MAX: usize = 8;
 const KEYS_MAX: usize = 4_000_000;
@@ -137,7 +137,7 @@ impl Summary {
 fn add([whole, rest]: &mut [u64; 2], value: Value<'_>) {
     match value {
         Value::Unsigned(number) if number <= u64::MAX - *whole => *whole += number,
-        _ => *rest = (f64::from_bits(*rest) + value.as_f64().unwrap_or(0.0)).to_bits(),
+        _ => *rest = finite(f64::from_bits(*rest) + value.as_f64().unwrap_or(0.0)).to_bits(),
     }
 }
 

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use super::{Summary, add, distinct, improve, key};
-use crate::prefetch::prefetch;
+use crate::prefetch::{PREFETCH_DISTANCE, prefetch};
 use crate::value::Record;
 
 /// A row starts with the link to the next row in its bucket, its key's length and its credit. Its measures and its key
@@ -26,8 +26,6 @@ const OTHER: usize = 0;
 /// follow.
 const BUCKET: usize = NEXT;
 const QUEUE_RECORDS: usize = 64;
-/// Number of records between the prefetch of a record's bucket and the prefetch of its row.
-const PREFETCH_DISTANCE: usize = 8;
 
 pub(crate) struct SummaryTable {
     pub(crate) summary: Arc<Summary>,

@@ -21,6 +21,16 @@ fn key(index: usize) -> Value {
         .unwrap_or_else(|| json!("x".repeat(index - 4)))
 }
 
+#[test]
+fn sums_stop_at_the_largest_float() {
+    let mut input = input(8, None);
+    for (agent, key, n) in [(0, "up", 1e308), (0, "both", 1e308), (1, "both", -1e308)].repeat(2) {
+        input.send_to(agent, 1, json!({"k": key, "n": n}).to_string());
+    }
+    let sums: Vec<_> = input.flush().iter().map(|row| row["n"].as_f64()).collect();
+    assert_eq!(sums, [Some(f64::MAX), Some(0.0)]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 

@@ -122,6 +122,8 @@ fn statsd_sums_stop_at_the_largest_float() {
     assert_fields(&input.flush(), &[largest.clone(), largest, json!({"sum": f64::MAX})]);
     input.send(format!("g:-{:e}|g", f64::MAX));
     assert_fields(&input.flush(), &[json!({"value": 0})]);
+    input.send("c:1e308:-1e308|c|@0.1");
+    assert_fields(&input.flush(), &[json!({"value": 0})]);
 }
 
 #[test]
