@@ -21,6 +21,10 @@ const SEARCH_STEPS: usize = 4;
 const SEARCH_FACTOR: f64 = 2.5;
 /// Maximum number of trials if all of them lose records.
 const TRIALS_MAX: usize = 10;
+/// Maximum number of attempts at one rate. A pause of the virtual machine overflows the link's queue at any rate.
+const ATTEMPTS_MAX: usize = 5;
+/// The largest share of the records that such a pause can explain. A trial that loses more is not repeated.
+const PAUSE_LOSS_MAX: f64 = 0.02;
 
 /// One load, with what became of it.
 struct Trial {
@@ -77,15 +81,27 @@ impl Environment<'_> {
                 _ => {}
             }
             let per_s = (low * high).sqrt();
-            let trial = self.trial(work, Some(per_s as u64), candidate, seconds)?;
-            if trial.is_lossless(work) {
-                (low, best) = (per_s, Some(trial.round));
-            } else {
-                high = per_s;
+            match self.lossless_trial(work, per_s as u64, candidate, seconds)? {
+                Some(round) => (low, best) = (per_s, Some(round)),
+                None => high = per_s,
             }
         }
         let best = best.map(|round| Round { is_paced: false, ..round });
         best.ok_or_else(|| Error::failed(format!("it loses records even at {high:.0} per second")))
+    }
+
+    /// Returns the first attempt at `per_s` that loses nothing.
+    fn lossless_trial(&self, work: Work, per_s: u64, candidate: &Candidate, seconds: f64) -> Result<Option<Round>> {
+        for _ in 0..ATTEMPTS_MAX {
+            let trial = self.trial(work, Some(per_s), candidate, seconds)?;
+            if trial.is_lossless(work) {
+                return Ok(Some(trial.round));
+            }
+            if (trial.round.received.events as f64) < (1.0 - PAUSE_LOSS_MAX) * trial.sent.events as f64 {
+                break;
+            }
+        }
+        Ok(None)
     }
 
     fn trial(&self, work: Work, per_s: Option<u64>, candidate: &Candidate, seconds: f64) -> Result<Trial> {
