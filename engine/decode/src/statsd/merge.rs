@@ -129,6 +129,7 @@ impl SeriesMerger {
     }
 }
 
+/// Adds the sums of several agents. Each is clamped first, because opposite infinities would add up to NaN.
 fn total(numbers: impl Iterator<Item = f64>) -> f64 {
     finite(numbers.map(finite).sum())
 }
