@@ -76,12 +76,14 @@ const DEMAND_PERCENT_MAX: u64 = 10_000;
 impl Progress {
     /// Estimates how busy the busiest thread would have been if no events had been shed, in percent.
     ///
-    /// The estimate is the thread's utilization since `before`, multiplied by `accepted / (accepted - shed)`.
+    /// The estimate is the thread's utilization since `before`, multiplied by `accepted / (accepted - shed)`. If
+    /// hardly any event was kept, the utilization is the cost of shedding, and is not extrapolated.
     fn demand_percent(&self, before: &Self) -> u32 {
         let elapsed = self.now.saturating_sub(before.now).max(1);
         let busy = self.busy_ns.iter().zip(&before.busy_ns).map(|(now, before)| now.saturating_sub(*before)).max();
         let accepted = self.accepted - before.accepted;
         let kept = accepted.saturating_sub(self.shed.saturating_sub(before.shed)).max(1);
+        let kept = if kept < accepted / 20 || kept == 1 { accepted.max(1) } else { kept };
         let needed = u128::from(busy.unwrap_or(0)) * u128::from(accepted.max(kept)) / u128::from(kept);
         (needed * 100 / u128::from(elapsed)).min(u128::from(DEMAND_PERCENT_MAX)) as u32
     }
@@ -346,6 +348,13 @@ impl Observers {
 mod tests {
     use super::*;
     use crate::memory::{PoolSpec, Region};
+
+    #[test]
+    fn shedding_every_event_does_not_count_as_demand() {
+        let before = Progress { busy_ns: vec![0], ..Progress::default() };
+        let now = Progress { now: 1000, accepted: 5000, shed: 5000, busy_ns: vec![100], ..Progress::default() };
+        assert_eq!(Observers::default().inputs(&before, &now).demand_percent, 10);
+    }
 
     #[test]
     fn a_queue_blocked_on_the_log_does_not_count_as_load() {
