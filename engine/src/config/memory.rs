@@ -4,6 +4,10 @@ use super::findings::Findings;
 use super::{Config, rules};
 
 const MIB: u64 = 1 << 20;
+/// Default size of the backlog, and of the UMEM of all NIC queues together.
+pub(super) const BUDGET_BYTES: u64 = 256 * MIB;
+/// Each of these two budgets is at most one part in this many of the memory limit.
+const BUDGET_SHARE: u64 = 8;
 /// All searches together may use one part in this many of the memory limit.
 const SEARCHES_SHARE: u64 = 8;
 /// Memory that a search uses for reading the log and sending its result, in addition to `search.memory_bytes`.
@@ -78,6 +82,11 @@ impl Config {
              kernel may then kill it. Raise the limit, or lower limits.frame_bytes",
             needed_bytes.div_ceil(MIB)
         ));
+    }
+
+    /// Returns the default size of the backlog, and of the UMEM of all NIC queues together.
+    pub(crate) fn budget_bytes(&self) -> u64 {
+        self.places.memory_limit_bytes.map_or(BUDGET_BYTES, |limit| BUDGET_BYTES.min(limit / BUDGET_SHARE))
     }
 
     /// Returns the limit for the backlogs of all subscribers together, if there is one.
