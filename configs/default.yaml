@@ -403,8 +403,8 @@ retry:
   queue_depth: 1024
 
 # Spill pools, to which events are copied when their worker already holds its share of a frame pool. When a spill pool
-# is full, UDP events wait (see control.burst_ms) or are dead-lettered as link_full. TCP events stay in their slots, and
-# the engine stops reading events of that class. TCP events are dead-lettered only if their worker has stalled.
+# is full, UDP events wait in the backlog. TCP events stay in their slots, and the engine stops reading events of that
+# class. TCP events are dead-lettered only if their worker has stalled.
 spill:
   # Size of each class's spill pool, at least twice limits.frame_bytes.
   # 65536..=4294967296 (bytes)
@@ -677,7 +677,7 @@ layout:
   # up to 256 runners
   runners: []
 
-# The control socket, and the thresholds for load shedding.
+# The control socket, and the response to stalls and overloads. See docs/flow-control.md.
 control:
   # Path of the socket that commands such as `eventstream status` connect to. null: /run/eventstream/control.sock. If
   # that directory is not writable, the socket goes under $XDG_RUNTIME_DIR, or under /tmp/runtime-UID if there is no
@@ -685,34 +685,37 @@ control:
   # null or an absolute path
   socket: null
 
-  # How often the engine compares its measurements with the thresholds.
+  # How often the engine updates its state.
   # 10..=10000 (ms)
   evaluate_ms: 100
 
-  # Minimum time in an overload state before the engine steps back down.
+  # Minimum time in a state that a threshold has set.
   # 0..=600000 (ms)
   dwell_ms: 1000
 
-  # A burst of datagrams waits in the socket buffer or RX ring while its worker is making progress. This is how long the
-  # burst may block other classes or priorities in the same buffer or ring. It is also how long queue depth, pool use or
-  # latency must stay above a threshold before the engine sheds events. Both timers expire immediately if the kernel
-  # drops datagrams during the wait.
+  # How long the backlog may grow while work completes. After that, the engine sheds the excess and keeps about 100 ms of
+  # work. A stall does not count. This is also how long a measurement must stay above a threshold that you have set.
   # 0..=600000 (ms, 0: datagrams never wait)
   burst_ms: 5000
 
-  # The engine stops shedding only if its busiest data thread would be at most this busy with the shed events added
-  # back. Queue depth cannot show this, because queues are short while events are being shed. After 60 times dwell_ms,
-  # the engine tries to stop shedding anyway.
+  # Memory for UDP events that wait for a stalled or slow disk, handler or cluster. It is used only while they wait.
+  # Under a cgroup memory limit, the default is at most an eighth of that limit.
+  # 2097152..=4294967296 (bytes)
+  backlog_bytes: 268435456
+
+  # The engine leaves a state that a threshold has set only if its busiest data thread would be at most this busy with
+  # the shed events added back. After 60 times dwell_ms, it tries anyway.
   # 0..=100 (percent, 0: disabled)
   readmit_percent: 80
 
-  # Thresholds for the dropping state, which sheds UDP events of batch and low priority to the dead letter queue. The
-  # engine enters the state when any measurement reaches its `enter` value, and leaves it when all are at or below their
-  # `leave` values. `leave` must be less than `enter`. Set a measurement to `off` to ignore it.
+  # Optional thresholds that set the dropping state, which sheds all UDP events of batch and low priority. A measurement
+  # is ignored if it is `off` or has the two values listed here, so by default the engine sheds only the excess. It
+  # enters the state when any measurement reaches its `enter` value, and leaves it when all are at or below their
+  # `leave` values. `leave` must be less than `enter`.
   dropping:
     # Fill level of the fullest queue between two stages.
     queue_depth_percent:
-      # Level at which shedding starts. The default is above the level that normal bursts reach.
+      # Level at which shedding starts.
       # 0..=100 (percent)
       enter: 75
       # Level at which shedding can stop. Keep it well below `enter`, so that the state does not flap.
@@ -728,7 +731,7 @@ control:
       leave: 75
     # Time from arrival to the handler for the slowest worker's most recent events. An idle worker counts as 0.
     worker_latency_ms:
-      # Latency at which shedding starts. The default is far above the scheduling delay on a busy machine.
+      # Latency at which shedding starts.
       # 0..=3600000 (ms)
       enter: 100
       # Latency at which shedding can stop.
@@ -737,14 +740,14 @@ control:
     # Events lost or dead-lettered as `link_full`, per million accepted in the interval. This excludes shed events, and
     # datagrams that the kernel dropped.
     loss_per_million:
-      # Loss rate at which shedding starts. Some loss is normal near full capacity, but 10% indicates an overload.
+      # Loss rate at which shedding starts.
       # 0..=1000000 (per million)
       enter: 100000
       # Loss rate at which shedding can stop.
       # 0..=1000000 (per million)
       leave: 10000
 
-  # Thresholds for the emergency state, which sheds all UDP events except critical ones. Each `enter` value must be
+  # The same for the emergency state, which sheds all UDP events except critical ones. Each `enter` value must be
   # higher than the corresponding value under `dropping`.
   emergency:
     # Fill level of the fullest queue between two stages.

@@ -223,7 +223,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The event log makes no progress, although the disk reports no error.
-          description: Check the data disk. TCP publishers are blocked, and UDP events are lost once the queues are full.
+          description: Check the data disk. TCP publishers are blocked, and UDP events are lost once the backlog is full.
+
+      - alert: EventStreamBacklogOld
+        expr: eventstream_backlog_age_seconds > 10
+        labels: {severity: warning}
+        annotations:
+          summary: "Events have been waiting in memory for {{ $value | humanizeDuration }}."
+          description: Check the disk, the handler and the cluster. A crash would lose these events.
+
+      - alert: EventStreamUncertainDuplicates
+        expr: increase(eventstream_uncertain_duplicates_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} events were dropped as duplicates after a backlog older than dedup.window_ms."
+          description: If senders reuse ids after the window, resend their events. See docs/flow-control.md.
 
       - alert: EventStreamLogCorrupt
         expr: eventstream_log_corrupt_segments > 0

@@ -71,6 +71,8 @@ pub mod handover;
 #[doc(hidden)]
 pub mod ingest;
 #[doc(hidden)]
+pub mod overload;
+#[doc(hidden)]
 pub mod search;
 #[doc(hidden)]
 pub mod storage;

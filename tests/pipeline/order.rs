@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use eventstream::control::State;
-use eventstream::dispatch::{BurstLimits, TopicEntry};
+use eventstream::dispatch::TopicEntry;
 use eventstream::frame::{Class, FrameHeader, Priority, encode};
 use eventstream::metrics::{Counter, Ledger};
 use eventstream::worker::Outcome;
@@ -87,7 +87,7 @@ fn spec(seed: u64, plan: Plan) -> PipelineSpec {
         workers: [2, 2, 1],
         spsc_depth: 16,
         // With even seeds, events wait for capacity instead of being dead-lettered.
-        bursts: seed.is_multiple_of(2).then_some(BurstLimits { blocking_ns: 1_000_000_000, drain_ns: 1_000_000_000 }),
+        backlog_slots: if seed.is_multiple_of(2) { 16 } else { 0 },
         dedup: [false; 3],
         topics: if plan.retries { strict_topics() } else { Vec::new() },
         ..PipelineSpec::default()

@@ -12,7 +12,7 @@ use eventstream::acks::{AckSender, AckStatus};
 use eventstream::control::{State, StateCell};
 use eventstream::dedup::{Claimer, DedupConfig, DedupTable, GapTable};
 use eventstream::dispatch::{
-    BurstLimits, Dispatcher, DispatcherSpec, Link, LinkSpec, SourceAccount, SpillPool, TopicEntry, TopicTableCell,
+    BacklogSpec, Dispatcher, DispatcherSpec, Link, LinkSpec, SourceAccount, SpillPool, TopicEntry, TopicTableCell,
     WindowLimits,
 };
 use eventstream::frame::{Class, FrameHeader, Limits, Parser, Priority, Transport, encode};
@@ -20,7 +20,8 @@ use eventstream::ingest::memory::{MemoryBackend, MemorySender};
 use eventstream::ingest::{IngestAgent, Intake, IntakeSpec};
 use eventstream::memory::{Event, FramePool, Frames, PoolGauges, PoolSpec, Region};
 use eventstream::metrics::{Counter, CounterBlock, Ledger, Processed, Totals};
-use eventstream::queue::{Backpressure, Feedback, Progress, mpsc, spsc};
+use eventstream::overload::{BacklogGauges, ShedNote, shed_notes};
+use eventstream::queue::{Feedback, Progress, mpsc, spsc};
 use eventstream::runtime::agent::Agent;
 use eventstream::runtime::clock::{Clock, Nanos};
 use eventstream::runtime::invoker::Invoker;
@@ -31,6 +32,10 @@ pub use crate::handler::FnHandler;
 
 /// Initial clock value, large enough that earlier deadlines do not underflow.
 pub const START_NS: Nanos = 1_000_000_000_000;
+
+pub const BACKLOG_SLOT_BYTES: usize = 4096;
+/// Time limit of a graceful shutdown.
+pub const DRAIN_NS: Nanos = 1_000_000_000;
 
 /// Pipeline settings. The defaults are small, so that tests can reach every limit.
 pub struct PipelineSpec {
@@ -53,8 +58,11 @@ pub struct PipelineSpec {
     pub spill_slots: usize,
     pub spill_slot_bytes: usize,
     pub stall_ns: Nanos,
-    /// Turns backpressure on the sources on.
-    pub bursts: Option<BurstLimits>,
+    /// Number of slots in the backlog, each of [`BACKLOG_SLOT_BYTES`]. Zero disables the backlog.
+    pub backlog_slots: usize,
+    pub burst_ns: Nanos,
+    /// Whether the workers count as sharing a thread, and so as one bottleneck.
+    pub shares_thread: bool,
     pub retry: RetryPolicy,
     pub retry_depth: usize,
     pub dedup: [bool; 3],
@@ -89,7 +97,9 @@ impl Default for PipelineSpec {
             spill_slots: 4,
             spill_slot_bytes: 2048,
             stall_ns: 1_000_000_000,
-            bursts: None,
+            backlog_slots: 0,
+            burst_ns: 5_000_000_000,
+            shares_thread: false,
             retry: RetryPolicy { max_attempts: 3, backoff_initial_ns: 10_000_000, backoff_max_ns: 1_000_000_000 },
             retry_depth: 16,
             dedup: [false, true, false],
@@ -115,7 +125,8 @@ struct Observed {
     pools: Vec<(String, Arc<PoolGauges>)>,
     /// Dispatcher feedback, indexed by source.
     feedback: Vec<Arc<Feedback>>,
-    backpressure: Vec<Arc<Backpressure>>,
+    backlog: Arc<BacklogGauges>,
+    shed_notes: Option<spsc::Consumer<ShedNote>>,
     stalled_links: Arc<AtomicU64>,
     worker_depths: Vec<(Class, spsc::Depth<Event>)>,
     dead_letter_depths: Vec<spsc::Depth<DeadLetter>>,
@@ -161,6 +172,7 @@ struct Pools {
     spill: [FramePool; 3],
     retries: Vec<(Class, FramePool)>,
     windows: Vec<FramePool>,
+    backlog: Option<FramePool>,
 }
 
 impl Pools {
@@ -182,7 +194,8 @@ impl Pools {
             .collect();
         let windowed = if spec.window_slots > 0 { spec.workers[Class::Batch as usize] } else { 0 };
         let windows = (0..windowed).map(|_| pool(spec.window_slots, spec.spill_slot_bytes, false)).collect();
-        Self { sources, spill, retries, windows }
+        let backlog = (spec.backlog_slots > 0).then(|| pool(spec.backlog_slots, BACKLOG_SLOT_BYTES, false));
+        Self { sources, spill, retries, windows, backlog }
     }
 
     fn named(&self) -> impl Iterator<Item = (String, &FramePool)> {
@@ -190,7 +203,8 @@ impl Pools {
         let spill = Class::ALL.iter().zip(&self.spill).map(|(class, pool)| (format!("spill {class}"), pool));
         let retries = self.retries.iter().map(|(class, pool)| (format!("retry {class}"), pool));
         let windows = self.windows.iter().map(|pool| ("windows".to_owned(), pool));
-        sources.chain(spill).chain(retries).chain(windows)
+        let backlog = self.backlog.iter().map(|pool| ("backlog".to_owned(), pool));
+        sources.chain(spill).chain(retries).chain(windows).chain(backlog)
     }
 }
 
@@ -217,7 +231,6 @@ impl Maker<'_> {
         let mut senders = Vec::new();
         for (index, (pool, queue)) in pools.into_iter().zip(queues).enumerate() {
             self.observed.feedback.push(Arc::default());
-            self.observed.backpressure.push(Arc::default());
             let (sender, backend) = MemoryBackend::new();
             let parser = parser(self.spec.max_priority);
             let intake = Intake::new(IntakeSpec { pool, queue, parser, waker: None });
@@ -234,7 +247,7 @@ impl Maker<'_> {
         &mut self,
         queue: mpsc::Consumer<Event>,
         links: Vec<Link>,
-        spill: [FramePool; 3],
+        (spill, backlog): ([FramePool; 3], Option<FramePool>),
         topics: Arc<TopicTableCell>,
     ) {
         let account = |(index, feedback): (usize, &Arc<Feedback>)| SourceAccount {
@@ -244,6 +257,7 @@ impl Maker<'_> {
             feedback: feedback.clone(),
         };
         let accounts = self.observed.feedback.iter().enumerate().map(account).collect();
+        let threads = (0..links.len()).map(|link| if self.spec.shares_thread { 0 } else { link }).collect();
         let spec = DispatcherSpec {
             name: "dispatcher".into(),
             queue,
@@ -260,10 +274,12 @@ impl Maker<'_> {
             clock: self.clock.clone(),
         };
         let mut agent = Dispatcher::new(spec);
-        if let Some(limits) = self.spec.bursts {
-            agent = agent.with_backpressure((0..=u8::MAX).zip(self.observed.backpressure.clone()).collect(), limits);
+        if let Some(pool) = backlog {
+            let ((notes, noted), gauges) = (shed_notes(), self.observed.backlog.clone());
+            self.observed.shed_notes = Some(noted);
+            let burst_ns = self.spec.burst_ns;
+            agent = agent.with_backlog(BacklogSpec { pool, burst_ns, drain_ns: DRAIN_NS, threads, gauges, notes });
         }
-        self.observed.pending.push(agent.parked_gauge());
         self.observed.blocks.push(agent.counters().block());
         self.observed.stalled_links = agent.stalled_links_gauge();
         self.agents.push(Box::new(agent));
@@ -330,7 +346,7 @@ impl Pipeline {
             agents: Vec::new(),
         };
         maker.observed.pools = pools.named().map(|(name, pool)| (name, pool.gauges())).collect();
-        let Pools { sources, spill, retries, windows } = pools;
+        let Pools { sources, spill, retries, windows, backlog } = pools;
         let (producers, consumer) = mpsc::queue(spec.mpsc_depth, sources.len());
         let ingest_depth = consumer.depth();
         let senders = maker.sources(sources, producers);
@@ -364,7 +380,7 @@ impl Pipeline {
                 workers.push((format!("{class}-{index}"), class, parts));
             }
         }
-        maker.dispatcher(consumer, links, spill, topics.clone());
+        maker.dispatcher(consumer, links, (spill, backlog), topics.clone());
         workers.into_iter().for_each(|(name, class, parts)| maker.worker(name, class, parts));
         let dead_letters = maker.dead_letter_agent();
         let agents = maker.agents.iter().map(|agent| agent.name().to_owned()).collect();
@@ -432,6 +448,7 @@ impl Pipeline {
             transactional: depth(Class::Transactional),
             batch: depth(Class::Batch),
         };
+        stages.backlog = self.observed.backlog.events.load(Ordering::Acquire);
         stages.ingest_queue = self.ingest_depth.len();
         stages.waiting_at_ingest = sum(&self.observed.pending);
         stages.dead_letter_queues = self.observed.dead_letter_depths.iter().map(spsc::Depth::len).sum();
@@ -469,9 +486,16 @@ impl Pipeline {
         self.observed.feedback[source].read()
     }
 
-    /// Returns the backpressure signals of a source.
-    pub fn backpressure(&self, source: usize) -> &Backpressure {
-        &self.observed.backpressure[source]
+    pub fn backlog(&self) -> &BacklogGauges {
+        &self.observed.backlog
+    }
+
+    /// Returns the dispatcher's notes about shed events since the last call.
+    pub fn take_shed_notes(&mut self) -> Vec<ShedNote> {
+        let Some(ring) = &mut self.observed.shed_notes else { return Vec::new() };
+        let notes = std::iter::from_fn(|| ring.take()).collect();
+        ring.release();
+        notes
     }
 
     /// Returns the number of links with stalled workers, as of the dispatcher's last housekeeping.

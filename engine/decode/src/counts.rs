@@ -81,6 +81,8 @@ named! {
         Malformed = "malformed",
         /// A DogStatsD event or service check.
         Unsupported = "unsupported",
+        /// The record was shed, because decoding could not keep up.
+        Overload = "overload",
     }
 }
 
@@ -148,6 +150,7 @@ impl Counts {
         self.0[counter as usize] += 1;
     }
 
+    #[inline]
     pub(crate) fn count_dropped(&mut self, reason: Dropped) {
         self.0[DROPPED + reason as usize] += 1;
     }

@@ -51,7 +51,7 @@ pub use flow::{
 pub use frames::{FRAME_HEADER_BYTES, events};
 pub use json::{Field, FieldReader, Fields};
 pub use plan::Plan;
-pub use processor::{Processor, Step};
+pub use processor::{Processor, Shed, Step};
 pub use query::{PayloadQuery, TextFilter};
 pub use rows::{Cell, Column, Report, Role, Row, Window};
 pub use spec::{Decoder, Keep, Spec, SummarySpec};

@@ -25,6 +25,19 @@ pub enum Step {
     Done(Option<Undecodable>),
 }
 
+/// The work that an overloaded agent skips for a payload. Its records are still counted, and templates, options and
+/// sequence numbers are still read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shed {
+    /// No work is skipped.
+    #[default]
+    Nothing,
+    /// Records count in summaries, but do not become events.
+    Events,
+    /// Records are dropped. The exception is statsd gauges, because later values can be relative to them.
+    Records,
+}
+
 enum State {
     Syslog,
     Flow(Box<FlowDecoder>),
@@ -48,6 +61,7 @@ struct Stages {
     counts: Counts,
     tables: Vec<Partial>,
     sampler: Sampler,
+    shed: Shed,
     origin: OriginCache,
     frames: FrameWriter,
 }
@@ -70,6 +84,7 @@ impl Processor {
             counts: Counts::default(),
             tables: plan.aggregations().iter().map(Aggregation::partial).collect(),
             sampler: Sampler::new(if let Keep::OneIn(count) = spec.keep { count.into() } else { 1 }),
+            shed: Shed::Nothing,
             origin: OriginCache::default(),
             frames: FrameWriter::new(spec.event_bytes_max),
         };
@@ -89,9 +104,20 @@ impl Processor {
     pub fn start(&mut self, source: [u8; 16], now_ns: i64) {
         debug_assert!(self.outcome.is_some() && !self.stages.frames.has_pending());
         (self.source, self.now_ns, self.outcome) = (Address(u128::from_be_bytes(source)), now_ns, None);
+        self.stages.shed = Shed::Nothing;
         if let State::Flow(decoder) = &mut self.state {
             decoder.start(self.source, now_ns);
         }
+    }
+
+    /// Skips work for the payload that has just been [started](Self::start).
+    pub fn shed(&mut self, shed: Shed) {
+        self.stages.shed = shed;
+    }
+
+    /// Returns the counts since the last call to [`take_counts`](Self::take_counts).
+    pub fn counts(&self) -> &Counts {
+        &self.stages.counts
     }
 
     /// Processes `payload`, and writes its events to `buffer` as frames. Returns their total size.
@@ -177,16 +203,21 @@ fn filter_and_summarize(plan: &Plan, tables: &mut [Partial], counts: &mut Counts
 fn admit(
     plan: &Plan,
     tables: &mut [Partial],
-    sampler: &mut Sampler,
+    (sampler, shed): (&mut Sampler, Shed),
     counts: &mut Counts,
     record: &impl Record,
 ) -> bool {
+    if shed == Shed::Records {
+        counts.count_dropped(Dropped::Overload);
+        return false;
+    }
     if !filter_and_summarize(plan, tables, counts, record) {
         return false;
     }
     match plan.spec.keep {
         Keep::None => counts.count(Counter::SummarizedOnly),
         Keep::OneIn(_) if !sampler.picks() => counts.count(Counter::SampledOut),
+        _ if shed == Shed::Events => counts.count_dropped(Dropped::Overload),
         _ => return true,
     }
     false
@@ -194,11 +225,12 @@ fn admit(
 
 impl Stages {
     fn statsd(&mut self, datagram: &[u8], source: Address, now_ns: i64) -> Result<bool, Undecodable> {
-        let Self { plan, tables, counts, .. } = self;
+        let Self { plan, tables, counts, shed, .. } = self;
         let mut result = Ok(true);
         statsd::parse(datagram, source, &plan.schema, |metric| {
             counts.count(Counter::Decoded);
             let outcome = match metric {
+                Ok(metric) if *shed == Shed::Records && !metric.is_gauge() => Err(Dropped::Overload),
                 Ok(metric) if !filter_and_summarize(plan, tables, counts, metric) => return,
                 Ok(metric) => match tables.last_mut() {
                     Some(Partial(Table::Series(table))) => table.add(metric, now_ns),
@@ -226,10 +258,10 @@ struct Output<'a> {
 
 impl Output<'_> {
     fn syslog(&mut self, text: &[u8], source: Address, now_ns: i64) -> bool {
-        let Stages { plan, counts, tables, sampler, frames, .. } = self.stages;
+        let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
         let message = syslog::Message::new(text, source, &plan.spec.time_zone, now_ns);
         counts.count(Counter::Decoded);
-        if admit(plan, tables, sampler, counts, &message) {
+        if admit(plan, tables, (sampler, *shed), counts, &message) {
             let mut text_bytes_max = None;
             let is_kept = loop {
                 let is_kept = frames.write(plan, &message, &mut self.target, |buffer, cache| {
@@ -249,9 +281,9 @@ impl Output<'_> {
     }
 
     fn json(&mut self, record: &impl Record, payload: &[u8]) -> bool {
-        let Stages { plan, counts, tables, sampler, frames, .. } = self.stages;
+        let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
         counts.count(Counter::Decoded);
-        if admit(plan, tables, sampler, counts, record) {
+        if admit(plan, tables, (sampler, *shed), counts, record) {
             let is_kept = frames.write(plan, record, &mut self.target, |buffer, _| {
                 buffer.get_mut(..payload.len())?.copy_from_slice(payload);
                 Some(payload.len())
@@ -277,8 +309,8 @@ impl Output<'_> {
 impl Sink for Output<'_> {
     #[inline(always)]
     fn flow(&mut self, flow: &Flow<'_>) -> bool {
-        let Stages { plan, counts, tables, sampler, .. } = self.stages;
-        !admit(plan, tables, sampler, counts, flow) || self.keep_flow(flow)
+        let Stages { plan, counts, tables, sampler, shed, .. } = self.stages;
+        !admit(plan, tables, (sampler, *shed), counts, flow) || self.keep_flow(flow)
     }
 
     #[inline(always)]

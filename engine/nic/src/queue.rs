@@ -31,9 +31,6 @@ pub const BURST: usize = 32;
 /// free entries counts as full.
 const FILL_BURST: usize = 32;
 
-/// Number of slots reserved for copying payloads: enough for two bursts of datagrams.
-const KEPT_FOR_COPIES: usize = 2 * BURST;
-
 /// A packet in a slot.
 #[derive(Debug)]
 pub struct Received {
@@ -102,9 +99,10 @@ impl<R: Rings> XskQueue<R> {
         }
     }
 
-    /// Withholds some slots from the kernel, so that the agent always has slots to copy a datagram's lines into.
+    /// Withholds an eighth of the slots from the kernel, so that the agent always has slots for a datagram's lines and
+    /// records. The later stages must hold fewer than that.
     pub fn keep_for_copies(&mut self, pool: &FramePool) {
-        self.kept = KEPT_FOR_COPIES.min(pool.slots() / 8);
+        self.kept = pool.slots() / 8;
     }
 
     /// Returns the handle through which the control thread replaces this queue's rings.
@@ -275,6 +273,12 @@ impl<R: Rings> XskQueue<R> {
     #[inline]
     pub fn is_starving(&self, pool: &FramePool) -> bool {
         self.lacks_frames && pool.kernel() < pool.slots() / 8
+    }
+
+    /// Returns how full the queue is, from 0 to 1. It holds as many packets as the rx ring and the kernel's frames allow.
+    pub fn fill_level(&self, pool: &FramePool) -> f32 {
+        let (waiting, ring_size) = self.rings.rx_depth();
+        waiting as f32 / ring_size.min(pool.kernel() as u32).max(1) as f32
     }
 
     /// Returns the combined statistics of the queue's current and previous sockets.

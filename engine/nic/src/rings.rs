@@ -74,6 +74,11 @@ pub trait Rings: Send {
         None
     }
 
+    /// Returns the number of descriptors that wait after the last [`receive`](Self::receive), and the rx ring's size.
+    fn rx_depth(&self) -> (u32, u32) {
+        (0, 1)
+    }
+
     /// Returns whether [`receive`](Self::receive) may find a descriptor.
     fn has_packets(&self) -> bool {
         true

@@ -325,6 +325,11 @@ impl Rings for XskRings {
         (index < count).then(|| self.descriptor_at(self.received.wrapping_add(index as u32)))
     }
 
+    fn rx_depth(&self) -> (u32, u32) {
+        // Relaxed: the count is only a hint, and no entry is read through it.
+        (self.rx.producer().load(Ordering::Relaxed).wrapping_sub(self.received).min(self.rx.size()), self.rx.size())
+    }
+
     #[inline]
     fn has_packets(&self) -> bool {
         // Relaxed: `receive` reloads the index before it uses any entry.

@@ -93,7 +93,7 @@ impl StatusLine {
         let (then, before) = self.last.replace((report.seconds, now)).unwrap_or_default();
         let seconds = (report.seconds - then).max(1e-3);
         let rate = |now: u64, before: u64| short(now.saturating_sub(before) as f64 / seconds);
-        let queued: u64 = report.depths.values().sum();
+        let queued: u64 = report.depths.values().sum::<u64>() + report.backlog.events;
         let pool = &report.frames;
         let latency = &report.latency_ns.rx_to_handler;
         let loads = report.runners.iter().map(|runner| (runner.busy_ns, runner.elapsed_ns)).collect();
@@ -146,6 +146,9 @@ pub fn status_page(report: &Report) -> String {
     }
     if report.is_log_stalled {
         out += "LOG STALLED: workers are waiting for the disk\n";
+    }
+    if report.backlog.shed_events_per_s > 0.0 {
+        let _ = writeln!(out, "SHEDDING: {}", report.backlog.describe_senders(5));
     }
     if let Some(restart) = &report.restart {
         let _ = writeln!(out, "{restart}");
@@ -211,6 +214,7 @@ pub fn ledger_table(report: &Report) -> String {
     table.reasons("dead-lettered: ", &e.dead_lettered);
     table.reasons("lost: ", &e.lost);
     table.row("in flight", e.in_flight);
+    table.note("of these, in the backlog", ledger.stages.backlog);
     table.note("links to stalled workers", report.stalled_links);
     for InputFlow { name, datagrams, events, sequence, lines_refused, stream, records, .. } in &ledger.inputs {
         table.head(&format!("events from input {name}"), *events);

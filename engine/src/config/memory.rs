@@ -6,6 +6,8 @@ use super::{Config, rules};
 const MIB: u64 = 1 << 20;
 /// Default size of the backlog, and of the UMEM of all NIC queues together.
 pub(super) const BUDGET_BYTES: u64 = 256 * MIB;
+/// Minimum size of the backlog.
+pub(super) const BACKLOG_BYTES_MIN: u64 = 2 * MIB;
 /// Each of these two budgets is at most one part in this many of the memory limit.
 const BUDGET_SHARE: u64 = 8;
 /// All searches together may use one part in this many of the memory limit.
@@ -59,6 +61,9 @@ impl Config {
         }
         self.topics = topics;
         self.places.memory_limit_bytes = Some(limit_bytes).filter(|limit| *limit > 0);
+        if !self.places.has("control.backlog_bytes") {
+            self.control.backlog_bytes = self.budget_bytes().max(BACKLOG_BYTES_MIN);
+        }
         if limit_bytes > 0 && !self.places.has("search.memory_bytes") {
             let share_bytes = limit_bytes / SEARCHES_SHARE / u64::from(self.search.concurrent.max(1));
             self.search.memory_bytes =

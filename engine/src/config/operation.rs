@@ -9,6 +9,7 @@ use serde::{Serialize, Serializer};
 use super::access::read_hosts;
 use super::document::shown;
 use super::limit::{Limit, range};
+use super::memory::{BACKLOG_BYTES_MIN, BUDGET_BYTES};
 use super::millis;
 use super::reader::Section;
 use super::tls::Tls;
@@ -26,10 +27,12 @@ pub struct Control {
     /// Minimum time in a state before the engine can move to a less severe state.
     #[serde(rename = "dwell_ms", serialize_with = "millis")]
     pub dwell: Duration,
-    /// How long a backlog is treated as a burst rather than overload. Zero disables backpressure for datagrams.
+    /// How long a backlog may grow before it counts as an overload. If zero, datagram events never wait.
     #[serde(rename = "burst_ms", serialize_with = "millis")]
     pub burst: Duration,
-    /// Maximum projected utilization at which the engine stops shedding, in percent. 0 disables this check.
+    /// Memory for the datagram events that wait for their workers, in bytes.
+    pub backlog_bytes: u64,
+    /// Maximum projected utilization at which the engine leaves a state that a threshold selected, in percent. 0 disables this check.
     ///
     /// The projected utilization is the load that the busiest data thread would have if it also processed the events
     /// that are being shed.
@@ -47,6 +50,7 @@ impl Default for Control {
             evaluate: Duration::from_millis(100),
             dwell: Duration::from_millis(1000),
             burst: Duration::from_millis(5000),
+            backlog_bytes: BUDGET_BYTES,
             readmit_percent: 80,
             dropping: Thresholds {
                 queue_depth_percent: Some(Threshold { enter: 75, leave: 50 }),
@@ -75,6 +79,7 @@ impl Control {
             evaluate: s.millis("evaluate_ms", range(10, 10_000, "ms"), d.evaluate),
             dwell: s.millis("dwell_ms", range(0, 600_000, "ms"), d.dwell),
             burst: s.millis("burst_ms", range(0, 600_000, "ms, 0: datagrams never wait"), d.burst),
+            backlog_bytes: s.integer("backlog_bytes", range(BACKLOG_BYTES_MIN, 1 << 32, "bytes"), d.backlog_bytes),
             readmit_percent: s.integer("readmit_percent", range(0, 100, "percent, 0: disabled"), d.readmit_percent),
             dropping: s.section("dropping", |s| Thresholds::read(s, d.dropping)),
             emergency: s.section("emergency", |s| Thresholds::read(s, d.emergency)),
@@ -106,7 +111,8 @@ fn socket_path(path: &str) -> Result<PathBuf, String> {
 }
 
 /// Thresholds for an overload state. The engine enters the state when any measurement reaches its `enter` value, and
-/// leaves when all are at or below their `leave` values. A measurement whose threshold is `None` is ignored.
+/// leaves when all are at or below their `leave` values. A measurement whose threshold is `None`, or has its
+/// default values, is ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Thresholds {
     /// Threshold for the occupancy of the fullest queue between two stages, in percent.
@@ -134,6 +140,18 @@ impl Thresholds {
             pool_used_percent: Threshold::read(s, "pool_used_percent", PERCENT, d.pool_used_percent),
             worker_latency_ms: Threshold::read(s, "worker_latency_ms", LATENCY, d.worker_latency_ms),
             loss_per_million: Threshold::read(s, "loss_per_million", PER_MILLION, d.loss_per_million),
+        }
+    }
+
+    /// Returns the thresholds that differ from `defaults`. The others count as unset, because files that were copied
+    /// from `default.yaml` list them all.
+    pub(crate) fn without(self, defaults: Self) -> Self {
+        let set = |own: Option<Threshold>, default| own.filter(|_| own != default);
+        Self {
+            queue_depth_percent: set(self.queue_depth_percent, defaults.queue_depth_percent),
+            pool_used_percent: set(self.pool_used_percent, defaults.pool_used_percent),
+            worker_latency_ms: set(self.worker_latency_ms, defaults.worker_latency_ms),
+            loss_per_million: set(self.loss_per_million, defaults.loss_per_million),
         }
     }
 

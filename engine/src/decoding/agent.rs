@@ -18,7 +18,7 @@ pub(crate) struct AgentDecoders(Vec<AgentDecoder>);
 
 /// One agent's state for one decoder.
 pub(crate) struct AgentDecoder {
-    input: Arc<InputDecoder>,
+    pub input: Arc<InputDecoder>,
     pub hub: Arc<DecodingHub>,
     pub processor: Processor,
     exchange: Arc<Exchange>,

@@ -165,7 +165,8 @@ impl Merging {
             open.exchanges.iter().for_each(|agent| agent.collect(index, |table| absorb(merger, table)));
             let ended = std::mem::replace(window, Window::at(now_ns, open.input.plan.aggregations()[index].every));
             let was_paused = self.hub.accepting_since_ns.load(Ordering::Relaxed) > ended.start_ns;
-            self.publish(decoder, index, Window { is_partial: ended.is_partial || was_paused, ..ended });
+            let has_missed = open.input.state.missed_ns.load(Ordering::Relaxed) >= ended.start_ns;
+            self.publish(decoder, index, Window { is_partial: ended.is_partial || was_paused || has_missed, ..ended });
         }
     }
 

@@ -77,6 +77,8 @@ pub(crate) struct DecodingState {
     /// Undecodable messages in the current minute.
     undecodable_count: AtomicU64,
     pub dead_lettered: AtomicU64,
+    /// Unix time at which an overload last kept records out of the summaries.
+    missed_ns: AtomicI64,
     rows: Mutex<InputRows>,
 }
 
@@ -186,6 +188,7 @@ impl DecodingState {
             gauges: Mutex::default(),
             undecodable_count: AtomicU64::new(0),
             dead_lettered: AtomicU64::new(0),
+            missed_ns: AtomicI64::new(0),
             rows: Mutex::default(),
         }
     }
@@ -209,6 +212,17 @@ impl InputDecoder {
     pub fn only_aggregates(&self) -> bool {
         let spec = self.plan.spec();
         spec.keep == Keep::None || spec.decoder == Decoder::Statsd
+    }
+
+    /// Records that records were shed or dropped before they reached the summaries, which makes the open windows
+    /// partial.
+    pub fn note_missed(&self, unix_ns: i64) {
+        // Relaxed: the `summaries` thread exchanges tables with this agent before it reads the time.
+        self.state.missed_ns.store(unix_ns, Ordering::Relaxed);
+    }
+
+    pub fn priority(&self) -> Priority {
+        self.priority
     }
 
     /// Makes the agents hand over their tables, which closes the open windows early.

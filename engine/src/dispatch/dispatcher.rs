@@ -5,17 +5,17 @@
 //! - **Input**: one MPSC queue.
 //! - **Output**: one ring per worker, and the dead letter link.
 //! - **Overload**: the dispatcher never blocks. Events that would exceed the worker's quota of pinned slots are copied
-//!   to their class's spill pool. If that pool or the worker's ring is full, datagram events are
-//!   [parked](super::bursts) if possible, and otherwise dead-lettered with `link_full`. TCP agents stop reading classes
-//!   that have used up their quota of slots or credits, and events already in flight stay in their slots. If a worker
-//!   is stalled, its TCP events are dead-lettered too.
-//! - **Invariant**: every dequeued event is counted exactly once, as dispatched, dead-lettered or lost.
+//!   to their class's spill pool. If that pool or the worker's ring is full, datagram events wait in the
+//!   [backlog](super::backlog). TCP agents stop reading classes that have used up their quota of slots or credits, and
+//!   events already in flight stay in their slots. If a worker is stalled, its TCP events are dead-lettered.
+//! - **Invariant**: every dequeued event is in the backlog, or is counted exactly once, as dispatched, dead-lettered or
+//!   lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::account::SourceAccount;
-use super::bursts::Bursts;
+use super::backlog::Backlog;
 use super::link::{AdmissionPriority, Link};
 use super::replicated::Replicated;
 use super::routes::{Destination, Destinations, RUN, Routes};
@@ -25,27 +25,27 @@ use super::spill::SpillPool;
 use super::topic_table::{TopicTable, TopicTableCell};
 use super::transition::Transition;
 use super::waits::Waits;
-use crate::acks::{AckSender, AckStatus};
+use crate::acks::AckSender;
 use crate::dedup::{EventId, GapTable};
 use crate::fault::{self, Stage};
 use crate::frame::{Class, FLAG_DEDUP};
 use crate::memory::{Event, Frames, Releaser};
-use crate::metrics::{Counter, Counters, DeadLetterReason, Spans};
+use crate::metrics::{Counter, Counters, Spans};
 use crate::queue::mpsc;
 use crate::queue::picks::Picks;
 use crate::runtime::StateCell;
 use crate::runtime::agent::{Agent, Blocking, Cycle};
 use crate::runtime::clock::{Clock, Nanos};
-use crate::storage::{DeadLetterSender, Sent};
+use crate::storage::DeadLetterSender;
 
 /// Maximum number of events per duty cycle.
 ///
 /// A source produces up to 64 datagrams of 23 events per cycle. The limit is higher than that, so the ingest queue does
 /// not keep growing when the source and the dispatcher share a core.
 const BURST: usize = 2048;
-/// Polling interval while a source is under backpressure. Workers on other threads do not wake the dispatcher when
-/// capacity becomes available.
-const WAIT_POLL_NS: Nanos = 1_000_000;
+/// Factor by which the pin limits of a UMEM are lower. Its source keeps an eighth of the frames from the kernel, to
+/// write lines and decoded records to, and would block if the rings could pin all of those.
+const UMEM_PIN_DIVISOR: u32 = 10;
 
 /// The inputs for constructing a [`Dispatcher`].
 pub struct DispatcherSpec {
@@ -79,24 +79,24 @@ pub struct Dispatcher {
     destinations: Destinations,
     sampler: Option<Sampler>,
     stalled_links: Arc<AtomicU64>,
-    /// Time of the last housekeeping.
-    now: Nanos,
+    /// Number of events that the last duty cycle received.
+    arrived: usize,
 }
 
 /// The dispatcher's routing state, separated from the queue so that both can be borrowed at once.
 pub(super) struct Router {
     pub(super) links: Vec<Link>,
     pub(super) spill: [SpillPool; 3],
-    frames: Frames,
-    topics: Arc<TopicTableCell>,
+    pub(super) frames: Frames,
+    pub(super) topics: Arc<TopicTableCell>,
     pub(super) dead_letters: DeadLetterSender,
-    acks: AckSender,
+    pub(super) acks: AckSender,
     gaps: Option<GapTable>,
     accounts: Vec<SourceAccount>,
-    state: StateCell,
+    pub(super) state: StateCell,
     pub(super) routes: Routes,
-    table_version: u64,
-    transition: Option<Transition>,
+    pub(super) table_version: u64,
+    pub(super) transition: Option<Transition>,
     pub(super) barriers: Option<Box<[u64]>>,
     /// Maximum number of slots that one worker may pin, indexed by class and pool. Each worker gets a fixed share of
     /// its class's quota, so a stalled worker cannot starve the others.
@@ -105,9 +105,11 @@ pub(super) struct Router {
     pub(super) settled: Box<[u64]>,
     /// The route for events on replicated topics.
     pub(super) replicated: Option<Replicated>,
-    pub(super) bursts: Bursts,
+    pub(super) backlog: Option<Box<Backlog>>,
+    /// The pool for dead letters that wait for the disk.
+    pub(super) letter_pool: Option<SpillPool>,
     pub(super) counters: Counters,
-    releaser: Releaser,
+    pub(super) releaser: Releaser,
     waits: Waits,
 }
 
@@ -142,7 +144,8 @@ impl Dispatcher {
             pin_limits,
             settled: vec![0; frames.pool_count()].into(),
             replicated: None,
-            bursts: Bursts::default(),
+            backlog: None,
+            letter_pool: None,
             counters: Counters::default(),
             releaser: Releaser::new(frames.clone()),
             links,
@@ -157,12 +160,19 @@ impl Dispatcher {
             waits: Waits::new(clock),
         };
         let destinations = Destinations::new();
-        Self { name, queue, table, router, destinations, sampler: None, stalled_links: Arc::default(), now: 0 }
+        Self { name, queue, table, router, destinations, sampler: None, stalled_links: Arc::default(), arrived: 0 }
     }
 
     /// Attaches a traffic sampler.
     pub fn with_sampler(self, sampler: Sampler) -> Self {
         Self { sampler: Some(sampler), ..self }
+    }
+
+    /// Declares the first `count` pools to be UMEMs, which have most of their slots in the kernel.
+    pub(crate) fn with_umems(mut self, count: usize) -> Self {
+        let limits = self.router.pin_limits.iter_mut().flat_map(|limits| &mut limits[..count]);
+        limits.for_each(|limit| *limit = (*limit / UMEM_PIN_DIVISOR).max(1));
+        self
     }
 
     pub fn counters(&self) -> &Counters {
@@ -185,48 +195,6 @@ impl Dispatcher {
 }
 
 impl Router {
-    /// Routes an event while the topic table is being replaced.
-    ///
-    /// If the new table routes the event to a different link, the old link is used until all events queued on it under
-    /// the old table have completed.
-    #[cold]
-    fn route_in_transition(&mut self, event: &Event, new: Destination) -> Destination {
-        let Some(transition) = &self.transition else { return new };
-        let old = self.routes.of(&transition.previous, event);
-        let follows_old =
-            old.link != new.link && !transition.has_ended(old.link as usize, &self.links[old.link as usize]);
-        if let Some(transition) = &mut self.transition {
-            transition.follows_old = follows_old;
-        }
-        if follows_old { old } else { new }
-    }
-
-    /// Switches to the latest topic table, unless an earlier change is still in progress.
-    #[cold]
-    fn change_table(&mut self, current: &mut Arc<TopicTable>) {
-        let Some(mut barriers) = self.barriers.take() else { return };
-        for (barrier, link) in barriers.iter_mut().zip(&self.links) {
-            *barrier = link.sequence();
-        }
-        let (version, table) = self.topics.load();
-        self.table_version = version;
-        let previous = std::mem::replace(current, table);
-        self.transition = Some(Transition { previous, barriers, follows_old: false });
-    }
-
-    #[cold]
-    fn end_transition(&mut self) {
-        let done = |transition: &Transition| {
-            self.links.iter().enumerate().all(|(index, link)| transition.has_ended(index, link))
-        };
-        if self.transition.as_ref().is_some_and(done)
-            && let Some(transition) = self.transition.take()
-        {
-            // The control plane still holds a reference to the old table, so this does not deallocate.
-            self.barriers = Some(transition.barriers);
-        }
-    }
-
     fn refresh(&mut self, now: Nanos) {
         for link in &mut self.links {
             link.refresh(now, |pool, count| self.settled[usize::from(pool)] += count);
@@ -243,7 +211,6 @@ impl Router {
         for account in &self.accounts {
             account.feedback.tell(self.progress(account));
         }
-        self.publish_congestion();
     }
 
     /// Pushes a batch of events to their workers, one worker at a time so that the ring's state stays in registers.
@@ -252,8 +219,10 @@ impl Router {
         while let Some(first) = events.first_index() {
             let at = destinations.get(first).link;
             let (link, mut own) = (&mut self.links[at as usize], events.split_off(destinations.indices_of(at)));
-            link.push_picks(&mut own, &destinations.words, &self.frames, &self.pin_limits[link.class() as usize]);
-            own.for_each(|(index, event)| self.route_or_park(event, destinations.get(index), None, now));
+            if self.backlog.as_ref().is_none_or(|backlog| !backlog.watches(at)) {
+                link.push_picks(&mut own, &destinations.words, &self.frames, &self.pin_limits[link.class() as usize]);
+            }
+            own.for_each(|(index, event)| self.deliver(event, destinations.get(index), now));
         }
     }
 
@@ -274,61 +243,42 @@ impl Router {
         {
             gaps.observe(EventId(id));
         }
-        self.route_or_park(event, to, shedding, now);
-    }
-
-    #[inline(never)]
-    fn route_or_park(&mut self, event: Event, to: Destination, shedding: Option<Shedding>, now: Nanos) {
-        let waiting = if self.bursts.blocks(&event) { Some(event) } else { self.route(event, to, shedding, now) };
-        if let Some(event) = waiting {
-            self.bursts.park(event);
-        }
-    }
-
-    /// Sheds or forwards one event. Returns the event if it must be parked.
-    #[inline]
-    pub(super) fn route(
-        &mut self,
-        event: Event,
-        to: Destination,
-        shedding: Option<Shedding>,
-        now: Nanos,
-    ) -> Option<Event> {
-        let to = match &self.replicated {
-            Some(lane) if lane.topics.have(self.frames.view(&event).topic_bytes()) => {
-                Destination { link: lane.link as u32, word: 0 }
-            }
-            _ if self.transition.is_some() => self.route_in_transition(&event, to),
-            _ => to,
-        };
+        let replicated = self.replicated.as_ref();
+        let replicated = replicated.filter(|route| route.topics.have(self.frames.view(&event).topic_bytes()));
+        let to = replicated.map_or(to, |route| Destination { link: route.link as u32, word: 0 });
         match shedding {
             // Events from sources with credit-based flow control are never shed.
             Some(shedding) if shedding.hits(&event) && !self.frames.slot(&event).is_reliable() => {
-                self.bursts.note_shed(&event, now);
                 self.dead_letter(event, self.links[to.link as usize].class(), shedding.reason, now);
-                None
             }
-            _ => self.forward(event, to, now),
+            _ if self.transition.is_some() && replicated.is_none() => self.route_in_transition(event, to, now),
+            _ => self.deliver(event, to, now),
         }
     }
 
-    /// Forwards an event after checking the link's capacity and pin limit. Returns the event if it must be parked.
+    /// Passes an event to its worker, or else to the backlog or the dead letter queue.
+    #[inline(never)]
+    pub(super) fn deliver(&mut self, event: Event, to: Destination, now: Nanos) {
+        let backlog = self.backlog.as_ref().filter(|_| !self.frames.slot(&event).is_reliable());
+        let is_watched = backlog.map(|backlog| backlog.watches(to.link));
+        let forwarded = if is_watched == Some(true) { Err(event) } else { self.forward(event, to, now) };
+        match forwarded {
+            Ok(()) => {}
+            Err(event) if is_watched.is_some() => self.admit_or_shed(event, to, to.link, now),
+            Err(event) => self.overflow(event, to.link, now),
+        }
+    }
+
+    /// Pushes an event to its link. Returns the event if the link's capacity or pin limit does not allow that.
     #[inline]
-    fn forward(&mut self, event: Event, to: Destination, now: Nanos) -> Option<Event> {
-        let (link, word) = (to.link as usize, to.word);
-        let class = self.links[link].class();
+    pub(super) fn forward(&mut self, event: Event, to: Destination, now: Nanos) -> Result<(), Event> {
+        let link = to.link as usize;
         // A copy keeps the admission priority of its original.
         let priority = AdmissionPriority::of(&self.frames.slot(&event), &event);
-        let event = match self.admit(event, class, link, now) {
-            Ok(event) => event,
-            Err(event) => return self.handle_full_link(event, class, link, now),
-        };
-        let pushed = self.links[link].push(priority, || event, word);
+        let event = self.admit(event, self.links[link].class(), link, now)?;
+        let pushed = self.links[link].push(priority, || event, to.word);
         debug_assert!(pushed, "an admitted event must fit in the link");
-        if let Some(transition) = &mut self.transition {
-            transition.queued(link, &self.links[link]);
-        }
-        None
+        Ok(())
     }
 
     /// Checks the link's capacity and pin limit. Returns the event to push, which may be a copy in the spill pool. If
@@ -386,23 +336,6 @@ impl Router {
         self.releaser.release(event);
         Ok(copy)
     }
-
-    #[cold]
-    pub(super) fn dead_letter(&mut self, event: Event, class: Class, reason: DeadLetterReason, now: Nanos) {
-        self.settled[usize::from(event.pool())] += 1;
-        let request = self.acks.request(&event, &self.frames);
-        let Self { dead_letters, counters, releaser, .. } = self;
-        // The dispatcher claims no ids, so there is no claim to settle.
-        let (counter, status) = match dead_letters.send(event, (class, reason, None), now, counters, releaser) {
-            Sent::Later => (Counter::DISPATCHER_DEAD_LETTERED, None),
-            Sent::Kept(_) => (Counter::DISPATCHER_DEAD_LETTERED, Some(AckStatus::dead_lettered(reason))),
-            Sent::Lost(lost, _) => (Counter::DISPATCHER_LOST, Some(AckStatus::lost(lost))),
-        };
-        self.counters.add(counter, 1);
-        if let (Some(request), Some(status)) = (request, status) {
-            self.acks.acknowledge(request, status);
-        }
-    }
 }
 
 impl Agent for Dispatcher {
@@ -416,7 +349,7 @@ impl Agent for Dispatcher {
     }
 
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
-        let Self { queue, table, router, destinations, sampler, .. } = self;
+        let Self { queue, table, router, destinations, sampler, arrived, .. } = self;
         router.refresh(cycle.now);
         if router.transition.is_some() {
             router.end_transition();
@@ -430,14 +363,10 @@ impl Agent for Dispatcher {
             || router.transition.is_some()
             || router.replicated.is_some()
             || fault::is_armed(Stage::Dispatcher);
-        let was_parked = router.bursts.parked_count;
-        let resumed = if was_parked > 0 { router.retry_parked(table, shedding, cycle.now) } else { 0 };
+        let resumed = router.drain_backlog(*arrived, cycle.now);
         let count = queue.take_turns(BURST, |lane, available| {
             let count = lane.peek(0..available.min(RUN)).contiguous().len();
             let run = lane.peek(0..count);
-            if run.ahead(0).is_some_and(|first| router.bursts.blocks(first)) {
-                return;
-            }
             if let Some(first) = run.ahead(0).filter(|_| !router.waits.has_begun()) {
                 router.waits.begin(router.frames.arrival_ns(first));
             }
@@ -445,7 +374,6 @@ impl Agent for Dispatcher {
                 sampler.look(&run);
             }
             router.routes.of_run(table, &lane.peek(0..available), destinations);
-            router.bursts.observe(&run, destinations, &router.links);
             let events = lane.take_picks(count);
             if needs_slow_path {
                 events.for_each(|(at, event)| router.dispatch_slow(event, destinations.get(at), shedding, cycle.now));
@@ -453,8 +381,9 @@ impl Agent for Dispatcher {
                 router.dispatch(events, destinations, cycle.now);
             }
         });
-        if count + resumed > 0 {
-            router.counters.add(Counter::DISPATCHER_TAKEN, (count + was_parked - router.bursts.parked_count) as u64);
+        *arrived = count;
+        if count > 0 {
+            router.counters.add(Counter::DISPATCHER_TAKEN, count as u64);
             queue.release();
         }
         router.publish();
@@ -463,18 +392,16 @@ impl Agent for Dispatcher {
     }
 
     fn blocking(&self) -> Blocking {
-        if self.router.bursts.is_waiting() { Blocking::Until(self.now + WAIT_POLL_NS) } else { Blocking::Allowed }
+        self.router.backlog.as_ref().and_then(|backlog| backlog.due_ns()).map_or(Blocking::Allowed, Blocking::Until)
     }
 
     fn housekeeping(&mut self, now: Nanos) {
         if let Some(sampler) = &mut self.sampler {
             sampler.housekeeping(now);
         }
-        self.now = now;
         let router = &mut self.router;
-        router.bursts.housekeeping(router.state.get(), &router.links, now);
-        router.bursts.publish_gauge();
-        router.spill.iter_mut().for_each(SpillPool::housekeeping);
+        router.backlog.iter_mut().for_each(|backlog| backlog.publish_gauges(now));
+        router.spill.iter_mut().chain(&mut router.letter_pool).for_each(SpillPool::housekeeping);
         router.replicated.iter_mut().for_each(|lane| lane.spill.housekeeping());
         let stalled = router.links.iter().filter(|link| link.is_stalled()).count();
         // Release: as for the counters, a reader that sees this value also sees all earlier stores.

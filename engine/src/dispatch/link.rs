@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::pins::Pins;
 use super::routes::RUN;
-use crate::frame::{Class, FLAG_SUMMARY, Priority};
+use crate::frame::{Class, Priority};
 use crate::memory::{Event, EventSlot, Frames, SlotCounter};
 use crate::queue::picks::Picks;
 use crate::queue::spsc;
@@ -17,14 +17,14 @@ use crate::trace::Marker;
 ///
 /// Even an idle dispatcher runs every 100 ms. A longer interval means that the whole process was suspended, which must
 /// not count as a worker stall.
-pub(super) const TICK_MAX_NS: Nanos = 200_000_000;
+const TICK_MAX_NS: Nanos = 200_000_000;
 
 /// Determines how much of a ring an event may use. Higher priorities can also use reserved capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdmissionPriority {
-    /// A UDP or XDP event, which may be dead-lettered if the ring is full.
+    /// A UDP or XDP event, which waits in the backlog if the ring is full.
     Lossy,
-    /// A UDP or XDP event with critical priority, or a summary row.
+    /// A UDP or XDP event with critical priority.
     Critical,
     /// An event from a source with credit-based flow control.
     Reliable,
@@ -35,7 +35,7 @@ impl AdmissionPriority {
     pub fn of(slot: &EventSlot, event: &Event) -> Self {
         if slot.is_reliable() {
             Self::Reliable
-        } else if event.shape().priority() == Priority::Critical || event.shape().has(FLAG_SUMMARY) {
+        } else if event.shape().priority() == Priority::Critical {
             Self::Critical
         } else {
             Self::Lossy
@@ -105,19 +105,13 @@ impl Link {
         self.stalled
     }
 
-    /// Returns whether the ring has events and its worker is completing them, so that waiting will free capacity.
-    pub(super) fn is_draining(&self) -> bool {
-        self.spec.producer.occupied() > 0 && !self.is_stuck()
-    }
-
     /// Returns whether the worker has made no progress for the stall timeout, even if it is waiting for the event log.
     pub(super) fn is_stuck(&self) -> bool {
         self.idle_ns > self.spec.stall_ns
     }
 
-    /// Returns whether half of the capacity for datagram events is in use.
-    pub(super) fn is_half_full(&self) -> bool {
-        self.spec.producer.occupied() >= self.limits[AdmissionPriority::Lossy as usize] / 2
+    pub(super) fn is_logged(&self) -> bool {
+        self.spec.waits.is_some()
     }
 
     #[inline]
@@ -246,7 +240,8 @@ impl Link {
         }
     }
 
-    fn waits(&self) -> bool {
+    /// Returns whether the worker is waiting for the event log.
+    pub(super) fn waits(&self) -> bool {
         self.spec.waits.as_ref().is_some_and(|waits| waits.load(Ordering::Relaxed))
     }
 

@@ -1,7 +1,8 @@
 //! Routes events from the ingest queue to the workers: selects the class and worker, and handles full queues.
 
 mod account;
-mod bursts;
+mod backlog;
+mod dead_letters;
 mod dispatcher;
 mod link;
 mod pins;
@@ -17,7 +18,7 @@ mod windows;
 
 pub use crate::frame::UNNAMED_TOPICS;
 pub use account::SourceAccount;
-pub use bursts::BurstLimits;
+pub use backlog::BacklogSpec;
 pub use dispatcher::{Dispatcher, DispatcherSpec};
 pub use link::{Link, LinkSpec};
 pub(crate) use replicated::ReplicatedRoute;

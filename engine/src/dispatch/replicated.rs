@@ -3,11 +3,7 @@
 use super::dispatcher::{Dispatcher, Router};
 use super::link::Link;
 use super::spill::SpillPool;
-use crate::frame::Class;
-use crate::memory::Event;
-use crate::metrics::DeadLetterReason;
 use crate::replication::{NodeLink, Topics};
-use crate::runtime::clock::Nanos;
 
 /// The route for events on replicated topics. Like each class, it has its own link and spill pool, so that a stalled
 /// cluster does not affect other topics.
@@ -41,16 +37,8 @@ impl Dispatcher {
 }
 
 impl Router {
-    /// Dead-letters an event whose link is full, or returns the event if it can be parked.
-    #[cold]
-    pub(super) fn handle_full_link(&mut self, event: Event, class: Class, link: usize, now: Nanos) -> Option<Event> {
-        if self.bursts.may_wait(&event, &self.links[link], now) {
-            return Some(event);
-        }
-        if self.replicated.as_ref().is_some_and(|lane| lane.link == link && !lane.node.has_leader()) {
-            self.dead_letters.explain_no_quorum();
-        }
-        self.dead_letter(event, class, DeadLetterReason::LinkFull, now);
-        None
+    /// Returns whether `link` leads to a cluster that has no leader.
+    pub(super) fn lacks_quorum(&self, link: u32) -> bool {
+        self.replicated.as_ref().is_some_and(|route| route.link == link as usize && !route.node.has_leader())
     }
 }

@@ -22,11 +22,7 @@ impl SpillPool {
 
     /// Returns whether an event is small enough to be copied.
     pub fn can_hold(&self, event: &Event) -> bool {
-        Peer::BYTES + event.length() as usize <= self.pool.slot_bytes()
-    }
-
-    pub(super) fn is_half_full(&self) -> bool {
-        self.pool.free() < self.pool.slots() / 2
+        BYTES_BEFORE_COPY + event.length() as usize <= self.pool.slot_bytes()
     }
 
     /// Copies `event`, or returns `None` if the pool is full or the event is larger than a slot. The caller keeps the
@@ -52,11 +48,7 @@ impl SpillPool {
         }
         let open = self.open.as_mut()?;
         let offset = (open.sealed() + BYTES_BEFORE_COPY) as u32;
-        let (before, bytes) = self.pool.spare_mut(open)[..length].split_at_mut(BYTES_BEFORE_COPY);
-        let (peer, ordinal) = before.split_at_mut(Peer::BYTES);
-        peer.copy_from_slice(&Peer::from(frames.peer(event)).to_bytes());
-        ordinal.copy_from_slice(&frames.ordinal(event).to_be_bytes());
-        bytes.copy_from_slice(frames.bytes(event));
+        frames.copy_with_prefix(event, &mut self.pool.spare_mut(open)[..length]);
         let route = Route {
             shape: event.shape(),
             topic: event.topic(),

@@ -2,32 +2,69 @@
 
 use std::sync::Arc;
 
-use super::link::Link;
+use super::dispatcher::Router;
+use super::routes::Destination;
 use super::topic_table::TopicTable;
+use crate::memory::Event;
+use crate::runtime::clock::Nanos;
 
 /// Keeps the previous table's routes in effect until the events queued under it have completed.
 pub(super) struct Transition {
-    pub(super) previous: Arc<TopicTable>,
+    previous: Arc<TopicTable>,
     /// For each link, the sequence number up to which events were queued under the old table.
-    pub(super) barriers: Box<[u64]>,
-    /// Whether the event being dispatched uses its old route.
-    ///
-    /// If so, the link's barrier is advanced once the event has been queued. Advancing it earlier would make the
-    /// transition wait for an event that may be shed or may not fit.
-    pub(super) follows_old: bool,
+    barriers: Box<[u64]>,
 }
 
-impl Transition {
-    /// Returns whether all events queued on a link under the old table have completed. Once true, the result never
-    /// changes, because later events use their new routes.
-    pub(super) fn has_ended(&self, index: usize, link: &Link) -> bool {
-        link.consumed() >= self.barriers[index]
+impl Router {
+    /// Switches to the latest topic table, unless an earlier change is still in progress.
+    #[cold]
+    pub(super) fn change_table(&mut self, current: &mut Arc<TopicTable>) {
+        let Some(mut barriers) = self.barriers.take() else { return };
+        for (barrier, link) in barriers.iter_mut().zip(&self.links) {
+            *barrier = link.sequence();
+        }
+        self.backlog.iter_mut().for_each(|backlog| backlog.mark_outdated(&self.links));
+        let (version, table) = self.topics.load();
+        self.table_version = version;
+        self.transition = Some(Transition { previous: std::mem::replace(current, table), barriers });
+    }
+
+    /// Returns whether the events that were pushed to a link's ring under the old table have completed. Once true, the
+    /// result never changes, because later events use their new routes.
+    fn has_ended(&self, link: usize) -> bool {
+        self.transition.as_ref().is_none_or(|transition| self.links[link].consumed() >= transition.barriers[link])
     }
 
     #[cold]
-    pub(super) fn queued(&mut self, index: usize, link: &Link) {
-        if self.follows_old {
-            self.barriers[index] = link.sequence();
+    pub(super) fn end_transition(&mut self) {
+        let is_done = |(index, link)| {
+            self.has_ended(index) && self.backlog.as_ref().is_none_or(|backlog| !backlog.holds_moved(index, link))
+        };
+        if self.links.iter().enumerate().all(is_done)
+            && let Some(transition) = self.transition.take()
+        {
+            // The control plane still holds a reference to the old table, so this does not deallocate.
+            self.barriers = Some(transition.barriers);
+        }
+    }
+
+    /// Routes an event while the topic table is being replaced. If its topic has moved to another link, the event must
+    /// not overtake those on the old one. A datagram event waits in the backlog, and any other uses the old link.
+    #[cold]
+    pub(super) fn route_in_transition(&mut self, event: Event, new: Destination, now: Nanos) {
+        let old = self.transition.as_ref().map_or(new, |transition| self.routes.of(&transition.previous, &event));
+        let index = old.link as usize;
+        match self.backlog.as_ref().filter(|_| !self.frames.slot(&event).is_reliable()) {
+            _ if old.link == new.link => self.deliver(event, new, now),
+            Some(backlog) if backlog.holds_moved(index, &self.links[index]) => {
+                self.admit_or_shed(event, new, old.link, now)
+            }
+            None if !self.has_ended(index) => match (self.forward(event, old, now), &mut self.transition) {
+                (Ok(()), Some(transition)) => transition.barriers[index] = self.links[index].sequence(),
+                (Ok(()), None) => {}
+                (Err(event), _) => self.overflow(event, old.link, now),
+            },
+            _ => self.deliver(event, new, now),
         }
     }
 }

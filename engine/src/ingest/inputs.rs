@@ -346,7 +346,7 @@ impl InputReader {
     /// Counts a datagram of `length` bytes, and converts it to a frame by writing a header at the end of `headroom`.
     ///
     /// This only works for inputs that produce one event per datagram and assign no ids. Returns `None` for any other
-    /// input.
+    /// input. Otherwise, returns the frame and the input's index.
     #[inline(always)]
     pub(super) fn single_event(
         &mut self,
@@ -354,7 +354,7 @@ impl InputReader {
         address: u128,
         headroom: &mut [u8],
         length: usize,
-    ) -> Option<ParsedFrame> {
+    ) -> Option<(ParsedFrame, usize)> {
         let Some((input, InputFormat::Datagram)) = self.table.index_of(port) else { return None };
         let entry = Some(&self.table.entries[input]).filter(|entry| entry.decoder.is_none())?;
         let head = Some(&*entry.head).filter(|head| !head.has_ids() && length > 0)?;
@@ -364,7 +364,7 @@ impl InputReader {
         counts.datagrams += 1;
         counts.parsed += 1;
         counts.events += 1;
-        Some(frame)
+        Some((frame, input))
     }
 
     pub(super) fn count(&mut self, index: usize) -> &mut InputCounts {
@@ -376,6 +376,10 @@ impl InputReader {
         self.table.entries[index].decoder.is_some()
     }
 
+    pub(super) fn has_decoders(&self) -> bool {
+        self.table.entries.iter().any(|entry| entry.decoder.is_some())
+    }
+
     pub(super) fn traffic_of(&mut self, to: Destination<'_>) -> Traffic {
         match self.find(to).map(|(index, _)| &self.table.entries[index]) {
             Some(entry) if entry.decoder.as_ref().is_some_and(|decoder| decoder.only_aggregates()) => {
@@ -385,6 +389,13 @@ impl InputReader {
             Some(entry) if !entry.head.has_ids() => Traffic::Input,
             _ => Traffic::Mixed,
         }
+    }
+
+    /// Marks the open windows of the UDP inputs on `port`, or on any port, as partial.
+    pub(super) fn note_missed(&self, port: Option<u16>, now: Nanos) {
+        let is_affected = |entry: &&InputEntry| entry.input.udp_port.is_some_and(|own| port.unwrap_or(own) == own);
+        let decoders = self.table.entries.iter().filter(is_affected).filter_map(|entry| entry.decoder.as_ref());
+        decoders.for_each(|decoder| decoder.note_missed(self.cell.decoding.unix_ns(now)));
     }
 
     /// Returns an input's decoder, with its counts and the parser for its frames.

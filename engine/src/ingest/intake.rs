@@ -9,8 +9,8 @@ mod jumbo;
 mod outbox;
 mod payloads;
 mod records;
+mod shedding;
 mod single_events;
-mod throttle;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,9 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use self::jumbo::Jumbo;
 pub(crate) use self::outbox::OutboxReader;
 use self::payloads::Split;
+use self::shedding::Shedder;
 pub(super) use self::single_events::UnicastDatagram;
-pub use self::throttle::LaneOf;
-use self::throttle::Throttle;
 use super::coalescing::RealtimeSampler;
 use super::inputs::InputReader;
 use super::pktgen::{self, HEAD_BYTES};
@@ -76,7 +75,7 @@ pub struct Intake {
     /// be made.
     scratch: Box<[u8]>,
     jumbo: Option<Box<Jumbo>>,
-    throttle: Option<Throttle>,
+    shedder: Option<Box<Shedder>>,
     outbox: Option<Box<OutboxReader>>,
     pub(super) realtime: RealtimeSampler,
 }
@@ -88,7 +87,7 @@ impl Intake {
         Self {
             scratch: vec![0; spec.pool.slot_bytes()].into(),
             jumbo: None,
-            throttle: None,
+            shedder: None,
             outbox: None,
             realtime: RealtimeSampler::default(),
             pool: spec.pool,
@@ -146,7 +145,7 @@ impl Intake {
         }
         prefetch_next(&self.pool);
         self.counters.add(Counter::DATAGRAMS_PARSED, 1);
-        self.accept(slot, offset, arrival, peer)
+        self.accept(slot, offset, arrival, (peer, 0))
     }
 
     #[deprecated(note = "use `datagram_with_prefetch`")]
@@ -189,7 +188,7 @@ impl Intake {
             bytes[start..start + HEAD_BYTES].copy_from_slice(&head);
             if self.parser.datagram(&bytes[start..end], &mut self.frames).is_ok() {
                 self.counters.add(Counter::DATAGRAMS_PARSED, 1);
-                return self.accept(slot, start, arrival, peer);
+                return self.accept(slot, start, arrival, (peer, 0));
             }
         }
         if let Some(inputs) = &mut self.inputs {
@@ -240,13 +239,13 @@ impl Intake {
             self.pool.give_back(slot);
             return 0;
         }
-        self.accept(slot, 0, Arrival { consumed_ns: arrival_ns, waited_ns: 0 }, peer)
+        self.accept(slot, 0, Arrival { consumed_ns: arrival_ns, waited_ns: 0 }, (peer, 0))
     }
 
     /// Publishes the validated `frames` as events, and returns the number of events. Frame offsets are relative to
-    /// `offset` in the slot.
+    /// `offset` in the slot. `origin` is the sender and the [`input_number`].
     #[inline]
-    fn accept(&mut self, slot: Slot, offset: usize, arrival: Arrival, peer: Peer) -> usize {
+    fn accept(&mut self, slot: Slot, offset: usize, arrival: Arrival, origin: (Peer, u8)) -> usize {
         let Arrival { consumed_ns, waited_ns } = arrival;
         let Self { pool, counters, queue, frames, pending, realtime, .. } = self;
         let count = frames.len();
@@ -254,7 +253,7 @@ impl Intake {
             realtime.sample(&pool.bytes(&slot)[offset..], frames);
         }
         counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
-        let maker = pool.seal(slot, count as u32, consumed_ns.saturating_sub(waited_ns.into()), peer);
+        let maker = pool.seal_from(slot, count as u32, consumed_ns.saturating_sub(waited_ns.into()), origin);
         let origin = FrameOrigin { at: offset as u32, connection: 0, arrival_delta_ns: waited_ns };
         let flags = origin.publish(frames, maker, queue, counters, pending);
         if flags.has(FLAG_ACK) {
@@ -351,7 +350,6 @@ impl Intake {
     pub fn flush_counters(&mut self) {
         self.pending_gauge.store(self.pending.len() as u64, Ordering::Release);
         self.counters.flush();
-        self.publish_kernel_drops();
         match &mut self.inputs {
             // An unfinished split refers to its input by its index in the current table.
             Some(inputs) if self.split.is_some() => inputs.publish(),
@@ -360,6 +358,12 @@ impl Intake {
         }
         super::framing::stream::decoder_housekeeping();
     }
+}
+
+/// Returns the number that identifies the input at `index` to the dispatcher. The native port has the number 0.
+#[inline(always)]
+const fn input_number(index: usize) -> u8 {
+    index as u8 + 1
 }
 
 /// A newly filled range of an open slot, and the frames that it contains.

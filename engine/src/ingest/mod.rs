@@ -9,6 +9,7 @@ mod coalescing;
 pub(crate) mod framing;
 pub mod inputs;
 pub mod intake;
+mod kernel_queue;
 pub mod memory;
 mod pktgen;
 mod readiness;
@@ -120,7 +121,7 @@ impl<B: Backend> Agent for IngestAgent<B> {
     }
 
     fn start(&mut self) {
-        self.intake.start();
+        self.intake.realtime.start();
         self.backend.start(&mut self.intake);
     }
 
@@ -158,6 +159,7 @@ impl<B: Backend> Agent for IngestAgent<B> {
         self.backend.housekeeping(&mut self.intake, now);
         self.intake.pool.reclaim();
         self.intake.publish_outbox(now);
+        self.intake.tick_shedding(now);
         self.intake.pool.publish_gauges();
         self.intake.flush_counters();
         if self.last_state == State::Draining {

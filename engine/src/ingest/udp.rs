@@ -26,13 +26,13 @@ pub(crate) use self::ports::UdpRestartStep;
 pub use self::ports::{GroupChange, UdpChange, UdpPorts};
 use super::coalescing::{Coalescer, Traffic};
 use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
+use super::kernel_queue::KernelQueue;
 use super::readiness::Readiness;
 use super::senders::Gate;
 use super::{Backend, Intake};
 use crate::memory::{Peer, Slot};
 use crate::metrics::Counter;
 use crate::nic::{Messages, UdpSocket};
-use crate::queue::Lane;
 use crate::runtime::State;
 use crate::runtime::agent::{Blocking, Cycle};
 use crate::runtime::clock::Nanos;
@@ -118,9 +118,7 @@ pub struct UdpBackend {
     next_batch: usize,
     /// Whether the pool had no free slot at the last read.
     starving: bool,
-    /// The congested [`Lane`] that this input is waiting for. Datagrams stay in the socket buffer until the congestion
-    /// clears.
-    waits_for: Option<Lane>,
+    kernel_queue: KernelQueue,
     /// Whether the engine's state requires the socket to reject new datagrams. `refuses` records whether the socket
     /// filter that does so is attached.
     should_refuse: bool,
@@ -161,7 +159,7 @@ impl UdpBackend {
             now: 0,
             next_batch: batch.min(BATCH_MIN),
             starving: false,
-            waits_for: None,
+            kernel_queue: KernelQueue::default(),
             should_refuse: false,
             refuses: false,
             is_held: false,
@@ -206,7 +204,6 @@ impl UdpBackend {
             || !self.needs_wakeups
             || !self.readiness.is_watching()
             || self.starving
-            || self.waits_for.is_some()
             || (self.should_refuse && self.drain != Drain::Over)
     }
 
@@ -217,7 +214,7 @@ impl UdpBackend {
     /// Reads one batch into `pending`, and returns the number of messages.
     #[inline]
     fn read(&mut self, intake: &mut Intake) -> usize {
-        // An input under backpressure holds on to its slots, so it leaves half of the free slots for other inputs.
+        // An input holds its slots until it has ingested the batch, so it leaves half of the free slots for other inputs.
         while self.slots.len() < self.next_batch && (!self.is_input || self.slots.len() <= intake.pool.free()) {
             let Some(slot) = intake.pool.acquire() else { break };
             self.slots.push(slot);
@@ -242,6 +239,12 @@ impl UdpBackend {
         };
         // A partial batch means that the socket buffer is now empty.
         self.next_poll = if received < offered { self.now + self.options.poll_interval_ns } else { 0 };
+        if self.is_input {
+            // The smallest batches often fill up under a light load, which is not worth a system call.
+            let is_busy = received == offered && (received > BATCH_MIN || received == self.messages.capacity());
+            let level = if is_busy { self.socket.fill_level().unwrap_or(0.0) } else { 0.0 };
+            intake.note_pressure(self.kernel_queue.observe(level, self.now), self.socket.local_port(), self.now);
+        }
         let (mut truncated, mut copies) = (0, 0);
         for (index, slot) in self.slots.drain(..received).enumerate() {
             let message = self.messages.message(index);
@@ -345,6 +348,9 @@ impl UdpBackend {
         intake.counters.add(Counter::DATAGRAMS_SOCKET_DROPPED, new);
         if self.refuses {
             intake.counters.add(Counter::DATAGRAMS_SOCKET_REFUSED, new);
+        } else if new > 0 && self.is_input {
+            self.kernel_queue.has_dropped = true;
+            intake.note_kernel_drops(Some(self.socket.local_port()), self.now);
         }
     }
 }
@@ -353,8 +359,7 @@ impl Backend for UdpBackend {
     fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
         self.now = cycle.now;
         let mut done = 0;
-        self.waits_for = self.waits_for.filter(|lane| intake.is_congested(*lane));
-        let reads = self.waits_for.is_none() && self.pending.is_empty() && self.is_due(state, cycle);
+        let reads = self.pending.is_empty() && self.is_due(state, cycle);
         if reads {
             self.coalescer.traffic = self.input().map_or(Traffic::Mixed, |to| intake.traffic_of(to));
             self.coalescer.before_read(&mut intake.realtime);
@@ -362,9 +367,7 @@ impl Backend for UdpBackend {
             done = read - self.pending.len(); // truncated datagrams and copies
         }
         let mut events = 0;
-        while self.waits_for.is_none()
-            && let Some(message) = self.pending.pop_front()
-        {
+        while let Some(message) = self.pending.pop_front() {
             let Received { slot, bytes, segment_bytes, datagrams, peer } = message;
             intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, datagrams as u64);
             events += if let Some(to) = self.input() {
@@ -374,7 +377,6 @@ impl Backend for UdpBackend {
                 intake.segments(slot, bytes, segment_bytes, cycle.now, peer)
             };
             done += datagrams;
-            self.waits_for = intake.take_congested_lane().filter(|_| self.is_input);
             if intake.is_blocked() || events >= if self.is_input { INPUT_BURST_EVENTS } else { BURST_EVENTS } {
                 break;
             }
@@ -388,7 +390,7 @@ impl Backend for UdpBackend {
         if self.pending.is_empty() && self.next_poll != 0 {
             self.coalescer.after_burst(&intake.realtime, cycle.now);
         }
-        let waits = self.starving || self.waits_for.is_some() || self.is_suspended(state);
+        let waits = self.starving || self.is_suspended(state);
         self.needs_wakeups = !waits && self.coalescer.deadline().is_none();
         if !cycle.busy {
             // The runner may block after this cycle.
@@ -409,7 +411,8 @@ impl Backend for UdpBackend {
         self.pending.is_empty() && (self.is_held || self.drain == Drain::Over)
     }
 
-    fn housekeeping(&mut self, intake: &mut Intake, _now: Nanos) {
+    fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
+        self.now = self.now.max(now);
         self.apply_refusal(intake);
         self.count_drops(intake);
     }
@@ -420,11 +423,10 @@ impl Backend for UdpBackend {
     }
 
     fn blocking(&self) -> Blocking {
-        if (!self.pending.is_empty() && self.waits_for.is_none()) || self.needs_wakeups != self.readiness.is_watching()
-        {
+        if !self.pending.is_empty() || self.needs_wakeups != self.readiness.is_watching() {
             return Blocking::Forbidden;
         }
-        if self.starving || self.waits_for.is_some() {
+        if self.starving {
             return Blocking::Until(self.now + SLOT_PAUSE_NS);
         }
         match self.drain {

@@ -25,6 +25,7 @@ use eventstream_steer::{Datagram, Packet};
 use self::rx_waits::RxWaits;
 use super::coalescing::Coalescer;
 use super::inputs::{Destination, InterfaceId, Multicast};
+use super::kernel_queue::KernelQueue;
 use super::readiness::Readiness;
 use super::{Arrival, Backend, Intake};
 use crate::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
@@ -70,6 +71,9 @@ pub struct XdpBackend<R: Rings = XskRings> {
     /// Whether the last packets produced one event each, which suggests that the fast path is worth trying.
     expects_single_events: bool,
     coalescer: Coalescer,
+    /// Whether an input has a decoder, which is the only work that the agent can shed.
+    decodes: bool,
+    kernel_queue: KernelQueue,
     /// Set if the backend may coalesce wakeups.
     readiness: Option<Readiness>,
 }
@@ -89,6 +93,8 @@ impl<R: Rings> XdpBackend<R> {
             interface: InterfaceId::default(),
             expects_single_events: false,
             coalescer: Coalescer::default(),
+            decodes: false,
+            kernel_queue: KernelQueue::default(),
             readiness: None,
         }
     }
@@ -125,6 +131,10 @@ impl<R: Rings> XdpBackend<R> {
             self.drain = Drain::Open;
             // The cycle's timestamp may be stale, because other sources and their later stages may have run since.
             self.waits.consumed_ns = self.waits.stamps.now();
+            if self.decodes {
+                let level = if polled.len() < BURST { 0.0 } else { self.queue.fill_level(&intake.pool) };
+                intake.note_pressure(self.kernel_queue.observe(level, now), 0, now);
+            }
         }
         polled
     }
@@ -310,7 +320,8 @@ impl<R: Rings> Backend for XdpBackend<R> {
         vec![(Span::RxToConsumed, self.waits.histogram.clone())]
     }
 
-    fn housekeeping(&mut self, intake: &mut Intake, _now: Nanos) {
+    fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
+        self.decodes = intake.has_decoders();
         self.waits.stamps.compare_clocks();
         if let (_, Some(pool)) = intake.pools() {
             pool.reclaim();
@@ -325,6 +336,12 @@ impl<R: Rings> Backend for XdpBackend<R> {
         }
         // This fails only if the socket is gone. Keep the last values.
         if let Ok(statistics) = self.queue.statistics() {
+            let counted =
+                intake.counters.get(Counter::KERNEL_RX_DROPPED) + intake.counters.get(Counter::KERNEL_RX_RING_FULL);
+            if statistics.rx_dropped + statistics.rx_ring_full > counted {
+                self.kernel_queue.has_dropped = true;
+                intake.note_kernel_drops(None, now);
+            }
             intake.counters.set(Counter::KERNEL_RX_DROPPED, statistics.rx_dropped);
             intake.counters.set(Counter::KERNEL_RX_RING_FULL, statistics.rx_ring_full);
             intake.counters.set(Counter::KERNEL_FILL_RING_EMPTY, statistics.fill_ring_empty);

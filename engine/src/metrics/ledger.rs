@@ -221,6 +221,8 @@ pub struct Stages {
     pub waiting_at_ingest: u64,
     pub ingest_queue: u64,
     pub dispatcher_taken: u64,
+    /// Datagram events that are waiting in the backlog.
+    pub backlog: u64,
     pub dispatched: Processed,
     pub dispatcher_dead_lettered: u64,
     pub dispatcher_lost: u64,
@@ -414,7 +416,8 @@ impl Ledger {
     /// Computes `in_flight` from the queue occupancy, checks the equations, and sets `imbalances` and `balanced`.
     pub fn settle(&mut self) {
         let stages = &self.stages;
-        let before_workers = stages.waiting_at_ingest + stages.ingest_queue + stages.waiting_from_nodes;
+        let before_workers =
+            stages.waiting_at_ingest + stages.ingest_queue + stages.backlog + stages.waiting_from_nodes;
         self.events.in_flight = before_workers + stages.worker_queues.total() + stages.waiting_for_retry;
         self.imbalances = self
             .equations()
@@ -443,7 +446,7 @@ impl Ledger {
         let kernel = d.kernel.rx_dropped + d.kernel.rx_ring_full + d.kernel.redirect_failed;
         let outcomes = e.processed.total() + e.duplicate + dead + sum(&e.lost) + e.forwarded + e.returned;
         let at_dispatcher = s.dispatcher_dead_lettered + s.dispatcher_lost;
-        let dispatched = s.dispatched.total() + at_dispatcher;
+        let dispatched = s.backlog + s.dispatched.total() + at_dispatcher;
         let before_workers = at_dispatcher + s.node_events_ended;
         let on_rings = s.taken.total() + s.worker_queues.total();
         vec![
@@ -467,7 +470,11 @@ impl Ledger {
                 e.accepted + e.replayed,
                 s.waiting_at_ingest + s.ingest_queue + s.dispatcher_taken,
             ),
-            ("taken by dispatchers = dispatched + dead-lettered + lost in dispatchers", s.dispatcher_taken, dispatched),
+            (
+                "taken by dispatchers = backlog + dispatched + dead-lettered + lost in dispatchers",
+                s.dispatcher_taken,
+                dispatched,
+            ),
             (
                 "from nodes = waiting + ended before the worker + admitted",
                 e.from_nodes,

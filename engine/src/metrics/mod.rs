@@ -2,6 +2,7 @@
 //!
 //! The control thread builds both from the counters that the data threads publish.
 
+mod backlog;
 mod exporters;
 mod inputs;
 mod latency;
@@ -10,6 +11,7 @@ mod records;
 mod report;
 mod restart;
 
+pub use backlog::BacklogReport;
 #[doc(hidden)]
 pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram};
 pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DiskTrouble, ExporterReport, Latencies, Ledger, RestartReport};
+use super::{BacklogReport, DiskTrouble, ExporterReport, Latencies, Ledger, RestartReport};
 
 /// The mode of a receive queue, and the reason if it is not the fastest mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -310,6 +310,8 @@ pub struct Report {
     pub busy_ns_per_event: f64,
     /// Current occupancy of the frame pools.
     pub frames: FrameLevels,
+    /// Datagram events that are waiting for their workers, and the senders being shed.
+    pub backlog: BacklogReport,
     /// State of the deduplication table. Absent if deduplication is disabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup: Option<DedupLevels>,

@@ -162,8 +162,9 @@ impl Forwarding {
                 }
                 let Some(event) = self.spec.rings[ring].take() else { break };
                 let bytes = frame_bytes(event.length() as usize);
+                let date = date.no_later_than(self.spec.frames.arrival_ns(&event) + BATCH_SPAN_NS);
                 let is_over = self.filling.frames.len() + bytes > BATCH_BYTES
-                    || date.clock_ns > self.filling.date.clock_ns + BATCH_SPAN_NS;
+                    || date.clock_ns.abs_diff(self.filling.date.clock_ns) > BATCH_SPAN_NS;
                 if is_over {
                     self.close_batch();
                 }

@@ -23,6 +23,14 @@ pub struct Date {
     pub log_time_ns: u64,
 }
 
+impl Date {
+    /// Moves the date back to `clock_ns` if it is later, as for an event that has waited in the backlog.
+    pub fn no_later_than(self, clock_ns: Nanos) -> Self {
+        let earlier_ns = self.clock_ns.saturating_sub(clock_ns);
+        Self { clock_ns: self.clock_ns - earlier_ns, log_time_ns: self.log_time_ns.saturating_sub(earlier_ns) }
+    }
+}
+
 struct Stall {
     since: Date,
     last_blocked_ns: Nanos,

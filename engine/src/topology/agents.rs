@@ -124,7 +124,7 @@ pub(super) fn links(config: &Config, agents: &[&AgentPlan]) -> Vec<LinkPlan> {
     }
     for dispatcher in &dispatchers {
         for worker in agents.iter().filter(|agent| matches!(agent.role, Role::Worker(_))) {
-            let overload = "spill, then backpressure; dead-lettered as link_full if sources cannot wait";
+            let overload = "TCP senders wait; datagram events go to the backlog, which sheds the excess";
             add(&dispatcher.name, &worker.name, "spsc", u64::from(config.queues.spsc_depth), overload);
         }
     }

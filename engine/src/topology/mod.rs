@@ -29,6 +29,6 @@ pub use agents::{AgentPlan, DEAD_LETTER, DEAD_LETTER_LINK_DEPTH, LOG, LinkPlan, 
 pub use machine::{Cache, Cpu, Machine, Node};
 pub use nic::Nic;
 pub use plan::{Plan, PlanError, RunnerPlan};
-pub(crate) use pools::{ADMISSION, CLUSTER_RETRY, FORWARDING, cluster_spill};
+pub(crate) use pools::{ADMISSION, BACKLOG, CLUSTER_RETRY, DEAD_LETTERS, FORWARDING, cluster_spill};
 pub use pools::{PoolPlan, REPLAY};
 pub use show::{Described, DescribedNic};

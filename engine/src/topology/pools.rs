@@ -31,6 +31,13 @@ pub struct PoolPlan {
 /// Slot size of the spill and retry pools, which is also the largest event that can be copied out of its frame.
 const SPILL_SLOT_BYTES: u64 = 64 << 10;
 
+/// The last words in the owner names of a dispatcher's backlog, and of its pool for dead letters.
+pub(crate) const BACKLOG: &str = "backlog";
+pub(crate) const DEAD_LETTERS: &str = "dead letters";
+/// Slot size of a backlog, which fits the largest datagram with its headers.
+const BACKLOG_SLOT_BYTES: u64 = 128 << 10;
+const BACKLOG_SLOTS_MIN: u64 = 16;
+
 /// Returns the frame pools, ordered by the engine's pool number.
 pub(super) fn pools(
     config: &Config,
@@ -91,6 +98,14 @@ pub(super) fn pools(
         for dispatcher in 0..config.dispatchers {
             let slots = (config.spill.bytes_per_class / SPILL_SLOT_BYTES).max(1);
             add(cluster_spill(&format!("dispatcher-{dispatcher}")), slots, SPILL_SLOT_BYTES, None);
+        }
+    }
+    for agent in in_path_order(runners).into_iter().filter(|agent| agent.role == Role::Dispatcher) {
+        let slots = config.control.backlog_bytes / u64::from(config.dispatchers) / BACKLOG_SLOT_BYTES;
+        add(format!("{} {BACKLOG}", agent.name), slots.max(BACKLOG_SLOTS_MIN), BACKLOG_SLOT_BYTES, None);
+        if config.storage.directory.is_some() {
+            let slots = (config.spill.bytes_per_class / SPILL_SLOT_BYTES).max(1);
+            add(format!("{} {DEAD_LETTERS}", agent.name), slots, SPILL_SLOT_BYTES, node_of(agent));
         }
     }
     pools

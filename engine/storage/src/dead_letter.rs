@@ -77,7 +77,7 @@ impl ShedBudget {
         Self { bytes_per_s, available: bytes_per_s, last_ns: 0 }
     }
 
-    fn take(&mut self, bytes: u64, now: Nanos) -> bool {
+    fn has(&mut self, bytes: u64, now: Nanos) -> bool {
         let elapsed = now.saturating_sub(self.last_ns).min(1_000_000_000);
         let earned = (u128::from(elapsed) * u128::from(self.bytes_per_s) / 1_000_000_000) as u64;
         // Advance the clock only once a whole byte has accrued, so that short intervals are not lost.
@@ -85,7 +85,11 @@ impl ShedBudget {
             self.available = (self.available + earned).min(self.bytes_per_s);
             self.last_ns = now;
         }
-        let granted = bytes <= self.available;
+        bytes <= self.available
+    }
+
+    fn take(&mut self, bytes: u64, now: Nanos) -> bool {
+        let granted = self.has(bytes, now);
         if granted {
             self.available -= bytes;
         }
@@ -153,6 +157,22 @@ impl DeadLetterSender {
     /// could not be buffered while the cluster had no leader.
     pub fn explain_no_quorum(&mut self) {
         self.rejection = Some(NO_QUORUM);
+    }
+
+    /// Discards the message for an event that will not be passed to [`send`](Self::send) after all.
+    pub fn forget_explanation(&mut self) {
+        self.rejection = None;
+    }
+
+    /// Returns whether [`send`](Self::send) would now keep a shed event of `length` bytes.
+    pub fn would_keep(&mut self, length: u32, now: Nanos) -> bool {
+        self.budget.has(length.into(), now) && !self.is_refused() && self.link.room(1) > 0
+    }
+
+    /// Returns the number of dead letters in the link, which still hold their slots.
+    pub fn in_transit(&mut self) -> u64 {
+        self.link.refresh();
+        self.link.occupied()
     }
 
     /// Sends an event to the dead letter queue, or drops it and releases its frame immediately. Updates the counter for

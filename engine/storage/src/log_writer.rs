@@ -148,7 +148,7 @@ impl LogWriter {
     fn receive(&mut self) -> usize {
         let (time_ns, mut count) = (unix_now(), 0);
         let Self { sources, streams, replays, lingered_ns, .. } = self;
-        for source in sources {
+        for source in sources.iter_mut() {
             source.awaited_interval_ns = None;
             while let Some((mut batch, mut at)) =
                 source.batch.take().or_else(|| source.feed.full.take().map(|batch| (batch, 0)))
@@ -180,6 +180,10 @@ impl LogWriter {
             }
             source.feed.full.release();
             source.feed.empty.publish();
+        }
+        // While the buffers are full, the workers take turns at using the space that a write frees.
+        if count > 0 && sources.iter().any(|source| source.batch.is_some()) {
+            sources.rotate_left(1);
         }
         count
     }

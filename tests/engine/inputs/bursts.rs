@@ -1,5 +1,5 @@
-//! Tests that a burst is neither dead-lettered nor shed if it fits in the socket buffer or the RX ring. It waits there
-//! until its worker catches up.
+//! Tests that a burst is neither dead-lettered nor shed if it fits in the backlog. It waits there until its worker
+//! catches up.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
@@ -17,13 +17,14 @@ use eventstream_tests::veth::Veth;
 
 const LINE: &[u8] = b"web.requests.count:1|c\n";
 
-/// A configuration with short rings, which overflow before any socket buffer does. Its overload thresholds are so low
-/// that any backlog exceeds them.
-const CONFIG: &str = "
+const SHORT_RINGS: &str = "
 listen: {udp_port: 0, tcp_port: 0}
 admin: {enabled: false}
 queues: {spsc_depth: 64}
 workers: {stall_ms: 60000}
+";
+/// Overload thresholds so low that any backlog exceeds them.
+const LOW_THRESHOLDS: &str = "
 control:
   evaluate_ms: 10
   burst_ms: 60000
@@ -31,9 +32,13 @@ control:
   emergency: {worker_latency_ms: {enter: 4, leave: 3}}
 ";
 
+fn start(more: &str) -> (Engine, Arc<AtomicBool>) {
+    start_with(&format!("{SHORT_RINGS}{LOW_THRESHOLDS}{more}"))
+}
+
 /// Starts an engine in which all handlers except the realtime handler take 50 ms per event while the returned flag is
 /// set.
-fn start(more: &str) -> (Engine, Arc<AtomicBool>) {
+fn start_with(config: &str) -> (Engine, Arc<AtomicBool>) {
     let is_slow = Arc::new(AtomicBool::new(true));
     let flag = is_slow.clone();
     let handlers = move |class, _| {
@@ -45,7 +50,7 @@ fn start(more: &str) -> (Engine, Arc<AtomicBool>) {
             Outcome::Done
         })
     };
-    let config = local::parse(&format!("{CONFIG}{more}"));
+    let config = local::parse(config);
     (Engine::builder().config(config).handlers(handlers).start().unwrap(), is_slow)
 }
 
@@ -80,7 +85,7 @@ fn finish(engine: Engine, is_slow: &AtomicBool, sent: u64) -> Report {
 }
 
 #[test]
-fn a_burst_waits_in_its_socket_while_other_inputs_are_read() {
+fn a_burst_waits_while_other_inputs_are_read() {
     const DATAGRAMS: u64 = 150;
     for (format, lines) in [("lines", 8), ("datagram", 1)] {
         let [bursty, other] = free_ports();
@@ -96,14 +101,11 @@ fn a_burst_waits_in_its_socket_while_other_inputs_are_read() {
                 socket.send_to(&LINE.repeat(lines), (Ipv4Addr::LOCALHOST, bursty)).unwrap();
             }
         };
-        // The first 24 events make the ring congested, without filling it.
-        let first = 24 / lines as u64;
-        send(first);
-        wait_for(&control, "backpressure", |report| report.counters.contains_key("datagram_waits"));
-        send(DATAGRAMS - first);
+        send(DATAGRAMS);
+        wait_for(&control, "a backlog", |report| report.backlog.events > 0);
         socket.send_to(b"x", (Ipv4Addr::LOCALHOST, other)).unwrap();
         let midway = wait_for(&control, "the other input", |report| report.ledger.events.processed.realtime == 1);
-        assert!(midway.ledger.datagrams.socket_received < DATAGRAMS, "{:#?}", midway.ledger);
+        assert!(midway.ledger.stages.backlog > 0, "{:#?}", midway.ledger);
         finish(engine, &is_slow, DATAGRAMS * lines as u64 + 1);
     }
 }
@@ -124,10 +126,10 @@ fn bursts_on_many_inputs_share_a_small_pool() {
 }
 
 #[test]
-fn a_burst_waits_in_the_rx_ring() {
-    // Splitting a datagram into lines needs two frames, so this many fit only if they wait unsplit.
+fn a_burst_of_lines_does_not_use_up_the_frames() {
+    // Splitting a datagram into lines needs two frames, so this many fit only if their events leave the UMEM.
     const DATAGRAMS: u64 = 320;
-    let Some(link) = Veth::create("a_burst_waits_in_the_rx_ring") else { return };
+    let Some(link) = Veth::create("a_burst_of_lines_does_not_use_up_the_frames") else { return };
     for (format, events) in [("lines", 62), ("datagram", 1)] {
         let [port] = free_ports();
         let (engine, is_slow) = start(&format!(
@@ -150,22 +152,25 @@ fn a_burst_waits_in_the_rx_ring() {
 }
 
 #[test]
-fn a_burst_that_overflows_its_socket_is_an_overload() {
+fn a_full_backlog_sheds_and_names_the_flooding_sender() {
     let [port] = free_ports();
-    let (engine, is_slow) = start(&format!(
-        "udp: {{receive_buffer_bytes: 16384}}\ninputs: [{{udp_port: {port}, format: datagram, topic: statsd}}]"
+    let (engine, is_slow) = start_with(&format!(
+        "{SHORT_RINGS}control: {{backlog_bytes: 8MiB}}\ninputs: [{{udp_port: {port}, format: datagram, topic: t}}]"
     ));
-    let (control, socket) = (engine.control(), UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+    let (control, socket) = (engine.control(), UdpSocket::bind((Ipv4Addr::new(127, 0, 0, 9), 0)).unwrap());
     let sent = std::cell::Cell::new(0);
-    wait_for(&control, "load shedding", |report| {
-        for _ in 0..20 {
+    let report = wait_for(&control, "load shedding", |report| {
+        for _ in 0..5 {
             sent.set(sent.get() + 1);
-            socket.send_to(LINE, (Ipv4Addr::LOCALHOST, port)).unwrap();
+            socket.send_to(&[b'x'; 60_000], (Ipv4Addr::LOCALHOST, port)).unwrap();
         }
-        report.ledger.events.dead_lettered.contains_key("shed_emergency")
+        report.state == "emergency"
     });
+    assert_eq!(report.backlog.shed_senders[0].name, "127.0.0.9");
+    assert!(report.backlog.bytes > 4 << 20 && report.backlog.age_ns > 0, "{:?}", report.backlog);
     is_slow.store(false, Ordering::Relaxed);
+    wait_for(&control, "the recovery", |report| report.state == "running" && report.backlog.bytes == 0);
     let ledger = engine.drain().ledger;
-    assert!(ledger.balanced && ledger.datagrams.socket_dropped > 0, "{ledger:#?}");
+    assert!(ledger.balanced && ledger.events.dead_lettered["shed_emergency"] > 0, "{ledger:#?}");
     assert_eq!(ledger.events.accepted + ledger.datagrams.socket_dropped, sent.get());
 }

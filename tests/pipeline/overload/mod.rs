@@ -1,6 +1,6 @@
 //! A slow or stalled class does not affect other classes, and the ledger accounts for every event.
 
-mod bursts;
+mod backlog;
 mod slow_class;
 mod stuck_handler;
 

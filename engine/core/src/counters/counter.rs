@@ -109,7 +109,7 @@ named! {
         DispatcherLost = "dispatcher_lost",
         /// Events copied out of their receive slots so that the slots can be reused.
         CopiedOut = "copied_out",
-        /// Times that a worker fell behind and backpressure was applied to a datagram source.
+        /// Times that a worker fell behind and datagram events started to wait in the backlog.
         DatagramWaits = "datagram_waits",
         /// Events received by realtime workers.
         TakenRealtime = "taken_realtime",

@@ -74,7 +74,7 @@ named! {
         RetryOverflow = "retry_overflow",
         /// The handler panicked.
         HandlerPanic = "handler_panic",
-        /// The worker's queue, the class's frame quota and the spill pool were all full.
+        /// The worker had no capacity for the event, and the event could not wait.
         LinkFull = "link_full",
         /// A batch or low-priority event was shed in the DROPPING overload state.
         ShedDropping = "shed_dropping",
@@ -110,7 +110,7 @@ impl DeadLetterReason {
 named! {
     /// The reason why an event was lost instead of being dead-lettered.
     LostReason {
-        /// The event was shed after the dead letter queue's write budget was exhausted.
+        /// The event was shed while the disk had no time to spare, or beyond the dead letter queue's write budget.
         ShedOverBudget = "shed_over_budget",
         /// The in-memory queue to the dead letter writer was full.
         DeadLetterLinkFull = "dead_letter_link_full",
@@ -118,7 +118,7 @@ named! {
         DeadLetterDisk = "dead_letter_disk",
         /// The event is larger than an event log segment. This cannot happen with a validated configuration.
         LogRefused = "log_refused",
-        /// The event log was still unwritable when the drain finished.
+        /// The event log was still unwritable or too far behind when the drain finished.
         LogDisk = "log_disk",
     }
 }

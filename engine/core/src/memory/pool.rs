@@ -10,10 +10,10 @@
 //! The return stack is a Treiber stack whose only pop operation takes all nodes. This avoids the ABA problem, because
 //! no thread unlinks a single node by comparing the head with an earlier value.
 
+mod hints;
 mod kernel;
 mod returns;
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64; // only for gauges, which need no model checking
 
@@ -24,7 +24,6 @@ pub(super) use self::returns::Returns;
 use super::event::EventMaker;
 use super::leak_checker::{LeakChecker, LostSlot};
 use super::peer::Peer;
-use super::prefetch::prefetch;
 use super::region::Region;
 use super::slot::{OpenSlot, Slot};
 use crate::clock::Nanos;
@@ -40,7 +39,8 @@ pub(super) struct SlotState {
     next: AtomicU32,
     /// The slot's timestamp. The owner writes it before publishing the slot's first event, and event holders read it.
     arrival_ns: UnsafeCell<Nanos>,
-    pub(super) peer: UnsafeCell<Peer>,
+    /// The sender and the input's number, with the same rules.
+    origin: UnsafeCell<(Peer, u8)>,
 }
 
 impl SlotState {
@@ -54,16 +54,23 @@ impl SlotState {
         })
     }
 
-    /// Sets the slot's timestamp and sender. The caller must be the pool's owner, and the slot must have no events.
+    /// Returns the slot's sender and input. The requirements of [`arrival_ns`](Self::arrival_ns) apply.
     #[inline(always)]
-    fn stamp(&self, arrival_ns: Nanos, peer: Peer) {
+    pub(super) fn origin(&self) -> (Peer, u8) {
+        // SAFETY: as in `arrival_ns`.
+        self.origin.with(|origin| unsafe { *origin })
+    }
+
+    /// Sets the slot's timestamp and origin. The caller must be the pool's owner, and the slot must have no events.
+    #[inline(always)]
+    fn stamp(&self, arrival_ns: Nanos, origin: (Peer, u8)) {
         self.arrival_ns.with_mut(|place| {
             // SAFETY: the owner has exclusive access to the slot until its first event is published.
             unsafe { *place = arrival_ns };
         });
-        self.peer.with_mut(|place| {
+        self.origin.with_mut(|place| {
             // SAFETY: as above.
-            unsafe { *place = peer };
+            unsafe { *place = origin };
         });
     }
 }
@@ -197,7 +204,7 @@ impl FramePool {
             references: AtomicU32::new(0),
             next: AtomicU32::new(NONE),
             arrival_ns: UnsafeCell::new(0),
-            peer: UnsafeCell::new(Peer::NONE),
+            origin: UnsafeCell::new((Peer::NONE, 0)),
         };
         let level = || AtomicU64::new(0);
         let leak_checker = LeakChecker::new(index, slots);
@@ -349,43 +356,16 @@ impl FramePool {
         unsafe { self.shared.region.slice_mut(self.position(slot), self.slot_bytes()) }
     }
 
-    #[inline]
-    pub fn prefetch(&self, position: usize) {
-        self.shared.region.prefetch(position);
-    }
-
-    /// Prefetches a range of bytes in a slot.
-    #[inline]
-    pub fn prefetch_range(&self, slot: &Slot, offset: usize, length: usize) {
-        let start = self.position(slot) + offset;
-        self.prefetch_positions(start..start + length);
-    }
-
-    /// Prefetches a range of offsets in the region. The range may be out of bounds.
-    #[inline(always)]
-    pub fn prefetch_positions(&self, positions: Range<usize>) {
-        self.shared.region.prefetch_lines(positions);
-    }
-
-    /// Prefetches the state of a slot that is about to be [sealed](Self::seal).
-    ///
-    /// In a large pool, the state is no longer cached when the slot is reused. Writing to it would then delay the event
-    /// writes that follow, and eventually fill the CPU's store buffer.
-    #[inline]
-    pub fn prefetch_state(&self, slot: &Slot) {
-        self.prefetch_state_at(self.position(slot));
-    }
-
-    /// Prefetches the state of the slot that contains `position`, if there is one.
-    #[inline(always)]
-    pub fn prefetch_state_at(&self, position: usize) {
-        self.shared.states.get(position >> self.shared.slot_shift).into_iter().for_each(prefetch);
-    }
-
     /// Seals a filled slot and returns an `EventMaker` for the given number of events. If `events` is zero, the slot is
     /// freed immediately.
     #[inline]
     pub fn seal(&mut self, slot: Slot, events: u32, arrival_ns: Nanos, peer: Peer) -> EventMaker<'_> {
+        self.seal_from(slot, events, arrival_ns, (peer, 0))
+    }
+
+    /// Like [`seal`](Self::seal), for data from a sender on a numbered [input](super::Frames::input).
+    #[inline]
+    pub fn seal_from(&mut self, slot: Slot, events: u32, arrival_ns: Nanos, origin: (Peer, u8)) -> EventMaker<'_> {
         self.check(slot.pool);
         slot.reference.end();
         if events == 0 {
@@ -394,7 +374,7 @@ impl FramePool {
             self.free.push(slot.index);
         } else {
             self.shared.leak_checker().sealed(slot.index, events, arrival_ns);
-            self.shared.states[slot.index as usize].stamp(arrival_ns, peer);
+            self.shared.states[slot.index as usize].stamp(arrival_ns, origin);
             // Relaxed: publishing the events to a queue orders this store before any release.
             self.shared.states[slot.index as usize].references.store(events, Ordering::Relaxed);
         }
@@ -405,7 +385,7 @@ impl FramePool {
     #[inline]
     pub fn open(&mut self, slot: Slot, arrival_ns: Nanos, peer: Peer) -> OpenSlot {
         self.check(slot.pool);
-        self.shared.states[slot.index as usize].stamp(arrival_ns, peer);
+        self.shared.states[slot.index as usize].stamp(arrival_ns, (peer, 0));
         // The owner holds one reference, so that the slot cannot be returned while it is open.
         self.shared.states[slot.index as usize].references.store(1, Ordering::Relaxed);
         self.shared.leak_checker().opened(slot.index, arrival_ns);

@@ -6,6 +6,8 @@ use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use rustix::mm::{Advice, madvise};
+
 use super::node::{Placement, on_node};
 use super::paging::{Access, HUGE_PAGE_BYTES, Paging};
 use super::prefetch::{CACHE_LINE_BYTES, prefetch_at};
@@ -50,6 +52,15 @@ impl Region {
             let address = region.address();
             Ok((region, address))
         })
+    }
+
+    /// Reserves address space for `bytes`. Its pages use memory only once they are written, whatever the thread's
+    /// [`Paging`], and are never huge, so that small parts can be returned to the kernel.
+    pub fn reserve(bytes: usize) -> io::Result<Self> {
+        let region = Paging::OnDemand.scope(|| Self::map_flags(bytes, libc::MAP_NORESERVE, Backing::Pages))?;
+        // SAFETY: this advice changes how the new mapping is backed, but not its contents.
+        let _ = unsafe { madvise(region.base.as_ptr().cast(), bytes, Advice::LinuxNoHugepage) };
+        Ok(region)
     }
 
     pub(super) fn map_with(bytes: usize, may_be_huge: bool) -> io::Result<Self> {
@@ -136,6 +147,18 @@ impl Region {
         let start = unsafe { self.base.as_ptr().add(position) };
         // SAFETY: the caller guarantees exclusive access to the range.
         unsafe { std::slice::from_raw_parts_mut(start, length) }
+    }
+
+    /// Returns the memory of a range to the kernel, if it consists of whole pages. It then reads as zeros.
+    ///
+    /// # Safety
+    ///
+    /// The requirements of [`slice_mut`](Self::slice_mut) apply.
+    pub(super) unsafe fn discard(&self, position: usize, length: usize) {
+        if self.backing == Backing::Pages && (position | length).is_multiple_of(rustix::param::page_size()) {
+            // SAFETY: the range is within this anonymous mapping, and the caller guarantees that nothing refers to it.
+            let _ = unsafe { madvise(self.base.as_ptr().wrapping_add(position).cast(), length, Advice::LinuxDontNeed) };
+        }
     }
 
     /// Prefetches the cache line at `position`. Any position is allowed, because a prefetch never faults.

@@ -4,7 +4,6 @@
 //! [`Taken`](spsc::Taken)) before moving them out, and publishes its progress once per batch. Pushing to a full queue
 //! fails instead of blocking.
 
-mod backpressure;
 mod cells;
 mod feedback;
 #[cfg(all(test, loom_model))]
@@ -15,5 +14,4 @@ mod oracle;
 pub mod picks;
 pub mod spsc;
 
-pub use backpressure::{Backlog, Backpressure};
 pub use feedback::{ClassSet, Feedback, Lane, Progress};

@@ -85,6 +85,10 @@ pub(crate) struct Metric<'a> {
 }
 
 impl Metric<'_> {
+    pub(crate) fn is_gauge(&self) -> bool {
+        self.metric_type == MetricType::Gauge
+    }
+
     /// Returns the value, corrected by the sample rate if it is a counter's. It is finite, so that no sum becomes NaN.
     #[inline(always)]
     fn scaled(&self) -> f64 {

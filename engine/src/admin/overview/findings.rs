@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
-use super::stages::{CONNECTIONS_REFUSED, LINES_REFUSED, NOT_ALLOWED, SOURCE_OVER_RATE, SOURCE_REFUSED};
-use super::{Consumer, Ingest, Loss, Overview, Step, cluster, decoders, network, storage};
+use super::stages::{CONNECTIONS_REFUSED, LINES_REFUSED, NOT_ALLOWED, RECORDS_SHED, SOURCE_OVER_RATE, SOURCE_REFUSED};
+use super::{Consumer, Ingest, Loss, Overview, Step, cluster, decoders, network, overload, storage};
 use crate::admin::display::short;
 use crate::metrics::Report;
 
@@ -42,6 +42,7 @@ const RECENT_RESTART_S: f64 = 900.0;
 pub(super) fn of(overview: &Overview, step: &Step<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     found.extend(state(&overview.state));
+    found.extend(overload::findings(step));
     found.extend(overview.disk_troubles.iter().map(|trouble| {
         let what = if trouble.disk_full { "The disk is full" } else { "The disk is failing" };
         let detail =
@@ -105,14 +106,6 @@ fn state(state: &str) -> Option<Finding> {
             "The engine is shutting down".into(),
             "Events that were already accepted are being processed.".into(),
             "",
-        ),
-        "dropping" | "emergency" => problem(
-            "Overload: shedding low-priority events".into(),
-            format!(
-                "The state is {state}. Shed events are stored as dead letters, up to the limit in \
-                 dlq.shed_bytes_per_s."
-            ),
-            "The engine recovers when the load drops. To handle more load, speed up the handlers or add CPUs.",
         ),
         _ => return None,
     };
@@ -299,7 +292,9 @@ fn rejected(overview: &Overview, rejects_only_samples: bool) -> Vec<Finding> {
         let remedy = "See the log for the input, the sender and the reason.";
         found.push(warning("A TCP input is refusing messages or connections".into(), detail, remedy));
     }
-    let (malformed, why) = of(&mut losses(1).filter(|loss| loss.reason != NOT_ALLOWED && !is_of_input(loss)));
+    let is_malformed =
+        |loss: &&Loss| ![NOT_ALLOWED, RECORDS_SHED].contains(&loss.reason.as_str()) && !is_of_input(loss);
+    let (malformed, why) = of(&mut losses(1).filter(is_malformed));
     if malformed > 0.0 {
         let detail = format!("{}/s are invalid: {why}.", short(malformed));
         found.push(warning(

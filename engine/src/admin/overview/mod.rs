@@ -10,6 +10,7 @@ mod cluster;
 mod decoders;
 mod findings;
 mod network;
+mod overload;
 mod stages;
 mod storage;
 

@@ -43,6 +43,13 @@ pub(super) const NOT_ALLOWED: &str = "not_allowed";
 pub(super) const LINES_REFUSED: &str = "lines_refused";
 pub(super) const CONNECTIONS_REFUSED: &str = "connections_refused";
 
+/// Loss reason for records that an overloaded decoder has shed.
+pub(super) const RECORDS_SHED: &str = "overload";
+
+fn records_shed(report: &Report) -> u64 {
+    report.ledger.inputs.iter().filter_map(|input| input.records.as_ref()?.dropped.get(RECORDS_SHED)).sum()
+}
+
 fn lines_refused(report: &Report) -> u64 {
     report.ledger.inputs.iter().map(|input| input.lines_refused).sum()
 }
@@ -92,6 +99,7 @@ pub(super) fn between(step: &Step<'_>) -> Vec<Stage> {
                 reasons(step, |report| report.ledger.datagrams.malformed.clone(), false),
                 reasons(step, |report| report.ledger.tcp_frames.malformed.clone(), false),
                 counted(step, &[(NOT_ALLOWED, |report| report.ledger.tcp_frames.refused)]),
+                counted(step, &[(RECORDS_SHED, records_shed)]),
                 counted(step, &[(LINES_REFUSED, lines_refused), (CONNECTIONS_REFUSED, connections_refused)]),
             ]
             .concat(),

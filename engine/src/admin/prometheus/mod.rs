@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   table      the name, type, labels, help text and source of every metric
+//!   backlog    the part of the table for the backlog
 //!   decoding   the part of the table for inputs with a decoder
 //!   restarts   the part of the table for restarts and takeovers
 //!   summaries  a separate page with the rows of summaries
@@ -9,6 +10,7 @@
 //!   manual     keeps the tables in docs/metrics.md in sync with the code
 //! ```
 
+mod backlog;
 mod decoding;
 #[cfg(test)]
 mod manual;

@@ -70,7 +70,11 @@ pub fn all() -> impl Iterator<Item = Metric> {
         };
         Metric { name, kind, labels: &[], help, source }
     });
-    METRICS.iter().chain(super::decoding::METRICS).chain(super::restarts::METRICS).copied().chain(plain)
+    [METRICS, super::backlog::METRICS, super::decoding::METRICS, super::restarts::METRICS]
+        .into_iter()
+        .flatten()
+        .copied()
+        .chain(plain)
 }
 
 type Read = fn(&Readings<'_>, &mut Samples<'_>);

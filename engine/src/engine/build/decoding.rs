@@ -19,7 +19,8 @@ pub(super) fn start(
     let hub = context.inputs.decoding.clone();
     let outbox = context.agents(|role| role == Role::Udp).first().map(|agent| {
         hub.outbox.waker.get_or_init(|| context.waker_of(&agent.name));
-        OutboxReader::new(hub.clone(), letters.sender(context, log, &agent.name), frames.clone())
+        let backlogs = context.observers.backlogs.clone();
+        OutboxReader::new(hub.clone(), letters.sender(context, log, &agent.name), frames.clone(), backlogs)
     });
     let agents = context.agents(Role::is_ingest).iter().map(|agent| context.waker_of(&agent.name)).collect();
     let templates = log.map(|log| TemplateFile::restore(hub.clone(), log.directory()));

@@ -1,6 +1,6 @@
 //! Builds the pools, queues, agents and threads that the plan describes.
 
-mod backpressure;
+mod backlog;
 pub(super) mod cluster;
 mod dead_letters;
 mod decoding;
@@ -25,7 +25,7 @@ pub(super) mod udp_sockets;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use self::backpressure::DatagramSources;
+use self::backlog::BacklogParts;
 use self::cluster::{ClusterNode, ClusterParts, Clustering};
 use self::dead_letters::DeadLetterLinks;
 use self::inputs::InputPorts;
@@ -48,6 +48,7 @@ use crate::ingest::inputs::InputCell;
 use crate::ingest::senders::SenderRules;
 use crate::memory::{FramePool, Frames, Paging};
 use crate::nic::XskReady;
+use crate::overload::ShedNote;
 use crate::queue::spsc;
 use crate::replication::{NodeLink, Topics};
 use crate::runtime::agent::Agent;
@@ -81,6 +82,8 @@ pub(crate) struct Context<'a> {
     pub observers: Observers,
     /// The rings of traffic samples, one per dispatcher.
     samples: Vec<spsc::Consumer<TrafficSample>>,
+    /// The rings on which agents report the senders that they shed.
+    shed_notes: Vec<spsc::Consumer<ShedNote>>,
     /// The rings of event traces, one per worker. Empty if tracing is disabled.
     traces: Vec<spsc::Consumer<Trace>>,
     /// The link to the delivery agent, if subscriptions are enabled.
@@ -116,6 +119,7 @@ pub(crate) struct Built {
     pub observers: Observers,
     /// The rings of traffic samples, one per dispatcher.
     pub samples: Vec<spsc::Consumer<TrafficSample>>,
+    pub shed_notes: Vec<spsc::Consumer<ShedNote>>,
     /// The trace exporter, if tracing is enabled.
     pub exporter: Option<Exporter>,
     pub topics: Arc<TopicTableCell>,
@@ -167,6 +171,7 @@ impl<'a> Context<'a> {
             log_id: None,
             observers: Observers::default(),
             samples: Vec::new(),
+            shed_notes: Vec::new(),
             traces: Vec::new(),
             subscriptions: None,
             access: None,
@@ -259,6 +264,8 @@ pub(crate) fn build<F: HandlerFactory>(
         clustering.map_pools(&mut context, &mut next_pool)?;
     }
     pools.extend(clustering.iter().flat_map(Clustering::pools));
+    let backlogs = BacklogParts::map(&mut context, &mut next_pool)?;
+    pools.extend(backlogs.iter().flat_map(BacklogParts::pools));
     let frames = Frames::new(&pools);
 
     let mut letters = DeadLetterLinks::new(context.config);
@@ -278,9 +285,8 @@ pub(crate) fn build<F: HandlerFactory>(
     let relayed = std::mem::take(&mut sources.relayed);
     let mut inputs = sources.input_ports(&mut context);
     inputs.open(context.config).map_err(EngineError)?;
-    let mut datagram_sources = DatagramSources::new(topics.clone());
     let (summaries, outbox) = decoding::start(&mut context, &mut letters, log.as_ref(), &frames)?;
-    let ports = sources.start(&mut context, &mut producers, &mut agents, &mut datagram_sources, outbox);
+    let ports = sources.start(&mut context, &mut producers, &mut agents, &topics, outbox);
     if let Some(clustering) = &mut clustering {
         clustering.connect_acks(&mut acks);
     }
@@ -294,14 +300,14 @@ pub(crate) fn build<F: HandlerFactory>(
     let dispatchers = context.agents(|role| role == Role::Dispatcher);
     let links = std::mem::take(&mut rings.links);
     let parts = dispatchers.into_iter().zip(consumers).zip(links).zip(spill.dispatchers).zip(accounts);
-    for ((((plan, queue), links), spill), accounts) in parts {
+    for (((((plan, queue), links), spill), accounts), backlog) in parts.zip(backlogs) {
         let dead_letters = letters.sender(&mut context, log.as_ref(), &plan.name);
         let route = clustering.as_mut().map(|clustering| clustering.route(&mut context, &plan.name, &frames));
         let replicated = route.transpose()?;
         let acks = acks.sender(&plan.name);
         let parts = DispatcherParts { queue, links, spill, accounts, acks, dead_letters, replicated };
         let agent = dispatcher(&mut context, &plan, parts, &frames, &topics);
-        agents.insert(plan.name, Box::new(datagram_sources.attach(&mut context, agent)));
+        agents.insert(plan.name, Box::new(backlog.attach(&mut context, agent)));
     }
     let windowing = !spill.windows.is_empty();
     let (mut claimers, has_all_ids) = deduplication::claimers(&mut context)?;
@@ -368,6 +374,7 @@ pub(crate) fn build<F: HandlerFactory>(
         runners,
         observers: context.observers,
         samples: context.samples,
+        shed_notes: context.shed_notes,
         exporter,
         topics,
         shutdown,

@@ -10,10 +10,10 @@ use crate::dedup::DedupTable;
 use crate::frame::Class;
 use crate::memory::{FramePool, Placement, Policy, PoolGauges};
 use crate::metrics::{
-    Counter, CounterBlock, DeadLetterReason, DedupLevels, FrameLevels, IngestReport, Latencies, Ledger, LostReason,
-    MemoryReport, PoolLevels, Processed, Spans, Totals, WorkerReport,
+    BacklogReport, Counter, CounterBlock, DeadLetterReason, DedupLevels, FrameLevels, IngestReport, Latencies, Ledger,
+    LostReason, MemoryReport, PoolLevels, Processed, Spans, Totals, WorkerReport,
 };
-use crate::queue::{Backlog, Backpressure};
+use crate::overload::BacklogGauges;
 use crate::runtime::DrainStatus;
 use crate::runtime::clock::Nanos;
 use crate::storage::{DeadLetterGauges, DiskTroubles};
@@ -113,8 +113,11 @@ pub(crate) struct Observers {
     pub dead_letters: Option<Arc<DeadLetterGauges>>,
     /// Number of links to stalled workers, per dispatcher.
     pub stalled_links: Vec<Arc<AtomicU64>>,
-    /// Backpressure signals of each datagram source.
-    pub backpressure: Vec<Arc<Backpressure>>,
+    /// The backlog of each dispatcher, and their total capacity.
+    pub backlogs: Vec<Arc<BacklogGauges>>,
+    pub backlog_bytes: u64,
+    /// The pools that fill up by design during a stall, and so do not count as frame pools in reports and thresholds.
+    overflow_pools: Vec<Arc<PoolGauges>>,
     pub disk: DiskTroubles,
     pub retention: crate::storage::RetentionUpdates,
     pub maintenance: Option<Arc<crate::storage::MaintenanceStatus>>,
@@ -133,9 +136,18 @@ impl Observers {
         self.pools.push((owner, pool.gauges()));
     }
 
+    pub fn overflow_pool(&mut self, owner: &str, pool: &FramePool) {
+        pool.name(owner);
+        self.overflow_pools.push(pool.gauges());
+    }
+
+    fn all_pools(&self) -> impl Iterator<Item = &Arc<PoolGauges>> {
+        self.pools.iter().map(|(_, gauges)| gauges).chain(&self.overflow_pools)
+    }
+
     /// See [`PoolGauges::defer_leak_check`].
     pub fn defer_leak_check(&self) {
-        self.pools.iter().for_each(|(_, gauges)| gauges.defer_leak_check());
+        self.all_pools().for_each(|gauges| gauges.defer_leak_check());
     }
 
     /// Logs the slots that were not returned to their pool, and returns the number of leaked slots. Only debug builds
@@ -143,7 +155,7 @@ impl Observers {
     ///
     /// Returns zero if the drain did not finish, because the remaining events may still be using those slots.
     pub fn log_lost_slots(&self, is_drained: bool) -> usize {
-        let lost: Vec<_> = self.pools.iter().flat_map(|(_, gauges)| gauges.lost()).collect();
+        let lost: Vec<_> = self.all_pools().flat_map(|gauges| gauges.lost()).collect();
         for slot in lost.iter().take(LOGGED_SLOTS_MAX) {
             if is_drained {
                 tracing::error!(target: LOG_TARGET, %slot, "a frame slot leaked. This is a bug, please report it");
@@ -193,6 +205,7 @@ impl Observers {
             transactional: self.depth_of(Edge::Worker(Class::Transactional)),
             batch: self.depth_of(Edge::Worker(Class::Batch)),
         };
+        stages.backlog = self.backlog().events;
         stages.ingest_queue = self.depth_of(Edge::Ingest);
         stages.waiting_at_ingest = sum(&self.pending);
         stages.dead_letter_queues = self.depth_of(Edge::DeadLetter);
@@ -210,9 +223,21 @@ impl Observers {
         self.depths.iter().any(DepthProbe::waits)
     }
 
-    /// Returns the most severe backlog state among the datagram sources.
-    pub fn backlog(&self) -> Backlog {
-        self.backpressure.iter().map(|source| source.backlog()).max().unwrap_or_default()
+    /// Returns the level of all backlogs together.
+    pub fn backlog(&self) -> BacklogReport {
+        let mut report = BacklogReport { capacity_bytes: self.backlog_bytes, ..BacklogReport::default() };
+        for gauges in &self.backlogs {
+            // Acquire: pairs with the dispatcher's Release store.
+            report.events += gauges.events.load(Ordering::Acquire);
+            report.bytes += gauges.bytes.load(Ordering::Relaxed);
+            report.age_ns = report.age_ns.max(gauges.age_ns.load(Ordering::Relaxed));
+        }
+        report
+    }
+
+    /// Returns whether a worker is stalled or has just been, even if the event log is the cause.
+    pub fn has_stall(&self) -> bool {
+        self.backlogs.iter().any(|gauges| gauges.is_stalled.load(Ordering::Relaxed))
     }
 
     pub fn stalled_links(&self) -> u64 {

@@ -1,11 +1,13 @@
 //! Memory that a successor allocates before the handover, so that a shortage does not harm its predecessor.
 
+use std::collections::BTreeMap;
+
 use super::{deduplication, paging};
 use crate::config::Config;
 use crate::dedup::Claimer;
 use crate::engine::EngineError;
-use crate::memory::{Placement, Region};
-use crate::topology::{Plan, PoolPlan};
+use crate::memory::{Placement, Policy, Region};
+use crate::topology::{BACKLOG, Plan, PoolPlan};
 
 #[derive(Default)]
 pub(crate) struct Reserved {
@@ -33,6 +35,9 @@ impl Reserved {
 
 fn map(PoolPlan { owner, slots, slot_bytes, node }: &PoolPlan) -> Result<(Region, Placement), EngineError> {
     let bytes = slots * slot_bytes;
-    Region::map_on(*node, bytes as usize)
+    // The dispatcher is the first to write a backlog's pages, which puts them on its NUMA node.
+    let placement = Placement { node: None, policy: Policy::Anywhere(String::new()), pages: BTreeMap::new() };
+    let reserve = || Region::reserve(bytes as usize).map(|region| (region, placement));
+    if owner.ends_with(BACKLOG) { reserve() } else { Region::map_on(*node, bytes as usize) }
         .map_err(|error| EngineError(format!("{owner}: cannot map {bytes} bytes for a frame pool: {error}")))
 }

@@ -3,11 +3,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::backpressure::DatagramSources;
 use super::inputs::{AgentQueues, InputPorts};
 use super::multicast::{self, Groups};
 use super::pools::map_pool;
-use super::{Context, udp_sockets};
+use super::{Context, linger, udp_sockets};
 use crate::acks::{Ack, AckLink, AckSender, AcksWanted};
 use crate::config::{self, Config};
 use crate::dispatch::{SourceAccount, TopicTableCell};
@@ -392,7 +391,7 @@ impl Sources {
         context: &mut Context<'_>,
         queues: &mut [Vec<mpsc::Producer<Event>>],
         agents: &mut HashMap<String, Box<dyn Agent>>,
-        datagram_sources: &mut DatagramSources,
+        topics: &Arc<TopicTableCell>,
         mut outbox: Option<OutboxReader>,
     ) -> Ports {
         let ports = Ports {
@@ -418,7 +417,8 @@ impl Sources {
                 // The operator configures the priority of an input, so the listener's priority cap does not apply.
                 let parser = context.parser(transport, Priority::Critical);
                 let intake = intake.with_inputs(InputReader::new(context.inputs.clone(), ports.udp, parser));
-                let intake = datagram_sources.connect(context, &plan, &dispatchers[dispatcher], intake);
+                let intake =
+                    if plan.role == Role::Tcp { intake } else { for_datagrams(context, &plan, topics, intake) };
                 let intake = intake.with_outbox(outbox.take_if(|_| plan.role == Role::Udp));
                 let agent = make(context, &plan, intake);
                 agents.insert(plan.name, agent);
@@ -441,6 +441,14 @@ impl Sources {
         }
         ports
     }
+}
+
+/// Lets a datagram source coalesce its wakeups, and shed records under overload.
+fn for_datagrams(context: &mut Context<'_>, plan: &AgentPlan, topics: &Arc<TopicTableCell>, intake: Intake) -> Intake {
+    let (log, topics) = (linger::log_wait(context, &plan.name, topics), topics.clone());
+    let class_of = move |hash, shape, topic: &[u8]| topics.class_of(hash, shape, topic);
+    let intake = intake.with_coalescing(context.coalescing_ns(&plan.name), Box::new(class_of), log);
+    intake.with_shedding(context.shed_notes(), plan.role == Role::Udp)
 }
 
 type Make = Box<dyn FnOnce(&mut Context<'_>, &AgentPlan, Intake) -> Box<dyn Agent>>;

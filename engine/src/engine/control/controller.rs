@@ -1,21 +1,12 @@
-//! The overload controller. It switches between RUNNING, DROPPING and EMERGENCY based on measured load. Hysteresis and
-//! a minimum time in each state (the dwell time) prevent flapping.
+//! Sets the state from an operator's command, or from the thresholds that the user has configured. By default there
+//! are none, and the [data path](crate::overload) sheds only the excess.
 //!
-//! The controller escalates when any input reaches its `enter` threshold. It de-escalates after the dwell time, once
-//! all inputs are at or below their `leave` thresholds. There must also be capacity for the events being shed, because
-//! load shedding keeps the queues short at any load. If an operator sets the state, it stays in effect until the
-//! operator clears it.
-//!
-//! A short burst raises queue depth, pool usage and latency just as sustained overload does. The effect of these three
-//! inputs therefore depends on the datagram backlog:
-//! - If no more datagrams can be buffered, they cause immediate escalation.
-//! - While datagrams are being buffered, they are ignored.
-//! - Otherwise, they cause escalation once they have stayed high for the configured burst time.
-//!
-//! A stalled worker never causes escalation.
+//! The controller escalates when any input reaches its `enter` threshold, with an [`Urgency`] that tells overloads from
+//! bursts and stalls. It de-escalates after the dwell time, once all inputs are at or below their `leave` thresholds.
+//! There must also be capacity for the events being shed, because these states keep the queues short at any load. If an
+//! operator sets the state, it stays in effect until the operator clears it.
 
 use crate::config::{Control, Threshold, Thresholds};
-use crate::queue::Backlog;
 use crate::runtime::State;
 use crate::runtime::clock::Nanos;
 
@@ -42,6 +33,17 @@ pub struct Transition {
     pub cause: String,
 }
 
+/// How soon a threshold that has been reached takes effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// A worker is stalled, so shedding other workers' events would not help.
+    Never,
+    /// A burst also raises queue depth, pool usage and latency, so these must stay high for the burst time.
+    AfterBurst,
+    /// The engine is already shedding.
+    Immediate,
+}
+
 /// Number of dwell periods after which the controller de-escalates even if the estimated demand is still too high.
 const TRY_AFTER_DWELLS: Nanos = 60;
 
@@ -57,7 +59,7 @@ pub struct Controller {
     by_operator: bool,
     burst_ns: Nanos,
     /// The time at which the load first exceeded the `enter` threshold of a more severe state. Reset to `None` when the
-    /// load falls below the threshold or datagrams are being buffered.
+    /// load falls below the threshold or a worker stalls.
     exceeded_since: Option<Nanos>,
 }
 
@@ -86,9 +88,10 @@ fn left(inputs: &Inputs, thresholds: &Thresholds) -> bool {
 
 impl Controller {
     pub fn new(config: &Control) -> Self {
+        let defaults = Control::default();
         Self {
-            dropping: config.dropping,
-            emergency: config.emergency,
+            dropping: config.dropping.without(defaults.dropping),
+            emergency: config.emergency.without(defaults.emergency),
             dwell_ns: config.dwell.as_nanos() as Nanos,
             readmit_percent: config.readmit_percent,
             state: State::Running,
@@ -101,10 +104,8 @@ impl Controller {
 
     /// Applies new thresholds after a reload. The current state is unchanged.
     pub fn configure(&mut self, config: &Control) {
-        self.dropping = config.dropping;
-        self.emergency = config.emergency;
-        self.dwell_ns = config.dwell.as_nanos() as Nanos;
-        self.readmit_percent = config.readmit_percent;
+        let Self { dropping, emergency, dwell_ns, readmit_percent, .. } = Self::new(config);
+        *self = Self { dropping, emergency, dwell_ns, readmit_percent, ..*self };
     }
 
     pub fn state(&self) -> State {
@@ -127,28 +128,28 @@ impl Controller {
 
     /// Compares the inputs with the thresholds, and returns the transition if the state changes.
     pub fn evaluate(&mut self, inputs: &Inputs, now: Nanos) -> Option<Transition> {
-        self.evaluate_backlog(inputs, Backlog::Overloaded, now)
+        self.evaluate_with(inputs, Urgency::Immediate, now)
     }
 
     /// Returns a copy of `inputs` with the values that must not cause escalation set to zero. During a burst, only the
     /// loss rate is kept. While a worker is stalled, all values are zero.
-    fn discount_burst(&mut self, inputs: &Inputs, backlog: Backlog, now: Nanos) -> Inputs {
+    fn discount_burst(&mut self, inputs: &Inputs, urgency: Urgency, now: Nanos) -> Inputs {
         let is_exceeded = entered(inputs, &self.emergency).is_some()
             || (self.state == State::Running && entered(inputs, &self.dropping).is_some());
-        self.exceeded_since = (is_exceeded && backlog == Backlog::Absorbed).then(|| self.exceeded_since.unwrap_or(now));
+        self.exceeded_since = (is_exceeded && urgency != Urgency::Never).then(|| self.exceeded_since.unwrap_or(now));
         let is_sustained = self.exceeded_since.is_some_and(|since| now.saturating_sub(since) >= self.burst_ns);
-        if is_sustained || backlog == Backlog::Overloaded {
+        if is_sustained || urgency == Urgency::Immediate {
             *inputs
-        } else if backlog == Backlog::Stalled {
+        } else if urgency == Urgency::Never {
             Inputs::default()
         } else {
             Inputs { loss_per_million: inputs.loss_per_million, ..Inputs::default() }
         }
     }
 
-    /// Like [`evaluate`](Self::evaluate), but does not start shedding while the backlog can still be buffered.
-    pub fn evaluate_backlog(&mut self, inputs: &Inputs, backlog: Backlog, now: Nanos) -> Option<Transition> {
-        let load = self.discount_burst(inputs, backlog, now);
+    /// Like [`evaluate`](Self::evaluate), with a given urgency.
+    pub(crate) fn evaluate_with(&mut self, inputs: &Inputs, urgency: Urgency, now: Nanos) -> Option<Transition> {
+        let load = self.discount_burst(inputs, urgency, now);
         if self.by_operator {
             return None;
         }
@@ -262,25 +263,26 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_is_shed_only_when_it_overflows_or_lasts() {
-        let state_after = |steps: &[(Nanos, Backlog)], inputs: Inputs| {
+    fn a_threshold_applies_once_it_lasts_or_the_engine_sheds() {
+        let state_after = |steps: &[(Nanos, Urgency)]| {
             let mut controller = controller();
-            for (second, backlog) in steps {
-                controller.evaluate_backlog(&inputs, *backlog, second * SECOND);
+            for (second, urgency) in steps {
+                controller.evaluate_with(&depth(80), *urgency, second * SECOND);
             }
             controller.state()
         };
-        use Backlog::{Absorbed, Overloaded, Stalled, Waiting};
-        let losing = Inputs { loss_per_million: 100_000, ..depth(99) };
-        assert_eq!(state_after(&[(1, Stalled), (100, Stalled)], losing), State::Running);
-        assert_eq!(state_after(&[(1, Waiting), (100, Waiting)], depth(99)), State::Running);
-        assert_eq!(
-            state_after(&[(1, Absorbed), (4, Waiting), (5, Absorbed), (9, Absorbed)], depth(99)),
-            State::Running
-        );
-        assert_eq!(state_after(&[(1, Absorbed), (6, Absorbed)], depth(80)), State::Dropping);
-        assert_eq!(state_after(&[(1, Waiting), (1, Overloaded)], depth(99)), State::Emergency);
-        assert_eq!(state_after(&[(1, Waiting)], losing), State::Dropping);
+        use Urgency::{AfterBurst, Immediate, Never};
+        assert_eq!(state_after(&[(1, Never), (100, Never)]), State::Running);
+        assert_eq!(state_after(&[(1, AfterBurst), (4, Never), (5, AfterBurst), (9, AfterBurst)]), State::Running);
+        assert_eq!(state_after(&[(1, AfterBurst), (6, AfterBurst)]), State::Dropping);
+        assert_eq!(state_after(&[(1, AfterBurst), (1, Immediate)]), State::Dropping);
+    }
+
+    #[test]
+    fn default_thresholds_count_as_unset() {
+        let inputs =
+            Inputs { pool_used_percent: 100, worker_latency_ms: 9999, loss_per_million: 999_999, ..depth(100) };
+        assert_eq!(Controller::new(&Config::default().control).evaluate(&inputs, SECOND), None);
     }
 
     #[test]

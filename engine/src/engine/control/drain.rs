@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::super::wait_until;
 use super::{ControlPlane, ControlState, program};
-use crate::metrics::Report;
+use crate::metrics::{Counter, Report};
 use crate::nic::Switch;
 use crate::runtime::{RunnerHandle, State};
 use crate::server::tls::TlsThreads;
@@ -14,6 +14,9 @@ const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
 /// Time allowed for writing and syncing the last records at shutdown.
 const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Time without progress after which a shutdown stops waiting for a slow log.
+const LOG_PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time allowed for TLS clients to read pending output at shutdown. For plaintext clients, the kernel buffers it.
 const TLS_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,8 +81,12 @@ impl ControlPlane {
         }
         // The stages drain in order. An agent's gauges lag behind its rings, so check again after every agent has
         // published its counters.
+        let mut is_log_behind = false;
         let ended = loop {
-            let seemed_empty = wait_until(left(), || self.is_quiescent());
+            let seemed_empty = wait_until(left(), || {
+                is_log_behind |= self.observers.is_log_awaited();
+                self.is_quiescent()
+            }) || (is_log_behind && self.wait_for_log());
             Self::wait_for_counters(guarded, left().max(Duration::from_millis(250)));
             if self.is_quiescent() || left().is_zero() {
                 break seemed_empty;
@@ -100,7 +107,7 @@ impl ControlPlane {
         if lost > 0 {
             tracing::error!(
                 target: LOG_TARGET, events = lost,
-                "events were lost because event log writes were still failing at shutdown"
+                "events were lost because the event log was still failing or too far behind at shutdown"
             );
         }
         Drained { report: self.report_with(guarded), lost_slots: self.observers.log_lost_slots(all_ended) }
@@ -116,11 +123,24 @@ impl ControlPlane {
         });
     }
 
+    /// Waits beyond the drain's timeout for a slow log to complete the events that the workers hold. Closing the log
+    /// would write most of them anyway, but leave them uncounted. Returns whether all events have completed.
+    fn wait_for_log(&self) -> bool {
+        let mut progress = (0, Instant::now());
+        wait_until(LOG_CLOSE_TIMEOUT, || {
+            let appended = self.observers.sum(Counter::LOG_RECORDS_APPENDED);
+            let count = appended + self.observers.ledger().stages.waiting_for_retry;
+            progress = if count == progress.0 { progress } else { (count, Instant::now()) };
+            self.is_quiescent() || progress.1.elapsed() > LOG_PROGRESS_TIMEOUT
+        });
+        self.is_quiescent()
+    }
+
     fn is_quiescent(&self) -> bool {
         let ledger = self.observers.ledger();
         let stages = &ledger.stages;
         stages.waiting_at_ingest + stages.ingest_queue + stages.worker_queues.total() + stages.waiting_for_retry == 0
-            && stages.waiting_from_nodes + stages.dead_letter_queues == 0
+            && stages.backlog + stages.waiting_from_nodes + stages.dead_letter_queues == 0
     }
 
     /// Stops the data threads. A thread that is stuck in a handler is logged and left running.

@@ -12,11 +12,13 @@ mod interface;
 mod links;
 mod log;
 mod log_watch;
+mod overload_watch;
 mod readiness;
 mod refused_senders;
 mod reload;
 mod reporting;
 mod restart;
+mod states;
 mod tasks;
 mod threads;
 mod traffic;
@@ -30,9 +32,10 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use self::controller::{Controller, Transition};
+use self::controller::Controller;
 use self::feeds::FeedWatch;
 use self::log_watch::LogWatch;
+use self::overload_watch::OverloadWatch;
 use self::refused_senders::RefusedSenders;
 use self::traffic::TrafficMeter;
 use self::unknown_senders::UnknownSenders;
@@ -45,7 +48,7 @@ use crate::config::{Config, refused_file};
 use crate::decoding::{DecodingHub, SummaryThread};
 use crate::handover::Descriptors;
 use crate::metrics::{Counter, Ledger, MemoryReport, NapiReport, QueueReport, Report, RunnerReport};
-use crate::nic::{NapiThreads, NicSetup, SteerProgram, Switch};
+use crate::nic::{NapiThreads, NicSetup, SteerProgram};
 use crate::publish::{self, PublishError, Publisher};
 use crate::replication::NodeLink;
 use crate::runtime::clock::{Clock, Nanos};
@@ -103,11 +106,14 @@ struct ControlState {
     runners: Vec<RunnerHandle>,
     progress: Progress,
     log_watch: LogWatch,
+    overload: OverloadWatch,
     traffic: TrafficMeter,
     /// The local cluster node. Taken at shutdown.
     cluster: Option<ClusterNode>,
     /// The trace exporter. Taken at shutdown.
     exporter: Option<Exporter>,
+    /// The state that was last logged, and the number of changes to it.
+    logged_state: State,
     transitions: u64,
     /// Total number of shed events at the time the current state was entered.
     shed_at_entry: u64,
@@ -122,7 +128,10 @@ pub(super) struct ControlPlane {
     run_id: String,
     data_directory: Option<PathBuf>,
     started: Instant,
+    /// The state that an operator, a threshold or a shutdown has set. The data path obeys it.
     state: StateCell,
+    /// The state that describes what the data path is shedding by itself.
+    shedding: StateCell,
     observers: Observers,
     decoding: Arc<DecodingHub>,
     searches: Arc<Searches>,
@@ -191,7 +200,7 @@ impl Control {
 
     /// Returns the engine's current state.
     pub fn state(&self) -> State {
-        self.0.state.get()
+        self.0.reported_state()
     }
 
     /// Sets the engine's state on behalf of an operator. Fails for `Draining`; use
@@ -355,9 +364,11 @@ impl ControlPlane {
             runners: built.runners,
             progress: Progress::default(),
             log_watch: LogWatch::default(),
+            overload: OverloadWatch::new(built.shed_notes),
             traffic: TrafficMeter::new(built.samples),
             cluster: built.cluster,
             exporter: built.exporter,
+            logged_state: State::Running,
             transitions: 0,
             shed_at_entry: 0,
             steering: interface::Steering::default(),
@@ -370,6 +381,7 @@ impl ControlPlane {
             data_directory,
             started: Instant::now(),
             state,
+            shedding: StateCell::new(State::Running),
             observers: built.observers,
             decoding,
             searches: built.searches,
@@ -430,48 +442,6 @@ impl ControlPlane {
         guarded.runners.iter().for_each(RunnerHandle::wake);
     }
 
-    /// Applies a state transition to the XDP program and the data path, and logs it.
-    fn apply(&self, guarded: &mut ControlState, transition: &Transition) {
-        let steer = if transition.to.takes_in() { Switch::Steer } else { Switch::Refuse };
-        // Stop steering before the agents pause, and resume it after they resume. Every packet is then either counted
-        // as refused or read.
-        let before = !transition.to.takes_in();
-        if before {
-            self.switch(guarded, steer);
-        }
-        self.state.set(transition.to);
-        Self::wake_all(guarded);
-        if !before {
-            self.switch(guarded, steer);
-        }
-        guarded.transitions += 1;
-        let shed = self.observers.shed();
-        let shed_there = shed - guarded.shed_at_entry;
-        guarded.shed_at_entry = shed;
-        tracing::info!(
-            target: LOG_TARGET,
-            from = transition.from.name(),
-            to = transition.to.name(),
-            cause = %transition.cause,
-            shed_in_from = shed_there,
-            "state"
-        );
-    }
-
-    fn set_state(&self, state: State) -> Result<(), String> {
-        if !super::is_operator_state(state) {
-            return Err("the state cannot be set to `draining`; shut down the engine to drain it".into());
-        }
-        let mut guarded = self.lock();
-        if guarded.controller.state() == State::Draining {
-            return Err("the engine is draining; its state cannot be changed".into());
-        }
-        if let Some(transition) = guarded.controller.set_by_operator(state, self.clock.now()) {
-            self.apply(&mut guarded, &transition);
-        }
-        Ok(())
-    }
-
     /// Runs one control interval: checks the interface and its addresses, frees retired topic tables, and evaluates the
     /// overload thresholds.
     pub fn evaluate(&self, now: Nanos) {
@@ -490,15 +460,9 @@ impl ControlPlane {
         guarded.refused_senders.log_new(refused);
         let table = guarded.inputs.table();
         guarded.feeds.review(&table, now, false);
-        let busy_ns = self.runner_reports.iter().map(|(_, load)| load.get(now).1).collect();
-        let progress = self.observers.progress(now, busy_ns);
-        let inputs = self.observers.inputs(&guarded.progress, &progress);
-        guarded.progress = progress;
         guarded.traffic.look(now);
         guarded.log_watch.look(self.observers.is_log_awaited(), self.observers.sum(Counter::LOG_RECORDS_APPENDED), now);
-        if let Some(transition) = guarded.controller.evaluate_backlog(&inputs, self.observers.backlog(), now) {
-            self.apply(&mut guarded, &transition);
-        }
+        self.evaluate_load(&mut guarded, now);
         for runner in guarded.runners.iter().filter(|runner| runner.is_finished()) {
             tracing::error!(
                 target: LOG_TARGET, runner = %runner.name,

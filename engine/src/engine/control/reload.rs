@@ -93,7 +93,8 @@ impl ControlPlane {
         self.searches.reload(&guarded.config);
         // Keep the old values of settings that need a restart, so that every reload reports them until then.
         let socket = guarded.config.control.socket.take();
-        guarded.config.control = config::Control { socket, burst: guarded.config.control.burst, ..config.control };
+        let config::Control { burst, backlog_bytes, .. } = guarded.config.control;
+        guarded.config.control = config::Control { socket, burst, backlog_bytes, ..config.control };
         if guarded.config.log != config.log {
             self.log.apply(&config.log);
             guarded.config.log = config.log;

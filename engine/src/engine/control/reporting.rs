@@ -88,7 +88,7 @@ impl ControlPlane {
         Report {
             run_id: self.run_id.clone(),
             seconds,
-            state: guarded.controller.state().name().into(),
+            state: self.reported_state().name().into(),
             state_transitions: guarded.transitions,
             queues: self.queue_reports(guarded),
             interfaces: guarded.links.reports(),
@@ -104,6 +104,7 @@ impl ControlPlane {
             latency_ns: self.observers.latencies(),
             memory: self.observers.memory.clone(),
             frames: self.observers.frames(),
+            backlog: guarded.overload.report(self.observers.backlog()),
             dedup: self.observers.dedup(),
             stalled_links: self.observers.stalled_links(),
             disk_troubles: self.observers.disk.list(),

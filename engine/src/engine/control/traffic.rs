@@ -67,7 +67,7 @@ impl TrafficMeter {
 }
 
 /// Drains `counts` and returns the largest entries as rates, in descending order.
-fn largest<K: Eq + Hash + Ord>(
+pub(super) fn largest<K: Eq + Hash + Ord>(
     counts: &mut HashMap<K, u64>,
     seconds: f64,
     name: impl Fn(K) -> String,

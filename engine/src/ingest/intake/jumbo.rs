@@ -29,10 +29,6 @@ impl Intake {
         (&mut self.pool, self.jumbo.as_mut().map(|jumbo| &mut jumbo.pool))
     }
 
-    pub(crate) fn jumbo_pool_index(&self) -> Option<u8> {
-        self.jumbo.as_ref().map(|jumbo| jumbo.pool.index())
-    }
-
     /// Returns the size of a jumbo slot. Returns 0 if there is no jumbo pool, or if it is in use as the main pool.
     pub(super) fn jumbo_slot_bytes(&self) -> usize {
         self.jumbo.as_ref().map_or(0, |jumbo| jumbo.pool.slot_bytes())

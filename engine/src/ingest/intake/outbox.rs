@@ -1,7 +1,8 @@
 //! Publishes the decoders' outbox: summary rows, oversized records, and samples of undecodable messages.
 //!
 //! - **Thread**: the first UDP agent's, during housekeeping.
-//! - **Overload**: a batch stays in the outbox until there is a free slot and no event is waiting for the queue.
+//! - **Overload**: a batch stays in the outbox until there is a free slot, no event is waiting for the queue, and
+//!   the backlog does not [defer rows](BacklogGauges::defers_rows).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,6 +12,7 @@ use crate::decoding::{Content, DecodingHub};
 use crate::frame::FLAG_SUMMARY;
 use crate::memory::{Frames, Releaser, Route, off_data_path};
 use crate::metrics::{Counters, DeadLetterReason};
+use crate::overload::BacklogGauges;
 use crate::runtime::clock::Nanos;
 use crate::storage::{DeadLetterSender, Sent};
 
@@ -22,13 +24,19 @@ pub(crate) struct OutboxReader {
     hub: Arc<DecodingHub>,
     dead_letters: DeadLetterSender,
     releaser: Releaser,
+    backlogs: Vec<Arc<BacklogGauges>>,
     /// Never read. Samples are not events, so they have their own term in the ledger.
     sample_counters: Counters,
 }
 
 impl OutboxReader {
-    pub fn new(hub: Arc<DecodingHub>, dead_letters: DeadLetterSender, frames: Frames) -> Self {
-        Self { hub, dead_letters, releaser: Releaser::new(frames), sample_counters: Counters::default() }
+    pub fn new(
+        hub: Arc<DecodingHub>,
+        dead_letters: DeadLetterSender,
+        frames: Frames,
+        backlogs: Vec<Arc<BacklogGauges>>,
+    ) -> Self {
+        Self { hub, dead_letters, backlogs, releaser: Releaser::new(frames), sample_counters: Counters::default() }
     }
 }
 
@@ -43,7 +51,10 @@ impl Intake {
     }
 
     pub(in crate::ingest) fn publish_outbox(&mut self, now: Nanos) {
-        let Some(mut reader) = self.outbox.take_if(|reader| !reader.hub.outbox.is_empty()) else { return };
+        let defers = |backlog: &Arc<BacklogGauges>| backlog.defers_rows.load(Ordering::Relaxed);
+        let is_due =
+            |reader: &mut Box<OutboxReader>| !reader.hub.outbox.is_empty() && !reader.backlogs.iter().any(defers);
+        let Some(mut reader) = self.outbox.take_if(is_due) else { return };
         let mut published_bytes = 0;
         while published_bytes < CALL_BYTES_MAX
             && let Some(bytes) = off_data_path(|| self.publish_batch(&mut reader, now))
@@ -76,10 +87,14 @@ impl Intake {
         };
         let arrival = Arrival { consumed_ns: now, waited_ns: 0 };
         match batch.content {
-            Content::Record => _ = self.accept(slot, 0, arrival, batch.peer),
+            Content::Record => _ = self.accept(slot, 0, arrival, (batch.peer, 0)),
             Content::Rows(input, count) => {
                 self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_SUMMARY));
-                input.count_published(count, self.accept(slot, 0, arrival, batch.peer) as u64)
+                input.count_published(count, self.accept(slot, 0, arrival, (batch.peer, 0)) as u64)
+            }
+            // Each sample holds a slot until the disk accepts it.
+            Content::Undecodable(..) if reader.dead_letters.in_transit() > self.pool.slots() as u64 / 8 => {
+                self.pool.give_back(slot);
             }
             Content::Undecodable(input, reason) => {
                 let OutboxReader { dead_letters, releaser, sample_counters, .. } = reader;

@@ -10,8 +10,7 @@
 use std::ops::Range;
 
 use super::records::Progress;
-use super::throttle::Throttle;
-use super::{Arrival, Intake};
+use super::{Arrival, Intake, input_number};
 use crate::config::InputFormat;
 use crate::frame::FLAG_DEDUP;
 use crate::ingest::framing::datagram::{Next, Payloads};
@@ -158,14 +157,11 @@ impl Intake {
                 if inputs.has_ids(index) {
                     self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
                 }
-                if let Some(throttle) = &mut self.throttle {
-                    throttle.note(&bytes[start..], self.frames.first());
-                }
                 let counts = inputs.count(index);
                 counts.parsed += 1;
                 counts.events += 1;
                 self.counters.add(Counter::DATAGRAMS_PARSED, 1);
-                self.accept(slot, start, arrival, peer)
+                self.accept(slot, start, arrival, (peer, input_number(index)))
             }
             Err(reason) => {
                 inputs.count(index).malformed += 1;
@@ -182,18 +178,14 @@ impl Intake {
         if self.has_jumbo_split() {
             return self.in_jumbo_pool(Self::resume_split).unwrap_or(0);
         }
-        let events = self.split.take().map_or(0, |split| self.split_payloads(split));
-        // The next datagram may belong to another input, which must not be throttled by this input's congestion.
-        self.take_congested_lane();
-        events
+        self.split.take().map_or(0, |split| self.split_payloads(split))
     }
 
     /// Copies payloads into slots and publishes them, until it runs out of slots or queue capacity. Returns the number
     /// of events.
     fn split_payloads(&mut self, mut split: Split) -> usize {
         let mut events = 0;
-        while !self.throttle.as_ref().is_some_and(Throttle::is_far_ahead) {
-            let Some(target) = self.pool.acquire().or_else(|| self.vacate(&mut split)) else { break };
+        while let Some(target) = self.pool.acquire().or_else(|| self.vacate(&mut split)) {
             let (used, progress) = if self.decodes(split.index) {
                 self.decode_payloads(&mut split, target)
             } else {
@@ -282,11 +274,7 @@ impl Intake {
         if inputs.has_ids(*index) {
             self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
         }
-        if let Some(throttle) = &mut self.throttle {
-            throttle.note(buffer, self.frames.first());
-        }
         inputs.count(*index).events += self.frames.len() as u64;
-        let (arrival, peer) = (*arrival, *peer);
-        (self.accept(target, 0, arrival, peer), is_done)
+        (self.accept(target, 0, *arrival, (*peer, input_number(*index))), is_done)
     }
 }

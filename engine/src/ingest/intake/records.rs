@@ -6,8 +6,8 @@
 
 use eventstream_decode::Step;
 
-use super::Intake;
 use super::payloads::Split;
+use super::{Intake, input_number};
 use crate::ingest::coalescing::Traffic;
 use crate::ingest::framing::datagram::Next;
 use crate::ingest::inputs::Destination;
@@ -18,6 +18,10 @@ impl Intake {
     /// Returns the kind of the datagrams for `to`, which determines how long they may wait in their socket.
     pub(in crate::ingest) fn traffic_of(&mut self, to: Destination<'_>) -> Traffic {
         self.inputs.as_mut().map_or(Traffic::Mixed, |inputs| inputs.traffic_of(to))
+    }
+
+    pub(in crate::ingest) fn has_decoders(&self) -> bool {
+        self.inputs.as_ref().is_some_and(|inputs| inputs.has_decoders())
     }
 
     /// Fills one slot with decoded events. Returns their number, and the reason for stopping.
@@ -33,7 +37,12 @@ impl Intake {
         let mut used = 0;
         let progress = loop {
             if let Some(range) = message.clone() {
+                let shedder = self.shedder.as_mut().filter(|shedder| shedder.is_accounting());
+                let accounted = shedder.map(|shedder| (shedder, *decoder.processor.counts()));
                 let (bytes, step) = decoder.fill(&source[range], &mut buffer[used..]);
+                if let Some((shedder, before)) = accounted {
+                    shedder.account(&before, decoder.processor.counts());
+                }
                 used += bytes;
                 match step {
                     Step::Done(_) => *message = None,
@@ -49,6 +58,9 @@ impl Intake {
             match payloads.next(source) {
                 Next::Event(range) => {
                     decoder.start(*peer, decoder.hub.unix_ns(arrival.consumed_ns));
+                    if let Some(shedder) = &mut self.shedder {
+                        shedder.start(decoder, (peer.address, input_number(*index)), range.len(), arrival.consumed_ns);
+                    }
                     (*message, *is_parsed) = (Some(range), true);
                 }
                 Next::EndOfDatagram => {
@@ -88,11 +100,8 @@ impl Intake {
         let frames = &self.pool.bytes(&slot)[..used];
         let parsed = inputs.parser.datagram(frames, &mut self.frames);
         debug_assert!(parsed.is_ok(), "{parsed:?}");
-        if let Some(throttle) = &mut self.throttle {
-            throttle.note(frames, self.frames.first());
-        }
         inputs.count(split.index).events += self.frames.len() as u64;
-        self.accept(slot, 0, split.arrival, split.peer)
+        self.accept(slot, 0, split.arrival, (split.peer, input_number(split.index)))
     }
 }
 

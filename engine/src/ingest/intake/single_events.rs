@@ -1,10 +1,9 @@
 //! The fast path for packets that each produce exactly one event, which is typical of floods.
 //!
 //! The general path claims queue cells, publishes them and updates counters once per datagram. The fast path does this
-//! once per burst. It handles only valid datagrams, and only while there is no congestion. All other datagrams take the
-//! general path.
+//! once per burst. It handles only valid datagrams. All others take the general path.
 
-use super::{Arrival, Intake, miscount};
+use super::{Arrival, Intake, input_number, miscount};
 use crate::frame::{FLAG_ACK, ParsedFrame, Parser};
 use crate::ingest::inputs::InputReader;
 use crate::memory::{CACHE_LINE_BYTES, KernelPacket, PacketEvent, PacketSealer, Peer, Route};
@@ -34,7 +33,7 @@ impl Intake {
         limit: usize,
         mut locate: impl FnMut(&KernelPacket<'_>, usize) -> Option<(UnicastDatagram, Arrival)>,
     ) -> usize {
-        if self.realtime.is_sampling() || self.throttle.as_ref().is_some_and(|throttle| throttle.has_congestion()) {
+        if self.realtime.is_sampling() {
             return 0;
         }
         let Self { pool, counters, parser, inputs, queue, .. } = self;
@@ -87,14 +86,16 @@ fn parse(
 ) -> Option<PacketEvent> {
     let UnicastDatagram { at, length, port, address, source_port } = *datagram;
     let (headroom, rest) = slot.split_at_mut_checked(at)?;
-    let ParsedFrame { offset, length, shape, topic_hash } = match inputs {
-        Some(inputs) if inputs.frame_port() != port => inputs.single_event(port, address, headroom, length)?,
+    let (ParsedFrame { offset, length, shape, topic_hash }, input) = match inputs {
+        Some(inputs) if inputs.frame_port() != port => {
+            inputs.single_event(port, address, headroom, length).map(|(frame, index)| (frame, input_number(index)))?
+        }
         _ => parser
             .single_frame(rest.get(..length)?)
             .filter(|frame| !frame.shape.has(FLAG_ACK))
-            .map(|frame| ParsedFrame { offset: at as u32 + frame.offset, ..frame })?,
+            .map(|frame| (ParsedFrame { offset: at as u32 + frame.offset, ..frame }, 0))?,
     };
     let route = Route { shape, topic: topic_hash, connection: 0, arrival_delta_ns: waited_ns };
     let peer = Peer { address: address.to_le_bytes(), port: source_port };
-    Some(PacketEvent { offset, length, route, arrival_ns: consumed_ns - u64::from(waited_ns), peer })
+    Some(PacketEvent { offset, length, route, arrival_ns: consumed_ns - u64::from(waited_ns), peer, input })
 }

@@ -89,20 +89,41 @@ impl Frames {
 
     /// Returns the sender's address.
     pub fn peer(&self, event: &Event) -> SocketAddr {
+        self.sender(event).socket_address()
+    }
+
+    /// Returns the sender's address in its stored form.
+    #[inline]
+    pub fn sender(&self, event: &Event) -> Peer {
         let pool = self.pool(event.pool());
         // Relaxed: the flag is set before the pool creates its first event.
         if pool.peer_per_event.load(Ordering::Relaxed) {
             let start = (event.position() as usize).saturating_sub(BYTES_BEFORE_COPY);
             // SAFETY: as in `bytes`. `EventMaker::make` checks that the peer prefix is in the same slot as the event.
             let bytes = unsafe { pool.region.slice(start, Peer::BYTES) };
-            return bytes.first_chunk().map_or(Peer::NONE, Peer::from_bytes).socket_address();
+            return bytes.first_chunk().map_or(Peer::NONE, Peer::from_bytes);
         }
-        let peer = pool.states[(event.position() >> pool.slot_shift) as usize].peer.with(|peer| {
-            // SAFETY: the owner writes this before publishing the slot's first event, and not again until the last is
-            // released.
-            unsafe { *peer }
-        });
-        peer.socket_address()
+        pool.states[(event.position() >> pool.slot_shift) as usize].origin().0
+    }
+
+    /// Returns the number of the input that received the event. It is 0 for the native port, and for copies.
+    #[inline]
+    pub fn input(&self, event: &Event) -> u8 {
+        let pool = self.pool(event.pool());
+        pool.states[(event.position() >> pool.slot_shift) as usize].origin().1
+    }
+
+    /// Copies an event to `target`, after a [prefix](BYTES_BEFORE_COPY) with its sender and ordinal.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `target` has exactly the size of the prefix and the frame.
+    #[inline]
+    pub fn copy_with_prefix(&self, event: &Event, target: &mut [u8]) {
+        let (prefix, frame) = target.split_at_mut(BYTES_BEFORE_COPY);
+        prefix[..Peer::BYTES].copy_from_slice(&self.sender(event).to_bytes());
+        prefix[Peer::BYTES..].copy_from_slice(&self.ordinal(event).to_be_bytes());
+        frame.copy_from_slice(self.bytes(event));
     }
 
     /// Returns the frame's ordinal, which the ingest agent writes over the length field after parsing. For TCP, this is

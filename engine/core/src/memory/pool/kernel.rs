@@ -97,6 +97,8 @@ pub struct PacketEvent {
     /// The slot's timestamp.
     pub arrival_ns: Nanos,
     pub peer: Peer,
+    /// The input's number, or 0 for the native port.
+    pub input: u8,
 }
 
 /// Combines [`FramePool::from_kernel`] and [`FramePool::seal`] for packets with one event. It holds copies of the pool's
@@ -141,7 +143,7 @@ impl PacketSealer<'_> {
         let leak_checker = self.shared.leak_checker();
         leak_checker.acquired(index as u32).end();
         leak_checker.sealed(index as u32, 1, event.arrival_ns);
-        state.stamp(event.arrival_ns, event.peer);
+        state.stamp(event.arrival_ns, (event.peer, event.input));
         // Relaxed: publishing the event to a queue orders this store before its release.
         state.references.store(1, Ordering::Relaxed);
         let reference = leak_checker.reference(index as u32);

@@ -44,7 +44,7 @@ fn a_packet_is_sealed_only_while_the_kernel_owns_its_slot() {
     let parse = |packet: KernelPacket<'_>| {
         packet.bytes[packet.offset] = 7;
         let (offset, route) = (packet.offset as u32, Route::default());
-        Some(PacketEvent { offset, length: 1, route, arrival_ns: 5, peer: Peer::NONE })
+        Some(PacketEvent { offset, length: 1, route, arrival_ns: 5, peer: Peer::NONE, input: 0 })
     };
     let mut sealer = pool.packet_sealer();
     assert!(sealer.seal(slot_bytes + 8, |_| None).is_none());

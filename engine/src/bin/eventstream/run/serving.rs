@@ -187,17 +187,13 @@ impl Process<'_> {
                     Successor::refuse(&stream, "systemd holds this engine's sockets; use `systemctl restart`");
                 } else if !negotiation.is_empty() {
                     Successor::refuse(&stream, "another takeover is in progress");
-                } else if let Some(reason) = control.takeover_obstacle() {
-                    Successor::refuse(&stream, &reason);
-                    count_failure(control, &reason);
                 } else {
-                    tracing::info!(target: LOG_TARGET, "a successor is preparing to take over");
-                    let offer = control.offer();
                     negotiating = stream.try_clone().ok();
-                    negotiation.spawn_blocking(|| Successor::negotiate(stream, offer));
+                    let control = control.clone();
+                    negotiation.spawn_blocking(move || negotiate(stream, &control));
                 },
                 Some(result) = negotiation.join_next() => {
-                    // The disk may have failed while the successor was preparing.
+                    // The disk may have failed or stalled while the successor was preparing.
                     match (result.unwrap_or_else(|error| Err(error.to_string())), control.takeover_obstacle()) {
                         (Ok(successor), None) => return Ending::Takeover(successor),
                         (Ok(_), Some(reason)) => {
@@ -221,6 +217,16 @@ impl Process<'_> {
         negotiating.iter().for_each(|stream| Successor::refuse(stream, "the running engine is shutting down"));
         ending
     }
+}
+
+/// Lets a successor prepare, unless the handover would lose events.
+fn negotiate(stream: UnixStream, control: &Control) -> Result<Successor, String> {
+    if let Some(reason) = control.wait_for_takeover() {
+        Successor::refuse(&stream, &reason);
+        return Err(reason);
+    }
+    tracing::info!(target: LOG_TARGET, "a successor is preparing to take over");
+    Successor::negotiate(stream, control.offer())
 }
 
 fn count_failure(control: &Control, reason: &str) {

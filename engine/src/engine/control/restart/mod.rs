@@ -9,10 +9,12 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) use self::inherit::Inheritance;
 use super::{Control, ControlPlane, ControlState};
 use crate::config::Config;
+use crate::engine::wait_until;
 use crate::handover::state::State;
 use crate::handover::takeover::Offer;
 use crate::handover::{Descriptors, Name, Role};
@@ -22,6 +24,11 @@ use crate::runtime::clock::kernel_now;
 use crate::topology::Machine;
 
 const LOG_TARGET: &str = "eventstream::engine::handover";
+
+/// Age up to which a backlog drains quickly enough for a handover, during which no socket is read.
+const SMALL_BACKLOG: Duration = Duration::from_millis(500);
+/// Time for which a takeover waits for the backlog to shrink.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This run's relation to the runs before and after it.
 pub(crate) struct Restarts {
@@ -88,12 +95,34 @@ impl Control {
     /// Returns the reason why a handover would lose events now, if there is one.
     #[doc(hidden)]
     pub fn takeover_obstacle(&self) -> Option<String> {
-        let fault = self.0.observers.disk.list().into_iter().next()?;
-        Some(format!(
-            "the running engine cannot write to its disk ({}: {}), and would lose the events that are waiting; fix \
-             the disk, then try again",
-            fault.what, fault.error
-        ))
+        if let Some(fault) = self.0.observers.disk.list().into_iter().next() {
+            return Some(format!(
+                "the running engine cannot write to its disk ({}: {}), and would lose the events that are waiting; \
+                 fix the disk, then try again",
+                fault.what, fault.error
+            ));
+        }
+        let backlog = self.0.observers.backlog();
+        self.is_behind().then(|| {
+            format!(
+                "the running engine has a backlog of {} events, the oldest from {:.1} s ago, and could lose them; \
+                 try again when `eventstream status` shows no backlog",
+                backlog.events,
+                backlog.age_ns as f64 / 1e9
+            )
+        })
+    }
+
+    fn is_behind(&self) -> bool {
+        self.0.observers.backlog().age_ns > SMALL_BACKLOG.as_nanos() as u64
+    }
+
+    /// Waits for a few seconds until the backlog is small enough for a handover. Returns the reason why a handover
+    /// would still lose events, if there is one.
+    #[doc(hidden)]
+    pub fn wait_for_takeover(&self) -> Option<String> {
+        wait_until(BACKLOG_TIMEOUT, || !self.is_behind());
+        self.takeover_obstacle()
     }
 
     /// Counts a takeover that failed before its commit point.

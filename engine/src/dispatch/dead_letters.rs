@@ -1,0 +1,69 @@
+//! Completes the events that do not reach a worker.
+
+use super::dispatcher::{Dispatcher, Router};
+use super::spill::SpillPool;
+use crate::acks::AckStatus;
+use crate::frame::Class;
+use crate::memory::Event;
+use crate::metrics::{Counter, DeadLetterReason, LostReason};
+use crate::runtime::clock::Nanos;
+use crate::storage::Sent;
+
+impl Dispatcher {
+    /// Copies dead letters to `pool` while they wait for the disk. A disk that hangs would otherwise hold the slots
+    /// that the datagram sources need.
+    pub fn with_dead_letter_pool(mut self, pool: Option<SpillPool>) -> Self {
+        self.router.letter_pool = pool;
+        self
+    }
+}
+
+impl Router {
+    /// Dead-letters an event for which a link has no capacity.
+    #[cold]
+    pub(super) fn overflow(&mut self, event: Event, link: u32, now: Nanos) {
+        if self.lacks_quorum(link) {
+            self.dead_letters.explain_no_quorum();
+        }
+        self.dead_letter(event, self.links[link as usize].class(), DeadLetterReason::LinkFull, now);
+    }
+
+    pub(super) fn dead_letter(&mut self, mut event: Event, class: Class, reason: DeadLetterReason, now: Nanos) {
+        let source_pool = usize::from(event.pool());
+        if let Some(pool) = &mut self.letter_pool
+            && pool.can_hold(&event)
+            && !self.frames.slot(&event).is_reliable()
+            && self.dead_letters.would_keep(event.length(), now)
+        {
+            let Some(copy) = pool.copy(&event, &self.frames) else {
+                self.dead_letters.forget_explanation();
+                return self.lose(event, LostReason::DeadLetterLinkFull);
+            };
+            self.releaser.release(std::mem::replace(&mut event, copy));
+        }
+        self.settled[source_pool] += 1;
+        let request = self.acks.request(&event, &self.frames);
+        let Self { dead_letters, counters, releaser, .. } = self;
+        // The dispatcher claims no ids, so there is no claim to settle.
+        let (counter, status) = match dead_letters.send(event, (class, reason, None), now, counters, releaser) {
+            Sent::Later => (Counter::DISPATCHER_DEAD_LETTERED, None),
+            Sent::Kept(_) => (Counter::DISPATCHER_DEAD_LETTERED, Some(AckStatus::dead_lettered(reason))),
+            Sent::Lost(lost, _) => (Counter::DISPATCHER_LOST, Some(AckStatus::lost(lost))),
+        };
+        self.counters.add(counter, 1);
+        if let (Some(request), Some(status)) = (request, status) {
+            self.acks.acknowledge(request, status);
+        }
+    }
+
+    /// Counts an event as lost, without trying to dead-letter it.
+    pub(super) fn lose(&mut self, event: Event, reason: LostReason) {
+        self.settled[usize::from(event.pool())] += 1;
+        self.counters.add(Counter::lost(reason), 1);
+        self.counters.add(Counter::DISPATCHER_LOST, 1);
+        if let Some(request) = self.acks.request(&event, &self.frames) {
+            self.acks.acknowledge(request, AckStatus::lost(reason));
+        }
+        self.releaser.release(event);
+    }
+}

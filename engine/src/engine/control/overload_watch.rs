@@ -1,0 +1,119 @@
+//! Reports what the backlogs and the ingest agents do under overload: which priorities and senders they shed, and
+//! whether waiting has distorted deduplication.
+//!
+//! - **Thread**: the control thread.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use super::traffic::largest;
+use super::{LOG_TARGET, Nanos};
+use crate::frame::Priority;
+use crate::memory::Peer;
+use crate::metrics::BacklogReport;
+use crate::overload::ShedNote;
+use crate::queue::spsc;
+use crate::runtime::State;
+
+/// Time over which the rates are measured.
+const WINDOW_NS: Nanos = 1_000_000_000;
+/// Time for which a state is still reported after its last shed event.
+const HOLD_NS: Nanos = 750_000_000;
+/// Minimum time between two log messages of one kind.
+const LOG_INTERVAL_NS: Nanos = 10_000_000_000;
+/// Number of senders that a log message names.
+const LOGGED_SENDERS: usize = 5;
+
+#[derive(Default)]
+pub(crate) struct OverloadWatch {
+    notes: Vec<spsc::Consumer<ShedNote>>,
+    dropping_until: Nanos,
+    emergency_until: Nanos,
+    looked_ns: Nanos,
+    /// The start, total and senders of the current window.
+    began_ns: Nanos,
+    shed_count: u64,
+    senders: HashMap<IpAddr, u64>,
+    /// The figures of the last complete window.
+    shown: BacklogReport,
+    next_shed_log_ns: Nanos,
+    duplicates: u64,
+    /// Time until which a duplicate may be a repeat from outside the deduplication window.
+    uncertain_until: Nanos,
+    next_duplicate_log_ns: Nanos,
+}
+
+impl OverloadWatch {
+    pub fn new(notes: Vec<spsc::Consumer<ShedNote>>) -> Self {
+        Self { notes, ..Self::default() }
+    }
+
+    /// Collects the agents' notes. Returns the state that shows how far up the priorities shedding has reached.
+    pub fn look(&mut self, now: Nanos) -> State {
+        let looked_ns = std::mem::replace(&mut self.looked_ns, now);
+        if self.shed_count == 0 && self.shown.shed_events_per_s == 0.0 {
+            self.began_ns = looked_ns;
+        }
+        for ring in &mut self.notes {
+            while let Some(ShedNote { address, priority, count }) = ring.take() {
+                self.shed_count += count;
+                if let Some(address) = address {
+                    *self.senders.entry(Peer { address, port: 0 }.socket_address().ip()).or_default() += count;
+                }
+                let until =
+                    if priority < Priority::Medium { &mut self.dropping_until } else { &mut self.emergency_until };
+                *until = now + HOLD_NS;
+            }
+            ring.release();
+        }
+        // The first window is short, so that the senders are named as soon as the state changes.
+        if now >= self.began_ns + WINDOW_NS || (self.shed_count > 0 && self.shown.shed_events_per_s == 0.0) {
+            self.close_window(now);
+        }
+        match () {
+            () if now < self.emergency_until => State::Emergency,
+            () if now < self.dropping_until => State::Dropping,
+            () => State::Running,
+        }
+    }
+
+    fn close_window(&mut self, now: Nanos) {
+        let seconds = (now - std::mem::replace(&mut self.began_ns, now)).max(1) as f64 / 1e9;
+        self.shown.shed_events_per_s = std::mem::take(&mut self.shed_count) as f64 / seconds;
+        self.shown.shed_senders = largest(&mut self.senders, seconds, |sender| sender.to_string());
+        if self.shown.shed_events_per_s > 0.0 && now >= self.next_shed_log_ns {
+            self.next_shed_log_ns = now + LOG_INTERVAL_NS;
+            tracing::warn!(
+                target: LOG_TARGET, senders = %self.shown.describe_senders(LOGGED_SENDERS),
+                "overload: shedding the excess of the heaviest senders"
+            );
+        }
+    }
+
+    /// Counts the duplicates that follow a backlog older than the deduplication window. An id's window starts when a
+    /// worker handles its event, so events that arrived further apart than the window can then fall into one.
+    pub fn check_duplicates(&mut self, duplicates: u64, age_ns: Nanos, window_ns: Nanos, now: Nanos) {
+        let new = duplicates.saturating_sub(std::mem::replace(&mut self.duplicates, duplicates));
+        let is_uncertain = now < self.uncertain_until;
+        if age_ns > window_ns {
+            self.uncertain_until = now + window_ns + WINDOW_NS;
+        }
+        if is_uncertain && new > 0 {
+            self.shown.uncertain_duplicates += new;
+            if now >= self.next_duplicate_log_ns {
+                self.next_duplicate_log_ns = now + LOG_INTERVAL_NS;
+                tracing::warn!(
+                    target: LOG_TARGET,
+                    "events waited longer than dedup.window_ms, so ids that senders reused after the window may have \
+                     been dropped as duplicates"
+                );
+            }
+        }
+    }
+
+    /// Adds the shed senders and uncertain duplicates to the backlog's `level`.
+    pub fn report(&self, level: BacklogReport) -> BacklogReport {
+        let BacklogReport { events, bytes, capacity_bytes, age_ns, .. } = level;
+        BacklogReport { events, bytes, capacity_bytes, age_ns, ..self.shown.clone() }
+    }
+}
