@@ -4,6 +4,7 @@ mod filters;
 mod flows;
 mod packets;
 mod robustness;
+mod shedding;
 mod summaries;
 mod text;
 
@@ -11,7 +12,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_decode::{Counts, Decoder, Exporters, Merger, Plan, Processor, Spec, Step, Totals, Window};
+use eventstream_decode::{Counts, Decoder, Exporters, Merger, Plan, Processor, Shed, Spec, Step, Totals, Window};
 use serde_json::Value;
 
 /// 2026-03-14T09:26:53Z.
@@ -30,6 +31,7 @@ struct Input {
     totals: Totals,
     buffer_bytes: usize,
     topics: Vec<String>,
+    shed: Shed,
 }
 
 impl Input {
@@ -45,7 +47,16 @@ impl Input {
         let plan = Plan::new(spec).unwrap();
         let agents = (0..3).map(|_| Processor::new(&plan, &exporters)).collect();
         let mergers = plan.aggregations().iter().map(|aggregation| aggregation.merger()).collect();
-        Self { plan, exporters, agents, mergers, totals: Totals::default(), buffer_bytes: 2048, topics: Vec::new() }
+        Self {
+            plan,
+            exporters,
+            agents,
+            mergers,
+            totals: Totals::default(),
+            buffer_bytes: 2048,
+            topics: Vec::new(),
+            shed: Shed::Nothing,
+        }
     }
 
     fn send(&mut self, payload: impl AsRef<[u8]>) -> Vec<Value> {
@@ -55,6 +66,7 @@ impl Input {
     fn send_to(&mut self, agent: usize, host: u8, payload: impl AsRef<[u8]>) -> Vec<Value> {
         let (agent, mut buffer, mut events) = (&mut self.agents[agent], vec![0; self.buffer_bytes], Vec::new());
         agent.start(sender(host), NOW_NS);
+        agent.shed(self.shed);
         loop {
             let (bytes, step) = agent.fill(payload.as_ref(), &mut buffer);
             // As in the engine, an event that fits into an empty buffer waits for the next one.
