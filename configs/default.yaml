@@ -71,15 +71,16 @@ xdp:
   # a power of two in 2048..=4096 (bytes)
   frame_bytes: 2048
 
-  # Number of UMEM frames per queue, and the size of the queue's fill ring. The default uses 8 MiB, which fits in the
-  # CPU cache. More frames absorb longer bursts, but can lower the peak packet rate.
-  # a power of two in 64..=1048576 (frames)
-  frames: 4096
+  # Number of UMEM frames per queue, and the size of the queue's fill ring. With `auto`, the queues divide 256 MiB, or an
+  # eighth of the cgroup's memory limit if that is less, and get up to 32768 frames each. More frames absorb longer
+  # bursts, but can lower the peak packet rate.
+  # auto | a power of two in 64..=1048576 (frames)
+  frames: auto
 
-  # Size of each queue's RX ring, at most `frames`. Setting it equal to `frames` lets the queue absorb the longest
-  # possible pause in reading. Larger rings can be slower.
-  # a power of two in 64..=65536 (descriptors)
-  rx_ring: 4096
+  # Size of each queue's RX ring, at most `frames`. `auto` makes it as large as possible, so that the queue absorbs the
+  # longest possible pause in reading.
+  # auto | a power of two in 64..=65536 (descriptors)
+  rx_ring: auto
 
   # Whether XDP verifies UDP checksums. `always` drops datagrams with a bad checksum. `auto` passes them to the kernel,
   # which accepts datagrams from local senders whose checksum has not been computed yet. On veth, where that is the

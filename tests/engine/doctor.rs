@@ -76,6 +76,11 @@ fn interface_problems_are_found_and_fixed_by_the_suggested_command() {
     let findings = Findings::on(name);
     assert_eq!(findings.finding("nic mtu"), None);
     assert!(findings.reported.to_string().contains("multi-buffer AF_XDP receives up to 9023 bytes"));
+    assert_eq!(findings.finding("nic frames"), None);
+    let config = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&config, "xdp: {frames: 4096, rx_ring: 4096}").unwrap();
+    let findings = Findings::of(doctor().args(["--iface", name, "--config"]).arg(config.path()));
+    assert_eq!(findings.finding("nic frames").unwrap().0, "advice");
     assert_eq!(Findings::on("no-such-nic").finding("nic").unwrap().0, "problem");
 }
 

@@ -220,7 +220,7 @@ fn a_configuration_that_a_program_has_changed_is_checked() {
     let wrong = [
         (change(|config| config.udp.batch = 0), "udp.batch: value 0 is outside 1..=1024"),
         (change(|config| config.queues.spsc_depth = 1000), "queues.spsc_depth: value 1000 is not a power of two"),
-        (change(|config| config.xdp.rx_ring = config.xdp.frames * 2), "the rx ring"),
+        (change(|config| (config.xdp.frames, config.xdp.rx_ring) = (4096, 8192)), "the rx ring"),
         (change(|config| config.limits.topic_bytes = 0), "limits.topic_bytes"),
     ];
     for (config, why) in &wrong {

@@ -1,9 +1,14 @@
 //! Nothing is lost at a sustainable rate, and every loss at a higher rate is counted.
 
+use std::net::UdpSocket;
+
+use eventstream::frame::Priority;
 use eventstream_tests::blast::{Blast, Sent};
+use eventstream_tests::client::event;
 use eventstream_tests::engine_process::{Engine, Exited, Setup, sum};
 use eventstream_tests::skipped;
 use eventstream_tests::veth::{self, Veth};
+use rustix::process::{Signal, kill_process};
 
 /// A tenth of the rate that one busy CPU sustains in a debug build. A queue can buffer half a second of this load.
 const PACE: &str = "--rate 100k --seconds 4";
@@ -12,7 +17,11 @@ const REPEATED: &str = "--ids --duplicates 0.01 --priorities 1-2";
 
 /// Starts an engine with AF_XDP on both queues. Reports a skip and returns `None` if that is not permitted.
 fn start(test: &str, link: &Veth, config: &str) -> Option<Engine> {
-    let engine = Setup::default().interface(&link.iface).config(config).start();
+    start_with(test, link, Setup::default().config(config))
+}
+
+fn start_with(test: &str, link: &Veth, setup: Setup) -> Option<Engine> {
+    let engine = setup.interface(&link.iface).start();
     let modes = engine.modes();
     if let Some((_, reason)) = modes.iter().find(|(mode, reason)| mode == "socket" && reason.contains("EPERM")) {
         skipped(test, reason);
@@ -76,6 +85,39 @@ fn paced_events_of_all_classes_are_all_handled() {
     for class in ["realtime", "transactional", "batch"] {
         assert!(ended.count(&format!("/events/processed/{class}")) > 0, "{class}");
     }
+}
+
+/// A kernel socket's default buffer of 8 MiB, which the kernel doubles, holds about 20,000 short datagrams.
+#[test]
+fn by_default_a_queue_holds_a_larger_burst_than_the_socket() {
+    const TEST: &str = "by_default_a_queue_holds_a_larger_burst_than_the_socket";
+    const COUNT: u64 = 30_000;
+    let Some(link) = Veth::create(TEST) else { return };
+    let Some(engine) = start(TEST, &link, "xdp: {}\n") else { return };
+    let socket = link.in_namespace(|| UdpSocket::bind((link.peer_ip, 0))).unwrap().unwrap();
+    let datagram = event(Priority::Medium, "burst", &[0; 100]);
+    let send = || socket.send_to(&datagram, (link.engine_ip, engine.udp_port())).unwrap();
+    send();
+    engine.wait_until("address resolution", |report| report["ledger"]["events"]["accepted"] == 1);
+    kill_process(engine.pid(), Signal::STOP).unwrap();
+    (1..COUNT).for_each(|_| _ = send());
+    kill_process(engine.pid(), Signal::CONT).unwrap();
+    // The command fails if it finds a change that needs a restart.
+    engine.ask(&["reload"]);
+    let ended = engine.drain();
+    ended.assert_balanced();
+    assert_eq!((ended.count("/datagrams/consumed"), ended.count("/events/accepted")), (COUNT, COUNT));
+}
+
+#[test]
+fn the_default_umems_fit_the_locked_memory_limit() {
+    const TEST: &str = "the_default_umems_fit_the_locked_memory_limit";
+    let Some(link) = Veth::create(TEST) else { return };
+    let limited = ["prlimit", "--memlock=8388608", "setpriv", "--bounding-set=-ipc_lock", "--inh-caps=-ipc_lock"];
+    let Some(engine) = start_with(TEST, &link, Setup::default().config("xdp: {}\n").wrapped_by(&limited)) else {
+        return;
+    };
+    engine.drain().assert_balanced();
 }
 
 #[test]

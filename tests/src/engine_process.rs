@@ -16,6 +16,10 @@ use tempfile::TempDir;
 
 use crate::client::WAIT_TIMEOUT;
 
+/// The `xdp` section of a test that has none. The default UMEMs are eight times as large, which slows down every start,
+/// and exceeds the huge pages of the emulated machine.
+const SMALL_UMEMS: &str = "\nxdp: {frames: 4096, rx_ring: 4096}\n";
+
 /// Settings for starting an engine.
 #[derive(Clone)]
 pub struct Setup {
@@ -75,6 +79,8 @@ impl Default for Setup {
 
 impl Setup {
     /// Receives on `interface` with AF_XDP. The port is chosen here because the engine steers it before binding it.
+    ///
+    /// The UMEMs are small unless the configuration has an `xdp` section. For the defaults, add `xdp: {}`.
     pub fn interface(mut self, interface: &str) -> Self {
         let socket = std::net::UdpSocket::bind("[::]:0").expect("a free port");
         self.udp_port = socket.local_addr().expect("bound").port();
@@ -177,7 +183,9 @@ impl Setup {
             eventstream_support::NO_SHEDDING
         );
         let listen = format!("listen: {{udp_port: {}, tcp_port: {}{}}}\n", self.udp_port, self.tcp_port, self.listen);
-        fs::write(dir.path().join("config.yaml"), config + &listen + &self.config).expect("the directory is writable");
+        let xdp = if self.interface.is_some() && !self.config.contains("xdp:") { SMALL_UMEMS } else { "" };
+        let config = config + &listen + &self.config + xdp;
+        fs::write(dir.path().join("config.yaml"), config).expect("the directory is writable");
         let (program, arguments) = match self.wrapper.split_first() {
             None => (self.binary.as_os_str(), &[][..]),
             Some((wrapper, arguments)) => (wrapper.as_ref(), arguments),
@@ -255,7 +263,8 @@ impl Engine {
         let text = fs::read_to_string(&path).expect("the configuration is readable");
         // Keep the first three lines, which the harness wrote.
         let own: String = text.split_inclusive('\n').take(3).collect();
-        fs::write(path, own + yaml).expect("the directory is writable");
+        let xdp = if text.ends_with(SMALL_UMEMS) && !yaml.contains("xdp:") { SMALL_UMEMS } else { "" };
+        fs::write(path, own + yaml + xdp).expect("the directory is writable");
     }
 
     /// Returns a CLI command for this engine without running it.

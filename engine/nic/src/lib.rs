@@ -68,7 +68,7 @@ pub use napi::{NapiThread, NapiThreads};
 pub use open::{Kept, NicSetup, PreparedNic, QueueMode, XskReady, open};
 pub use options::{Attach, Channel, ChecksumPolicy, Mode, PortSenders, Require, SteeredChannel, XdpOptions};
 pub use port_holder::{PortKind, holder_of, port_holder};
-pub use privileges::missing_rights;
+pub use privileges::{lockable_bytes, missing_rights};
 pub use program::{QueueVerdicts, SteerProgram, Switch, program_in_the_way};
 pub use queue::{BURST, Batch, PREFETCH_AHEAD, PREFETCHED_BYTES, Receipt, Received, XskQueue};
 #[cfg(any(test, feature = "fakes"))]

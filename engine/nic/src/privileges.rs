@@ -14,6 +14,7 @@
 //! | `CAP_IPC_LOCK` | cannot register a UMEM larger than the locked memory limit (ENOBUFS) |
 //! | `CAP_NET_BIND_SERVICE` | cannot bind ports below 1024 (EACCES) |
 
+use rustix::process::{Resource, getrlimit};
 use rustix::thread::{CapabilitySet, capabilities};
 
 /// The name of a required capability, and the set of capabilities that can each satisfy the requirement.
@@ -42,6 +43,13 @@ pub fn missing_rights(xdp: bool, low_port: bool) -> Vec<&'static str> {
     let program = PROGRAM.iter().filter(|(name, _)| xdp || *name == "CAP_NET_ADMIN");
     let wanted = program.chain(SOCKET.iter().filter(|_| xdp)).chain(LOW_PORT.iter().filter(|_| low_port));
     wanted.filter(|(_, enough)| !own.intersects(*enough)).map(|(name, _)| *name).collect()
+}
+
+/// Returns the total size of the UMEMs that this process's user may register, or `None` if there is no limit. This is
+/// the hard limit, because loading the XDP program raises the soft limit to it.
+pub fn lockable_bytes() -> Option<u64> {
+    let is_exempt = capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::IPC_LOCK));
+    getrlimit(Resource::Memlock).maximum.filter(|_| !is_exempt)
 }
 
 /// Appends any missing capabilities to a permission error that was formatted by [`describe`](super::describe).

@@ -12,6 +12,7 @@ use super::limit::{Limit, power_of_two, range};
 use super::millis;
 use super::reader::{Section, ip_address};
 use super::senders::Senders;
+use super::umem::{RX_RING_MAX, SIZE_MIN, read_size, serialize_size};
 use super::words::{ChecksumPolicy, Gro, Priority, XdpMode, XdpRequire};
 
 /// Size of a slot in a socket's frame pool, in bytes. This fits the largest UDP datagram.
@@ -177,9 +178,11 @@ pub struct Xdp {
     pub multi_buffer: bool,
     /// Size of a UMEM frame in bytes, including the driver's headroom.
     pub frame_bytes: u32,
-    /// Number of frames in each queue's UMEM.
+    /// Number of frames in each queue's UMEM, or [`AUTO`](Self::AUTO).
+    #[serde(serialize_with = "serialize_size")]
     pub frames: u32,
-    /// Number of descriptors in each queue's rx ring. The fill ring has one entry per UMEM frame.
+    /// Number of descriptors in each queue's rx ring, or [`AUTO`](Self::AUTO). The fill ring has one entry per frame.
+    #[serde(serialize_with = "serialize_size")]
     pub rx_ring: u32,
     /// Whether the XDP program verifies UDP checksums, and how it treats a mismatch.
     pub verify_udp_checksum: ChecksumPolicy,
@@ -201,11 +204,9 @@ impl Default for Xdp {
             // The kernel's own budget for a NAPI poll.
             busy_poll_budget: 64,
             multi_buffer: true,
-            // 4096 frames of 2048 bytes make an 8 MiB UMEM. Larger UMEMs are slower because they do not stay in cache:
-            // with 16384 frames and deeper rings, a queue handled 2.7 M packets/s instead of 4.0 to 4.2 M.
             frame_bytes: 2048,
-            frames: 4096,
-            rx_ring: 4096,
+            frames: Self::AUTO,
+            rx_ring: Self::AUTO,
             verify_udp_checksum: ChecksumPolicy::Auto,
             multicast_groups: Vec::new(),
             max_priority: Priority::Critical,
@@ -214,6 +215,9 @@ impl Default for Xdp {
 }
 
 impl Xdp {
+    /// The default of `frames` and `rx_ring`, written as `auto` in a file. The engine chooses the size when it starts.
+    pub const AUTO: u32 = 0;
+
     pub(super) fn read(s: &mut Section<'_, '_>) -> Self {
         let d = Self::default();
         Self {
@@ -226,8 +230,8 @@ impl Xdp {
             busy_poll_budget: s.integer("busy_poll_budget", range(1, 1024, "packets"), d.busy_poll_budget),
             multi_buffer: s.boolean("multi_buffer", d.multi_buffer),
             frame_bytes: s.integer("frame_bytes", power_of_two(2048, 4096, "bytes"), d.frame_bytes),
-            frames: s.integer("frames", power_of_two(64, 1 << 20, "frames"), d.frames),
-            rx_ring: s.integer("rx_ring", power_of_two(64, 65_536, "descriptors"), d.rx_ring),
+            frames: read_size(s, "frames", power_of_two(SIZE_MIN.into(), 1 << 20, "frames")),
+            rx_ring: read_size(s, "rx_ring", power_of_two(SIZE_MIN.into(), RX_RING_MAX.into(), "descriptors")),
             verify_udp_checksum: s.word("verify_udp_checksum", d.verify_udp_checksum),
             multicast_groups: read_multicast_groups(s).unwrap_or_default(),
             max_priority: s.word("max_priority", d.max_priority),

@@ -14,6 +14,9 @@ pub struct Places {
     pub(super) warnings: Vec<String>,
     /// The cgroup's memory limit, if the defaults were fitted to one.
     pub(super) memory_limit_bytes: Option<u64>,
+    /// The values that have replaced `auto` in `xdp.frames` and `xdp.rx_ring`.
+    pub(super) chosen_frames: Option<u32>,
+    pub(super) chosen_rx_ring: Option<u32>,
 }
 
 /// Always returns `true`, so that comparing two configurations ignores where their values came from.

@@ -49,7 +49,8 @@ pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     }
     // Leave out the topics. They were compared above, and would be far larger than the rest as JSON values.
     let value = |config: &Config, storage: &Storage| {
-        let rest = Config { topics: Vec::new(), storage: storage.clone(), ..config.clone() };
+        let xdp = config.xdp_as_configured();
+        let rest = Config { topics: Vec::new(), storage: storage.clone(), xdp, ..config.clone() };
         serde_json::to_value(rest).unwrap_or_default()
     };
     // Retention can change live, including per stream. Any other change under `storage` needs a restart.

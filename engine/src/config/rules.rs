@@ -72,7 +72,7 @@ fn check_ingest(config: &Config, findings: &Findings) {
         let message = "xdp.busy_poll runs the driver in the data threads and cannot be combined with layout.napi_cpus";
         findings.conflict(&["xdp.busy_poll", "layout.napi_cpus"], message);
     }
-    if xdp.rx_ring > xdp.frames {
+    if xdp.frames != super::Xdp::AUTO && xdp.rx_ring > xdp.frames {
         findings.conflict(
             &["xdp.rx_ring", "xdp.frames"],
             format!("the rx ring ({}) is larger than the number of frames ({})", xdp.rx_ring, xdp.frames),

@@ -66,6 +66,7 @@ impl<F: HandlerFactory> EngineBuilder<F> {
             tracing::warn!(target: LOG_TARGET, "{warning}");
         }
         sources::choose_udp_port(config, &parse_names(inherited))?;
+        Nic::wanted(config)?.0.size_umems(config);
         let machine = Machine::discover().with_disk_of(config.storage.directory.as_deref());
         if !machine.is_this_system {
             return Err(EngineError(

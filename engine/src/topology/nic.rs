@@ -2,8 +2,8 @@
 
 use super::Plan;
 use super::plan::PlanError;
-use crate::config::Config;
-use crate::nic::Interface;
+use crate::config::{Config, UmemHost};
+use crate::nic::{Interface, lockable_bytes};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Nic {
@@ -23,5 +23,16 @@ impl Nic {
             Err(error) => (1, None, Some(format!("interface {name} cannot be queried ({error}); assuming one queue"))),
         };
         Ok((Self { queues: Plan::xdp_queues(config, queue_count)?, node }, unknown))
+    }
+
+    /// Chooses `xdp.frames` and `xdp.rx_ring` for these queues, where they are `auto`.
+    pub fn size_umems(&self, config: &mut Config) {
+        let Some(name) = &config.xdp.interface else { return };
+        let settings = Interface::named(name).and_then(|interface| interface.settings()).unwrap_or_default();
+        config.choose_umem_sizes(UmemHost {
+            queue_count: self.queues.len(),
+            hardware_ring: settings.ring.map_or(0, |(descriptors, _)| descriptors),
+            lockable_bytes: lockable_bytes(),
+        });
     }
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::agents::{Role, ack_link_depth, in_path_order};
 use super::{AgentPlan, Machine, Plan, RunnerPlan};
 use crate::acks::Ack;
-use crate::config::{Config, SOCKET_SLOT_BYTES};
+use crate::config::{Config, SOCKET_SLOT_BYTES, UmemHost};
 use crate::dedup::DedupTable;
 use crate::dispatch::TopicTable;
 use crate::frame::Class;
@@ -60,7 +60,10 @@ pub(super) fn pools(
         match agent.role {
             // The UMEM goes on the interface's node, because the NIC writes to it.
             Role::Xdp { .. } => {
-                add(name.clone(), u64::from(config.xdp.frames), u64::from(config.xdp.frame_bytes), nic_node);
+                let queue_count =
+                    in_path_order(runners).iter().filter(|of| matches!(of.role, Role::Xdp { .. })).count();
+                let frames = config.umem_frames(UmemHost { queue_count, ..UmemHost::default() });
+                add(name.clone(), u64::from(frames), u64::from(config.xdp.frame_bytes), nic_node);
             }
             Role::Udp => add(name.clone(), u64::from(config.udp.slots), u64::from(SOCKET_SLOT_BYTES), node),
             Role::Tcp => {
@@ -125,7 +128,8 @@ impl Plan {
     /// Adds a pool for jumbo datagrams and large decoded records to each AF_XDP queue, on the node of its UMEM.
     #[doc(hidden)]
     pub fn add_jumbo_pools(&mut self, config: &Config) {
-        let slots = u64::from(config.xdp.frames / 16).max(16);
+        let umem = self.pools.iter().find(|pool| pool.owner.starts_with("xdp-"));
+        let slots = config.jumbo_slots(umem.map_or(0, |umem| umem.slots));
         let queues = self.agents().filter(|agent| matches!(agent.role, Role::Xdp { .. }));
         let owners: Vec<_> = queues.map(|agent| format!("{} jumbo", agent.name)).collect();
         let pool = |owner| PoolPlan { owner, slots, slot_bytes: JUMBO_SLOT_BYTES, node: self.nic_node };

@@ -54,7 +54,8 @@ fn limited(file: &str, value: &str) -> Engine {
         "cd /sys/fs/cgroup && echo +{controller} > cgroup.subtree_control && mkdir -p limited-{controller} && \
          echo {value} > limited-{controller}/{file} && echo $$ > limited-{controller}/cgroup.procs && exec \"$@\""
     );
-    Setup::default().interface("nic1").wrapped_by(&["sh", "-c", &script, "sh"]).start()
+    let xdp = if controller == "memory" { "xdp: {}\n" } else { "" };
+    Setup::default().interface("nic1").config(xdp).wrapped_by(&["sh", "-c", &script, "sh"]).start()
 }
 
 #[test]

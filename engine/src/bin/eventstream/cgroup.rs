@@ -99,6 +99,7 @@ impl Fit {
         let mut fits = (0..=HALVINGS_MAX).map_while(|halvings| {
             let mut smaller = config.clone();
             smaller.shrink_default_buffers(halvings, limit_bytes);
+            nic.size_umems(&mut smaller);
             let needed_bytes = Plan::derive(&smaller, &machine, &nic).ok()?.memory_bytes();
             Some(Self { limit_bytes, halvings, needed_bytes })
         });

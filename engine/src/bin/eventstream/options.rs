@@ -84,6 +84,8 @@ pub fn machine_of(config: &Config) -> Machine {
 /// Plans the thread layout for a configuration on `machine`. Any assumptions are added to the plan's notes.
 pub fn planned(config: &Config, machine: &Machine) -> Result<Plan, String> {
     let (nic, assumed) = Nic::wanted(config).map_err(|error| error.to_string())?;
+    let config = &mut config.clone();
+    nic.size_umems(config);
     let mut plan = Plan::derive(config, machine, &nic).map_err(|error| error.to_string())?;
     plan.notes.extend(assumed);
     let interface = config.xdp.interface.as_deref().and_then(|name| eventstream::nic::Interface::named(name).ok());

@@ -5,7 +5,7 @@ use eventstream::nic::{
     Hook, Interface, Interrupt, JumboLimit, PACKET_HEADROOM_BYTES, Queues, Settings, missing_busy_polling,
     program_in_the_way,
 };
-use eventstream::topology::Machine;
+use eventstream::topology::{Machine, Nic};
 
 use super::check::{Check, Level};
 use super::usable_cpus;
@@ -14,6 +14,8 @@ use super::usable_cpus;
 const SINGLE_FRAME_MTU_MAX: u32 = 3826;
 /// Minimum recommended ring size. A smaller ring fills in under a millisecond at one million packets per second.
 const RING_MIN: u32 = 1024;
+/// Largest `xdp.frames` or `xdp.rx_ring` that counts as small. Copies of an older `default.yaml` have this value.
+const SMALL_UMEM_FRAMES: u32 = 4096;
 
 /// Runs the checks. `is_root` indicates whether the engine will run as root.
 pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
@@ -38,6 +40,7 @@ pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
         settings.queues.and_then(|queues| self::queues(name, queues, cpus)),
         flow_hash(name, &settings),
         ring(name, &settings),
+        small_umem(config),
         vlan_tags(name, &settings),
         merging(name, &settings),
         interrupts(&interface.interrupts(), interface.numa_node, machine),
@@ -158,6 +161,20 @@ fn ring(name: &str, settings: &Settings) -> Option<Check> {
             "at one million packets per second, a ring fills up in {now} µs, after which the NIC drops packets"
         );
         Check::advice("nic ring", found, costs).with_fix(format!("ethtool -G {name} rx {}", max.min(2 * RING_MIN)))
+    })
+}
+
+/// Reports a small `xdp.frames` or `xdp.rx_ring`, if the default would be larger.
+fn small_umem(config: &Config) -> Option<Check> {
+    let sizes = [("xdp.frames", config.xdp.frames), ("xdp.rx_ring", config.xdp.rx_ring)];
+    let (key, size) = sizes.into_iter().filter(|(_, size)| *size != Xdp::AUTO).min_by_key(|(_, size)| *size)?;
+    let mut automatic = config.clone();
+    (automatic.xdp.frames, automatic.xdp.rx_ring) = (Xdp::AUTO, Xdp::AUTO);
+    Nic::wanted(config).ok()?.0.size_umems(&mut automatic);
+    (size <= SMALL_UMEM_FRAMES && size < automatic.xdp.frames).then(|| {
+        let found = format!("{key} is {size}, but the default for this host is {}", automatic.xdp.frames);
+        let costs = format!("at 100,000 packets per second, a queue drops packets after a pause of {} ms", size / 100);
+        Check::advice("nic frames", found, costs).with_fix("remove xdp.frames and xdp.rx_ring, or set them to auto")
     })
 }
 
