@@ -76,7 +76,7 @@ pub use rings::fake;
 pub use rings::{Descriptor, Rings, XskStatistics};
 pub use senders::SourceRefusal;
 pub use stamps::StampReader;
-pub use tcp_info::{TcpOrigin, since_last_ack};
+pub use tcp_info::{SendQueue, TcpOrigin, limit_unsent_bytes, send_queue, since_last_ack};
 #[cfg(any(test, feature = "fakes"))]
 pub use udp_socket::send_in_segments;
 pub use udp_socket::{Gro, Message, Messages, UdpSocket, UdpSocketOptions};

@@ -1,12 +1,15 @@
-//! Reads the kernel's `TCP_INFO` for a connection.
+//! Reads the kernel's `TCP_INFO` for a connection, and limits its unsent data.
 
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Size of `struct tcp_info` up to and including `tcpi_last_ack_recv`. Every kernel fills in at least this much.
-const INFO_BYTES: usize = 60;
+/// Size of `struct tcp_info` up to and including `tcpi_notsent_bytes`, which Linux 4.6 added.
+const INFO_BYTES: usize = 148;
 const LAST_ACK_RECV_AT: usize = 56;
+const BYTES_ACKED_AT: usize = 120;
+const NOTSENT_BYTES_AT: usize = 144;
 
 /// The underlying TCP connection of a client whose data is relayed through another socket, such as a TLS client.
 #[derive(Clone)]
@@ -47,6 +50,40 @@ impl std::fmt::Debug for TcpOrigin {
 /// A live peer acknowledges data and keepalive probes. If keepalive is enabled and no ACK arrives for several
 /// intervals, the peer is gone.
 pub fn since_last_ack(socket: &impl AsFd) -> Option<Duration> {
+    let milliseconds = u32::from_ne_bytes(*read_info(socket)?[LAST_ACK_RECV_AT..].first_chunk()?);
+    Some(Duration::from_millis(milliseconds.into()))
+}
+
+/// The state of a connection's outgoing data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SendQueue {
+    /// Total number of bytes that the peer has acknowledged.
+    pub acked_bytes: u64,
+    /// Number of bytes that the kernel has accepted but not yet sent.
+    pub unsent_bytes: usize,
+}
+
+/// Returns the state of the send queue, or `None` if the socket is not a TCP socket.
+pub fn send_queue(socket: &impl AsFd) -> Option<SendQueue> {
+    let info = read_info(socket)?;
+    Some(SendQueue {
+        acked_bytes: u64::from_ne_bytes(*info[BYTES_ACKED_AT..].first_chunk()?),
+        unsent_bytes: u32::from_ne_bytes(*info[NOTSENT_BYTES_AT..].first_chunk()?) as usize,
+    })
+}
+
+/// Makes a TCP socket refuse writes while it has `bytes` of unsent data. `None` restores the host's default. Unlike a
+/// smaller send buffer, this does not limit the data in flight, and so does not slow down a distant peer.
+pub fn limit_unsent_bytes(socket: &impl AsFd, bytes: Option<u32>) -> io::Result<()> {
+    let (socket, value) = (socket.as_fd().as_raw_fd(), bytes.unwrap_or(0));
+    let (pointer, length) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
+    // SAFETY: `pointer` refers to a live local of `length` bytes, which the kernel only reads.
+    let result = unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, pointer, length) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Returns the start of `struct tcp_info`. Fields that the kernel does not have are zero.
+fn read_info(socket: &impl AsFd) -> Option<[u8; INFO_BYTES]> {
     let mut info = [0u8; INFO_BYTES];
     let mut bytes = INFO_BYTES as libc::socklen_t;
     // SAFETY: both pointers refer to live locals, and `bytes` limits how much the kernel writes to `info`.
@@ -59,8 +96,7 @@ pub fn since_last_ack(socket: &impl AsFd) -> Option<Duration> {
             &raw mut bytes,
         )
     };
-    let milliseconds = info[LAST_ACK_RECV_AT..].first_chunk().map(|field| u32::from_ne_bytes(*field))?;
-    (result == 0 && bytes as usize == INFO_BYTES).then(|| Duration::from_millis(milliseconds.into()))
+    (result == 0).then_some(info)
 }
 
 #[cfg(test)]
@@ -70,6 +106,19 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     use super::*;
+
+    #[test]
+    fn a_peer_that_does_not_read_leaves_little_more_than_the_limit_unsent() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        client.set_nonblocking(true).unwrap();
+        limit_unsent_bytes(&client, Some(32 << 10)).unwrap();
+        let written: usize = std::iter::from_fn(|| client.write(&[0; 4096]).ok()).sum();
+        let queue = send_queue(&client).unwrap();
+        assert!((1..128 << 10).contains(&queue.unsent_bytes), "{queue:?}");
+        // The SYN counts as one byte.
+        assert!((1..=written + 1 - queue.unsent_bytes).contains(&(queue.acked_bytes as usize)), "{queue:?}");
+    }
 
     #[test]
     fn time_since_last_ack_resets_when_data_is_acked() {

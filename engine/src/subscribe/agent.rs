@@ -12,6 +12,7 @@
 //!   in which they completed or were appended.
 
 mod compiling;
+mod memory;
 mod permissions;
 mod requests;
 mod searches;
@@ -26,6 +27,7 @@ use std::sync::mpsc::Receiver;
 use rustix::event::{Timespec, epoll};
 
 use self::compiling::Compiler;
+use self::memory::MemoryUse;
 use super::client::Client;
 use super::durable::{DurableConsumers, DurableSpec};
 use super::fan_out::{FanOuts, Rendered};
@@ -112,6 +114,7 @@ pub struct DeliveryAgent {
     /// Whether any cursor has more records to read and buffer space for them.
     has_more: bool,
     scratch: Rendered,
+    memory: MemoryUse,
 }
 
 impl DeliveryAgent {
@@ -121,10 +124,10 @@ impl DeliveryAgent {
         let durable = DurableConsumers::new(std::mem::take(&mut spec.kept), &spec.streams, spec.clock.now());
         Ok(Self {
             durable,
+            fan_outs: FanOuts::with_round_bytes(spec.limits.round_bytes()),
             spec,
             epoll,
             clients: HashMap::new(),
-            fan_outs: FanOuts::default(),
             cursors: HashMap::new(),
             compiler: Compiler::default(),
             filter_budget: FilterBudget::new(),
@@ -141,6 +144,7 @@ impl DeliveryAgent {
             now: 0,
             has_more: false,
             scratch: Rendered::default(),
+            memory: MemoryUse::default(),
         })
     }
 
@@ -206,6 +210,7 @@ impl Agent for DeliveryAgent {
         self.now = cycle.now;
         // The delivery agent is not on the data path, so it may allocate.
         off_data_path(|| {
+            self.limit_memory();
             let mut work = self.take_requests() + self.take_compiled();
             self.has_paused_reader = false;
             if let Some(readers) = &self.spec.readers {

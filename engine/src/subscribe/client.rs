@@ -9,17 +9,21 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Weak};
 
 use rustix::io::Errno;
-use rustix::net::{SendFlags, Shutdown};
+use rustix::net::{SendFlags, Shutdown, sockopt};
 
 use super::client_request::Notices;
 use super::filter::Share;
 use super::matcher::Place;
 use super::request::Slow;
 use super::write_lock::{WriteLock, Writer};
+use crate::nic::{SendQueue, limit_unsent_bytes, send_queue};
+use crate::runtime::clock::Nanos;
 use crate::subscribe::Permissions;
 
 /// An empty output buffer is freed if its capacity exceeds this size.
 const KEPT_BYTES: usize = 64 << 10;
+/// Amount of unsent data at which a restricted socket refuses writes. The kernel may exceed it by one packet.
+const RESTRICTED_SOCKET_BYTES: u32 = 32 << 10;
 
 /// How a subscription receives logged events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +64,7 @@ struct Mark {
     sub: u32,
     serial: u64,
     frames: u32,
+    bytes: usize,
 }
 
 /// The result of flushing the output buffer.
@@ -95,11 +100,29 @@ pub struct Client {
     marks: VecDeque<Mark>,
     /// Total number of frames in `marks`.
     waiting: u64,
+    /// Total size of the frames in `marks`.
+    marked_bytes: usize,
     /// Number of frames written to the socket since the last call to `take_delivered`.
     delivered: u64,
     is_gone: bool,
     /// Whether the connection is on the agent's list of connections to flush.
     pub is_listed: bool,
+    /// Whether the connection is held to its share of the memory limit, even for live events.
+    pub is_restricted: bool,
+    /// `None` if there is no memory limit.
+    kernel: Option<KernelBuffer>,
+}
+
+/// The state of a connection's buffers in the kernel.
+#[derive(Debug, Default)]
+struct KernelBuffer {
+    is_restricted: bool,
+    /// The original size of the send buffer, if the socket leads to a relay.
+    relay_bytes: Option<usize>,
+    /// The last measurement, and the value of `appended_total` at that time.
+    queue: SendQueue,
+    appended_total: u64,
+    progress_ns: Nanos,
 }
 
 impl Client {
@@ -117,10 +140,55 @@ impl Client {
             sent_total: 0,
             marks: VecDeque::new(),
             waiting: 0,
+            marked_bytes: 0,
             delivered: 0,
             is_gone: false,
             is_listed: false,
+            is_restricted: false,
+            kernel: None,
         }
+    }
+
+    /// Starts to limit the unsent data in the kernel.
+    pub fn limit_memory(&mut self, now: Nanos) {
+        let relay_bytes = self.turn.origin().and_then(|_| sockopt::socket_send_buffer_size(&self.socket).ok());
+        self.kernel = Some(KernelBuffer { relay_bytes, progress_ns: now, ..KernelBuffer::default() });
+        self.restrict_socket(true);
+    }
+
+    /// Sets whether the kernel accepts only a little unsent data. Errors are ignored, because the socket still works.
+    pub fn restrict_socket(&mut self, is_restricted: bool) {
+        let Some(kernel) = self.kernel.as_mut().filter(|kernel| kernel.is_restricted != is_restricted) else { return };
+        kernel.is_restricted = is_restricted;
+        if let Some(original_bytes) = kernel.relay_bytes {
+            // The kernel doubles the value.
+            let bytes = if is_restricted { RESTRICTED_SOCKET_BYTES as usize } else { original_bytes };
+            let _ = sockopt::set_socket_send_buffer_size(&self.socket, bytes / 2);
+        }
+        let _ = limit_unsent_bytes(&self.tcp(), is_restricted.then_some(RESTRICTED_SOCKET_BYTES));
+    }
+
+    /// Updates [`unsent_bytes`](Self::unsent_bytes) and [`progress_ns`](Self::progress_ns).
+    pub fn measure(&mut self, now: Nanos) {
+        let Some(last) = &self.kernel else { return };
+        let was_empty = self.unsent_bytes() == 0;
+        // A relay may still have been passing data on, so its TCP socket can fill up without a write.
+        let is_idle = was_empty && last.appended_total == self.appended_total && last.relay_bytes.is_none();
+        // An in-process subscriber has no TCP socket.
+        let other = SendQueue { acked_bytes: self.sent_total, unsent_bytes: 0 };
+        let queue = if is_idle { last.queue } else { send_queue(&self.tcp()).unwrap_or(other) };
+        let progress_ns = if was_empty || queue.acked_bytes != last.queue.acked_bytes { now } else { last.progress_ns };
+        self.kernel = Some(KernelBuffer { queue, appended_total: self.appended_total, progress_ns, ..*last });
+    }
+
+    /// Returns the number of unsent bytes in the output buffer and in the kernel.
+    pub fn unsent_bytes(&self) -> usize {
+        self.waiting_bytes() + self.kernel.as_ref().map_or(0, |kernel| kernel.queue.unsent_bytes)
+    }
+
+    /// Returns the last time at which the client was found to be reading, or to have nothing to read.
+    pub fn progress_ns(&self) -> Nanos {
+        self.kernel.as_ref().map_or(0, |kernel| kernel.progress_ns)
     }
 
     /// Returns the client's TCP socket, which differs from `socket` if the connection is relayed.
@@ -131,6 +199,11 @@ impl Client {
     /// Returns the number of buffered bytes that have not been sent.
     pub fn waiting_bytes(&self) -> usize {
         self.out.len() - self.sent
+    }
+
+    /// Returns a lower bound for the number of buffered bytes that belong to responses and notices.
+    pub fn waiting_control_bytes(&self) -> usize {
+        self.waiting_bytes().saturating_sub(self.marked_bytes)
     }
 
     pub fn is_gone(&self) -> bool {
@@ -145,6 +218,7 @@ impl Client {
     /// Discards the buffered output. Returns the number of event frames discarded.
     pub fn give_up(&mut self) -> u64 {
         self.marks.clear();
+        self.marked_bytes = 0;
         self.out = Vec::new();
         self.sent = 0;
         self.subs.values_mut().for_each(|sub| sub.waiting = 0);
@@ -171,7 +245,8 @@ impl Client {
             sub.waiting += u64::from(frames);
             serial = sub.serial;
         }
-        self.marks.push_back(Mark { end: self.appended_total, sub, serial, frames });
+        self.marks.push_back(Mark { end: self.appended_total, sub, serial, frames, bytes: bytes.len() });
+        self.marked_bytes += bytes.len();
         let mut sent = 0;
         if self.waiting_bytes() == 0 && !self.is_gone && self.turn.take(Writer::Sender) {
             sent = self.write_some(bytes).unwrap_or(0);
@@ -245,6 +320,7 @@ impl Client {
         while let Some(mark) = self.marks.front().filter(|mark| mark.end <= self.sent_total) {
             self.delivered += u64::from(mark.frames);
             self.waiting -= u64::from(mark.frames);
+            self.marked_bytes -= mark.bytes;
             if let Some(sub) = self.subs.get_mut(&mark.sub).filter(|sub| sub.serial == mark.serial) {
                 sub.waiting -= u64::from(mark.frames);
                 sub.delivered += u64::from(mark.frames);

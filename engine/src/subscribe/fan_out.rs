@@ -40,6 +40,11 @@ impl Rendered {
         self.bytes.clear();
         self.frames = 0;
     }
+
+    /// Like [`clear`](Self::clear), but frees a buffer that is larger than `bytes`.
+    pub fn clear_keeping(&mut self, bytes: usize) {
+        if self.bytes.capacity() > bytes { *self = Self::default() } else { self.clear() }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,9 +85,22 @@ pub struct FanOuts {
     /// The fan-outs that have encoded frames to send.
     touched: Vec<Place>,
     at_tail: usize,
+    /// Size of the encoded frames, counted once for each member.
+    pending_bytes: usize,
+    /// The value of `pending_bytes` at which the frames are sent early.
+    round_bytes: Option<usize>,
 }
 
 impl FanOuts {
+    pub fn with_round_bytes(round_bytes: usize) -> Self {
+        Self { round_bytes: Some(round_bytes), ..Self::default() }
+    }
+
+    /// Returns the size up to which a fan-out keeps a buffer for reuse.
+    pub fn kept_bytes(&self) -> usize {
+        self.round_bytes.unwrap_or(usize::MAX) / self.places.len().max(1)
+    }
+
     pub fn get_mut(&mut self, place: Place) -> Option<&mut FanOut> {
         self.fan_outs.get_mut(place as usize)?.as_mut()
     }
@@ -147,8 +165,8 @@ impl FanOuts {
         }
     }
 
-    /// Encodes a live event for every matching fan-out. Returns whether any fan-out's buffer has reached
-    /// [`RENDERED_MAX`] and should be sent.
+    /// Encodes a live event for every matching fan-out. Returns whether the frames should be sent, because one
+    /// fan-out has reached [`RENDERED_MAX`], or all of them together have reached their limit.
     #[inline]
     pub fn render_live(&mut self, class: Class, made: &Made<'_>) -> bool {
         self.render(made.topic(), class, Some(made), |kind, out| made.copy_for(kind.sub, out))
@@ -182,11 +200,13 @@ impl FanOuts {
                 continue;
             }
             let rendered = if in_log { &mut fan_out.logged } else { &mut fan_out.live };
+            let before = rendered.bytes.len();
             render(&fan_out.kind, &mut rendered.bytes);
+            self.pending_bytes += (rendered.bytes.len() - before) * fan_out.members.len();
             rendered.frames += 1;
             should_send |= rendered.bytes.len() >= RENDERED_MAX;
         }
-        should_send
+        should_send || self.round_bytes.is_some_and(|bytes| self.pending_bytes >= bytes)
     }
 
     /// Returns the subscriptions that receive live events of `class` on `topic`, or on any topic if it is `None`.
@@ -202,6 +222,7 @@ impl FanOuts {
 
     /// Takes the list of fan-outs that have frames to send. The caller must clear their buffers.
     pub fn take_touched(&mut self) -> Vec<Place> {
+        self.pending_bytes = 0;
         std::mem::take(&mut self.touched)
     }
 

@@ -32,6 +32,7 @@ mod local;
 mod matcher;
 mod missed;
 mod permissions;
+mod reader_budget;
 mod reading;
 mod released;
 #[doc(hidden)]

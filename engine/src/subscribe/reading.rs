@@ -13,6 +13,7 @@ use std::sync::Arc;
 use super::fan_out::{FanOuts, Kind, Rendered};
 use super::filter::MeteredFilter;
 use super::frames::{self, GapNotice, Origin};
+use super::reader_budget::Lease;
 use crate::frame::LENGTH_BYTES;
 use crate::runtime::clock::Nanos;
 use crate::storage::TopicFilter;
@@ -286,7 +287,8 @@ impl Stream {
 pub struct Cursor {
     classes: [bool; 3],
     /// One reader per stream, or `None` for a stream that the subscription does not read.
-    readers: Vec<Option<Reader>>,
+    pub(super) readers: Vec<Option<Reader>>,
+    pub(super) lease: Lease,
     only: Option<usize>,
     tags_streams: bool,
     /// The `where` filter. A cursor with a filter never joins the tail, so that it can pause without delaying others.
@@ -313,6 +315,7 @@ impl Cursor {
         Self {
             classes: kind.classes,
             readers,
+            lease: Lease::default(),
             only,
             tags_streams: kind.tags_streams,
             filter: None,

@@ -4,6 +4,7 @@
 mod filtered;
 mod live;
 mod logged;
+mod memory;
 mod refusals;
 mod slow;
 

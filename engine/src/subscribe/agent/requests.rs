@@ -25,7 +25,7 @@ use crate::nic::since_last_ack;
 
 /// The fan-out index of a subscription that is not part of any fan-out.
 const NO_FAN_OUT: Place = Place::MAX;
-/// A client is disconnected when its buffered output, including responses, exceeds this multiple of the backlog limit.
+/// A client is disconnected when its buffered responses exceed this multiple of the backlog limit.
 const RESPONSE_BACKLOG_FACTOR: usize = 2;
 /// Time without a TCP ACK after which a client is considered dead. This is checked when another client requests the
 /// same durable subscription.
@@ -52,7 +52,10 @@ impl DeliveryAgent {
                     let flags = epoll::EventFlags::OUT | epoll::EventFlags::ET;
                     // If this fails, the socket is still retried whenever the agent wakes up for another reason.
                     let _ = epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(connection), flags);
-                    let client = Client::new(socket, turn);
+                    let mut client = Client::new(socket, turn);
+                    if self.spec.limits.all_backlogs_bytes.is_some() {
+                        client.limit_memory(self.now);
+                    }
                     keep_alive(client.tcp());
                     self.clients.insert(connection, client);
                 }
@@ -123,7 +126,7 @@ impl DeliveryAgent {
         // Disconnect a client that keeps sending requests without reading the responses, so that it cannot exhaust
         // memory.
         if let Some(client) = self.clients.get_mut(&connection)
-            && client.waiting_bytes() > RESPONSE_BACKLOG_FACTOR * self.spec.limits.backlog_bytes
+            && client.waiting_control_bytes() > RESPONSE_BACKLOG_FACTOR * self.spec.limits.backlog_bytes
         {
             self.counters.add(Counter::SUBSCRIBERS_DISCONNECTED, u64::from(!client.is_gone()));
             client.disconnect();
@@ -139,8 +142,10 @@ impl DeliveryAgent {
         takes_over: bool,
         positions: Option<&ResumePositions>,
     ) -> Result<(), Refusal> {
+        let has_memory = self.check_memory();
         let Some(client) = self.clients.get_mut(&connection) else { return Ok(()) };
         check_permissions(client, &asked.filter, asked.kept.as_ref().map(|options| options.name.as_str()))?;
+        has_memory?;
         let sub = asked.sub;
         if client.subs.contains_key(&sub) {
             return Err(Refusal::new(

@@ -75,6 +75,7 @@ impl DeliveryAgent {
             // A subscription on the same connection must not starve the search, so a little backlog is allowed.
             let has_capacity = client.waiting_bytes() < self.spec.limits.backlog_bytes / 16;
             let Some(chunk) = has_capacity.then(|| results.try_recv().ok()).flatten() else { return true };
+            client.restrict_socket(true);
             client.push_control(|out| out.extend_from_slice(&chunk.bytes));
             touched.push(*connection);
             !chunk.is_last

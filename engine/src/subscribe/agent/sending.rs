@@ -28,11 +28,12 @@ impl DeliveryAgent {
         self.follow_cluster();
         let mut count = 0;
         if self.now >= self.disk_retry_at {
-            let (room, mut touched) = (self.spec.limits.backlog_bytes_of(self.clients.len()) / 2, Vec::new());
+            let (room, mut touched) = (self.spec.limits.read_bytes_of(self.durable.member_count()), Vec::new());
             let mut context = DeliveryContext {
                 clients: &mut self.clients,
                 counters: &mut self.counters,
                 room,
+                readers: &mut self.memory.readers,
                 now: self.now,
                 touched: &mut touched,
             };
@@ -164,7 +165,8 @@ impl DeliveryAgent {
     /// Sends each fan-out's encoded events to its members.
     pub(super) fn send_fan_outs(&mut self) {
         let touched = self.fan_outs.take_touched();
-        let (backlog, mut matched) = (self.spec.limits.backlog_bytes_of(self.clients.len()), 0);
+        let (share_bytes, mut matched) = (self.spec.limits.backlog_bytes_of(self.clients.len()), 0);
+        let kept_bytes = self.fan_outs.kept_bytes();
         let (mut blocked, mut left_behind) = (Vec::new(), Vec::new());
         for place in &touched {
             let Some(fan_out) = self.fan_outs.get_mut(*place) else { continue };
@@ -173,6 +175,10 @@ impl DeliveryAgent {
                 fan_out.filter.as_mut().map(|filter| std::mem::take(&mut filter.withheld)).unwrap_or_default();
             for member in &fan_out.members {
                 let Some(client) = self.clients.get_mut(&member.connection) else { continue };
+                let backlog = if client.is_restricted { share_bytes } else { self.spec.limits.backlog_bytes };
+                if fan_out.live.frames > 0 || member.is_at_tail {
+                    client.restrict_socket(client.is_restricted);
+                }
                 if fan_out.live.frames > 0 {
                     matched += u64::from(fan_out.live.frames);
                     let has_room =
@@ -207,8 +213,10 @@ impl DeliveryAgent {
                     blocked.push(member.connection);
                 }
             }
-            fan_out.live.clear();
-            fan_out.logged.clear();
+            let added_bytes = fan_out.members.len() * (fan_out.live.bytes.len() + fan_out.logged.bytes.len());
+            self.memory.added_bytes = self.memory.added_bytes.saturating_add(added_bytes);
+            fan_out.live.clear_keeping(kept_bytes);
+            fan_out.logged.clear_keeping(kept_bytes);
         }
         self.counters.add(Counter::SUBSCRIPTION_MATCHED, matched);
         self.fan_outs.give_back(touched);
@@ -222,6 +230,7 @@ impl DeliveryAgent {
         }
         self.spec.streams.mark();
         blocked.into_iter().for_each(|connection| self.list(connection));
+        self.limit_memory();
     }
 
     /// Moves a slow subscription from the shared tail to its own cursor, so that it does not delay the others.
@@ -244,7 +253,7 @@ impl DeliveryAgent {
             return 0;
         }
         let (mut count, mut caught_up, mut failed) = (0, Vec::new(), None);
-        let room = self.spec.limits.backlog_bytes_of(self.clients.len()) / 2;
+        let room = self.spec.limits.read_bytes_of(self.cursors.len());
         for ((connection, sub), cursor) in &mut self.cursors {
             let Some(client) = self.clients.get_mut(connection) else { continue };
             if client.waiting_bytes() > 0 {
@@ -260,6 +269,7 @@ impl DeliveryAgent {
                 Ok((Got::On, passed)) => count += passed,
                 Err(error) => failed = Some(error),
             }
+            self.memory.readers.charge(&mut cursor.lease, cursor.readers.iter_mut().flatten());
             if let Some(filter) = &mut cursor.filter {
                 self.counters.add(Counter::SUBSCRIPTION_FILTERED, std::mem::take(&mut filter.withheld).filtered);
             }
@@ -269,6 +279,7 @@ impl DeliveryAgent {
                 client.push_control(|out| out.extend_from_slice(&rendered.bytes));
             } else {
                 self.counters.add(Counter::SUBSCRIPTION_MATCHED, rendered.frames.into());
+                client.restrict_socket(true);
                 client.send(*sub, rendered.frames, &rendered.bytes);
                 self.counters.add(Counter::SUBSCRIPTION_DELIVERED, client.take_delivered());
             }

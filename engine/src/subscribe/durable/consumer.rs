@@ -12,6 +12,7 @@ use crate::storage::TopicFilter;
 use crate::storage::log::{Gap, Item, Position, Reader, Start, Truncated, View};
 use crate::subscribe::filter::MeteredFilter;
 use crate::subscribe::frames::Refusal;
+use crate::subscribe::reader_budget::Lease;
 use crate::subscribe::reading::Streams;
 use crate::subscribe::request::StartFrom;
 
@@ -44,6 +45,8 @@ pub(super) struct Consumer {
     pub alarm: Option<Nanos>,
     /// The reader for redeliveries.
     pub again: Option<Reader>,
+    /// The memory of both readers.
+    pub lease: Lease,
     /// The offsets that log recovery truncated, with the epoch that they belonged to. Cleared once a member has been
     /// notified.
     pub cut: Option<(u32, Gap)>,
@@ -100,6 +103,7 @@ pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64
         is_awake: false,
         alarm: None,
         again: None,
+        lease: Lease::default(),
         cut: None,
         rejections: HashMap::new(),
         line: Vec::new(),
@@ -140,6 +144,7 @@ pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, Stri
         is_awake: false,
         alarm: None,
         again,
+        lease: Lease::default(),
         cut,
         rejections: HashMap::new(),
         line,

@@ -6,6 +6,7 @@ use super::shared_reader::{AttachedConsumers, SharedReaders};
 use super::{DurableConsumers, SAVE_AFTER_NS};
 use crate::runtime::clock::Nanos;
 use crate::storage::{ConsumerLetters, StorageError};
+use crate::subscribe::reader_budget::ReaderBudget;
 use crate::subscribe::reading::Streams;
 
 /// A read request for a consumer that has capacity for new records.
@@ -60,6 +61,20 @@ impl DurableConsumers {
         (tally.records, tally.failed)
     }
 
+    pub(in crate::subscribe) fn member_count(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Moves all readers to a new budget.
+    pub(in crate::subscribe) fn renew_leases(&mut self, budget: &mut ReaderBudget) {
+        for shared_reader in &mut self.shared_readers.all {
+            budget.renew(&mut shared_reader.lease, [&mut shared_reader.reader]);
+        }
+        for consumer in self.consumers.values_mut() {
+            budget.renew(&mut consumer.lease, consumer.reader.iter_mut().chain(&mut consumer.again));
+        }
+    }
+
     fn redeliver(
         &mut self,
         streams: &Streams,
@@ -80,6 +95,7 @@ impl DurableConsumers {
                 self.shared_readers.detach(id, consumer);
             }
             let given = consumer.redeliver(view, context);
+            consumer.charge_readers(context);
             let wanted = consumer.wanted_offset().filter(|_| given.is_ok());
             requests.extend(wanted.map(|offset| ReadRequest {
                 stream,
@@ -114,6 +130,7 @@ impl DurableConsumers {
             for id in ids {
                 let (Some(consumer), Some(view)) = (consumers.get_mut(&id), streams.view(stream)) else { continue };
                 tally.add(consumer.read_on(view, ends[stream], context));
+                consumer.charge_readers(context);
             }
         }
         shared_readers.tidy(consumers);
@@ -127,6 +144,7 @@ impl DurableConsumers {
                 &mut AttachedConsumers { consumers, matcher, schedule },
                 context,
             ));
+            context.readers.charge(&mut shared_reader.lease, [&mut shared_reader.reader]);
             if shared_reader.place() != before {
                 save_due.get_or_insert(context.now + SAVE_AFTER_NS);
             }
@@ -143,6 +161,7 @@ impl DurableConsumers {
             {
                 tally.failed = Some(error);
             }
+            consumer.charge_readers(context);
             if consumer.is_dirty {
                 self.save_due.get_or_insert(context.now + SAVE_AFTER_NS);
             }

@@ -16,6 +16,7 @@ use crate::subscribe::client::Client;
 use crate::subscribe::filter::MeteredFilter;
 use crate::subscribe::frames::{self, GapNotice};
 use crate::subscribe::link::ConnectionKey;
+use crate::subscribe::reader_budget::ReaderBudget;
 use crate::subscribe::reading::{body, is_wanted, origin};
 
 /// Maximum number of records scanned per cycle, whether or not they match the consumer.
@@ -31,6 +32,7 @@ pub(in crate::subscribe) struct DeliveryContext<'a> {
     pub counters: &'a mut Counters,
     /// Maximum number of bytes encoded for one member at a time.
     pub room: usize,
+    pub readers: &'a mut ReaderBudget,
     pub now: Nanos,
     /// Collects the connections that have buffered output.
     pub touched: &'a mut Vec<ConnectionKey>,
@@ -83,6 +85,11 @@ impl Consumer {
             let client = context.clients.get(&member.key.0);
             member.is_open = client.is_some_and(|client| client.waiting_bytes() == 0 && !client.is_gone());
         }
+    }
+
+    /// Charges the readers' buffers to the budget. Call this after each use of a reader.
+    pub fn charge_readers(&mut self, context: &mut DeliveryContext<'_>) {
+        context.readers.charge(&mut self.lease, self.reader.iter_mut().chain(&mut self.again));
     }
 
     /// Records that all records before `offset` have been read.
@@ -239,6 +246,7 @@ impl Consumer {
         for member in self.pending.members_mut().iter_mut().filter(|member| member.out.frames > 0) {
             let (connection, sub) = member.key;
             if let Some(client) = context.clients.get_mut(&connection) {
+                client.restrict_socket(true);
                 client.send(sub, member.out.frames, &member.out.bytes);
                 context.counters.add(Counter::SUBSCRIPTION_DELIVERED, client.take_delivered());
                 if client.waiting_bytes() > 0 {
@@ -247,7 +255,7 @@ impl Consumer {
                     takes_more |= !member.is_open;
                 }
             }
-            member.out.clear();
+            member.out.clear_keeping(if context.readers.is_limited() { 0 } else { usize::MAX });
         }
         takes_more
     }

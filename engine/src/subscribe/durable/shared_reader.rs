@@ -18,6 +18,7 @@ use super::schedule::Schedule;
 use crate::storage::StorageError;
 use crate::storage::log::{Gap, Item, Reader, View};
 use crate::subscribe::matcher::Matcher;
+use crate::subscribe::reader_budget::Lease;
 
 /// Minimum number of consumers for a shared reader. For fewer consumers, separate readers are cheaper. Checking one
 /// filter is faster than a matcher lookup, and lets a reader skip whole segments.
@@ -34,7 +35,8 @@ pub(super) struct SharedReaders {
 pub(super) struct SharedReader {
     id: u64,
     stream: usize,
-    reader: Reader,
+    pub reader: Reader,
+    pub lease: Lease,
     attached: HashSet<u32>,
 }
 
@@ -59,7 +61,13 @@ impl SharedReaders {
             let first = consumers.get_mut(&ids.clone().next().filter(|_| ids.len() >= SHARED_READER_MIN)?)?;
             let (id, reader) = (self.next_id, first.reader.take()?.without_filter());
             self.next_id += 1;
-            self.all.push(SharedReader { id, stream: place.0, reader, attached: HashSet::new() });
+            self.all.push(SharedReader {
+                id,
+                stream: place.0,
+                reader,
+                lease: Lease::default(),
+                attached: HashSet::new(),
+            });
             Some(self.all.len() - 1)
         }) else {
             return false;

@@ -98,6 +98,7 @@ impl Fixture {
             clients: &mut self.clients,
             counters: &mut self.counters,
             room: 1 << 20,
+            readers: &mut Default::default(),
             now: self.now,
             touched: &mut Vec::new(),
         };

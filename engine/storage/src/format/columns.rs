@@ -177,6 +177,15 @@ pub(crate) struct BlockDecoder {
 }
 
 impl BlockDecoder {
+    /// Returns the approximate size of the decoder's buffers.
+    pub fn buffer_bytes(&self) -> usize {
+        /// Size of a zstd decompression context, rounded up.
+        const CONTEXT_BYTES: usize = 160 << 10;
+        let Columns { templates, keys, lengths, times, extras, payloads } = &self.columns;
+        let buffers = [&self.body, templates, keys, lengths, times, extras, payloads];
+        CONTEXT_BYTES + buffers.into_iter().map(Vec::capacity).sum::<usize>()
+    }
+
     /// Verifies the body's checksum and locates its columns.
     pub fn open(&mut self, header: &BlockHeader) -> Option<()> {
         header.has_body(&self.body).then_some(())?;

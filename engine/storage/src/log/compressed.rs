@@ -167,10 +167,11 @@ fn find_blocks(file: &dyn DiskFile, length: u64, salt: u32) -> io::Result<Vec<Bl
     Ok(blocks)
 }
 
-/// A reader's state within a compressed segment.
+/// A reader's state within a compressed segment. The default has no buffers, and must be [opened](Self::open) before use.
+#[derive(Default)]
 pub(super) struct BlockCursor {
     pub table: BlockTable,
-    decoder: BlockDecoder,
+    decoder: Option<BlockDecoder>,
     /// The records of the current block.
     pub records: Records,
     first_offset: u64,
@@ -179,14 +180,24 @@ pub(super) struct BlockCursor {
 impl BlockCursor {
     pub fn open(file: &dyn DiskFile, salt: u32) -> io::Result<Self> {
         let table = BlockTable::read(file, salt)?;
-        Ok(Self { table, decoder: BlockDecoder::default(), records: Records::default(), first_offset: 0 })
+        Ok(Self { table, decoder: Some(BlockDecoder::default()), ..Self::default() })
+    }
+
+    pub const fn is_open(&self) -> bool {
+        self.decoder.is_some()
+    }
+
+    pub fn buffer_bytes(&self) -> usize {
+        let lists = size_of_val(&self.table.blocks[..]) + size_of_val(&self.records.ranges[..]);
+        lists + self.records.bytes.capacity() + self.decoder.as_ref().map_or(0, BlockDecoder::buffer_bytes)
     }
 
     /// Makes `block` the current block. Returns `false` if it is corrupt.
     pub fn load(&mut self, file: &dyn DiskFile, block: &Block) -> io::Result<bool> {
-        block.read(file, &mut self.decoder.body)?;
+        let decoder = self.decoder.get_or_insert_default();
+        block.read(file, &mut decoder.body)?;
         self.first_offset = block.header.first_offset;
-        let is_intact = self.decoder.decode(&block.header, &mut self.records).is_some();
+        let is_intact = decoder.decode(&block.header, &mut self.records).is_some();
         if !is_intact {
             self.records.clear();
         }

@@ -199,6 +199,20 @@ impl Reader {
         Self { filter: Some(filter), open, ..Self::at(self.view.clone(), offset) }
     }
 
+    /// Returns the approximate size of the reader's buffers.
+    pub fn buffer_bytes(&self) -> usize {
+        let blocks = self.open.as_ref().and_then(|open| open.blocks.as_ref());
+        self.window.buffer_bytes() + blocks.map_or(0, |blocks| blocks.buffer_bytes())
+    }
+
+    /// Frees the buffers. The segment stays open, so the reader can finish it even if retention deletes it.
+    pub fn free_buffers(&mut self) {
+        self.window = Window::default();
+        if let Some(blocks) = self.open.as_mut().and_then(|open| open.blocks.as_mut()) {
+            **blocks = BlockCursor::default();
+        }
+    }
+
     /// Returns the next offset to be read.
     pub fn offset(&self) -> u64 {
         self.offset
@@ -334,6 +348,10 @@ impl Reader {
             let (position, bytes) = (range.start as u64, range.len());
             let is_wanted = self.wants(position, bytes);
             return Ok(if is_wanted { ReadStep::Item(Located::Record { position, bytes }) } else { ReadStep::Nothing });
+        }
+        if !blocks.is_open() {
+            let opened = BlockCursor::open(&**file, segment.header.name.salt);
+            **blocks = opened.map_err(StorageError::at(&self.view.directory.join(segment.file()), "read"))?;
         }
         let block = match blocks.table.find(self.offset) {
             Some(block) if block.header.first_offset <= self.offset => *block,

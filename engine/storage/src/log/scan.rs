@@ -31,6 +31,10 @@ impl Window {
         self.sums.clear();
     }
 
+    pub fn buffer_bytes(&self) -> usize {
+        self.buffer.capacity()
+    }
+
     /// Returns `bytes` bytes at `position`, or fewer at the end of the file. Never reads past `end`.
     pub fn get(&mut self, file: &dyn DiskFile, position: u64, bytes: usize, end: u64) -> io::Result<&[u8]> {
         let has = position >= self.start && position + bytes as u64 <= self.start + self.filled as u64;
