@@ -28,13 +28,20 @@ pub fn log_options(name: &str, config: &Storage, policy: &StreamPolicy) -> LogOp
     }
 }
 
+/// Returns the size of a dead letter queue's buffer. Under a memory limit, it is at most a 32nd of the limit, as long as
+/// the largest dead letter fits.
+pub(crate) fn fitted_letter_buffer_bytes(config: &Config) -> u64 {
+    let frame_bytes = u64::from(config.limits.frame_bytes);
+    config.share_of_limit(32, letter_buffer_bytes(frame_bytes)).max(4 * frame_bytes)
+}
+
 /// Returns the configured options of a dead letter queue that may use `bytes` on disk.
 pub fn letter_options(config: &Config, bytes: u64, after_crash: bool) -> LetterOptions {
     let frame_bytes = u64::from(config.limits.frame_bytes);
     LetterOptions {
         fsync: fsync(&config.storage.policy),
         bytes,
-        buffer_bytes: letter_buffer_bytes(frame_bytes) as usize,
+        buffer_bytes: fitted_letter_buffer_bytes(config) as usize,
         frame_bytes,
         after_crash,
     }

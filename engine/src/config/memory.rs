@@ -100,6 +100,11 @@ impl Config {
         limit_bytes.map(|limit| limit / BACKLOGS_SHARE)
     }
 
+    /// Returns `bytes`, or one part in `parts` of the memory limit if that is less.
+    pub(crate) fn share_of_limit(&self, parts: u64, bytes: u64) -> u64 {
+        self.places.memory_limit_bytes.map_or(bytes, |limit| bytes.min(limit / parts))
+    }
+
     fn try_halve(&mut self, key: &str, halve: Halve) -> Option<u64> {
         if self.places.has(key) {
             return None;

@@ -1,7 +1,8 @@
 //! Queues frames that were built off the data path. The first UDP agent publishes them, because its slots fit any
 //! event.
 //!
-//! - **Overload**: rows beyond [`ROW_BYTES_MAX`] are dropped and counted. An agent with an oversized record waits.
+//! - **Overload**: rows beyond [`ROW_BYTES_MAX`], or a share of the memory limit, are dropped and counted. An agent with
+//!   an oversized record waits.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,13 +11,15 @@ use std::sync::{Arc, Mutex, OnceLock};
 use eventstream_decode::{FRAME_HEADER_BYTES, Row, Undecodable};
 
 use super::{DecodingState, InputDecoder, lock};
-use crate::config::SOCKET_SLOT_BYTES;
+use crate::config::{Config, SOCKET_SLOT_BYTES};
 use crate::frame::{FrameHeader, Priority, encode};
 use crate::memory::Peer;
 use crate::runtime::waker::Waker;
 
 /// Backlog at which a window's rows are dropped. It holds about three flushes of 100,000 statsd series.
 const ROW_BYTES_MAX: usize = 64 << 20;
+/// Under a memory limit, the backlog is at most one part in this many of it.
+const ROWS_SHARE: u64 = 16;
 /// Backlog at which oversized records wait.
 const RECORD_BYTES_MAX: usize = 4 << 20;
 
@@ -41,11 +44,23 @@ pub(crate) struct Outbox {
     batches: Mutex<VecDeque<Batch>>,
     /// Total size of `batches`. Relaxed, because the mutex orders the batches themselves.
     bytes: AtomicUsize,
+    /// Replaces [`ROW_BYTES_MAX`] under a memory limit.
+    row_bytes_max: OnceLock<usize>,
     /// Wakes the agent that publishes the batches.
     pub waker: OnceLock<Waker>,
 }
 
 impl Outbox {
+    /// Scales the backlog to the memory limit. Oversized records alone never fill it.
+    pub fn fit_memory_limit(&self, config: &Config) {
+        let bytes = config.share_of_limit(ROWS_SHARE, ROW_BYTES_MAX as u64) as usize;
+        let _ = self.row_bytes_max.set(bytes.max(2 * RECORD_BYTES_MAX));
+    }
+
+    fn has_capacity_for_rows(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) < self.row_bytes_max.get().copied().unwrap_or(ROW_BYTES_MAX)
+    }
+
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) == 0
@@ -80,7 +95,7 @@ impl Outbox {
 
     /// Queues and counts the rows of one window. Returns the number of rows that were dropped.
     pub(super) fn push_rows(&self, input: &InputDecoder, rows: &[Row]) -> u64 {
-        let has_capacity = self.bytes.load(Ordering::Relaxed) < ROW_BYTES_MAX;
+        let has_capacity = self.has_capacity_for_rows();
         let event_bytes = |row: &Row| row.topic.len() + row.payload.len();
         let is_queued = |row: &&Row| has_capacity && event_bytes(row) <= input.plan.spec().event_bytes_max;
         let queued_count = rows.iter().filter(is_queued).count() as u64;
@@ -109,6 +124,18 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rows_get_a_sixteenth_of_the_memory_limit() {
+        let (outbox, mut config) = (Outbox::default(), Config::default());
+        config.shrink_default_buffers(0, 256 << 20);
+        outbox.fit_memory_limit(&config);
+        for _ in 0..512 {
+            assert!(outbox.has_capacity_for_rows());
+            outbox.push_event(Content::Record, Peer::NONE, Priority::Low, b"t", &vec![0; 32 << 10]);
+        }
+        assert!(!outbox.has_capacity_for_rows());
+    }
 
     #[test]
     fn oversized_records_wait_while_the_backlog_is_at_its_limit() {

@@ -189,6 +189,7 @@ impl<F: HandlerFactory> PreparedEngine<F> {
         (context.is_restart, context.previous_ids) = (is_restart, previous.as_mut().and_then(State::take_ids));
         let carried = previous.as_mut().map(|state| std::mem::take(&mut state.inputs)).unwrap_or_default();
         context.inputs.decoding.carry_in(carried);
+        context.inputs.decoding.outbox.fit_memory_limit(&config);
         let state = context.state.clone();
         let mut built = build::paging(&config, &plan).scope(|| build::build(context, ready, &mut handlers))?;
         let relayed = std::mem::take(&mut built.relayed);

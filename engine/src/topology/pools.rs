@@ -14,7 +14,7 @@ use crate::frame::Class;
 use crate::memory::{Event, Slab};
 use crate::nic::PACKET_HEADROOM_BYTES;
 use crate::replication::BATCH_BYTES;
-use crate::storage::{feed_bytes, letter_bytes};
+use crate::storage::{feed_bytes, fitted_letter_buffer_bytes};
 use crate::subscribe::{Interest, live_link_bytes};
 use crate::worker::Windows;
 
@@ -184,7 +184,8 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan]) -> u64 {
     let carries = if config.tcp.enabled { u64::from(config.tcp.agents) * config.tcp.carry_bytes } else { 0 };
     let of_bytes = |bytes: u64| Slab::<u8>::bytes(bytes as usize) as u64;
     let dead_letters = if config.storage.directory.is_some() {
-        2 * letter_bytes(u64::from(config.limits.frame_bytes))
+        // Each of the two buffers can use twice its size, and its pending acks as much again.
+        2 * 3 * fitted_letter_buffer_bytes(config)
     } else {
         of_bytes(config.dlq.failed_memory_bytes) + of_bytes(config.dlq.shed_memory_bytes)
     };
