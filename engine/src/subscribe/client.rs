@@ -186,6 +186,11 @@ impl Client {
         self.waiting_bytes() + self.kernel.as_ref().map_or(0, |kernel| kernel.queue.unsent_bytes)
     }
 
+    /// Returns the number of bytes that the client's host has received, as of the last measurement.
+    pub fn acked_bytes(&self) -> u64 {
+        self.kernel.as_ref().map_or(0, |kernel| kernel.queue.acked_bytes)
+    }
+
     /// Returns the last time at which the client was found to be reading, or to have nothing to read.
     pub fn progress_ns(&self) -> Nanos {
         self.kernel.as_ref().map_or(0, |kernel| kernel.progress_ns)

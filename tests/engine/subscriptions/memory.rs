@@ -83,7 +83,7 @@ fn stalled_subscribers_stay_within_the_memory_limit_and_continue_later() {
     engine.wait_until("all subscriptions", |status| status["counters"]["subscriptions_opened"] == count);
     publish(&engine, Priority::High, &mut reading);
     let added_mib = used_bytes(&engine).saturating_sub(before) >> 20;
-    assert!(added_mib < 64, "the stalled subscribers use {added_mib} MiB");
+    assert!(added_mib < 80, "the stalled subscribers use {added_mib} MiB");
 
     for subscriber in &mut stalled[..3] {
         (0..EVENTS).for_each(|number| assert_eq!(subscriber.event().number(), number));

@@ -4,9 +4,12 @@
 //!
 //! - **Overload**: a connection that reads the log on its own never has much unsent data, because the rest can wait in
 //!   the log. Live events cannot wait there, so connections may exceed their share while the total is within the
-//!   budget. Beyond it, those that have stopped reading are restricted first. At twice the budget, new subscriptions
-//!   are refused. No connection is closed to free memory.
+//!   budget. Beyond it, only some of those that are reading may. At three times the budget, new subscriptions are
+//!   refused. No connection is closed to free memory.
 
+use std::cmp::Reverse;
+
+use super::super::client::Client;
 use super::super::frames::Refusal;
 use super::super::reader_budget::ReaderBudget;
 use super::{DeliveryAgent, DeliveryLimits};
@@ -63,24 +66,30 @@ impl DeliveryAgent {
         } else if self.memory.added_bytes < limits.round_bytes() {
             return;
         }
-        let is_stalled = |progress_ns: Nanos| now.saturating_sub(progress_ns) >= STALLED_AFTER_NS;
-        let (mut unsent_bytes, mut reading_bytes) = (0, 0);
-        for client in self.clients.values_mut() {
-            client.measure(now);
-            unsent_bytes += client.unsent_bytes();
-            reading_bytes += if is_stalled(client.progress_ns()) { 0 } else { client.unsent_bytes() };
-        }
+        self.clients.values_mut().for_each(|client| client.measure(now));
+        let unsent_bytes = self.clients.values().map(Client::unsent_bytes).sum();
         (self.memory.unsent_bytes, self.memory.added_bytes) = (unsent_bytes, 0);
+        self.clients.values_mut().for_each(|client| client.is_restricted = false);
+        if unsent_bytes <= budget_bytes {
+            return;
+        }
+        // During a burst, a client that has just stopped looks like one that is briefly busy. Prefer those that have
+        // read the most so far.
         let share_bytes = limits.backlog_bytes_of(self.clients.len());
-        for client in self.clients.values_mut() {
-            let total_bytes = if is_stalled(client.progress_ns()) { unsent_bytes } else { reading_bytes };
-            client.is_restricted = total_bytes > budget_bytes && client.unsent_bytes() > share_bytes;
+        let mut behind: Vec<_> =
+            self.clients.values_mut().filter(|client| client.unsent_bytes() > share_bytes).collect();
+        behind.sort_by_key(|client| Reverse(client.acked_bytes()));
+        let mut exempt_bytes = 0;
+        for client in behind {
+            let is_stalled = now.saturating_sub(client.progress_ns()) >= STALLED_AFTER_NS;
+            exempt_bytes += if is_stalled { 0 } else { client.unsent_bytes() };
+            client.is_restricted = is_stalled || exempt_bytes > budget_bytes / 2;
         }
     }
 
     /// Refuses a new subscription if the existing ones have used up the memory.
     pub(super) fn check_memory(&self) -> Result<(), Refusal> {
-        if self.spec.limits.unsent_bytes_max().is_none_or(|bytes| self.memory.unsent_bytes <= 2 * bytes) {
+        if self.spec.limits.unsent_bytes_max().is_none_or(|bytes| self.memory.unsent_bytes <= 3 * bytes) {
             return Ok(());
         }
         let message = "subscribers that are not reading have used up their share of the engine's memory limit; \
