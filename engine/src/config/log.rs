@@ -135,7 +135,8 @@ mod tests {
             let text = std::fs::read_to_string(&path).unwrap();
             let levels = ["error", "warn", "info", "debug", "trace"];
             let calls: usize = levels.iter().map(|level| text.matches(&format!("tracing::{level}!(")).count()).sum();
-            if calls == 0 || text.contains("use super::{LOG_TARGET") {
+            let imports_target = |line: &str| line.starts_with("use super::") && line.contains("LOG_TARGET");
+            if calls == 0 || text.lines().any(imports_target) {
                 continue;
             }
             let pinned = text.lines().find_map(|line| line.strip_prefix("const LOG_TARGET: &str = \""));

@@ -99,8 +99,8 @@ fn two_cores_are_split_between_data_and_control() {
     assert_eq!((cpus(&plan), plan.control_cpus), (vec![Some(1)], vec![0]));
     assert_eq!((plan.runners[0].name.as_str(), plan.runners[0].agents.len()), ("data", 9));
     assert_eq!(plan.runners[0].idle, IdleStrategy::Backoff);
-    // On a single-node machine, every pool is on that node.
-    assert!(plan.pools.iter().all(|pool| pool.node == Some(0)), "{:?}", plan.pools);
+    // On a single-node machine, every pool is on that node. The backlog's pages are placed when they are first used.
+    assert!(plan.pools.iter().all(|pool| pool.node == Some(0) || pool.owner.ends_with(BACKLOG)), "{:?}", plan.pools);
     assert!(plan.notes.is_empty(), "{:?}", plan.notes);
 }
 
@@ -360,7 +360,7 @@ fn the_plan_shows_the_log_writers_cpu_and_producers() {
     let fed: Vec<&str> = plan.links.iter().filter(|link| link.to == "log").map(|link| &*link.from).collect();
     assert_eq!(fed, ["transactional-0", "batch-0"]);
     let without = Plan::derive(&config(""), &Machine::flat(0..2), &Nic { queues: vec![0], node: None }).unwrap();
-    assert!(plan.memory_bytes() > without.memory_bytes() && !without.to_string().contains("log"), "{without}");
+    assert!(plan.memory_bytes() > without.memory_bytes() && !without.to_string().contains(" log"), "{without}");
 }
 
 #[test]
