@@ -17,7 +17,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use eventstream_harness::row::{Better, Row};
-use eventstream_harness::{Effort, Notes, crate_version, measure_cases_with_notes, program_version, timed};
+use eventstream_harness::{Effort, Notes, crate_version, measure_cases_with_notes, program_version, rounds, timed};
 use eventstream_support::process::{capture, workspace_root};
 
 const TOPIC: &str = "orders";
@@ -31,6 +31,8 @@ const NATS_WINDOW: usize = 5_000;
 const LARGE_WINDOW: usize = 32_768;
 /// Limit on unacknowledged messages for the NATS consumers and nats-py. Matches `eventstream tail`.
 const IN_FLIGHT: u32 = 4096;
+/// Minimum duration of a published measurement of a Rust publisher.
+const SUSTAINED: Duration = Duration::from_secs(10);
 /// Number of events that a durable Rust subscriber acknowledges per batch.
 const DONE_TOGETHER: usize = 256;
 
@@ -82,7 +84,7 @@ fn measure(name: &str, client: Client, job: Job) -> (Notes, Vec<Row>) {
         eventstream_tests::skipped(name, "no python3 that can import the client was found");
         return Default::default();
     }
-    // Slower clients get fewer events, so that each run takes less than a second.
+    // Slower clients get fewer events, so that a job of fixed size takes less than a second.
     let is_slow = client == Client::Python || (client, job) == (Client::Rust(DEFAULT_WINDOW), Job::PublishLogged);
     let (our_events, their_events) =
         (if is_slow { 100_000 } else { 1_000_000 }, if client == Client::Python { 10_000 } else { 50_000 });
@@ -90,30 +92,50 @@ fn measure(name: &str, client: Client, job: Job) -> (Notes, Vec<Row>) {
         Effort::Test => {
             (1, if client == Client::Python { 500 } else { 5_000 }, if client == Client::Python { 50 } else { 500 })
         }
-        Effort::Quick => (1, our_events, their_events),
-        Effort::Full => (5, our_events, their_events),
+        Effort::Quick => (rounds(1), our_events, their_events),
+        Effort::Full => (rounds(3), our_events, their_events),
     };
     let baselines: &[(&str, usize)] = match client {
         Client::Python => &[("nats-py", LARGE_WINDOW)],
         _ if job.reads() || Effort::requested() == Effort::Test => &[("async-nats", LARGE_WINDOW)],
         _ => &[("async-nats", NATS_WINDOW), ("async-nats, large window", LARGE_WINDOW)],
     };
-    let rate = |events: usize, took: Duration| events as f64 / took.as_secs_f64() / 1e3;
+    let is_sustained = Effort::requested() == Effort::Full && matches!(client, Client::Rust(_)) && !job.reads();
+    let duration = if is_sustained { SUSTAINED } else { Duration::ZERO };
     let (mut ours, mut theirs) = (Vec::new(), vec![Vec::new(); baselines.len()]);
     for _ in 0..rounds {
-        ours.push(rate(our_events, ours::run(client, job, our_events)));
+        ours.extend(rate(our_events, duration, |events| Some(ours::run(client, job, events))));
         for ((_, window), rates) in baselines.iter().zip(&mut theirs) {
-            rates.extend(nats::run(client, job, *window, their_events).map(|took| rate(their_events, took)));
+            rates.extend(rate(their_events, duration, |events| nats::run(client, job, *window, events)));
         }
     }
     let what = (name, "throughput", "k events/s");
     let rows =
         baselines.iter().zip(&theirs).map(|((peer, _), rates)| Row::of_rounds(what, &ours, peer, rates, Better::More));
-    let notes = if Effort::requested() == Effort::Test { Notes::default() } else { notes(client, job, rounds) };
+    let notes =
+        if Effort::requested() == Effort::Test { Notes::default() } else { notes(client, job, rounds, is_sustained) };
     (notes, rows.collect())
 }
 
-fn notes(client: Client, job: Job, rounds: usize) -> Notes {
+/// Returns the rate of the first run that lasts for `duration`, in thousands of events per second. Each run that is too
+/// short sets the number of events for the next.
+fn rate(mut events: usize, duration: Duration, run: impl Fn(usize) -> Option<Duration>) -> Option<f64> {
+    loop {
+        let took = run(events)?;
+        let per_s = events as f64 / took.as_secs_f64();
+        if took >= duration {
+            return Some(per_s / 1e3);
+        }
+        events = (1.3 * per_s * duration.as_secs_f64()) as usize;
+    }
+}
+
+fn notes(client: Client, job: Job, rounds: usize, is_sustained: bool) -> Notes {
+    let length = if is_sustained {
+        format!("at least {} s", SUSTAINED.as_secs())
+    } else {
+        "a fixed number of events".to_owned()
+    };
     let ours = match client {
         Client::Rust(LARGE_WINDOW) => format!("a window of {LARGE_WINDOW} events"),
         Client::Rust(_) | Client::Python => format!("the default window of {DEFAULT_WINDOW} events"),
@@ -142,7 +164,7 @@ fn notes(client: Client, job: Job, rounds: usize) -> Notes {
     Notes {
         versions: vec![program_version("nats-server", "--version"), library],
         settings: vec![
-            format!("64-byte events. Rounds: {rounds}. {storage}"),
+            format!("64-byte events. Rounds: {rounds}, of {length} each. {storage}"),
             format!("Ours: {ours}."),
             format!("NATS: {theirs}."),
         ],

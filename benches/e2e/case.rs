@@ -1,5 +1,7 @@
 //! The table of benchmark cases. Each case defines a load, the receivers to compare and the metrics to report.
 
+use std::time::Duration;
+
 use super::candidate::{Backend, Candidate, Persistence, Receiver, Server, Writes};
 use super::collector::{RSYSLOG, RSYSLOG_TUNED};
 use super::decoding::{AGGREGATES, EXPORTERS, FILTERS, KEYS, STORES, SUMS, TEMPLATES, Work};
@@ -23,6 +25,28 @@ pub struct Stream {
     pub events_per_s: Option<f64>,
 }
 
+/// Traffic that a receiver must store, and what happens to the receiver meanwhile.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Overload {
+    /// The protocol, as `blast --devices` names it.
+    pub protocol: &'static str,
+    pub records_per_s: u64,
+    pub disturbance: Disturbance,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Disturbance {
+    /// Nothing but the rate of the load.
+    None,
+    /// Freezes the receiver's file system, as a snapshot or a stalled cloud volume does.
+    DiskPause(Duration),
+    /// Stops the receiver's process, as a paused virtual CPU or cgroup throttling does.
+    ProcessPause(Duration),
+    /// Sends flows to another port throughout. The engine has a second input there, and a collector gets
+    /// nfcapd beside it.
+    Flood { flows_per_s: u64 },
+}
+
 /// The kind of load to generate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Load {
@@ -32,17 +56,10 @@ pub enum Load {
     Timed { per_s: u64 },
     /// The traffic of simulated devices, sent over the link at a fixed number of records per second.
     Records { work: Work, per_s: u64 },
-    /// The same traffic, at the highest rate that the receiver handles without loss.
-    Lossless(Work),
+    /// The same traffic, sent from a socket to a receiver that is overloaded or stalled.
+    Overload(Overload),
     /// Messages sent over TCP on loopback.
     Stream(Stream),
-}
-
-/// Number of rounds, and the duration of the load in each measurement.
-#[derive(Clone, Copy, Debug)]
-pub struct RunLength {
-    pub rounds: usize,
-    pub seconds: f64,
 }
 
 /// A benchmark case. The first candidate is this project's receiver, and the others are baselines.
@@ -54,12 +71,7 @@ pub struct Case {
     pub load: Load,
     pub candidates: &'static [Candidate],
     pub metrics: &'static [Metric],
-    pub length: RunLength,
 }
-
-/// Run length of the comparisons with third-party collectors.
-const LONG: RunLength = RunLength { rounds: 7, seconds: 1.0 };
-const SHORT: RunLength = RunLength { rounds: 5, seconds: 0.6 };
 
 /// A syslog message of typical length (96 bytes).
 const SYSLOG: Payload = Payload::Raw {
@@ -115,8 +127,8 @@ const TOPICS: &[Candidate] = &[
 ];
 
 const SPINNING: &[Candidate] = &[
-    Candidate { config: "layout: {idle: busy_spin}", ..XDP },
-    Candidate { name: "engine, default idle", ..XDP },
+    XDP,
+    Candidate { name: "engine, `busy_spin`", config: "layout: {idle: busy_spin}", ..XDP },
     Candidate::new("recv loop", Receiver::Walk("recv-spin")),
     Candidate::new("AF_XDP loop", Receiver::Walk("xdp-spin")),
 ];
@@ -139,11 +151,7 @@ pub const CASES: &[Case] = &[
         Work::FilterSyslog,
         FILTERS,
     ),
-    Case {
-        // A round is as long as the default flush interval, so that it includes one flush.
-        length: RunLength { rounds: 3, seconds: 10.0 },
-        ..decoding("decode_statsd", "100,000 values/s in 10,000 series, 37 per datagram.", Work::Statsd, AGGREGATES)
-    },
+    decoding("decode_statsd", "100,000 values/s in 10,000 series, 37 per datagram.", Work::Statsd, AGGREGATES),
     decoding("decode_10x_exporters", "200,000 flows/s, summed by source address.", Work::SumFlows, EXPORTERS),
     decoding(
         "decode_10x_templates",
@@ -152,10 +160,6 @@ pub const CASES: &[Case] = &[
         TEMPLATES,
     ),
     decoding("decode_10x_keys", "200,000 flows/s, summed by source address.", Work::SumFlows, KEYS),
-    lossless("decode_max_flow_sums", "The traffic of `decode_flow_sums`, at varying rates.", Work::SumFlows, SUMS),
-    lossless("decode_max_flow_log", "The traffic of `decode_flow_log`, at varying rates.", Work::StoreFlows, STORES),
-    lossless("decode_max_syslog", "The traffic of `decode_syslog`, at varying rates.", Work::FilterSyslog, FILTERS),
-    lossless("decode_max_statsd", "The traffic of `decode_statsd`, at varying rates.", Work::Statsd, AGGREGATES),
     flood("xdp_1ev", "A flood with one 64-byte event per datagram, on 1,000 topics.", 1, LOOPS),
     flood("xdp_23ev", "A flood with 23 events of 64 bytes per datagram, on 1,000 topics.", 23, LOOPS),
     flood("input_1ev", "A flood of 64-byte datagrams, received by an input or parsed as frames.", 1, FORMATS),
@@ -166,7 +170,6 @@ pub const CASES: &[Case] = &[
         load: Load::Timed { per_s: 100_000 },
         candidates: SPINNING,
         metrics: &[metric::DELIVERED, metric::P50, metric::P99],
-        length: SHORT,
     },
     stream(
         "tcp_1conn",
@@ -237,37 +240,26 @@ const fn collectors(
 ) -> Case {
     use metric::{BUSY, CPU, DELIVERED, IDLE_MEMORY, KERNEL, MEMORY, PROCESS_CPU, THROUGHPUT};
     let metrics = &[THROUGHPUT, DELIVERED, CPU, KERNEL, PROCESS_CPU, IDLE_MEMORY, MEMORY, BUSY];
-    Case { name, about, load: Load::Datagrams { payload, per_s }, candidates, metrics, length: LONG }
+    Case { name, about, load: Load::Datagrams { payload, per_s }, candidates, metrics }
 }
 
 const fn decoding(name: &'static str, about: &'static str, work: Work, candidates: &'static [Candidate]) -> Case {
     let per_s = if matches!(work, Work::SumFlows | Work::StoreFlows) { 200_000 } else { 100_000 };
     let metrics = &[metric::PROCESS_TIME, metric::CPU, metric::DELIVERED, metric::MEMORY];
-    let length = RunLength { rounds: 5, seconds: 1.2 };
-    Case { name, about, load: Load::Records { work, per_s }, candidates, metrics, length }
-}
-
-const fn lossless(name: &'static str, about: &'static str, work: Work, candidates: &'static [Candidate]) -> Case {
-    let length = RunLength { rounds: 1, seconds: 0.6 };
-    Case { name, about, load: Load::Lossless(work), candidates, metrics: &[metric::LOSSLESS], length }
+    Case { name, about, load: Load::Records { work, per_s }, candidates, metrics }
 }
 
 const fn flood(name: &'static str, about: &'static str, events: u32, candidates: &'static [Candidate]) -> Case {
     let load = Load::Datagrams { payload: Payload::Frames(events), per_s: None };
     let metrics = &[metric::THROUGHPUT, metric::DELIVERED, metric::CPU, metric::KERNEL, metric::BUSY];
-    Case { name, about, load, candidates, metrics, length: SHORT }
+    Case { name, about, load, candidates, metrics }
 }
 
 const fn stream(name: &'static str, about: &'static str, candidates: &'static [Candidate]) -> Case {
     let metrics = &[metric::THROUGHPUT, metric::CPU];
-    Case { name, about, load: Load::Stream(SMALL), candidates, metrics, length: SHORT }
+    Case { name, about, load: Load::Stream(SMALL), candidates, metrics }
 }
 
 const fn acknowledged(name: &'static str, about: &'static str, candidates: &'static [Candidate]) -> Case {
     Case { metrics: &[metric::THROUGHPUT, metric::CPU, metric::P50, metric::P99], ..stream(name, about, candidates) }
-}
-
-#[cfg(test)]
-pub fn by_name(name: &str) -> &'static Case {
-    CASES.iter().find(|case| case.name == name).expect("unknown case name")
 }

@@ -95,9 +95,15 @@ pub fn rsyslog(
 }
 
 impl Collector {
-    /// Starts the collector on one CPU, and waits until it has bound its port.
-    pub fn start(&self, cpu: usize, setup: &Setup<'_>, stop: &Stop) -> Result<Process> {
-        let mut command = pinned(self.program, Some(cpu))?;
+    /// Reads the results in `directory`, after the collector has exited.
+    pub fn read_back(&self, directory: &Path) -> Result<Stored> {
+        (self.stored)(directory)
+            .map_err(|error| Error::of_io(&format!("cannot read the output of {}", self.program), &error))
+    }
+
+    /// Starts the collector, pinned to `cpu` if one is given, and waits until it has bound its port.
+    pub fn start(&self, cpu: Option<usize>, setup: &Setup<'_>, stop: &Stop) -> Result<Process> {
+        let mut command = pinned(self.program, cpu)?;
         (self.configure)(&mut command, setup).map_err(|error| Error::of_io(self.program, &error))?;
         command.stderr(Stdio::null());
         let is_bound = || Socket::of(setup.address.port()).is_ok_and(|socket| socket.is_some());

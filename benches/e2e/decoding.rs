@@ -47,16 +47,16 @@ const SUM_LARGE: Candidate = Candidate {
             summaries: [{topic: sums, every: 1m, by: [src_addr], sum: [bytes, packets], max_keys: 163840}]",
     ..SOCKET
 };
-const STORE: Candidate = Candidate { input: "decode: flow, topic: flows", ..SOCKET };
+pub const STORE: Candidate = Candidate { input: "decode: flow, topic: flows", ..SOCKET };
 const FILTER: Candidate = Candidate { input: "decode: syslog, topic: syslog, where: 'severity <= info'", ..SOCKET };
 const AGGREGATE: Candidate =
     Candidate { input: "decode: statsd, topic: metrics", persistence: Persistence::Nothing, ..SOCKET };
 
-const fn with_xdp(engine: Candidate) -> Candidate {
+pub const fn with_xdp(engine: Candidate) -> Candidate {
     Candidate { name: "engine, AF_XDP", receiver: Receiver::Engine(Backend::Xdp), ..engine }
 }
 
-const fn peer(name: &'static str, collector: &'static Collector) -> Candidate {
+pub const fn peer(name: &'static str, collector: &'static Collector) -> Candidate {
     Candidate { persistence: Persistence::Log, ..Candidate::new(name, Receiver::Collector(collector)) }
 }
 
@@ -88,7 +88,7 @@ const RSYSLOG_INFO: Collector = Collector {
 const RSYSLOG_INFO_TUNED: Collector =
     Collector { configure: |command, setup| rsyslog(command, setup, "*.info", RSYSLOG_TUNING), ..RSYSLOG_TUNED };
 
-const NFCAPD: Collector = Collector {
+pub const NFCAPD: Collector = Collector {
     program: "nfcapd",
     needs_sigint: false,
     version: || program_version("nfcapd", "-V"),

@@ -1,18 +1,32 @@
-//! Configures and starts the engine as a receiver, and parses its report.
+//! Configures and starts the engine as a receiver, waits for its deferred work, and reads its report and its log.
+//!
+//! The configuration sets only ports, paths and what the candidate lists. Everything else keeps its default.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
 
-use eventstream_support::process::{capture, child_command};
+use eventstream_support::process::{self, capture, child_command};
 use eventstream_support::signals::Stop;
 use eventstream_support::totals::{Totals, is_balanced};
-use eventstream_support::{Error, NO_SHEDDING, Result};
+use eventstream_support::{Error, Result};
 use serde_json::Value;
 
 use super::candidate::{Backend, Candidate, Persistence, Receiver};
 use super::child::Process;
+use super::meter::{Meter, Usage};
 use super::metric::{Latency, Received};
+
+/// Maximum time for the engine to empty its backlog, or to compress what a flood has written.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Interval between status requests. It is long, because each of them costs the engine CPU time.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Size below which the engine never compresses the last segment.
+const COMPRESSED_BYTES_MIN: u64 = 1 << 20;
+/// Name of the file that receives the engine's standard error.
+pub const LOG_FILE: &str = "engine.log";
 
 /// Parameters for starting an engine.
 #[derive(Clone, Debug)]
@@ -28,6 +42,8 @@ pub struct Engine<'a> {
     pub candidate: &'a Candidate,
     /// The `cluster` section of the configuration, if any.
     pub cluster: String,
+    /// The port and the configuration keys of a second input.
+    pub other_input: Option<(u16, &'a str)>,
 }
 
 impl Engine<'_> {
@@ -35,13 +51,96 @@ impl Engine<'_> {
         let file = self.config_file();
         let written = fs::create_dir_all(&self.directory).and_then(|()| fs::write(&file, self.config()));
         written.map_err(|error| Error::of_io(&file.to_string_lossy(), &error))?;
-        let mut command = child_command(self.program);
-        command.args(["run", "--quiet", "--cpus", &self.cpu.to_string(), "--config"]).arg(file);
+        let mut command = self.run_command()?;
         command.arg("--report").arg(self.directory.join("report.json"));
         if self.backend() == Backend::Xdp {
             command.args(["--iface", self.iface]);
         }
         Process::start(command, stop)
+    }
+
+    fn run_command(&self) -> Result<Command> {
+        let path = self.directory.join(LOG_FILE);
+        let log = fs::File::options().create(true).append(true).open(&path);
+        let mut command = child_command(self.program);
+        command.args(["run", "--quiet", "--cpus", &self.cpu.to_string(), "--config"]).arg(self.config_file());
+        command.stderr(log.map_err(|error| Error::of_io(&path.to_string_lossy(), &error))?);
+        Ok(command)
+    }
+
+    /// Waits for all work that the load has caused, stops the engine, and returns the resources that it used.
+    ///
+    /// The engine compresses a segment only after closing it, which can take ten minutes. A shutdown closes it at once,
+    /// so a second process compresses the last segment, and the time of that one thread is added.
+    pub fn finish(&self, process: Process, meter: &Meter, stop: &Stop) -> Result<Usage> {
+        let mut usage = meter.finish(stop)?;
+        let mut status = self.status()?;
+        // An engine that waits for the disk, or has paused compression, is idle although it has work left.
+        if !is_settled(&status) {
+            status = self.wait_until("the backlog and compression", is_settled, stop)?;
+            usage = Usage { drain_seconds: usage.drain_seconds, ..meter.finish(stop)? };
+        }
+        process.terminate()?;
+        if status["storage"]["log_bytes"].as_u64().is_some_and(|bytes| bytes >= COMPRESSED_BYTES_MIN) {
+            let process = Process::start(self.run_command()?, stop)?;
+            self.wait_until("compression of the last segment", is_settled, stop)?;
+            usage.process_seconds += eventstream_harness::compression_time(process.pid().as_raw_pid())?.as_secs_f64();
+            process.terminate()?;
+        }
+        Ok(usage)
+    }
+
+    /// Waits until the engine has completed every event, and has no more datagrams to read.
+    pub fn wait_for_backlog(&self, stop: &Stop) -> Result<()> {
+        let mut parsed = None;
+        let is_done = |status: &Value| {
+            let totals = Totals::of(status);
+            parsed.replace(totals.parsed) == Some(totals.parsed) && totals.in_flight == 0
+        };
+        self.wait_until("the backlog", is_done, stop).map(drop)
+    }
+
+    /// Returns the first report that satisfies `is_done`.
+    fn wait_until(&self, what: &str, mut is_done: impl FnMut(&Value) -> bool, stop: &Stop) -> Result<Value> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        loop {
+            let status = self.status()?;
+            if is_done(&status) {
+                return Ok(status);
+            }
+            if !process::sleep(POLL_INTERVAL, stop) {
+                return Err(Error::failed("interrupted"));
+            }
+            if Instant::now() > deadline {
+                return Err(Error::failed(format!("timed out waiting for {what}")));
+            }
+        }
+    }
+
+    pub fn data_directory(&self) -> PathBuf {
+        self.directory.join("data")
+    }
+
+    fn search(&self, filter: &str) -> Command {
+        let mut command = child_command(self.program);
+        command.args(["search", filter, "--json", "--directory"]).arg(self.data_directory());
+        command
+    }
+
+    /// Reads the data directory, and returns the number of events whose topics match `filter`.
+    pub fn read_back(&self, filter: &str) -> Result<u64> {
+        let text = capture(self.search(filter).arg("--count"))?;
+        let count = if text.trim().is_empty() { Some(0) } else { parsed(&text)?["count"].as_u64() };
+        count.ok_or_else(|| Error::failed(format!("the search printed no count: {text}")))
+    }
+
+    /// Returns the number of events that retention has deleted, which is the offset of the oldest remaining one.
+    pub fn expired(&self) -> Result<u64> {
+        // The exit code only reports that the log has more events than the limit.
+        let output =
+            self.search("#").args(["--limit", "1"]).output().map_err(|error| Error::of_io("search", &error))?;
+        let oldest = parsed(&String::from_utf8_lossy(&output.stdout))?;
+        oldest["offset"].as_u64().ok_or_else(|| Error::failed(format!("the oldest event has no offset: {oldest}")))
     }
 
     fn backend(&self) -> Backend {
@@ -59,14 +158,14 @@ impl Engine<'_> {
             Backend::Tcp => (0, port),
             _ => (if input.is_empty() { port } else { 0 }, 0),
         };
-        // Disable load shedding, which would reduce the work done per received event.
         let mut text = format!(
-            "log: {{level: error}}\nadmin: {{enabled: false}}\nlisten: {{udp_port: {udp}, tcp_port: {tcp}}}\n\
-             control: {{socket: {directory}/control.sock, {NO_SHEDDING}}}\n{config}\n{}\n",
+            "admin: {{port: 0}}\nlisten: {{udp_port: {udp}, tcp_port: {tcp}}}\n\
+             control: {{socket: {directory}/control.sock}}\n{config}\n{}\n",
             self.cluster
         );
         if !input.is_empty() {
-            text += &format!("inputs: [{{udp_port: {port}, {input}}}]\n");
+            text += &format!("inputs:\n- {{udp_port: {port}, {input}}}\n");
+            text.extend(self.other_input.iter().map(|(port, input)| format!("- {{udp_port: {port}, {input}}}\n")));
         }
         if lists_topics {
             text += "topics:\n";
@@ -78,7 +177,7 @@ impl Engine<'_> {
         }
         if persistence != Persistence::Nothing || !self.cluster.is_empty() {
             let fsync = if persistence == Persistence::Synced { ", fsync: always" } else { "" };
-            text += &format!("storage: {{directory: {directory}/data, compression: none{fsync}}}\n");
+            text += &format!("storage: {{directory: {directory}/data{fsync}}}\n");
         }
         text
     }
@@ -96,13 +195,17 @@ impl Engine<'_> {
 
     /// Returns the counts in the final report.
     pub fn received(&self) -> Result<Received> {
-        received(&self.report()?, self.backend(), self.candidate.persistence)
+        received(&self.report()?, self.backend())
     }
 }
 
-/// Extracts the counts from a report. Fails if the ledger does not balance, or if the engine skipped work that the
-/// candidate requires.
-fn received(report: &Value, backend: Backend, persistence: Persistence) -> Result<Received> {
+fn is_settled(status: &Value) -> bool {
+    Totals::of(status).in_flight == 0 && status["storage"]["compression_backlog_segments"].as_u64().unwrap_or(0) == 0
+}
+
+/// Extracts the counts from a report. Shed events do not count. Fails if the ledger does not balance, or if the engine
+/// used the wrong backend.
+fn received(report: &Value, backend: Backend) -> Result<Received> {
     if !is_balanced(report) {
         return Err(Error::failed(format!("the ledger does not balance: {}", report["ledger"]["imbalances"])));
     }
@@ -110,10 +213,6 @@ fn received(report: &Value, backend: Backend, persistence: Persistence) -> Resul
         return Err(Error::failed(format!("no queue uses AF_XDP: {}", report["queues"])));
     }
     let Totals { parsed, processed, busy_ns, .. } = Totals::of(report);
-    let logged = report["counters"]["log_records_appended"].as_u64().unwrap_or(0);
-    if persistence != Persistence::Nothing && logged < processed {
-        return Err(Error::failed(format!("only {logged} of {processed} events were written to the log")));
-    }
     Ok(Received {
         datagrams: parsed,
         events: processed,
@@ -155,18 +254,16 @@ mod tests {
             "events": {"processed": {"realtime": 5, "batch": 2}, "lost": {"a": 9}}},
             "queues": [{"mode": "socket"}, {"mode": "xdp-native-copy"}],
             "runners": [{"busy_ns": 1500000000}, {"busy_ns": 500000000}],
-            "latency_ns": {"send_to_handler": {"p50": 2500, "p99": 11000}},
-            "counters": {"log_records_appended": 5}}"#;
-        let read = |text: &str, persistence| received(&parsed(text)?, Backend::Xdp, persistence);
+            "latency_ns": {"send_to_handler": {"p50": 2500, "p99": 11000}}}"#;
+        let read = |text: &str| received(&parsed(text)?, Backend::Xdp);
         let latency = Some(Latency { p50: 2.5, p99: 11.0 });
         let expected = Received { datagrams: 7, events: 7, busy_seconds: Some(2.0), latency };
-        assert_eq!(read(report, Persistence::Nothing).unwrap(), expected);
-        for (text, persistence, expected) in [
-            (report.replace("true", "false"), Persistence::Nothing, "does not balance"),
-            (report.replace("xdp-native-copy", "socket"), Persistence::Nothing, "no queue uses AF_XDP"),
-            (report.to_owned(), Persistence::Log, "only 5 of 7"),
+        assert_eq!(read(report).unwrap(), expected);
+        for (text, expected) in [
+            (report.replace("true", "false"), "does not balance"),
+            (report.replace("xdp-native-copy", "socket"), "no queue uses AF_XDP"),
         ] {
-            let error = read(&text, persistence).unwrap_err().to_string();
+            let error = read(&text).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -1,11 +1,13 @@
 //! End-to-end benchmarks. `cargo xtask bench e2e` compares the engine with alternatives over a veth link and over
-//! loopback TCP. `cargo xtask bench nic` measures the engine between two hosts.
+//! loopback TCP. `cargo xtask bench overload` counts what they store during floods and stalls. `cargo xtask bench nic`
+//! measures the engine between two hosts.
 //!
 //! ```text
 //!   case ─► round ─► metric     a load and its candidates; one measurement; the figures computed from it
 //!            ├ engine, collector, server    the receivers, each a child process
 //!            └ meter                        CPU time and memory, measured the same way for all receivers
 //!   decoding                    the candidates of the cases that decode
+//!   overload                    the cases of `bench overload`
 //!   nic                         the two sides of `bench nic`
 //! ```
 //!
@@ -21,6 +23,7 @@ mod engine;
 mod meter;
 mod metric;
 mod nic;
+mod overload;
 mod round;
 mod server;
 #[cfg(test)]
@@ -32,7 +35,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use eventstream_harness::row::Row;
-use eventstream_harness::{Effort, Notes, Run, exit_code, only, select, variables};
+use eventstream_harness::{Effort, Notes, Run, exit_code, only, rounds, select, variables};
 use eventstream_support::cpus::{allowed_cpus, left_cpu};
 use eventstream_support::process::{capture, tool};
 use eventstream_support::signals::Stop;
@@ -40,11 +43,22 @@ use eventstream_support::testbed::{Link, Options, Testbed};
 use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 
 use self::candidate::Candidate;
-use self::case::{CASES, Case, RunLength};
+use self::case::Case;
 use self::metric::Round;
 use self::round::Environment;
 
+/// Number of rounds, and the duration of the load in each measurement.
+#[derive(Clone, Copy, Debug)]
+struct RunLength {
+    rounds: usize,
+    seconds: f64,
+}
+
+/// Ten seconds outlast the engine's tolerance of a burst, and include one statsd flush.
+const FULL: RunLength = RunLength { rounds: 3, seconds: 10.0 };
 const QUICK: RunLength = RunLength { rounds: 1, seconds: 0.3 };
+/// Number of times that a case is started. A pause of a virtual machine can make the generator miss its rate.
+const ATTEMPTS_MAX: usize = 2;
 
 /// Paths of the binaries that a measurement needs.
 #[derive(Clone, Debug)]
@@ -90,19 +104,36 @@ fn run() -> Result<()> {
     if let Ok(options) = std::env::var(variables::NIC) {
         return nic::run(&options, &programs, &stop);
     }
-    let cases = select(&only(), CASES, |case| case.name)?;
-    let (mut run, mut failures) = (Run::start("e2e"), Vec::new());
+    let (benchmark, all) = match std::env::var_os(variables::OVERLOAD) {
+        Some(_) => ("overload", overload::CASES),
+        None => ("e2e", case::CASES),
+    };
+    let (cases, names) = (select(&only(), all, |case| case.name)?, Vec::from_iter(all.iter().map(|case| case.name)));
+    let length = if Effort::requested() == Effort::Quick { QUICK } else { FULL };
+    let length = RunLength { rounds: rounds(length.rounds), ..length };
+    let (mut run, mut failures) = (Run::start(benchmark), Vec::new());
     with_environment(&programs, &stop, |environment| {
-        for case in cases.into_iter().take_while(|_| !stop.requested()) {
-            let length = if Effort::requested() == Effort::Quick { QUICK } else { case.length };
-            println!("{}: {} rounds, {} candidates", case.name, length.rounds, case.candidates.len());
-            match measure(environment, case, length) {
-                Ok(rows) => run.add(case.name, notes(case, length), rows),
-                Err(error) => failures.push(format!("{}: {error}", case.name)),
+        for case in cases {
+            for attempt in (1..=ATTEMPTS_MAX).take_while(|_| !stop.requested()) {
+                println!("{}: {} rounds, {} candidates", case.name, length.rounds, case.candidates.len());
+                match measure(environment, case, length) {
+                    Ok(rows) => {
+                        run.add(case.name, notes(case, length), rows);
+                        break;
+                    }
+                    Err(error) => {
+                        let failure = format!("{}, attempt {attempt} of {ATTEMPTS_MAX}: {error}", case.name);
+                        println!("{failure}");
+                        failures.push(failure);
+                    }
+                }
             }
+            // A run that is killed keeps the cases that it has completed.
+            run.store(&names)?;
         }
-    })?;
-    run.finish(&CASES.iter().map(|case| case.name).collect::<Vec<_>>())?;
+        Ok::<_, Error>(())
+    })??;
+    run.finish(&names)?;
     if failures.is_empty() { Ok(()) } else { Err(Error::failed(failures.join("\n"))) }
 }
 

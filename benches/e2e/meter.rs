@@ -17,18 +17,20 @@ use super::child::Process;
 
 /// Sampling interval for idle detection. A receiver is idle if it uses less than 10% of a CPU over one interval.
 const IDLE_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum time to wait for a receiver to become idle.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum time to wait for a receiver to become idle. The engine may have gigabytes to compress.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Maximum length of a thread name on older kernels, which truncate longer names.
 const THREAD_NAME_BYTES: usize = 15;
 
 /// The resources that a receiver used during a load.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
     /// User and system time of all threads.
     pub process_seconds: f64,
     /// CPU time of the NAPI threads. `None` on loopback, which has none.
     pub kernel_seconds: Option<f64>,
+    /// Time for which the receiver stayed busy after the load.
+    pub drain_seconds: f64,
     /// Resident memory before the load.
     pub idle_bytes: u64,
     /// Peak resident memory.
@@ -134,13 +136,19 @@ impl Meter {
 
     /// Waits until the receiver has drained its queues, and returns its usage since the start.
     pub fn finish(&self, stop: &Stop) -> Result<Usage> {
+        let began = Instant::now();
         let [process, kernel] = self.wait_until_idle(stop)?;
         Ok(Usage {
+            drain_seconds: began.elapsed().saturating_sub(IDLE_INTERVAL).as_secs_f64(),
             process_seconds: process - self.before[0],
             kernel_seconds: (!self.napi_threads.is_empty()).then_some(kernel - self.before[1]),
             idle_bytes: self.idle_bytes,
-            peak_bytes: self.memory("VmHWM:")?,
+            peak_bytes: self.peak_bytes()?,
         })
+    }
+
+    pub fn peak_bytes(&self) -> Result<u64> {
+        self.memory("VmHWM:")
     }
 
     /// Waits until the processes are idle, then returns the CPU time of the processes and the NAPI threads, in seconds.

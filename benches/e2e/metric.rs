@@ -27,6 +27,7 @@ impl Latency {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Received {
     pub datagrams: u64,
+    /// Events that were fully processed. If the receiver stores them, the number that can be read back.
     pub events: u64,
     /// Time spent in non-idle loop iterations. Only this project's receivers report it.
     pub busy_seconds: Option<f64>,
@@ -36,21 +37,32 @@ pub struct Received {
 /// The outcome of one measurement.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Round {
-    /// Duration of the load.
+    /// Duration of the load. For a flood, it includes the time to process what was queued.
     pub seconds: f64,
     pub is_paced: bool,
     /// Number of datagrams sent. Zero for a TCP load.
     pub sent_datagrams: u64,
+    /// Number of events in those datagrams.
+    pub sent_events: u64,
     pub received: Received,
     pub usage: Option<Usage>,
+    /// The numbers of events sent and stored of a flood that competed with the load.
+    pub flood: Option<(u64, u64)>,
 }
 
 impl Round {
     /// Fails if the counts are inconsistent or there is nothing to measure.
     pub fn checked(self) -> Result<Self> {
         let (sent, Received { datagrams, events, .. }) = (self.sent_datagrams, self.received);
-        if events == 0 || self.seconds <= 0.0 {
+        // A flood may displace all events of the load, which is a result and not an error.
+        if (events == 0 && self.flood.is_none()) || self.seconds <= 0.0 {
             return Err(Error::failed(format!("no event was received in {:.3} s", self.seconds)));
+        }
+        if sent > 0 && events > self.sent_events {
+            return Err(Error::failed(format!(
+                "{events} events were counted, but only {} were sent",
+                self.sent_events
+            )));
         }
         if datagrams > sent {
             return Err(Error::failed(format!("{datagrams} datagrams were received, but only {sent} were sent")));
@@ -85,12 +97,24 @@ pub const THROUGHPUT: Metric = Metric {
     better: Better::More,
     of: |round| (!round.is_paced).then(|| round.received.events as f64 / round.seconds / 1e6),
 };
-pub const LOSSLESS: Metric = Metric { name: "lossless rate", ..THROUGHPUT };
 pub const DELIVERED: Metric = Metric {
     name: "delivered",
     unit: "%",
     better: Better::More,
-    of: |round| Some(100.0 * round.received.datagrams as f64 / round.sent_datagrams as f64),
+    of: |round| Some(100.0 * round.received.events as f64 / round.sent_events as f64),
+};
+pub const STORED: Metric = Metric { name: "stored", ..DELIVERED };
+pub const LOST: Metric = cost("lost", "events", |round| Some((round.sent_events - round.received.events) as f64));
+pub const OFFERED_RATE: Metric =
+    Metric { name: "offered rate", of: |round| Some(round.sent_events as f64 / round.seconds / 1e6), ..THROUGHPUT };
+pub const STORED_RATE: Metric =
+    Metric { name: "stored rate", of: |round| Some(round.received.events as f64 / round.seconds / 1e6), ..THROUGHPUT };
+pub const FLOOD_RATE: Metric =
+    Metric { name: "flood offered", of: |round| Some(round.flood?.0 as f64 / round.seconds / 1e6), ..THROUGHPUT };
+pub const FLOOD_STORED: Metric = Metric {
+    name: "flood stored",
+    of: |round| round.flood.map(|(sent, stored)| 100.0 * stored as f64 / sent as f64),
+    ..DELIVERED
 };
 pub const CPU: Metric = cost("CPU", "ns/event", |round| Some(round.ns_per_event(round.usage?.seconds())));
 pub const KERNEL: Metric =
@@ -111,9 +135,22 @@ mod tests {
 
     #[test]
     fn cpu_time_includes_the_process_and_the_kernel() {
-        let usage = Usage { process_seconds: 1.0, kernel_seconds: Some(0.5), idle_bytes: 1 << 20, peak_bytes: 3 << 20 };
+        let usage = Usage {
+            process_seconds: 1.0,
+            kernel_seconds: Some(0.5),
+            idle_bytes: 1 << 20,
+            peak_bytes: 3 << 20,
+            drain_seconds: 0.0,
+        };
         let received = Received { datagrams: 1_000, events: 4_000_000, busy_seconds: Some(0.25), latency: None };
-        let round = Round { seconds: 2.0, is_paced: false, sent_datagrams: 4_000, received, usage: Some(usage) };
+        let round = Round {
+            seconds: 2.0,
+            sent_datagrams: 2_000,
+            sent_events: 16_000_000,
+            received,
+            usage: Some(usage),
+            ..Round::default()
+        };
         let metrics = [THROUGHPUT, DELIVERED, CPU, KERNEL, PROCESS_CPU, IDLE_MEMORY, MEMORY, BUSY];
         let round = round.checked().unwrap();
         assert_eq!(
@@ -122,6 +159,7 @@ mod tests {
         );
         assert_eq!((THROUGHPUT.of)(&Round { is_paced: true, ..round }), None);
         assert!(Round { received: Received::default(), ..round }.checked().is_err());
+        assert!(Round { sent_events: 3_999_999, ..round }.checked().is_err());
         assert!(Round { sent_datagrams: 999, ..round }.checked().is_err());
         assert!(Round { usage: Some(Usage { kernel_seconds: Some(0.0), ..usage }), ..round }.checked().is_err());
     }

@@ -5,11 +5,15 @@ use std::net::SocketAddrV4;
 
 use eventstream_tests::{binaries, skipped, veth};
 
-use super::case::Load;
+use super::case::{Disturbance, Load, Overload};
 use super::metric::Received;
 use super::*;
 
 const TINY: RunLength = RunLength { rounds: 1, seconds: 0.05 };
+
+fn by_name(name: &str) -> &'static Case {
+    case::CASES.iter().chain(overload::CASES).find(|case| case.name == name).expect("unknown case name")
+}
 
 /// Runs `work` on a dedicated link, or reports that the test cannot run on this machine.
 fn on_link(test: &str, work: impl FnOnce(&Environment<'_>)) {
@@ -46,20 +50,20 @@ fn check(case: &Case, metrics: &[&str]) {
 #[test]
 fn a_flood_charges_every_receiver_for_the_kernel() {
     let _turn = veth::turn();
-    check(case::by_name("xdp_23ev"), &["throughput", "delivered", "CPU", "kernel receive", "busy time"]);
+    check(by_name("xdp_23ev"), &["throughput", "delivered", "CPU", "kernel receive", "busy time"]);
 }
 
 #[test]
 fn collectors_store_every_message() {
     let _turn = veth::turn();
-    check(case::by_name("syslog_disk_1k"), &["CPU", "kernel receive", "process CPU", "idle memory", "memory"]);
+    check(by_name("syslog_disk_1k"), &["CPU", "kernel receive", "process CPU", "idle memory", "memory"]);
 }
 
 #[test]
 fn decoded_records_match_the_senders_totals() {
     let _turn = veth::turn();
     on_link("decoded_records_match_the_senders_totals", |environment| {
-        for case in ["decode_flow_sums", "decode_flow_log", "decode_syslog", "decode_statsd"].map(case::by_name) {
+        for case in ["decode_flow_sums", "decode_flow_log", "decode_syslog", "decode_statsd"].map(by_name) {
             let Load::Records { work, .. } = case.load else { panic!("{case:?}") };
             // The engine with AF_XDP, and the first collector.
             for candidate in case.candidates[1..3].iter().filter(|candidate| candidate.is_installed()) {
@@ -73,13 +77,35 @@ fn decoded_records_match_the_senders_totals() {
 #[test]
 fn servers_are_measured_over_tcp() {
     let _turn = veth::turn();
-    check(case::by_name("tcp_1conn"), &["throughput", "CPU"]);
+    check(by_name("tcp_1conn"), &["throughput", "CPU"]);
+}
+
+#[test]
+fn a_log_is_compressed_and_read_back() {
+    on_link("a_log_is_compressed_and_read_back", |environment| {
+        let case = by_name("log_1k");
+        environment.measure(case.load, &case.candidates[0], TINY.seconds).unwrap();
+    });
+}
+
+#[test]
+fn a_quiet_sender_and_a_flood_are_counted_separately() {
+    let _turn = veth::turn();
+    let case = by_name("quiet_sender");
+    let Load::Overload(overload) = case.load else { panic!("{case:?}") };
+    let load = Load::Overload(Overload { disturbance: Disturbance::Flood { flows_per_s: 11_200 }, ..overload });
+    on_link(case.name, |environment| {
+        for candidate in case.candidates[1..].iter().filter(|candidate| candidate.is_installed()) {
+            let round = environment.measure(load, candidate, TINY.seconds).unwrap();
+            assert_eq!((round.received.events, round.flood), (5, Some((560, 560))), "{}", candidate.name);
+        }
+    });
 }
 
 #[test]
 fn a_cluster_acknowledges_every_event() {
     on_link("a_cluster_acknowledges_every_event", |environment| {
-        let case = case::by_name("cluster_single");
+        let case = by_name("cluster_single");
         let round = environment.measure(case.load, &case.candidates[0], TINY.seconds).unwrap();
         assert!(round.received.latency.is_some() && round.usage.is_some(), "{round:?}");
     });
@@ -88,10 +114,7 @@ fn a_cluster_acknowledges_every_event() {
 #[test]
 fn latency_is_measured_at_a_fixed_rate() {
     let _turn = veth::turn();
-    check(
-        &Case { load: Load::Timed { per_s: 10_000 }, ..*case::by_name("latency_100k") },
-        &["delivered", "p50", "p99"],
-    );
+    check(&Case { load: Load::Timed { per_s: 10_000 }, ..*by_name("latency_100k") }, &["delivered", "p50", "p99"]);
 }
 
 #[test]
@@ -134,15 +157,15 @@ fn two_hosts_measure_both_paths() {
 fn missing_baselines_have_rows_and_missing_metrics_have_none() {
     let round =
         |events| vec![Round { seconds: 1.0, received: Received { events, ..Received::default() }, ..Round::default() }];
-    let rows = compare(case::by_name("tcp_1conn"), &[round(6_000_000), round(2_000_000), round(12_000_000), vec![]]);
+    let rows = compare(by_name("tcp_1conn"), &[round(6_000_000), round(2_000_000), round(12_000_000), vec![]]);
     let ratios: Vec<_> = rows.iter().map(|row| row.against.map(|against| against.ratio.median)).collect();
     assert_eq!(ratios, [Some(3.0), Some(0.5), None]);
 }
 
 #[test]
 fn targets_and_summaries_name_existing_figures() {
-    for (case, metric, baseline) in eventstream_harness::pages::quoted("e2e") {
-        let case = case::by_name(case);
+    for (case, metric, baseline) in ["e2e", "overload"].into_iter().flat_map(eventstream_harness::pages::quoted) {
+        let case = by_name(case);
         assert!(case.metrics.iter().any(|known| known.name == metric), "{}: {metric}", case.name);
         assert!(case.candidates[1..].iter().any(|known| known.name.starts_with(baseline)), "{}: {baseline}", case.name);
     }

@@ -7,6 +7,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use eventstream::frame::Priority;
+use eventstream_harness::compression_time;
 use eventstream_tests::client::{connect, event};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup, sum};
@@ -42,6 +43,20 @@ impl Cost {
         engine.drain().assert_balanced();
         Self { event_ns, resident_bytes, set_up }
     }
+
+    /// Adds the time to compress the `events` that the stopped engine of `setup` has left in its log.
+    fn with_compression(self, setup: &Setup, events: usize) -> Self {
+        Self { event_ns: self.event_ns + compress(setup).as_nanos() as f64 / events as f64, ..self }
+    }
+}
+
+/// Runs an engine until it has compressed its log, and returns the CPU time for that.
+fn compress(setup: &Setup) -> Duration {
+    let engine = setup.start();
+    engine.wait_until("compression", |status| status["storage"]["compression_backlog_segments"] == 0);
+    let time = compression_time(engine.pid().as_raw_pid()).unwrap();
+    engine.drain().assert_balanced();
+    time
 }
 
 fn topic(number: usize) -> String {
@@ -80,7 +95,8 @@ pub fn subscriptions(count: usize, events: usize) -> Cost {
 pub fn durable_names(count: usize, events: usize) -> Cost {
     let directory = DataDir::new();
     let setup = Setup::default().config("subscriptions: {per_connection: 10000, names: 10000}\n");
-    deliver(setup.config(&directory.storage("")).start(), count, events, true)
+    let setup = setup.config(&directory.storage(""));
+    deliver(setup.start(), count, events, true).with_compression(&setup, events)
 }
 
 /// Measures an engine that starts with `records` records in its log and appends events for a durable subscriber.
@@ -90,7 +106,8 @@ pub fn log_size(records: usize, events: usize) -> Cost {
     let first = setup.start();
     let publishers = [connect(first.tcp_port())];
     Cost::of(first, records, || publish_in_turns(&publishers, records));
-    deliver(setup.start(), 1, events, true)
+    compress(&setup);
+    deliver(setup.start(), 1, events, true).with_compression(&setup, events)
 }
 
 /// Publishes to `count` topics, each of which has a subscription.

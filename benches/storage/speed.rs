@@ -27,14 +27,15 @@ fn publish(engine: &Engine, frames: &[u8], laps: usize, events: usize) {
     engine.wait_until("all events", |status| sum(status, "/events/processed") == events as u64);
 }
 
-const COMPRESSION: [&str; 2] = ["compression: zstd", "compression: none"];
+/// The `storage` keys of the two candidates: the defaults, and no compression.
+const COMPRESSION: [&str; 2] = ["", "compression: none"];
 
 pub fn ingest(case: &str, scale: Scale) -> Vec<Row> {
     const LAPS: usize = 30;
     let (frames, events) = (frames(scale.events), LAPS * scale.events);
     let [ours, theirs] = in_turns(scale, |candidate| {
         let dir = DataDir::new();
-        let storage = dir.storage(&format!("retention_bytes: 400000000, {}", COMPRESSION[candidate]));
+        let storage = dir.storage(COMPRESSION[candidate]);
         let engine = Setup::default().config(&storage).start();
         let took = timed(|| publish(&engine, &frames, LAPS, events));
         engine.drain().assert_balanced();
@@ -46,10 +47,8 @@ pub fn ingest(case: &str, scale: Scale) -> Vec<Row> {
 pub fn replay(case: &str, scale: Scale) -> Vec<Row> {
     let events = 5 * scale.events;
     let histories = [true, false].map(|is_compressed| History::new(events, is_compressed, io::sink()));
-    let start = |history: &History| {
-        Setup::default().config(&history.dir.storage("compression: none, scrub_bytes_per_s: 0")).start()
-    };
-    let engines = histories.each_ref().map(start);
+    let start = |index: usize| Setup::default().config(&histories[index].dir.storage(COMPRESSION[index])).start();
+    let engines = [0, 1].map(start);
     let [ours, theirs] = in_turns(scale, |candidate| {
         let mut stream = connect(engines[candidate].tcp_port());
         let request = br#"{"sub": 1, "filter": "syslog", "start": "earliest"}"#;

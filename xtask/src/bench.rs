@@ -21,13 +21,15 @@ pub enum Bench {
     Micro(Arguments),
     /// Compare the engine's stages with a plain loop, on one thread with in-memory input. Takes about a minute.
     Core(Arguments),
-    /// Compare the whole engine with other collectors, NATS, Redis and minimal receivers. Takes about twelve minutes.
-    E2e(Arguments),
+    /// Compare the whole engine with other collectors, NATS, Redis and minimal receivers. Takes about 15 minutes per round.
+    E2e(Rounds),
+    /// Count what the engine, nfcapd and rsyslog store during floods and stalls. Takes about five minutes per round.
+    Overload(Rounds),
     /// Compare the gateway with the native protocol, and its bridges with each target's own client. Downloads
     /// ClickHouse and DuckDB, and takes over four minutes.
     Gateway(Arguments),
-    /// Compare the client libraries and commands with the NATS JetStream clients. Takes about two minutes.
-    Clients(Arguments),
+    /// Compare the client libraries and commands with the NATS JetStream clients. Takes about two minutes per round.
+    Clients(Rounds),
     /// Measure how the engine scales with ten times the topics, connections, subscriptions, durable subscriptions or
     /// log size. Takes about three minutes.
     Growth(Arguments),
@@ -58,6 +60,24 @@ pub struct Arguments {
     /// keep their results.
     #[arg(long, conflicts_with = "quick")]
     readme: bool,
+}
+
+/// Arguments of the benchmarks whose rounds are long.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Rounds {
+    #[command(flatten)]
+    arguments: Arguments,
+    /// Number of times to measure each candidate. The result page shows it [default: 3, or 1 with --quick]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..))]
+    rounds: Option<u8>,
+}
+
+impl Rounds {
+    /// Passes the number of rounds to `command`. Returns it with the other arguments.
+    fn apply(&self, mut command: Command) -> (Command, &Arguments) {
+        command.envs(self.rounds.map(|rounds| (variables::ROUNDS, rounds.to_string())));
+        (command, &self.arguments)
+    }
 }
 
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -128,11 +148,16 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
     let (mut command, arguments) = match bench {
         Bench::Micro(arguments) => (benchmark(&["bench", "--bench", "micro"], None)?, arguments),
         Bench::Core(arguments) => (benchmark(&["bench", "--bench", "core"], None)?, arguments),
-        Bench::Clients(arguments) => (benchmark(&["bench", "--bench", "clients"], Some(Tools::Blast))?, arguments),
+        Bench::Clients(rounds) => rounds.apply(benchmark(&["bench", "--bench", "clients"], Some(Tools::Blast))?),
         Bench::Growth(arguments) => (benchmark(&["bench", "--bench", "growth"], Some(Tools::Blast))?, arguments),
         Bench::Storage(arguments) => (benchmark(&["bench", "--bench", "storage"], Some(Tools::Blast))?, arguments),
         Bench::Restart(arguments) => (benchmark(&["bench", "--bench", "restart"], Some(Tools::Blast))?, arguments),
-        Bench::E2e(arguments) => (benchmark(E2E, Some(Tools::All))?, arguments),
+        Bench::E2e(rounds) => rounds.apply(benchmark(E2E, Some(Tools::All))?),
+        Bench::Overload(rounds) => {
+            let mut command = benchmark(E2E, Some(Tools::Blast))?;
+            command.env(variables::OVERLOAD, "1");
+            rounds.apply(command)
+        }
         Bench::Gateway(arguments) => (gateway_tests(arguments, installer)?, arguments),
         Bench::Nic(nic) => {
             return visible(benchmark(E2E, Some(Tools::All))?.env(variables::NIC, nic.to_json().to_string()));

@@ -139,6 +139,8 @@ mod tests {
         assert!(parsed("xtask bench micro --only spsc,pool --readme").is_ok());
         assert!(parsed("xtask bench e2e --quick --only xdp_1ev --json rows.json").is_ok());
         assert!(parsed("xtask bench e2e --quick --readme").is_err());
+        assert!(parsed("xtask bench overload --rounds 1 --only flows --readme").is_ok());
+        assert!(parsed("xtask bench e2e --rounds 0").is_err());
         assert!(parsed("xtask bench").is_err());
     }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_support::process::{self, child_command};
 use eventstream_support::signals::Stop;
-use eventstream_support::{Error, NO_SHEDDING, Result, TCP_PORT, UDP_PORT};
+use eventstream_support::{Error, Result, TCP_PORT, UDP_PORT};
 use tempfile::TempDir;
 
 use crate::build::{self, Binaries, Tools};
@@ -90,10 +90,9 @@ impl Demo {
         let directory = tempfile::Builder::new().prefix("eventstream-demo-").tempdir();
         let directory = directory.map_err(|error| Error::of_io("cannot create a temporary directory", &error))?;
         let ports = free_ports().map_err(|error| Error::of_io("cannot find a free port", &error))?;
-        // The demo is meant to look the same on a busy laptop, so it never sheds load.
         let own = format!(
             "\nstorage: {{directory: '{path}/data', segment_bytes: 16777216, retention_bytes: 134217728}}\n\
-             control: {{socket: '{path}/control.sock', {NO_SHEDDING}}}\n",
+             control: {{socket: '{path}/control.sock'}}\n",
             path = directory.path().display()
         );
         let config = directory.path().join("engine.yaml");

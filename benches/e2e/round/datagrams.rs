@@ -9,12 +9,12 @@ use eventstream_support::load::{self, Kind, Load, Path, Rate, Running, Sent, Slo
 use eventstream_support::process::{self, child_command};
 use eventstream_support::{Error, Result};
 
-use super::{Environment, Report};
+use super::{Environment, Report, same_count};
 use crate::candidate::{Candidate, Persistence, Receiver};
 use crate::case::Payload;
 use crate::child::Process;
 use crate::collector::{self, Collector, Setup, Stored};
-use crate::engine::free_udp_port;
+use crate::engine::{Engine, free_udp_port};
 use crate::meter::{Meter, Napi, Usage};
 use crate::metric::{Latency, Received, Round};
 
@@ -35,37 +35,49 @@ impl Environment<'_> {
         let arguments = self.arguments(payload, per_s, is_timed, candidate, (port, seconds));
         let send = || self.blast(&arguments, per_s, seconds);
         // A spinning receiver would starve a NAPI thread on its CPU, so latency is measured without one.
-        let run = |receiver: &Process| match is_timed {
-            true => send().inspect(|_| _ = process::sleep(SETTLE, self.stop)).map(|sent| (sent, None)),
-            false => self.metered(receiver, send),
-        };
+        let timed = || send().inspect(|_| _ = process::sleep(SETTLE, self.stop)).map(|sent| (sent, None));
+        let per_datagram = u64::from(events_per_datagram(payload));
         let (sent, usage, received) = match candidate.receiver {
             Receiver::Engine(_) => {
                 let engine = self.engine(candidate, port);
-                let receiver = engine.start(self.stop)?;
-                let (sent, usage) = run(&receiver)?;
-                receiver.terminate()?;
-                (sent, usage, engine.received()?)
+                let (sent, usage) = if is_timed {
+                    let receiver = engine.start(self.stop)?;
+                    timed().and_then(|measured| receiver.terminate().map(|_| measured))?
+                } else {
+                    self.metered_engine(&engine, send)?
+                };
+                let mut received = engine.received()?;
+                if candidate.persistence != Persistence::Nothing {
+                    received.events = same_count(received.events, engine.read_back("#")?)?;
+                }
+                (sent, usage, received)
             }
             Receiver::Walk(mode) => {
                 let mut command = child_command(&self.programs.walk);
                 command.args([mode, "--iface", &self.link.iface, "--cpu", &self.cpus.receiver.to_string()]);
                 command.args(["--port", &port.to_string()]);
                 let receiver = Process::start(command, self.stop)?;
-                let (sent, usage) = run(&receiver)?;
+                let (sent, usage) = if is_timed { timed()? } else { self.metered(&receiver, send)? };
                 (sent, usage, of_walk(&Report::of(&receiver.terminate()?))?)
             }
             Receiver::Collector(collector) => {
                 let (sent, usage, datagrams, stored) = self.collect(collector, candidate, port, send)?;
-                let events = datagrams * u64::from(events_per_datagram(payload));
-                if let Some(stored) = stored.records.filter(|stored| *stored != events) {
-                    return Err(Error::failed(format!("{events} events were received, but {stored} were stored")));
-                }
+                let events = stored.records.unwrap_or(datagrams * per_datagram);
                 (sent, usage, Received { datagrams, events, ..Received::default() })
             }
             _ => return Err(Error::failed("this receiver does not support datagrams")),
         };
-        Ok(Round { seconds: sent.seconds, is_paced: per_s.is_some(), sent_datagrams: sent.datagrams, received, usage })
+        // Otherwise a receiver could raise its throughput by queuing the flood in memory.
+        let overtime = usage.filter(|_| per_s.is_none()).map_or(0.0, |usage| usage.drain_seconds);
+        Ok(Round {
+            seconds: sent.seconds + overtime,
+            is_paced: per_s.is_some(),
+            sent_datagrams: sent.datagrams,
+            sent_events: sent.datagrams * per_datagram,
+            received,
+            usage,
+            flood: None,
+        })
     }
 
     /// Measures a third-party collector. Also returns the number of datagrams that it read, and its results.
@@ -78,20 +90,27 @@ impl Environment<'_> {
     ) -> Result<(Sent, Option<Usage>, u64, Stored)> {
         let stores = candidate.persistence != Persistence::Nothing;
         let setup = Setup { address: (self.link.engine_ip, port).into(), directory: &self.directory, stores };
-        let receiver = collector.start(self.cpus.receiver, &setup, self.stop)?;
+        let receiver = collector.start(Some(self.cpus.receiver), &setup, self.stop)?;
         let ((sent, dropped), usage) = self.metered(&receiver, || Ok((send()?, collector::drain(port, self.stop)?)))?;
         receiver.terminate()?;
-        let stored = if stores { (collector.stored)(&self.directory) } else { Ok(Stored::default()) };
-        let stored = stored.map_err(|error| Error::of_io("cannot read the collector's output", &error))?;
+        let stored = if stores { collector.read_back(&self.directory)? } else { Stored::default() };
         Ok((sent, usage, sent.datagrams.saturating_sub(sent.link_dropped + dropped), stored))
     }
 
-    /// Runs `load`, and measures the receiver's process and the NAPI thread.
-    pub(super) fn metered<R>(
+    /// Starts an engine, runs `load`, and measures the engine and the NAPI thread until all work is done.
+    pub(super) fn metered_engine(
         &self,
-        receiver: &Process,
-        load: impl FnOnce() -> Result<R>,
-    ) -> Result<(R, Option<Usage>)> {
+        engine: &Engine<'_>,
+        load: impl FnOnce() -> Result<Sent>,
+    ) -> Result<(Sent, Option<Usage>)> {
+        let receiver = engine.start(self.stop)?;
+        let napi = Napi::pin(&self.link.iface, self.cpus.receiver)?;
+        let meter = Meter::start([&receiver], Some(&napi), self.stop)?;
+        Ok((load()?, Some(engine.finish(receiver, &meter, self.stop)?)))
+    }
+
+    /// Runs `load`, and measures the receiver's process and the NAPI thread.
+    fn metered<R>(&self, receiver: &Process, load: impl FnOnce() -> Result<R>) -> Result<(R, Option<Usage>)> {
         let napi = Napi::pin(&self.link.iface, self.cpus.receiver)?;
         let meter = Meter::start([receiver], Some(&napi), self.stop)?;
         Ok((load()?, Some(meter.finish(self.stop)?)))

@@ -1,6 +1,7 @@
 //! A single measurement: starts a receiver, sends load to it, and collects its counts and resource usage.
 
 mod datagrams;
+mod overload;
 mod records;
 mod stream;
 
@@ -14,7 +15,7 @@ use serde_json::Value;
 
 use super::candidate::{Candidate, Persistence, Receiver};
 use super::case::{Load, Payload};
-use super::engine::Engine;
+use super::engine::{Engine, LOG_FILE};
 use super::metric::Round;
 use super::{Cpus, Programs};
 
@@ -37,10 +38,11 @@ impl Environment<'_> {
             (Load::Datagrams { payload, per_s }, _) => self.datagrams(payload, per_s, false, candidate, seconds),
             (Load::Timed { per_s }, _) => self.datagrams(Payload::Frames(1), Some(per_s), true, candidate, seconds),
             (Load::Records { work, per_s }, _) => self.records(work, per_s, candidate, seconds),
-            (Load::Lossless(work), _) => self.lossless(work, candidate, seconds),
+            (Load::Overload(overload), _) => self.overload(overload, candidate, seconds),
             (Load::Stream(stream), Receiver::Disk(writes)) => self.disk(writes, &stream, seconds),
             (Load::Stream(stream), _) => self.stream(&stream, candidate, seconds),
         };
+        let round = round.and_then(Round::checked).map_err(|error| self.with_log(error));
         fs::remove_dir_all(&self.directory).map_err(failed)?;
         if candidate.persistence != Persistence::Nothing
             || matches!(candidate.receiver, Receiver::Disk(_) | Receiver::Cluster)
@@ -49,14 +51,41 @@ impl Environment<'_> {
             let _ =
                 fs::File::open(self.directory.parent().unwrap_or(Path::new("/"))).and_then(|parent| parent.sync_all());
         }
-        round?.checked()
+        round
+    }
+
+    /// Appends the last lines that the engine logged, if it was the receiver.
+    fn with_log(&self, error: Error) -> Error {
+        let Ok(log) = fs::read_to_string(self.directory.join(LOG_FILE)) else { return error };
+        let lines: Vec<&str> = log.lines().collect();
+        Error::failed(format!(
+            "{error}; the engine's last messages:\n{}",
+            lines[lines.len().saturating_sub(5)..].join("\n")
+        ))
     }
 
     /// Returns the parameters of an engine whose data thread runs on the receiver's CPU.
     fn engine<'a>(&'a self, candidate: &'a Candidate, port: u16) -> Engine<'a> {
         let (program, iface, cpu) = (&self.programs.eventstream, &self.link.iface, self.cpus.receiver);
-        Engine { program, directory: self.directory.clone(), iface, cpu, port, candidate, cluster: String::new() }
+        Engine {
+            program,
+            directory: self.directory.clone(),
+            iface,
+            cpu,
+            port,
+            candidate,
+            cluster: String::new(),
+            other_input: None,
+        }
     }
+}
+
+/// Returns the number of events that were read back. Fails if the engine's ledger has another number.
+fn same_count(processed: u64, read_back: u64) -> Result<u64> {
+    if processed == read_back {
+        return Ok(read_back);
+    }
+    Err(Error::failed(format!("the ledger has {processed} processed events, but {read_back} can be read back")))
 }
 
 /// The JSON report that `walk` and `publish` print as their last line.

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use eventstream_support::process::{self, child_command};
 use eventstream_support::{Error, Result};
 
-use super::{Environment, Report};
-use crate::candidate::{Candidate, Receiver, Writes};
+use super::{Environment, Report, same_count};
+use crate::candidate::{Candidate, Persistence, Receiver, Writes};
 use crate::case::Stream;
 use crate::child::Process;
 use crate::engine::{Engine, free_tcp_port};
@@ -28,26 +28,37 @@ impl Environment<'_> {
     pub(super) fn stream(&self, stream: &Stream, candidate: &Candidate, seconds: f64) -> Result<Round> {
         let send = |port, receivers: &[Process]| self.publish(stream, candidate, seconds, port, receivers);
         let (round, counted) = match candidate.receiver {
+            Receiver::Engine(_) if candidate.persistence != Persistence::Nothing => {
+                let engine = self.engine(candidate, free_tcp_port()?);
+                let receiver = engine.start(self.stop)?;
+                let (round, meter) = send(engine.port, std::slice::from_ref(&receiver))?;
+                let usage = Some(engine.finish(receiver, &meter, self.stop)?);
+                // On a fast disk, ten seconds are enough to reach the default limit of retention.
+                let stored = engine.expired()? + engine.read_back("#")?;
+                (Round { usage, ..round }, same_count(engine.received()?.events, stored)?)
+            }
             Receiver::Engine(_) => {
                 let engine = self.engine(candidate, free_tcp_port()?);
                 let receivers = [engine.start(self.stop)?];
-                let round = send(engine.port, &receivers)?;
+                let (round, _) = send(engine.port, &receivers)?;
                 terminate(receivers)?;
                 (round, engine.received()?.events)
             }
             Receiver::Cluster => {
                 let nodes = self.nodes(candidate)?;
                 let receivers = nodes.iter().map(|node| node.start(self.stop)).collect::<Result<Vec<_>>>()?;
-                let round = send(self.leader(&nodes)?.port, &receivers)?;
+                let leader = self.leader(&nodes)?;
+                let (round, _) = send(leader.port, &receivers)?;
                 terminate(receivers)?;
-                (round, nodes.iter().map(|node| Ok(node.received()?.events)).sum::<Result<u64>>()?)
+                let processed = nodes.iter().map(|node| Ok(node.received()?.events)).sum::<Result<u64>>()?;
+                (round, same_count(processed, leader.read_back("load/#")?)?)
             }
             Receiver::Server(server) => {
                 let (port, monitor) = (free_tcp_port()?, free_tcp_port()?);
                 let cpu = candidate.is_pinned.then_some(self.cpus.receiver);
                 let command = server.command(cpu, port, monitor, &self.directory)?;
                 let receivers = [Process::start_server(command, port, self.stop)?];
-                (send(port, &receivers)?, server.messages(port, monitor)?)
+                (send(port, &receivers)?.0, server.messages(port, monitor)?)
             }
             _ => return Err(Error::failed("this receiver does not support TCP loads")),
         };
@@ -91,7 +102,8 @@ impl Environment<'_> {
         Err(Error::failed("timed out waiting for the cluster to elect a leader"))
     }
 
-    /// Runs the generator and measures the receivers. The result's event count is the number of events sent.
+    /// Runs the generator and measures the receivers. The result's event count is the number of events sent. The
+    /// meter can continue to measure deferred work.
     fn publish(
         &self,
         stream: &Stream,
@@ -99,7 +111,7 @@ impl Environment<'_> {
         seconds: f64,
         port: u16,
         receivers: &[Process],
-    ) -> Result<Round> {
+    ) -> Result<(Round, Meter)> {
         let mut command = child_command(&self.programs.publish);
         command.args(arguments(stream, candidate, seconds, port, self.cpus.generator)).stdin(Stdio::piped());
         let mut load = Process::start(command, self.stop)?;
@@ -114,7 +126,7 @@ impl Environment<'_> {
                 "the generator could not sustain the rate: {behind} events were not sent"
             )));
         }
-        Ok(Round { is_paced: stream.events_per_s.is_some(), usage, ..round_of(&report, "sent_events")? })
+        Ok((Round { is_paced: stream.events_per_s.is_some(), usage, ..round_of(&report, "sent_events")? }, meter))
     }
 
     /// Measures raw write throughput on the disk that would hold the engine's log.

@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   row ─► results    the stored measurements, in docs/results/BENCHMARK.json
-//!            └► pages    renders them: table (result pages), summaries (other pages), targets
+//!            └► pages    renders them: table and chart (result pages), summaries (other pages), targets
 //! ```
 #![forbid(unsafe_code)]
 
+mod chart;
 pub mod gateway;
 pub mod pages;
 mod results;
@@ -37,6 +38,9 @@ pub mod variables {
     pub const JSON: &str = "EVENTSTREAM_BENCH_RESULTS";
     pub const ONLY: &str = "EVENTSTREAM_BENCH_ONLY";
     pub const README: &str = "EVENTSTREAM_BENCH_README";
+    pub const ROUNDS: &str = "EVENTSTREAM_BENCH_ROUNDS";
+    /// Set for `bench overload`, which shares its binary with `bench e2e`.
+    pub const OVERLOAD: &str = "EVENTSTREAM_BENCH_OVERLOAD";
     /// The options of `bench nic`, as a JSON object.
     pub const NIC: &str = "EVENTSTREAM_BENCH_NIC";
 }
@@ -69,6 +73,11 @@ impl Effort {
 /// Returns the `--only` filter.
 pub fn only() -> String {
     env::var(variables::ONLY).unwrap_or_default()
+}
+
+/// Returns the number of rounds that `--rounds` requests, or else `default`.
+pub fn rounds(default: usize) -> usize {
+    env::var(variables::ROUNDS).ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(default)
 }
 
 /// Returns whether `name` contains any of the comma-separated parts of `filter`.
@@ -116,6 +125,11 @@ impl Run {
             let text = format!("{:#}\n", rows.map(Row::to_json).collect::<serde_json::Value>());
             fs::write(&path, text).map_err(|error| Error::of_io(&path.to_string_lossy(), &error))?;
         }
+        self.store(all_cases)
+    }
+
+    /// With `--readme`, stores the results so far and rewrites the manual.
+    pub fn store(&self, all_cases: &[&str]) -> Result<()> {
         if env::var_os(variables::README).is_none() {
             return Ok(());
         }
@@ -162,6 +176,17 @@ pub fn timed(work: impl FnOnce()) -> Duration {
     let began = Instant::now();
     work();
     began.elapsed()
+}
+
+/// Returns the CPU time that a running engine has spent on compressing its log.
+pub fn compression_time(pid: i32) -> Result<Duration> {
+    let time = |thread: fs::DirEntry| {
+        let read = |name| fs::read_to_string(thread.path().join(name)).ok();
+        read("comm").filter(|name| name.trim_end().ends_with("compress"))?;
+        read("schedstat")?.split(' ').next()?.parse().ok().map(Duration::from_nanos)
+    };
+    let found = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().find_map(time);
+    found.ok_or_else(|| Error::failed(format!("cannot read the CPU time of the `compress` thread of process {pid}")))
 }
 
 /// Prints the error, if any, and returns the corresponding exit code.

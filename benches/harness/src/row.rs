@@ -56,6 +56,8 @@ impl Row {
     /// The ratio compares the two medians. Its quartiles come from the per-round ratios.
     pub fn of_rounds(what: (&str, &str, &str), ours: &[f64], baseline: &str, theirs: &[f64], better: Better) -> Self {
         let ratio = |ours: f64, theirs: f64| match better {
+            // Includes the case that both are zero.
+            _ if ours == theirs => 1.0,
             Better::More => ours / theirs,
             Better::Less => theirs / ours,
         };
@@ -126,6 +128,8 @@ mod tests {
         assert_eq!(against.ratio, Measured { median: 1.5, quartiles: [1.0, 2.5] });
         let row = Row::of_rounds(("c", "m", "u"), &[4.0], "b", &[2.0], Better::Less);
         assert_eq!(row.against.unwrap().ratio, Measured { median: 0.5, quartiles: [0.5; 2] });
+        let no_loss = Row::of_rounds(("c", "m", "u"), &[0.0], "b", &[0.0], Better::Less);
+        assert_eq!(no_loss.against.unwrap().ratio.median, 1.0);
     }
 
     #[test]

@@ -11,22 +11,26 @@ use super::table::rounded;
 /// shows the best of the matching baselines.
 pub type Line = (&'static str, &'static str, &'static str, &'static str);
 
+/// Name of the candidate whose result is shown next to ours, which is then the socket's.
+const XDP: &str = "engine, AF_XDP";
+
 pub const HEADLINES: &[Line] = &[
+    ("flows stored, of 1 million/s", "overload/flows_1m", "stored", "nfcapd"),
+    ("flows stored, of 2 million/s", "overload/flows_2m", "stored", "nfcapd"),
+    ("syslog lost at 50,000/s, disk paused for 1 s", "overload/disk_pause", "lost", "rsyslog"),
+    ("syslog lost at 100,000/s, process paused for 150 ms", "overload/process_pause", "lost", "rsyslog"),
+    ("syslog of a quiet sender stored during a flow flood", "overload/quiet_sender", "stored", "rsyslog"),
     ("flows summed by address, 200,000/s: CPU", "e2e/decode_flow_sums", "CPU", "nfacctd"),
-    ("flows to disk as JSON, 200,000/s: CPU", "e2e/decode_flow_log", "CPU", "nfcapd"),
+    ("flows to disk as compressed JSON, 200,000/s: CPU", "e2e/decode_flow_log", "CPU", "nfcapd"),
     ("syslog parsed and filtered, 100,000/s: CPU", "e2e/decode_syslog", "CPU", "rsyslog"),
     ("statsd, 100,000/s: CPU", "e2e/decode_statsd", "CPU", "statsd"),
     ("syslog to disk, unparsed, 1,000/s: CPU", "e2e/syslog_disk_1k", "CPU", "rsyslog"),
     ("syslog to disk, unparsed, 50,000/s: CPU", "e2e/syslog_disk_50k", "CPU", "rsyslog"),
     ("syslog to disk, unparsed, 50,000/s: memory", "e2e/syslog_disk_50k", "memory", "rsyslog"),
-    ("syslog through AF_XDP, unparsed and discarded, 100,000/s: CPU", "e2e/syslog_100k", "CPU", "rsyslog"),
     ("syslog flood through AF_XDP, unparsed and discarded: CPU", "e2e/syslog_flood", "CPU", "rsyslog"),
-    ("UDP flood through AF_XDP, one event per datagram: CPU", "e2e/xdp_1ev", "CPU", "socket loop"),
     ("TCP, one connection, without acks or subscribers", "e2e/tcp_1conn", "throughput", "NATS"),
-    ("TCP, ten subscribers", "e2e/fan_10", "throughput", "NATS"),
     ("event log, 64-byte events, synced every 5 ms", "e2e/log_64b", "throughput", "disk loop"),
     ("Rust client, default window, synced before the ack", "clients/rust_publish_logged", "throughput", "async-nats"),
-    ("median latency to the handler with `busy_spin`, 100,000/s", "e2e/latency_100k", "p50", "recv loop"),
 ];
 
 pub const CLUSTER: &[Line] = &[
@@ -58,12 +62,14 @@ pub fn render(lines: &[Line], results: &Results) -> String {
     let (mut runs, mut versions) = (BTreeSet::new(), BTreeSet::new());
     for (label, case, metric, baselines) in lines {
         let found = results.find(case).and_then(|case| Some((case, best(case, metric, baselines)?)));
-        let Some((Measurement { setting, notes, .. }, (row, against))) = found else {
+        let Some((measurement @ Measurement { setting, notes, .. }, (row, against))) = found else {
             let _ = writeln!(text, "| {label} | not measured | |");
             continue;
         };
         let (ours, theirs, unit) = (rounded(row.ours.median), rounded(against.theirs.median), &row.unit);
-        let _ = writeln!(text, "| {label} | {ours} {unit} | {theirs} {unit} ({}) |", row.baseline);
+        let xdp = best(measurement, metric, XDP).map(|(_, xdp)| format!(" (AF_XDP: {})", rounded(xdp.theirs.median)));
+        let xdp = xdp.unwrap_or_default();
+        let _ = writeln!(text, "| {label} | {ours} {unit}{xdp} | {theirs} {unit} ({}) |", row.baseline);
         runs.insert(format!("{} ({})", setting.date, setting.machine));
         versions.extend(notes.versions.iter().cloned());
     }
@@ -89,12 +95,12 @@ mod tests {
     #[test]
     fn a_summary_quotes_the_best_configuration_of_the_baseline() {
         let baselines: [(&str, &[f64]); 4] =
-            [("peer", &[9.0]), ("peer, tuned", &[3.0]), ("peer, missing", &[]), ("other", &[1.0])];
+            [("peer", &[9.0]), ("peer, tuned", &[3.0]), ("peer, missing", &[]), (XDP, &[1.0])];
         let results = Results(vec![("e2e", vec![measurement("a", "Monday", 4.0, &baselines)])]);
         assert_eq!(
             render(&[("A", "e2e/a", "CPU", "peer"), ("B", "e2e/b", "CPU", "peer")], &results),
             "| measurement | EventStreamCore | baseline |\n|---|---|---|\n\
-             | A | 4.00 ns | 3.00 ns (peer, tuned) |\n| B | not measured | |\n\n\
+             | A | 4.00 ns (AF_XDP: 1.00) | 3.00 ns (peer, tuned) |\n| B | not measured | |\n\n\
              Measured on Monday (Z80).\nVersions: peer 1.0.\n"
         );
     }
