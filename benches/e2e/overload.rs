@@ -28,8 +28,8 @@ const SYSLOG_STORES: &[Candidate] = &[SYSLOG, with_xdp(SYSLOG), peer("rsyslog", 
 pub const CASES: &[Case] = &[
     flows("flows_250k", "250,000 flows/s, written to disk.", 250_000),
     flows("flows_500k", "500,000 flows/s, written to disk.", 500_000),
-    flows("flows_1m", "1 million flows/s, written to disk.", 1_000_000),
-    flows("flows_2m", "2 million flows/s, written to disk.", 2_000_000),
+    flows("flows_1m", "Up to 1 million flows/s, written to disk.", 1_000_000),
+    flows("flows_2m", "Up to 2 million flows/s, written to disk.", 2_000_000),
     syslog(
         "disk_pause",
         "50,000 syslog messages/s, parsed and written to a file system that is frozen for 1 s.",

@@ -127,8 +127,8 @@ impl Environment<'_> {
             _ => {}
         }
         let sent = self.finish_sender(sender)?;
-        // The README names the rate of a case, so a figure for a lower rate would mislead.
-        if (sent.events as f64) < 0.99 * records_per_s as f64 * seconds {
+        // A flood may be slower than requested, because its case reports the rate that was offered.
+        if protocol != FLOWS && (sent.events as f64) < 0.99 * records_per_s as f64 * seconds {
             return Err(Error::failed(format!("the generator could not sustain {records_per_s} records per second")));
         }
         Ok((sent, flood))

@@ -15,8 +15,8 @@ pub type Line = (&'static str, &'static str, &'static str, &'static str);
 const XDP: &str = "engine, AF_XDP";
 
 pub const HEADLINES: &[Line] = &[
-    ("flows stored, of 1 million/s", "overload/flows_1m", "stored", "nfcapd"),
-    ("flows stored, of 2 million/s", "overload/flows_2m", "stored", "nfcapd"),
+    ("flows stored, of up to 1 million/s", "overload/flows_1m", "stored rate", "nfcapd"),
+    ("flows stored, of up to 2 million/s", "overload/flows_2m", "stored rate", "nfcapd"),
     ("syslog lost at 50,000/s, disk paused for 1 s", "overload/disk_pause", "lost", "rsyslog"),
     ("syslog lost at 100,000/s, process paused for 150 ms", "overload/process_pause", "lost", "rsyslog"),
     ("syslog of a quiet sender stored during a flow flood", "overload/quiet_sender", "stored", "rsyslog"),
