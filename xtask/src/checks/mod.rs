@@ -29,7 +29,7 @@ pub struct Verify {
     /// Run only this step.
     #[arg(value_parser = clap::builder::PossibleValuesParser::new(steps::VERIFY.iter().chain(steps::FULL).map(|step| step.name)))]
     step: Option<String>,
-    /// Simulate ten times as many clusters, boot every kernel, fuzz the gateway's OpenAPI description, and add `embedding`.
+    /// Run the long form of each step, and add `ebpf`, `overload`, `restarts` and `embedding`.
     #[arg(long)]
     full: bool,
 }

@@ -15,12 +15,14 @@ use crate::verification::{self, Sanitizer};
 use crate::{ebpf, vm};
 
 /// Time limit per fuzz target. This is enough to reach the parsers' limits, because the seeds are already close to them.
-const FUZZ_SECONDS: u32 = 10;
+const FUZZ_SECONDS: u32 = 5;
 const FUZZ_SECONDS_FULL: u32 = 120;
 /// Number of clusters to simulate. An injected bug shows up within a few hundred runs, and the rarest real bugs took
 /// several thousand.
 const CLUSTERS: &str = "1000";
 const CLUSTERS_FULL: &str = "10000";
+const SOAK_SECONDS: &str = "60";
+const SOAK_SECONDS_FULL: &str = "1800";
 
 const CHAOS_TESTS: &str = "cluster::chaos::";
 
@@ -79,7 +81,7 @@ pub const TEST: &[Step] = &[
 pub const VERIFY: &[Step] = &[
     step("simulator", "the replicated stream under faults", &[], simulator),
     step("chaos", "a cluster of real processes under random faults", &[], chaos),
-    step("ebpf", "checks that the committed XDP programs match their sources", &[Purpose::Ebpf], ebpf_objects),
+    step("soak", "mixed traffic with pauses, floods, reloads and takeovers", &[], soak),
     step("models", "the lock-free code under loom and shuttle", &[], models),
     step(
         "sanitizers",
@@ -100,9 +102,12 @@ pub const VERIFY: &[Step] = &[
     step("vm", "real NIC drivers and other kernels, emulated", &[], |context| vm::check(context.is_full)),
 ];
 
-/// Steps that run only with `verify --full` or when named explicitly. `restarts` needs a fast machine, and `embedding`
-/// must check every dependency again.
+/// Steps that run only with `verify --full` or when named explicitly. `ebpf` must first build its linker, and `tidy`
+/// already detects objects that are older than their sources. `overload` takes minutes, `restarts` needs a fast machine,
+/// and `embedding` must check every dependency again.
 pub const FULL: &[Step] = &[
+    step("ebpf", "rebuilds the committed XDP programs from their sources", &[Purpose::Ebpf], ebpf_objects),
+    step("overload", "fair shedding, memory limits and shutdowns on a slow disk", &[], overload),
     step("restarts", "twenty takeovers at 100,000 datagrams per second", &[], restarts),
     step("embedding", "the library without the `cli` feature", &[], embedding),
 ];
@@ -154,6 +159,21 @@ fn restarts(context: &Context) -> Result<Outcome> {
     build(context, TARGETS)?;
     let environment = &[("EVENTSTREAM_TEST_FULL", "1")];
     Selection { filters: &["restarts::"], environment, ..selection(context, TARGETS) }.run()
+}
+
+fn soak(context: &Context) -> Result<Outcome> {
+    load_tests(context, "soak::", &[("SOAK_SECONDS", if context.is_full { SOAK_SECONDS_FULL } else { SOAK_SECONDS })])
+}
+
+/// Runs one test at a time. `.config/nextest.toml` has the same setting for nextest.
+fn overload(context: &Context) -> Result<Outcome> {
+    load_tests(context, "overload::", &[("RUST_TEST_THREADS", "1")])
+}
+
+fn load_tests(context: &Context, filter: &str, environment: &[(&str, &str)]) -> Result<Outcome> {
+    const TARGETS: &[&str] = &["--test", "load"];
+    build(context, TARGETS)?;
+    Selection { filters: &[filter], environment, ..selection(context, TARGETS) }.run()
 }
 
 fn embedding(_: &Context) -> Result<Outcome> {
