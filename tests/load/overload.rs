@@ -150,9 +150,10 @@ fn quiet_senders_are_stored(path: Path, flood: (&str, Content), sources: std::op
     let (quiet_exposed, flood_exposed) = (quiet.records - quiet_before.records, flood.records - flood_before.records);
     let outcome = format!(
         "offered {offered} B/s; shedding began after {:.1?}; of the records sent since then, {missing} of \
-         {quiet_exposed} quiet ones are missing, and {} of {flood_exposed} were shed; named {named:?}; {}",
+         {quiet_exposed} quiet ones are missing, and {} of {flood_exposed} were shed; named {:?}; {}",
         began - throttled,
         shed(&report),
+        named.iter().take(3).collect::<Vec<_>>(),
         summary(&report)
     );
     println!("{outcome}");
