@@ -15,7 +15,6 @@ use eventstream::frame::{FLAG_ACK, FrameHeader, Priority, encode};
 use eventstream::memory::data_path_allocations;
 use eventstream::metrics::Report;
 use eventstream::worker::Outcome;
-use eventstream_support::NO_SHEDDING;
 use eventstream_support::testbed::{Options, Testbed};
 use eventstream_tests::acks::Reader;
 use eventstream_tests::data_directory::DataDir;
@@ -38,10 +37,10 @@ fn allocations() -> u64 {
     data_path_allocations().expect("the counting allocator")
 }
 
-/// Returns a base configuration with ephemeral ports and load shedding disabled.
+/// Returns a base configuration with ephemeral ports.
 fn base() -> String {
     const LISTEN: &str = "listen: {udp_address: 0.0.0.0, udp_port: 0, tcp_address: 127.0.0.1, tcp_port: 0}";
-    format!("{LISTEN}\nadmin: {{enabled: false}}\ncontrol: {{{NO_SHEDDING}}}\n")
+    format!("{LISTEN}\nadmin: {{enabled: false}}\n")
 }
 
 /// Batch window settings for unconfigured topics. The memory limit is low, so that some windows close because they

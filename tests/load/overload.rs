@@ -69,7 +69,7 @@ impl Rig {
              - {{name: other, udp_port: {}, decode: syslog, topic: events}}\n",
             self.flooded_port, self.other_port
         );
-        let setup = Setup::default().with_shedding().config(&self.disk.storage()).config(&inputs);
+        let setup = Setup::default().config(&self.disk.storage()).config(&inputs);
         self.link.iter().fold(setup, |setup, (link, _)| setup.interface(&link.iface))
     }
 

@@ -36,7 +36,6 @@ pub struct Setup {
     config: String,
     is_quiet: bool,
     has_http: bool,
-    has_shedding: bool,
 }
 
 /// A running engine.
@@ -73,8 +72,8 @@ impl Default for Setup {
             admin: String::new(),
             config: String::new(),
             is_quiet: true,
-            has_http: false,
-            has_shedding: false,
+            // `cargo xtask bench` sets this variable. Benchmarks keep the default, which is to serve HTTP.
+            has_http: std::env::var_os("EVENTSTREAM_BENCH_EFFORT").is_some(),
         }
     }
 }
@@ -166,12 +165,6 @@ impl Setup {
         self
     }
 
-    /// Keeps the default thresholds for load shedding, which are otherwise turned off.
-    pub fn with_shedding(mut self) -> Self {
-        self.has_shedding = true;
-        self
-    }
-
     /// Starts the engine and waits until it is listening. The calling thread must outlive the engine.
     pub fn start(&self) -> Engine {
         self.launch().ready()
@@ -180,14 +173,12 @@ impl Setup {
     /// Starts the engine without waiting, so that a test can kill it during startup.
     pub fn launch(&self) -> Engine {
         let dir = TempDir::new().expect("a temporary directory");
-        // Without thresholds, a busy machine cannot change the overload state. Other settings keep their defaults.
         let socket = self.socket.clone().unwrap_or_else(|| dir.path().join("control.sock"));
         let config = format!(
-            "admin: {{enabled: {}, port: 0{}}}\ncontrol: {{socket: {}, {}}}\n",
+            "admin: {{enabled: {}, port: 0{}}}\ncontrol: {{socket: {}}}\n",
             self.has_http,
             self.admin,
-            socket.display(),
-            if self.has_shedding { "" } else { eventstream_support::NO_SHEDDING }
+            socket.display()
         );
         let listen = format!("listen: {{udp_port: {}, tcp_port: {}{}}}\n", self.udp_port, self.tcp_port, self.listen);
         let xdp = if self.interface.is_some() && !self.config.contains("xdp:") { SMALL_UMEMS } else { "" };

@@ -1,14 +1,13 @@
 //! Configurations for in-process engines.
 
 use eventstream::config::Config;
-use eventstream_support::NO_SHEDDING;
 
-/// Returns a configuration with ephemeral loopback ports and load shedding disabled, plus the sections in `more`.
+/// Returns a configuration with ephemeral loopback ports, plus the sections in `more`.
 pub fn config(more: &str) -> Config {
     const LOCAL: &str = "listen: {udp_address: 127.0.0.1, udp_port: 0, tcp_address: 127.0.0.1, tcp_port: 0}
 admin: {enabled: false}
 ";
-    parse(&format!("{LOCAL}control: {{{NO_SHEDDING}}}\n{more}\n"))
+    parse(&format!("{LOCAL}{more}\n"))
 }
 
 pub fn parse(text: &str) -> Config {

@@ -183,7 +183,7 @@ fn steady_topic(route: &Route, input: usize) -> String {
 impl<'a> Soak<'a> {
     fn start(disk: &'a Disk, route: &'a Route) -> Self {
         let ports = free_ports();
-        let setup = Setup::default().with_shedding().taking_over(&disk.control_socket());
+        let setup = Setup::default().taking_over(&disk.control_socket());
         let setup = setup.config(&config(disk, ports, false));
         let engine = setup.start();
         let traffic = [

@@ -28,11 +28,6 @@ pub const TCP_PORT: u16 = 8081;
 /// rebuilt.
 pub const PROGRAMS_VARIABLE: &str = "EVENTSTREAM_TEST_PROGRAMS";
 
-/// Thresholds for the `control` section that turn load shedding off, however busy the machine is.
-pub const NO_SHEDDING: &str = "dropping: {queue_depth_percent: off, pool_used_percent: off, worker_latency_ms: off, \
-    loss_per_million: off}, emergency: {queue_depth_percent: off, pool_used_percent: off, worker_latency_ms: off, \
-    loss_per_million: off}";
-
 /// Prefix of the line that a test prints when it cannot run on this machine.
 pub const SKIPPED: &str = "SKIPPED: ";
 

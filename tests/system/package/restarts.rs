@@ -55,8 +55,7 @@ impl Host {
     /// Starts the service with an empty data directory and the packaged configuration plus `more`, and starts a sender.
     fn start(&self, packaged: &str, more: &str) -> Sender {
         let _ = fs::remove_dir_all(self.root.path(DATA));
-        let control = format!("control: {{{}}}\n", eventstream_support::NO_SHEDDING);
-        fs::write(self.root.path(CONFIGURATION), [packaged, &control, more].concat()).unwrap();
+        fs::write(self.root.path(CONFIGURATION), [packaged, more].concat()).unwrap();
         self.systemctl("start");
         let sockets = self.link.in_namespace(numbered::sockets).unwrap();
         Sender::start(sockets, (self.link.engine_ip, UDP_PORT).into(), restart_load().1)
