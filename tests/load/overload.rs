@@ -27,6 +27,7 @@ const SYSLOG: (&str, Content) = ("syslog", Content::LongSyslog(1_000));
 const FLOWS: (&str, Content) = ("flow", Content::Netflow5(3));
 /// Datagrams per second of all quiet senders together.
 const QUIET_RATE: u64 = 1_000;
+const SHEDDING_BEGINS: Duration = Duration::from_secs(60);
 /// Time for which the engine is observed while it sheds. It covers two syncs of the log's whole buffer.
 const SHEDDING: Duration = Duration::from_secs(8);
 /// Datagrams per second of a burst of full flow datagrams: 112,000 flows.
@@ -128,10 +129,11 @@ fn quiet_senders_are_stored(path: Path, flood: (&str, Content), sources: std::op
     let offered = record_bytes * (records_per_s(flood.sent(), FLOOD_RATE) + records_per_s(quiet.sent(), QUIET_RATE));
     cgroup.throttle(&rig.disk, Some(offered / 2)).unwrap();
     let throttled = Instant::now();
-    eventually(|| {
-        let report = engine.status();
-        if shed(&report) > 0 { Ok(()) } else { Err(format!("nothing is shed: {}", summary(&report))) }
-    });
+    // The log's buffers and the backlog absorb the excess for about half a minute.
+    while shed(&engine.status()) == 0 {
+        assert!(throttled.elapsed() < SHEDDING_BEGINS, "nothing is shed: {}", summary(&engine.status()));
+        std::thread::sleep(Duration::from_millis(100));
+    }
 
     let (began, quiet_before, flood_before) = (Instant::now(), quiet.sent(), flood.sent());
     let mut named = std::collections::BTreeSet::new();

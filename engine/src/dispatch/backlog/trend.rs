@@ -5,8 +5,10 @@
 
 use crate::runtime::clock::Nanos;
 
-/// Minimum length of an interval.
+/// Limits for the minimum length of an interval. Between them, it is the longest wait in the previous interval, so that
+/// one slow batch is not divided into several fast intervals.
 const INTERVAL_NS: Nanos = 500_000_000;
+const INTERVAL_MAX_NS: Nanos = 5_000_000_000;
 /// Maximum time that one interval counts for, so that a single stall is not mistaken for lasting growth.
 const STEP_MAX_NS: Nanos = 1_000_000_000;
 /// Length of each of the periods over which the arrival rate is measured.
@@ -35,6 +37,9 @@ pub(super) struct Trend {
     was_empty: bool,
     /// The time and the two totals at the start of the current interval.
     interval: (Nanos, u64, u64),
+    /// The longest time without progress in the current interval, and in the previous one.
+    wait_ns: Nanos,
+    previous_wait_ns: Nanos,
     /// The time and `offered_bytes` at the start of the current period.
     period: (Nanos, u64),
     served_at_tick: u64,
@@ -63,8 +68,8 @@ impl Trend {
             self.period = (now, self.offered_bytes);
         }
         if std::mem::replace(&mut self.served_at_tick, self.served_bytes) != self.served_bytes {
-            self.served_ns = now;
-            if now >= self.interval.0 + INTERVAL_NS.min(self.burst_ns) {
+            self.wait_ns = self.wait_ns.max(now - std::mem::replace(&mut self.served_ns, now));
+            if now >= self.interval.0 + self.previous_wait_ns.clamp(INTERVAL_NS, INTERVAL_MAX_NS).min(self.burst_ns) {
                 self.close_interval(now);
             }
         }
@@ -76,6 +81,7 @@ impl Trend {
         let (start_ns, offered, served) =
             std::mem::replace(&mut self.interval, (now, self.offered_bytes, self.served_bytes));
         let (offered, served, duration_ns) = (self.offered_bytes - offered, self.served_bytes - served, now - start_ns);
+        self.previous_wait_ns = std::mem::take(&mut self.wait_ns);
         let step_ns = duration_ns.min(STEP_MAX_NS);
         self.growth_ns = if std::mem::take(&mut self.was_empty) & !std::mem::take(&mut self.has_shed) {
             0
@@ -129,5 +135,7 @@ mod tests {
     fn an_overload_stands_even_if_each_sync_takes_seconds() {
         let (first, last) = standing(|_| 200, |ms| if ms % 3_000 == 0 { 30_000 } else { 0 }).unwrap();
         assert!(first <= 15_000 && last > 59_000, "{first} {last}");
+        let (first, last) = standing(|_| 200, |ms| if ms % 4_000 < 1_200 { 330 } else { 0 }).unwrap();
+        assert!(first <= 30_000 && last > 59_000, "with batches that take a second to accept: {first} {last}");
     }
 }
