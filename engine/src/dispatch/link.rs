@@ -11,6 +11,7 @@ use crate::queue::picks::Picks;
 use crate::queue::spsc;
 use crate::runtime::clock::Nanos;
 use crate::runtime::waker::Waker;
+use crate::storage::FeedProgress;
 use crate::trace::Marker;
 
 /// Maximum time that a single refresh adds to a worker's stall timers.
@@ -75,6 +76,11 @@ pub struct Link {
     refreshed_ns: Nanos,
     /// Selects the events to trace.
     marker: Option<Box<Marker>>,
+    /// The worker's feed to the event log, if its class is logged.
+    feed: Option<Arc<FeedProgress>>,
+    /// A ring sequence number, and the number of frames that the feed had received when it was consumed.
+    checkpoint: (u64, u64),
+    completed: u64,
 }
 
 impl Link {
@@ -89,12 +95,19 @@ impl Link {
             idle_ns: 0,
             refreshed_ns: 0,
             marker: None,
+            feed: None,
+            checkpoint: (0, 0),
+            completed: 0,
             spec,
         }
     }
 
     pub(crate) fn with_marker(self, marker: Option<Marker>) -> Self {
         Self { marker: marker.map(Box::new), ..self }
+    }
+
+    pub(crate) fn with_feed(self, feed: Option<Arc<FeedProgress>>) -> Self {
+        Self { feed, ..self }
     }
 
     pub fn class(&self) -> Class {
@@ -198,6 +211,18 @@ impl Link {
 
     pub fn consumed(&self) -> u64 {
         self.last_consumed
+    }
+
+    /// Returns the sequence number up to which events have been consumed and logged, as of the last
+    /// [`poll_feed`](Self::poll_feed).
+    pub(super) fn completed(&self) -> u64 {
+        if self.feed.is_some() { self.completed } else { self.last_consumed }
+    }
+
+    pub(super) fn poll_feed(&mut self) {
+        if let Some(feed) = self.feed.as_ref().filter(|feed| feed.settled() >= self.checkpoint.1) {
+            self.completed = std::mem::replace(&mut self.checkpoint, (self.last_consumed, feed.appended())).0;
+        }
     }
 
     /// Publishes the pushed events, wakes the worker, and returns the number of events published.

@@ -274,6 +274,8 @@ pub struct TopicTableCell {
 struct ControlState {
     parser: Parser,
     numbers: HashMap<String, u32>,
+    /// The entries of the current table.
+    entries: Vec<TopicEntry>,
     /// Every table that a dispatcher may still be using. Keeping a reference here ensures that tables are freed on the
     /// control thread.
     snapshots: Vec<Arc<TopicTable>>,
@@ -289,7 +291,7 @@ impl TopicTableCell {
         let (mut numbers, windows) = (HashMap::new(), WindowProfiles::default());
         let assigned = windows.assign(wanted(unnamed_window, entries));
         let table = Arc::new(TopicTable::build(entries, &parser, &mut numbers, &assigned));
-        let control = ControlState { parser, numbers, snapshots: vec![table.clone()] };
+        let control = ControlState { parser, numbers, entries: entries.to_vec(), snapshots: vec![table.clone()] };
         Arc::new(Self {
             version: AtomicU64::new(0),
             windows: Arc::new(windows),
@@ -303,7 +305,12 @@ impl TopicTableCell {
     /// Replaces the table and returns its number of topics. Only the control plane may call this.
     pub fn publish(&self, entries: &[TopicEntry]) -> usize {
         let mut control = self.control.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let ControlState { parser, numbers, snapshots } = &mut *control;
+        let ControlState { parser, numbers, entries: current, snapshots } = &mut *control;
+        // Switching tables waits for the queued events, and would delay the next real change.
+        if current == entries {
+            return self.current.load().len();
+        }
+        *current = entries.to_vec();
         let assigned = self.windows.assign(wanted(self.unnamed_window, entries));
         let table = Arc::new(TopicTable::build(entries, parser, numbers, &assigned));
         let count = table.len();

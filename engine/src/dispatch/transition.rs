@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::dispatcher::Router;
+use super::link::Link;
 use super::routes::Destination;
 use super::topic_table::TopicTable;
 use crate::memory::Event;
@@ -37,6 +38,7 @@ impl Router {
 
     #[cold]
     pub(super) fn end_transition(&mut self) {
+        self.links.iter_mut().for_each(Link::poll_feed);
         let is_done = |(index, link)| {
             self.has_ended(index) && self.backlog.as_ref().is_none_or(|backlog| !backlog.holds_moved(index, link))
         };

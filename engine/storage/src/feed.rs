@@ -12,6 +12,7 @@
 //!   batch that no client waits for, which may [linger](LogProducer::with_linger).
 
 mod linger;
+mod progress;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,6 +24,7 @@ use eventstream_core::runtime::waker::Waker;
 
 use self::linger::Linger;
 pub use self::linger::LingerDeadline;
+pub use self::progress::FeedProgress;
 use super::format::{self, Prefix, RecordView, event_bytes};
 use super::replay::REPLAYED_MAX;
 
@@ -141,6 +143,7 @@ pub struct LogProducer {
     /// Maximum record size, in bytes.
     largest: usize,
     waits: Arc<AtomicBool>,
+    progress: Arc<FeedProgress>,
     /// Wakes the log writer's runner.
     waker: Option<Waker>,
     linger: Linger,
@@ -196,6 +199,7 @@ pub fn feed(
         outstanding: 0,
         largest: event_bytes(frame_bytes_max),
         waits: Arc::default(),
+        progress: Arc::default(),
         waker: writer,
         linger: Linger::default(),
         polls: polls.clone(),
@@ -210,6 +214,10 @@ impl LogProducer {
         self.waits.clone()
     }
 
+    pub fn progress(&self) -> Arc<FeedProgress> {
+        self.progress.clone()
+    }
+
     fn refill(&mut self) {
         if self.spare.is_none() {
             self.spare = self.empty.take();
@@ -222,8 +230,11 @@ impl LogProducer {
         let mut lengths = lengths.peekable();
         let there = lengths.peek().is_some();
         let fitting = self.count_fitting(lengths);
-        // Relaxed: it is harmless if the dispatcher sees the change late.
-        self.waits.store(there && fitting == 0, Ordering::Relaxed);
+        // An empty ring says nothing about the worker's other rings.
+        if there {
+            // Relaxed: it is harmless if the dispatcher sees the change late.
+            self.waits.store(fitting == 0, Ordering::Relaxed);
+        }
         fitting
     }
 
@@ -263,6 +274,7 @@ impl LogProducer {
         self.current.replayed.extend(replayed.map(|number| (self.current.bytes.len(), number)));
         format::encode_unplaced(&mut self.current.bytes, self.class, body);
         self.outstanding += 1;
+        self.progress.count_appended();
     }
 
     /// Checksums the bodies of all new records. Call this after each burst, while the data is still in the L1 cache.
@@ -303,6 +315,7 @@ impl LogProducer {
     pub fn take_settled(&mut self) -> Option<Settled> {
         let settled = self.settled.take()?;
         self.outstanding -= settled.count as usize;
+        self.progress.count_settled(settled.count);
         Some(settled)
     }
 
@@ -391,6 +404,8 @@ mod tests {
             sender.publish();
         }
         assert!(handed >= 2 * (BATCHES as i32 - 1) && !sender.has_room(), "{handed}");
+        sender.fits(std::iter::empty());
+        assert!(sender.waits().load(Ordering::Relaxed), "the worker waits, even if its other ring is empty");
         let before = taken(&mut inlet).len();
         sender.publish();
         assert_eq!((before + taken(&mut inlet).len()) as i32, handed);

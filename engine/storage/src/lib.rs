@@ -53,7 +53,8 @@ pub use consumer_letters::{
 pub use dead_letter::{DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, Refusing, Sent, ShedBudget};
 pub use error::StorageError;
 pub use feed::{
-    BATCHES, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX, Settled, feed, feed_bytes,
+    BATCHES, FeedProgress, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX, Settled, feed,
+    feed_bytes,
 };
 pub use letter_agent::{LetterAgent, LetterAgentSpec, letter_buffer_bytes, letter_bytes};
 pub use letter_control::{HeldFor, LetterCommands, LetterControl, letter_control};

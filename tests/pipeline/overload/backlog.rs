@@ -70,9 +70,9 @@ fn a_stall_loses_nothing_and_holds_up_neither_the_source_nor_other_classes() {
 }
 
 #[test]
-fn a_waiting_event_keeps_its_arrival_time() {
+fn a_trickle_keeps_its_arrival_times_and_wastes_no_memory() {
     let arrivals = Arc::new(Mutex::new(Vec::new()));
-    let mut pipeline = Pipeline::new(&with_backlog(64), |_, _| {
+    let mut pipeline = Pipeline::new(&with_backlog(8), |_, _| {
         let arrivals = arrivals.clone();
         FnHandler::new(move |event, _| {
             arrivals.lock().unwrap().push(event.arrival_ns());
@@ -80,7 +80,7 @@ fn a_waiting_event_keeps_its_arrival_time() {
         })
     });
     let mut sent = Vec::new();
-    for _ in 0..50 {
+    for _ in 0..100 {
         pipeline.advance(1_300 * MS);
         sent.push(pipeline.now());
         send(&mut pipeline, Priority::Batch, 1);
@@ -142,6 +142,28 @@ fn a_full_backlog_keeps_its_reserve_for_quiet_senders_and_higher_priorities() {
     assert!(flooded * 150 > 512 * BACKLOG_SLOT_BYTES as u64 / 2, "{flooded}");
     assert_eq!((ledger.events.processed.batch - flooded, ledger.events.processed.transactional), (200, 200));
     assert_eq!(ledger.events.dead_lettered["shed_dropping"], 200 * 200 - flooded);
+}
+
+#[test]
+fn a_backlog_that_one_worker_has_filled_does_not_make_another_lose_events() {
+    let (mut pipeline, _) = watched(&with_backlog(64));
+    for step in 0..2000 {
+        send_from(&mut pipeline, step as u8, Priority::Batch, 10);
+        pipeline.advance(100 * MS);
+        settle_without(&mut pipeline, &["batch-0"]);
+    }
+    assert!(shed(&pipeline) > 0);
+    // The burst is too large for the rest of the backlog.
+    send_from(&mut pipeline, 1, Priority::High, 2000);
+    settle_without(&mut pipeline, &["batch-0", "realtime-0"]);
+    settle_without(&mut pipeline, &["batch-0"]);
+    let before = pipeline.ledger().events.processed.realtime;
+    for _ in 0..100 {
+        send_from(&mut pipeline, 1, Priority::High, 10);
+        pipeline.advance(100 * MS);
+        settle_without(&mut pipeline, &["batch-0"]);
+    }
+    assert_eq!(pipeline.finish().events.processed.realtime - before, 1000);
 }
 
 #[test]

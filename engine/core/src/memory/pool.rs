@@ -424,6 +424,18 @@ impl FramePool {
         self.shared.states[open.index as usize].references.load(Ordering::Relaxed) == 1
     }
 
+    /// Changes the timestamp of an open slot. Returns `false` if the slot has events in flight, which depend on it.
+    pub fn set_arrival_ns(&mut self, open: &OpenSlot, arrival_ns: Nanos) -> bool {
+        self.check(open.pool);
+        let state = &self.shared.states[open.index as usize];
+        // Acquire: pairs with the release of the slot's events, after which their holders no longer read the timestamp.
+        let is_idle = state.references.load(Ordering::Acquire) == 1;
+        if is_idle {
+            state.stamp(arrival_ns, state.origin());
+        }
+        is_idle
+    }
+
     /// Returns whether the slot is open or has events in flight. The result is meaningless while the owner holds the
     /// slot's token.
     #[inline]

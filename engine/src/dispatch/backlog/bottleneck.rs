@@ -18,6 +18,8 @@ const SHARED_FRACTION: f64 = 0.9;
 /// In a stall, the shares are small enough for the free memory to last this many seconds. They shrink as it fills, so
 /// the quietest senders are admitted longest.
 const RESERVE_S: f64 = 4.0;
+/// A queue leaves this fraction of its size free, for higher priorities and for other bottlenecks.
+const SPARED_DIVISOR: u64 = 32;
 /// Time for which a bottleneck is still watched after its queues have emptied. A slow disk empties them at each sync.
 const WATCH_NS: Nanos = 2_000_000_000;
 
@@ -62,9 +64,13 @@ impl Bottleneck {
         }
     }
 
-    /// Returns the last time at which the bottleneck completed work.
-    pub fn served_ns(&self) -> Nanos {
-        self.trend.served_ns
+    pub fn has_stopped(&self, now: Nanos) -> bool {
+        self.trend.has_stopped(now)
+    }
+
+    #[inline]
+    pub fn is_standing(&self) -> bool {
+        self.trend.is_standing
     }
 
     /// Records an event. Returns its sender, and whether to keep it given the backlog's `free_bytes`.
@@ -74,9 +80,12 @@ impl Bottleneck {
         let sender = self.shares.offer(origin, bytes);
         let level = self.level_from(origin.priority);
         let standing_bytes = (self.trend.capacity * STANDING_S) as u64;
-        let is_full = level >= 3 * free_bytes;
+        let is_full = level > 3 * free_bytes;
         if !(is_full || self.trend.is_standing && level > standing_bytes) {
             return (sender, true);
+        }
+        if level / SPARED_DIVISOR >= free_bytes {
+            return (sender, false);
         }
         if self.division_bytes == 0 {
             self.divide(free_bytes);
@@ -107,7 +116,8 @@ impl Bottleneck {
         let (served, reserve) = if self.trend.is_standing && self.level_from(Priority::Batch) < 3 * free_bytes {
             (self.trend.capacity * WINDOW_S, 0.0)
         } else {
-            (self.shares.served_bytes(), free_bytes as f64 * WINDOW_S / RESERVE_S)
+            let spared_bytes = self.level_from(Priority::Batch) / SPARED_DIVISOR;
+            (self.shares.served_bytes(), free_bytes.saturating_sub(spared_bytes) as f64 * WINDOW_S / RESERVE_S)
         };
         let allowance = (served * SHARED_FRACTION).max(reserve).max(1.0);
         self.shares.divide(allowance);

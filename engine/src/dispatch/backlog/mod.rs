@@ -160,6 +160,15 @@ impl Backlog {
         (self.spec.pool.free() * self.spec.pool.slot_bytes()) as u64
     }
 
+    /// Returns whether a new event may skip its queue. While the queue is standing, it extends into the worker's ring.
+    /// Otherwise, the spill pool would absorb the excess for a while, and the overload would seem to have ended.
+    #[inline]
+    fn may_bypass(&mut self, queue: usize, link_index: u32, link: &Link) -> bool {
+        self.queues[queue].len == 0
+            && !self.yields_to_critical(queue)
+            && !(self.bottleneck(link_index).is_standing() && link.pins(self.spec.pool.index()) > 0)
+    }
+
     /// Copies an event to a queue. Returns `false` if the backlog is full.
     #[inline]
     fn push(&mut self, queue: usize, frames: &Frames, event: &Event, target: Target, now: Nanos) -> bool {
@@ -171,8 +180,8 @@ impl Backlog {
         self.len += 1;
         self.key_counts[usize::from(target.key)] += queue as u32 % 2;
         self.links[target.previous_link as usize].moved_count += u64::from(target.has_moved());
-        self.links[target.to.link as usize].levels[priority] += bytes;
-        let bottleneck = self.bottleneck(target.to.link);
+        self.links[target.previous_link as usize].levels[priority] += bytes;
+        let bottleneck = self.bottleneck(target.previous_link);
         bottleneck.levels[priority] += bytes;
         bottleneck.watch(now);
         true
@@ -186,8 +195,8 @@ impl Backlog {
         self.len -= 1;
         self.key_counts[usize::from(target.key)] -= queue as u32 % 2;
         self.links[target.previous_link as usize].moved_count -= u64::from(target.has_moved());
-        self.links[target.to.link as usize].levels[priority] -= bytes;
-        self.bottleneck(target.to.link).levels[priority] -= bytes;
+        self.links[target.previous_link as usize].levels[priority] -= bytes;
+        self.bottleneck(target.previous_link).levels[priority] -= bytes;
         Some(event)
     }
 
@@ -199,7 +208,7 @@ impl Backlog {
 
     /// Returns whether a link has yet to complete datagram events that were routed with the previous topic table.
     fn has_outdated(&self, index: usize, link: &Link) -> bool {
-        link.consumed() < self.links[index].barrier
+        link.completed() < self.links[index].barrier
             || self.queues[2 * index..][..2].iter().any(|queue| queue.outdated > 0)
     }
 

@@ -10,9 +10,9 @@ use crate::frame::Shape;
 use crate::memory::{BYTES_BEFORE_COPY, Event, FramePool, Frames, OpenSlot, Peer, Route};
 use crate::runtime::clock::Nanos;
 
-/// A record's header has six 32-bit words.
-const HEADER_BYTES: usize = 24;
-/// How long before its first event a slot's timestamp lies. Events from different sources are not sorted by arrival.
+/// A record's header has seven 32-bit words.
+const HEADER_BYTES: usize = 28;
+/// How long before an event a slot's timestamp is set. Events from different sources are not sorted by arrival.
 const EARLIER_NS: Nanos = 500_000_000;
 
 /// Returns the memory that an event uses while it waits.
@@ -38,6 +38,13 @@ impl Target {
     }
 }
 
+struct Header {
+    length: u32,
+    route: Route,
+    arrival_ns: Nanos,
+    target: Target,
+}
+
 struct Chunk {
     slot: OpenSlot,
     /// Position after the last record.
@@ -60,11 +67,7 @@ impl Queue {
     #[inline]
     pub fn push(&mut self, pool: &mut FramePool, frames: &Frames, event: &Event, target: Target) -> bool {
         let (bytes, arrival_ns) = (record_bytes(event) as usize, frames.arrival_ns(event));
-        let delta_ns = |pool: &FramePool, chunk: &Chunk| {
-            arrival_ns.checked_sub(pool.arrival_ns(&chunk.slot)).and_then(|delta| u32::try_from(delta).ok())
-        };
-        let fits = |chunk: &Chunk| chunk.end + bytes <= pool.slot_bytes() && delta_ns(pool, chunk).is_some();
-        if !self.chunks.back().is_some_and(fits) {
+        if self.chunks.back().is_none_or(|chunk| chunk.end + bytes > pool.slot_bytes()) {
             let Some(slot) = (bytes <= pool.slot_bytes()).then(|| pool.acquire()).flatten() else { return false };
             let slot = pool.open(slot, arrival_ns.saturating_sub(EARLIER_NS), Peer::NONE);
             self.chunks.push_back(Chunk { slot, end: 0 });
@@ -74,7 +77,8 @@ impl Queue {
             event.length(),
             event.shape().bits(),
             event.connection(),
-            delta_ns(pool, chunk).unwrap_or(0),
+            (arrival_ns >> 32) as u32,
+            arrival_ns as u32,
             target.to.word,
             u32::from(target.key) << 16 | target.to.link << 8 | target.previous_link,
         ];
@@ -87,33 +91,46 @@ impl Queue {
         true
     }
 
-    /// Returns the oldest record's length, route and target.
+    /// Returns the oldest record's header.
     #[inline]
-    fn header(&mut self, pool: &FramePool) -> Option<(u32, Route, Target)> {
+    fn header(&mut self, pool: &FramePool) -> Option<Header> {
         let words = pool.spare_mut(&mut self.chunks.front_mut()?.slot).as_chunks().0.first_chunk()?;
-        let [length, shape, connection, arrival_delta_ns, word, links] = words.map(u32::from_ne_bytes);
-        let route = Route { shape: Shape::from_bits(shape), topic: word, connection, arrival_delta_ns };
+        let [length, shape, connection, arrival_high, arrival_low, word, links] = words.map(u32::from_ne_bytes);
         let to = Destination { link: links >> 8 & 0xff, word };
-        Some((length, route, Target { to, previous_link: links & 0xff, key: (links >> 16) as u16 }))
+        Some(Header {
+            length,
+            route: Route { shape: Shape::from_bits(shape), topic: word, connection, arrival_delta_ns: 0 },
+            arrival_ns: u64::from(arrival_high) << 32 | u64::from(arrival_low),
+            target: Target { to, previous_link: links & 0xff, key: (links >> 16) as u16 },
+        })
     }
 
     /// Returns the oldest event's target.
     #[inline]
     pub fn target(&mut self, pool: &FramePool) -> Option<Target> {
-        self.header(pool).map(|(_, _, target)| target)
+        self.header(pool).map(|header| header.target)
     }
 
     /// Returns the oldest event's arrival time.
     pub fn arrival_ns(&mut self, pool: &FramePool) -> Option<Nanos> {
-        let (_, route, _) = self.header(pool)?;
-        Some(pool.arrival_ns(&self.chunks.front()?.slot) + u64::from(route.arrival_delta_ns))
+        self.header(pool).map(|header| header.arrival_ns)
+    }
+
+    /// Prepares for the oldest event to keep its arrival time, which it stores as an offset of up to 4 s from its slot's
+    /// timestamp. Returns `None` if the timestamp must change, but earlier events still use it.
+    #[inline]
+    pub fn prepare_pop(&mut self, pool: &mut FramePool) -> Option<()> {
+        let (arrival_ns, slot) = (self.arrival_ns(pool)?, &self.chunks.front()?.slot);
+        let fits = arrival_ns.wrapping_sub(pool.arrival_ns(slot)) <= u32::MAX.into();
+        (fits || pool.set_arrival_ns(slot, arrival_ns.saturating_sub(EARLIER_NS))).then_some(())
     }
 
     /// Removes the oldest event. It keeps its slot until it is released.
     #[inline]
     pub fn pop(&mut self, pool: &mut FramePool) -> Option<Event> {
-        let (length, route, _) = self.header(pool)?;
+        let Header { length, mut route, arrival_ns, .. } = self.header(pool)?;
         let slot = &mut self.chunks.front_mut()?.slot;
+        route.arrival_delta_ns = arrival_ns.saturating_sub(pool.arrival_ns(slot)).try_into().unwrap_or(u32::MAX);
         let prefix_bytes = HEADER_BYTES + BYTES_BEFORE_COPY;
         let offset = (slot.sealed() + prefix_bytes) as u32;
         let event = pool.seal_part(slot, prefix_bytes + length as usize, 1).make(offset, length, route);

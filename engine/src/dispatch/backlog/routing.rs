@@ -16,8 +16,6 @@ use crate::runtime::clock::Nanos;
 /// Number of events by which a queue may shrink in one duty cycle. Catching up any faster would starve an ingest agent
 /// on the same thread, and the kernel would drop packets.
 const CATCH_UP_EVENTS: usize = 128;
-/// Time without progress after which the log no longer competes with dead letters, which have their own disk space.
-const LOG_IDLE_NS: Nanos = 5_000_000_000;
 /// Maximum number of events that one duty cycle discards at the end of a graceful shutdown.
 const DISCARD_EVENTS: usize = 4096;
 
@@ -35,7 +33,8 @@ impl Router {
     /// Forwards, stores or sheds a datagram event whose link is full or [watched](Backlog::watches).
     ///
     /// If the topic has moved away from `previous_link`, the event waits until the earlier ones have completed there.
-    /// Following them instead would delay the move for as long as that link is overloaded.
+    /// Following them instead would delay the move for as long as that link is overloaded. In any case, it is
+    /// `previous_link` whose bottleneck holds the event up.
     #[inline(never)]
     pub(in crate::dispatch) fn admit_or_shed(
         &mut self,
@@ -53,18 +52,18 @@ impl Router {
         let is_exempt = event.shape().has(FLAG_SUMMARY) || is_replay(event.connection());
         let may_wait = is_exempt || backlog.spec.burst_ns > 0 || target.has_moved();
         let (sender, is_kept) = if is_exempt || !may_wait {
-            backlog.bottleneck(link).offer_unshed(bytes);
+            backlog.bottleneck(previous_link).offer_unshed(bytes);
             (None, true)
         } else {
             let (address, input) = (peer.address, self.frames.input(&event));
             let origin = Origin { address, input, priority: event.shape().priority() };
-            let (sender, is_kept) = backlog.bottleneck(link).admit(origin, bytes, free_bytes);
+            let (sender, is_kept) = backlog.bottleneck(previous_link).admit(origin, bytes, free_bytes);
             (Some(sender), is_kept)
         };
         'routed: {
-            if is_kept && backlog.queues[queue].len == 0 && !backlog.yields_to_critical(queue) && !target.has_moved() {
+            if is_kept && !target.has_moved() && backlog.may_bypass(queue, link, &self.links[link as usize]) {
                 let Err(refused) = self.forward(event, to, now) else {
-                    break 'routed backlog.bottleneck(link).serve(bytes);
+                    break 'routed backlog.bottleneck(previous_link).serve(bytes);
                 };
                 event = refused;
             }
@@ -74,8 +73,9 @@ impl Router {
                 self.settled[usize::from(event.pool())] += 1;
                 self.releaser.release(event);
             } else if let Some(sender) = sender {
-                backlog.bottleneck(link).count_shed(sender, now);
-                let competes = backlog.waits_for_log(link) && now < backlog.bottleneck(link).served_ns() + LOG_IDLE_NS;
+                backlog.bottleneck(previous_link).count_shed(sender, now);
+                let competes =
+                    backlog.waits_for_log(previous_link) && !backlog.bottleneck(previous_link).has_stopped(now);
                 self.shed(event, link, competes, now);
             } else {
                 self.overflow(event, link, now);
@@ -84,7 +84,8 @@ impl Router {
         self.backlog = Some(backlog);
     }
 
-    /// Sheds an event. It is lost if writing its dead letter would compete with the event log for the disk.
+    /// Sheds an event. It is lost if writing its dead letter would compete with the event log for the disk. A log that
+    /// has stopped does not compete, and dead letters have their own disk space.
     fn shed(&mut self, event: Event, link: u32, competes_with_log: bool, now: Nanos) {
         let reason = match event.shape().priority() {
             _ if competes_with_log => return self.lose(event, LostReason::ShedOverBudget),
@@ -146,9 +147,10 @@ impl Router {
         if !link.has_room(priority) || link.pins(backlog.spec.pool.index()) > pin_limit {
             return None;
         }
+        backlog.queues[queue].prepare_pop(&mut backlog.spec.pool)?;
         let is_outdated = backlog.queues[queue].outdated > 0;
         let event = backlog.pop(queue, target)?;
-        backlog.bottleneck(to.link).serve(record_bytes(&event));
+        backlog.bottleneck(target.previous_link).serve(record_bytes(&event));
         let slot = self.frames.slot(&event);
         if link.is_new_slot(&slot) {
             link.pin_slot(&slot);
@@ -170,10 +172,12 @@ impl Router {
         for queue in (0..backlog.queues.len()).filter(|_| tenths >= 8) {
             for _ in 0..DISCARD_EVENTS {
                 let Some(target @ Target { to, .. }) = backlog.queues[queue].target(&backlog.spec.pool) else { break };
-                let waits_for_log = backlog.waits_for_log(to.link);
+                let waits_for_log = backlog.waits_for_log(target.previous_link);
                 if !(waits_for_log || tenths >= 9 || self.dead_letters.has_room()) {
                     break;
                 }
+                // An inexact arrival time is better than an event without an outcome.
+                backlog.queues[queue].prepare_pop(&mut backlog.spec.pool);
                 match backlog.pop(queue, target) {
                     Some(event) if waits_for_log => self.lose(event, LostReason::LogDisk),
                     Some(event) => self.overflow(event, to.link, now),

@@ -11,6 +11,8 @@ const INTERVAL_NS: Nanos = 500_000_000;
 const INTERVAL_MAX_NS: Nanos = 5_000_000_000;
 /// Maximum time that one interval counts for, so that a single stall is not mistaken for lasting growth.
 const STEP_MAX_NS: Nanos = 1_000_000_000;
+/// Time without progress, in addition to the usual wait, after which a bottleneck has stopped.
+const STOPPED_NS: Nanos = 5_000_000_000;
 /// Length of each of the periods over which the arrival rate is measured.
 const PERIOD_NS: Nanos = 250_000_000;
 
@@ -44,7 +46,7 @@ pub(super) struct Trend {
     period: (Nanos, u64),
     served_at_tick: u64,
     /// The last time at which the bottleneck completed work.
-    pub served_ns: Nanos,
+    served_ns: Nanos,
     /// The last intervals and periods, newest first.
     served: [Sample; 4],
     offered: [Sample; 3],
@@ -60,6 +62,10 @@ impl Trend {
         Self { burst_ns, interval: (now, 0, 0), period: (now, 0), served_ns: now, ..Self::default() }
     }
 
+    pub fn has_stopped(&self, now: Nanos) -> bool {
+        now >= self.served_ns + self.wait_ns.max(self.previous_wait_ns) + STOPPED_NS
+    }
+
     pub fn tick(&mut self, is_empty: bool, now: Nanos) {
         self.was_empty |= is_empty;
         if now >= self.period.0 + PERIOD_NS {
@@ -69,7 +75,8 @@ impl Trend {
         }
         if std::mem::replace(&mut self.served_at_tick, self.served_bytes) != self.served_bytes {
             self.wait_ns = self.wait_ns.max(now - std::mem::replace(&mut self.served_ns, now));
-            if now >= self.interval.0 + self.previous_wait_ns.clamp(INTERVAL_NS, INTERVAL_MAX_NS).min(self.burst_ns) {
+            let least_ns = self.previous_wait_ns.clamp(INTERVAL_NS.min(self.burst_ns / 4), INTERVAL_MAX_NS);
+            if now >= self.interval.0 + least_ns {
                 self.close_interval(now);
             }
         }
@@ -82,10 +89,9 @@ impl Trend {
             std::mem::replace(&mut self.interval, (now, self.offered_bytes, self.served_bytes));
         let (offered, served, duration_ns) = (self.offered_bytes - offered, self.served_bytes - served, now - start_ns);
         self.previous_wait_ns = std::mem::take(&mut self.wait_ns);
-        let step_ns = duration_ns.min(STEP_MAX_NS);
-        self.growth_ns = if std::mem::take(&mut self.was_empty) & !std::mem::take(&mut self.has_shed) {
-            0
-        } else if offered > served {
+        let step_ns = duration_ns.min(STEP_MAX_NS).min(self.burst_ns / 2);
+        let kept_up = std::mem::take(&mut self.was_empty) & !std::mem::take(&mut self.has_shed);
+        self.growth_ns = if offered > served && !kept_up {
             (self.growth_ns + step_ns).min(self.burst_ns + STEP_MAX_NS)
         } else {
             self.growth_ns.saturating_sub(step_ns)
@@ -106,7 +112,15 @@ mod tests {
     /// Simulates a minute in steps of 10 ms, with the bytes offered and the bytes that can be served at each step.
     /// Returns the first and the last time in ms at which the queue was standing.
     fn standing(offered: impl Fn(u64) -> u64, capacity: impl Fn(u64) -> u64) -> Option<(u64, u64)> {
-        let (mut trend, mut level, mut times) = (Trend::new(5_000_000_000, 0), 0, Vec::new());
+        standing_after(5_000, offered, capacity)
+    }
+
+    fn standing_after(
+        burst_ms: u64,
+        offered: impl Fn(u64) -> u64,
+        capacity: impl Fn(u64) -> u64,
+    ) -> Option<(u64, u64)> {
+        let (mut trend, mut level, mut times) = (Trend::new(burst_ms * 1_000_000, 0), 0, Vec::new());
         for ms in (10..60_000).step_by(10) {
             level += offered(ms);
             let served = capacity(ms).min(level);
@@ -127,7 +141,10 @@ mod tests {
 
     #[test]
     fn a_stall_and_a_slow_recovery_do_not_stand() {
-        assert_eq!(standing(|_| 95, |ms| if (1_000..11_000).contains(&ms) { 0 } else { 100 }), None);
+        for burst_ms in [100, 1_000, 5_000] {
+            let capacity = |ms| if (1_000..11_000).contains(&ms) { 0 } else { 100 };
+            assert_eq!(standing_after(burst_ms, |_| 95, capacity), None, "{burst_ms}");
+        }
         assert_eq!(standing(|_| 45, |ms| if ms % 8_000 < 4_000 { 0 } else { 100 }), None);
     }
 

@@ -26,7 +26,7 @@ use crate::storage::format::{Contents, Kind, LetterQueue, RecordView};
 use crate::storage::letters::Letters;
 use crate::storage::log::{EventLog, Item, Position, Recovery, View};
 use crate::storage::{
-    ConsumerLetterReceiver, ConsumerLetters, DeadLetter, DeadLetterSender, LetterAgent, LetterAgentSpec,
+    ConsumerLetterReceiver, ConsumerLetters, DeadLetter, DeadLetterSender, FeedProgress, LetterAgent, LetterAgentSpec,
     LetterCommands, LetterControl, LogConsumer, LogProducer, LogReaders, LogWriter, LogWriterSpec, Queues, Refusing,
     ReplaySource, Replays, ShedBudget, StorageError, Streams, consumer_letters, disk, feed, is_logged, letter_control,
     letter_options, of_other_queue,
@@ -235,6 +235,10 @@ impl Logging {
     /// Returns the flag that is set while `worker` is blocked on the log.
     pub fn waits(&self, worker: &str) -> Option<Arc<AtomicBool>> {
         self.senders.get(worker).map(LogProducer::waits)
+    }
+
+    pub fn progress(&self, worker: &str) -> Option<Arc<FeedProgress>> {
+        self.senders.get(worker).map(LogProducer::progress)
     }
 
     pub fn sender(&mut self, worker: &str) -> Option<LogProducer> {

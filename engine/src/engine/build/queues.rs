@@ -12,6 +12,7 @@ use crate::frame::Class;
 use crate::memory::Event;
 use crate::queue::{mpsc, spsc};
 use crate::runtime::waker::Waker;
+use crate::storage::FeedProgress;
 use crate::topology::Role;
 use crate::trace::{Mark, Marker};
 
@@ -49,6 +50,7 @@ pub(crate) struct WorkerEnd {
     pub producer: spsc::Producer<Event>,
     pub waker: Option<Waker>,
     pub waits: Option<Arc<AtomicBool>>,
+    pub feed: Option<Arc<FeedProgress>>,
     /// Marks events for tracing, if tracing is enabled.
     pub marker: Option<Marker>,
 }
@@ -88,7 +90,8 @@ pub(crate) fn rings(context: &mut Context<'_>, log: Option<&Logging>) -> Rings {
                 rings.marks.entry(worker.name.clone()).or_default().push(marks);
                 marker
             });
-            links.push(WorkerEnd { class, producer, waker, waits, marker });
+            let feed = log.and_then(|log| log.progress(&worker.name));
+            links.push(WorkerEnd { class, producer, waker, waits, feed, marker });
             rings.workers.entry(worker.name).or_default().push(consumer);
         }
         rings.links.push(links);

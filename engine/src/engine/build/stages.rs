@@ -48,9 +48,9 @@ pub(super) fn dispatcher(
     // arrive.
     let reserved_critical = (depth - reserved) / 8;
     let stall_ns = config.workers.stall.as_nanos() as Nanos;
-    let link = |WorkerEnd { class, producer, waker, waits, marker }| {
+    let link = |WorkerEnd { class, producer, waker, waits, feed, marker }| {
         let spec = LinkSpec { producer, class, reserved, reserved_critical, stall_ns, waker, waits };
-        Link::new(spec, frames).with_marker(marker)
+        Link::new(spec, frames).with_marker(marker).with_feed(feed)
     };
     for (class, pool) in Class::ALL.iter().zip(&parts.spill) {
         context.observers.pool(format!("{} spill {class}", plan.name), pool);
