@@ -63,8 +63,9 @@ fn threads_are_named_and_pinned_and_control_keeps_off_their_cpus() {
     }
     let status = engine.status();
     let memory = status["memory"].as_array().expect("a list");
-    assert_eq!(memory.len(), 8, "{memory:#?}");
-    for pool in memory {
+    assert_eq!(memory.len(), 9, "{memory:#?}");
+    // The last pool is the backlog, which has no pages yet.
+    for pool in &memory[..8] {
         // This applies only if the host has NUMA nodes and the kernel reports page placement.
         let node = pool["node"].as_u64().map(|node| node.to_string());
         let pages = pool["pages"].as_object().expect("counts by node");
@@ -133,8 +134,9 @@ fn memory_use_equals_the_announced_size_and_does_not_grow() {
         .lines()
         .find_map(|line| line.strip_prefix("memory ")?.split(' ').next()?.parse().ok())
         .unwrap_or_else(|| panic!("no memory in {reported}"));
-    // A spinning thread makes the engine pre-fault all its memory.
-    let engine = Setup::default().interface(&link.iface).config("layout: {idle: busy_spin}\n").start();
+    // A spinning thread makes the engine pre-fault all its memory, except for the backlog.
+    let announced = announced - (eventstream::config::Config::default().control.backlog_bytes >> 20) as f64;
+    let engine = Setup::default().interface(&link.iface).config("layout: {idle: busy_spin}\nxdp: {}\n").start();
     let share = || resident(engine.pid()) / 1024.0 / announced;
     let at_start = share();
     assert!((0.9..1.1).contains(&at_start), "{at_start} of {announced} MiB");

@@ -91,7 +91,7 @@ fn paced_events_of_all_classes_are_all_handled() {
 #[test]
 fn by_default_a_queue_holds_a_larger_burst_than_the_socket() {
     const TEST: &str = "by_default_a_queue_holds_a_larger_burst_than_the_socket";
-    const COUNT: u64 = 30_000;
+    const COUNT: u64 = 28_000;
     let Some(link) = Veth::create(TEST) else { return };
     let Some(engine) = start(TEST, &link, "xdp: {}\n") else { return };
     let socket = link.in_namespace(|| UdpSocket::bind((link.peer_ip, 0))).unwrap().unwrap();

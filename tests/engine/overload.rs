@@ -21,9 +21,9 @@ use hdrhistogram::Histogram;
 /// Handler time per event, which limits one data thread to 100,000 events per second.
 const HANDLER: Duration = Duration::from_micros(10);
 /// Rates of sheddable, critical and TCP events, per second.
-const ORDINARY: &str = "890k";
+const ORDINARY: &str = "960k";
 const CRITICAL: &str = "10k";
-const STREAMED: &str = "100k";
+const STREAMED: &str = "30k";
 /// Minimum time in an overload state. It spans three load cycles, which should reduce the number of state changes by
 /// two thirds.
 const DWELL: Duration = Duration::from_millis(1_800);
