@@ -243,7 +243,12 @@ impl UdpBackend {
             // The smallest batches often fill up under a light load, which is not worth a system call.
             let is_busy = received == offered && (received > BATCH_MIN || received == self.messages.capacity());
             let level = if is_busy { self.socket.fill_level().unwrap_or(0.0) } else { 0.0 };
-            intake.note_pressure(self.kernel_queue.observe(level, self.now), self.socket.local_port(), self.now);
+            intake.note_pressure(
+                self.kernel_queue.observe(level, self.now),
+                self.socket.local_port(),
+                received,
+                self.now,
+            );
         }
         let (mut truncated, mut copies) = (0, 0);
         for (index, slot) in self.slots.drain(..received).enumerate() {

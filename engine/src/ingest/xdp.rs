@@ -133,7 +133,7 @@ impl<R: Rings> XdpBackend<R> {
             self.waits.consumed_ns = self.waits.stamps.now();
             if self.decodes {
                 let level = if polled.len() < BURST { 0.0 } else { self.queue.fill_level(&intake.pool) };
-                intake.note_pressure(self.kernel_queue.observe(level, now), 0, now);
+                intake.note_pressure(self.kernel_queue.observe(level, now), 0, polled.len(), now);
             }
         }
         polled

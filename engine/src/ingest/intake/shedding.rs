@@ -24,6 +24,10 @@ const SUMMARIZE_COST: i64 = 3;
 const COUNT_COST: i64 = 1;
 /// Maximum cost of a run of shed messages.
 const CREDIT_MAX: i64 = 200_000;
+/// Size of a decoded message that takes about as much time as a datagram that has no decoder.
+const UNDECODED_BYTES: f64 = 512.0;
+/// Factor by which the count of such datagrams decays at each tick. It matches the decay of the shares.
+const UNDECODED_DECAY: f64 = 0.95;
 /// Time after which a queue's pressure lapses unless the queue is read again.
 const PRESSURE_NS: Nanos = 20_000_000;
 /// Time for which senders are still counted after the queues have emptied.
@@ -44,6 +48,8 @@ pub(super) struct Shedder {
     pressure: (Pressure, u16, Nanos),
     watched_until: Nanos,
     is_divided: bool,
+    /// Recent datagrams that reached no decoder, and so cannot be shed here.
+    undecoded_count: f64,
     /// The cost that shedding may still incur. Messages that are kept earn it.
     credit: i64,
     /// `None` while senders are not counted.
@@ -64,6 +70,7 @@ impl Shedder {
     #[inline(never)]
     fn decide(&mut self, decoder: &mut AgentDecoder, origin: Origin, bytes: u64, now: Nanos) {
         let sender = self.shares.offer(origin, bytes);
+        self.undecoded_count = (self.undecoded_count - 1.0).max(0.0);
         let (pressure, _, observed_ns) = self.pressure;
         let may_shed = now < observed_ns + PRESSURE_NS && self.credit > 0 && origin.priority < Priority::Critical;
         let shed = match pressure {
@@ -88,8 +95,10 @@ impl Shedder {
 
     fn admits(&mut self, sender: SenderSlot, fraction: f64) -> bool {
         if !std::mem::replace(&mut self.is_divided, true) {
-            // The lower bound keeps the shares from shrinking to nothing while only quiet senders are served.
-            self.shares.divide((0.9 * self.shares.served_bytes()).max(self.shares.offered_bytes() / 16.0));
+            // The shares must not shrink to nothing while only quiet senders are served. Decoders also get as much as
+            // the other traffic, because shedding their records is no remedy for a flood that has no decoder.
+            let least_bytes = (self.shares.offered_bytes() / 16.0).max(self.undecoded_count * UNDECODED_BYTES);
+            self.shares.divide((0.9 * self.shares.served_bytes()).max(least_bytes));
         }
         self.shares.admits(sender, fraction)
     }
@@ -122,16 +131,17 @@ impl Intake {
             pressure: (Pressure::Calm, 0, 0),
             watched_until: 0,
             is_divided: false,
+            undecoded_count: 0.0,
             credit: CREDIT_MAX,
             message: None,
         };
         Self { shedder: Some(Box::new(shedder)), ..self }
     }
 
-    /// Records the pressure in the queue of `port`. All of the agent's inputs compete for its time, so the highest
-    /// pressure applies to them all.
+    /// Records the pressure in the queue of `port`, after `count` datagrams were read from it. All of the agent's inputs
+    /// compete for its time, so the highest pressure applies to them all.
     #[inline]
-    pub(in crate::ingest) fn note_pressure(&mut self, pressure: Pressure, port: u16, now: Nanos) {
+    pub(in crate::ingest) fn note_pressure(&mut self, pressure: Pressure, port: u16, count: usize, now: Nanos) {
         let Some(shedder) = &mut self.shedder else { return };
         let (highest, highest_port, observed_ns) = shedder.pressure;
         if pressure >= highest || port == highest_port || now >= observed_ns + PRESSURE_NS {
@@ -140,6 +150,8 @@ impl Intake {
         if pressure > Pressure::Calm {
             shedder.watched_until = now + WATCH_NS;
         }
+        shedder.undecoded_count =
+            if now < shedder.watched_until { shedder.undecoded_count + count as f64 } else { 0.0 };
     }
 
     pub(in crate::ingest) fn tick_shedding(&mut self, now: Nanos) {
@@ -147,6 +159,7 @@ impl Intake {
             && shedder.shares.tick(now, &mut shedder.notes)
         {
             shedder.is_divided = false;
+            shedder.undecoded_count *= UNDECODED_DECAY;
         }
     }
 
