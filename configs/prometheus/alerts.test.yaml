@@ -242,14 +242,14 @@ tests:
     input_series:
       - {series: 'eventstream_backlog_age_seconds{instance="bad"}', values: '0+60x5'}
       - {series: 'eventstream_backlog_age_seconds{instance="good"}', values: '0.1x5'}
-      - {series: 'eventstream_uncertain_duplicates_total{instance="bad"}', values: '0 0 4x3'}
-      - {series: 'eventstream_uncertain_duplicates_total{instance="good"}', values: '4x5'}
+      - {series: 'eventstream_backlog_distorts_dedup{instance="bad"}', values: '0 0 1 0x2'}
+      - {series: 'eventstream_backlog_distorts_dedup{instance="good"}', values: '0x5'}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 3m
         exp_samples:
           - {labels: '{alertname="EventStreamBacklogOld", instance="bad"}', value: 1}
-          - {labels: '{alertname="EventStreamUncertainDuplicates", instance="bad"}', value: 1}
+          - {labels: '{alertname="EventStreamDedupInexact", instance="bad"}', value: 1}
 
   - name: a corrupt segment
     interval: 1m

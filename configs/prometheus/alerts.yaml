@@ -232,12 +232,12 @@ groups:
           summary: "Events have been waiting in memory for {{ $value | humanizeDuration }}."
           description: Check the disk, the handler and the cluster. A crash would lose these events.
 
-      - alert: EventStreamUncertainDuplicates
-        expr: increase(eventstream_uncertain_duplicates_total[5m]) > 0
+      - alert: EventStreamDedupInexact
+        expr: max_over_time(eventstream_backlog_distorts_dedup[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanize }} events were dropped as duplicates after a backlog older than dedup.window_ms."
-          description: If senders reuse ids after the window, resend their events. See docs/flow-control.md.
+          summary: Events waited for over half of dedup.window_ms.
+          description: A repeated id may have been stored twice, or a reused id dropped. See docs/flow-control.md.
 
       - alert: EventStreamLogCorrupt
         expr: eventstream_log_corrupt_segments > 0

@@ -14,7 +14,7 @@ pub struct Window {
     pub start_ns: i64,
     /// The end, exclusive.
     pub end_ns: i64,
-    /// Whether a start, reload or shutdown cut the window short.
+    /// Whether the window lacks some traffic, because of a start, reload, shutdown or overload.
     pub is_partial: bool,
 }
 

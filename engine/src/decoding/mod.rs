@@ -23,7 +23,7 @@ mod templates;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
-use eventstream_decode::{Decoder, Exporters, FlowLimits, Gauge, Keep, Plan, Totals, Undecodable};
+use eventstream_decode::{Decoder, Dropped, Exporters, FlowLimits, Gauge, Keep, Plan, Totals, Undecodable};
 
 pub(crate) use self::agent::{AgentDecoder, AgentDecoders};
 pub(crate) use self::carry_over::CarriedInput;
@@ -171,6 +171,11 @@ impl DecodingHub {
 
     pub fn note_accepting(&self, is_accepting: bool) {
         self.accepting_since_ns.store(if is_accepting { unix_now_ns() } else { i64::MAX }, Ordering::Relaxed);
+    }
+
+    /// Returns the number of records that the current inputs have shed.
+    pub fn shed_records(&self) -> u64 {
+        lock(&self.inputs).iter().map(|input| input.counts.read().dropped(Dropped::Overload)).sum()
     }
 
     fn wake_thread(&self) {

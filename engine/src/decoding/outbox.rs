@@ -44,6 +44,9 @@ pub(crate) struct Outbox {
     batches: Mutex<VecDeque<Batch>>,
     /// Total size of `batches`. Relaxed, because the mutex orders the batches themselves.
     bytes: AtomicUsize,
+    /// Rows that wait for space in the dispatchers' backlog without holding up other batches, and their size.
+    deferred: Mutex<VecDeque<Batch>>,
+    deferred_bytes: AtomicUsize,
     /// Replaces [`ROW_BYTES_MAX`] under a memory limit.
     row_bytes_max: OnceLock<usize>,
     /// Wakes the agent that publishes the batches.
@@ -57,13 +60,18 @@ impl Outbox {
         let _ = self.row_bytes_max.set(bytes.max(2 * RECORD_BYTES_MAX));
     }
 
-    fn has_capacity_for_rows(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) < self.row_bytes_max.get().copied().unwrap_or(ROW_BYTES_MAX)
+    /// Deferred rows count only against the inputs that have some, so that realtime rows continue during a stall.
+    fn has_capacity_for_rows(&self, input: &Arc<DecodingState>) -> bool {
+        let is_own = |batch: &Batch| matches!(&batch.content, Content::Rows(of, _) if Arc::ptr_eq(of, input));
+        let deferred_bytes =
+            lock(&self.deferred).iter().any(is_own).then(|| self.deferred_bytes.load(Ordering::Relaxed));
+        let bytes = self.bytes.load(Ordering::Relaxed) + deferred_bytes.unwrap_or(0);
+        bytes < self.row_bytes_max.get().copied().unwrap_or(ROW_BYTES_MAX)
     }
 
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) == 0
+        self.bytes.load(Ordering::Relaxed) == 0 && self.deferred_bytes.load(Ordering::Relaxed) == 0
     }
 
     pub(super) fn has_capacity(&self) -> bool {
@@ -74,11 +82,19 @@ impl Outbox {
         self.waker.get().into_iter().for_each(Waker::wake);
     }
 
-    /// Removes the oldest batch, unless another thread holds the lock.
-    pub fn try_pop(&self) -> Option<Batch> {
-        let batch = self.batches.try_lock().ok()?.pop_front()?;
-        self.bytes.fetch_sub(batch.frames.len(), Ordering::Relaxed);
+    /// Removes the oldest batch, unless another thread holds the lock. Deferred batches stay if `defers_rows` is set.
+    pub fn try_pop(&self, defers_rows: bool) -> Option<Batch> {
+        let resumes = !defers_rows && self.deferred_bytes.load(Ordering::Relaxed) > 0;
+        let (batches, bytes) =
+            if resumes { (&self.deferred, &self.deferred_bytes) } else { (&self.batches, &self.bytes) };
+        let batch = batches.try_lock().ok()?.pop_front()?;
+        bytes.fetch_sub(batch.frames.len(), Ordering::Relaxed);
         Some(batch)
+    }
+
+    pub fn defer(&self, batch: Batch) {
+        self.deferred_bytes.fetch_add(batch.frames.len(), Ordering::Relaxed);
+        lock(&self.deferred).push_back(batch);
     }
 
     fn push(&self, batch: Batch) {
@@ -95,7 +111,7 @@ impl Outbox {
 
     /// Queues and counts the rows of one window. Returns the number of rows that were dropped.
     pub(super) fn push_rows(&self, input: &InputDecoder, rows: &[Row]) -> u64 {
-        let has_capacity = self.has_capacity_for_rows();
+        let has_capacity = self.has_capacity_for_rows(&input.state);
         let event_bytes = |row: &Row| row.topic.len() + row.payload.len();
         let is_queued = |row: &&Row| has_capacity && event_bytes(row) <= input.plan.spec().event_bytes_max;
         let queued_count = rows.iter().filter(is_queued).count() as u64;
@@ -126,15 +142,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_get_a_sixteenth_of_the_memory_limit() {
+    fn rows_get_a_sixteenth_of_the_memory_limit_and_deferred_ones_hold_up_no_others() {
         let (outbox, mut config) = (Outbox::default(), Config::default());
         config.shrink_default_buffers(0, 256 << 20);
         outbox.fit_memory_limit(&config);
+        let [logged, realtime] = [(); 2].map(|()| Arc::new(DecodingState::new()));
         for _ in 0..512 {
-            assert!(outbox.has_capacity_for_rows());
-            outbox.push_event(Content::Record, Peer::NONE, Priority::Low, b"t", &vec![0; 32 << 10]);
+            assert!(outbox.has_capacity_for_rows(&logged));
+            outbox.push_event(Content::Rows(logged.clone(), 1), Peer::NONE, Priority::Low, b"t", &vec![0; 32 << 10]);
         }
-        assert!(!outbox.has_capacity_for_rows());
+        assert!(!outbox.has_capacity_for_rows(&realtime));
+        std::iter::from_fn(|| outbox.try_pop(true)).for_each(|batch| outbox.defer(batch));
+        assert!(!outbox.has_capacity_for_rows(&logged) && outbox.has_capacity_for_rows(&realtime));
+        assert!(!outbox.is_empty() && outbox.has_capacity());
+        assert_eq!((std::iter::from_fn(|| outbox.try_pop(false)).count(), outbox.is_empty()), (512, true));
     }
 
     #[test]
@@ -145,6 +166,6 @@ mod tests {
             outbox.push_event(Content::Record, Peer::NONE, Priority::Low, b"t", &payload);
         }
         assert!(!outbox.has_capacity());
-        assert!(outbox.try_pop().is_some() && outbox.has_capacity());
+        assert!(outbox.try_pop(false).is_some() && outbox.has_capacity());
     }
 }

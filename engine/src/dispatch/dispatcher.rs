@@ -400,7 +400,7 @@ impl Agent for Dispatcher {
             sampler.housekeeping(now);
         }
         let router = &mut self.router;
-        router.backlog.iter_mut().for_each(|backlog| backlog.publish_gauges(now));
+        router.backlog.iter_mut().for_each(|backlog| backlog.publish_gauges(&router.links, now));
         router.spill.iter_mut().chain(&mut router.letter_pool).for_each(SpillPool::housekeeping);
         router.replicated.iter_mut().for_each(|lane| lane.spill.housekeeping());
         let stalled = router.links.iter().filter(|link| link.is_stalled()).count();

@@ -123,6 +123,10 @@ impl Link {
         self.idle_ns > self.spec.stall_ns
     }
 
+    pub(super) fn idle_ns(&self) -> Nanos {
+        self.idle_ns
+    }
+
     pub(super) fn is_logged(&self) -> bool {
         self.spec.waits.is_some()
     }

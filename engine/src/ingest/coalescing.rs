@@ -196,17 +196,19 @@ impl RealtimeSampler {
         self.samples_left > 0
     }
 
+    /// Returns whether a frame, whose offset is relative to `bytes`, is a realtime event.
+    pub fn is_realtime(&self, bytes: &[u8], frame: &ParsedFrame) -> bool {
+        let body = bytes.get(frame.offset as usize..(frame.offset + frame.length) as usize);
+        let topic = body.map(|body| FrameView::new(body, frame.shape).topic_bytes());
+        let class_of = self.class_of.as_ref().zip(topic);
+        class_of.is_some_and(|(class_of, topic)| class_of(frame.topic_hash, frame.shape, topic) == Class::Realtime)
+    }
+
     /// Samples `frames`, whose offsets are relative to `bytes`.
     #[inline(never)]
     pub fn sample(&mut self, bytes: &[u8], frames: &[ParsedFrame]) {
-        let Some(class_of) = &self.class_of else { return };
-        let is_realtime = |frame: &ParsedFrame| {
-            let body = bytes.get(frame.offset as usize..(frame.offset + frame.length) as usize);
-            let topic = body.map(|body| FrameView::new(body, frame.shape).topic_bytes());
-            topic.is_some_and(|topic| class_of(frame.topic_hash, frame.shape, topic) == Class::Realtime)
-        };
         let sampled = &frames[..frames.len().min(self.samples_left)];
-        self.has_found |= sampled.iter().any(is_realtime);
+        self.has_found |= sampled.iter().any(|frame| self.is_realtime(bytes, frame));
         self.samples_left = if self.has_found { 0 } else { self.samples_left - sampled.len() };
     }
 }

@@ -21,9 +21,8 @@ pub struct BacklogReport {
     pub shed_events_per_s: f64,
     /// The senders that lose most of those events, in descending order.
     pub shed_senders: Vec<TrafficShare>,
-    /// Duplicates that may have been repeats from outside the deduplication window, because the backlog was older than
-    /// the window.
-    pub uncertain_duplicates: u64,
+    /// Whether events have recently waited for over half of the deduplication window, while ids were in use.
+    pub distorts_dedup: bool,
 }
 
 impl BacklogReport {

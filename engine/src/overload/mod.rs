@@ -39,8 +39,10 @@ pub struct BacklogGauges {
     pub bytes: AtomicU64,
     /// Time for which the oldest event has waited.
     pub age_ns: AtomicU64,
+    /// The longest time for which a worker has had events in its ring, but has completed none.
+    pub idle_ns: AtomicU64,
     /// Whether a worker has recently completed nothing for `workers.stall_ms`, whatever the cause.
     pub is_stalled: AtomicBool,
-    /// Whether summary rows should stay in their outbox, because the backlog is nearly full but draining.
+    /// Whether summary rows should stay in their outbox, because the rest of the backlog is reserved.
     pub defers_rows: AtomicBool,
 }

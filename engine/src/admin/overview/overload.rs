@@ -40,14 +40,11 @@ pub(super) fn findings(step: &Step<'_>) -> Vec<Finding> {
             "Check the disk, the handler and the cluster.",
         ));
     }
-    if step.rate(|report| report.backlog.uncertain_duplicates) > 0.0 {
+    if backlog.distorts_dedup {
         found.push(warning(
-            "Reused ids may be dropped as duplicates".into(),
-            format!(
-                "Events waited longer than dedup.window_ms, and {} duplicates followed.",
-                backlog.uncertain_duplicates
-            ),
-            "If senders reuse ids after the window, resend their events from the time of the backlog.",
+            "Deduplication may be inexact".into(),
+            "Events waited for over half of dedup.window_ms, so an id may be stored twice or dropped wrongly.".into(),
+            "Check the events from the time of the stall. A longer window protects repeats from longer stalls.",
         ));
     }
     found

@@ -1,6 +1,6 @@
 //! The metrics of the backlog.
 
-use super::table::{Metric, counter, gauge};
+use super::table::{Metric, gauge};
 
 pub(super) const METRICS: &[Metric] = &[
     gauge("backlog_events", &[], "Datagram events that are waiting in memory for their workers.", |all, out| {
@@ -15,10 +15,10 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("backlog_age_seconds", &[], "Time for which the oldest event in the backlog has waited.", |all, out| {
         out.add(&[], all.report.backlog.age_ns as f64 / 1e9);
     }),
-    counter(
-        "uncertain_duplicates",
+    gauge(
+        "backlog_distorts_dedup",
         &[],
-        "Duplicates that followed a backlog older than `dedup.window_ms`, and so may have been reused ids.",
-        |all, out| out.add(&[], all.report.backlog.uncertain_duplicates),
+        "1 if events have recently waited for over half of `dedup.window_ms`, which makes deduplication inexact.",
+        |all, out| out.add(&[], u64::from(all.report.backlog.distorts_dedup)),
     ),
 ];

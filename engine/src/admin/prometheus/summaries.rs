@@ -56,6 +56,8 @@ pub(in crate::admin) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str
         if !seen.is_empty() || (window.report.rows.is_empty() && may_read(&window.aggregation.topic)) {
             let seconds = (window.report.window.end_ns - window.report.window.start_ns) as f64 / 1e9;
             add("eventstream_window_seconds".to_owned(), "Length of the last window.", &common, seconds);
+            let (help, is_partial) = ("1 if the last window lacks some traffic.", window.report.window.is_partial);
+            add("eventstream_window_partial".to_owned(), help, &common, u8::from(is_partial).into());
             let help = "Rows of the last window that exceed the limit of this page, or repeat the labels of another.";
             add("eventstream_window_rows_omitted".to_owned(), help, &common, omitted_count as f64);
         }

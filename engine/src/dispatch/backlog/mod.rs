@@ -248,16 +248,16 @@ impl Backlog {
         self.pages.tick(&mut self.spec.pool, now);
     }
 
-    pub fn publish_gauges(&mut self, now: Nanos) {
+    pub fn publish_gauges(&mut self, links: &[Link], now: Nanos) {
         let BacklogSpec { pool, gauges, .. } = &mut self.spec;
         pool.reclaim();
         pool.publish_gauges();
         let oldest_ns = self.queues.iter_mut().filter_map(|queue| queue.arrival_ns(pool)).min();
-        let is_stalled = now < self.stalled_until;
         gauges.bytes.store(self.links.iter().flat_map(|link| link.levels).sum(), Ordering::Relaxed);
         gauges.age_ns.store(oldest_ns.map_or(0, |oldest| now.saturating_sub(oldest)), Ordering::Relaxed);
-        gauges.is_stalled.store(is_stalled, Ordering::Relaxed);
-        gauges.defers_rows.store(pool.free() < pool.slots() / 8 && !is_stalled, Ordering::Relaxed);
+        gauges.idle_ns.store(links.iter().map(Link::idle_ns).max().unwrap_or(0), Ordering::Relaxed);
+        gauges.is_stalled.store(now < self.stalled_until, Ordering::Relaxed);
+        gauges.defers_rows.store(pool.free() < pool.slots() / 5 && self.draining_since.is_none(), Ordering::Relaxed);
         // Release: pairs with the ledger's Acquire load, as for the counters.
         gauges.events.store(self.len, Ordering::Release);
     }

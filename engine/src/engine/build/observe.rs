@@ -235,6 +235,12 @@ impl Observers {
         report
     }
 
+    /// Returns the longest time for which an event has been waiting, in a backlog or in a worker's ring.
+    pub fn longest_wait_ns(&self) -> u64 {
+        let waits = self.backlogs.iter().flat_map(|gauges| [&gauges.age_ns, &gauges.idle_ns]);
+        waits.map(|wait_ns| wait_ns.load(Ordering::Relaxed)).max().unwrap_or(0)
+    }
+
     /// Returns whether a worker is stalled or has just been, even if the event log is the cause.
     pub fn has_stall(&self) -> bool {
         self.backlogs.iter().any(|gauges| gauges.is_stalled.load(Ordering::Relaxed))

@@ -19,7 +19,7 @@ use crate::runtime::State;
 const WINDOW_NS: Nanos = 1_000_000_000;
 /// Time for which a state is still reported after its last shed event.
 const HOLD_NS: Nanos = 750_000_000;
-/// Minimum time between two log messages of one kind.
+/// Minimum time between two log messages about shedding.
 const LOG_INTERVAL_NS: Nanos = 10_000_000_000;
 /// Number of senders that a log message names.
 const LOGGED_SENDERS: usize = 5;
@@ -37,10 +37,8 @@ pub(crate) struct OverloadWatch {
     /// The figures of the last complete window.
     shown: BacklogReport,
     next_shed_log_ns: Nanos,
-    duplicates: u64,
-    /// Time until which a duplicate may be a repeat from outside the deduplication window.
+    /// Time until which deduplication may be affected by events that waited.
     uncertain_until: Nanos,
-    next_duplicate_log_ns: Nanos,
 }
 
 impl OverloadWatch {
@@ -90,30 +88,22 @@ impl OverloadWatch {
         }
     }
 
-    /// Counts the duplicates that follow a backlog older than the deduplication window. An id's window starts when a
-    /// worker handles its event, so events that arrived further apart than the window can then fall into one.
-    pub fn check_duplicates(&mut self, duplicates: u64, age_ns: Nanos, window_ns: Nanos, now: Nanos) {
-        let new = duplicates.saturating_sub(std::mem::replace(&mut self.duplicates, duplicates));
-        let is_uncertain = now < self.uncertain_until;
-        if age_ns > window_ns {
-            self.uncertain_until = now + window_ns + WINDOW_NS;
-        }
-        if is_uncertain && new > 0 {
-            self.shown.uncertain_duplicates += new;
-            if now >= self.next_duplicate_log_ns {
-                self.next_duplicate_log_ns = now + LOG_INTERVAL_NS;
-                tracing::warn!(
-                    target: LOG_TARGET,
-                    "events waited longer than dedup.window_ms, so ids that senders reused after the window may have \
-                     been dropped as duplicates"
-                );
-            }
+    /// Warns if events wait for a large part of the deduplication window. An id's window starts when a worker handles
+    /// its event, so waiting can move a repeat out of the window, or a later reuse into it.
+    pub fn check_deduplication(&mut self, wait_ns: Nanos, window_ns: Nanos, now: Nanos) {
+        if wait_ns > window_ns / 2 && now >= std::mem::replace(&mut self.uncertain_until, now + window_ns) {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "events have waited for over half of dedup.window_ms, so a repeated id may be stored twice, and a \
+                 reused id may be dropped as a duplicate"
+            );
         }
     }
 
-    /// Adds the shed senders and uncertain duplicates to the backlog's `level`.
+    /// Adds the shed senders and the state of deduplication to the backlog's `level`.
     pub fn report(&self, level: BacklogReport) -> BacklogReport {
         let BacklogReport { events, bytes, capacity_bytes, age_ns, .. } = level;
-        BacklogReport { events, bytes, capacity_bytes, age_ns, ..self.shown.clone() }
+        let distorts_dedup = self.looked_ns < self.uncertain_until;
+        BacklogReport { events, bytes, capacity_bytes, age_ns, distorts_dedup, ..self.shown.clone() }
     }
 }

@@ -5,7 +5,6 @@
 
 use super::controller::{Transition, Urgency};
 use super::{ControlPlane, ControlState, LOG_TARGET};
-use crate::metrics::Counter;
 use crate::nic::Switch;
 use crate::runtime::State;
 use crate::runtime::clock::Nanos;
@@ -38,9 +37,8 @@ impl ControlPlane {
         let shedding = guarded.overload.look(now);
         self.shedding.set(shedding);
         self.log_state(guarded, if shedding == State::Running { "the load fits again" } else { "overload" });
-        if let Some(table) = &self.observers.dedup {
-            let (duplicates, age_ns) = (self.observers.sum(Counter::DUPLICATE), self.observers.backlog().age_ns);
-            guarded.overload.check_duplicates(duplicates, age_ns, table.window_ns(), now);
+        if let Some(table) = self.observers.dedup.as_ref().filter(|table| table.stats().occupied > 0) {
+            guarded.overload.check_deduplication(self.observers.longest_wait_ns(), table.window_ns(), now);
         }
         let busy_ns = self.runner_reports.iter().map(|(_, load)| load.get(now).1).collect();
         let progress = self.observers.progress(now, busy_ns);
@@ -79,8 +77,8 @@ impl ControlPlane {
         let from = std::mem::replace(&mut guarded.logged_state, to);
         if from != to {
             guarded.transitions += 1;
-            let shed = self.observers.shed();
-            let shed_in_from = shed - std::mem::replace(&mut guarded.shed_at_entry, shed);
+            let shed = self.observers.shed() + self.decoding.shed_records();
+            let shed_in_from = shed.saturating_sub(std::mem::replace(&mut guarded.shed_at_entry, shed));
             tracing::info!(target: LOG_TARGET, from = from.name(), to = to.name(), %cause, shed_in_from, "state");
         }
     }

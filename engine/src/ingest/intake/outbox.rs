@@ -1,8 +1,8 @@
 //! Publishes the decoders' outbox: summary rows, oversized records, and samples of undecodable messages.
 //!
 //! - **Thread**: the first UDP agent's, during housekeeping.
-//! - **Overload**: a batch stays in the outbox until there is a free slot, no event is waiting for the queue, and
-//!   the backlog does not [defer rows](BacklogGauges::defers_rows).
+//! - **Overload**: a batch stays in the outbox until there is a free slot and no event is waiting for the queue. Rows
+//!   that are not realtime also stay while a backlog [defers rows](BacklogGauges::defers_rows).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -51,13 +51,11 @@ impl Intake {
     }
 
     pub(in crate::ingest) fn publish_outbox(&mut self, now: Nanos) {
-        let defers = |backlog: &Arc<BacklogGauges>| backlog.defers_rows.load(Ordering::Relaxed);
-        let is_due =
-            |reader: &mut Box<OutboxReader>| !reader.hub.outbox.is_empty() && !reader.backlogs.iter().any(defers);
-        let Some(mut reader) = self.outbox.take_if(is_due) else { return };
+        let Some(mut reader) = self.outbox.take_if(|reader| !reader.hub.outbox.is_empty()) else { return };
+        let defers_rows = reader.backlogs.iter().any(|backlog| backlog.defers_rows.load(Ordering::Relaxed));
         let mut published_bytes = 0;
         while published_bytes < CALL_BYTES_MAX
-            && let Some(bytes) = off_data_path(|| self.publish_batch(&mut reader, now))
+            && let Some(bytes) = off_data_path(|| self.publish_batch(&mut reader, defers_rows, now))
         {
             published_bytes += bytes;
         }
@@ -69,12 +67,12 @@ impl Intake {
         self.outbox = Some(reader);
     }
 
-    /// Publishes the oldest batch, and returns its size.
+    /// Publishes or defers the oldest batch, and returns its size.
     #[cold]
-    fn publish_batch(&mut self, reader: &mut OutboxReader, now: Nanos) -> Option<usize> {
+    fn publish_batch(&mut self, reader: &mut OutboxReader, defers_rows: bool, now: Nanos) -> Option<usize> {
         let parser = &self.inputs.as_ref().filter(|_| self.pending.is_empty())?.parser;
         let mut slot = self.pool.acquire()?;
-        let Some(batch) = reader.hub.outbox.try_pop() else {
+        let Some(batch) = reader.hub.outbox.try_pop(defers_rows) else {
             self.pool.give_back(slot);
             return None;
         };
@@ -85,6 +83,12 @@ impl Intake {
             self.pool.give_back(slot);
             return None;
         };
+        let (bytes, is_rows) = (batch.frames.len(), matches!(batch.content, Content::Rows(..)));
+        if defers_rows && is_rows && !self.frames.iter().all(|frame| self.realtime.is_realtime(&batch.frames, frame)) {
+            self.pool.give_back(slot);
+            reader.hub.outbox.defer(batch);
+            return Some(bytes);
+        }
         let arrival = Arrival { consumed_ns: now, waited_ns: 0 };
         match batch.content {
             Content::Record => _ = self.accept(slot, 0, arrival, (batch.peer, 0)),
@@ -109,6 +113,6 @@ impl Intake {
                 releaser.flush();
             }
         }
-        Some(batch.frames.len())
+        Some(bytes)
     }
 }
