@@ -331,7 +331,9 @@ impl<'a> Soak<'a> {
         let mut now = self.baseline;
         eventually(|| {
             now = Resources::lowest(&self.engine);
-            let is_back = now.resident_bytes <= limit && now.descriptors <= self.baseline.descriptors;
+            // After a takeover, the scrub has one segment open until it has read the whole log, which can take minutes.
+            let scrubbed_files = usize::from(self.engine.status()["storage"]["scrub_passes"] == 0);
+            let is_back = now.resident_bytes <= limit && now.descriptors <= self.baseline.descriptors + scrubbed_files;
             is_back.then_some(()).ok_or(format!("{now:?} exceeds {limit} bytes, or the baseline {:?}", self.baseline))
         });
         println!("         {now:?}");
