@@ -9,6 +9,7 @@ mod disk;
 mod overload;
 mod sender;
 mod soak;
+mod stalls;
 
 use std::time::{Duration, Instant};
 

@@ -33,6 +33,7 @@ pub struct Setup {
     tcp_port: u16,
     listen: String,
     admin: String,
+    control: String,
     config: String,
     is_quiet: bool,
     has_http: bool,
@@ -70,6 +71,7 @@ impl Default for Setup {
             tcp_port: 0,
             listen: String::new(),
             admin: String::new(),
+            control: String::new(),
             config: String::new(),
             is_quiet: true,
             // `cargo xtask bench` sets this variable. Benchmarks keep the default, which is to serve HTTP.
@@ -115,6 +117,12 @@ impl Setup {
     /// Adds keys to the `admin` section.
     pub fn admin(mut self, keys: &str) -> Self {
         self.admin = format!(", {keys}");
+        self
+    }
+
+    /// Adds keys to the `control` section.
+    pub fn control(mut self, keys: &str) -> Self {
+        self.control = format!(", {keys}");
         self
     }
 
@@ -175,10 +183,11 @@ impl Setup {
         let dir = TempDir::new().expect("a temporary directory");
         let socket = self.socket.clone().unwrap_or_else(|| dir.path().join("control.sock"));
         let config = format!(
-            "admin: {{enabled: {}, port: 0{}}}\ncontrol: {{socket: {}}}\n",
+            "admin: {{enabled: {}, port: 0{}}}\ncontrol: {{socket: {}{}}}\n",
             self.has_http,
             self.admin,
-            socket.display()
+            socket.display(),
+            self.control
         );
         let listen = format!("listen: {{udp_port: {}, tcp_port: {}{}}}\n", self.udp_port, self.tcp_port, self.listen);
         let xdp = if self.interface.is_some() && !self.config.contains("xdp:") { SMALL_UMEMS } else { "" };

@@ -192,7 +192,7 @@ impl Merging {
             merger.inherit(std::mem::take(&mut *lock(&input.state.gauges)));
         }
         let report = merger.finish(window);
-        let rows = self.hub.outbox.push_rows(input, &report.rows);
+        let rows = self.hub.outbox.push_rows(input, index, &report.rows);
         self.hub.set_last_window(input, index, report);
         if rows > 0 {
             tracing::warn!(

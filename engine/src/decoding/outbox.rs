@@ -20,6 +20,8 @@ use crate::runtime::waker::Waker;
 const ROW_BYTES_MAX: usize = 64 << 20;
 /// Under a memory limit, the backlog is at most one part in this many of it.
 const ROWS_SHARE: u64 = 16;
+/// A source is heavy if its deferred rows exceed one part in this many of the limit.
+const HEAVY_SHARE: usize = 64;
 /// Backlog at which oversized records wait.
 const RECORD_BYTES_MAX: usize = 4 << 20;
 
@@ -30,9 +32,18 @@ pub(crate) struct Batch {
     pub frames: Vec<u8>,
 }
 
+/// An input's state, and the index of one of its aggregations.
+type RowSource = (Arc<DecodingState>, usize);
+
+impl Batch {
+    fn has_rows_of(&self, (input, index): &RowSource) -> bool {
+        matches!(&self.content, Content::Rows(own, _) if Arc::ptr_eq(&own.0, input) && own.1 == *index)
+    }
+}
+
 pub(crate) enum Content {
-    /// Summary rows or statsd series, with their input's state and the row count.
-    Rows(Arc<DecodingState>, u64),
+    /// Summary rows or statsd series, with their source and their number.
+    Rows(RowSource, u64),
     /// A record that is larger than the slots of the agent that decoded it.
     Record,
     /// A sample for the dead letter queue.
@@ -44,8 +55,9 @@ pub(crate) struct Outbox {
     batches: Mutex<VecDeque<Batch>>,
     /// Total size of `batches`. Relaxed, because the mutex orders the batches themselves.
     bytes: AtomicUsize,
-    /// Rows that wait for space in the dispatchers' backlog without holding up other batches, and their size.
-    deferred: Mutex<VecDeque<Batch>>,
+    /// Rows that wait for space in the dispatchers' backlog without holding up other batches. Each batch has the
+    /// classes that it waits for, as one bit per class.
+    deferred: Mutex<VecDeque<(Batch, u8)>>,
     deferred_bytes: AtomicUsize,
     /// Replaces [`ROW_BYTES_MAX`] under a memory limit.
     row_bytes_max: OnceLock<usize>,
@@ -60,13 +72,13 @@ impl Outbox {
         let _ = self.row_bytes_max.set(bytes.max(2 * RECORD_BYTES_MAX));
     }
 
-    /// Deferred rows count only against the inputs that have some, so that realtime rows continue during a stall.
-    fn has_capacity_for_rows(&self, input: &Arc<DecodingState>) -> bool {
-        let is_own = |batch: &Batch| matches!(&batch.content, Content::Rows(of, _) if Arc::ptr_eq(of, input));
-        let deferred_bytes =
-            lock(&self.deferred).iter().any(is_own).then(|| self.deferred_bytes.load(Ordering::Relaxed));
-        let bytes = self.bytes.load(Ordering::Relaxed) + deferred_bytes.unwrap_or(0);
-        bytes < self.row_bytes_max.get().copied().unwrap_or(ROW_BYTES_MAX)
+    /// Deferred rows count only against the sources that have a good part of them, so that the others continue.
+    fn has_capacity_for_rows(&self, source: &RowSource) -> bool {
+        let bytes_max = self.row_bytes_max.get().copied().unwrap_or(ROW_BYTES_MAX);
+        let own_bytes = |(batch, _): &(Batch, u8)| if batch.has_rows_of(source) { batch.frames.len() } else { 0 };
+        let is_heavy = lock(&self.deferred).iter().map(own_bytes).sum::<usize>() > bytes_max / HEAVY_SHARE;
+        let deferred_bytes = if is_heavy { self.deferred_bytes.load(Ordering::Relaxed) } else { 0 };
+        self.bytes.load(Ordering::Relaxed) + deferred_bytes < bytes_max
     }
 
     #[inline]
@@ -82,19 +94,28 @@ impl Outbox {
         self.waker.get().into_iter().for_each(Waker::wake);
     }
 
-    /// Removes the oldest batch, unless another thread holds the lock. Deferred batches stay if `defers_rows` is set.
-    pub fn try_pop(&self, defers_rows: bool) -> Option<Batch> {
-        let resumes = !defers_rows && self.deferred_bytes.load(Ordering::Relaxed) > 0;
-        let (batches, bytes) =
-            if resumes { (&self.deferred, &self.deferred_bytes) } else { (&self.batches, &self.bytes) };
-        let batch = batches.try_lock().ok()?.pop_front()?;
+    /// Removes the oldest batch that does not wait for `deferred_classes`, unless another thread holds a lock. Also
+    /// returns whether the batch was deferred.
+    pub fn try_pop(&self, deferred_classes: u8) -> Option<(Batch, bool)> {
+        let resumed = self.deferred.try_lock().ok()?.pop_front_if(|(_, classes)| *classes & deferred_classes == 0);
+        let (batch, was_deferred) = match resumed {
+            Some((batch, _)) => (batch, true),
+            None => (self.batches.try_lock().ok()?.pop_front()?, false),
+        };
+        let bytes = if was_deferred { &self.deferred_bytes } else { &self.bytes };
         bytes.fetch_sub(batch.frames.len(), Ordering::Relaxed);
-        Some(batch)
+        Some((batch, was_deferred))
     }
 
-    pub fn defer(&self, batch: Batch) {
+    /// Returns whether earlier rows of the same source are deferred, which `batch` must not overtake.
+    pub fn has_deferred_before(&self, batch: &Batch) -> bool {
+        let Content::Rows(source, _) = &batch.content else { return false };
+        lock(&self.deferred).iter().any(|(earlier, _)| earlier.has_rows_of(source))
+    }
+
+    pub fn defer(&self, batch: Batch, classes: u8) {
         self.deferred_bytes.fetch_add(batch.frames.len(), Ordering::Relaxed);
-        lock(&self.deferred).push_back(batch);
+        lock(&self.deferred).push_back((batch, classes));
     }
 
     fn push(&self, batch: Batch) {
@@ -110,8 +131,9 @@ impl Outbox {
     }
 
     /// Queues and counts the rows of one window. Returns the number of rows that were dropped.
-    pub(super) fn push_rows(&self, input: &InputDecoder, rows: &[Row]) -> u64 {
-        let has_capacity = self.has_capacity_for_rows(&input.state);
+    pub(super) fn push_rows(&self, input: &InputDecoder, index: usize, rows: &[Row]) -> u64 {
+        let source = (input.state.clone(), index);
+        let has_capacity = self.has_capacity_for_rows(&source);
         let event_bytes = |row: &Row| row.topic.len() + row.payload.len();
         let is_queued = |row: &&Row| has_capacity && event_bytes(row) <= input.plan.spec().event_bytes_max;
         let queued_count = rows.iter().filter(is_queued).count() as u64;
@@ -131,7 +153,7 @@ impl Outbox {
                 encode(&mut frames, &FrameHeader::new(input.priority), row.topic.as_bytes(), &row.payload);
                 count += 1;
             }
-            self.push(Batch { content: Content::Rows(input.state.clone(), count), peer: Peer::NONE, frames });
+            self.push(Batch { content: Content::Rows(source.clone(), count), peer: Peer::NONE, frames });
         }
         dropped_count
     }
@@ -146,16 +168,20 @@ mod tests {
         let (outbox, mut config) = (Outbox::default(), Config::default());
         config.shrink_default_buffers(0, 256 << 20);
         outbox.fit_memory_limit(&config);
-        let [logged, realtime] = [(); 2].map(|()| Arc::new(DecodingState::new()));
+        let input = Arc::new(DecodingState::new());
+        let [logged, realtime] = [0, 1].map(|index| (input.clone(), index));
         for _ in 0..512 {
             assert!(outbox.has_capacity_for_rows(&logged));
             outbox.push_event(Content::Rows(logged.clone(), 1), Peer::NONE, Priority::Low, b"t", &vec![0; 32 << 10]);
         }
         assert!(!outbox.has_capacity_for_rows(&realtime));
-        std::iter::from_fn(|| outbox.try_pop(true)).for_each(|batch| outbox.defer(batch));
+        std::iter::from_fn(|| outbox.try_pop(0b110)).for_each(|(batch, _)| outbox.defer(batch, 0b010));
+        let later =
+            |source: &RowSource| Batch { content: Content::Rows(source.clone(), 1), peer: Peer::NONE, frames: vec![] };
+        assert!(outbox.has_deferred_before(&later(&logged)) && !outbox.has_deferred_before(&later(&realtime)));
         assert!(!outbox.has_capacity_for_rows(&logged) && outbox.has_capacity_for_rows(&realtime));
         assert!(!outbox.is_empty() && outbox.has_capacity());
-        assert_eq!((std::iter::from_fn(|| outbox.try_pop(false)).count(), outbox.is_empty()), (512, true));
+        assert_eq!((std::iter::from_fn(|| outbox.try_pop(0b100)).count(), outbox.is_empty()), (512, true));
     }
 
     #[test]
@@ -166,6 +192,6 @@ mod tests {
             outbox.push_event(Content::Record, Peer::NONE, Priority::Low, b"t", &payload);
         }
         assert!(!outbox.has_capacity());
-        assert!(outbox.try_pop(false).is_some() && outbox.has_capacity());
+        assert!(outbox.try_pop(0).is_some() && outbox.has_capacity());
     }
 }

@@ -196,19 +196,18 @@ impl RealtimeSampler {
         self.samples_left > 0
     }
 
-    /// Returns whether a frame, whose offset is relative to `bytes`, is a realtime event.
-    pub fn is_realtime(&self, bytes: &[u8], frame: &ParsedFrame) -> bool {
-        let body = bytes.get(frame.offset as usize..(frame.offset + frame.length) as usize);
-        let topic = body.map(|body| FrameView::new(body, frame.shape).topic_bytes());
-        let class_of = self.class_of.as_ref().zip(topic);
-        class_of.is_some_and(|(class_of, topic)| class_of(frame.topic_hash, frame.shape, topic) == Class::Realtime)
+    /// Returns the class of a frame, whose offset is relative to `bytes`.
+    pub fn class_of(&self, bytes: &[u8], frame: &ParsedFrame) -> Option<Class> {
+        let body = bytes.get(frame.offset as usize..(frame.offset + frame.length) as usize)?;
+        let topic = FrameView::new(body, frame.shape).topic_bytes();
+        self.class_of.as_ref().map(|class_of| class_of(frame.topic_hash, frame.shape, topic))
     }
 
     /// Samples `frames`, whose offsets are relative to `bytes`.
     #[inline(never)]
     pub fn sample(&mut self, bytes: &[u8], frames: &[ParsedFrame]) {
         let sampled = &frames[..frames.len().min(self.samples_left)];
-        self.has_found |= sampled.iter().any(|frame| self.is_realtime(bytes, frame));
+        self.has_found |= sampled.iter().any(|frame| self.class_of(bytes, frame) == Some(Class::Realtime));
         self.samples_left = if self.has_found { 0 } else { self.samples_left - sampled.len() };
     }
 }

@@ -9,7 +9,7 @@
 
 mod fair_share;
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 
 pub(crate) use self::fair_share::{FairShare, Origin, SenderSlot, WINDOW_S};
 use crate::frame::Priority;
@@ -43,6 +43,7 @@ pub struct BacklogGauges {
     pub idle_ns: AtomicU64,
     /// Whether a worker has recently completed nothing for `workers.stall_ms`, whatever the cause.
     pub is_stalled: AtomicBool,
-    /// Whether summary rows should stay in their outbox, because the rest of the backlog is reserved.
-    pub defers_rows: AtomicBool,
+    /// The classes whose summary rows should stay in their outbox, as one bit per class. Their workers are behind, and
+    /// the rest of the backlog is reserved.
+    pub defers_rows: AtomicU8,
 }

@@ -332,6 +332,11 @@ impl<H: Handler> Worker<H> {
     #[inline]
     fn burst(&mut self, ring: usize, now: Nanos) -> usize {
         let mut count = self.spec.rings[ring].available(self.pace.burst());
+        if count > 0 && self.spec.windows.as_ref().is_some_and(Windows::has_interrupted) {
+            // Further events would only fill the window memory, so they wait in the ring.
+            self.logged.iter_mut().for_each(Logged::report_if_full);
+            return 0;
+        }
         if let Some(logged) = &mut self.logged {
             count = logged.fits(self.spec.rings[ring].peek(0..count));
         }

@@ -50,6 +50,9 @@ struct Window {
 /// window.
 const SINGLE: WindowLimits = WindowLimits { max_events: 1, max_bytes: u32::MAX, max_ns: 0 };
 
+/// The latest deadline of an [interrupted](Windows::interrupt) window. It is always in the past.
+const INTERRUPTED_NS: Nanos = 1;
+
 const NO_WINDOW: Window =
     Window { word: 0, first: NONE, last: NONE, count: 0, bytes: 0, limits: SINGLE, is_ending: false };
 
@@ -379,7 +382,19 @@ impl Windows {
         self.wait(window, place, due_ns);
     }
 
-    pub(super) fn wait(&mut self, window: u32, place: Option<BacklogSlot>, due_ns: Nanos) {
+    /// Queues a window whose events could not all be completed, ahead of all retries. One that has waited before stays
+    /// first, so that such windows complete in order.
+    pub(super) fn interrupt(&mut self, window: u32, place: Option<BacklogSlot>) {
+        let due_ns = if place.is_some() { 0 } else { INTERRUPTED_NS };
+        self.wait(window, place, due_ns);
+    }
+
+    #[inline]
+    pub(super) fn has_interrupted(&self) -> bool {
+        self.waiting.next_due_ns() <= INTERRUPTED_NS
+    }
+
+    fn wait(&mut self, window: u32, place: Option<BacklogSlot>, due_ns: Nanos) {
         let word = self.windows[window as usize].word;
         let key = topic_word::strict_key(word).map(|_| key_of(word));
         match place {

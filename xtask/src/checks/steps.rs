@@ -162,18 +162,22 @@ fn restarts(context: &Context) -> Result<Outcome> {
 }
 
 fn soak(context: &Context) -> Result<Outcome> {
-    load_tests(context, "soak::", &[("SOAK_SECONDS", if context.is_full { SOAK_SECONDS_FULL } else { SOAK_SECONDS })])
+    load_tests(
+        context,
+        &["soak::"],
+        &[("SOAK_SECONDS", if context.is_full { SOAK_SECONDS_FULL } else { SOAK_SECONDS })],
+    )
 }
 
 /// Runs one test at a time. `.config/nextest.toml` has the same setting for nextest.
 fn overload(context: &Context) -> Result<Outcome> {
-    load_tests(context, "overload::", &[("RUST_TEST_THREADS", "1")])
+    load_tests(context, &["overload::", "stalls::"], &[("RUST_TEST_THREADS", "1")])
 }
 
-fn load_tests(context: &Context, filter: &str, environment: &[(&str, &str)]) -> Result<Outcome> {
+fn load_tests(context: &Context, filters: &[&str], environment: &[(&str, &str)]) -> Result<Outcome> {
     const TARGETS: &[&str] = &["--test", "load"];
     build(context, TARGETS)?;
-    Selection { filters: &[filter], environment, ..selection(context, TARGETS) }.run()
+    Selection { filters, environment, ..selection(context, TARGETS) }.run()
 }
 
 fn embedding(_: &Context) -> Result<Outcome> {

@@ -69,7 +69,8 @@ struct LinkBacklog {
     bottleneck: usize,
     /// Index of the bottleneck that stands for the worker's thread.
     thread: usize,
-    is_logged: bool,
+    /// False for the link to the cluster.
+    is_local: bool,
     levels: Levels,
     /// The ring's sequence number after the last datagram event that was routed with the previous topic table.
     barrier: u64,
@@ -102,16 +103,16 @@ impl Backlog {
     /// `replicated` is the index of the link to the cluster, which has a log of its own.
     fn new(spec: BacklogSpec, links: &[Link], replicated: Option<usize>) -> Self {
         spec.pool.keep_peer_per_event();
-        let of_link = |(index, link): (usize, &Link)| {
+        let of_link = |index: usize| {
             let own = spec.threads.get(index);
             let thread = spec.threads.iter().position(|thread| Some(thread) == own).unwrap_or(index);
-            let is_logged = link.is_logged() && replicated != Some(index);
-            LinkBacklog { bottleneck: thread, thread, is_logged, levels: Levels::default(), barrier: 0, moved_count: 0 }
+            let is_local = replicated != Some(index);
+            LinkBacklog { bottleneck: thread, thread, is_local, levels: Levels::default(), barrier: 0, moved_count: 0 }
         };
         Self {
             queues: (0..=2 * links.len()).map(|_| Queue::new(&spec.pool)).collect(),
             key_counts: vec![0; 1 << ORDER_KEY_BITS].into(),
-            links: links.iter().enumerate().map(of_link).collect(),
+            links: (0..links.len()).map(of_link).collect(),
             bottlenecks: (0..=links.len()).map(|_| Bottleneck::new(spec.burst_ns)).collect(),
             len: 0,
             pages: Pages::new(&spec.pool),
@@ -228,12 +229,12 @@ impl Backlog {
         if links.iter().any(Link::is_stuck) {
             self.stalled_until = now + STALL_AFTERMATH_NS;
         }
-        if links.iter().zip(&self.links).any(|(link, own)| own.is_logged && link.waits()) {
+        if links.iter().zip(&self.links).any(|(link, own)| own.is_local && link.waits()) {
             self.log_awaited_until = now + LOG_WAIT_NS;
         }
         let log = (now < self.log_awaited_until).then_some(self.links.len());
-        for link in &mut self.links {
-            let new = log.filter(|_| link.is_logged).unwrap_or(link.thread);
+        for (link, is_logged) in self.links.iter_mut().zip(links.iter().map(Link::is_logged)) {
+            let new = log.filter(|_| link.is_local && is_logged).unwrap_or(link.thread);
             let old = std::mem::replace(&mut link.bottleneck, new);
             for (priority, bytes) in link.levels.iter().enumerate().filter(|(_, bytes)| old != new && **bytes > 0) {
                 self.bottlenecks[old].levels[priority] -= bytes;
@@ -257,7 +258,9 @@ impl Backlog {
         gauges.age_ns.store(oldest_ns.map_or(0, |oldest| now.saturating_sub(oldest)), Ordering::Relaxed);
         gauges.idle_ns.store(links.iter().map(Link::idle_ns).max().unwrap_or(0), Ordering::Relaxed);
         gauges.is_stalled.store(now < self.stalled_until, Ordering::Relaxed);
-        gauges.defers_rows.store(pool.free() < pool.slots() / 5 && self.draining_since.is_none(), Ordering::Relaxed);
+        let behind = links.iter().zip(&self.links).filter(|(_, own)| own.is_local && own.levels != Levels::default());
+        let classes = behind.fold(0, |classes, (link, _)| classes | 1 << link.class() as u8);
+        gauges.defers_rows.store(if pool.free() < pool.slots() / 5 { classes } else { 0 }, Ordering::Relaxed);
         // Release: pairs with the ledger's Acquire load, as for the counters.
         gauges.events.store(self.len, Ordering::Release);
     }

@@ -2,7 +2,7 @@
 //!
 //! - **Thread**: the first UDP agent's, during housekeeping.
 //! - **Overload**: a batch stays in the outbox until there is a free slot and no event is waiting for the queue. Rows
-//!   that are not realtime also stay while a backlog [defers rows](BacklogGauges::defers_rows).
+//!   also stay while a backlog [defers](BacklogGauges::defers_rows) their class.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -52,10 +52,10 @@ impl Intake {
 
     pub(in crate::ingest) fn publish_outbox(&mut self, now: Nanos) {
         let Some(mut reader) = self.outbox.take_if(|reader| !reader.hub.outbox.is_empty()) else { return };
-        let defers_rows = reader.backlogs.iter().any(|backlog| backlog.defers_rows.load(Ordering::Relaxed));
+        let deferred_classes = reader.backlogs.iter().fold(0, |all, one| all | one.defers_rows.load(Ordering::Relaxed));
         let mut published_bytes = 0;
         while published_bytes < CALL_BYTES_MAX
-            && let Some(bytes) = off_data_path(|| self.publish_batch(&mut reader, defers_rows, now))
+            && let Some(bytes) = off_data_path(|| self.publish_batch(&mut reader, deferred_classes, now))
         {
             published_bytes += bytes;
         }
@@ -69,10 +69,10 @@ impl Intake {
 
     /// Publishes or defers the oldest batch, and returns its size.
     #[cold]
-    fn publish_batch(&mut self, reader: &mut OutboxReader, defers_rows: bool, now: Nanos) -> Option<usize> {
+    fn publish_batch(&mut self, reader: &mut OutboxReader, deferred_classes: u8, now: Nanos) -> Option<usize> {
         let parser = &self.inputs.as_ref().filter(|_| self.pending.is_empty())?.parser;
         let mut slot = self.pool.acquire()?;
-        let Some(batch) = reader.hub.outbox.try_pop(defers_rows) else {
+        let Some((batch, was_deferred)) = reader.hub.outbox.try_pop(deferred_classes) else {
             self.pool.give_back(slot);
             return None;
         };
@@ -83,16 +83,20 @@ impl Intake {
             self.pool.give_back(slot);
             return None;
         };
-        let (bytes, is_rows) = (batch.frames.len(), matches!(batch.content, Content::Rows(..)));
-        if defers_rows && is_rows && !self.frames.iter().all(|frame| self.realtime.is_realtime(&batch.frames, frame)) {
-            self.pool.give_back(slot);
-            reader.hub.outbox.defer(batch);
-            return Some(bytes);
+        let bytes = batch.frames.len();
+        if matches!(batch.content, Content::Rows(..)) && !was_deferred {
+            let classes = self.frames.iter().filter_map(|frame| self.realtime.class_of(&batch.frames, frame));
+            let waits_for = classes.fold(0, |all, class| all | 1 << class as u8) & deferred_classes;
+            if waits_for != 0 || reader.hub.outbox.has_deferred_before(&batch) {
+                self.pool.give_back(slot);
+                reader.hub.outbox.defer(batch, waits_for);
+                return Some(bytes);
+            }
         }
         let arrival = Arrival { consumed_ns: now, waited_ns: 0 };
         match batch.content {
             Content::Record => _ = self.accept(slot, 0, arrival, (batch.peer, 0)),
-            Content::Rows(input, count) => {
+            Content::Rows((input, _), count) => {
                 self.frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_SUMMARY));
                 input.count_published(count, self.accept(slot, 0, arrival, (batch.peer, 0)) as u64)
             }

@@ -57,6 +57,13 @@ impl Logged {
         self.producer.has_room()
     }
 
+    /// Tells the dispatchers that the worker is waiting for the log, unless an event of any size fits.
+    pub(super) fn report_if_full(&mut self) {
+        if !self.has_room() {
+            self.producer.fits(std::iter::once(u32::MAX));
+        }
+    }
+
     pub(super) fn append(&mut self, body: &[u8], token: Option<ClaimToken>, request: Option<AckRequest>) {
         self.producer.append(body, request.as_ref().and_then(AckRequest::replayed));
         self.awaited += usize::from(request.is_some());

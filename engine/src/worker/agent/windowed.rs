@@ -16,7 +16,7 @@ use crate::worker::handler::Handler;
 use crate::worker::key_index::NONE;
 use crate::worker::pace::CYCLE_NS;
 use crate::worker::window_view::{Progress, WindowEventOutcome};
-use crate::worker::windows::Cause;
+use crate::worker::windows::{Cause, Windows};
 
 impl<H: Handler> Worker<H> {
     /// Adds an event to its topic's window, and handles any window that becomes full.
@@ -127,7 +127,8 @@ impl<H: Handler> Worker<H> {
         }
         // The last event that stays in the window. The search for completed events resumes after it.
         let mut kept = NONE;
-        while self.can_end() {
+        let is_next = place.is_some() || !self.spec.windows.as_ref().is_some_and(Windows::has_interrupted);
+        while is_next && self.can_end() {
             let Some(windows) = &mut self.spec.windows else { return };
             let Some((event, token, outcome)) = windows.take_ended(window, &mut kept) else {
                 return windows.end(window, place, now);
@@ -144,9 +145,9 @@ impl<H: Handler> Worker<H> {
             }
             self.end(event, token, verdict, now);
         }
-        // A window can produce more dead letters than the link can hold, so complete the rest later.
+        // A window can have more events than the log feed or the dead letter link has room for, so complete the rest later.
         if let Some(windows) = &mut self.spec.windows {
-            windows.wait(window, place, now);
+            windows.interrupt(window, place);
         }
     }
 
@@ -184,7 +185,7 @@ mod tests {
     use crate::frame::{Class, Limits, Parser, Priority, Transport};
     use crate::memory::{Frames, Peer, Route};
     use crate::runtime::agent::{Agent, Blocking, Cycle};
-    use crate::worker::{RetryPolicy, Windows, WindowsSpec};
+    use crate::worker::{RetryPolicy, WindowsSpec};
 
     /// Returns a topic table and the topic word of its only topic. The topic's windows close after three events or one
     /// microsecond.
