@@ -98,7 +98,8 @@ fn critical_events_get_through_and_the_state_is_stable() {
     const TEST: &str = "critical_events_get_through_and_the_state_is_stable";
     let Some(link) = Veth::create(TEST) else { return };
     let seen = Arc::new(Seen::default());
-    let engine = start(&format!("xdp: {{interface: {}}}\n", link.iface), &seen);
+    // The handlers would take half a minute to work off a backlog of the default size.
+    let engine = start(&format!("xdp: {{interface: {}}}\ncontrol: {{backlog_bytes: 16MiB}}\n", link.iface), &seen);
     let control = engine.control();
     let (udp, tcp) = (control.ports().udp, control.ports().tcp.unwrap_or(0));
     let critical = |seconds| {
@@ -127,10 +128,10 @@ fn critical_events_get_through_and_the_state_is_stable() {
     println!(
         "{} transitions, {late} of them after 5 s, {} under load; RUNNING {calm:?} after it; critical p99 {unloaded_p99:?} \
          unloaded, {loaded_p99:?} loaded; {:?}",
-        report.state_transitions, during.state, report.ledger.events
+        report.state_transitions, settled.state, report.ledger.events
     );
     check(&report, &seen, &ordinary, &streamed, &[unloaded, loaded]);
-    assert_ne!(during.state, State::Running.name(), "not an overload");
+    assert_ne!(settled.state, State::Running.name(), "not an overload");
     assert!(late <= 2, "{late} transitions under a constant load");
 }
 

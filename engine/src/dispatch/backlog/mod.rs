@@ -21,6 +21,7 @@ use self::bottleneck::{Bottleneck, Levels};
 use self::pages::Pages;
 use self::queue::{Queue, Target, record_bytes};
 use super::link::Link;
+use super::routes::Destination;
 use super::topic_word;
 use crate::frame::Priority;
 use crate::memory::{Event, FramePool, Frames, Peer};
@@ -36,17 +37,16 @@ const LOG_WAIT_NS: Nanos = 2_000_000_000;
 /// Time for which a stall is still reported, so that the thresholds ignore the backlog that it leaves.
 const STALL_AFTERMATH_NS: Nanos = 1_000_000_000;
 
-/// Number of distinct [order keys](order_key). A collision only makes a critical event wait.
-const ORDER_KEY_BITS: u32 = 14;
-
-/// Returns a hash that is equal for events whose order must be kept: those with the same topic and sender, or only the
-/// same topic if it is strictly ordered.
+/// Returns a hash that is equal for events whose order must be kept: those on one link with the same topic, input and
+/// sender, or only the same topic if it is strictly ordered. A collision makes a critical event wait, so each input has
+/// its own range of keys, and the native port has the upper half.
 #[inline]
-fn order_key(event: &Event, word: u32, sender: Peer) -> u16 {
-    let Peer { address, port } = if word & topic_word::STRICT == 0 { sender } else { Peer::NONE };
+fn order_key(event: &Event, to: Destination, origin: (Peer, u8)) -> u16 {
+    let (Peer { address, port }, input) = if to.word & topic_word::STRICT == 0 { origin } else { (Peer::NONE, 0) };
     let address = u128::from_le_bytes(address);
-    let mixed = (address >> 64) as u64 ^ address as u64 ^ u64::from(port) << 16 ^ u64::from(event.topic());
-    (mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - ORDER_KEY_BITS)) as u16
+    let route = u64::from(to.link) << 48 | u64::from(port) << 32 | u64::from(event.topic());
+    let hash = ((address >> 64) as u64 ^ address as u64 ^ route).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    if input == 0 { 1 << 15 | (hash >> 49) as u16 } else { u16::from(input - 1) << 8 | (hash >> 56) as u16 }
 }
 
 /// The inputs for adding a backlog to a dispatcher.
@@ -111,7 +111,7 @@ impl Backlog {
         };
         Self {
             queues: (0..=2 * links.len()).map(|_| Queue::new(&spec.pool)).collect(),
-            key_counts: vec![0; 1 << ORDER_KEY_BITS].into(),
+            key_counts: vec![0; 1 << u16::BITS].into(),
             links: (0..links.len()).map(of_link).collect(),
             bottlenecks: (0..=links.len()).map(|_| Bottleneck::new(spec.burst_ns)).collect(),
             len: 0,

@@ -16,6 +16,9 @@ use crate::runtime::clock::Nanos;
 /// Number of events by which a queue may shrink in one duty cycle. Catching up any faster would starve an ingest agent
 /// on the same thread, and the kernel would drop packets.
 const CATCH_UP_EVENTS: usize = 128;
+/// Level to which a ring is filled during a graceful shutdown. Unlike the backlog, a ring cannot be discarded, so even a
+/// slow handler must be able to empty it.
+const DRAINING_RING_EVENTS: u64 = 512;
 /// Maximum number of events that one duty cycle discards at the end of a graceful shutdown.
 const DISCARD_EVENTS: usize = 4096;
 
@@ -44,8 +47,8 @@ impl Router {
         now: Nanos,
     ) {
         let Some(mut backlog) = self.backlog.take() else { return self.overflow(event, to.link, now) };
-        let (link, peer) = (to.link, self.frames.sender(&event));
-        let target = Target { to, previous_link, key: order_key(&event, to.word, peer) };
+        let (link, peer, input) = (to.link, self.frames.sender(&event), self.frames.input(&event));
+        let target = Target { to, previous_link, key: order_key(&event, to, (peer, input)) };
         let queue = backlog.queue_of(&event, target);
         let (bytes, free_bytes) = (record_bytes(&event), backlog.free_bytes());
         // Rows stand for many records, and replays limit their own pace.
@@ -55,8 +58,7 @@ impl Router {
             backlog.bottleneck(previous_link).offer_unshed(bytes);
             (None, true)
         } else {
-            let (address, input) = (peer.address, self.frames.input(&event));
-            let origin = Origin { address, input, priority: event.shape().priority() };
+            let origin = Origin { address: peer.address, input, priority: event.shape().priority() };
             let (sender, is_kept) = backlog.bottleneck(previous_link).admit(origin, bytes, free_bytes);
             (Some(sender), is_kept)
         };
@@ -144,7 +146,8 @@ impl Router {
         let priority = if is_critical { AdmissionPriority::Critical } else { AdmissionPriority::Lossy };
         let link = &mut self.links[index];
         let pin_limit = backlog.pin_limit + u32::from(is_critical) * backlog.pin_limit.div_ceil(4);
-        if !link.has_room(priority) || link.pins(backlog.spec.pool.index()) > pin_limit {
+        let is_closing = backlog.draining_since.is_some() && link.sequence() - link.consumed() >= DRAINING_RING_EVENTS;
+        if is_closing || !link.has_room(priority) || link.pins(backlog.spec.pool.index()) > pin_limit {
             return None;
         }
         backlog.queues[queue].prepare_pop(&mut backlog.spec.pool)?;
