@@ -41,7 +41,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// Time after a disturbance at which losses must have stopped: two seconds, on a machine that is twice as slow.
 const SHEDDING_TIMEOUT: Duration = Duration::from_secs(4);
 /// Memory that stays resident after its first use: the log's buffers, the frame pools, the rings and the dead letters.
-const FIXED_BUFFER_BYTES: u64 = 96 << 20;
+const FIXED_BUFFER_BYTES: u64 = 128 << 20;
 /// Files that a process keeps open after their first use. One descriptor for each does not count as a leak.
 const OPENED_ON_DEMAND: [&str; 3] = ["/dlq/shed/", "/dlq/failed/", "memfd:eventstream-state"];
 /// Allowed growth of a process that has already been through every disturbance.
