@@ -484,10 +484,11 @@ fn i32_at(bytes: &[u8], at: usize) -> Option<i32> {
 fn peer(name: &[u8]) -> Option<Peer> {
     let (family, rest) = name.split_first_chunk()?;
     let (port, rest) = rest.split_first_chunk()?;
+    // If the branches produced arrays, the compiler would move each of the 16 bytes separately.
     let address = match i32::from(u16::from_ne_bytes(*family)) {
-        libc::AF_INET6 => *rest.get(4..)?.first_chunk()?,
-        libc::AF_INET => Ipv4Addr::from(*rest.first_chunk::<4>()?).to_ipv6_mapped().octets(),
+        libc::AF_INET6 => u128::from_le_bytes(*rest.get(4..)?.first_chunk()?),
+        libc::AF_INET => u128::from(u32::from_le_bytes(*rest.first_chunk()?)) << 96 | 0xffff << 80,
         _ => return None,
     };
-    Some(Peer { address, port: u16::from_be_bytes(*port) })
+    Some(Peer { address: address.to_le_bytes(), port: u16::from_be_bytes(*port) })
 }

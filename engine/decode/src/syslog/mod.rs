@@ -81,7 +81,7 @@ pub(crate) struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn new(raw: &'a [u8], source: Address, options: &'a SyslogOptions, now_ns: i64) -> Self {
         let text = words::skip(raw, BYTE_ORDER_MARK);
         let (priority, text) = priority(text).unwrap_or((DEFAULT_PRIORITY, text));
