@@ -263,7 +263,7 @@ fn escape(text: &[u8]) -> Option<(char, usize)> {
 }
 
 /// Returns the position of the quote that closes a valid string, whose content starts at `at`.
-#[inline]
+#[inline(always)]
 pub(crate) fn string_end(text: &[u8], mut at: usize) -> Option<usize> {
     loop {
         at = skip_plain(text, at);

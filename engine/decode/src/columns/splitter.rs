@@ -158,7 +158,9 @@ impl Splitter {
         let start = at + 1;
         let numeric = match object[start..] {
             [b'0'..=b'9', _, _, _, b'-', ..] => self.times.parse(object, start).map(|(ns, end)| (Kind::Time, ns, end)),
-            [b'0'..=b'9', ..] => ipv4(object, start).map(|(address, end)| (Kind::Ipv4, address.into(), end)),
+            [b'0'..=b'9', a, b, c, ..] if (a == b'.') | (b == b'.') | (c == b'.') => {
+                ipv4(object, start).map(|(address, end)| (Kind::Ipv4, address.into(), end))
+            }
             _ => None,
         };
         if let Some((kind, number, end)) = numeric.filter(|(.., end)| object.get(*end) == Some(&b'"')) {

@@ -2,6 +2,7 @@
 
 use std::hash::BuildHasher;
 use std::io;
+use std::ops::Range;
 
 use foldhash::fast::FixedState;
 
@@ -16,6 +17,9 @@ const KEPT_BYTES_MAX: usize = 4 << 20;
 /// Number of unused shapes that the layout keeps in any case, because rare shapes tend to return.
 const UNUSED_SHAPES_KEPT: usize = 8;
 
+/// The latest entry for each hash. A slot can be stale, so the text is always compared.
+type Slots = [u16; SLOT_COUNT];
+
 #[derive(Default)]
 struct Column {
     /// The numbers, or the codes of the entries.
@@ -24,30 +28,61 @@ struct Column {
     text: Vec<u8>,
     /// The position after each entry's newline.
     ends: Vec<u32>,
-    /// The latest entry for each hash. A slot can be stale, so the text is always compared.
-    slots: Vec<u16>,
 }
 
 impl Column {
-    #[inline]
+    /// Returns the location of an entry, without its newline.
+    #[inline(always)]
+    fn entry(&self, index: usize) -> Range<usize> {
+        index.checked_sub(1).map_or(0, |previous| self.ends[previous] as usize)..self.ends[index] as usize - 1
+    }
+
+    /// Adds an entry, unless the text repeats the last one.
+    #[inline(always)]
     fn push_text(&mut self, text: &[u8]) {
-        self.slots.resize(SLOT_COUNT, 0);
-        let slot = &mut self.slots[FixedState::default().hash_one(text) as usize % SLOT_COUNT];
-        let index = usize::from(*slot);
-        let start = || index.checked_sub(1).map_or(0, |previous| self.ends[previous] as usize);
-        if self.ends.get(index).is_some_and(|end| self.text[start()..*end as usize - 1] == *text) {
-            return self.values.push(index as u64 + 1);
+        let count = self.ends.len();
+        if count > 0 && self.text[self.entry(count - 1)] == *text {
+            return self.values.push(count as u64);
         }
-        *slot = self.ends.len() as u16;
         self.values.push(0);
         self.text.extend_from_slice(text);
         self.text.push(b'\n');
         self.ends.push(self.text.len() as u32);
     }
 
+    /// Removes the entries that repeat earlier ones. Doing this one column at a time keeps the slots in the L1 cache.
+    fn deduplicate(&mut self, slots: &mut Slots) {
+        let (mut values, mut read_count, mut start) = (std::mem::take(&mut self.values), 0, 0);
+        let (mut kept_count, mut kept_bytes, mut code) = (0, 0, 0);
+        for value in &mut values {
+            if *value != 0 {
+                *value = code;
+                continue;
+            }
+            let end = self.ends[read_count] as usize;
+            let text = &self.text[start..end - 1];
+            let slot = &mut slots[FixedState::default().hash_one(text) as usize % SLOT_COUNT];
+            if usize::from(*slot) < kept_count && self.text[self.entry(usize::from(*slot))] == *text {
+                *value = u64::from(*slot) + 1;
+            } else {
+                if kept_bytes < start {
+                    self.text.copy_within(start..end, kept_bytes);
+                }
+                kept_bytes += end - start;
+                (*slot, self.ends[kept_count]) = (kept_count as u16, kept_bytes as u32);
+                kept_count += 1;
+            }
+            (code, read_count, start) = (u64::from(*slot) + 1, read_count + 1, end);
+        }
+        self.values = values;
+        self.text.truncate(kept_bytes);
+        self.ends.truncate(kept_count);
+    }
+
     /// Appends the column to `out`, and empties it.
-    fn finish(&mut self, kind: Kind, packer: &mut Packer, out: &mut Vec<u8>) -> io::Result<()> {
+    fn finish(&mut self, kind: Kind, slots: &mut Slots, packer: &mut Packer, out: &mut Vec<u8>) -> io::Result<()> {
         if !kind.is_numeric() {
+            self.deduplicate(slots);
             put_number(out, self.ends.len() as u64);
             packer.put_text(out, &self.text)?;
         }
@@ -62,7 +97,7 @@ impl Column {
     }
 
     fn buffer_bytes(&self) -> usize {
-        8 * self.values.capacity() + self.text.capacity() + 4 * self.ends.capacity() + 2 * self.slots.capacity()
+        8 * self.values.capacity() + self.text.capacity() + 4 * self.ends.capacity()
     }
 }
 
@@ -83,6 +118,7 @@ pub struct ColumnWriter {
     /// The packed layout, and the number of shapes in it.
     layout: (Vec<u8>, usize),
     columns: Vec<Column>,
+    slots: Box<Slots>,
     /// The shape of each row.
     shapes: Vec<u64>,
     text_bytes: usize,
@@ -97,6 +133,7 @@ impl ColumnWriter {
             packer: Packer::new()?,
             layout: (Vec::new(), 0),
             columns: Vec::new(),
+            slots: Box::new([0; SLOT_COUNT]),
             shapes: Vec::new(),
             text_bytes: 0,
             extension: Vec::new(),
@@ -168,6 +205,6 @@ impl ColumnWriter {
         put_number(out, self.text_bytes as u64);
         self.packer.put_numbers(out, &mut self.shapes, 1)?;
         let columns = self.columns.iter_mut().zip(&self.splitter.kinds).filter(|(column, _)| !column.values.is_empty());
-        columns.into_iter().try_for_each(|(column, kind)| column.finish(*kind, &mut self.packer, out))
+        columns.into_iter().try_for_each(|(column, kind)| column.finish(*kind, &mut self.slots, &mut self.packer, out))
     }
 }
