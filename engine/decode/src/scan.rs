@@ -55,6 +55,32 @@ pub(crate) fn plain_prefix(word: u64) -> usize {
     (special & (ONES * 0x80)).trailing_zeros() as usize / 8
 }
 
+/// Returns whether all bytes are ASCII and need no escape in a JSON string. The compiler vectorizes this.
+#[inline(always)]
+pub(crate) fn is_plain(chunk: &[u8; 16]) -> bool {
+    chunk.iter().fold(true, |all, &byte| all & (byte.cast_signed() >= 0x20) & (byte != b'"') & (byte != b'\\'))
+}
+
+/// Returns the first eight bytes, with zeros after the end of `text`. The reads overlap, so that no loop is needed.
+#[inline(always)]
+pub(crate) fn first_word(text: &[u8]) -> u64 {
+    let (half, byte) =
+        (|bytes: &[u8; 4]| u64::from(u32::from_le_bytes(*bytes)), |at: usize| u64::from(text[at]) << (8 * at));
+    match (text.first_chunk(), text.first_chunk().zip(text.last_chunk()), text.len()) {
+        (Some(word), ..) => u64::from_le_bytes(*word),
+        (_, Some((low, high)), length) => half(low) | half(high) << (8 * (length - 4)),
+        (.., 0) => 0,
+        (.., length) => byte(0) | byte(length / 2) | byte(length - 1),
+    }
+}
+
+/// Returns the index of the first ASCII white space.
+#[inline(always)]
+pub(crate) fn find_space(text: &[u8]) -> Option<usize> {
+    let start = find_below(text, 0, b' ' + 1)?;
+    Some(start + text[start..].iter().position(u8::is_ascii_whitespace)?)
+}
+
 /// Removes what senders put around a line: a byte order mark, white space, NULs, and RFC 7464's record separator.
 #[inline(always)]
 pub(crate) fn trim_line(mut line: &[u8]) -> &[u8] {
@@ -79,7 +105,12 @@ mod tests {
         #[test]
         fn find_matches_a_scalar_search(text: Vec<u8>) {
             prop_assert_eq!(split_line(&text), split_unusual_line(&text));
+            prop_assert_eq!(find_space(&text), text.iter().position(u8::is_ascii_whitespace));
+            for part in (0..=text.len().min(9)).map(|length| &text[..length]) {
+                prop_assert_eq!(first_word(part).to_le_bytes(), std::array::from_fn(|at| *part.get(at).unwrap_or(&0)));
+            }
             for byte in 0..=u8::MAX {
+                prop_assert_eq!(is_plain(&[byte; 16]), plain_prefix(byte.into()) == 1);
                 prop_assert_eq!(find(&text, byte), text.iter().position(|&other| other == byte));
             }
         }

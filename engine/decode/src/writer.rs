@@ -6,7 +6,7 @@
 use std::fmt::{self, Write};
 
 use crate::scalars::{self, HEX, HourCache, WINDOW_BYTES, Window, hex};
-use crate::scan::plain_prefix;
+use crate::scan::{first_word, is_plain, plain_prefix};
 use crate::value::Value;
 
 /// Spare capacity that guarantees that output fits.
@@ -125,14 +125,17 @@ impl<'a> Writer<'a> {
     /// Writes the inside of a JSON string. Bytes that are not valid UTF-8 are read as Latin-1.
     #[inline(never)]
     fn escaped(&mut self, mut text: &[u8]) {
+        while let Some((chunk, rest)) = text.split_first_chunk().filter(|(chunk, _)| is_plain(chunk)) {
+            self.raw(chunk);
+            text = rest;
+        }
         while let Some(&first) = text.first() {
-            if let Some(word) = text.first_chunk::<8>() {
-                let plain = plain_prefix(u64::from_le_bytes(*word));
-                if plain > 0 {
-                    self.put(word, plain);
-                    text = &text[plain..];
-                    continue;
-                }
+            let word = first_word(text);
+            let plain = plain_prefix(word);
+            if plain > 0 {
+                self.put(&word.to_le_bytes(), plain);
+                text = &text[plain..];
+                continue;
             }
             let mut used = 1;
             match first {

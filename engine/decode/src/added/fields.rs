@@ -74,7 +74,7 @@ impl AddedFields {
 
     /// Adds a field under a name that needs no escapes in JSON, with a suffix if the name is taken. Returns `false` if
     /// the record has reached its limit.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn insert(&mut self, name: &[u8], value: Value<'_>) -> bool {
         self.names.insert(name, value)
     }
@@ -90,12 +90,13 @@ impl AddedFields {
         Extended { base, added: self }
     }
 
-    /// Reserves the names of a valid JSON object's members, and renames those that imitate a declared field.
-    pub(crate) fn adopt(&mut self, json: &[u8]) {
+    /// Reserves the names of a valid JSON object's members, and renames those that imitate a declared field. Returns
+    /// `false` if the record's limit has cost it one of the latter.
+    pub(crate) fn adopt(&mut self, json: &[u8]) -> bool {
         let Self { object, names, key: unescaped, declared, .. } = self;
         object.clear();
         object.push(b'{');
-        let mut has_imitation = false;
+        let (mut has_imitation, mut is_complete) = (false, true);
         // New names are chosen in a second pass, when all others are known.
         for is_renaming in [false, true] {
             for member in members(json) {
@@ -103,7 +104,7 @@ impl AddedFields {
                 let is_imitation = names.reserved_index(key).is_some_and(|index| index < declared.len());
                 has_imitation |= is_imitation;
                 if is_renaming && is_imitation {
-                    names.insert_as(key, member.value, Stored::Json);
+                    is_complete &= names.insert_as(key, member.value, Stored::Json);
                 } else if !is_renaming && !is_imitation {
                     names.claim(key);
                     object.extend_from_slice(if object.len() > 1 { b"," } else { b"" });
@@ -115,6 +116,7 @@ impl AddedFields {
             }
         }
         object.push(b'}');
+        is_complete
     }
 
     /// Returns what remains of the [adopted](Self::adopt) object.
@@ -139,7 +141,7 @@ impl AddedFields {
             out.member(key, value.value(&self.declared_text), cache);
         }
         for (name, stored) in self.names.iter() {
-            let value = stored.value(&self.names.bytes);
+            let value = stored.value(&self.names.values);
             let text = if let Value::Text(text) = value { text } else { b"" };
             if !value.is_absent() && !matches!(stored, Stored::Temporary(_)) && text.len() < text_bytes_end {
                 out.raw(b",\"");

@@ -1,4 +1,7 @@
 //! The fields of one record whose names its sender has chosen, in a table that never allocates.
+//!
+//! A device sends the same names in the same order again and again. The table therefore keeps the previous record's
+//! names, and a name that is at the same position again is neither hashed nor copied.
 
 use std::hash::BuildHasher;
 use std::ops::Range;
@@ -9,12 +12,11 @@ use crate::value::Value;
 
 /// Maximum number of names in a record, besides the reserved ones.
 const NAMES_MAX: usize = 512;
-/// Maximum size of their text and values. It fits any event several times.
+/// Maximum size of their text, and of their values. It fits any event several times.
 const BYTES_MAX: usize = 256 << 10;
 /// More than twice the number of names, including those of a full schema.
 const SLOT_COUNT: usize = 2048;
-/// The bits of a slot that hold the index of an entry. The others hold the generation in which it was filled.
-const INDEX_MASK: u64 = 0xffff;
+const FREE: u16 = u16::MAX;
 
 /// A value whose text is in a separate buffer.
 #[derive(Clone, Debug)]
@@ -65,16 +67,21 @@ struct Entry {
     value: Stored,
     /// The highest suffix that has been tried for this name.
     suffix: u16,
+    slot: u16,
 }
 
 pub(super) struct Names {
+    /// The reserved names, those of this record, and those of the previous record that have not been reached.
     entries: Vec<Entry>,
-    pub(super) bytes: Vec<u8>,
-    slots: Box<[u64]>,
-    /// Slots of earlier generations are free, so the table need not be cleared.
-    generation: u64,
-    /// The numbers of entries and bytes that the reserved names use.
-    reserved: (usize, usize),
+    /// The number of entries in the first two groups.
+    count: usize,
+    reserved_count: usize,
+    /// Whether a name in this record has got a suffix.
+    has_suffixes: bool,
+    text: Vec<u8>,
+    pub(super) values: Vec<u8>,
+    /// The indexes of the entries, with linear probing.
+    slots: Box<[u16; SLOT_COUNT]>,
     hasher: RandomState,
 }
 
@@ -82,26 +89,25 @@ impl Names {
     pub(super) fn new(reserved: &[&str]) -> Self {
         let mut names = Self {
             entries: Vec::with_capacity(reserved.len() + NAMES_MAX),
-            bytes: Vec::with_capacity(reserved.concat().len() + BYTES_MAX),
-            slots: vec![0; SLOT_COUNT].into(),
-            generation: !INDEX_MASK,
-            reserved: (0, 0),
+            count: 0,
+            reserved_count: reserved.len(),
+            has_suffixes: false,
+            text: Vec::with_capacity(reserved.concat().len() + BYTES_MAX),
+            values: Vec::with_capacity(BYTES_MAX),
+            slots: Box::new([FREE; SLOT_COUNT]),
             hasher: RandomState::default(),
         };
-        for name in reserved {
-            names.claim(name.as_bytes());
-        }
-        (names.generation, names.reserved) = (INDEX_MASK + 1, (names.entries.len(), names.bytes.len()));
+        reserved.iter().for_each(|name| names.claim(name.as_bytes()));
+        names.reserved_count = names.count;
         names
     }
 
     #[inline]
     pub(super) fn clear(&mut self) {
-        if self.entries.len() > self.reserved.0 {
-            self.entries.truncate(self.reserved.0);
+        self.count = self.reserved_count;
+        self.values.clear();
+        if std::mem::take(&mut self.has_suffixes) {
             self.entries.iter_mut().for_each(|entry| entry.suffix = 1);
-            self.bytes.truncate(self.reserved.1);
-            self.generation += INDEX_MASK + 1;
         }
     }
 
@@ -109,10 +115,9 @@ impl Names {
     #[inline]
     fn find(&self, name: &[u8]) -> Result<usize, usize> {
         let mut slot = self.hasher.hash_one(name) as usize % SLOT_COUNT;
-        while self.slots[slot] >= self.generation {
-            let index = (self.slots[slot] & INDEX_MASK) as usize;
-            if self.bytes[self.entries[index].name.clone()] == *name {
-                return Ok(index);
+        while let Some(entry) = self.entries.get(usize::from(self.slots[slot])) {
+            if self.text[entry.name.clone()] == *name {
+                return Ok(self.slots[slot].into());
             }
             slot = (slot + 1) % SLOT_COUNT;
         }
@@ -121,67 +126,88 @@ impl Names {
 
     #[inline]
     pub(super) fn get(&self, name: &[u8]) -> Value<'_> {
-        self.find(name).map_or(Value::Absent, |index| self.entries[index].value.value(&self.bytes))
+        let index = self.find(name).ok().filter(|index| *index < self.count);
+        index.map_or(Value::Absent, |index| self.entries[index].value.value(&self.values))
     }
 
     /// Returns the position of `name` among the reserved ones.
     pub(super) fn reserved_index(&self, name: &[u8]) -> Option<usize> {
-        self.find(name).ok().filter(|index| *index < self.reserved.0)
+        self.find(name).ok().filter(|index| *index < self.reserved_count)
     }
 
     /// Marks a name as taken. If the table is full, no later name can collide with it.
     pub(super) fn claim(&mut self, name: &[u8]) {
-        if let Err(slot) = self.find(name)
-            && self.has_capacity(name.len())
-        {
-            let name = push(&mut self.bytes, name);
-            self.fill(slot, name, Value::Absent);
+        if self.is_next(name) || (!self.find(name).is_ok_and(|index| index < self.count) && self.add(name)) {
+            self.set_next(Value::Absent);
         }
-    }
-
-    #[inline(always)]
-    fn has_capacity(&self, bytes: usize) -> bool {
-        self.entries.len() < self.reserved.0 + NAMES_MAX && self.bytes.len() + bytes <= self.reserved.1 + BYTES_MAX
-    }
-
-    #[inline(always)]
-    fn fill(&mut self, slot: usize, name: Range<usize>, value: Value<'_>) {
-        self.slots[slot] = self.generation | self.entries.len() as u64;
-        self.entries.push(Entry { name, value: Stored::new(value, &mut self.bytes), suffix: 1 });
     }
 
     /// Adds a field. A name that is taken gets the suffix `_2`, `_3` and so on. Returns `false` if the table is full.
-    #[inline]
+    #[inline(always)]
     pub(super) fn insert(&mut self, name: &[u8], value: Value<'_>) -> bool {
         let text_bytes = if let Value::Text(text) = value { text.len() } else { 0 };
-        if !self.has_capacity(name.len() + "_9999".len() + text_bytes) {
-            return false;
+        let fits = self.values.len() + text_bytes <= BYTES_MAX && (self.is_next(name) || self.add(name));
+        if fits {
+            self.set_next(value);
         }
-        let (found, name) = (self.find(name), push(&mut self.bytes, name));
-        let slot = found.map_or_else(|slot| slot, |taken| self.add_suffix(taken, name.clone()));
-        self.fill(slot, name.start..self.bytes.len(), value);
-        true
+        fits
     }
 
     /// Like [`insert`](Self::insert), for text that is rendered differently.
     pub(super) fn insert_as(&mut self, name: &[u8], text: &[u8], stored: fn(Range<usize>) -> Stored) -> bool {
         let is_inserted = self.insert(name, Value::Text(text));
-        if let Some(entry) = self.entries.last_mut().filter(|_| is_inserted) {
-            entry.value = stored(self.bytes.len() - text.len()..self.bytes.len());
+        if is_inserted {
+            self.entries[self.count - 1].value = stored(self.values.len() - text.len()..self.values.len());
         }
         is_inserted
     }
 
-    /// Extends the name at the end of `bytes` until it is new, and returns its slot.
+    #[inline(always)]
+    fn is_next(&self, name: &[u8]) -> bool {
+        self.entries.get(self.count).is_some_and(|entry| self.text[entry.name.clone()] == *name)
+    }
+
+    #[inline(always)]
+    fn set_next(&mut self, value: Value<'_>) {
+        self.entries[self.count].value = Stored::new(value, &mut self.values);
+        self.count += 1;
+    }
+
+    /// Replaces the rest of the previous record's names with a new entry. Returns `false` if the table is full.
     #[inline(never)]
+    fn add(&mut self, name: &[u8]) -> bool {
+        // No earlier entry has had to probe past these, so their slots need no tombstones.
+        for entry in self.entries.drain(self.count..) {
+            self.slots[usize::from(entry.slot)] = FREE;
+        }
+        self.text.truncate(self.entries.last().map_or(0, |last| last.name.end));
+        if self.count == self.reserved_count + NAMES_MAX
+            || self.text.len() + name.len() + "_9999".len() > self.text.capacity()
+        {
+            return false;
+        }
+        let (found, name) = (self.find(name), push(&mut self.text, name));
+        let slot = found.map_or_else(|slot| slot, |taken| self.add_suffix(taken, name.clone()));
+        self.slots[slot] = self.count as u16;
+        self.entries.push(Entry {
+            name: name.start..self.text.len(),
+            value: Stored::ABSENT,
+            suffix: 1,
+            slot: slot as u16,
+        });
+        true
+    }
+
+    /// Extends the name at the end of `text` until it is new, and returns its slot.
     fn add_suffix(&mut self, taken: usize, name: Range<usize>) -> usize {
+        self.has_suffixes = true;
         loop {
             self.entries[taken].suffix += 1;
             let suffix = self.entries[taken].suffix;
-            self.bytes.truncate(name.end);
-            self.bytes.push(b'_');
-            self.bytes.extend((0..=suffix.ilog10()).rev().map(|place| b'0' + (suffix / 10_u16.pow(place) % 10) as u8));
-            if let Err(slot) = self.find(&self.bytes[name.start..]) {
+            self.text.truncate(name.end);
+            self.text.push(b'_');
+            self.text.extend((0..=suffix.ilog10()).rev().map(|place| b'0' + (suffix / 10_u16.pow(place) % 10) as u8));
+            if let Err(slot) = self.find(&self.text[name.start..]) {
                 return slot;
             }
         }
@@ -189,6 +215,6 @@ impl Names {
 
     /// Returns the names and values in the order in which they were added.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &Stored)> {
-        self.entries[self.reserved.0..].iter().map(|entry| (&self.bytes[entry.name.clone()], &entry.value))
+        self.entries[self.reserved_count..self.count].iter().map(|entry| (&self.text[entry.name.clone()], &entry.value))
     }
 }

@@ -28,6 +28,27 @@ const RULES_MAX: usize = 64;
 /// Maximum length of the text that a rule reads. No event is this large.
 const TEXT_BYTES_MAX: usize = (64 << 10) - 4;
 
+/// Evaluates an expression for every byte at compile time. Reading the table takes no branch.
+macro_rules! byte_table {
+    (|$byte:ident| $value:expr) => {
+        const {
+            let (mut table, mut $byte) = (
+                [{
+                    let $byte = 0_u8;
+                    $value
+                }; 256],
+                0_u8,
+            );
+            while $byte < u8::MAX {
+                $byte += 1;
+                table[$byte as usize] = $value;
+            }
+            table
+        }
+    };
+}
+use byte_table;
+
 /// The rules of an input.
 #[derive(Debug)]
 pub(crate) struct Extraction {
@@ -162,7 +183,8 @@ fn unescape<'a>(mut text: &'a [u8], escapes: &[u8], buffer: &'a mut Vec<u8>) -> 
 /// Returns whether a key that nothing delimits can contain `byte`.
 #[inline(always)]
 fn is_key_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.' | b'@' | 0x80..)
+    byte_table!(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.' | b'@' | 0x80..))
+        [usize::from(byte)]
 }
 
 /// Splits `text` before its last run of bytes for which `belongs` holds.

@@ -1,7 +1,7 @@
 //! Turns the keys and values that a format has found into named, typed fields.
 
-use super::ExtractType;
 use super::rule::Rule;
+use super::{ExtractType, byte_table};
 use crate::added::AddedFields;
 use crate::counts::{Counter, Counts};
 use crate::syslog::{self, SenderZones};
@@ -25,9 +25,13 @@ pub(super) struct Output<'a> {
 }
 
 impl Output<'_> {
-    #[inline]
     pub(super) fn text(&mut self, key: &[u8], text: &[u8]) {
-        self.add(key, text, ExtractType::Text);
+        if !self.rule.keys.is_empty() {
+            return self.add(key, text, ExtractType::Text);
+        }
+        let parent = self.enter(key);
+        *self.is_limited |= self.name.len() > NAME_BYTES_MAX || !self.fields.insert(self.name, Value::Text(text));
+        self.name.truncate(parent);
     }
 
     /// Adds a field. It has the type `own` if the rule gives it none and the text fits.
@@ -72,7 +76,8 @@ impl Output<'_> {
     fn enter(&mut self, key: &[u8]) -> usize {
         let (parent, key) = (self.name.len(), if key.is_empty() { b"_" } else { key });
         let key = &key[..key.len().min(NAME_BYTES_MAX + 1 - parent)];
-        self.name.extend(key.iter().map(|&byte| if is_name_byte(byte) { byte } else { b'_' }));
+        let replacements = &byte_table!(|byte| if is_name_byte(byte) { byte } else { b'_' });
+        self.name.extend(key.iter().map(|&byte| replacements[usize::from(byte)]));
         parent
     }
 
@@ -93,7 +98,7 @@ impl Output<'_> {
 
 /// Returns whether a byte needs no escape in JSON, or between the backticks of a filter.
 #[inline(always)]
-pub(super) fn is_name_byte(byte: u8) -> bool {
+pub(super) const fn is_name_byte(byte: u8) -> bool {
     !matches!(byte, 0..=b' ' | b'"' | b'\\' | b'`' | 0x7f)
 }
 

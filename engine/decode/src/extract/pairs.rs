@@ -2,6 +2,7 @@
 
 use super::output::Output;
 use super::{find, find_unescaped, is_key_byte, split_last_run, unescape};
+use crate::scan::find_space;
 use crate::value::split_before;
 
 /// Maximum number of apostrophes in a value in single quotes. It bounds the search for a quote that is never closed.
@@ -107,7 +108,7 @@ fn true_end(text: &[u8], mut end: usize, separator: &[u8]) -> Option<usize> {
 /// Splits `text` after its first word, without the comma in `a=1, b=2`.
 #[inline(always)]
 fn word(text: &[u8]) -> (&[u8], &[u8]) {
-    match split_before(text, |byte| byte.is_ascii_whitespace()) {
+    match text.split_at(find_space(text).unwrap_or(text.len())) {
         ([value @ .., b','], rest @ [_, ..]) | (value, rest) => (value, rest),
     }
 }

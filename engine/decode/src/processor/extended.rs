@@ -56,8 +56,8 @@ pub(super) fn filter_and_summarize(
 
 #[inline]
 fn prepare(plan: &Plan, phase: Phase, counts: &mut Counts, adder: &mut Adder, (base, object): (&impl Record, &[u8])) {
-    if !object.is_empty() && phase == plan.extraction.phase {
-        adder.fields.adopt(object);
+    if !object.is_empty() && phase == plan.extraction.phase && !adder.fields.adopt(object) {
+        counts.count(Counter::Limited);
     }
     adder.run(plan, phase, base, counts);
 }
@@ -134,9 +134,11 @@ impl Steps<'_> {
                 adder.fields.append(buffer, length, cache, text_bytes_end)
             })
         };
+        // The first of these attempts only omits `raw`.
+        let ends = &TEXT_BYTES_ENDS[usize::from(!plan.spec.raw)..];
         if write(None, usize::MAX) {
             counts.count(Counter::Kept);
-        } else if TEXT_BYTES_ENDS.into_iter().any(|end| write(Some(text_bytes), end)) {
+        } else if ends.iter().any(|end| write(Some(text_bytes), *end)) {
             counts.count(Counter::Kept);
             counts.count(Counter::Shortened);
         } else {

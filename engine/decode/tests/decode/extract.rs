@@ -233,3 +233,17 @@ fn limits_cost_fields_but_never_the_message() {
     assert_eq!(extracted(&mut input, "x".repeat(30_000)), json!({}));
     assert_eq!([Counter::Limited, Counter::Unmatched].map(|counter| input.counts().get(counter)), [0, 1]);
 }
+
+#[test]
+fn a_record_does_not_depend_on_the_names_in_earlier_ones() {
+    let filter = Some("not b or b != '0'".into());
+    let (spec, mut random) = (Spec { filter, ..spec(Decoder::Json, [plain_pairs()]) }, fastrand::Rng::with_seed(1));
+    let mut input = Input::new(spec.clone());
+    for _ in 0..300 {
+        let own = ["", r#""a":1,"#, r#""a_2":1,"b\"":2,"#][random.usize(..3)];
+        let count = random.usize(..5);
+        let pair = |value| format!("{}={value} ", ["a", "a_2", "b", "source"][random.usize(..4)]);
+        let line = format!(r#"{{{own}"message":"{}"}}"#, String::from_iter((0..count).map(pair)));
+        assert_eq!(input.send(&line), Input::new(spec.clone()).send(&line), "{line}");
+    }
+}

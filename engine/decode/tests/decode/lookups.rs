@@ -57,6 +57,17 @@ fn a_built_in_field_is_filled_only_on_request_and_only_where_it_is_unset() {
 }
 
 #[test]
+fn a_member_that_imitates_a_field_is_renamed_or_counted() {
+    let lookups = vec![LookupSpec { key: vec!["source".into()], fills: false, ..as_lookup("10.0.0.0", 8, 1).0 }];
+    let mut input = Input::new(Spec { lookups, ..Spec::new(Decoder::Json, "t") });
+    for (key_count, renamed, limited) in [(511, json!(7), 0), (512, json!(null), 1)] {
+        let members = String::from_iter((0..key_count).map(|key| format!(r#""k{key}":1,"#)));
+        assert_eq!(input.send(format!(r#"{{{members}"src_as":7}}"#))[0]["src_as_2"], renamed);
+        assert_eq!(input.counts().get(eventstream_decode::Counter::Limited), limited);
+    }
+}
+
+#[test]
 fn a_lookup_does_not_see_what_a_later_one_fills() {
     let by_as = lookup("src_as", LookupSource::Table(Arc::default()), "", &[("owner", ColumnType::Text)]);
     let lookups = vec![as_lookup("11.0.0.0", 8, 1).0, by_as, as_lookup("10.0.0.0", 8, 2).0];
