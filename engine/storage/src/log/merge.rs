@@ -8,9 +8,10 @@ use std::io::{self, ErrorKind};
 use super::pool::Worker;
 use crate::format::{BLOCK_RECORD_BYTES, BlockDecoder, BlockEncoder, BlockHeader, RecordView, Records};
 
-/// A block with this many records or bytes is kept as it is. Merging it would save a few percent of its size.
+/// A block with this many records or bytes is kept as it is. Merging it would save at most about a tenth of its size,
+/// for twice the CPU time that writing it has taken.
 const KEPT_RECORDS_MIN: u64 = 750;
-const KEPT_BYTES_MIN: u64 = 32 << 10;
+const KEPT_BYTES_MIN: u64 = 16 << 10;
 
 /// A block's header and body.
 pub(super) type EncodedBlock = (BlockHeader, Vec<u8>);
