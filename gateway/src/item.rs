@@ -68,6 +68,11 @@ pub fn without_trailing_nuls(payload: &[u8]) -> &[u8] {
     &payload[..payload.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]
 }
 
+/// Returns the number of leading events that come from the same log.
+pub fn count_in_first_log(items: &[Arc<Item>]) -> usize {
+    items.iter().take_while(|item| item.log == items[0].log).count()
+}
+
 impl Item {
     pub fn new(event: Event, shaped: Shaped, log: Arc<str>, stream: Arc<str>, times: &mut UniqueTimes) -> Self {
         let (is_stored, is_rejected, was_seen_by_keeper) = Default::default();

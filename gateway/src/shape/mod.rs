@@ -101,7 +101,11 @@ impl Shaper {
         for index in 0..events.len() {
             results.push(self.shape_first(&events[index..]));
             if !matches!(self.payload, Payload::Unchanged) {
-                events[index].payload = self.buffer.clone();
+                // The bridge's limits count a payload's length, so an allocation that is much larger must not stay.
+                match &mut events[index].payload {
+                    payload if payload.capacity() <= 2 * self.buffer.len() => payload.clone_from(&self.buffer),
+                    payload => *payload = self.buffer.clone(),
+                }
             }
         }
     }

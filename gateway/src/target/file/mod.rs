@@ -15,22 +15,28 @@ mod tree;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use foldhash::HashMap;
 
-use self::journal::{Journal, Line};
+use self::journal::{History, Journal, Line};
 pub use self::tree::Permissions;
 use self::tree::Tree;
 use super::text::{escape_controls, quote_csv};
 use super::{Fault, Response, Target};
 use crate::config::{self, FileRule, FileTarget, LineFormat};
-use crate::item::Item;
+use crate::item::{Item, count_in_first_log};
+use crate::positions::LogPosition;
+use crate::status::lock;
 
 /// The writer of each bridge. A bridge has a target for each node that it reads, but all write the same files.
 static WRITERS: Mutex<BTreeMap<String, Weak<Mutex<Writer>>>> = Mutex::new(BTreeMap::new());
+
+/// Number of files at which [`Writer::line_ends`] is cleared.
+const LINE_ENDS_MAX: usize = 200_000;
 
 pub struct Files(Arc<Mutex<Writer>>);
 
@@ -48,6 +54,11 @@ struct Writer {
     state_directory: PathBuf,
     group: String,
     journal: Option<Journal>,
+    /// The size of each file after its last write, by device and inode. At that size, it ends with a whole line.
+    line_ends: HashMap<(u64, u64), u64>,
+    /// The text and the journal's lines of the current write.
+    text: Vec<u8>,
+    lines: Vec<Line>,
     possible_duplicate_count: u64,
 }
 
@@ -56,16 +67,11 @@ struct Writer {
 struct Append<'a> {
     path: &'a str,
     rule_index: usize,
-    text: Vec<u8>,
-    lines: Vec<Line>,
+    lines: Vec<(LogPosition, &'a [u8])>,
     possible_duplicate_count: u64,
-    /// The file's size before the lines were written.
-    start: Option<u64>,
+    /// The part of the file that has been written.
+    written: Option<Range<u64>>,
     error: Option<String>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Files {
@@ -80,6 +86,9 @@ impl Files {
             state_directory: config.state_directory(),
             group: bridge.group().to_owned(),
             journal: None,
+            line_ends: HashMap::default(),
+            text: Vec::new(),
+            lines: Vec::new(),
             possible_duplicate_count: 0,
         };
         // This repairs the files even if the engine is down. The first batch reports any error.
@@ -105,7 +114,7 @@ impl Target for Files {
 
     /// An entry in the journal names only one log.
     fn fitting(&self, items: &[Arc<Item>]) -> usize {
-        items.iter().take_while(|item| item.log == items[0].log).count()
+        count_in_first_log(items)
     }
 
     fn take_resent_count(&mut self) -> u64 {
@@ -144,34 +153,16 @@ impl Writer {
 
     fn write(&mut self, items: &[Arc<Item>], journal: &mut Journal) -> Response {
         let Some(log) = items.first().map(|item| &*item.log) else { return Response::Stored };
-        let (mut appends, mut indexes) = (Vec::<Append<'_>>::new(), HashMap::default());
-        let history = journal.history(log);
-        for item in items.iter().filter(|item| !item.shaped.is_discarded) {
-            let path = item.route().key;
-            let index = *indexes.entry(path).or_insert_with(|| {
-                appends.push(Append { path, rule_index: item.shaped.rule_index.into(), ..Append::default() });
-                appends.len() - 1
-            });
-            // The file of a line that a killed gateway has written must still be synced.
-            if !history.is_written(item) {
-                let append = &mut appends[index];
-                append.text.extend_from_slice(&item.event.payload);
-                append.lines.push(Line::new(Some(item.position()), &item.event.payload));
-                append.possible_duplicate_count += u64::from(history.may_be_written(item));
-            }
-        }
-        // Files in the same directory become neighbors, so that it is opened only once.
-        appends.sort_unstable_by_key(|append| append.path);
-        let mut tree = Tree::new(self.permissions);
+        let (mut appends, mut tree) = (group_by_file(items, journal.history(log)), Tree::new(self.permissions));
         for append in &mut appends {
-            let appended = append.write(&self.outputs[append.rule_index], log, &mut tree, journal);
+            let appended = self.append(append, log, &mut tree, journal);
             append.error = appended.err().map(|error| format!("cannot write {}: {error}", append.path));
         }
         if let Err(error) = tree.sync() {
             for append in appends.iter_mut().filter(|append| append.error.is_none()) {
                 append.error = Some(format!("cannot sync {}: {error}", append.path));
                 let file = tree.open(append.path, self.outputs[append.rule_index].root_depth);
-                if !file.is_ok_and(|(file, _)| append.undo(&file, append.text.len())) {
+                if !file.is_ok_and(|(file, _)| append.undo(&file)) {
                     self.possible_duplicate_count += append.lines.len() as u64;
                 }
             }
@@ -189,51 +180,90 @@ impl Writer {
         };
         Response::Each(items.iter().map(result).collect())
     }
-}
 
-impl Append<'_> {
-    fn write(&mut self, output: &Output, log: &str, tree: &mut Tree, journal: &mut Journal) -> io::Result<()> {
-        let (mut file, metadata) = tree.open(self.path, output.root_depth)?;
-        if !self.lines.is_empty() {
-            let (start, mut last) = (metadata.len(), *b"\n");
-            file.read_at(&mut last, start.saturating_sub(1))?;
+    fn append(&mut self, append: &mut Append<'_>, log: &str, tree: &mut Tree, journal: &mut Journal) -> io::Result<()> {
+        let Self { outputs, line_ends, text, lines, .. } = self;
+        let output = &outputs[append.rule_index];
+        let (file, metadata) = tree.open(append.path, output.root_depth)?;
+        if !append.lines.is_empty() {
+            let (id, start, mut last) = ((metadata.dev(), metadata.ino()), metadata.len(), *b"\n");
             // Another program, or a power failure, may have left the last line incomplete.
-            let prefix: &[u8] = match (start, last) {
+            if start > 0 && line_ends.get(&id) != Some(&start) {
+                file.read_at(&mut last, start - 1)?;
+            }
+            text.clear();
+            text.extend_from_slice(match (start, last) {
                 (0, _) => &output.header,
                 (_, [b'\n']) => &[],
                 _ => b"\n",
-            };
-            if !prefix.is_empty() {
-                self.text.splice(..0, prefix.iter().copied());
-                self.lines.insert(0, Line::new(None, prefix));
+            });
+            lines.clear();
+            lines.extend((!text.is_empty()).then(|| Line::new(None, text)));
+            // Copying all lines before hashing any lets their cache misses overlap.
+            append.lines.iter().for_each(|(_, line)| text.extend_from_slice(line));
+            lines.extend(append.lines.iter().map(|(position, line)| Line::new(Some(*position), line)));
+            journal.record(log, append.path, start, lines)?;
+            append.write(&file, start, text)?;
+            if line_ends.len() >= LINE_ENDS_MAX {
+                line_ends.clear();
             }
-            journal.record(log, self.path, start, &self.lines)?;
-            self.start = Some(start);
-            let mut rest = &self.text[..];
-            while !rest.is_empty() {
-                match file
-                    .write(rest)
-                    .and_then(|count| Some(count).filter(|count| *count > 0).ok_or(ErrorKind::WriteZero.into()))
-                {
-                    Ok(count) => rest = &rest[count..],
-                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                    Err(error) => {
-                        self.undo(&file, self.text.len() - rest.len());
-                        return Err(error);
-                    }
-                }
-            }
-            if file.metadata()?.nlink() == 0 {
-                return Err(io::Error::other("the file was deleted during the write"));
-            }
+            line_ends.insert(id, start + text.len() as u64);
         }
         tree.sync_later(file, metadata.dev())
     }
+}
+
+/// Sorts the lines by file. Files in the same directory become neighbors, so that it is opened only once.
+fn group_by_file<'a>(items: &'a [Arc<Item>], history: &History) -> Vec<Append<'a>> {
+    // Events with the same route nearly always share its text, whose address is cheaper to compare.
+    let (mut appends, mut by_address, mut by_path) = (Vec::new(), HashMap::default(), HashMap::default());
+    for item in items.iter().filter(|item| !item.shaped.is_discarded) {
+        let path = item.route().key;
+        let index = *by_address.entry(std::ptr::from_ref(path)).or_insert_with(|| {
+            *by_path.entry(path).or_insert_with(|| {
+                appends.push(Append { path, rule_index: item.shaped.rule_index.into(), ..Append::default() });
+                appends.len() - 1
+            })
+        });
+        // The file of a line that a killed gateway has written must still be synced.
+        if !history.is_written(item) {
+            appends[index].lines.push((item.position(), &item.event.payload));
+            appends[index].possible_duplicate_count += u64::from(history.may_be_written(item));
+        }
+    }
+    appends.sort_unstable_by_key(|append| append.path);
+    appends
+}
+
+impl Append<'_> {
+    /// Appends all of `text` to a file whose size is `start`, or nothing.
+    fn write(&mut self, mut file: &File, start: u64, text: &[u8]) -> io::Result<()> {
+        let mut rest = text;
+        while !rest.is_empty() {
+            match file
+                .write(rest)
+                .and_then(|count| if count > 0 { Ok(count) } else { Err(ErrorKind::WriteZero.into()) })
+            {
+                Ok(count) => rest = &rest[count..],
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => {
+                    self.undo(file);
+                    return Err(error);
+                }
+            }
+            self.written = Some(start..start + (text.len() - rest.len()) as u64);
+        }
+        if file.metadata()?.nlink() > 0 {
+            Ok(())
+        } else {
+            Err(io::Error::other("the file was deleted during the write"))
+        }
+    }
 
     /// Removes the bytes that were appended, unless another program has changed the file. Returns whether it did.
-    fn undo(&self, file: &File, written_bytes: usize) -> bool {
-        self.start.is_none_or(|start| {
-            file.metadata().is_ok_and(|now| now.len() == start + written_bytes as u64) && file.set_len(start).is_ok()
+    fn undo(&self, file: &File) -> bool {
+        self.written.as_ref().is_none_or(|written| {
+            file.metadata().is_ok_and(|now| now.len() == written.end) && file.set_len(written.start).is_ok()
         })
     }
 }

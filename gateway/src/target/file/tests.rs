@@ -92,6 +92,17 @@ fn lines_that_were_rotated_away_are_written_again_and_counted() {
 }
 
 #[test]
+fn a_line_that_another_program_has_left_open_is_closed() {
+    let fixture = Fixture::new();
+    let (mut files, items) = (fixture.start(""), fixture.items(&[(0, "f", "a"), (1, "f", "b"), (2, "f", "c")]));
+    files.send(&items[..1]);
+    files.send(&items[1..2]);
+    File::options().append(true).open(fixture.path("f")).unwrap().write_all(b"open").unwrap();
+    files.send(&items[2..]);
+    assert_eq!(fixture.read("f"), "a\nb\nopen\nc\n");
+}
+
+#[test]
 fn links_and_other_obstacles_fail_only_their_own_file() {
     let (fixture, outside) = (Fixture::new(), TempDir::new().unwrap());
     symlink(outside.path(), fixture.path("directory-link")).unwrap();

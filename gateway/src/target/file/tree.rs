@@ -53,6 +53,8 @@ pub struct Tree {
     permissions: Permissions,
     /// The directory of the last file, with its path.
     directory: Option<(String, File)>,
+    /// The same for the fixed part of that path.
+    root: Option<(String, File)>,
     /// The first of the files and directories that have changed.
     changed: Vec<File>,
     /// One changed file on each device.
@@ -61,7 +63,7 @@ pub struct Tree {
 
 impl Tree {
     pub fn new(permissions: Permissions) -> Self {
-        Self { permissions, directory: None, changed: Vec::new(), file_systems: HashMap::default() }
+        Self { permissions, directory: None, root: None, changed: Vec::new(), file_systems: HashMap::default() }
     }
 
     /// Opens a regular file for appending, after creating it and its directories if necessary. Links are followed up to
@@ -70,13 +72,7 @@ impl Tree {
         let (parent, name) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
         let (parent, directory) = match self.directory.take().filter(|(last, _)| last == parent) {
             Some(last) => last,
-            None => {
-                let root_bytes = parent.split_inclusive('/').take(root_depth).map(str::len).sum();
-                let (root, levels) = parent.split_at(root_bytes);
-                let root = self.create_directory(Path::new(root))?;
-                let mut levels = levels.split('/').filter(|level| !level.is_empty());
-                (parent.to_owned(), levels.try_fold(root, |parent, level| self.enter(&parent, Path::new(level)))?)
-            }
+            None => (parent.to_owned(), self.open_directory(parent, root_depth)?),
         };
         // Without NONBLOCK, opening a device could hang.
         let flags =
@@ -91,6 +87,19 @@ impl Tree {
         }
         self.directory = Some((parent, directory));
         Ok((file, metadata))
+    }
+
+    fn open_directory(&mut self, path: &str, root_depth: usize) -> io::Result<File> {
+        let (root, levels) = path.split_at(path.split_inclusive('/').take(root_depth).map(str::len).sum());
+        let root = match self.root.take().filter(|(last, _)| last == root) {
+            Some(last) => last,
+            None => (root.to_owned(), self.create_directory(Path::new(root))?),
+        };
+        let mut directory = None;
+        for level in levels.split('/').filter(|level| !level.is_empty()) {
+            directory = Some(self.enter(directory.as_ref().unwrap_or(&root.1), Path::new(level))?);
+        }
+        directory.map_or_else(|| root.1.try_clone(), Ok).inspect(|_| self.root = Some(root))
     }
 
     /// Opens a directory that the operator has named, after creating it and its parents if necessary.

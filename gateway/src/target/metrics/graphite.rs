@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::paths::Paths;
 use crate::config::GraphiteTarget;
-use crate::item::Item;
+use crate::item::{Item, count_in_first_log};
 use crate::target::stream::Unconfirmed;
 use crate::target::{Failure, Fault, Receipt, Response, Target};
 
@@ -42,7 +42,7 @@ impl Target for Graphite {
 
     /// A receipt names only one log.
     fn fitting(&self, items: &[Arc<Item>]) -> usize {
-        items.iter().take_while(|item| item.log == items[0].log).count()
+        count_in_first_log(items)
     }
 
     fn flush_at(&self) -> Option<Instant> {

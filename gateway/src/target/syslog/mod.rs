@@ -16,7 +16,7 @@ use self::relp::Relp;
 use super::stream::{Unconfirmed, trust};
 use super::{Failure, Fault, Receipt, Response, Target};
 use crate::config::{SyslogTarget, Transport};
-use crate::item::Item;
+use crate::item::{Item, count_in_first_log};
 
 pub struct Syslog {
     config: Arc<SyslogTarget>,
@@ -98,7 +98,7 @@ impl Target for Syslog {
 
     /// A receipt names only one log.
     fn fitting(&self, items: &[Arc<Item>]) -> usize {
-        items.iter().take_while(|item| item.log == items[0].log).count()
+        count_in_first_log(items)
     }
 
     fn flush_at(&self) -> Option<Instant> {
