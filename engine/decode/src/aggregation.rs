@@ -173,7 +173,7 @@ impl Merger {
         let rows = match &mut self.0 {
             Merged::Summary(merger) => return Box::new(std::iter::once(merger.finish(window))),
             Merged::Held(merger) => return Box::new(merger.close(window, is_last)),
-            Merged::Series(merger) => merger.finish(window, observe),
+            Merged::Series(merger) => merger.finish(window, is_last, observe),
         };
         Box::new(std::iter::once(Report { window, rows, alerts: Vec::new() }))
     }

@@ -33,6 +33,11 @@ const ALL_STATISTICS: &[Declaration] = &[
         Kind::Number,
         "Timers, with `statistics: all`: statistics of the values up to each percentile.",
     ),
+    (
+        "whole.value, whole.count",
+        Kind::Number,
+        "With `statistics: all`, after a reload or restart within the flush: each statistic, including the earlier rows.",
+    ),
     ("interval", Kind::Number, "With `statistics: all`: the flush interval in seconds."),
 ];
 

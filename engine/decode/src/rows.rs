@@ -164,6 +164,16 @@ impl<'a> RowWriter<'a> {
         Row { topic, payload, cells: values.iter().map(|value| self.cell(*value)).collect(), is_other }
     }
 
+    /// Adds the object `whole` to a row, from one value per column.
+    pub(crate) fn add_whole(&mut self, row: &mut Row, values: &[Value<'_>]) {
+        let keys = std::mem::take(&mut self.keys);
+        let members =
+            self.write(|out, cache| keys.iter().zip(values).for_each(|(key, value)| out.member(key, *value, cache)));
+        self.keys = keys;
+        row.payload.pop();
+        row.payload.extend([br#","whole":{"#, members.get(1..).unwrap_or_default(), b"}}"].concat());
+    }
+
     fn cell(&mut self, value: Value<'_>) -> Cell {
         match value {
             Value::Absent => Cell::Absent,

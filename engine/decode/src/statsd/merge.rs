@@ -6,6 +6,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 
+use super::cut::{EXACT_VALUES_MAX, EarlierPart};
 use super::table::{Measures, NEVER, StoredValue};
 use super::{Metric, MetricType, Observations, SeriesPlan, SeriesTable, timer};
 use crate::canonical::{with_sorted_tags, with_utf8};
@@ -13,16 +14,16 @@ use crate::rows::{Row, RowWriter, Window};
 use crate::value::{Address, Record, Value, finite};
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Key {
+pub(super) struct Key {
     name: Vec<u8>,
     /// Sorted, because the order in which a client sends tags has no meaning.
     tags: Vec<u8>,
-    metric_type: MetricType,
+    pub(super) metric_type: MetricType,
     source: Address,
 }
 
-/// The last value of a statsd gauge, which relative updates continue after a reload or a restart. With
-/// `repeat_idle`, it can also stand for a series of another type.
+/// The last value of a statsd gauge, which relative updates continue after a reload or a restart. It can
+/// also stand for a series of another type that repeats while idle, or whose flush was cut short.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Gauge {
     name: Vec<u8>,
@@ -34,6 +35,8 @@ pub struct Gauge {
     /// The bits of the value, because JSON has no infinity.
     value_bits: u64,
     updated_ns: i64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    earlier: Vec<EarlierPart>,
 }
 
 /// The values that a statsd series has received in one flush.
@@ -63,8 +66,9 @@ pub enum Measurement<'a> {
 }
 
 /// One table's share of a series.
+#[derive(Clone)]
 pub(super) struct Share {
-    key: Key,
+    pub(super) key: Key,
     pub(super) measures: Measures,
     pub(super) values: Vec<StoredValue>,
     pub(super) is_milliseconds: bool,
@@ -77,19 +81,22 @@ pub(crate) struct SeriesMerger {
     shares: Vec<Share>,
     /// The value of each gauge, and the time of its last update. It also has the other series that repeat while idle.
     gauges: HashMap<Key, (f64, i64)>,
+    earlier: HashMap<Key, Vec<EarlierPart>>,
 }
 
 impl SeriesMerger {
     pub(crate) fn new(plan: Arc<SeriesPlan>) -> Self {
-        Self { plan, shares: Vec::new(), gauges: HashMap::default() }
+        Self { plan, shares: Vec::new(), gauges: HashMap::default(), earlier: HashMap::default() }
     }
 
-    pub(crate) fn into_gauges(self) -> Vec<Gauge> {
-        let gauge = |(Key { name, tags, metric_type, source }, (value, updated_ns)): (Key, (f64, i64))| Gauge {
-            name,
-            tags,
-            metric_type,
-            source: source.ip(),
+    pub(crate) fn into_gauges(mut self) -> Vec<Gauge> {
+        self.earlier.keys().for_each(|key| _ = self.gauges.entry(key.clone()).or_default());
+        let gauge = |(key, (value, updated_ns)): (Key, (f64, i64))| Gauge {
+            earlier: self.earlier.remove(&key).unwrap_or_default(),
+            name: key.name,
+            tags: key.tags,
+            metric_type: key.metric_type,
+            source: key.source.ip(),
             value_bits: value.to_bits(),
             updated_ns,
         };
@@ -97,13 +104,17 @@ impl SeriesMerger {
     }
 
     pub(crate) fn inherit(&mut self, mut gauges: Vec<Gauge>) {
-        gauges.retain(|old| old.metric_type == MetricType::Gauge || self.plan.repeat_idle.contains(&old.metric_type));
         // If the topic no longer separates the senders, the latest update wins.
         gauges.sort_by_key(|gauge| gauge.updated_ns);
-        for Gauge { name, tags, metric_type, source, value_bits, updated_ns } in gauges {
+        for Gauge { name, tags, metric_type, source, value_bits, updated_ns, earlier } in gauges {
             let source = if self.plan.is_per_source { source.into() } else { Address::default() };
             let key = Key { name, tags, metric_type, source };
-            self.gauges.insert(key, (f64::from_bits(value_bits), updated_ns));
+            if !earlier.is_empty() {
+                self.earlier.entry(key.clone()).or_default().extend(earlier);
+            }
+            if metric_type == MetricType::Gauge || self.plan.repeat_idle.contains(&metric_type) {
+                self.gauges.insert(key, (f64::from_bits(value_bits), updated_ns));
+            }
         }
     }
 
@@ -133,52 +144,76 @@ impl SeriesMerger {
         table.clear();
     }
 
-    pub(crate) fn finish(&mut self, window: Window, observe: &mut dyn FnMut(SeriesUpdate<'_>)) -> Vec<Row> {
+    pub(crate) fn finish(
+        &mut self,
+        window: Window,
+        is_last: bool,
+        observe: &mut dyn FnMut(SeriesUpdate<'_>),
+    ) -> Vec<Row> {
         let (plan, mut shares) = (self.plan.clone(), std::mem::take(&mut self.shares));
         shares.retain(|share| share.measures.count > 0.0);
         shares.extend(self.idle_shares());
         shares.sort_by(|a, b| a.key.cmp(&b.key));
+        let due_ns = Window::at(window.end_ns - 1, plan.flush).end_ns;
+        let mut earlier = std::mem::take(&mut self.earlier);
+        earlier.retain(|_, parts| plan.has_all_statistics && parts.iter().all(|part| part.due_ns == due_ns));
+        let is_large = shares.iter().map(|share| share.values.len()).sum::<usize>() > EXACT_VALUES_MAX;
         let mut writer = RowWriter::new(&plan.topic, &plan.columns, window);
         let row = |shares: &[Share]| {
             let Key { ref name, ref tags, metric_type, source } = shares[0].key;
             let (schema, text, value, weight) = (&plan.schema, &[][..], 0.0, 1.0);
             let metric =
                 Metric { schema, source, name, tags, metric_type, is_milliseconds: false, text, value, weight };
-            let mut values = vec![Value::Absent; plan.columns.len()];
+            let (measurement, mut values) = self.measure(shares);
             (usize::from(!plan.is_per_source)..4).for_each(|field| values[field] = metric.get(field));
-            let measurement = match metric_type {
-                MetricType::Counter => Measurement::Counter(total(shares.iter().map(|share| share.measures.sum))),
-                MetricType::Gauge => Measurement::Gauge(self.gauge(shares)),
-                MetricType::Set => Measurement::Set(member_count(shares) as f64),
-                MetricType::Timer => Measurement::Timer(Observations { shares, is_dogstatsd: plan.is_dogstatsd }),
-            };
-            if let Measurement::Counter(value) | Measurement::Gauge(value) | Measurement::Set(value) = measurement {
-                values[4] = Value::number(value);
-            } else {
-                values[5..].iter_mut().zip(timer::statistics(shares, &plan)).for_each(|(to, value)| *to = value);
-            }
             if plan.has_all_statistics {
-                values[plan.columns.len() - 1] = Value::number(plan.flush_seconds);
+                values[plan.columns.len() - 1] = Value::number(plan.flush.as_secs_f64());
             }
             if metric_type != MetricType::Gauge && plan.repeat_idle.contains(&metric_type) {
                 let updated_ns = shares.iter().map(|share| share.measures.updated_ns).fold(0, i64::max);
                 self.gauges.insert(shares[0].key.clone(), (0.0, updated_ns));
             }
-            let row = writer.row(&values, &metric, false);
-            if let (Ok(name), Ok(tags)) = (str::from_utf8(name), str::from_utf8(tags))
-                && shares.iter().any(|share| share.measures.count > 0.0)
-            {
+            let (mut row, key) = (writer.row(&values, &metric, false), &shares[0].key);
+            if let Some(parts) = earlier.get(key) {
+                let parts = parts.iter().map(|part| part.clone().into_share(key.clone()));
+                writer.add_whole(&mut row, &self.measure(&Vec::from_iter(parts.chain(shares.iter().cloned()))).1);
+            }
+            let has_values = shares.iter().any(|share| share.measures.count > 0.0);
+            if is_last && has_values && plan.has_all_statistics && metric_type != MetricType::Gauge {
+                earlier.entry(key.clone()).or_default().push(EarlierPart::new(shares, due_ns, is_large));
+            }
+            if let (Ok(name), Ok(tags), true) = (str::from_utf8(name), str::from_utf8(tags), has_values) {
                 observe(SeriesUpdate { name, tags, topic: &row.topic, measurement });
             }
             row
         };
         let rows = shares.chunk_by(|a, b| a.key == b.key).map(row).collect();
+        if is_last {
+            self.earlier = earlier;
+        }
         if self.gauges.len() > plan.max_series {
             let mut gauges: Vec<_> = self.gauges.drain().collect();
             gauges.select_nth_unstable_by_key(plan.max_series, |(_, (_, updated_ns))| std::cmp::Reverse(*updated_ns));
             self.gauges.extend(gauges.into_iter().take(plan.max_series));
         }
         rows
+    }
+
+    /// Returns the result of one series, and the values of its row apart from the key and the interval.
+    fn measure<'a>(&mut self, shares: &'a [Share]) -> (Measurement<'a>, Vec<Value<'a>>) {
+        let measurement = match shares[0].key.metric_type {
+            MetricType::Counter => Measurement::Counter(total(shares.iter().map(|share| share.measures.sum))),
+            MetricType::Gauge => Measurement::Gauge(self.gauge(shares)),
+            MetricType::Set => Measurement::Set(member_count(shares) as f64),
+            MetricType::Timer => Measurement::Timer(Observations { shares, is_dogstatsd: self.plan.is_dogstatsd }),
+        };
+        let mut values = vec![Value::Absent; self.plan.columns.len()];
+        if let Measurement::Counter(value) | Measurement::Gauge(value) | Measurement::Set(value) = measurement {
+            values[4] = Value::number(value);
+        } else {
+            values[5..].iter_mut().zip(timer::statistics(shares, &self.plan)).for_each(|(to, value)| *to = value);
+        }
+        (measurement, values)
     }
 
     /// Returns an empty share for each known series that has a row even without values.

@@ -1,9 +1,12 @@
 //! The statsd decoder, with the DogStatsD extensions. Each value is one record.
 
+mod cut;
 mod merge;
 mod table;
 mod tags;
 mod timer;
+
+use std::time::Duration;
 
 pub(crate) use self::merge::SeriesMerger;
 pub use self::merge::{Gauge, Measurement, SeriesUpdate};
@@ -59,7 +62,7 @@ pub(crate) struct SeriesPlan {
     is_dogstatsd: bool,
     has_all_statistics: bool,
     repeat_idle: Vec<MetricType>,
-    flush_seconds: f64,
+    flush: Duration,
     pub(crate) columns: Vec<Column>,
 }
 
@@ -103,7 +106,7 @@ impl SeriesPlan {
             is_dogstatsd: spec.is_dogstatsd,
             has_all_statistics: spec.has_all_statistics,
             repeat_idle: spec.repeat_idle.clone(),
-            flush_seconds: spec.flush.as_secs_f64(),
+            flush: spec.flush,
             columns,
         })
     }

@@ -33,6 +33,11 @@ const QUEUE_VALUES: usize = 64;
 const QUEUE_TEXT_BYTES: usize = 4 * SERIES_BYTES_MAX;
 pub(super) const NEVER: i64 = i64::MIN;
 
+/// Returns the bits of the value that stands for all timer values in the same bucket.
+pub(super) fn bucket(bits: u64) -> u64 {
+    (bits >> BUCKET_SHIFT | u64::from(bits.trailing_zeros() < BUCKET_SHIFT)) << BUCKET_SHIFT
+}
+
 /// The hash of a series' key.
 type Id = [u32; 3];
 

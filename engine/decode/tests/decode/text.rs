@@ -44,6 +44,30 @@ fn statsd_aggregates_across_agents_and_flushes() {
 }
 
 #[test]
+fn the_later_rows_of_a_cut_flush_have_the_statistics_of_all_parts() {
+    let repeat_idle = vec![MetricType::Set];
+    let spec = Spec { has_all_statistics: true, repeat_idle, max_values: 100, ..Spec::new(Decoder::Statsd, "m") };
+    let mut saved = "[]".to_owned();
+    let mut run = |lines: &str, later_ns: &str| {
+        let mut input = Input::new(spec.clone());
+        input.mergers[0].inherit(serde_json::from_str(&saved.replace(r#""due_ns":"#, later_ns)).unwrap());
+        input.send(lines);
+        let rows = input.flush();
+        saved = serde_json::to_string(&input.mergers.remove(0).into_gauges()).unwrap();
+        rows
+    };
+    let (same_flush, other_flush) = (r#""due_ns":"#, r#""due_ns":-"#);
+    assert!(run("c:100|c\nt:900:800:800|ms\nu:a|s\nu:b|s", same_flush).iter().all(|row| row["whole"].is_null()));
+    assert_fields(&run("", same_flush), &[json!({"name": "u", "value": 0, "whole": {"value": 2}})]);
+    let rows = run("c:1|c\nt:1|ms\nu:b|s\nu:c|s", same_flush);
+    let wholes = Vec::from_iter(rows.iter().map(|row| row["whole"].clone()));
+    assert_fields(&rows, &[json!({"value": 1}), json!({"count": 1, "max": 1}), json!({"value": 2})]);
+    let timer = json!({"count": 4, "sum": 2501, "min": 1, "max": 900, "median": 800});
+    assert_fields(&wholes, &[json!({"value": 101}), timer, json!({"value": 3})]);
+    assert!(run("c:1|c", other_flush).iter().all(|row| row["whole"].is_null()));
+}
+
+#[test]
 fn statsd_sums_stop_at_the_largest_float() {
     let mut input = Input::of(Decoder::Statsd);
     input.send("c:1e308:1e308|c\ng:+1e308:+1e308|g\nt:1e308:1e308|ms");

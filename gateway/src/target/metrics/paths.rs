@@ -17,14 +17,17 @@ const COUNT_LIFETIME_NS: i64 = 60 * SECOND_NS;
 pub struct Paths {
     config: Arc<GraphiteTarget>,
     names: Names,
-    /// The latest count of each counter and timer. Graphite keeps only the last point of an interval, so the counts of
+    /// The latest count of each counter, timer and set. Graphite keeps only the last point of an interval, so the counts of
     /// several rows must be added here: those before and after a reload, and those whose names give the same path.
-    counts: HashMap<(bool, String), Count>,
+    counts: HashMap<(Option<char>, String), Count>,
     pruned_ns: i64,
 }
 
+#[derive(Clone, Copy)]
 struct Count {
     time_ns: i64,
+    /// The start of the first row that is included.
+    start_ns: i64,
     /// The last row that is included, by which a repeated one is recognized.
     position: LogPosition,
     sum: f64,
@@ -63,16 +66,23 @@ impl Paths {
 
     /// Appends an event's lines, or returns why it has none.
     pub fn append(&mut self, item: &Item, out: &mut String) -> Result<(), String> {
-        let (record, config) = (Record::parse(item).ok_or("the payload is not a JSON object")?, self.config.clone());
+        let (mut record, config) =
+            (Record::parse(item).ok_or("the payload is not a JSON object")?, self.config.clone());
+        let own = record.statsd().map(|row| row.value);
+        if own.is_some() {
+            record.use_whole_flush();
+        }
         if let Some(name) = &config.name {
             return self.append_record(name, item, &record, out);
         }
-        let row = record.statsd().ok_or("the payload is not a statsd row; for other records, set `name`")?;
-        self.append_statsd(item, &record, &row, out);
+        let (row, own) =
+            record.statsd().zip(own).ok_or("the payload is not a statsd row; for other records, set `name`")?;
+        self.append_statsd(item, &record, (&row, own), out);
         Ok(())
     }
 
-    fn append_statsd(&mut self, item: &Item, record: &Record<'_>, row: &StatsdRow<'_>, out: &mut String) {
+    /// `row` has the value of the whole flush, and `own` is the part of it that is not in an earlier row.
+    fn append_statsd(&mut self, item: &Item, record: &Record<'_>, (row, own): (&StatsdRow<'_>, f64), out: &mut String) {
         // A window that is cut short still stands for a whole flush, and a stall extends one.
         let interval_ns = record.number("interval").map_or(0, |seconds| (seconds * 1e9).round() as i64).max(1);
         let time_ns = row.end_ns.saturating_add(row.end_ns.saturating_neg().rem_euclid(interval_ns));
@@ -82,8 +92,8 @@ impl Paths {
         let tags: String = tags.map(|tag| format!(";{}", tag.replace(';', "_").replacen(':', "=", 1))).collect();
         let key = with_valid_tags(sanitized(&[row.name, &tags].concat()));
         let value = match row.kind {
-            "counter" | "timer" => self.count((row.kind == "timer", key.clone()), time_ns, item.position(), row.value),
-            _ => row.value,
+            "gauge" => row.value,
+            _ => self.count(key.clone(), time_ns, item.position(), (row, own)),
         };
         let (config, (name, tags)) = (&*self.config, key.split_at(key.find(';').unwrap_or(key.len())));
         let (prefix, default) = match row.kind {
@@ -123,16 +133,21 @@ impl Paths {
         }
     }
 
-    /// Returns the sum of all rows so far for a key and a time.
-    fn count(&mut self, key: (bool, String), time_ns: i64, position: LogPosition, value: f64) -> f64 {
+    /// Returns the sum of all rows so far for a key and a time, or the largest set.
+    fn count(&mut self, key: String, time_ns: i64, position: LogPosition, (row, own): (&StatsdRow<'_>, f64)) -> f64 {
         if time_ns.abs_diff(self.pruned_ns) > COUNT_LIFETIME_NS.unsigned_abs() {
             self.counts.retain(|_, count| count.time_ns >= time_ns.saturating_sub(COUNT_LIFETIME_NS));
             self.pruned_ns = time_ns;
         }
-        let count = self.counts.entry(key).or_insert(Count { time_ns, position, sum: value });
+        let first = Count { time_ns, start_ns: row.start_ns, position, sum: row.value };
+        let count = self.counts.entry((row.kind.chars().next(), key)).or_insert(first);
         if count.time_ns != time_ns {
-            *count = Count { time_ns, position, sum: value };
+            *count = first;
+        } else if row.kind == "set" {
+            count.sum = count.sum.max(row.value);
         } else if count.position < position {
+            // The earlier parts of the flush are already included, unless this process has started since.
+            let value = if count.start_ns == row.start_ns { row.value } else { own };
             (count.position, count.sum) = (position, (count.sum + value).clamp(f64::MIN, f64::MAX));
         }
         count.sum

@@ -10,6 +10,7 @@ use crate::item::{Item, without_trailing_nuls};
 
 /// Number of levels of nested objects whose members become fields such as `http.status`.
 const DEPTH_MAX: usize = 8;
+const WHOLE: &str = "whole.";
 pub const SECOND_NS: i64 = 1_000_000_000;
 
 pub enum Value<'a> {
@@ -94,6 +95,12 @@ impl<'a> Record<'a> {
     /// Returns whether a field holds the time of the record or of its window, which is not a value.
     pub fn is_time(&self, name: &str) -> bool {
         ["time", "start", "end"].contains(&name) && self.time_ns(name).is_some()
+    }
+
+    /// Replaces the statistics of a statsd row with those of its whole flush, if it continues an earlier row.
+    pub fn use_whole_flush(&mut self) {
+        let whole = Vec::from_iter(self.0.extract_if(.., |key, _| key.starts_with(WHOLE)));
+        self.0.extend(whole.into_iter().map(|(key, value)| (key[WHOLE.len()..].to_owned(), value)));
     }
 
     pub fn statsd(&self) -> Option<StatsdRow<'_>> {

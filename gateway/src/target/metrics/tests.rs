@@ -58,6 +58,18 @@ fn the_rows_around_a_reload_add_up_once() {
 }
 
 #[test]
+fn a_cut_flush_is_whole_even_if_the_gateway_has_not_seen_its_first_part() {
+    let before = row(r#""name":"t","type":"timer","count":4,"max":9"#).replace("16:40Z", "16:37Z");
+    let after = row(r#""name":"t","type":"timer","count":1,"max":1,"whole":{"count":5,"max":9}"#);
+    let after = after.replace("16:35Z", "16:37Z");
+    let expected = ["count 5", "count_ps 1", "upper 9"].map(|line| format!("stats.timers.t.{line} 1000\n")).concat();
+    assert_eq!(graphite("", &[(1, &after)]), expected);
+    assert!(graphite("", &[(0, &before), (1, &after)]).ends_with(&expected));
+    let [set, idle] = [2, 0].map(|size| row(&format!(r#""name":"s","type":"set","value":{size}"#)));
+    assert_eq!(graphite("", &[(0, &set), (1, &idle)]), "stats.sets.s.count 2 1000\n".repeat(2));
+}
+
+#[test]
 fn any_record_becomes_graphite_points() {
     let record =
         r#"{"end":"1970-01-01T00:16:40Z","port":53,"host":"a;b\nc 1 1","bytes":1e3,"http":{"ms":2},"up":true}"#;
