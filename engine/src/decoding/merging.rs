@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use eventstream_decode::{Merger, Partial, Window};
+use eventstream_decode::{Aggregation, Merger, Partial, Report, Window};
 
 use super::alerts::{AlertStore, Alerting};
 use super::exchange::Exchange;
@@ -221,6 +221,9 @@ impl Merging {
         let (ignores_limit, mut rows) = (is_last && aggregation.has_spread(), 0);
         for mut report in self.hub.finish_window(input, index, merger, (window, is_last)) {
             self.alerting.observe(input, index, &mut report);
+            if is_last && !aggregation.is_statsd() {
+                add_window_end(&mut report, aggregation);
+            }
             rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
             self.hub.set_last_window(input, index, report);
         }
@@ -287,6 +290,19 @@ impl OpenWindows {
             tables.into_iter().for_each(|(index, mut table)| absorb(&mut self.windows[index].1, &mut table));
             false
         });
+    }
+}
+
+/// Marks the rows of a window that closes early with the time at which it was due, unless they have such a field.
+fn add_window_end(report: &mut Report, aggregation: &Aggregation) {
+    const FIELD: &str = "window_end";
+    let due_ns = Window::at(report.window.end_ns - 1, aggregation.every).end_ns;
+    let member = format!(r#","{FIELD}":"{}"}}"#, crate::time::shown(due_ns as u64));
+    if aggregation.columns.iter().all(|column| column.name != FIELD) {
+        for row in &mut report.rows {
+            row.payload.pop();
+            row.payload.extend_from_slice(member.as_bytes());
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! record      reads the fields of a payload, and recognizes statsd rows
-//! graphite    sends Graphite's plain text protocol; `paths` chooses the names and values
+//! graphite    sends Graphite's plain text protocol; `paths` chooses the names and values, and `windows` merges rows
 //! influx      writes to InfluxDB; `points` formats records, and `lines` checks the line protocol of senders
 //! ```
 //!
@@ -16,6 +16,7 @@ mod points;
 mod record;
 #[cfg(test)]
 mod tests;
+mod windows;
 
 pub use self::graphite::Graphite;
 pub use self::influx::Influx;

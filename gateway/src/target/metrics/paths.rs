@@ -6,6 +6,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 
 use super::record::{Record, SECOND_NS, StatsdRow, percentile_of};
+use super::windows::Windows;
 use crate::config::GraphiteTarget;
 use crate::item::Item;
 use crate::positions::LogPosition;
@@ -17,6 +18,9 @@ const COUNT_LIFETIME_NS: i64 = 60 * SECOND_NS;
 pub struct Paths {
     config: Arc<GraphiteTarget>,
     names: Names,
+    /// The fields in `name` and `tags`, which are not values by default.
+    keys: Vec<String>,
+    windows: Windows,
     /// The latest count of each counter, timer and set. Graphite keeps only the last point of an interval, so the counts of
     /// several rows must be added here: those before and after a reload, and those whose names give the same path.
     counts: HashMap<(Option<char>, String), Count>,
@@ -61,7 +65,17 @@ fn with_valid_tags(key: String) -> String {
 
 impl Paths {
     pub fn new(config: &Arc<GraphiteTarget>) -> Self {
-        Self { config: config.clone(), names: Names::new(Naming::Graphite), counts: HashMap::default(), pruned_ns: 0 }
+        let sources = config.name.iter().flat_map(Template::fields).flat_map(|placeholder| &placeholder.alternatives);
+        let in_name = sources.filter_map(|(source, _)| if let Source::Field(key) = source { Some(key) } else { None });
+        let (names, keys) = (Names::new(Naming::Graphite), in_name.chain(&config.tags).cloned().collect());
+        Self {
+            config: config.clone(),
+            names,
+            keys,
+            windows: Windows::default(),
+            counts: HashMap::default(),
+            pruned_ns: 0,
+        }
     }
 
     /// Appends an event's lines, or returns why it has none.
@@ -161,12 +175,10 @@ impl Paths {
         out: &mut String,
     ) -> Result<(), String> {
         let GraphiteTarget { values, tags, .. } = &*self.config;
-        let seconds = record.own_time_ns(item).unwrap_or(item.event.received_time_ns as i64).div_euclid(SECOND_NS);
-        let sources = name.fields().flat_map(|placeholder| &placeholder.alternatives);
-        let in_name = Vec::from_iter(
-            sources.filter_map(|(source, _)| if let Source::Field(key) = source { Some(key) } else { None }),
-        );
-        let is_key = |field: &String| in_name.contains(&field) || tags.contains(field);
+        let time_ns = record.own_time_ns(item).unwrap_or(item.event.received_time_ns as i64);
+        // Graphite rounds down, so the end of a window that is cut short would stand for the previous one.
+        let due_ns = record.time_ns("window_end").filter(|_| record.time_ns("end") == Some(time_ns));
+        let (seconds, mut window) = (due_ns.unwrap_or(time_ns).div_euclid(SECOND_NS), self.windows.of(record));
         let tag = |key: &String| {
             let value = record.text(key).filter(|value| !value.is_empty())?;
             // Graphite reserves the tag `name` for the path.
@@ -175,8 +187,13 @@ impl Paths {
         let (path, tags, start) =
             (self.names.of(name, item.route()), String::from_iter(tags.iter().filter_map(tag)), out.len());
         for (field, value) in record.0.iter().filter(|(field, value)| !field.is_empty() && value.number().is_some()) {
-            if values.contains(field) || (values.is_empty() && !is_key(field)) {
-                let _ = writeln!(out, "{path}.{}{tags} {} {seconds}", plain(field, ""), value.text());
+            if values.contains(field) || (values.is_empty() && !self.keys.contains(field)) {
+                let series = format!("{path}.{}{tags}", plain(field, ""));
+                let _ = match window.as_mut().and_then(|it| it.merge(&series, field, value.number()?, item.position()))
+                {
+                    Some(merged) => writeln!(out, "{series} {merged} {seconds}"),
+                    None => writeln!(out, "{series} {} {seconds}", value.text()),
+                };
             }
         }
         if out.len() > start { Ok(()) } else { Err("the record has no number to write; see `values`".to_owned()) }

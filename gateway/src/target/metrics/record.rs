@@ -83,7 +83,7 @@ impl<'a> Record<'a> {
         self.0.get(name)?.number()
     }
 
-    fn time_ns(&self, name: &str) -> Option<i64> {
+    pub fn time_ns(&self, name: &str) -> Option<i64> {
         parse_time(self.text(name)?.as_bytes())
     }
 
@@ -94,7 +94,7 @@ impl<'a> Record<'a> {
 
     /// Returns whether a field holds the time of the record or of its window, which is not a value.
     pub fn is_time(&self, name: &str) -> bool {
-        ["time", "start", "end"].contains(&name) && self.time_ns(name).is_some()
+        ["time", "start", "end", "window_end"].contains(&name) && self.time_ns(name).is_some()
     }
 
     /// Replaces the statistics of a statsd row with those of its whole flush, if it continues an earlier row.

@@ -70,6 +70,20 @@ fn a_cut_flush_is_whole_even_if_the_gateway_has_not_seen_its_first_part() {
 }
 
 #[test]
+fn the_summary_rows_of_one_window_and_path_are_merged() {
+    let cut =
+        row(r#""count":1,"min_n":3,"max_n":7"#).replace("16:40Z", r#"16:37Z","window_end":"1970-01-01T00:16:40Z"#);
+    let (rest, other) = (row(r#""count":20,"min_n":4,"max_n":5"#), row(r#""count":300,"other":true"#));
+    let next = other.replace("16:40Z", "16:45Z");
+    let lines = graphite(
+        "name: x, values: [count, min_n, max_n]",
+        &[(0, &cut), (1, &rest), (2, &other), (2, &other), (3, &next)],
+    );
+    let points = ["count 1", "max_n 7", "min_n 3", "count 21", "max_n 7", "min_n 3", "count 321", "count 321"];
+    assert_eq!(lines, points.map(|point| format!("x.{point} 1000\n")).concat() + "x.count 300 1005\n");
+}
+
+#[test]
 fn any_record_becomes_graphite_points() {
     let record =
         r#"{"end":"1970-01-01T00:16:40Z","port":53,"host":"a;b\nc 1 1","bytes":1e3,"http":{"ms":2},"up":true}"#;
