@@ -6,14 +6,20 @@
 //! A UDP socket can only send from its own port, and a sender's port, such as 514, is often taken on this host. Keeping
 //! the source therefore needs a raw socket, for which this module writes the UDP header. The kernel still writes the IP
 //! header, with the address from `IP_PKTINFO`. With `IP_HDRINCL`, it would not fragment datagrams above the MTU.
+//!
+//! ICMP errors then go to the original sender, so the kernel never learns the path's MTU. IPv4 routers can fragment the
+//! copies, but IPv6 routers cannot, so this module sends IPv6 fragments that fit any link. `IPV6_MTU` would not do,
+//! because the kernel applies it only to packets that also exceed the route's MTU.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use eventstream_core::memory::Peer;
 use rustix::net::addr::SocketAddrArg;
-use rustix::net::{AddressFamily, SocketAddrAny, SocketFlags, SocketType, ipproto, sockopt};
+use rustix::net::{AddressFamily, Protocol, SocketAddrAny, SocketFlags, SocketType, ipproto, sockopt};
 
 use super::error::describe;
 use super::privileges;
@@ -23,6 +29,10 @@ use super::udp_socket::set_int;
 pub const COPY_BATCH: usize = 64;
 const SEND_BUFFER_BYTES: usize = 4 << 20;
 const UDP_HEADER_BYTES: usize = 8;
+/// The space after the IPv6 header on a link with the minimum MTU of 1,280 bytes (RFC 8200, section 5).
+const IPV6_PAYLOAD_BYTES: usize = 1240;
+/// The same, after a fragment header.
+const FRAGMENT_BYTES: usize = IPV6_PAYLOAD_BYTES - 8;
 /// Space for the hop limit and the source address.
 const CONTROL_BYTES: usize = 64;
 
@@ -41,6 +51,8 @@ pub struct Outgoing<'a> {
 #[derive(Debug)]
 pub struct CopySocket {
     fd: OwnedFd,
+    /// The socket for IPv6 fragments, and the identification of the next datagram.
+    fragments: Option<(OwnedFd, AtomicU32)>,
     receiver: SocketAddr,
     keeps_source: bool,
 }
@@ -48,15 +60,20 @@ pub struct CopySocket {
 impl CopySocket {
     /// Opens the socket. The error message is meant for the operator.
     pub fn open(receiver: SocketAddr, keeps_source: bool) -> Result<Self, String> {
-        let fd = Self::create(receiver.is_ipv6(), keeps_source).map_err(|error| {
-            let message = format!("cannot open a socket for copies to {receiver}: {}", describe(&error));
-            if keeps_source { privileges::explain(message, &error, privileges::RAW_SOCKET) } else { message }
-        })?;
-        Ok(Self { fd, receiver, keeps_source })
+        let create = |protocol| {
+            Self::create(receiver.is_ipv6(), keeps_source, protocol).map_err(|error| {
+                let message = format!("cannot open a socket for copies to {receiver}: {}", describe(&error));
+                if keeps_source { privileges::explain(message, &error, privileges::RAW_SOCKET) } else { message }
+            })
+        };
+        let needs_fragments = keeps_source && receiver.is_ipv6() && !receiver.ip().is_loopback();
+        let first_id = AtomicU32::new(RandomState::new().hash_one(receiver) as u32);
+        let fragments = needs_fragments.then(|| create(ipproto::FRAGMENT)).transpose()?.map(|fd| (fd, first_id));
+        Ok(Self { fd: create(ipproto::UDP)?, fragments, receiver, keeps_source })
     }
 
     /// The socket is not connected, so that it needs no route yet, and follows changes of the host's address.
-    fn create(is_ipv6: bool, keeps_source: bool) -> io::Result<OwnedFd> {
+    fn create(is_ipv6: bool, keeps_source: bool, protocol: Protocol) -> io::Result<OwnedFd> {
         let (family, level, errors, transparent) = if is_ipv6 {
             (AddressFamily::INET6, libc::SOL_IPV6, libc::IPV6_RECVERR, libc::IPV6_TRANSPARENT)
         } else {
@@ -64,12 +81,15 @@ impl CopySocket {
         };
         let kind = if keeps_source { SocketType::RAW } else { SocketType::DGRAM };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let fd = rustix::net::socket_with(family, kind, flags, Some(ipproto::UDP))?;
+        let fd = rustix::net::socket_with(family, kind, flags, Some(protocol))?;
         // Reports ICMP errors and full device queues. The error queue is never read; the receive buffer bounds it.
         set_int(fd.as_fd(), level, errors, 1)?;
         sockopt::set_socket_recv_buffer_size(&fd, 0)?;
         sockopt::set_socket_send_buffer_size_force(&fd, SEND_BUFFER_BYTES)
             .or_else(|_| sockopt::set_socket_send_buffer_size(&fd, SEND_BUFFER_BYTES))?;
+        if !is_ipv6 {
+            set_int(fd.as_fd(), level, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DONT)?;
+        }
         if keeps_source {
             set_int(fd.as_fd(), level, transparent, 1)?;
             // The kernel clones each incoming UDP packet for every raw socket that matches it. These groups are
@@ -141,13 +161,54 @@ impl<'a> CopyBatch<'a> {
     /// Sends datagrams until one fails, and returns their number. The kernel reports the error only if that is the
     /// first one. The error may also stem from an ICMP message about an earlier datagram, and is then reported once.
     pub fn send(&mut self) -> io::Result<usize> {
+        let fragments = self.socket.fragments.as_ref();
+        let fits =
+            |index: &usize| fragments.is_none() || UDP_HEADER_BYTES + self.payloads[*index].len() <= IPV6_PAYLOAD_BYTES;
+        let sent = match (fragments, self.unsent.clone().next()) {
+            (Some((fd, next_id)), Some(index)) if !fits(&index) => {
+                // Relaxed: only one thread sends.
+                self.send_fragments(fd, next_id.fetch_add(1, Ordering::Relaxed), index).map(|()| 1)?
+            }
+            _ => {
+                let header_bytes = if self.socket.keeps_source { UDP_HEADER_BYTES } else { 0 };
+                let packet = |index: usize| (index, [&self.udp_headers[index][..header_bytes], self.payloads[index]]);
+                self.send_packets(&self.socket.fd, self.unsent.clone().take_while(fits).map(packet))?
+            }
+        };
+        self.unsent.start += sent;
+        Ok(sent)
+    }
+
+    /// Sends one datagram as fragments (RFC 8200, section 4.5).
+    fn send_fragments(&self, fd: &OwnedFd, id: u32, index: usize) -> io::Result<()> {
+        let payload = self.payloads[index];
+        let length = UDP_HEADER_BYTES + payload.len();
+        for start in (0..length).step_by(FRAGMENT_BYTES) {
+            let end = length.min(start + FRAGMENT_BYTES);
+            let mut headers = [0; 8 + UDP_HEADER_BYTES];
+            headers[0] = libc::IPPROTO_UDP as u8;
+            headers[2..4].copy_from_slice(&(start as u16 | u16::from(end < length)).to_be_bytes());
+            headers[4..8].copy_from_slice(&id.to_be_bytes());
+            headers[8..].copy_from_slice(&self.udp_headers[index]);
+            let headers = if start == 0 { &headers[..] } else { &headers[..8] };
+            let part = &payload[start.saturating_sub(UDP_HEADER_BYTES)..end - UDP_HEADER_BYTES];
+            self.send_packets(fd, std::iter::once((index, [headers, part])))?;
+        }
+        Ok(())
+    }
+
+    /// Sends packets, each from the index of its datagram, its headers and its payload. Returns how many were sent.
+    fn send_packets<'p>(
+        &self,
+        fd: &OwnedFd,
+        packets: impl Iterator<Item = (usize, [&'p [u8]; 2])>,
+    ) -> io::Result<usize> {
         let iovec = |bytes: &[u8]| libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() };
-        let header_bytes = if self.socket.keeps_source { UDP_HEADER_BYTES } else { 0 };
-        let mut iovecs = [[iovec(&[]); 2]; COPY_BATCH];
+        let (mut iovecs, mut count) = ([[iovec(&[]); 2]; COPY_BATCH], 0);
         // SAFETY: this C struct contains only integers and pointers, so all zeros is a valid value.
         let mut messages: [libc::mmsghdr; COPY_BATCH] = unsafe { std::mem::zeroed() };
-        for ((index, message), parts) in self.unsent.clone().zip(&mut messages).zip(&mut iovecs) {
-            *parts = [iovec(&self.udp_headers[index][..header_bytes]), iovec(self.payloads[index])];
+        for (((index, packet), message), parts) in packets.zip(&mut messages).zip(&mut iovecs) {
+            *parts = packet.map(iovec);
             let (header, (control, control_bytes)) = (&mut message.msg_hdr, &self.controls[index]);
             header.msg_name = self.name.as_ptr().cast_mut().cast();
             header.msg_namelen = self.name.addr_len();
@@ -155,14 +216,12 @@ impl<'a> CopyBatch<'a> {
             header.msg_iovlen = 2;
             header.msg_control = control.0.as_ptr().cast_mut().cast();
             header.msg_controllen = *control_bytes;
+            count += 1;
         }
-        let (fd, count) = (self.socket.fd.as_raw_fd(), self.unsent.len() as libc::c_uint);
-        // SAFETY: the first `count` messages point into `self`, `iovecs` and the payloads, which outlive this call. The
+        // SAFETY: the first `count` messages point into `self`, `iovecs` and the packets, which outlive this call. The
         // kernel writes only to `messages`.
-        let result = unsafe { libc::sendmmsg(fd, messages.as_mut_ptr(), count, 0) };
-        let sent = usize::try_from(result).map_err(|_| io::Error::last_os_error())?;
-        self.unsent.start += sent;
-        Ok(sent)
+        let result = unsafe { libc::sendmmsg(fd.as_raw_fd(), messages.as_mut_ptr(), count, 0) };
+        usize::try_from(result).map_err(|_| io::Error::last_os_error())
     }
 }
 
@@ -213,4 +272,15 @@ fn udp_header(source: Peer, receiver: Peer, payload: &[u8]) -> [u8; UDP_HEADER_B
     let mut header = [0; UDP_HEADER_BYTES];
     header.copy_from_slice([source.port, receiver.port, length, checksum].map(u16::to_be_bytes).as_flattened());
     header
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routers_may_fragment_ipv4_copies() {
+        let socket = CopySocket::open((Ipv4Addr::LOCALHOST, 9).into(), false).unwrap();
+        assert_eq!(sockopt::ip_mtu_discover(&socket.fd), Ok(sockopt::Ipv4PathMtuDiscovery::DONT));
+    }
 }

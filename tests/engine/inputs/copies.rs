@@ -111,6 +111,9 @@ fn copies_are_unchanged_and_keep_their_source_on_both_paths() {
         assert_eq!(counts("[::1]:602"), [json!(30), json!(10), json!({"address_family": 20})]);
         assert_eq!(counts("127.0.0.1:604"), [json!(10), json!(10), json!({})]);
     }
+    // Each round has 8 IPv6 copies above the link's MTU, and 3 with their source that are above the minimum MTU.
+    let counters = capture(hosts.0.command(1, "cat".as_ref()).arg("/proc/net/snmp6")).unwrap();
+    assert_eq!(counters.split_whitespace().skip_while(|word| *word != "Ip6ReasmOKs").nth(1), Some("22"));
 }
 
 #[test]
