@@ -70,7 +70,7 @@ pub use spec::{
     AlertSpec, ColumnType, Decoder, ExtractFormat, ExtractSpec, ExtractType, Keep, LOOKUP_FIELDS_MAX, LookupField,
     LookupSource, LookupSpec, MetricType, Spec, SummarySpec,
 };
-pub use statsd::{Gauge, Measurement, Observations, SeriesUpdate, split_tags};
+pub use statsd::{Gauge, Measurement, Observations, RelativeChange, SeriesUpdate, split_tags};
 pub use summary::{Chart, Ranking, Timeline};
 pub use syslog::TimeZone;
 pub use table::{KEY_PARTS_MAX, RowId, SharedTable, Table, TableBuilder, TableValue};

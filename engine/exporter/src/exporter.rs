@@ -33,7 +33,7 @@ impl Exporter {
 
     /// Adds one series of a flush that ended at `now_ns`.
     pub fn update(&mut self, registry: &mut Registry, update: SeriesUpdate<'_>, now_ns: i64) -> Outcome {
-        let SeriesUpdate { topic, measurement, .. } = update;
+        let SeriesUpdate { topic, measurement, relative, .. } = update;
         let (name, tags) = split_tags(update.name, update.tags);
         let (rule, captures) = self.matcher.find(&name, measurement);
         if rule.is_dropped {
@@ -60,7 +60,17 @@ impl Exporter {
             return Outcome::Invalid;
         }
         let (owner, options) = (self.owner, &self.options);
-        registry.apply(&Change { name: &name, labels: &labels, topic, measurement, rule, owner, options, now_ns })
+        registry.apply(&Change {
+            name: &name,
+            labels: &labels,
+            topic,
+            measurement,
+            relative,
+            rule,
+            owner,
+            options,
+            now_ns,
+        })
     }
 }
 

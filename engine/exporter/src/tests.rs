@@ -84,6 +84,20 @@ fn a_mapping_can_turn_expiry_off_and_has_the_regular_expressions_of_go() {
 }
 
 #[test]
+fn merged_gauges_add_changes_keep_the_last_value_and_expire_to_zero() {
+    let mut input = Input::new("mappings: [{match: '*.*', name: $1}]");
+    input.flush("sum.a:+3|g\nsum.b:+4|g\nlast.a:1|g\nlast.b:2|g\nlast.a:3|g\nmix.c:+5|g\nmix.b:10|g\nmix.a:-1|g");
+    input.flush("sum.a:-1|g");
+    assert_eq!(input.samples(), ["last 3", "mix 9", "sum 6"]);
+    input.exporter = exporter("");
+    input.flush("sum.b:+1|g");
+    input.assert_has(&["sum_b 5"]);
+    input.now_ns += 3601 * SECOND_NS;
+    input.flush("sum.b:+1|g");
+    assert_eq!(input.samples(), ["sum_b 1"]);
+}
+
+#[test]
 fn buckets_are_exact_in_seconds_also_beyond_max_values() {
     let mut input = Input::new("");
     input.flush("t:100|ms|#le:x\nt:101|ms|@0.1|#le:x\nh:100|h");
@@ -103,7 +117,7 @@ fn conflicts_and_limits_leave_series_out() {
     use Outcome::{Conflict, Exported, Invalid, Limit};
     let mut input = Input::new("");
     assert_eq!(input.flush("a:1|c\nb_sum:1|c\nt:1|ms"), [Exported; 3]);
-    assert_eq!(input.flush("a:1|g\nb:1|ms\nn:-1|c\nt_count:1|c"), [Conflict, Conflict, Invalid, Conflict]);
+    assert_eq!(input.flush("a:1|g\nb:1|ms\nn:-1|c\nt_count:1|c"), [Conflict, Invalid, Conflict, Conflict]);
     let many: String = (0..9).map(|number| format!("a:1|c|#n:{number}\n")).collect();
     assert_eq!(input.flush(&many), [[Exported; 7].as_slice(), &[Limit; 2]].concat());
     assert_eq!(input.flush("a:1|c"), [Exported]);

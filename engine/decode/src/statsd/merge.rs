@@ -50,6 +50,17 @@ pub struct SeriesUpdate<'a> {
     pub topic: &'a str,
     /// The result of the flush.
     pub measurement: Measurement<'a>,
+    /// Present if the series is a gauge that has received only relative values.
+    pub relative: Option<RelativeChange>,
+}
+
+/// The relative values, such as `+3`, that a gauge has received in one flush.
+#[derive(Clone, Copy)]
+pub struct RelativeChange {
+    /// Their sum.
+    pub sum: f64,
+    /// The gauge's previous value, and the time of its last update before this flush.
+    pub previous: (f64, i64),
 }
 
 /// The result of one flush for a series.
@@ -159,11 +170,15 @@ impl SeriesMerger {
         earlier.retain(|_, parts| plan.has_all_statistics && parts.iter().all(|part| part.due_ns == due_ns));
         let is_large = shares.iter().map(|share| share.values.len()).sum::<usize>() > EXACT_VALUES_MAX;
         let mut writer = RowWriter::new(&plan.topic, &plan.columns, window);
-        let row = |shares: &[Share]| {
+        let mut gauges = Vec::new();
+        let series = Vec::from_iter(shares.chunk_by(|a, b| a.key == b.key));
+        let row = |index: usize| {
+            let shares = series[index];
             let Key { ref name, ref tags, metric_type, source } = shares[0].key;
             let (schema, text, value, weight) = (&plan.schema, &[][..], 0.0, 1.0);
             let metric =
                 Metric { schema, source, name, tags, metric_type, is_milliseconds: false, text, value, weight };
+            let previous = self.gauges.get(&shares[0].key).copied().unwrap_or_default();
             let (measurement, mut values) = self.measure(shares);
             (usize::from(!plan.is_per_source)..4).for_each(|field| values[field] = metric.get(field));
             if plan.has_all_statistics {
@@ -183,11 +198,23 @@ impl SeriesMerger {
                 earlier.entry(key.clone()).or_default().push(EarlierPart::new(shares, due_ns, is_large));
             }
             if let (Ok(name), Ok(tags), true) = (str::from_utf8(name), str::from_utf8(tags), has_values) {
-                observe(SeriesUpdate { name, tags, topic: &row.topic, measurement });
+                let latest = |get: fn(&Measures) -> i64| shares.iter().map(|share| get(&share.measures)).max();
+                let set_ns = latest(|it| it.set_ns).filter(|set_ns| *set_ns != NEVER);
+                let mut update = SeriesUpdate { name, tags, topic: "", measurement, relative: None };
+                if metric_type == MetricType::Gauge {
+                    let sum = total(shares.iter().map(|share| share.measures.sum));
+                    update.relative = set_ns.is_none().then_some(RelativeChange { sum, previous });
+                    gauges.push((set_ns.or(latest(|it| it.updated_ns)), index, update));
+                } else {
+                    observe(SeriesUpdate { topic: &row.topic, ..update });
+                }
             }
             row
         };
-        let rows = shares.chunk_by(|a, b| a.key == b.key).map(row).collect();
+        let rows = Vec::from_iter((0..series.len()).map(row));
+        // The observer may merge several gauges, and then needs them in the order of their arrival.
+        gauges.sort_by_key(|(time_ns, ..)| *time_ns);
+        gauges.into_iter().for_each(|(_, index, update)| observe(SeriesUpdate { topic: &rows[index].topic, ..update }));
         if is_last {
             self.earlier = earlier;
         }

@@ -9,7 +9,7 @@ mod timer;
 use std::time::Duration;
 
 pub(crate) use self::merge::SeriesMerger;
-pub use self::merge::{Gauge, Measurement, SeriesUpdate};
+pub use self::merge::{Gauge, Measurement, RelativeChange, SeriesUpdate};
 pub(crate) use self::table::SeriesTable;
 pub use self::tags::split_tags;
 pub use self::timer::Observations;

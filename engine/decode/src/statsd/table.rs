@@ -126,6 +126,8 @@ pub(crate) struct SeriesTable {
     cells: HashMap<u64, f64>,
     queue: Vec<QueuedValue>,
     queued_text: Vec<u8>,
+    /// The time of the last gauge value. Each gets a later one, so that those of one datagram have an order.
+    gauge_ns: i64,
 }
 
 impl SeriesTable {
@@ -140,6 +142,7 @@ impl SeriesTable {
             cells: HashMap::with_capacity_and_hasher(plan.max_values, RandomState::default()),
             queue: Vec::with_capacity(QUEUE_VALUES),
             queued_text: Vec::with_capacity(QUEUE_TEXT_BYTES),
+            gauge_ns: NEVER,
             plan,
         }
     }
@@ -201,13 +204,17 @@ impl SeriesTable {
 
     #[inline(always)]
     fn apply(&mut self, queued: QueuedValue) -> Result<(), Dropped> {
-        let QueuedValue { key, id, bits, weight, is_relative, arrival_ns } = queued;
+        let QueuedValue { key, id, bits, weight, is_relative, mut arrival_ns } = queued;
         let index = self.find(id).map_or_else(|| self.insert(id, key), Ok)?;
         let timer_weight = if self.plan.is_dogstatsd { weight } else { 1.0 };
         match key.metric_type {
             MetricType::Timer => self.store(index, bits, weight, BUCKET_SHIFT)?,
             MetricType::Set => self.store(index, bits, 1.0, 0)?,
-            MetricType::Counter | MetricType::Gauge => {}
+            MetricType::Gauge => {
+                arrival_ns = arrival_ns.max(self.gauge_ns.saturating_add(1));
+                self.gauge_ns = arrival_ns;
+            }
+            MetricType::Counter => {}
         }
         let (measures, value) = (&mut self.series[index].measures, f64::from_bits(bits));
         match key.metric_type {
@@ -300,5 +307,6 @@ impl SeriesTable {
         self.text.clear();
         self.log.clear();
         self.cells.clear();
+        self.gauge_ns = NEVER;
     }
 }

@@ -9,7 +9,7 @@ mod value;
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_decode::Measurement;
+use eventstream_decode::{Measurement, RelativeChange};
 use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 
@@ -34,10 +34,19 @@ pub(crate) struct Change<'a> {
     pub(crate) labels: &'a str,
     pub(crate) topic: &'a str,
     pub(crate) measurement: Measurement<'a>,
+    pub(crate) relative: Option<RelativeChange>,
     pub(crate) rule: &'a Rule,
     pub(crate) owner: usize,
     pub(crate) options: &'a Options,
     pub(crate) now_ns: i64,
+}
+
+impl Change<'_> {
+    /// Returns the time at which the series expires if its last update is at `updated_ns`.
+    fn expires_ns(&self, updated_ns: i64) -> i64 {
+        let ttl = self.rule.ttl.unwrap_or(self.options.ttl);
+        if ttl.is_zero() { i64::MAX } else { updated_ns.saturating_add(nanoseconds(ttl)) }
+    }
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -146,8 +155,7 @@ impl Registry {
         let (count, bytes) = self.usage.of(owner);
         let bytes_max = INPUT_BYTES_MIN.max(options.max_series * SERIES_BYTES);
         let is_full = bytes >= bytes_max.min(self.input_bytes_max.unwrap_or(usize::MAX));
-        let ttl = rule.ttl.unwrap_or(options.ttl);
-        let expires_ns = if ttl.is_zero() { i64::MAX } else { now_ns.saturating_add(nanoseconds(ttl)) };
+        let expires_ns = change.expires_ns(now_ns);
         let known = self.families.get_mut(name).and_then(|family| {
             family.generation = generation;
             family.series.get_mut(labels)

@@ -70,7 +70,12 @@ impl Value {
     pub(super) fn new(change: &Change<'_>) -> Self {
         match (Kind::of(change), change.rule.observer.clone()) {
             (Kind::Counter, _) => Self::Counter(0.0),
-            (Kind::Gauge, _) => Self::Gauge { value: 0.0, until_ns: 0 },
+            (Kind::Gauge, _) => {
+                // A gauge that has not expired continues, although a new mapping or a limit has kept it off the page.
+                let previous = change.relative.map(|relative| relative.previous);
+                let previous = previous.filter(|(_, updated_ns)| change.expires_ns(*updated_ns) > change.now_ns);
+                Self::Gauge { value: previous.map_or(0.0, |(value, _)| finite(value * change.rule.scale)), until_ns: 0 }
+            }
             (_, Observer::Histogram(bounds)) => {
                 Self::Histogram { counts: vec![0.0; bounds.len() + 1], bounds, sum: 0.0 }
             }
@@ -109,7 +114,10 @@ impl Value {
         let (scaled, now_ns) = (|value: f64| finite(value * change.rule.scale), change.now_ns);
         match (self, change.measurement) {
             (Self::Counter(total), Measurement::Counter(value)) => *total = finite(*total + scaled(value)),
-            (Self::Gauge { value, until_ns }, Measurement::Gauge(new)) => (*value, *until_ns) = (scaled(new), i64::MAX),
+            (Self::Gauge { value, until_ns }, Measurement::Gauge(new)) => {
+                *value = change.relative.map_or(scaled(new), |relative| finite(*value + scaled(relative.sum)));
+                *until_ns = i64::MAX;
+            }
             (Self::Gauge { value, until_ns }, Measurement::Set(new)) => {
                 (*value, *until_ns) = (scaled(new), now_ns + nanoseconds(change.options.flush * 2));
             }
