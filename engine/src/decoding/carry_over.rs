@@ -23,6 +23,7 @@ pub(crate) struct CarriedInput {
     gauges: Vec<Gauge>,
     /// The series at `/metrics/statsd`.
     series: Vec<SavedSeries>,
+    is_scraped: bool,
     sequences: Vec<SavedSequence>,
     flows: Vec<SavedFlow>,
     /// Older versions save only the name.
@@ -75,6 +76,7 @@ impl DecodingHub {
                 held: state.exporters.held(),
                 gauges: std::mem::take(&mut *lock(&state.gauges)),
                 series: self.save_series(&state),
+                is_scraped: self.is_scraped(),
                 sequences: state.exporters.sequences(),
                 flows: state.exporters.flows(),
                 identity: Some(lock(&state.identity).clone()),
@@ -119,7 +121,7 @@ impl DecodingHub {
                 state.counts.add(&state.exporters.expire(unix_now_ns()));
             }
             *lock(&state.gauges) = input.gauges;
-            self.restore_series(&state, input.series);
+            self.restore_series(&state, input.series, input.is_scraped);
         }
         for (name, input) in carried.iter().filter(|(_, input)| !input.held.is_empty()) {
             tracing::warn!(
@@ -127,5 +129,28 @@ impl DecodingHub {
                 "dropped flow data that was waiting for a template, because its input no longer exists"
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::OnceLock;
+
+    use super::*;
+    use crate::config::Config;
+
+    #[test]
+    fn the_next_run_knows_that_the_statsd_page_has_a_reader() {
+        let config = Config::parse("inputs: [{udp_port: 1, decode: statsd, topic: t}]", "c.yaml").unwrap();
+        let [old, new] = [(); 2].map(|()| {
+            let hub = DecodingHub::new(config.limits.clone());
+            hub.decoder(&config.inputs[0], &OnceLock::new(), &Arc::default(), None).unwrap();
+            hub
+        });
+        new.carry_in(old.carry_out());
+        assert!(!new.is_scraped());
+        drop(old.statsd_snapshot());
+        new.carry_in(old.carry_out());
+        assert!(new.is_scraped());
     }
 }

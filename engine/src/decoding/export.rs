@@ -109,7 +109,7 @@ impl DecodingHub {
         });
         let mut counts = lock(&export.counts);
         counts.series = registry.series_count(export.owner) as u64;
-        counts.is_scraped = self.statsd_page.is_scraped.load(Ordering::Relaxed);
+        counts.is_scraped = self.is_scraped();
         for (name, count) in Outcome::NAMES.into_iter().zip(outcomes) {
             *counts.updates.entry(name.to_owned()).or_default() += count;
         }
@@ -144,15 +144,21 @@ impl DecodingHub {
         lock(&self.statsd_page.registry).snapshot(unix_now_ns())
     }
 
+    /// Returns whether the page has been read, in this run or in one that it continues.
+    pub(super) fn is_scraped(&self) -> bool {
+        self.statsd_page.is_scraped.load(Ordering::Relaxed)
+    }
+
     /// Returns an input's series for the next run. Many series delay a restart, which only a reader of the page justifies.
     pub(super) fn save_series(&self, state: &DecodingState) -> Vec<SavedSeries> {
         let (registry, owner) = (lock(&self.statsd_page.registry), state.export.owner);
-        let is_wanted =
-            self.statsd_page.is_scraped.load(Ordering::Relaxed) || registry.series_count(owner) <= UNREAD_SERIES_MAX;
+        let is_wanted = self.is_scraped() || registry.series_count(owner) <= UNREAD_SERIES_MAX;
         if is_wanted { registry.save(owner) } else { Vec::new() }
     }
 
-    pub(super) fn restore_series(&self, state: &DecodingState, saved: Vec<SavedSeries>) {
+    pub(super) fn restore_series(&self, state: &DecodingState, saved: Vec<SavedSeries>, was_scraped: bool) {
+        // Older versions do not pass the flag on.
+        self.statsd_page.is_scraped.fetch_or(was_scraped || saved.len() > UNREAD_SERIES_MAX, Ordering::Relaxed);
         let mut registry = lock(&self.statsd_page.registry);
         registry.restore(state.export.owner, saved);
         lock(&state.export.counts).series = registry.series_count(state.export.owner) as u64;
