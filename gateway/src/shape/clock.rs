@@ -9,6 +9,7 @@ use jiff::tz::TimeZone;
 use crate::template::TimeFormat;
 
 const SECOND_NS: i64 = 1_000_000_000;
+const BILLION: i128 = 1_000_000_000;
 /// Number of formatted times at which a cache is cleared. Each sender with a wrong clock needs one entry per second.
 const CACHED_MAX: usize = 4096;
 /// The length of `2026-03-14T09:26:53`.
@@ -24,15 +25,26 @@ pub fn read_time(field: Field<'_>, zone: &TimeZone) -> Option<i64> {
             let time = exact.or_else(|| zone.to_timestamp(text.parse().ok()?).ok())?;
             return time.as_nanosecond().try_into().ok();
         }
-        let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-        let whole = i64::try_from(whole.parse::<u64>().ok()?).ok()?;
+        let billionths = billionths(text)?;
         // Each unit covers the years from 1973 on.
-        let limits = [(SECOND_NS, 10_i64.pow(11)), (1_000_000, 10_i64.pow(14)), (1000, 10_i64.pow(17))];
-        let unit_ns = limits.iter().find(|(_, limit)| whole < *limit).map_or(1, |(unit_ns, _)| *unit_ns);
-        let fraction = fraction.get(..fraction.len().min(9))?;
-        let fraction_ns = i64::from(fraction.parse::<u32>().ok()?) * unit_ns / 10_i64.pow(fraction.len() as u32);
-        whole.checked_mul(unit_ns)?.checked_add(fraction_ns)
+        let limits = [(SECOND_NS, 10_i128.pow(11)), (1_000_000, 10_i128.pow(14)), (1000, 10_i128.pow(17))];
+        let unit_ns = limits.iter().find(|(_, limit)| billionths < limit * BILLION).map_or(1, |(unit_ns, _)| *unit_ns);
+        (billionths.checked_mul(unit_ns.into())? / BILLION).try_into().ok()
     })
+}
+
+/// Reads a decimal number such as `1.5` or `1.5E9`, multiplied by 10⁹. A float would change the last digits.
+fn billionths(text: &str) -> Option<i128> {
+    let (number, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+    let number = number.strip_prefix('+').unwrap_or(number);
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let digits = whole.bytes().chain(fraction.bytes());
+    if whole.is_empty() || !digits.clone().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    }
+    let count = (whole.len() + 9).checked_add_signed(exponent.parse::<i8>().ok()?.into())?;
+    let mut digits = digits.chain(std::iter::repeat(b'0')).take(count);
+    digits.try_fold(0_i128, |sum, digit| sum.checked_mul(10)?.checked_add((digit - b'0').into()))
 }
 
 /// Formats times. Formatting is slow, so the text of each second is cached.

@@ -60,6 +60,7 @@ pub struct Shaper {
     /// The last event's new payload.
     buffer: Vec<u8>,
     empty_text_log: Throttle<60>,
+    invalid_time_log: Throttle<60>,
 }
 
 impl Shaper {
@@ -91,8 +92,8 @@ impl Shaper {
             return None;
         }
         let routes = Routes::new(bridge.max_field_values());
-        let (reader, buffer, empty_text_log) = (catalog.into_reader(), Vec::new(), Throttle::default());
-        Some(Self { reader, names, routes, record_key, time, payload, buffer, empty_text_log })
+        let (reader, (buffer, empty_text_log, invalid_time_log)) = (catalog.into_reader(), Default::default());
+        Some(Self { reader, names, routes, record_key, time, payload, buffer, empty_text_log, invalid_time_log })
     }
 
     /// Replaces the payloads of `events`, and appends one entry to `results` for each.
@@ -128,7 +129,7 @@ impl Shaper {
     }
 
     fn shape(&mut self, event: &Event) -> Shaped {
-        let Self { reader, names, routes, record_key, time, payload, buffer, empty_text_log } = self;
+        let Self { reader, names, routes, record_key, time, payload, buffer, empty_text_log, invalid_time_log } = self;
         let (record, mut shaped) = (reader.read(event), Shaped::default());
         if !names.is_empty() {
             routes.choose(&record, &mut shaped, |pass, out| {
@@ -149,6 +150,17 @@ impl Shaper {
             buffer.clear();
         }
         shaped.time_ns = time.as_ref().and_then(|time| time.time_ns(&record)?.try_into().ok());
+        if shaped.time_ns.is_none()
+            && time.as_ref().is_some_and(|time| time.is_present(&record))
+            && invalid_time_log.allows()
+        {
+            tracing::warn!(
+                topic = event.topic,
+                offset = event.offset,
+                "the field in `shape.time` is neither RFC 3339 nor a Unix time from 1970 on, so the event gets its \
+                 arrival time"
+            );
+        }
         match payload {
             Payload::Unchanged => {}
             Payload::Object(object) => object.write(&record, buffer),

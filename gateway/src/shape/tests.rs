@@ -42,13 +42,25 @@ fn placeholders_convert_their_values() {
 #[test]
 fn the_records_own_time_has_many_forms_and_a_fallback() {
     let mut shaper = shaper("time_zone: '+01:00', shape: {time: a|b}", "http: {url: 'http://a'}");
-    for time in [r#""2026-03-14T23:26:53.5Z""#, r#""2026-03-15 00:26:53.5""#, "1773530813.5", r#""1773530813500""#] {
+    let texts = [r#""2026-03-14T23:26:53.5Z""#, r#""2026-03-15 00:26:53.5""#, r#""1773530813500""#];
+    for time in texts.into_iter().chain(["1773530813.5", "1.7735308135E9", "1.7735308135e+12", "17735308135e-1"]) {
         let shaped = apply(&mut shaper, format!(r#"{{"a":"soon","b":{time}}}"#)).0;
         assert_eq!(shaped.time_ns, Some(1_773_530_813_500_000_000), "{time}");
     }
-    for payload in ["text", r#"{"a":"1969-12-31T00:00:00Z"}"#, r#"{"a":99999999999}"#, r#"{"a":"1.ü"}"#] {
+    assert_eq!(apply(&mut shaper, r#"{"a":""}"#).0.time_ns, None);
+    assert!(shaper.invalid_time_log.allows(), "only an unreadable time is logged");
+    shaper.invalid_time_log = Throttle::default();
+    for payload in [
+        r#"{"a":1e99}"#,
+        r#"{"a":"1.0000000000x"}"#,
+        "text",
+        r#"{"a":"1969-12-31T00:00:00Z"}"#,
+        r#"{"a":99999999999}"#,
+        r#"{"a":"1.ü"}"#,
+    ] {
         assert_eq!(apply(&mut shaper, payload).0.time_ns, None, "{payload}");
     }
+    assert!(!shaper.invalid_time_log.allows());
 }
 
 #[test]

@@ -60,6 +60,11 @@ impl Value {
         self.clock.is_some()
     }
 
+    /// Returns whether any alternative has a value.
+    pub fn is_present(&self, record: &Record<'_>) -> bool {
+        self.alternatives.iter().any(|(slot, _)| !matches!(record.get(slot), Field::Absent | Field::Text([])))
+    }
+
     /// Returns the first alternative that is a valid time.
     pub fn time_ns(&self, record: &Record<'_>) -> Option<i64> {
         self.alternatives.iter().find_map(|(slot, _)| match slot.source {
