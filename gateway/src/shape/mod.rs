@@ -44,6 +44,8 @@ use crate::template::FIELD_SEPARATOR;
 enum Payload {
     Unchanged,
     Object(Object),
+    /// The same for statsd rows. Other payloads are InfluxDB's line protocol, and stay as they are.
+    RowOrLines(Object),
     Text(Expansion),
     /// A line of a file, whose rule also determines the route.
     Line(Box<Rules>),
@@ -84,6 +86,9 @@ impl Shaper {
             (_, Some(text)) => Payload::Text(Expansion::new(text, &mut catalog)),
             (Target::Http(http), _) if !shape.envelope && http.format != Format::Loki => {
                 Payload::Object(Object::document(shape, http.format, &mut catalog))
+            }
+            (Target::Influxdb(influx), _) if shape.changes_fields() && influx.measurement.is_none() => {
+                Payload::RowOrLines(Object::new(shape, &mut catalog))
             }
             _ if shape.changes_fields() => Payload::Object(Object::new(shape, &mut catalog)),
             _ => Payload::Unchanged,
@@ -163,7 +168,8 @@ impl Shaper {
         }
         match payload {
             Payload::Unchanged => {}
-            Payload::Object(object) => object.write(&record, buffer),
+            Payload::RowOrLines(_) if record.other_members().is_none() => buffer.extend_from_slice(&event.payload),
+            Payload::Object(object) | Payload::RowOrLines(object) => object.write(&record, buffer),
             Payload::Text(text) => {
                 if text.write_typed(&record, buffer) == Appended::Nothing && empty_text_log.allows() {
                     tracing::warn!(

@@ -90,6 +90,13 @@ fn fields_are_kept_renamed_dropped_and_added() {
 }
 
 #[test]
+fn line_protocol_passes_a_shape_for_statsd_rows() {
+    let mut shaper = shaper("shape: {drop: [tags]}", "influxdb: {url: 'http://a', database: d}");
+    assert_eq!(apply(&mut shaper, "cpu,h=a v=1").1, "cpu,h=a v=1");
+    assert_eq!(apply(&mut shaper, r#"{"name":"a","tags":"b"}"#).1, r#"{"name":"a"}"#);
+}
+
+#[test]
 fn a_document_without_an_envelope_has_one_timestamp() {
     let (own, arrival) = ("2026-03-14T23:26:53.500000+00:00", "2023-11-14T22:13:20.123456+00:00");
     for (shape, payload, time) in [
