@@ -38,8 +38,8 @@ settings! {
         /// Whether HTTP documents wrap the record with its topic and key, and Kafka and NATS messages have these as
         /// headers.
         pub envelope: bool = true => Boolean;
-        /// The field with the record's own time, or several with `|` between them, for HTTP and Kafka targets. A record
-        /// without a valid one gets its arrival time.
+        /// The field with the record's own time, or several with `|` between them, for HTTP, Kafka, Graphite and
+        /// InfluxDB targets. A record without a valid one gets its arrival time. statsd rows keep that of their flush.
         pub time: Option<Placeholder> => optional(TIME_FIELDS), defaults_to("the arrival time");
     }
 }
@@ -132,8 +132,17 @@ impl Shape {
         }
     }
 
-    /// Returns a warning if the target would ignore a new field.
+    /// Returns a warning if the target would ignore a new field or the time.
     pub(super) fn warning(&self, target: &Target) -> Option<String> {
+        let takes_rows = match target {
+            Target::Graphite(graphite) => graphite.name.is_none(),
+            Target::Influxdb(influx) => influx.measurement.is_none() && self.text.is_none(),
+            _ => false,
+        };
+        if takes_rows && self.time.is_some() {
+            let advice = "for other records, set the target's `name` or `measurement`";
+            return Some(format!("`time` has no effect on statsd rows and received line protocol; {advice}"));
+        }
         let ignored = |known: &[&str]| self.new_names().find(|name| !known.contains(name));
         let (name, advice) = match target {
             Target::Syslog(syslog) if !syslog.raw => (

@@ -97,6 +97,16 @@ fn line_protocol_passes_a_shape_for_statsd_rows() {
 }
 
 #[test]
+fn a_time_that_the_target_ignores_gets_a_warning() {
+    for (keys, count) in [("", 1), (", name: n", 0)] {
+        let bridge = format!("name: a, filter: a, shape: {{time: t}}, target: {{graphite: {{address: 'a:1'{keys}}}}}");
+        let config = Config::parse(&format!("{{engine: {{address: 'a:1'}}, bridges: [{{{bridge}}}]}}")).unwrap();
+        let warnings = config.warnings();
+        assert_eq!(warnings.iter().filter(|text| text.contains("`time` has no effect")).count(), count);
+    }
+}
+
+#[test]
 fn a_document_without_an_envelope_has_one_timestamp() {
     let (own, arrival) = ("2026-03-14T23:26:53.500000+00:00", "2023-11-14T22:13:20.123456+00:00");
     for (shape, payload, time) in [

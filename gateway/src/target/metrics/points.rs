@@ -17,7 +17,7 @@ pub const MILLISECOND_NS: i64 = 1_000_000;
 
 /// Appends an event's points, or returns why it is invalid. Its valid lines of line protocol are appended even then.
 pub fn append(config: &InfluxTarget, item: &Item, out: &mut String) -> Result<(), String> {
-    let arrival_ns = distinct(item.event.received_time_ns as i64 / MILLISECOND_NS * MILLISECOND_NS, item);
+    let arrival_ns = distinct(item.time_ns() as i64 / MILLISECOND_NS * MILLISECOND_NS, item);
     if !item.event.payload.trim_ascii_start().starts_with(b"{") {
         return lines::append(config, &item.event.payload, arrival_ns, out);
     }
