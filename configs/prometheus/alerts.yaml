@@ -527,7 +527,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Lookup table NAME cannot be read, so its previous version stays in use."
-          description: "Correct the file. The engine reads it again when it changes, but would not start with it. `eventstream status` shows the details."
+          description: "Correct the file. The engine reads it again when it changes, but would not start with a broken one. `eventstream status` shows the details."
 
       - alert: EventStreamLookupTableMissing
         expr: eventstream_condition{condition="lookup_table_missing"} == 1

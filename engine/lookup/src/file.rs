@@ -156,6 +156,14 @@ impl TableFile {
             Ok(_) => return,
             Err(error) => (None, Err(unreadable(&self.spec, &error))),
         };
+        let has_entries = self.lock().status.entry_count > Some(0);
+        let contents = contents.and_then(|new| match has_entries && new.table.entry_count() == 0 {
+            // An export that fails after its header leaves such a file.
+            true => {
+                Err(format!("{}: the table has no rows; if you mean to empty it, reload", self.spec.path.display()))
+            }
+            false => Ok(new),
+        });
         match (contents, read) {
             // A reload has been faster.
             _ if self.lock().read != last_read => {}

@@ -277,5 +277,7 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
         let row = row?;
         layout.insert(&sheet, &row, &mut table).map_err(|message| (row.line, message))?;
     }
-    Ok(Contents { spec, table: table.finish()?, warning })
+    let table = table.finish()?;
+    let if_empty = (table.entry_count() == 0).then(|| "the table has no rows, so its lookups find nothing".to_owned());
+    Ok(Contents { spec, table, warning: warning.or(if_empty) })
 }

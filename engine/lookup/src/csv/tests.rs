@@ -15,6 +15,23 @@ fn spec(keys: &[(&str, ColumnType)]) -> FileSpec {
     FileSpec { path: "t.csv".into(), format, columns: Vec::new() }
 }
 
+#[test]
+fn only_a_reload_empties_a_table() {
+    let path = std::env::temp_dir().join(format!("eventstream-table-{}.csv", std::process::id()));
+    let spec = FileSpec { path: path.clone(), ..spec(&[("k", ColumnType::Any)]) };
+    std::fs::write(&path, "k,site\na,Ulm\n").unwrap();
+    let file = crate::Loader::default().load(&spec, false).unwrap();
+    std::fs::write(&path, "k,site\n").unwrap();
+    (0..2).for_each(|_| file.poll());
+    let (polled, mut reload) = (file.status(), crate::Loader::new(vec![file.clone()]));
+    let reloaded = reload.load(&spec, false).unwrap();
+    reload.commit();
+    std::fs::remove_file(path).unwrap();
+    assert!(polled.entry_count == Some(1) && polled.error.is_some_and(|error| error.contains("no rows")));
+    let status = reloaded.status();
+    assert_eq!((status.entry_count, status.error, status.warning.is_some()), (Some(0), None, true));
+}
+
 /// Returns the members that a table adds to each JSON object.
 fn added(bytes: &[u8], keys: &[(&str, ColumnType)], objects: &[&str]) -> Result<Vec<String>, Error> {
     let (Contents { spec, table, .. }, shared) = (read(bytes, &spec(keys))?, Arc::new(SharedTable::default()));

@@ -77,7 +77,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "lookup_table_outdated",
         title: "Lookup table {} cannot be read, so its previous version stays in use",
-        remedy: "Correct the file. The engine reads it again when it changes, but would not start with it.",
+        remedy: "Correct the file. The engine reads it again when it changes, but would not start with a broken one.",
         detect: |all, out| unread_tables(all, out, true),
         ..WARNING
     },
