@@ -169,6 +169,15 @@ fn a_new_mapping_replaces_only_the_types_that_it_changes() {
 }
 
 #[test]
+fn many_rules_can_share_an_anchor_but_a_bomb_is_refused() {
+    let rules = "- {match: b, name: b, labels: *l}\n".repeat(200);
+    Mapping::parse(&format!("mappings:\n- {{match: a, name: a, labels: &l {{env: x}}}}\n{rules}")).unwrap();
+    let level = |number: u32| format!("a{}: &a{0} [{}]\n", number + 1, format!("*a{number},").repeat(200));
+    let bomb = format!("a0: &a0 {}\n{}", "x".repeat(10_000), String::from_iter((0..5).map(level)));
+    assert!(Mapping::parse(&bomb).unwrap_err().message.contains("invalid YAML"));
+}
+
+#[test]
 fn errors_and_ignored_options_are_named() {
     let text =
         "mappings:\n- match: a.*\n  name: $1_b\n  colour: red\n  histogram_options: {native_histogram_max_buckets: 9}";

@@ -21,6 +21,8 @@ pub fn parse(text: &str, mut options: Options) -> Result<Node<'_>, Error> {
     // Only accept `true` and `false`, because some keys take `on` and `off` as strings.
     options.strict_booleans = true;
     options.non_finite_float_policy = NonFiniteFloatPolicy::PassThrough;
+    // Many rules may share one anchor. The limits on nodes and replayed events still stop an alias bomb.
+    options.budget.iter_mut().for_each(|budget| budget.enforce_alias_anchor_ratio = false);
     let mut document: Node<'_> =
         serde_saphyr::from_str_with_options(text, options).map_err(|error| describe(&error, text))?;
     document.each_scalar(&mut |node| {
