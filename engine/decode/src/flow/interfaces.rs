@@ -106,8 +106,13 @@ impl InterfaceCache {
     pub(crate) fn get(&mut self, source: Address, index: u64) -> Option<&Interface> {
         // Relaxed: the store's mutex orders the interfaces themselves.
         let version = self.exporters.interface_version.load(Relaxed);
-        if self.known.get(&(source, index)).is_none_or(|entry| entry.0 != version) {
-            self.exporters.with_store(|store| {
+        let copied = self.known.get(&(source, index)).map(|entry| (entry.0, entry.1.is_some()));
+        if copied.is_none_or(|(copied, _)| copied != version) {
+            self.exporters.cold(|| {
+                // Few changes concern this interface, so a known name is not worth waiting for.
+                let has_name = copied.is_some_and(|(_, has_name)| has_name);
+                let store = if has_name { self.exporters.try_lock() } else { Some(self.exporters.lock()) };
+                let Some(store) = store else { return };
                 if self.known.len() >= 2 * PER_INPUT_MAX {
                     self.known.clear();
                 }
@@ -116,5 +121,21 @@ impl InterfaceCache {
             });
         }
         self.known.get(&(source, index))?.1.as_deref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stale_name_stays_while_the_store_is_busy() {
+        let (exporters, source) = (Exporters::default(), Address::default());
+        let mut cache = InterfaceCache::new(&exporters);
+        cache.known.insert((source, 1), (u64::MAX, Some(Arc::default())));
+        let store = exporters.lock();
+        assert!(cache.get(source, 1).is_some());
+        drop(store);
+        assert!(cache.get(source, 1).is_none());
     }
 }
