@@ -171,30 +171,34 @@ impl Writer {
             self.cursors.entry(view.stream.clone()).or_insert_with(|| (view.last_epoch(), view.end_offset()));
         }
         let is_changed = std::mem::take(&mut tracker.is_changed) || !stored.is_empty();
-        let (unstored, rules) = (tracker.unstored.clone(), is_changed.then(|| tracker.saved_rules()));
+        let state = is_changed.then(|| StateFile {
+            format: FORMAT,
+            rules: tracker.saved_rules(),
+            unstored: tracker.unstored.clone(),
+            cursors: self.cursors.clone(),
+        });
+        let is_due = |event: &&Event| match self.published.get(&event.id) {
+            Some(published) => is_log_known && published.elapsed() >= RETRY_AFTER,
+            None => is_log_known || !self.inherited.contains(&event.id),
+        };
+        let (mut subjects, has_unstored) = (HashSet::new(), !tracker.unstored.is_empty());
+        let oldest = tracker.unstored.iter().filter(move |event| subjects.insert(&event.subject));
+        let due = Vec::from_iter(oldest.filter(is_due).cloned());
         drop(tracker);
 
         let mut has_failed = false;
-        if let Some(rules) = rules {
-            let state = StateFile { format: FORMAT, rules, unstored: unstored.clone(), cursors: self.cursors.clone() };
+        if let Some(state) = state {
             let saved = store.directory.replace(ALERTS, &checked_line::encode(&state));
             saved.iter().for_each(|()| expect_file(&store.directory.path().join(ALERTS), 1));
             has_failed = saved.is_err();
             lock(&hub.alerts.tracker).is_changed |= has_failed;
             *lock(&hub.alerts.save_error) = saved.err().map(|error| error.to_string());
         }
-        let mut subjects = HashSet::new();
-        for event in unstored.iter().filter(|event| subjects.insert(&event.subject)) {
-            let is_due = match self.published.get(&event.id) {
-                Some(published) => is_log_known && published.elapsed() >= RETRY_AFTER,
-                None => is_log_known || !self.inherited.contains(&event.id),
-            };
-            if is_due {
-                self.published.insert(event.id, Instant::now());
-                publish(&hub, event);
-            }
+        for event in due {
+            self.published.insert(event.id, Instant::now());
+            publish(&hub, &event);
         }
-        has_failed || !unstored.is_empty()
+        has_failed || has_unstored
     }
 
     /// Reads the log from the cursors. Returns the awaited events that it has, and whether it certainly has no others.
