@@ -88,6 +88,7 @@ mod released;
 mod replication;
 mod senders;
 mod server;
+mod sync;
 mod time;
 mod trace;
 

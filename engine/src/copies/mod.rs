@@ -11,12 +11,7 @@ mod queue;
 mod route;
 mod sender;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub(crate) use self::queue::CopyQueue;
 pub(crate) use self::route::{CopyRoute, CopyTotals};
 pub(crate) use self::sender::{CopyHub, CopyThread};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+use crate::sync::lock;

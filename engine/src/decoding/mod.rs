@@ -26,7 +26,7 @@ mod templates;
 mod timing;
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use eventstream_decode::{Decoder, Dropped, Exporters, FlowLimits, Gauge, Keep, Plan, Totals, Undecodable};
 
@@ -45,6 +45,7 @@ use crate::memory::{Peer, off_data_path};
 use crate::metrics::{InputRecords, InputRows};
 use crate::runtime::clock::{Nanos, unix_now};
 use crate::senders::InputSenders;
+use crate::sync::lock;
 
 /// Maximum number of undecodable messages per input and minute that become dead letters.
 const SAMPLES_PER_MINUTE: u64 = 10;
@@ -115,10 +116,6 @@ impl std::fmt::Debug for InputDecoder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.plan.spec().fmt(f)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn unix_now_ns() -> i64 {

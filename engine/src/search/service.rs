@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use eventstream_client::{Search, SearchEnd, SearchError, SearchItem, SearchProgress};
@@ -21,6 +21,7 @@ use crate::runtime::threads::{self, ThreadWork};
 use crate::runtime::waker::Waker;
 use crate::runtime::{State, StateCell};
 use crate::storage::TopicFilter;
+use crate::sync::lock;
 
 const LOG_TARGET: &str = "eventstream::storage::search";
 
@@ -67,10 +68,6 @@ pub(crate) struct Searches {
     overflow_count: AtomicU64,
     slots: Arc<Slots>,
     counters: Mutex<Counters>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) {

@@ -7,7 +7,7 @@
 //! - **Thread**: the delivery agent's runner. The locks are never contended; they only make the agent `Send`.
 //! - **Overload**: a filter that is out of time pauses its log reader, and skips live events.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use eventstream_decode::PayloadFilter;
@@ -15,6 +15,7 @@ use eventstream_throttle::Throttle;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::memory::off_data_path;
+use crate::sync::lock;
 
 const LOG_TARGET: &str = "eventstream::subscribe::filter";
 
@@ -57,10 +58,6 @@ impl Bucket {
         self.seconds = (self.seconds + elapsed.as_secs_f64() * POOL_RATE * part).min(POOL_SECONDS * part);
         self.seconds
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Debug)]

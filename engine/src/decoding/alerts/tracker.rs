@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::super::history::key_text;
 use super::super::unix_now_ns;
 use crate::metrics::AlertCounts;
+use crate::time::shown;
 
 /// Number of unstored events at which no further alert starts.
 const UNSTORED_MAX: usize = 20_000;
@@ -94,11 +95,6 @@ pub(super) struct Tracker {
     pub is_changed: bool,
 }
 
-fn time_text(time_ms: i64) -> String {
-    let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(time_ms.max(0) as u64);
-    humantime::format_rfc3339_millis(time).to_string()
-}
-
 fn cell_value(cell: &Cell) -> Value {
     match cell {
         Cell::Absent => Value::Null,
@@ -122,7 +118,7 @@ impl Activation {
     /// Returns the start event, or the end event for a time and a reason.
     fn event(&self, key: &str, end: Option<(i64, Reason)>) -> Event {
         let ActiveAlert { name, id, topic, start_ms, .. } = &self.alert;
-        let (state, start) = (if end.is_some() { "ended" } else { "started" }, time_text(*start_ms));
+        let (state, start) = (if end.is_some() { "ended" } else { "started" }, shown(*start_ms as u64 * 1_000_000));
         let mut payload =
             format!(r#"{{"alert":{},"alert_state":"{state}","alert_id":"{id}","alert_start":"{start}""#, json!(name));
         if let Some((end_ns, reason)) = end {
@@ -131,7 +127,7 @@ impl Activation {
                 Reason::Removed => "removed",
                 Reason::Stopped => "stopped",
             };
-            payload += &format!(r#","alert_end":"{}","alert_reason":"{reason}""#, time_text(end_ns / 1_000_000));
+            payload += &format!(r#","alert_end":"{}","alert_reason":"{reason}""#, shown(end_ns as u64));
         }
         let members = self.row.strip_prefix('{').unwrap_or("}");
         payload.extend([if members == "}" { "" } else { "," }, members]);

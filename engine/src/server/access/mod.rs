@@ -20,7 +20,7 @@ mod token;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -30,6 +30,7 @@ use crate::config::{self, Config, TokenHash, User};
 use crate::memory::off_data_path;
 use crate::metrics::{Counter, CounterBlock, Counters};
 use crate::runtime::clock::Nanos;
+use crate::sync::lock;
 use failures::Failures;
 pub use identity::Identity;
 use names::NameSet;
@@ -130,10 +131,6 @@ impl std::fmt::Debug for AccessControl {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("AccessControl")
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl AccessControl {
