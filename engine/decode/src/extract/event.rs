@@ -15,7 +15,7 @@ const LEEF_DELIMITERS: [&[u8]; 4] = [b"\t", b"#011", b"|", b"^"];
 pub(super) fn cef(text: &[u8], buffer: &mut Vec<u8>, out: &mut Output<'_>) -> Option<()> {
     let extension = header(text, b"CEF:", CEF_HEADER, buffer, out)?;
     let (mut labels, mut label_count) = ([(&b""[..], &b""[..]); LABELS_MAX], 0);
-    for (key, value) in pairs(extension, b" ") {
+    for (key, value) in pairs(extension, b" ", false) {
         out.text(key, unescape(value, CEF_ESCAPES, buffer));
         if let (Some(key), [_, ..]) = (key.strip_suffix(b"Label"), value.trim_ascii()) {
             match labels.get_mut(label_count) {
@@ -26,7 +26,7 @@ pub(super) fn cef(text: &[u8], buffer: &mut Vec<u8>, out: &mut Output<'_>) -> Op
     }
     // These fields come last, so that a label such as `src` cannot take the name of a standard key.
     if label_count > 0 {
-        for (key, value) in pairs(extension, b" ") {
+        for (key, value) in pairs(extension, b" ", false) {
             if let Some((_, label)) = labels[..label_count].iter().find(|(labeled, _)| *labeled == key) {
                 out.text(label, unescape(value, CEF_ESCAPES, buffer));
             }
@@ -38,14 +38,15 @@ pub(super) fn cef(text: &[u8], buffer: &mut Vec<u8>, out: &mut Output<'_>) -> Op
 pub(super) fn leef(text: &[u8], buffer: &mut Vec<u8>, out: &mut Output<'_>) -> Option<()> {
     let rest = header(text, b"LEEF:", LEEF_HEADER, buffer, out)?;
     let mut encoded = [0; 4];
-    let (delimiter, attributes) = match declared_delimiter(rest) {
+    let declared = declared_delimiter(rest);
+    let (delimiter, attributes) = match declared {
         Some((letter, attributes)) => (letter.encode_utf8(&mut encoded).as_bytes(), attributes),
         None => {
-            let is_used = |delimiter: &&[u8]| pairs(rest, delimiter).nth(1).is_some();
+            let is_used = |delimiter: &&[u8]| pairs(rest, delimiter, false).nth(1).is_some();
             (LEEF_DELIMITERS.into_iter().find(is_used).unwrap_or(b" "), rest)
         }
     };
-    pairs(attributes, delimiter).for_each(|(key, value)| out.text(key, value));
+    pairs(attributes, delimiter, declared.is_some() || delimiter != b" ").for_each(|(key, value)| out.text(key, value));
     Some(())
 }
 
@@ -83,13 +84,19 @@ fn header<'a, const N: usize>(
 }
 
 /// Returns pairs whose values end only where a delimiter, a key and `=` follow. Many devices escape neither.
-fn pairs<'a>(text: &'a [u8], delimiter: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+fn pairs<'a>(
+    text: &'a [u8],
+    delimiter: &'a [u8],
+    allows_punctuation: bool,
+) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
     let is_space = delimiter == b" ";
     let is_in_key = move |byte| match byte {
         _ if delimiter == [byte] => false,
         b' ' => !is_space,
         // No value contains a tab, so anything may follow it.
         _ if delimiter == b"\t" => byte != b'=',
+        // These mark the query of a URL, or quoted text, in a value that contains the delimiter.
+        _ if allows_punctuation => !matches!(byte, b'=' | b'?' | b'&' | b'"' | b'\\'),
         _ => is_key_byte(byte) || matches!(byte, b'[' | b']'),
     };
     // Each key has the end of the previous value, its own text, and the start of its value.

@@ -67,6 +67,7 @@ fn samples() -> Vec<(ExtractFormat, &'static str, Value)> {
          json!({"dir": r"C:\", "n": "1", "to": "/a", "by": "O'Neil x", "t": "'tis", "a[0]": "o'b", "size(kb)": "2", "e": "\" f=", "g": "1", "h": "2"})),
         (Cef, "CEF: relayed CEF:0|V|P|1|7|n|3|a=1 ad.Size(KB)=2 x.org/?q=1",
          cef(json!({"event_name": "n", "event_severity": "3", "a": "1", "ad.Size(KB)": "2 x.org/?q=1"}))),
+        (Leef, "LEEF:2.0|V|P|1|7|^|a=1^n(kb)=2^in/out:x=/^b?q=1", with_header(json!({"a": "1", "n(kb)": "2", "in/out:x": "/^b?q=1"}), ("leef_version", "2.0"))),
         (Leef, "LEEF:1.0|V|P|1|7|a=1\t\tin/out=2", with_header(json!({"a": "1", "in/out": "2"}), ("leef_version", "1.0"))),
         (Json, r#"GET /{id} {} { "a": 1}"#, json!({"a": 1})),
         (pairs(Some(","), "="), r#"a=x y,b="1,2",flag,c=,d=3"#, json!({"a": "x y", "b": "1,2", "c": "", "d": "3"})),
