@@ -38,15 +38,23 @@ pub(crate) struct Interface {
     omitted: (bool, bool),
 }
 
+/// Returns a name or description, without a UTF-8 letter that the limit or the exporter has cut in two.
+fn text(bytes: &[u8]) -> String {
+    let whole = split_before(bytes, |byte| byte == 0).0.trim_ascii();
+    let mut text = &whole[..whole.len().min(TEXT_BYTES_MAX)];
+    if let Some(error) = str::from_utf8(text).err().filter(|error| error.error_len().is_none()) {
+        // After ASCII alone, the last byte is more likely a letter of Latin-1.
+        let valid = &text[..error.valid_up_to()];
+        text = if text.len() < whole.len() || !valid.is_ascii() { valid } else { text };
+    }
+    with_utf8(text, |text| String::from_utf8_lossy(text).into_owned())
+}
+
 impl Interface {
     /// Reads an options record. Returns `None` if it does not describe an interface.
     pub(super) fn read(template: &Template, key: ExporterKey, record: &[u8]) -> Option<Self> {
         let (mut interface, mut scoped, mut index) = (Self { domain: key.domain, ..Self::default() }, None, None);
         interface.omitted = (true, true);
-        let text = |bytes: &[u8]| {
-            let text = split_before(bytes, |byte| byte == 0).0.trim_ascii();
-            with_utf8(&text[..text.len().min(TEXT_BYTES_MAX)], |text| String::from_utf8_lossy(text).into_owned())
-        };
         let v9_scopes = template.scope_count.filter(|_| key.format == FlowFormat::Netflow9).map_or(0, usize::from);
         for (position, (field, bytes)) in template.values(record).enumerate() {
             match (field.enterprise, field.id, position < v9_scopes) {
@@ -127,6 +135,12 @@ impl InterfaceCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_text_ends_with_a_whole_letter() {
+        assert_eq!(text("é".repeat(150).as_bytes()), "é".repeat(127));
+        assert_eq!([text(b"\xc3\xa9t\xc3"), text(b"caf\xe9")], ["ét", "café"]);
+    }
 
     #[test]
     fn a_stale_name_stays_while_the_store_is_busy() {
