@@ -183,6 +183,12 @@ pub(crate) trait Record {
         true
     }
 
+    /// Returns a flow's observation domain and source port, which distinguish the exporters behind one address.
+    #[inline(always)]
+    fn origin(&self) -> (u32, u16) {
+        (0, 0)
+    }
+
     /// Records an observation about a field's type. Only JSON needs it: other types are checked at compilation.
     #[inline(always)]
     fn flag(&self, _field: FieldId, _flag: Flag) {}

@@ -240,6 +240,11 @@ fields! { flow;
 
 impl Record for Flow<'_> {
     #[inline(always)]
+    fn origin(&self) -> (u32, u16) {
+        (self.header.key.domain, self.header.port)
+    }
+
+    #[inline(always)]
     fn get(&self, field: FieldId) -> Value<'_> {
         // The most common keys avoid the call, which returns its value through memory.
         match field {

@@ -412,7 +412,8 @@ impl Store {
         };
         let options = self.devices.get(&key.source)?.options.iter().filter(|option| option.domain == key.domain);
         let plain = BTreeMap::from_iter(options.clone().filter_map(OptionInfo::new).map(|option| (option.key, option)));
-        let interfaces = self.devices.get(&key.source)?.interfaces.values().filter(|one| one.domain == key.domain);
+        let interfaces =
+            self.devices.get(&key.source)?.interfaces.values().flatten().filter(|one| one.domain == key.domain);
         let counters = ExporterInfo::with_counters(key, exporter);
         let sequences = exporter.sequences();
         Some(ExporterInfo {

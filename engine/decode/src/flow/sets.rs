@@ -218,7 +218,7 @@ impl FlowDecoder {
             if self.reads_interfaces {
                 let exporters = &self.cache.shared;
                 exporters.cold(|| {
-                    let interface = Interface::read(&shared.template, key, view.bytes)?;
+                    let interface = Interface::read(&shared.template, set.header.origin(), view.bytes)?;
                     exporters.describe(&mut exporters.lock(), key.source, interface, counts);
                     Some(())
                 });

@@ -118,7 +118,8 @@ pub(super) struct Device {
     exporter_count: usize,
     /// Ordered from old to new.
     pub(super) options: Vec<Announcement>,
-    pub(super) interfaces: BTreeMap<u64, Arc<Interface>>,
+    /// By index, the report of each domain and port, from old to new.
+    pub(super) interfaces: BTreeMap<u64, Vec<Arc<Interface>>>,
     version: Arc<AtomicU64>,
 }
 
@@ -136,6 +137,8 @@ pub(super) struct Store {
     pub(super) has_restored_flows: bool,
     pub(super) template_count: usize,
     pub(super) interface_count: usize,
+    /// Number of reports of interfaces beyond the first for each index.
+    pub(super) extra_interface_count: usize,
     /// Number of ports besides each exporter's first.
     extra_port_count: usize,
     pub(super) version: u64,
@@ -392,6 +395,21 @@ impl Store {
             true
         });
         self.devices.retain(|_, device| device.exporter_count > 0);
+        self.extra_interface_count = 0;
+        for (&source, device) in &mut self.devices {
+            let is_in_use = |report: &Arc<Interface>| {
+                let key = |format| ExporterKey { source, agent: source, format, domain: report.domain };
+                let keys = [super::FlowFormat::Netflow9, super::FlowFormat::Ipfix].map(key);
+                let mut entries = keys.iter().filter_map(|key| self.entries.get(key));
+                entries.any(|entry| entry.exporter.sequences().index(report.port).is_some())
+            };
+            for reports in device.interfaces.values_mut() {
+                let newest = reports.pop();
+                reports.retain(is_in_use);
+                self.extra_interface_count += reports.len();
+                reports.extend(newest);
+            }
+        }
         self.interface_count = self.devices.values().map(|device| device.interfaces.len()).sum();
         before != (self.entries.len(), self.template_count, self.extra_port_count)
     }

@@ -68,7 +68,9 @@ impl Searcher {
                 }
                 Source::Exporter(cache) => {
                     let found = match (base.get(SOURCE), first) {
-                        (Value::Address(source), Value::Unsigned(interface)) => cache.get(source, interface),
+                        (Value::Address(source), Value::Unsigned(interface)) => {
+                            cache.get(source, base.origin(), interface)
+                        }
                         _ => None,
                     };
                     for output in outputs {

@@ -149,6 +149,26 @@ fn interface_names_come_from_options_and_survive_a_restart() {
 }
 
 #[test]
+fn exporters_behind_one_address_keep_their_own_interface_names() {
+    let lookups = vec![lookup("in_if", LookupSource::Exporter, "", &[("name", ColumnType::Text)])];
+    let spec = Spec { lookups, ..Spec::new(Decoder::Flow, "t") };
+    let (mut input, origins) = (Input::new(spec.clone()), [(1, 1, "wan"), (2, 1, "lan"), (2, 2, "dmz")]);
+    for (port, domain, name) in origins {
+        input.port = port;
+        let record = [&words(&[3])[..], name.as_bytes()].concat();
+        input.send(ipfix(domain, 0, &[set(3, &shorts(&[301, 2, 1, 10, 4, 82, 3])), set(301, &record)]));
+    }
+    let (saved, exporters) = (serde_json::to_string(&input.exporters.list()).unwrap(), Exporters::default());
+    exporters.restore(&serde_json::from_str::<Vec<_>>(&saved).unwrap(), NOW_NS);
+    for mut input in [input, Input::with_exporters(spec, exporters)] {
+        for (port, domain, name) in origins.into_iter().chain([(1, 9, "wan"), (9, 2, "dmz")]) {
+            input.port = port;
+            assert_fields(&input.send(ipfix(domain, 1, &[described(256, &[(10, 3)])])), &[json!({"name": name})]);
+        }
+    }
+}
+
+#[test]
 fn a_summary_groups_by_networks_and_by_24_fields() {
     let mut by: Vec<String> = (0..22).map(|index| format!("f{index}")).collect();
     by.extend(["ip/24/32", "ip/8"].map(String::from));
