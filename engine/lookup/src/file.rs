@@ -169,6 +169,7 @@ impl TableFile {
             _ if self.lock().read != last_read => {}
             (Ok(contents), Some(version)) => {
                 let (file, entries) = (self.spec.path.display(), contents.table.entry_count());
+                contents.warning.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{file}: {warning}"));
                 self.publish(contents, version);
                 tracing::info!(target: LOG_TARGET, %file, entries, "loaded a new version of a lookup table");
             }

@@ -63,8 +63,12 @@ fn a_table_is_replaced_within_a_window_and_a_broken_one_is_never_used() {
     write("10.0.0.0/8,other,1,1\n10.0.0.0/30,watched,64503,0.5\n");
     wait_for_entries(&engine, 2);
     assert_eq!(records(&send_one(), 0)["lookups"], json!([{"hits": 4, "misses": 0}]));
+    fs::write(files.path().join("t.csv"), "customer,network,as,price\na,10.0.0.0/8,1,1\n#1 Pizza,11.0.0.0/8,1,1\n")
+        .unwrap();
+    wait_for_entries(&engine, 1);
     let exited = engine.drain();
     exited.assert_balanced();
+    assert!(exited.log.iter().any(|line| line.contains("t.csv: line 3 is ignored")), "{:#?}", exited.log);
     assert!(!exited.log.iter().any(|line| line.contains("after its commit point")), "{:#?}", exited.log);
     let columns = ["src_customer", "src_as", "src_addr/24", "count", "src_price"];
     let rows = logged(&dir).into_iter().map(|(_, row)| json!(columns.map(|column| &row[column])));
