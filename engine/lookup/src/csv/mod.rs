@@ -2,6 +2,7 @@
 
 mod cells;
 mod encoding;
+mod extent;
 mod records;
 #[cfg(test)]
 mod tests;
@@ -10,11 +11,14 @@ use eventstream_decode::{ColumnType, LOOKUP_FIELDS_MAX, TableBuilder, TableValue
 
 use self::cells::Appearance;
 pub(crate) use self::cells::number;
+use self::extent::Extent;
 use self::records::{Record, Records};
 use crate::spec::{Column, Contents, Error, FileSpec, Format, KeyColumn, shown};
 
 pub(crate) const FILE_BYTES_MAX: u64 = 256 << 20;
 const ROWS_MAX: usize = 4_000_000;
+/// Number of networks that the rows of a table with ranges can add up to.
+const NETWORKS_MAX: usize = 4 * ROWS_MAX;
 /// Number of rows from which a key's column is chosen, if none has its name.
 const SAMPLE_ROWS: usize = 100;
 
@@ -175,10 +179,28 @@ struct Layout {
     keys: Vec<(usize, ColumnType)>,
     /// The part of the key that is matched by its longest prefix.
     network_part: Option<usize>,
+    extent: Option<Extent>,
     values: Vec<(usize, ColumnType)>,
 }
 
 impl Layout {
+    /// Looks for a column with the masks or last addresses of a key. Returns a warning about a row that it does not fit.
+    fn find_extent(&mut self, sheet: &Sheet<'_>) -> Option<String> {
+        let sample = Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten());
+        let others = sheet.others(&Vec::from_iter(self.keys.iter().map(|key| key.0)));
+        let (part, key, extent) = self.keys.iter().enumerate().find_map(|(part, &(key, _))| {
+            let mut others = others.iter().filter(|other| self.keys.len() == 1 || **other == key + 1);
+            let extent = others.find_map(|other| Extent::of(sheet, &sample, key, *other))?;
+            let is_free = self.network_part.is_none_or(|known| known == part);
+            (is_free && sheet.rows().flatten().all(|row| cells::is_address(&row.cells[key])))
+                .then_some((part, key, extent))
+        })?;
+        (self.network_part, self.extent) = (Some(part), Some(extent));
+        sheet.rows().flatten().find_map(|row| {
+            Some(format!("line {} matches only one address: {}", row.line, extent.networks(sheet, &row, key).err()?))
+        })
+    }
+
     /// Decides the types that are still open. Returns a warning if a few cells turn a column of numbers into text.
     fn infer(&mut self, sheet: &Sheet<'_>) -> Result<Option<String>, Error> {
         let mut appearances = vec![Appearances::default(); self.values.len()];
@@ -215,7 +237,8 @@ impl Layout {
         Ok(warning)
     }
 
-    fn insert(&self, sheet: &Sheet<'_>, row: &Record<'_>, table: &mut TableBuilder) -> Result<(), String> {
+    /// Adds a row, and returns the number of its keys.
+    fn insert(&self, sheet: &Sheet<'_>, row: &Record<'_>, table: &mut TableBuilder) -> Result<usize, String> {
         let in_column = |column: usize| move |rule: String| format!("column `{}`: {rule}", shown(&sheet.names[column]));
         let read = |&(column, column_type): &(usize, ColumnType)| match (&*row.cells[column], column_type) {
             ("", _) => Ok(TableValue::Absent),
@@ -231,11 +254,14 @@ impl Layout {
         let exact = self.keys.iter().enumerate().filter(|(part, _)| Some(*part) != self.network_part);
         let exact = exact.map(|(_, key)| read(key)).collect::<Result<Vec<_>, _>>()?;
         let network = self.network_part.map(|part| self.keys[part].0);
+        let networks = self.extent.zip(network).and_then(|(extent, key)| extent.networks(sheet, row, key).ok());
         let network =
             network.map(|column| cells::network(&row.cells[column]).map_err(in_column(column))).transpose()?;
         let values = self.values.iter().map(read).collect::<Result<Vec<_>, _>>();
         let id = table.row(&values.map_err(|rule| format!("{rule}. If the column is text, state that in `types`"))?)?;
-        table.insert(&exact, network, id, row.line)
+        let Some(networks) = networks else { return table.insert(&exact, network, id, row.line).map(|()| 1) };
+        networks.iter().try_for_each(|network| table.insert(&exact, Some(*network), id, row.line))?;
+        Ok(networks.len())
     }
 }
 
@@ -268,14 +294,19 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     let mut layout = Layout {
         keys: key_columns.into_iter().zip(keys.iter().map(|key| key.key_type)).collect(),
         network_part: None,
+        extent: None,
         values: positions(&spec.columns)?.into_iter().zip(spec.columns.iter().map(|it| it.column_type)).collect(),
     };
-    let warning = layout.infer(&sheet)?.or_else(|| sheet.unused_row(&layout));
+    let about_types = layout.infer(&sheet)?;
+    let warning = layout.find_extent(&sheet).or(about_types).or_else(|| sheet.unused_row(&layout));
     spec.columns.iter_mut().zip(&layout.values).for_each(|(column, found)| column.column_type = found.1);
-    let mut table = TableBuilder::new(layout.network_part);
+    let (mut table, mut key_count) = (TableBuilder::new(layout.network_part), 0);
     for row in sheet.rows() {
         let row = row?;
-        layout.insert(&sheet, &row, &mut table).map_err(|message| (row.line, message))?;
+        key_count += layout.insert(&sheet, &row, &mut table).map_err(|message| (row.line, message))?;
+        if key_count > NETWORKS_MAX {
+            return Err((row.line, format!("the ranges consist of more than {NETWORKS_MAX} networks")));
+        }
     }
     let table = table.finish()?;
     let if_empty = (table.entry_count() == 0).then(|| "the table has no rows, so its lookups find nothing".to_owned());

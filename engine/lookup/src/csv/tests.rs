@@ -153,3 +153,30 @@ fn a_key_can_have_several_parts() {
     let repeated = b"exporter,ifindex,name\n10.0.0.1,2,a\n10.0.0.1,2,b\n";
     assert!(matches!(added(repeated, &keys, &[]), Err((3, message)) if message.contains("line 2")));
 }
+
+/// Returns whether a table has the name `a` for 10.1.2.3 and interface 2, and its warning.
+fn finds(text: &str, keys: &[(&str, ColumnType)]) -> (bool, String) {
+    let found = added(text.as_bytes(), keys, &[r#"{"src_addr":"10.1.2.3","in_if":2}"#]).unwrap();
+    (found[0].contains(r#""name":"a""#), read(text.as_bytes(), &spec(keys)).unwrap().warning.unwrap_or_default())
+}
+
+#[test]
+fn a_network_can_have_two_columns() {
+    for (text, is_found, words) in [
+        ("network,netmask,name\n10.1.0.0,255.255.0.0,a\n10.1.0.0,255.255.255.0,b", true, ""),
+        ("network,name,Prefix Length\n10.1.0.0,a,/16\n2001:db8::,b,32", true, ""),
+        ("StartIP,EndIP,name\n10.0.9.7,10.1.2.3,a\n10.1.2.4,255.255.255.255,b\n::1:0:0:0,ffff::,c", true, ""),
+        ("first,last,name\n10.0.0.0,10.1.2.2,a", false, ""),
+        ("ip,netmask,name\n10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", true, ""),
+        ("network,mask,name\n10.1.2.1,16,a", false, "host bits"),
+        ("network,wildcard,name\n10.1.0.0,0.0.255.255,a", false, "not a network mask"),
+        ("first,last,name\n10.2.0.0,10.1.0.0,a", false, "not the last address"),
+        ("ip_from,ip_to,name\n10.1.0.0,10.2.0.0,a", false, "`first` and `last`"),
+    ] {
+        let (found, warning) = finds(text, &[("src_addr", ColumnType::Address)]);
+        assert!(
+            found == is_found && warning.contains(words) && warning.is_empty() == words.is_empty(),
+            "{text}: {warning}"
+        );
+    }
+}
