@@ -45,7 +45,7 @@ pub struct Column {
 pub struct KeyColumn {
     /// Its name in the file.
     pub name: String,
-    /// Whether the first suitable column is used if none has this name.
+    /// Whether a suitable column is chosen if none has this name.
     pub has_fallback: bool,
     /// The type of the field that it is compared with.
     pub key_type: ColumnType,

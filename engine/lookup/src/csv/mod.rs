@@ -3,6 +3,7 @@
 mod cells;
 mod encoding;
 mod extent;
+mod guess;
 mod records;
 #[cfg(test)]
 mod tests;
@@ -93,7 +94,9 @@ impl<'a> Sheet<'a> {
         (0..self.names.len()).filter(|column| !self.names[*column].is_empty() && !taken.contains(column)).collect()
     }
 
-    fn key_columns(&self, keys: &[KeyColumn]) -> Result<Vec<usize>, Error> {
+    /// Returns the column of each part of the key, and warnings about those that are guessed.
+    fn key_columns(&self, keys: &[KeyColumn]) -> Result<(Vec<usize>, Vec<String>), Error> {
+        let mut warnings = Vec::new();
         let by_name =
             |key: &KeyColumn| if key.has_fallback { self.find(&key.name) } else { self.require(&key.name).map(Some) };
         let mut columns = keys.iter().map(by_name).collect::<Result<Vec<_>, _>>()?;
@@ -106,11 +109,14 @@ impl<'a> Sheet<'a> {
             self.check_header(&key.name, &sample)?;
             let free = self.others(&Vec::from_iter(columns.iter().flatten().copied()));
             let first_with = |test| free.iter().copied().find(|column| has(*column, test));
-            let column = match key.key_type {
-                ColumnType::Address => first_with(cells::is_address),
-                ColumnType::Number => first_with(|cell| cell.parse::<f64>().is_ok()),
-                _ => None,
+            let has_type = |column: &usize| match key.key_type {
+                ColumnType::Address => has(*column, cells::is_address),
+                ColumnType::Number => has(*column, |cell| cell.parse::<f64>().is_ok()),
+                _ => false,
             };
+            let candidates = Vec::from_iter(free.iter().copied().filter(has_type));
+            let (column, warning) = guess::choose((self, &sample), (key, keys.len() == 1), &candidates).unzip();
+            warnings.extend(warning.flatten());
             let column = column.or(free.first().copied()).map_or_else(|| self.require(&key.name), Ok)?;
             let is_doubtful = |_: &usize| key.key_type == ColumnType::Any && !has(column, cells::is_address);
             if let Some(other) = first_with(cells::is_network).filter(is_doubtful) {
@@ -122,7 +128,7 @@ impl<'a> Sheet<'a> {
             }
             columns[part] = Some(column);
         }
-        Ok(columns.into_iter().flatten().collect())
+        Ok((columns.into_iter().flatten().collect(), warnings))
     }
 
     /// Fails if the header lacks the key's name, but a comment above it has it, or the row below it.
@@ -272,7 +278,7 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     };
     let text = encoding::decode(bytes, encoding.as_deref())?;
     let sheet = Sheet::new(&text)?;
-    let key_columns = sheet.key_columns(keys)?;
+    let (key_columns, mut warnings) = sheet.key_columns(keys)?;
     for (key, &column) in keys.iter_mut().zip(&key_columns) {
         (key.name, key.has_fallback) = (sheet.names[column].clone(), false);
     }
@@ -310,5 +316,6 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     }
     let table = table.finish()?;
     let if_empty = (table.entry_count() == 0).then(|| "the table has no rows, so its lookups find nothing".to_owned());
-    Ok(Contents { spec, table, warning: warning.or(if_empty) })
+    warnings.extend(warning.or(if_empty));
+    Ok(Contents { spec, table, warning: (!warnings.is_empty()).then(|| warnings.join(". Also, ")) })
 }

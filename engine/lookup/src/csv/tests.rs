@@ -180,3 +180,19 @@ fn a_network_can_have_two_columns() {
         );
     }
 }
+
+#[test]
+fn a_doubtful_choice_of_the_keys_column_is_reported() {
+    let (address, number) = (("src_addr", ColumnType::Address), ("in_if", ColumnType::Number));
+    for (text, keys, chosen) in [
+        ("id,router,ifindex,name\n1,10.1.2.3,2,a\n2,10.1.2.3,7,b", &[address, number][..], Some("ifindex")),
+        ("name,gateway,network\na,10.1.0.1,10.1.0.0/16", &[address], Some("network")),
+        ("client,subnet,name\n10.1.2.3,10.9.0.0/16,a", &[address], Some("client")),
+        ("id,speed,name\n2,10,a\n3,2,b", &[number], Some("id")),
+        ("id,speed,name\n2,10,a\n3,10,b", &[number], None),
+        ("network,gateway,name\n10.1.0.0/16,10.1.0.1,a", &[address], None),
+    ] {
+        let (is_found, warning) = finds(text, keys);
+        assert_eq!((is_found, warning.split('`').nth(3)), (true, chosen), "{text}");
+    }
+}
