@@ -8,6 +8,7 @@ use eventstream_decode::PayloadFilter;
 use super::clock::{Clock, read_time};
 use super::object::Object;
 use super::record::{Catalog, Record, Slot};
+use super::reserved::Reserved;
 use super::routes::{Pass, Routes, write_name};
 use super::syslog::{Header, MONTHS, Stamp, trim_end};
 use super::value::{Expansion, Piece, replace_text};
@@ -48,7 +49,7 @@ impl Condition {
 struct Rule {
     condition: Option<Condition>,
     /// `None` if the rule discards its events.
-    path: Option<Expansion>,
+    path: Option<(Expansion, Reserved)>,
     format: LineFormat,
     /// A template that replaces the format.
     line: Option<Expansion>,
@@ -69,6 +70,7 @@ impl Rules {
         catalog.resolves_hosts = config.reverse_dns;
         let rules = config.all_rules();
         let object = rules.iter().any(|rule| rule.has_format(LineFormat::Json)).then(|| Object::new(shape, catalog));
+        let paths = Vec::from_iter(rules.iter().filter_map(|rule| rule.path.clone()));
         let compile = |rule: FileRule| {
             let mut line = rule.line.map(|line| Expansion::new(&line, catalog));
             // Templates from other programs, and YAML's block scalars, end with the line break.
@@ -77,7 +79,7 @@ impl Rules {
             }
             Rule {
                 condition: rule.condition.map(|filter| Condition::new(filter, catalog)),
-                path: rule.path.map(|path| Expansion::new(&path, catalog)),
+                path: rule.path.map(|path| (Expansion::new(&path, catalog), Reserved::new(&path, paths.iter()))),
                 format: rule.format.unwrap_or(LineFormat::Traditional),
                 line,
             }
@@ -132,7 +134,7 @@ impl Rules {
     }
 }
 
-fn write_path(path: &mut Expansion, record: &Record<'_>, pass: Pass, out: &mut Vec<u8>) {
+fn write_path((path, reserved): &mut (Expansion, Reserved), record: &Record<'_>, pass: Pass, out: &mut Vec<u8>) {
     for piece in &mut path.0 {
         match piece {
             Piece::Text(text) => out.extend_from_slice(text.as_bytes()),
@@ -153,6 +155,7 @@ fn write_path(path: &mut Expansion, record: &Record<'_>, pass: Pass, out: &mut V
             levels.join("/")
         });
     }
+    reserved.avoid(out);
 }
 
 fn two_digits(number: u32) -> [u8; 2] {

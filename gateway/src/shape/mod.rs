@@ -9,6 +9,7 @@
 //! object  builds a JSON object from kept, renamed and added fields
 //! routes  the limited set of destinations
 //! files   the rules, paths and lines of the file target
+//! reserved  the paths that one rule leaves to the others
 //! ```
 //!
 //! - **Thread**: the bridge's reader thread.
@@ -20,6 +21,7 @@ mod dns;
 mod files;
 mod object;
 mod record;
+mod reserved;
 mod routes;
 mod syslog;
 #[cfg(test)]

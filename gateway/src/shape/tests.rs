@@ -163,6 +163,16 @@ fn a_value_stays_within_its_level_of_the_path() {
 }
 
 #[test]
+fn a_value_does_not_block_the_path_of_another_rule() {
+    let paths = ["/l/s.log", "/l//s.log_", "/l/{a}/old/x", "/l/h/same"];
+    let rules = paths.map(|path| format!("{{where: 'c == 1', path: '{path}'}}")).join(", ");
+    let mut shaper = shaper("", &format!("file: {{rules: [{rules}], path: '/l/{{a}}/{{b}}'}}"));
+    for (a, b, path) in [("s.log", "x", "/l/s.log__/x"), ("h", "old", "/l/h/old_"), ("h", "same", "/l/h/same")] {
+        assert_eq!(&*apply(&mut shaper, json!({"a": a, "b": b}).to_string()).0.route.unwrap(), path);
+    }
+}
+
+#[test]
 fn each_format_gives_one_line() {
     let message = "<35>Dec  4 09:26:53 db-1 postfix/smtpd[7]:a\t\"b\"\nc\n";
     let mut with_raw: Json = serde_json::from_str(RECORD).unwrap();
