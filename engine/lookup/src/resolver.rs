@@ -1,25 +1,22 @@
 //! Fills the cache of reverse DNS names, through the host's resolver.
 //!
-//! - **Threads**: `dns` collects the addresses that agents have requested, and publishes the cache as a table. Several
-//!   `dns-query` threads make the blocking calls.
+//! - **Threads**: `dns` collects the addresses that agents have requested, and publishes the cache as a table. It
+//!   starts the `dns-query` threads, which make the blocking calls.
 //! - **Overload**: a request is ignored while the queue or the cache is full. The sender's next record repeats it.
 
 use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
-use dns_lookup::LookupErrorKind;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_decode::{SharedTable, Table, TableBuilder, TableValue};
+use eventstream_dns::{Queries, Response};
 use foldhash::HashMap;
 
 const ADDRESSES_MAX: usize = 65_536;
-const QUERY_THREADS: usize = 8;
-const QUEUED_MAX: usize = 1024;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The times after which an address is queried again. The host's resolver does not report the record's own TTL.
@@ -30,9 +27,6 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(30);
 const UNUSED_LIFETIME: Duration = Duration::from_secs(86_400);
 /// The pause after building the table, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 10;
-
-/// A name, the certainty that there is none, or a failure.
-type Response = Result<Option<String>, String>;
 
 /// The cache of an engine. Its threads exit when it is dropped.
 #[derive(Debug)]
@@ -78,40 +72,23 @@ impl Resolver {
         if self.is_started.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let ((queries, queued), (respond, responses)) = (mpsc::sync_channel(QUEUED_MAX), mpsc::channel());
-        let queued = Arc::new(Mutex::new(queued));
-        for _ in 0..QUERY_THREADS {
-            let (queued, respond) = (queued.clone(), respond.clone());
-            Builder::new().name("dns-query".into()).spawn(move || {
-                threads::begin(ThreadWork::Data);
-                let next = || queued.lock().ok()?.recv().ok();
-                while next().is_some_and(|address| respond.send((address, query(address))).is_ok()) {}
-            })?;
-        }
         let resolver = Arc::downgrade(self);
-        Builder::new().name("dns".into()).spawn(move || run(&resolver, &queries, &responses))?;
+        Builder::new().name("dns".into()).spawn(move || run(&resolver))?;
         self.is_started.store(true, Ordering::Relaxed);
         Ok(())
     }
 }
 
-fn query(address: IpAddr) -> Response {
-    match dns_lookup::lookup_addr(&address) {
-        Ok(name) => Ok(Some(name.to_ascii_lowercase())),
-        Err(error) if matches!(error.kind(), LookupErrorKind::NoName | LookupErrorKind::NoData) => Ok(None),
-        Err(error) => Err(format!("the query for {address} failed: {}", io::Error::from(error))),
-    }
-}
-
-fn run(resolver: &Weak<Resolver>, queries: &SyncSender<IpAddr>, responses: &Receiver<(IpAddr, Response)>) {
+fn run(resolver: &Weak<Resolver>) {
     threads::begin(ThreadWork::Data);
+    let queries = Queries::default();
     let (mut cache, mut next_sweep, mut next_table) = (Cache::default(), Instant::now(), Instant::now());
     while let Some(resolver) = resolver.upgrade() {
         let now = Instant::now();
         for address in resolver.table.take_requests() {
-            cache.request(address, || queries.try_send(address).is_ok());
+            cache.request(address, || queries.request(address, address));
         }
-        for (address, response) in responses.try_iter() {
+        for (address, response) in queries.responses.try_iter() {
             let failure = response.as_ref().err().map(|message| (now, message.clone()));
             *resolver.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
             cache.complete(address, response, now);

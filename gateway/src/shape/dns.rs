@@ -7,17 +7,12 @@
 //! - **Overload**: the reader waits for an address that it has not seen before, so that a sender's first events get its
 //!   name too. If DNS is slow or the addresses are many, events get the address until the name arrives.
 
-use std::net::IpAddr;
-use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use dns_lookup::LookupErrorKind;
+use eventstream_dns::{Queries, Response, Zone, zones};
 use eventstream_throttle::Throttle;
 use foldhash::{HashMap, HashSet};
 
-const THREAD_COUNT: usize = 16;
-const QUEUED_MAX: usize = 8192;
 /// Number of addresses at which the cache is cleared.
 const CACHED_MAX: usize = 200_000;
 /// How long a name is used before it is looked up again. It stays in use during that lookup.
@@ -25,55 +20,25 @@ const NAME_LIFETIME: Duration = Duration::from_secs(3600);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The longest wait for the next response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a zone that has exceeded that, so that it leaves the budget to the others.
+const SLOW_ZONE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest total wait. The budget recovers at a quarter of the elapsed time.
 const BUDGET_MAX: Duration = Duration::from_secs(10);
 
 /// An address as it appears in events.
 type AddressText = Box<[u8]>;
-/// A name, `None` if the address has none, or an error if the lookup failed.
-type Response = (AddressText, Result<Option<String>, String>);
 
 struct Entry {
     name: Option<String>,
     refresh_at: Instant,
 }
 
-struct Workers {
-    requests: SyncSender<(AddressText, IpAddr)>,
-    responses: Receiver<Response>,
-}
-
-impl Workers {
-    fn start() -> Self {
-        let ((requests, queue), (respond, responses)) = (sync_channel::<(AddressText, IpAddr)>(QUEUED_MAX), channel());
-        let queue = Arc::new(Mutex::new(queue));
-        for _ in 0..THREAD_COUNT {
-            let (queue, respond) = (queue.clone(), respond.clone());
-            let next = move || queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
-            let run = move || {
-                while let Ok((text, address)) = next() {
-                    let name = match dns_lookup::lookup_addr(&address) {
-                        Ok(name) => Ok(Some(name.to_ascii_lowercase())),
-                        Err(error) if matches!(error.kind(), LookupErrorKind::NoName) => Ok(None),
-                        Err(error) => Err(error.to_string()),
-                    };
-                    // The receiver is gone if the bridge has stopped.
-                    let _ = respond.send((text, name));
-                }
-            };
-            if let Err(error) = std::thread::Builder::new().name("dns".into()).spawn(run) {
-                tracing::warn!(%error, "cannot start a thread for DNS lookups");
-            }
-        }
-        Self { requests, responses }
-    }
-}
-
 pub struct Resolver {
     cache: HashMap<AddressText, Entry>,
-    workers: Option<Workers>,
+    queries: Queries<AddressText>,
     /// The addresses that were requested for the first time since the last [`wait`](Self::wait).
-    awaited: HashSet<AddressText>,
+    awaited: HashMap<AddressText, Zone>,
+    slow_zones: HashSet<Zone>,
     /// The time of the last [`collect_responses`](Self::collect_responses), which saves reading the clock per event.
     now: Instant,
     budget: Duration,
@@ -83,9 +48,9 @@ pub struct Resolver {
 
 impl Resolver {
     pub fn new() -> Self {
-        let (cache, workers, awaited, failure_log) = Default::default();
+        let (cache, queries, awaited, slow_zones, failure_log) = Default::default();
         let now = Instant::now();
-        Self { cache, workers, awaited, now, budget: BUDGET_MAX, last_wait: now, failure_log }
+        Self { cache, queries, awaited, slow_zones, now, budget: BUDGET_MAX, last_wait: now, failure_log }
     }
 
     /// Appends the name of an address. Appends `text` itself if it is no address, or if no name is known.
@@ -99,8 +64,7 @@ impl Resolver {
 
     fn request(&mut self, text: &[u8]) {
         let Some(address) = str::from_utf8(text).ok().and_then(|text| text.parse().ok()) else { return };
-        let is_queued =
-            self.workers.get_or_insert_with(Workers::start).requests.try_send((text.into(), address)).is_ok();
+        let is_queued = self.queries.request(text.into(), address);
         let refresh_at = self.now + RETRY_DELAY;
         if let Some(entry) = self.cache.get_mut(text) {
             entry.refresh_at = refresh_at;
@@ -108,9 +72,10 @@ impl Resolver {
         }
         if self.cache.len() >= CACHED_MAX {
             self.cache.clear();
+            self.slow_zones.clear();
         }
         self.cache.insert(text.into(), Entry { name: None, refresh_at });
-        self.awaited.extend(is_queued.then(|| text.into()));
+        self.awaited.extend(is_queued.then(|| (text.into(), zones(address)[0])));
     }
 
     pub fn has_new_requests(&self) -> bool {
@@ -119,7 +84,7 @@ impl Resolver {
 
     pub fn collect_responses(&mut self) {
         self.now = Instant::now();
-        while let Some(response) = self.workers.as_ref().and_then(|workers| workers.responses.try_recv().ok()) {
+        while let Ok(response) = self.queries.responses.try_recv() {
             self.store(response);
         }
     }
@@ -128,12 +93,15 @@ impl Resolver {
     pub fn wait(&mut self) {
         let start = Instant::now();
         let deadline = start + (self.budget + (start - self.last_wait) / 4).min(BUDGET_MAX);
-        while let Some(workers) = self.workers.as_ref().filter(|_| self.has_new_requests()) {
-            match workers.responses.recv_timeout(RESPONSE_TIMEOUT.min(deadline.duration_since(Instant::now()))) {
+        while self.has_new_requests() {
+            let is_slow = self.awaited.values().all(|zone| self.slow_zones.contains(zone));
+            let timeout = if is_slow { SLOW_ZONE_TIMEOUT } else { RESPONSE_TIMEOUT };
+            let left = deadline.duration_since(Instant::now());
+            match self.queries.responses.recv_timeout(timeout.min(left)) {
                 Ok(response) => self.store(response),
                 Err(_) => {
                     self.log_failure("no response in time");
-                    self.awaited.clear();
+                    self.slow_zones.extend(self.awaited.drain().map(|(_, zone)| zone).filter(|_| left >= timeout));
                 }
             }
         }
@@ -141,8 +109,10 @@ impl Resolver {
         self.budget = deadline.duration_since(self.last_wait);
     }
 
-    fn store(&mut self, (text, result): Response) {
-        self.awaited.remove(&text);
+    fn store(&mut self, (text, result): (AddressText, Response)) {
+        if let Some(zone) = self.awaited.remove(&text) {
+            self.slow_zones.remove(&zone);
+        }
         match (result, self.cache.get_mut(&text)) {
             (Ok(name), Some(entry)) => {
                 let lifetime = if name.is_some() { NAME_LIFETIME } else { RETRY_DELAY };
