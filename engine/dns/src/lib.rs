@@ -136,10 +136,15 @@ impl<T: Clone + Send + 'static> Queries<T> {
 
 fn resolve(address: IpAddr) -> Response {
     match dns_lookup::lookup_addr(&address) {
-        Ok(name) => Ok(Some(name.to_ascii_lowercase())),
+        Ok(name) => Ok(usable(&name)),
         Err(error) if matches!(error.kind(), LookupErrorKind::NoName | LookupErrorKind::NoData) => Ok(None),
         Err(error) => Err(format!("the query for {address} failed: {}", io::Error::from(error))),
     }
+}
+
+/// Rejects a name that spells an address, with which a sender could pose as another one that has no name.
+fn usable(name: &str) -> Option<String> {
+    name.trim_end_matches('.').parse::<IpAddr>().is_err().then(|| name.to_ascii_lowercase())
 }
 
 #[cfg(test)]
@@ -148,6 +153,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn an_address_is_not_a_name() {
+        assert_eq!(["192.0.2.9", "192.0.2.9.", "2001:DB8::1"].map(usable), [None, None, None]);
+        assert_eq!(usable("192.0.2.9.Example").as_deref(), Some("192.0.2.9.example"));
+    }
 
     #[test]
     fn a_zone_that_does_not_respond_delays_no_other() {
