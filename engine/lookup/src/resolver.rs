@@ -7,7 +7,7 @@
 use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
@@ -32,6 +32,7 @@ const PAUSE_FACTOR: u32 = 10;
 #[derive(Debug)]
 pub struct Resolver {
     table: Arc<SharedTable>,
+    cache: Mutex<Cache>,
     is_started: AtomicBool,
     /// The last response, if that was a failure.
     failure: Mutex<Option<(Instant, String)>>,
@@ -41,6 +42,7 @@ impl Default for Resolver {
     fn default() -> Self {
         Self {
             table: Arc::new(SharedTable::on_request()),
+            cache: Mutex::default(),
             is_started: AtomicBool::new(false),
             failure: Mutex::default(),
         }
@@ -67,6 +69,24 @@ impl Resolver {
         failure.filter(|(time, _)| time.elapsed() < 2 * FAILURE_LIFETIME).map(|(_, message)| message)
     }
 
+    /// Returns the known names, for the next run.
+    pub fn names(&self) -> Vec<(IpAddr, String)> {
+        self.cache().entries.iter().filter_map(|(address, entry)| Some((*address, entry.name.clone()?))).collect()
+    }
+
+    /// Adds the names of the previous run. Their age is unknown, so each is queried again at its first use.
+    pub fn restore(&self, names: Vec<(IpAddr, String)>) {
+        let (mut cache, due) = (self.cache(), Some(Instant::now()));
+        for (address, name) in names.into_iter().take(ADDRESSES_MAX) {
+            cache.entries.entry(address).or_insert(Entry { name: Some(name), due, is_old: true });
+        }
+        cache.table().into_iter().for_each(|table| self.table.publish(table));
+    }
+
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Starts the threads, unless they are running. They inherit the caller's CPUs.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
         if self.is_started.load(Ordering::Relaxed) {
@@ -82,9 +102,9 @@ impl Resolver {
 fn run(resolver: &Weak<Resolver>) {
     threads::begin(ThreadWork::Data);
     let queries = Queries::default();
-    let (mut cache, mut next_sweep, mut next_table) = (Cache::default(), Instant::now(), Instant::now());
+    let (mut next_sweep, mut next_table) = (Instant::now(), Instant::now());
     while let Some(resolver) = resolver.upgrade() {
-        let now = Instant::now();
+        let (mut cache, now) = (resolver.cache(), Instant::now());
         for address in resolver.table.take_requests() {
             cache.request(address, || queries.request(address, address));
         }
@@ -102,18 +122,19 @@ fn run(resolver: &Weak<Resolver>) {
             next_table = now + now.elapsed() * PAUSE_FACTOR;
         }
         resolver.table.free_replaced();
+        drop(cache);
         drop(resolver);
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Cache {
     entries: HashMap<IpAddr, Entry>,
     has_changed: bool,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Entry {
     name: Option<String>,
     /// The time at which the entry becomes old. `None` while a query is running.
@@ -176,6 +197,15 @@ mod tests {
         let mut is_queried = false;
         cache.request(IpAddr::V4(number.into()), || !std::mem::replace(&mut is_queried, true));
         is_queried
+    }
+
+    #[test]
+    fn the_next_run_has_the_names_and_refreshes_them() {
+        let (resolver, names) = (Resolver::default(), vec![(IpAddr::V4(1.into()), "a.example".to_owned())]);
+        resolver.restore(names.clone());
+        resolver.cache().sweep(Instant::now());
+        assert!(is_queried(&mut resolver.cache(), 1));
+        assert_eq!(resolver.names(), names);
     }
 
     #[test]

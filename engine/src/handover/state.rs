@@ -50,6 +50,8 @@ pub(crate) struct State {
     pub feeds: Vec<CarriedFeed>,
     /// The senders of each input.
     pub senders: Vec<CarriedSenders>,
+    /// The cache of reverse DNS names.
+    pub dns_names: Vec<(std::net::IpAddr, String)>,
     /// Present if the file contains the deduplication table.
     pub dedup: Option<SavedDedup>,
     #[serde(skip)]

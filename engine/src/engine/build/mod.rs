@@ -254,6 +254,9 @@ pub(crate) fn build(
 
 /// Creates the input table, with the state that the previous run's inputs handed over.
 fn input_cell(config: &Config, mut previous: Option<&mut State>) -> Arc<InputCell> {
+    if let Some((resolver, state)) = config.resolver().zip(previous.as_mut()) {
+        resolver.restore(std::mem::take(&mut state.dns_names));
+    }
     let cell = InputCell::with_limits(&config.inputs, config);
     let carried = previous.as_mut().map(|state| std::mem::take(&mut state.inputs)).unwrap_or_default();
     cell.carry_in(carried, previous.as_ref().map_or(&[], |state| &state.feeds));

@@ -64,6 +64,7 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
         inputs: plane.services.decoding.carry_out(),
         feeds: guarded.pipeline.inputs.table().carry_feeds_out(),
         senders: guarded.pipeline.inputs.table().carry_senders_out(),
+        dns_names: guarded.config.resolver().map(|resolver| resolver.names()).unwrap_or_default(),
         dedup: table.map(|_| deduplication::describe(&guarded.config)),
         ids: table
             .map(|table| SavedIds::of(table, plane.run.clock.now(), plane.run.data_directory.is_some()))
