@@ -9,6 +9,7 @@ tests:
       - {series: 'eventstream_gateway_events_rejected_total{bridge="poison"}', values: '0+1x10'}
       - {series: 'eventstream_gateway_events_incomplete_total{bridge="columns"}', values: '0+1x10'}
       - {series: 'eventstream_gateway_events_over_value_limit_total{bridge="names"}', values: '0+1x10'}
+      - {series: 'eventstream_gateway_dns_failures_total{bridge="dns"}', values: '0+1x10'}
       - {series: 'eventstream_gateway_events_missed_total{bridge="late"}', values: '0+1x10'}
       - {series: 'eventstream_gateway_possible_duplicates_total{bridge="flapping"}', values: '0+1x20'}
       - {series: 'eventstream_gateway_possible_duplicates_total{bridge="good"}', values: '0 9x20'}
@@ -24,6 +25,7 @@ tests:
           - {labels: '{alertname="EventStreamBridgeRejectsEvents", bridge="poison"}', value: 1}
           - {labels: '{alertname="EventStreamBridgeStoresIncompleteEvents", bridge="columns"}', value: 1}
           - {labels: '{alertname="EventStreamBridgeHasTooManyFieldValues", bridge="names"}', value: 1}
+          - {labels: '{alertname="EventStreamBridgeDnsFailing", bridge="dns"}', value: 1}
           - {labels: '{alertname="EventStreamBridgeMissedEvents", bridge="late"}', value: 1}
       - expr: count by (bridge) (ALERTS{alertname="EventStreamBridgeSendsDuplicates", alertstate="firing"})
         eval_time: 18m

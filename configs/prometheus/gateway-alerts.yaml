@@ -31,6 +31,13 @@ groups:
           summary: Bridge {{ $labels.bridge }} is replacing field values in names, labels or paths with `other`.
           description: A restart can now cause duplicates. Find the sender with the new values, use a field with fewer values, or raise max_field_values.
 
+      - alert: EventStreamBridgeDnsFailing
+        expr: increase(eventstream_gateway_dns_failures_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Reverse DNS lookups of bridge {{ $labels.bridge }} are failing, so new senders' events get their address.
+          description: The gateway's log shows the error. Check the servers in /etc/resolv.conf with `getent hosts ADDRESS`.
+
       - alert: EventStreamBridgeMissedEvents
         expr: increase(eventstream_gateway_events_missed_total[10m]) > 0
         labels: {severity: critical}

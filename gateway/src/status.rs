@@ -122,6 +122,8 @@ pub struct Status {
     over_value_limit: AtomicU64,
     /// Number of events that the target may have received twice.
     pub possible_duplicates: AtomicU64,
+    /// Number of reverse DNS lookups that failed or took too long.
+    pub dns_failures: AtomicU64,
     /// Whether another gateway or reader holds the subscription.
     pub is_standby: AtomicBool,
     pub has_stopped: AtomicBool,
@@ -251,7 +253,7 @@ pub async fn serve(address: SocketAddr, statuses: Vec<Arc<BridgeStatus>>) -> Res
 /// The name, type, help text and reader of a metric.
 type Metric = (&'static str, &'static str, &'static str, fn(&BridgeStatus) -> u64);
 
-pub fn families() -> [Metric; 13] {
+pub fn families() -> [Metric; 14] {
     [
         ("events_read_total", "counter", "Events received from the engine.", |s| s.total(|reader| &reader.read)),
         ("events_delivered_total", "counter", "Events that the target has confirmed.", |s| {
@@ -296,6 +298,9 @@ pub fn families() -> [Metric; 13] {
             "Events resent to syslog, ClickHouse or a file, or also sent by another gateway.",
             |s| s.total(|reader| &reader.possible_duplicates),
         ),
+        ("dns_failures_total", "counter", "Reverse DNS lookups that failed or took too long.", |s| {
+            s.total(|reader| &reader.dns_failures)
+        }),
     ]
 }
 
@@ -323,7 +328,7 @@ mod tests {
         let text = metrics(&statuses);
         assert!(text.contains("\neventstream_gateway_events_read_total{bridge=\"a\"} 3\n"), "{text}");
         assert!(text.contains("\neventstream_gateway_target_up{bridge=\"b\\\"c\"} 0\n"), "{text}");
-        assert_eq!((text.matches("# HELP").count(), text.lines().count()), (13, 13 * 4));
+        assert_eq!((text.matches("# HELP").count(), text.lines().count()), (14, 14 * 4));
         assert_eq!(statuses[1].problems().len(), 2, "both the engine and the target should be reported");
         readers[2].note(0, None);
         assert_eq!(statuses[1].problems().len(), 1);

@@ -51,6 +51,7 @@ impl<'a> Router<'a> {
                 let (log, stream) = (Arc::<str>::from(&**log), Arc::<str>::from(stream));
                 if let Some(shaper) = shaper {
                     shaper.apply(&mut events[..count], shaped);
+                    status.dns_failures.fetch_add(shaper.take_dns_failure_count(), Ordering::Relaxed);
                 }
                 let mut shaped = shaped.drain(..);
                 items.extend(events.drain(..count).map(|event| {

@@ -1,7 +1,7 @@
 //! Reverse DNS names from the system's resolver, with a bounded cache.
 //!
-//! Names are cached for an hour, and their absence for a minute. The reader waits at most 2 s for a response, and at
-//! most a quarter of the time overall.
+//! Names are cached for an hour, their absence for a minute, and a failure for 5 s. The reader waits at most 2 s for a
+//! response, and at most a quarter of the time overall.
 //!
 //! - **Threads**: the reader thread uses the cache. Lookups run on threads that start with the first request.
 //! - **Overload**: the reader waits for an address that it has not seen before, so that a sender's first events get its
@@ -18,6 +18,7 @@ const CACHED_MAX: usize = 200_000;
 /// How long a name is used before it is looked up again. It stays in use during that lookup.
 const NAME_LIFETIME: Duration = Duration::from_secs(3600);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+const FAILURE_DELAY: Duration = Duration::from_secs(5);
 /// The longest wait for the next response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a zone that has exceeded that, so that it leaves the budget to the others.
@@ -44,13 +45,25 @@ pub struct Resolver {
     budget: Duration,
     last_wait: Instant,
     failure_log: Throttle<60>,
+    /// Number of lookups that have failed, were refused or took too long, until the reader takes it.
+    pub failure_count: u64,
 }
 
 impl Resolver {
     pub fn new() -> Self {
         let (cache, queries, awaited, slow_zones, failure_log) = Default::default();
         let now = Instant::now();
-        Self { cache, queries, awaited, slow_zones, now, budget: BUDGET_MAX, last_wait: now, failure_log }
+        Self {
+            cache,
+            queries,
+            awaited,
+            slow_zones,
+            now,
+            budget: BUDGET_MAX,
+            last_wait: now,
+            failure_log,
+            failure_count: 0,
+        }
     }
 
     /// Appends the name of an address. Appends `text` itself if it is no address, or if no name is known.
@@ -65,7 +78,10 @@ impl Resolver {
     fn request(&mut self, text: &[u8]) {
         let Some(address) = str::from_utf8(text).ok().and_then(|text| text.parse().ok()) else { return };
         let is_queued = self.queries.request(text.into(), address);
-        let refresh_at = self.now + RETRY_DELAY;
+        if !is_queued {
+            self.note_failure("too many lookups are waiting");
+        }
+        let refresh_at = self.now + if is_queued { RETRY_DELAY } else { FAILURE_DELAY };
         if let Some(entry) = self.cache.get_mut(text) {
             entry.refresh_at = refresh_at;
             return;
@@ -100,7 +116,7 @@ impl Resolver {
             match self.queries.responses.recv_timeout(timeout.min(left)) {
                 Ok(response) => self.store(response),
                 Err(_) => {
-                    self.log_failure("no response in time");
+                    self.note_failure("no response in time");
                     self.slow_zones.extend(self.awaited.drain().map(|(_, zone)| zone).filter(|_| left >= timeout));
                 }
             }
@@ -119,13 +135,36 @@ impl Resolver {
                 *entry = Entry { name, refresh_at: self.now + lifetime };
             }
             (Ok(_), None) => {}
-            (Err(error), _) => self.log_failure(&error),
+            (Err(error), entry) => {
+                entry.into_iter().for_each(|entry| entry.refresh_at = self.now + FAILURE_DELAY);
+                self.note_failure(&error);
+            }
         }
     }
 
-    fn log_failure(&self, error: &str) {
+    fn note_failure(&mut self, error: &str) {
+        self.failure_count += 1;
         if self.failure_log.allows() {
             tracing::warn!(error, "a reverse DNS lookup failed; events get the address until its name is known");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_counted_keeps_the_name_and_is_retried_soon() {
+        let (mut resolver, address) = (Resolver::new(), AddressText::from(&b"192.0.2.1"[..]));
+        resolver
+            .cache
+            .insert(address.clone(), Entry { name: Some("a".into()), refresh_at: resolver.now + RETRY_DELAY });
+        resolver.store((address.clone(), Err("timeout".into())));
+        let Entry { name, refresh_at } = &resolver.cache[&address];
+        assert_eq!(
+            (resolver.failure_count, name.as_deref(), *refresh_at),
+            (1, Some("a"), resolver.now + FAILURE_DELAY)
+        );
     }
 }

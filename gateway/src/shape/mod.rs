@@ -118,6 +118,11 @@ impl Shaper {
         }
     }
 
+    /// Returns the number of DNS lookups that have failed since the last call.
+    pub fn take_dns_failure_count(&mut self) -> u64 {
+        std::mem::take(&mut self.reader.resolver().failure_count)
+    }
+
     /// Returns an event's route, unless that is just its topic.
     pub fn route(&mut self, event: &Event) -> Option<Arc<str>> {
         self.shape_first(std::slice::from_ref(event)).route
