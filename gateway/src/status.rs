@@ -262,7 +262,7 @@ pub fn families() -> [Metric; 14] {
         ("events_discarded_total", "counter", "Delivered events that the rules of a file target discarded.", |s| {
             s.total(|reader| &reader.discarded)
         }),
-        ("events_incomplete_total", "counter", "Delivered events whose content the table or a view lacks.", |s| {
+        ("events_incomplete_total", "counter", "Delivered events that a table, view or series lacks in part.", |s| {
             s.total(|reader| &reader.incomplete)
         }),
         ("events_rejected_total", "counter", "Events rejected by the target and dead-lettered in the engine.", |s| {

@@ -221,8 +221,13 @@ impl Merging {
         let (ignores_limit, mut rows) = (is_last && aggregation.has_spread(), 0);
         for mut report in self.hub.finish_window(input, index, merger, (window, is_last)) {
             self.alerting.observe(input, index, &mut report);
-            if is_last && !aggregation.is_statsd() {
-                add_window_end(&mut report, aggregation);
+            let whole = Window::at(report.window.end_ns - 1, aggregation.every);
+            let is_successor = input.has_predecessor || self.hub.queued_since_ns.get().is_some();
+            if is_successor && whole.start_ns <= report.window.start_ns && whole.start_ns < input.created_ns {
+                add_time(&mut report, aggregation, "window_start", whole.start_ns);
+            }
+            if is_last {
+                add_time(&mut report, aggregation, "window_end", whole.end_ns);
             }
             rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
             self.hub.set_last_window(input, index, report);
@@ -293,12 +298,10 @@ impl OpenWindows {
     }
 }
 
-/// Marks the rows of a window that closes early with the time at which it was due, unless they have such a field.
-fn add_window_end(report: &mut Report, aggregation: &Aggregation) {
-    const FIELD: &str = "window_end";
-    let due_ns = Window::at(report.window.end_ns - 1, aggregation.every).end_ns;
-    let member = format!(r#","{FIELD}":"{}"}}"#, crate::time::shown(due_ns as u64));
-    if aggregation.columns.iter().all(|column| column.name != FIELD) {
+/// Adds a bound of the whole window to a summary's rows that cover a part of it, unless they have such a field.
+fn add_time(report: &mut Report, aggregation: &Aggregation, field: &str, time_ns: i64) {
+    let member = format!(r#","{field}":"{}"}}"#, crate::time::shown(time_ns as u64));
+    if !aggregation.is_statsd() && aggregation.columns.iter().all(|column| column.name != field) {
         for row in &mut report.rows {
             row.payload.pop();
             row.payload.extend_from_slice(member.as_bytes());

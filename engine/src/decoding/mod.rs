@@ -108,6 +108,8 @@ pub(crate) struct InputDecoder {
     senders: Arc<InputSenders>,
     hub: Weak<DecodingHub>,
     created_ns: i64,
+    /// Whether these settings have replaced others in a reload.
+    has_predecessor: bool,
     /// Set once a reload has replaced these settings or removed the input.
     is_retired: AtomicBool,
 }
@@ -183,6 +185,7 @@ impl DecodingHub {
                 senders: senders.clone(),
                 hub: Arc::downgrade(self),
                 created_ns: unix_now_ns(),
+                has_predecessor: previous.is_some(),
                 is_retired: AtomicBool::new(false),
             }))
         })?;

@@ -45,6 +45,10 @@ impl Target for Graphite {
         count_in_first_log(items)
     }
 
+    fn take_incomplete_count(&mut self) -> u64 {
+        std::mem::take(&mut self.paths.windows.incomplete_count)
+    }
+
     fn flush_at(&self) -> Option<Instant> {
         self.unconfirmed.due_at()
     }

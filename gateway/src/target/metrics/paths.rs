@@ -20,7 +20,7 @@ pub struct Paths {
     names: Names,
     /// The fields in `name` and `tags`, which are not values by default.
     keys: Vec<String>,
-    windows: Windows,
+    pub windows: Windows,
     /// The latest count of each counter, timer and set. Graphite keeps only the last point of an interval, so the counts of
     /// several rows must be added here: those before and after a reload, and those whose names give the same path.
     counts: HashMap<(Option<char>, String), Count>,

@@ -84,6 +84,17 @@ fn the_summary_rows_of_one_window_and_path_are_merged() {
 }
 
 #[test]
+fn the_rest_of_a_window_without_its_first_part_is_counted() {
+    let cut = row(r#""count":1,"window_end":"1970-01-01T00:16:40Z""#);
+    let rest = row(r#""count":2,"window_start":"1970-01-01T00:16:30Z""#);
+    for (rows, count) in [(&[&cut, &rest][..], 0), (&[&rest], 1), (&[&row(r#""count":2,"partial":true"#)], 0)] {
+        let mut paths = Paths::new(&config("address: 'a:1', name: x"));
+        rows.iter().for_each(|row| paths.append(&item(0, "t", row.as_bytes()), &mut String::new()).unwrap());
+        assert_eq!(paths.windows.incomplete_count, count);
+    }
+}
+
+#[test]
 fn any_record_becomes_graphite_points() {
     let record =
         r#"{"end":"1970-01-01T00:16:40Z","port":53,"host":"a;b\nc 1 1","bytes":1e3,"http":{"ms":2},"up":true}"#;

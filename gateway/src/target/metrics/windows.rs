@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use eventstream_throttle::Throttle;
 use foldhash::HashMap;
 
 use super::record::{Record, SECOND_NS};
@@ -13,13 +14,27 @@ use crate::positions::LogPosition;
 /// Time for which a window that closed early waits for its remaining rows, which `spread` delays.
 const CUT_LIFETIME_NS: i64 = 3600 * SECOND_NS;
 
-/// The windows by their ends.
-#[derive(Default)]
-pub struct Windows(BTreeMap<i64, Window>);
+pub struct Windows {
+    by_end: BTreeMap<i64, Window>,
+    /// The rows from before this time may have gone to an earlier process.
+    created_ns: i64,
+    /// Number of rows that continue a window whose first part is unknown, until the reader takes it.
+    pub incomplete_count: u64,
+    incomplete_log: Throttle<60>,
+}
+
+impl Default for Windows {
+    fn default() -> Self {
+        let (created_ns, (by_end, incomplete_log)) =
+            (jiff::Timestamp::now().as_nanosecond() as i64, Default::default());
+        Self { by_end, created_ns, incomplete_count: 0, incomplete_log }
+    }
+}
 
 #[derive(Default)]
 pub struct Window {
     is_cut: bool,
+    lacks_first_part: bool,
     /// The value of each series, and the last row that it includes.
     points: HashMap<String, (f64, LogPosition)>,
 }
@@ -33,11 +48,21 @@ impl Windows {
             return None;
         }
         let end_ns = due_ns.unwrap_or(end_ns);
-        if due_ns.is_none() && !self.0.contains_key(&end_ns) {
-            self.0.retain(|known_ns, window| window.is_cut && end_ns.saturating_sub(*known_ns) <= CUT_LIFETIME_NS);
+        if due_ns.is_none() && !self.by_end.contains_key(&end_ns) {
+            self.by_end.retain(|known_ns, window| window.is_cut && end_ns.saturating_sub(*known_ns) <= CUT_LIFETIME_NS);
         }
-        let window = self.0.entry(end_ns).or_default();
+        let window = self.by_end.entry(end_ns).or_default();
+        let is_continued = !window.is_cut && record.time_ns("window_start").is_some();
+        window.lacks_first_part |= is_continued && record.time_ns("start") < Some(self.created_ns);
         window.is_cut |= due_ns.is_some();
+        self.incomplete_count += u64::from(window.lacks_first_part);
+        if window.lacks_first_part && self.incomplete_log.allows() {
+            tracing::warn!(
+                end = record.text("end"),
+                "a reload or restart of the engine has cut a summary's window, and this gateway has not seen the \
+                 first part; Graphite's points for that window may be too low"
+            );
+        }
         Some(window)
     }
 }
