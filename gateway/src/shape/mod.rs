@@ -1,14 +1,14 @@
 //! Derives from an event everything that depends on its fields: its destination, its time, and its new payload.
 //!
 //! ```text
-//! clock   reads and formats times
-//! dns     reverse DNS names
-//! syslog  splits a syslog message as traditional daemons do
-//! record  the values of one event
-//! value   expands templates
-//! object  builds a JSON object from kept, renamed and added fields
-//! routes  the limited set of destinations
-//! files   the rules, paths and lines of the file target
+//! clock     reads and formats times
+//! dns       reverse DNS names
+//! syslog    splits a syslog message as traditional daemons do
+//! record    the values of one event
+//! value     expands templates
+//! object    builds a JSON object from kept, renamed and added fields
+//! routes    the limited set of destinations
+//! files     the rules, paths and lines of the file target
 //! reserved  the paths that one rule leaves to the others
 //! ```
 //!

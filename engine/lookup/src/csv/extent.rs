@@ -7,6 +7,8 @@ use super::{Sheet, cells};
 use crate::spec::shown;
 
 const MASKS: [&str; 8] = ["bits", "cidr", "len", "length", "prefix", "prefixlen", "prefixlength", "wildcard"];
+/// The other words that the heading of a mask may have, unlike those in `cable_length` or `phone_prefix`.
+const NETWORK_WORDS: [&str; 8] = ["addr", "address", "ip", "ipv4", "ipv6", "net", "network", "subnet"];
 const STARTS: [&str; 5] = ["first", "start", "begin", "low", "min"];
 const ENDS: [&str; 5] = ["last", "end", "stop", "high", "max"];
 
@@ -52,7 +54,8 @@ impl Extent {
         let (own, name) = (&sheet.names[key], &sheet.names[other]);
         let values = || sample.iter().map(|row| &*row.cells[other]).filter(|cell| !cell.is_empty());
         let is_pair = |start: &str, end: &str| own.contains(start) && own.replace(start, end) == *name;
-        let is_mask = name.contains("mask") || name.split('_').any(|word| MASKS.contains(&word));
+        let mut words = name.split('_').filter(|word| !NETWORK_WORDS.contains(word)).peekable();
+        let is_mask = name.contains("mask") || words.peek().is_some() && words.all(|word| MASKS.contains(&word));
         if values().next().is_some() && values().all(|cell| cell.starts_with("255."))
             || is_mask && values().any(|cell| prefix_length(cell).is_some() || cell.starts_with("0."))
         {

@@ -168,6 +168,7 @@ fn a_network_can_have_two_columns() {
         ("StartIP,EndIP,name\n10.0.9.7,10.1.2.3,a\n10.1.2.4,255.255.255.255,b\n::1:0:0:0,ffff::,c", true, ""),
         ("first,last,name\n10.0.0.0,10.1.2.2,a", false, ""),
         ("ip,netmask,name\n10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", true, ""),
+        ("ip,cable_length,name\n10.1.2.0,24,a", false, ""),
         ("network,mask,name\n10.1.2.1,16,a", false, "host bits"),
         ("network,wildcard,name\n10.1.0.0,0.0.255.255,a", false, "not a network mask"),
         ("first,last,name\n10.2.0.0,10.1.0.0,a", false, "not the last address"),
