@@ -47,8 +47,8 @@ const SUMMARY: &[Declaration] = &[
     ("min_FIELD, max_FIELD", Kind::Number, "The extremes of a field in `min` or `max`. For a time, they are times."),
     ("distinct_FIELD", Kind::Number, "The estimated number of different values of a field in `distinct`."),
     ("other", Kind::Any, "`true` in the row that adds up the keys beyond `top` or `max_keys`."),
-    ("window_start", Kind::Time, "If a reload or restart may have published a part of the window: its full start."),
-    ("window_end", Kind::Time, "If a reload or stop closed the window early: the time at which it was due."),
+    ("whole_start", Kind::Time, "If a reload or restart may have published a part of the window: its full start."),
+    ("whole_end", Kind::Time, "If a reload or stop closed the window early: the time at which it was due."),
     ("error_bound", Kind::Number, "If a table was full: the most that any key lacks of the value that ranks it."),
 ];
 

@@ -224,10 +224,10 @@ impl Merging {
             let whole = Window::at(report.window.end_ns - 1, aggregation.every);
             let is_successor = input.has_predecessor || self.hub.queued_since_ns.get().is_some();
             if is_successor && whole.start_ns <= report.window.start_ns && whole.start_ns < input.created_ns {
-                add_time(&mut report, aggregation, "window_start", whole.start_ns);
+                add_time(&mut report, aggregation, "whole_start", whole.start_ns);
             }
             if is_last {
-                add_time(&mut report, aggregation, "window_end", whole.end_ns);
+                add_time(&mut report, aggregation, "whole_end", whole.end_ns);
             }
             rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
             self.hub.set_last_window(input, index, report);

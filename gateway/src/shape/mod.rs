@@ -43,6 +43,9 @@ use crate::item::Shaped;
 use crate::target::text::text;
 use crate::template::FIELD_SEPARATOR;
 
+/// The fields by which the Graphite target recognizes the parts of a summary's window. They never become points.
+const WINDOW_FIELDS: [&str; 2] = ["whole_start", "whole_end"];
+
 enum Payload {
     Unchanged,
     Object(Object),
@@ -91,6 +94,11 @@ impl Shaper {
             }
             (Target::Influxdb(influx), _) if shape.changes_fields() && influx.measurement.is_none() => {
                 Payload::RowOrLines(Object::new(shape, &mut catalog))
+            }
+            (Target::Graphite(_), _) if shape.changes_fields() => {
+                let mut shape = shape.clone();
+                shape.keep.iter_mut().for_each(|kept| kept.extend(WINDOW_FIELDS.map(str::to_owned)));
+                Payload::Object(Object::new(&shape, &mut catalog))
             }
             _ if shape.changes_fields() => Payload::Object(Object::new(shape, &mut catalog)),
             _ => Payload::Unchanged,

@@ -152,7 +152,7 @@ pub fn open(bridge: &config::Bridge) -> Result<Box<dyn Target>, String> {
     Ok(match &bridge.target {
         config::Target::Clickhouse(clickhouse) => Box::new(clickhouse::ClickHouse::new(clickhouse)?),
         config::Target::File(file) => Box::new(file::Files::new(file, bridge)?),
-        config::Target::Graphite(graphite) => Box::new(metrics::Graphite::new(graphite)),
+        config::Target::Graphite(graphite) => Box::new(metrics::Graphite::new(graphite, &bridge.shape)),
         config::Target::Influxdb(influx) => Box::new(metrics::Influx::new(influx)?),
         config::Target::Http(http) => Box::new(http::Http::new(http)?),
         #[cfg(feature = "kafka")]

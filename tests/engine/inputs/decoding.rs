@@ -184,8 +184,8 @@ fn summaries_stay_exact_across_sockets_windows_reloads_and_shutdown() {
         Vec::from_iter(rows.lines().filter_map(|row| serde_json::from_str::<Value>(row).unwrap()["bytes"].as_u64()));
     let unsampled = of("flows").filter(|flow| flow["sampling_rate"].as_u64() <= Some(1)).count() as u64;
     assert!(bytes.iter().sum::<u64>() == 100 * unsampled && (unsampled == 0 || bytes.len() >= 3), "{rows}");
-    assert!(of("long").all(|row| row["window_end"].as_str().is_some_and(|due| due.ends_with(":00:00.000Z"))));
-    assert!((1..of("long").count()).contains(&of("long").filter(|row| row["window_start"].is_string()).count()));
+    assert!(of("long").all(|row| row["whole_end"].as_str().is_some_and(|due| due.ends_with(":00:00.000Z"))));
+    assert!((1..of("long").count()).contains(&of("long").filter(|row| row["whole_start"].is_string()).count()));
     assert!(of("long").all(|row| row["partial"] == true) && of("short").any(|row| row["other"] == true));
     assert_eq!([&records["decoded"], &records["kept"]], [3010, of("flows").count()]);
     assert_eq!(records["rows"]["published"], of("short").chain(of("long")).chain(of("held")).count());

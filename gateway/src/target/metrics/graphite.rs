@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::paths::Paths;
-use crate::config::GraphiteTarget;
+use crate::config::{GraphiteTarget, Shape};
 use crate::item::{Item, count_in_first_log};
 use crate::target::stream::Unconfirmed;
 use crate::target::{Failure, Fault, Receipt, Response, Target};
@@ -16,10 +16,10 @@ pub struct Graphite {
 }
 
 impl Graphite {
-    pub fn new(config: &Arc<GraphiteTarget>) -> Self {
+    pub fn new(config: &Arc<GraphiteTarget>, shape: &Shape) -> Self {
         Self {
             address: config.address.clone(),
-            paths: Paths::new(config),
+            paths: Paths::new(config, shape),
             unconfirmed: Unconfirmed::new(config.link()),
         }
     }

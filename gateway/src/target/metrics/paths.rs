@@ -7,7 +7,7 @@ use foldhash::HashMap;
 
 use super::record::{Record, SECOND_NS, StatsdRow, percentile_of};
 use super::windows::Windows;
-use crate::config::GraphiteTarget;
+use crate::config::{GraphiteTarget, Shape};
 use crate::item::Item;
 use crate::positions::LogPosition;
 use crate::template::{Names, Naming, Source, Template};
@@ -64,7 +64,7 @@ fn with_valid_tags(key: String) -> String {
 }
 
 impl Paths {
-    pub fn new(config: &Arc<GraphiteTarget>) -> Self {
+    pub fn new(config: &Arc<GraphiteTarget>, shape: &Shape) -> Self {
         let sources = config.name.iter().flat_map(Template::fields).flat_map(|placeholder| &placeholder.alternatives);
         let in_name = sources.filter_map(|(source, _)| if let Source::Field(key) = source { Some(key) } else { None });
         let (names, keys) = (Names::new(Naming::Graphite), in_name.chain(&config.tags).cloned().collect());
@@ -72,7 +72,7 @@ impl Paths {
             config: config.clone(),
             names,
             keys,
-            windows: Windows::default(),
+            windows: Windows::new(shape),
             counts: HashMap::default(),
             pruned_ns: 0,
         }
@@ -98,9 +98,8 @@ impl Paths {
     /// `row` has the value of the whole flush, and `own` is the part of it that is not in an earlier row.
     fn append_statsd(&mut self, item: &Item, record: &Record<'_>, (row, own): (&StatsdRow<'_>, f64), out: &mut String) {
         // A window that is cut short still stands for a whole flush, and a stall extends one.
-        let interval_ns = record.number("interval").map_or(0, |seconds| (seconds * 1e9).round() as i64).max(1);
-        let time_ns = row.end_ns.saturating_add(row.end_ns.saturating_neg().rem_euclid(interval_ns));
-        let seconds = row.end_ns.saturating_sub(row.start_ns).max(interval_ns) as f64 / 1e9;
+        let time_ns = flush_end_ns(record, row);
+        let seconds = row.end_ns.saturating_sub(row.start_ns).max(interval_ns(record)) as f64 / 1e9;
         // statsd compares tags in the order in which they were sent, and Graphite sorts them.
         let tags = row.tags.split(',').filter(|tag| !tag.is_empty());
         let tags: String = tags.map(|tag| format!(";{}", tag.replace(';', "_").replacen(':', "=", 1))).collect();
@@ -175,10 +174,10 @@ impl Paths {
         out: &mut String,
     ) -> Result<(), String> {
         let GraphiteTarget { values, tags, .. } = &*self.config;
-        let time_ns = record.own_time_ns(item).unwrap_or(item.event.received_time_ns as i64);
-        // Graphite rounds down, so the end of a window that is cut short would stand for the previous one.
-        let due_ns = record.time_ns("window_end").filter(|_| record.time_ns("end") == Some(time_ns));
-        let (seconds, mut window) = (due_ns.unwrap_or(time_ns).div_euclid(SECOND_NS), self.windows.of(record));
+        let seconds = point_time_ns(item, record).div_euclid(SECOND_NS);
+        let lacks_key =
+            record.0.contains_key("end") && self.keys.iter().any(|key| record.text(key).is_none_or(str::is_empty));
+        let mut part = self.windows.part(item, record, seconds, lacks_key);
         let tag = |key: &String| {
             let value = record.text(key).filter(|value| !value.is_empty())?;
             // Graphite reserves the tag `name` for the path.
@@ -189,8 +188,7 @@ impl Paths {
         for (field, value) in record.0.iter().filter(|(field, value)| !field.is_empty() && value.number().is_some()) {
             if values.contains(field) || (values.is_empty() && !self.keys.contains(field)) {
                 let series = format!("{path}.{}{tags}", plain(field, ""));
-                let _ = match window.as_mut().and_then(|it| it.merge(&series, field, value.number()?, item.position()))
-                {
+                let _ = match part.as_mut().and_then(|part| part.merge(&series, field, value.number()?)) {
                     Some(merged) => writeln!(out, "{series} {merged} {seconds}"),
                     None => writeln!(out, "{series} {} {seconds}", value.text()),
                 };
@@ -198,6 +196,27 @@ impl Paths {
         }
         if out.len() > start { Ok(()) } else { Err("the record has no number to write; see `values`".to_owned()) }
     }
+}
+
+/// Returns the time of a record's points. All parts of a window get that of the whole, because Graphite rounds down, and
+/// the end of a part would stand for the previous window.
+fn point_time_ns(item: &Item, record: &Record<'_>) -> i64 {
+    let own_ns = record.own_time_ns(item);
+    let whole_ns = match own_ns {
+        Some(_) if own_ns == record.time_ns("start") => record.time_ns("whole_start"),
+        Some(_) if own_ns != record.time_ns("end") && record.0.contains_key("end") => None,
+        _ => record.time_ns("whole_end").or_else(|| Some(flush_end_ns(record, &record.statsd()?))),
+    };
+    whole_ns.or(own_ns).unwrap_or(item.event.received_time_ns as i64)
+}
+
+fn interval_ns(record: &Record<'_>) -> i64 {
+    record.number("interval").map_or(0, |seconds| (seconds * 1e9).round() as i64).max(1)
+}
+
+/// Returns the time at which the flush of a statsd row was due.
+fn flush_end_ns(record: &Record<'_>, row: &StatsdRow<'_>) -> i64 {
+    row.end_ns.saturating_add(row.end_ns.saturating_neg().rem_euclid(interval_ns(record)))
 }
 
 /// Replaces the characters that have a meaning in Graphite with `_`, except for those in `allowed`.

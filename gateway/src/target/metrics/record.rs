@@ -94,7 +94,7 @@ impl<'a> Record<'a> {
 
     /// Returns whether a field holds the time of the record or of its window, which is not a value.
     pub fn is_time(&self, name: &str) -> bool {
-        ["time", "start", "end", "window_start", "window_end"].contains(&name) && self.time_ns(name).is_some()
+        ["time", "start", "end", "whole_start", "whole_end"].contains(&name) && self.time_ns(name).is_some()
     }
 
     /// Replaces the statistics of a statsd row with those of its whole flush, if it continues an earlier row.

@@ -16,7 +16,12 @@ fn row(fields: &str) -> String {
 }
 
 fn graphite(keys: &str, events: &[(u64, &str)]) -> String {
-    let (mut paths, mut out) = (Paths::new(&config(&format!("address: 'a:1', {keys}"))), String::new());
+    shaped_graphite(keys, "", events)
+}
+
+/// `events` have the shape already.
+fn shaped_graphite(keys: &str, shape: &str, events: &[(u64, &str)]) -> String {
+    let (mut paths, mut out) = (Paths::new(&config(&format!("address: 'a:1', {keys}")), &config(shape)), String::new());
     for (offset, payload) in events {
         paths.append(&item(*offset, "top/a.b", payload.as_bytes()), &mut out).unwrap_or_else(|reason| out += &reason);
     }
@@ -70,25 +75,34 @@ fn a_cut_flush_is_whole_even_if_the_gateway_has_not_seen_its_first_part() {
 }
 
 #[test]
-fn the_summary_rows_of_one_window_and_path_are_merged() {
+fn the_parts_of_a_summarys_window_are_merged() {
     let cut =
-        row(r#""count":1,"min_n":3,"max_n":7"#).replace("16:40Z", r#"16:37Z","window_end":"1970-01-01T00:16:40Z"#);
-    let (rest, other) = (row(r#""count":20,"min_n":4,"max_n":5"#), row(r#""count":300,"other":true"#));
-    let next = other.replace("16:40Z", "16:45Z");
-    let lines = graphite(
-        "name: x, values: [count, min_n, max_n]",
-        &[(0, &cut), (1, &rest), (2, &other), (2, &other), (3, &next)],
+        row(r#""n":1,"min_n":3,"peak":7,"size":9"#).replace("16:40Z", r#"16:37Z","whole_end":"1970-01-01T00:16:40Z"#);
+    let rest = row(r#""n":20,"min_n":4,"peak":5,"size":9,"whole_start":"1970-01-01T00:16:35Z""#);
+    let (keys, shape) = ("name: x, values: [n, min_n, peak, size]", "rename: {max_n: peak}, add: {size: 9}");
+    let lines = shaped_graphite(keys, shape, &[(0, &cut), (1, &rest), (1, &rest)]);
+    let points = |n| format!("x.min_n 3 1000\nx.n {n} 1000\nx.peak 7 1000\nx.size 9 1000\n");
+    assert_eq!(lines, [1, 21, 21].map(points).concat());
+    let counter = row(r#""name":"c","type":"counter","value":1"#).replace("16:40Z", "16:37Z");
+    assert_eq!(graphite("name: x, values: [value]", &[(0, &counter)]), "x.value 1 1000\n");
+}
+
+#[test]
+fn of_other_rows_only_other_is_added_to_a_row_without_a_key() {
+    let rows = [r#""k":"a","n":1"#, r#""k":"a","n":2"#, r#""n":4"#, r#""n":8"#, r#""n":16,"other":true"#].map(row);
+    let lines = graphite("name: x, tags: [k], values: [n]", &Vec::from_iter((0..).zip(rows.iter().map(|row| &**row))));
+    assert_eq!(
+        lines,
+        ["x.n;k=a 1", "x.n;k=a 2", "x.n 4", "x.n 8", "x.n 24"].map(|point| format!("{point} 1000\n")).concat()
     );
-    let points = ["count 1", "max_n 7", "min_n 3", "count 21", "max_n 7", "min_n 3", "count 321", "count 321"];
-    assert_eq!(lines, points.map(|point| format!("x.{point} 1000\n")).concat() + "x.count 300 1005\n");
 }
 
 #[test]
 fn the_rest_of_a_window_without_its_first_part_is_counted() {
-    let cut = row(r#""count":1,"window_end":"1970-01-01T00:16:40Z""#);
-    let rest = row(r#""count":2,"window_start":"1970-01-01T00:16:30Z""#);
+    let cut = row(r#""count":1,"whole_end":"1970-01-01T00:16:40Z""#);
+    let rest = row(r#""count":2,"whole_start":"1970-01-01T00:16:30Z""#);
     for (rows, count) in [(&[&cut, &rest][..], 0), (&[&rest], 1), (&[&row(r#""count":2,"partial":true"#)], 0)] {
-        let mut paths = Paths::new(&config("address: 'a:1', name: x"));
+        let mut paths = Paths::new(&config("address: 'a:1', name: x"), &config(""));
         rows.iter().for_each(|row| paths.append(&item(0, "t", row.as_bytes()), &mut String::new()).unwrap());
         assert_eq!(paths.windows.incomplete_count, count);
     }
