@@ -92,6 +92,10 @@ fn merged_gauges_add_changes_keep_the_last_value_and_expire_to_zero() {
     input.exporter = exporter("");
     input.flush("sum.b:+1|g");
     input.assert_has(&["sum_b 5"]);
+    input.exporter = exporter("mappings: [{match: sum.b, name: sum_b, scale: 10}]");
+    input.flush("sum.b:+1|g");
+    input.assert_has(&["sum_b 60"]);
+    input.exporter = exporter("");
     input.now_ns += 3601 * SECOND_NS;
     input.flush("sum.b:+1|g");
     assert_eq!(input.samples(), ["sum_b 1"]);

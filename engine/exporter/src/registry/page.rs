@@ -52,7 +52,7 @@ fn write_samples(page: &mut String, Series { name, labels, value, .. }: &Series,
     };
     let (sum, count) = match value {
         Value::Counter(total) => return sample("", None, *total),
-        Value::Gauge { value, until_ns } => return sample("", None, if now_ns < *until_ns { *value } else { 0.0 }),
+        Value::Gauge { value, until_ns, .. } => return sample("", None, if now_ns < *until_ns { *value } else { 0.0 }),
         Value::Histogram { bounds, counts, sum } => {
             let mut total = 0.0;
             for (bound, count) in bounds.iter().chain(&[f64::INFINITY]).zip(counts) {

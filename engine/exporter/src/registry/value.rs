@@ -46,6 +46,9 @@ pub(super) enum Value {
     Gauge {
         value: f64,
         until_ns: i64,
+        /// The rule's scale at the last update. Older versions do not save it.
+        #[serde(default)]
+        scale: f64,
     },
     /// `counts` are not cumulative. The last one is for the values above all bounds.
     Histogram {
@@ -74,7 +77,7 @@ impl Value {
                 // A gauge that has not expired continues, although a new mapping or a limit has kept it off the page.
                 let previous = change.relative.map(|relative| relative.previous);
                 let previous = previous.filter(|(_, updated_ns)| change.expires_ns(*updated_ns) > change.now_ns);
-                Self::Gauge { value: previous.map_or(0.0, |(value, _)| finite(value * change.rule.scale)), until_ns: 0 }
+                Self::Gauge { value: previous.map_or(0.0, |(value, _)| value), until_ns: 0, scale: 1.0 }
             }
             (_, Observer::Histogram(bounds)) => {
                 Self::Histogram { counts: vec![0.0; bounds.len() + 1], bounds, sum: 0.0 }
@@ -114,11 +117,12 @@ impl Value {
         let (scaled, now_ns) = (|value: f64| finite(value * change.rule.scale), change.now_ns);
         match (self, change.measurement) {
             (Self::Counter(total), Measurement::Counter(value)) => *total = finite(*total + scaled(value)),
-            (Self::Gauge { value, until_ns }, Measurement::Gauge(new)) => {
-                *value = change.relative.map_or(scaled(new), |relative| finite(*value + scaled(relative.sum)));
-                *until_ns = i64::MAX;
+            (Self::Gauge { value, until_ns, scale }, Measurement::Gauge(new)) => {
+                let old = if [0.0, change.rule.scale].contains(scale) { *value } else { scaled(*value / *scale) };
+                *value = change.relative.map_or(scaled(new), |relative| finite(old + scaled(relative.sum)));
+                (*until_ns, *scale) = (i64::MAX, change.rule.scale);
             }
-            (Self::Gauge { value, until_ns }, Measurement::Set(new)) => {
+            (Self::Gauge { value, until_ns, .. }, Measurement::Set(new)) => {
                 (*value, *until_ns) = (scaled(new), now_ns + nanoseconds(change.options.flush * 2));
             }
             (Self::Histogram { bounds, counts, sum }, Measurement::Timer(observations)) => {
