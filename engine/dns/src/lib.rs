@@ -16,9 +16,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use dns_lookup::LookupErrorKind;
 use foldhash::HashMap;
 
-const THREADS_MAX: usize = 128;
-/// The shares of a narrow and of a wide zone.
-const ZONE_THREADS_MAX: [usize; 2] = [48, 96];
+const THREADS_MAX: usize = 192;
+/// Number of running queries up to which a wide zone may exceed its guaranteed share.
+const SHARED_THREADS: usize = 96;
+const WIDE_ZONE_THREADS_MIN: usize = 8;
+const NARROW_ZONE_THREADS_MAX: usize = 48;
 const QUEUED_MAX: usize = 16_384;
 const STACK_BYTES: usize = 512 << 10;
 
@@ -48,7 +50,7 @@ pub struct Queries<T> {
 struct Queue<T> {
     waiting: VecDeque<(T, IpAddr)>,
     loads: HashMap<Zone, Load>,
-    thread_count: usize,
+    running_count: usize,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -68,10 +70,12 @@ impl<T> Queue<T> {
     }
 
     fn can_run(&self, address: IpAddr) -> bool {
-        zones(address).into_iter().zip(ZONE_THREADS_MAX).all(|(zone, max)| self.load(zone).running < max)
+        let [narrow, wide] = zones(address).map(|zone| self.load(zone).running);
+        narrow < NARROW_ZONE_THREADS_MAX && (self.running_count < SHARED_THREADS || wide < WIDE_ZONE_THREADS_MIN)
     }
 
     fn change(&mut self, address: IpAddr, running: isize, pending: isize) {
+        self.running_count = self.running_count.wrapping_add_signed(running);
         for zone in zones(address) {
             let old = self.loads.remove(&zone).unwrap_or_default();
             let (running, pending) =
@@ -84,18 +88,14 @@ impl<T> Queue<T> {
     fn after(&mut self, address: IpAddr) -> Option<(T, IpAddr)> {
         self.change(address, -1, -1);
         let next = self.waiting.iter().position(|query| self.can_run(query.1)).and_then(|at| self.waiting.remove(at));
-        match &next {
-            Some(query) => self.change(query.1, 1, 0),
-            None => self.thread_count -= 1,
-        }
-        next
+        next.inspect(|query| self.change(query.1, 1, 0))
     }
 }
 
 impl<T> Default for Queries<T> {
     fn default() -> Self {
         let (respond, responses) = channel();
-        let queue = Queue { waiting: VecDeque::new(), loads: HashMap::default(), thread_count: 0 };
+        let queue = Queue { waiting: VecDeque::new(), loads: HashMap::default(), running_count: 0 };
         Self { queue: Arc::new(Mutex::new(queue)), respond, resolve, responses }
     }
 }
@@ -107,7 +107,7 @@ impl<T: Clone + Send + 'static> Queries<T> {
         if queue.waiting.len() >= QUEUED_MAX || queue.load(zones(address)[1]).pending >= QUEUED_MAX / 2 {
             return false;
         }
-        if queue.thread_count < THREADS_MAX && queue.can_run(address) {
+        if queue.running_count < THREADS_MAX && queue.can_run(address) {
             let (shared, respond, resolve) = (self.queue.clone(), self.respond.clone(), self.resolve);
             let mut next = Some((tag.clone(), address));
             let run = move || {
@@ -118,11 +118,10 @@ impl<T: Clone + Send + 'static> Queries<T> {
             };
             match std::thread::Builder::new().name("dns-query".into()).stack_size(STACK_BYTES).spawn(run) {
                 Ok(_) => {
-                    queue.thread_count += 1;
                     queue.change(address, 1, 1);
                     return true;
                 }
-                Err(error) if queue.thread_count == 0 => {
+                Err(error) if queue.running_count == 0 => {
                     return self.respond.send((tag, Err(format!("cannot start a thread: {error}")))).is_ok();
                 }
                 Err(_) => {}
@@ -164,11 +163,12 @@ mod tests {
     fn a_zone_that_does_not_respond_delays_no_other() {
         static OUTAGE: RwLock<()> = RwLock::new(());
         let resolve: fn(IpAddr) -> Response = |address| {
-            let _ended = address.to_string().starts_with("10.0.0.").then(|| OUTAGE.read());
+            let _ended = address.to_string().starts_with("10.").then(|| OUTAGE.read());
             Ok(None)
         };
         let (queries, outage) = (Queries { resolve, ..Queries::default() }, OUTAGE.write());
-        assert!((0..=256).all(|host: u32| queries.request(host, IpAddr::V4((10 << 24 | host).into()))));
+        assert!((0..256).all(|host: u32| queries.request(host, IpAddr::V4((10 << 24 | host << 10).into()))));
+        assert!(queries.request(256, IpAddr::V4((11 << 24).into())));
         let next = || queries.responses.recv_timeout(Duration::from_secs(30)).unwrap().0;
         assert_eq!(next(), 256);
         drop(outage);
