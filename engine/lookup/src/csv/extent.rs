@@ -2,8 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use foldhash::{HashMap, HashSet};
+
 use super::records::Record;
-use super::{Sheet, cells};
+use super::{NETWORKS_MAX, Sheet, cells};
 use crate::spec::shown;
 
 const MASKS: [&str; 8] = ["bits", "cidr", "len", "length", "prefix", "prefixlen", "prefixlength", "wildcard"];
@@ -13,10 +15,11 @@ const STARTS: [&str; 5] = ["first", "start", "begin", "low", "min"];
 const ENDS: [&str; 5] = ["last", "end", "stop", "high", "max"];
 
 /// The column that turns the addresses of a key into networks.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The earlier kinds take precedence.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Extent {
-    Mask(usize),
     Last(usize),
+    Mask(usize),
     /// The `to` of a `from`. It may be a translation, so it is only reported.
     Unclear(usize),
 }
@@ -28,9 +31,11 @@ fn bits_of(address: IpAddr) -> (u128, u32) {
     }
 }
 
-/// Reads `16`, `/16` or `255.255.0.0`.
+/// Reads `16`, `16.0`, `/16` or `255.255.0.0`.
 fn prefix_length(cell: &str) -> Option<u32> {
-    let Ok((mask, width)) = cell.parse().map(bits_of) else { return cell.trim_start_matches('/').parse().ok() };
+    let Ok((mask, width)) = cell.parse().map(bits_of) else {
+        return cell.trim_start_matches('/').trim_end_matches(".0").parse().ok();
+    };
     (mask.count_ones() + mask.trailing_zeros().min(width) == width).then_some(mask.count_ones())
 }
 
@@ -54,9 +59,11 @@ impl Extent {
         let (own, name) = (&sheet.names[key], &sheet.names[other]);
         let values = || sample.iter().map(|row| &*row.cells[other]).filter(|cell| !cell.is_empty());
         let is_pair = |start: &str, end: &str| own.contains(start) && own.replace(start, end) == *name;
+        let is_obvious_mask =
+            |cell: &str| cell.starts_with("255.") || cell.starts_with('/') && prefix_length(cell).is_some();
         let mut words = name.split('_').filter(|word| !NETWORK_WORDS.contains(word)).peekable();
         let is_mask = name.contains("mask") || words.peek().is_some() && words.all(|word| MASKS.contains(&word));
-        if values().next().is_some() && values().all(|cell| cell.starts_with("255."))
+        if values().next().is_some() && values().all(is_obvious_mask)
             || is_mask && values().any(|cell| prefix_length(cell).is_some() || cell.starts_with("0."))
         {
             Some(Self::Mask(other))
@@ -69,8 +76,49 @@ impl Extent {
         }
     }
 
+    /// Returns whether the table lists hosts with their masks, and no networks.
+    pub(super) fn is_of_hosts(self, sheet: &Sheet<'_>, key: usize) -> bool {
+        let Self::Mask(mask) = self else { return false };
+        let has_host_bits = |row: Record<'_>| {
+            let (address, bits) = (row.cells[key].parse().map(bits_of), prefix_length(&row.cells[mask]));
+            address
+                .ok()
+                .zip(bits)
+                .is_some_and(|((address, width), bits)| address.trailing_zeros() < width.saturating_sub(bits))
+        };
+        let names_networks = ["net", "prefix", "route_"].iter().any(|word| sheet.names[key].contains(word));
+        !names_networks && sheet.rows().flatten().any(has_host_bits)
+    }
+
+    /// Returns the networks that a range shares with a narrower one, each with the wider range's line. `keys` are the
+    /// columns of all parts of the key.
+    pub(super) fn shadowed(self, sheet: &Sheet<'_>, key: usize, keys: &[usize]) -> HashSet<(u32, (IpAddr, u8))> {
+        let (mut narrowest, mut shadowed) = (HashMap::default(), HashSet::default());
+        let Self::Last(last) = self else { return shadowed };
+        let bounds = |row: &Record<'_>| [key, last].map(|column| row.cells[column].parse::<IpAddr>().ok());
+        // Large tables are sorted and have no overlaps, so they need no memory for this.
+        if sheet.rows().flatten().map(|row| bounds(&row)).is_sorted_by(|a, b| a[1] < b[0]) {
+            return shadowed;
+        }
+        for row in sheet.rows().flatten() {
+            let [first, last] = bounds(&row).map(|address| address.map(|address| bits_of(address).0));
+            let own = (last.zip(first).map_or(0, |(last, first)| last.saturating_sub(first)), row.line);
+            let rest =
+                Vec::from_iter(keys.iter().filter(|other| **other != key).map(|other| row.cells[*other].clone()));
+            for network in self.networks(&row, key).unwrap_or_default() {
+                let known = narrowest.entry((rest.clone(), network)).or_insert(own);
+                shadowed.extend((known.0 != own.0).then(|| (own.max(*known).1, network)));
+                *known = own.min(*known);
+            }
+            if narrowest.len() > NETWORKS_MAX {
+                break;
+            }
+        }
+        shadowed
+    }
+
     /// Returns the networks of a row whose key is one address. An error explains why it matches only that address.
-    pub(super) fn networks(self, sheet: &Sheet<'_>, row: &Record<'_>, key: usize) -> Result<Vec<(IpAddr, u8)>, String> {
+    pub(super) fn networks(self, row: &Record<'_>, key: usize) -> Result<Vec<(IpAddr, u8)>, String> {
         let (Self::Mask(other) | Self::Last(other) | Self::Unclear(other)) = self;
         let (own, cell) = (cells::network(&row.cells[key])?, &*row.cells[other]);
         if cell.is_empty() || row.cells[key].contains('/') {
@@ -79,11 +127,7 @@ impl Extent {
         match self {
             Self::Mask(_) => {
                 let bits = prefix_length(cell).ok_or_else(|| format!("`{}` is not a network mask", shown(cell)))?;
-                let network = cells::network(&format!("{}/{bits}", own.0));
-                let has_networks = ["net", "prefix", "route_"].iter().any(|word| sheet.names[key].contains(word));
-                // A list of hosts may state their masks too, and the first address of a /31 is a host.
-                let is_host = !has_networks && (network.is_err() || bits + 1 == u32::from(own.1));
-                Ok(vec![if is_host { own } else { network? }])
+                Ok(vec![cells::network(&format!("{}/{bits}", own.0))?])
             }
             Self::Last(_) => (cell.parse().ok().and_then(|last| range(own.0, last)))
                 .ok_or_else(|| format!("`{}` is not the last address of a range from {}", shown(cell), own.0)),

@@ -5,9 +5,9 @@ use super::records::Record;
 use super::{Sheet, field_name};
 use crate::spec::{KeyColumn, shown};
 
-/// Words in the headings of columns that usually describe a row, and are not searched.
+/// The headings of columns that usually describe a row, and are not searched.
 const ATTRIBUTES: [&str; 12] =
-    ["id", "no", "nr", "row", "gateway", "gw", "hop", "nexthop", "dns", "broadcast", "mask", "netmask"];
+    ["id", "no", "nr", "row", "gateway", "gw", "next_hop", "nexthop", "dns", "broadcast", "mask", "netmask"];
 
 /// Returns whether a heading is a usual one for the field `key`.
 fn suits(key: &KeyColumn, heading: &str) -> bool {
@@ -23,7 +23,7 @@ fn suits(key: &KeyColumn, heading: &str) -> bool {
         }
         _ => &[],
     };
-    heading.split('_').any(|word| word == last || usual.contains(&word))
+    heading.split('_').all(|word| word == last || usual.contains(&word))
 }
 
 /// Returns one of the `candidates`, with a warning if another could be meant. `is_whole` if the key has no other part.
@@ -37,8 +37,10 @@ pub(super) fn choose(
         !is_whole || sample.iter().all(|row| seen.insert(&row.cells[*column]))
     };
     let (first, is_suited) = (*candidates.first()?, |column: &usize| suits(key, &sheet.names[*column]));
-    let is_attribute = !is_suited(&first) && sheet.names[first].split('_').any(|word| ATTRIBUTES.contains(&word));
-    let better = candidates.iter().copied().filter(|_| is_attribute).find(|it| is_suited(it) && is_unique(it));
+    let is_attribute = !is_suited(&first) && ATTRIBUTES.contains(&&*sheet.names[first]);
+    let has_networks = sample.iter().any(|row| row.cells[first].contains('/'));
+    let better =
+        candidates.iter().copied().filter(|_| is_attribute && !has_networks).find(|it| is_suited(it) && is_unique(it));
     let chosen = better.unwrap_or(first);
     let is_rival = |other: &usize| {
         let is_plausible = (is_suited(other) || !is_suited(&chosen)) && is_unique(other);

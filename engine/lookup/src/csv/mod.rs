@@ -8,7 +8,10 @@ mod records;
 #[cfg(test)]
 mod tests;
 
+use std::net::IpAddr;
+
 use eventstream_decode::{ColumnType, LOOKUP_FIELDS_MAX, TableBuilder, TableValue};
+use foldhash::HashSet;
 
 use self::cells::Appearance;
 pub(crate) use self::cells::number;
@@ -186,6 +189,8 @@ struct Layout {
     /// The part of the key that is matched by its longest prefix.
     network_part: Option<usize>,
     extent: Option<Extent>,
+    /// The networks that the range on a line leaves to a narrower one.
+    shadowed: HashSet<(u32, (IpAddr, u8))>,
     values: Vec<(usize, ColumnType)>,
 }
 
@@ -193,17 +198,22 @@ impl Layout {
     /// Looks for a column with the masks or last addresses of a key. Returns a warning about a row that it does not fit.
     fn find_extent(&mut self, sheet: &Sheet<'_>) -> Option<String> {
         let sample = Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten());
-        let others = sheet.others(&Vec::from_iter(self.keys.iter().map(|key| key.0)));
+        let keys = Vec::from_iter(self.keys.iter().map(|key| key.0));
+        let others = sheet.others(&keys);
         let (part, key, extent) = self.keys.iter().enumerate().find_map(|(part, &(key, _))| {
-            let mut others = others.iter().filter(|other| self.keys.len() == 1 || **other == key + 1);
-            let extent = others.find_map(|other| Extent::of(sheet, &sample, key, *other))?;
-            let is_free = self.network_part.is_none_or(|known| known == part);
+            // In a key of several parts, a mask belongs to the last column with addresses before it.
+            let has_addresses = |column: &usize| sample.iter().all(|row| cells::is_address(&row.cells[*column]));
+            let owner = |other: usize| keys.iter().copied().filter(has_addresses).filter(|key| *key < other).max();
+            let others = others.iter().filter(|other| keys.len() == 1 || owner(**other) == Some(key));
+            let extent = others.filter_map(|other| Extent::of(sheet, &sample, key, *other)).min()?;
+            let is_free = self.network_part.is_none_or(|known| known == part) && !extent.is_of_hosts(sheet, key);
             (is_free && sheet.rows().flatten().all(|row| cells::is_address(&row.cells[key])))
                 .then_some((part, key, extent))
         })?;
         (self.network_part, self.extent) = (Some(part), Some(extent));
+        self.shadowed = extent.shadowed(sheet, key, &keys);
         sheet.rows().flatten().find_map(|row| {
-            Some(format!("line {} matches only one address: {}", row.line, extent.networks(sheet, &row, key).err()?))
+            Some(format!("line {} matches only one address: {}", row.line, extent.networks(&row, key).err()?))
         })
     }
 
@@ -260,13 +270,14 @@ impl Layout {
         let exact = self.keys.iter().enumerate().filter(|(part, _)| Some(*part) != self.network_part);
         let exact = exact.map(|(_, key)| read(key)).collect::<Result<Vec<_>, _>>()?;
         let network = self.network_part.map(|part| self.keys[part].0);
-        let networks = self.extent.zip(network).and_then(|(extent, key)| extent.networks(sheet, row, key).ok());
+        let networks = self.extent.zip(network).and_then(|(extent, key)| extent.networks(row, key).ok());
         let network =
             network.map(|column| cells::network(&row.cells[column]).map_err(in_column(column))).transpose()?;
         let values = self.values.iter().map(read).collect::<Result<Vec<_>, _>>();
         let id = table.row(&values.map_err(|rule| format!("{rule}. If the column is text, state that in `types`"))?)?;
         let Some(networks) = networks else { return table.insert(&exact, network, id, row.line).map(|()| 1) };
-        networks.iter().try_for_each(|network| table.insert(&exact, Some(*network), id, row.line))?;
+        let mut own = networks.iter().filter(|network| !self.shadowed.contains(&(row.line, **network)));
+        own.try_for_each(|network| table.insert(&exact, Some(*network), id, row.line))?;
         Ok(networks.len())
     }
 }
@@ -301,6 +312,7 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
         keys: key_columns.into_iter().zip(keys.iter().map(|key| key.key_type)).collect(),
         network_part: None,
         extent: None,
+        shadowed: HashSet::default(),
         values: positions(&spec.columns)?.into_iter().zip(spec.columns.iter().map(|it| it.column_type)).collect(),
     };
     let about_types = layout.infer(&sheet)?;

@@ -168,6 +168,11 @@ fn a_network_can_have_two_columns() {
         ("StartIP,EndIP,name\n10.0.9.7,10.1.2.3,a\n10.1.2.4,255.255.255.255,b\n::1:0:0:0,ffff::,c", true, ""),
         ("first,last,name\n10.0.0.0,10.1.2.2,a", false, ""),
         ("ip,netmask,name\n10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", true, ""),
+        ("ip,netmask,name\n10.9.9.9,255.255.255.0,b\n0.0.0.0,0.0.0.0,a", false, ""),
+        ("first,last,name\n10.1.2.1,10.1.2.254,b\n10.1.2.2,10.1.2.9,a", true, ""),
+        ("first,mask,last,name\n10.1.2.1,255.255.255.0,10.1.2.9,a", true, ""),
+        ("subnet,size,name\n10.1.2.0,/24,a", true, ""),
+        ("network,prefix_length,name\n10.1.2.0,24.0,a", true, ""),
         ("ip,cable_length,name\n10.1.2.0,24,a", false, ""),
         ("network,mask,name\n10.1.2.1,16,a", false, "host bits"),
         ("network,wildcard,name\n10.1.0.0,0.0.255.255,a", false, "not a network mask"),
@@ -191,6 +196,8 @@ fn a_doubtful_choice_of_the_keys_column_is_reported() {
         ("client,subnet,name\n10.1.2.3,10.9.0.0/16,a", &[address], Some("client")),
         ("id,speed,name\n2,10,a\n3,2,b", &[number], Some("id")),
         ("id,speed,name\n2,10,a\n3,10,b", &[number], None),
+        ("router,snmp_id,interface_speed,name\n10.1.2.3,2,1000,a", &[address, number], Some("snmp_id")),
+        ("scope_id,gateway_ip,name\n10.1.2.0/24,10.1.2.1,a", &[address], Some("scope_id")),
         ("network,gateway,name\n10.1.0.0/16,10.1.0.1,a", &[address], None),
     ] {
         let (is_found, warning) = finds(text, keys);
