@@ -1,7 +1,7 @@
 //! Stress tests with real threads and atomics, at sizes too large for model checking. All data that crosses threads is
 //! checksummed.
 //!
-//! `cargo xtask test` runs them normally, and `verify` runs them under ThreadSanitizer and AddressSanitizer. The
+//! `cargo xtask test` runs them normally, and `verify sanitizers` under ThreadSanitizer and AddressSanitizer. The
 //! standard library is not instrumented, so ThreadSanitizer cannot see its synchronization, except for spawning and
 //! joining threads. To avoid false positives, each thread must be joined by its parent. The parent must also keep a
 //! handle to each shared structure until then, so that the last `Arc` is never dropped in a child thread.

@@ -91,12 +91,6 @@ pub const VERIFY: &[Step] = &[
     step("chaos", "a cluster of real processes under random faults", &[], chaos),
     step("soak", "mixed traffic with pauses, floods, reloads and takeovers", &[], soak),
     step("models", "the lock-free code under loom and shuttle", &[], models),
-    step(
-        "sanitizers",
-        "the lock-free code under ThreadSanitizer and AddressSanitizer",
-        &[Purpose::Nightly],
-        sanitizers,
-    ),
     step("benches", "every benchmark, with a small load", &[], benches),
     step("browser", "the web pages in Chromium", &[], |context| system_tests(context, &BROWSER_TESTS, &[])),
     step(
@@ -115,11 +109,17 @@ pub const VERIFY: &[Step] = &[
 ];
 
 /// Steps that run only with `verify --full` or when named explicitly. `ebpf` must first build its linker, and `tidy`
-/// already detects objects that are older than their sources. `fuzz` must compile the decoders again, and every test run
-/// already feeds them mutated input. `overload` takes minutes, `restarts` needs a fast machine, and `embedding` must check
-/// every dependency again.
+/// already detects objects that are older than their sources. `sanitizers` needs a second compiler and two more builds of
+/// code that `models` checks too. `fuzz` must compile the decoders again, and every test run already feeds them mutated
+/// input. `overload` takes minutes, `restarts` needs a fast machine, and `embedding` must check every dependency again.
 pub const FULL: &[Step] = &[
     step("ebpf", "rebuilds the committed XDP programs from their sources", &[Purpose::Ebpf], ebpf_objects),
+    step(
+        "sanitizers",
+        "the lock-free code under ThreadSanitizer and AddressSanitizer",
+        &[Purpose::Nightly],
+        sanitizers,
+    ),
     step("fuzz", "the frame parser, decoders, filters and columns", &[Purpose::Nightly, Purpose::Fuzz], fuzz),
     step("slow", "tests that take half a minute or more each", &[], slow_tests),
     step("overload", "fair shedding, memory limits and shutdowns on a slow disk", &[], overload),

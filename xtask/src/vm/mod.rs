@@ -84,7 +84,7 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
 }
 
 /// Runs the `vm` step of `cargo xtask verify`: the scenarios on the latest kernel, and a startup test on the oldest
-/// kernel. With `is_full`, it adds the slow scenario, and the startup test runs on every older kernel.
+/// kernel. With `is_full`, it adds the slow scenarios, and the startup test runs on every older kernel.
 pub fn check(is_full: bool) -> Result<Outcome> {
     let host = match Host::prepare() {
         Ok(host) => host,

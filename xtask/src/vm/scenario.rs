@@ -30,7 +30,8 @@ const fn latest(name: &'static str, what: &'static str, tests: &'static [&'stati
 }
 
 /// The scenarios that `verify` runs only with `--full`, because together they take minutes.
-pub const SLOW_SCENARIOS: [&str; 4] = ["pktgen-samples", "bond", "slow-disk", "takeover"];
+pub const SLOW_SCENARIOS: [&str; 8] =
+    ["pktgen-samples", "devices", "bond", "slow-disk", "stall", "pause", "huge-pages", "takeover"];
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {

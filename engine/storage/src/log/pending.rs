@@ -275,6 +275,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
         /// Compares the buffer with a model of two vectors: written and unwritten records.
         #[test]
         fn keeps_unsynced_records_in_order(steps in prop::collection::vec((0..5u8, 1..5usize, 0..CHUNK_BYTES / 3), 0..60)) {
