@@ -6,13 +6,14 @@
 
 mod adder;
 mod extended;
-
+mod sampler;
 mod sender;
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use self::adder::Adder;
+use self::sampler::Sampler;
 pub use self::sender::SenderSample;
 use crate::aggregation::{Aggregation, Partial, Table};
 use crate::canonical::with_utf8;
@@ -475,27 +476,4 @@ fn write_or_shorten(plan: &Plan, counts: &mut Counts, text_bytes: usize, mut wri
 #[inline(always)]
 fn count_rendered(counts: &mut Counts, is_kept: bool) {
     if is_kept { counts.count(Counter::Kept) } else { counts.count_dropped(Dropped::TooLarge) }
-}
-
-/// Picks one random record from each run, which gives an exact ratio and cannot lock onto a pattern in the traffic.
-struct Sampler {
-    one_in: u64,
-    position: u64,
-    pick: u64,
-    random: fastrand::Rng,
-}
-
-impl Sampler {
-    fn new(one_in: u64) -> Self {
-        Self { one_in, position: one_in, pick: 0, random: fastrand::Rng::new() }
-    }
-
-    #[inline]
-    fn picks(&mut self) -> bool {
-        if self.position == self.one_in {
-            (self.position, self.pick) = (0, self.random.u64(1..=self.one_in));
-        }
-        self.position += 1;
-        self.position == self.pick
-    }
 }
