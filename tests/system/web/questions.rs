@@ -62,6 +62,8 @@ fn who_caused_that_spike() {
     let engine = recipe.engine().start();
     let Some(mut browser) = open("who_caused_that_spike", &engine, "") else { return };
 
+    // The first findings move the links down.
+    browser.wait_for_text("#summary", "running for");
     browser.click("#shortcuts a[href*='by=src_addr']");
     browser.wait_for_text("#status", "1,050 events");
     // About the last two minutes. The end is rounded up to the next second.
