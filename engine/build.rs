@@ -1,18 +1,23 @@
-//! Lets the engine link without the libudev development package.
-//!
-//! hwlocality-sys passes hwloc's static link flags, which include `-ludev`, although it links the shared library. On Debian,
-//! installing libudev-dev for that one symlink upgrades systemd. A linker script does the symlink's job.
+//! Sets `EVENTSTREAM_VERSION` to a string such as `0.2.0 (commit 0123456789)`. The commit is `unknown` outside a git
+//! checkout. The gateway's build script uses this file too.
 
-use std::{env, fs, io};
+use std::path::Path;
+use std::process::Command;
 
-fn main() -> io::Result<()> {
+pub fn main() {
+    let commit = rev_parse(&["--short=10", "HEAD"]).unwrap_or_else(|| "unknown".to_owned());
+    println!("cargo::rustc-env=EVENTSTREAM_VERSION={} (commit {commit})", env!("CARGO_PKG_VERSION"));
     println!("cargo::rerun-if-changed=build.rs");
-    // A cross build supplies its own libraries.
-    if let Ok(directory) = env::var("OUT_DIR")
-        && env::var("TARGET") == env::var("HOST")
-    {
-        fs::write(format!("{directory}/libudev.so"), "INPUT(-l:libudev.so.1)\n")?;
-        println!("cargo::rustc-link-search=native={directory}");
+    let branch = rev_parse(&["--symbolic-full-name", "HEAD"]).unwrap_or_default();
+    let files = ["HEAD", "logs/HEAD", &branch].map(|name| rev_parse(&["--path-format=absolute", "--git-path", name]));
+    for path in files.into_iter().flatten().filter(|path| Path::new(path).is_file()) {
+        println!("cargo::rerun-if-changed={path}");
     }
-    Ok(())
+}
+
+fn rev_parse(arguments: &[&str]) -> Option<String> {
+    // Vendored sources must not report the commit of the repository around them.
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().filter(|root| root.join(".git").exists())?;
+    let output = Command::new("git").arg("rev-parse").args(arguments).current_dir(root).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -444,7 +444,7 @@ tests:
         eval_time: 7m
         exp_samples: [{labels: '{alertname="EventStreamUnreachable", instance="bad"}', value: 1}]
 
-  # The rest of this file is generated from engine/src/health/conditions.
+  # The rest of this file is generated from engine/operations/control/src/health/conditions.
 
   - interval: 1m
     input_series:

@@ -359,7 +359,7 @@ groups:
 
   - name: eventstream-conditions
     rules:
-      # The rest of this file is generated from engine/src/health/conditions.
+      # The rest of this file is generated from engine/operations/control/src/health/conditions.
 
       - alert: EventStreamShedding
         expr: eventstream_condition{condition="shedding"} == 1

@@ -9,8 +9,8 @@
 //! | [`metrics`] | read the report and the ledger |
 //! | [`frame`] | encode and parse the wire format |
 //!
-//! Other modules are internal and hidden from these docs. The default feature `cli` builds the `eventstream` binary; turn it
-//! off if you only embed the engine.
+//! Other modules are internal and hidden from these docs. With the default feature `cli`, [`run_cli`] runs the whole
+//! `eventstream` command line with your handlers. Turn it off if you start the engine yourself.
 //!
 //! This example starts an engine with a handler for each worker, publishes an event and receives it:
 //!
@@ -42,61 +42,38 @@
 //! # }
 //! ```
 #![forbid(unsafe_code)]
-// Parts of `admin` and `server` are used only by the CLI.
-#![cfg_attr(not(feature = "cli"), allow(dead_code, unused_imports))]
 
-#[deny(missing_docs)]
-pub mod config;
-#[deny(missing_docs)]
-pub mod engine;
-#[deny(missing_docs)]
-pub mod metrics;
-#[deny(missing_docs)]
-pub mod publish;
-pub mod subscribe;
-pub mod worker;
+mod released;
 
 #[doc(inline)]
+pub use eventstream_config as config;
+#[doc(inline)]
+pub use eventstream_control::engine;
+#[doc(inline)]
 pub use eventstream_core::frame;
-
+#[doc(inline)]
+pub use eventstream_metrics as metrics;
+#[doc(inline)]
+pub use eventstream_server::publish;
+#[doc(inline)]
+pub use eventstream_subscribe as subscribe;
+#[doc(inline)]
+pub use eventstream_worker as worker;
 #[doc(hidden)]
-pub mod admin;
+pub use released::*;
+
+/// Runs the `eventstream` command line with your handlers, and returns the process's exit code.
+///
+/// The program gets every command, `/metrics`, the web page, reloads and takeovers. Only `run` calls the factory: once
+/// per worker at startup, and again if the engine resumes after a failed takeover.
+///
+/// Call this from your `main`, outside any async runtime. `run` handles signals, installs a logger and a panic hook,
+/// and switches to `process.user`. Handlers have no capabilities, and cannot run programs; see `docs/embedding.md`.
+///
+/// ```no_run
+#[doc = include_str!("../examples/orders.rs")]
+/// ```
 #[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod cli;
-#[doc(hidden)]
-pub mod dispatch;
-#[doc(hidden)]
-pub mod handover;
-#[doc(hidden)]
-pub mod ingest;
-#[doc(hidden)]
-pub mod overload;
-#[doc(hidden)]
-pub mod search;
-#[doc(hidden)]
-pub mod storage;
-#[doc(hidden)]
-pub mod topology;
-
-mod copies;
-mod decoding;
-#[cfg(test)]
-mod fuzz;
-mod health;
-mod released;
-mod replication;
-mod senders;
-mod server;
-mod sync;
-mod time;
-mod trace;
-
-#[doc(hidden)]
-pub use eventstream_core::{acks, dedup, fault, memory, queue, runtime};
-#[doc(hidden)]
-pub use eventstream_nic as nic;
-#[doc(hidden)]
-pub use eventstream_text as text;
-#[doc(hidden)]
-pub use released::control;
+pub fn run_cli(handlers: impl worker::Handlers + 'static) -> std::process::ExitCode {
+    eventstream_cli::main(env!("EVENTSTREAM_VERSION"), worker::SharedHandlers::new(handlers))
+}

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 
 use crate::config::{Config, NamedFile, ServeConfig, TlsFiles};
-use crate::target;
+use crate::targets;
 
 pub struct Findings {
     /// Problems that `--strict` turns into errors.
@@ -18,15 +18,15 @@ impl Findings {
         findings.check_address(config.engine.address());
         let (token_file, tls) = config.engine.credentials();
         if findings.has_files("engine", token_file.map(|path| ("token_file", path))) {
-            findings.check("engine.token_file", token_file.map(target::read_secret).transpose());
+            findings.check("engine.token_file", token_file.map(targets::read_secret).transpose());
         }
         findings.check_tls("engine", tls);
         for bridge in &config.bridges {
             let place = format!("bridge {}: target", bridge.name);
             let has_secrets = findings.has_files(&place, bridge.target.files());
             let has_certificates = findings.check_tls(&place, bridge.target.tls().as_ref());
-            findings.check(&place, target::check(&bridge.target, has_secrets && has_certificates));
-            findings.warnings.extend(target::warning(&bridge.target).map(|warning| format!("{place}: {warning}")));
+            findings.check(&place, targets::check(&bridge.target, has_secrets && has_certificates));
+            findings.warnings.extend(targets::warning(&bridge.target).map(|warning| format!("{place}: {warning}")));
             findings
                 .warnings
                 .extend(bridge.check_group().err().map(|error| format!("bridge {}: {error}", bridge.name)));

@@ -15,7 +15,7 @@
 //! template  templates that derive target names from topics and fields
 //! config    the configuration file
 //! item      a delivered event with its unique key
-//! target    the destinations: PostgreSQL, ClickHouse, Parquet, Kafka, NATS, syslog, HTTP and text files
+//! targets   the destinations: PostgreSQL, ClickHouse, Parquet, Kafka, NATS, syslog, HTTP and text files
 //! shape     derives names, times and new payloads from the fields of events
 //! lane      the queue between the reader thread and a writer thread
 //! policy    failure handling
@@ -28,8 +28,8 @@
 //! **Invariant**: a bridge acks an event only after the target has confirmed it, and rejects an event only after the
 //! target has refused that particular event. All other events wait, and are redelivered if the gateway exits.
 #![forbid(unsafe_code)]
-// The configuration of a target that is not compiled in is still parsed, so that it can be refused with a clear error.
-#![cfg_attr(not(all(feature = "kafka", feature = "parquet")), allow(dead_code, unused_imports))]
+// The configuration of a part that is not compiled in is still parsed, so that it can be refused with a clear error.
+#![cfg_attr(not(feature = "default"), allow(dead_code, unused_imports))]
 
 mod bridge;
 mod check;
@@ -41,10 +41,11 @@ mod lane;
 mod policy;
 mod positions;
 mod schema;
+#[cfg(feature = "serve")]
 mod serve;
 mod shape;
 mod status;
-mod target;
+mod targets;
 mod template;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -69,7 +70,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Connects an EventStreamCore engine to other systems, and to clients that do not speak its protocol.
 #[derive(Parser)]
-#[command(name = "eventstream-gateway", version = eventstream_version::version!())]
+#[command(name = "eventstream-gateway", version = env!("EVENTSTREAM_VERSION"))]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -147,7 +148,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Bridge { config, check } => bridge(&config, check),
+        #[cfg(feature = "serve")]
         Command::Serve { config, check } => serve(&config, check),
+        #[cfg(not(feature = "serve"))]
+        Command::Serve { .. } => Err((INVALID, config::missing_feature("serve"))),
         Command::Schema { records, database, table } => {
             let definition = records.definition(database, table.as_deref().unwrap_or(records.default_table()));
             let written = std::io::stdout().write_all(definition.as_bytes());
@@ -194,6 +198,7 @@ fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
 }
 
 /// Runs the `serve` command. On failure, returns the exit code and an error message.
+#[cfg(feature = "serve")]
 fn serve(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     let config = ServeConfig::load(path).map_err(|error| (INVALID, error))?;
     if check.check_config {

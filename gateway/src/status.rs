@@ -11,7 +11,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use eventstream_client::{Error, Handle, LogIds};
 use eventstream_text::prometheus::Family;
-use eventstream_throttle::Throttle;
+use eventstream_text::throttle::Throttle;
 use tokio::net::TcpListener;
 
 use crate::item::Item;

@@ -30,7 +30,7 @@ pub fn add_copyright(tree: &Tree, product: &str) -> Result<()> {
     let mut text = read("LICENSE")?;
     if product == "eventstream" {
         text += "\nThe web page includes uPlot, under this license:\n\n";
-        text += &read("engine/src/admin/page/uplot/LICENSE")?;
+        text += &read("engine/operations/admin/src/page/uplot/LICENSE")?;
     }
     tree.file(&format!("usr/share/doc/{product}/copyright"), text.as_bytes()).map(drop)
 }

@@ -40,7 +40,7 @@ binaries! {
     publish => "publish",
 }
 
-/// Returns the path of an example of the Rust client.
+/// Returns the path of an example of the engine or the Rust client.
 pub fn example(name: &str) -> PathBuf {
     build("--example", name).join("examples").join(name)
 }

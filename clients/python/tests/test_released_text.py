@@ -9,7 +9,7 @@ from eventstream.subscribing import Request, Subscribing
 
 from . import fake
 
-RECORDED = Path(__file__).resolve().parents[3] / "engine/protocol/recorded.txt"
+RECORDED = Path(__file__).resolve().parents[3] / "engine/common/protocol/recorded.txt"
 
 
 class ReleasedText(unittest.TestCase):

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::thread;
 use std::time::Duration;
 
-use eventstream_tls::ClientFiles;
+use eventstream_net::tls::ClientFiles;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_client::{Delivery, Endpoint, Event, Handle, LogIds, Position, Start, Subscriber, Subscription};
 use eventstream_protocol::FOLLOWED_STREAM_SHIFT;
-use eventstream_throttle::Throttle;
+use eventstream_text::throttle::Throttle;
 use foldhash::HashSet;
 
 use super::cursor::Cursor;

@@ -21,7 +21,7 @@ use super::reader::{Exit, Reader};
 use super::{Stop, spawn};
 use crate::lane::BridgeLane;
 use crate::status::{BridgeStatus, Status};
-use crate::{config, target};
+use crate::{config, targets};
 
 /// Returns a reader's durable or group subscription.
 pub fn subscription(config: &config::Bridge, status: &Status) -> Subscription {
@@ -65,7 +65,7 @@ impl Launcher {
     }
 
     fn start_reader(self: &Arc<Self>, node: Option<&str>) -> Result<(), String> {
-        let targets = (0..self.config.lanes()).map(|_| target::open(&self.config)).collect::<Result<Vec<_>, _>>()?;
+        let targets = (0..self.config.lanes()).map(|_| targets::open(&self.config)).collect::<Result<Vec<_>, _>>()?;
         let lanes = targets.iter().map(|_| Arc::new(BridgeLane::new(self.config.batch()))).collect();
         let (launcher, status) = (self.clone(), self.status.add_reader(node.map(str::to_owned), lanes));
         let run = move || {

@@ -19,7 +19,7 @@ use crate::item::Item;
 use crate::policy::Outcomes;
 use crate::positions::{LogPosition, PositionSet, position};
 use crate::status::Status;
-use crate::target::Receipt;
+use crate::targets::Receipt;
 
 /// Maximum number of ack deadlines that are extended at once, so that the requests fit in the socket buffer.
 const EXTEND_BATCH_MAX: usize = 512;

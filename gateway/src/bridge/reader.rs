@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use eventstream_client::{Delivery, Endpoint, Error, Event, LogIds, Subscriber};
 use eventstream_protocol::{DEFAULT_STREAM, released_text};
-use eventstream_throttle::Throttle;
+use eventstream_text::throttle::Throttle;
 
 use super::ahead::{Limits, ReadAhead};
 use super::nodes::{is_followed_replica, subscription};
@@ -22,7 +22,7 @@ use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE, Stop, spawn};
 use crate::config;
 use crate::policy::{Evidence, Policy};
 use crate::status::{BridgeStatus, Status};
-use crate::target::Target;
+use crate::targets::Target;
 
 /// How often an idle reader checks for shutdown.
 const IDLE_POLL_TIMEOUT: Duration = Duration::from_millis(100);

@@ -17,6 +17,7 @@ pub enum SslMode {
 /// libpq's.
 #[derive(Clone, Debug, Default)]
 pub struct DatabaseUrl {
+    #[cfg(feature = "postgres")]
     pub options: tokio_postgres::Config,
     pub ssl_mode: Option<SslMode>,
     /// The value of the `sslrootcert` parameter.
@@ -27,6 +28,13 @@ impl TryFrom<String> for DatabaseUrl {
     /// Errors do not quote the text, which may contain a password.
     type Error = &'static str;
 
+    /// Accepts any text, so that the check can report the missing feature.
+    #[cfg(not(feature = "postgres"))]
+    fn try_from(_: String) -> Result<Self, Self::Error> {
+        Ok(Self::default())
+    }
+
+    #[cfg(feature = "postgres")]
     fn try_from(text: String) -> Result<Self, Self::Error> {
         let (address, parameters, separator) = if text.starts_with("postgres://") || text.starts_with("postgresql://") {
             // The password may contain a question mark.
@@ -68,7 +76,7 @@ impl TryFrom<String> for DatabaseUrl {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "postgres"))]
 mod tests {
     use super::*;
 

@@ -82,8 +82,11 @@ mod tests {
         while let Some(path) = entries.pop() {
             if path.is_dir() {
                 entries.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
-            } else if std::fs::read_to_string(&path).is_ok_and(|text| text.contains("tracing::")) {
+            } else if let Some(text) = std::fs::read_to_string(&path).ok().filter(|text| text.contains("tracing::")) {
                 let module = path.strip_prefix(&sources).unwrap().iter().next().unwrap().to_str().unwrap();
+                // The files in `targets` log under their released name.
+                let is_pinned = text.matches("target: LOG_TARGET").count() == text.matches("tracing::").count();
+                let module = if module == "targets" && is_pinned { "target" } else { module };
                 found.insert(module.trim_end_matches(".rs").to_owned());
             }
         }

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use eventstream_client::{Endpoint, Start, Subscription};
-use eventstream_decode::PayloadFilter;
+use eventstream_record::PayloadFilter;
 use eventstream_settings::{
     Boolean, Computed, Dialect, Limit, Reference, Settings, list, nullable, optional, parse_lenient, range, section,
     settings, words,
@@ -41,6 +41,8 @@ pub use self::shape::{Added, Shape};
 pub use self::stores::{BodyCompression, ClickHouseTarget, Encryption, ParquetTarget, S3};
 pub use self::syslog::{Fingerprint, Framing, SYSLOG_FIELDS, SyslogTarget, Transport};
 use self::target::OneTarget;
+#[cfg(not(feature = "serve"))]
+pub use self::target::missing_feature;
 pub use self::target::{Compression, Format, HttpTarget, KafkaTarget, NatsTarget, PostgresTarget, RecordKey, Target};
 pub use self::text_files::{FileRule, FileTarget, LineFormat};
 pub use self::tls::TlsFiles;

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use eventstream_client::{Endpoint, Error};
+use eventstream_net::tls::{FileError, Identity};
 use eventstream_settings::{Computed, list, nullable, range, section, settings};
-use eventstream_tls::{FileError, Identity};
-use tokio_rustls::rustls::ClientConfig;
+use rustls::ClientConfig;
 
 use super::kinds::{ADDRESS, PATH, STRING};
 use super::tls::TlsFiles;
@@ -153,8 +153,8 @@ impl ServeConfig {
             if is_readable("listen.tls.key_file", key_file) && has_certificate {
                 files.load()?;
             } else if has_certificate {
-                let checked = eventstream_tls::certificates(certificate_file)
-                    .and_then(|chain| eventstream_tls::check_time(&chain[0]));
+                let checked = eventstream_net::tls::certificates(certificate_file)
+                    .and_then(|chain| eventstream_net::tls::check_time(&chain[0]));
                 checked.map_err(|why| format!("listen.tls.cert_file: {}: {why}", certificate_file.display()))?;
             }
         }

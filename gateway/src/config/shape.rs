@@ -80,7 +80,7 @@ pub(super) fn in_order<T: Clone>(kind: impl Kind<T>) -> impl Kind<Vec<(String, T
 
 fn time_zone(text: &str) -> Result<TimeZone, String> {
     let offset = || {
-        let time_ns = eventstream_decode::parse_time(format!("1970-01-01T00:00:00{text}").as_bytes())?;
+        let time_ns = eventstream_record::parse_time(format!("1970-01-01T00:00:00{text}").as_bytes())?;
         Offset::from_seconds((-time_ns / 1_000_000_000) as i32).ok().map(TimeZone::fixed)
     };
     match text {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+#[cfg(feature = "nats")]
 use async_nats::ServerAddr;
 use eventstream_settings::{
     Boolean, Computed, Dialect, Item, Kind, Shape, Written, lenient, map, nullable, optional, range, section, settings,
@@ -133,9 +134,12 @@ impl Target {
             Some(tls) => tls.check().map_err(|error| format!("target.{target}.{error}")),
             None => Ok(()),
         };
+        let left_out = |name| Err(format!("target.{name}: {}", missing_feature(name)));
         match self {
-            Self::Kafka(_) if cfg!(not(feature = "kafka")) => Err(missing_feature("kafka")),
-            Self::Parquet(_) if cfg!(not(feature = "parquet")) => Err(missing_feature("parquet")),
+            Self::Kafka(_) if cfg!(not(feature = "kafka")) => left_out("kafka"),
+            Self::Nats(_) if cfg!(not(feature = "nats")) => left_out("nats"),
+            Self::Parquet(_) if cfg!(not(feature = "parquet")) => left_out("parquet"),
+            Self::Postgres(_) if cfg!(not(feature = "postgres")) => left_out("postgres"),
             Self::Clickhouse(clickhouse) => clickhouse.check().map_err(|error| format!("target.clickhouse.{error}")),
             Self::Parquet(parquet) => parquet.check().map_err(|error| format!("target.parquet.{error}")),
             Self::Syslog(syslog) => syslog.check().map_err(|error| format!("target.syslog.{error}")),
@@ -178,10 +182,8 @@ impl Target {
     }
 }
 
-fn missing_feature(name: &str) -> String {
-    format!(
-        "target.{name}: this gateway was built without the Cargo feature `{name}`; build it with `--features {name}`"
-    )
+pub fn missing_feature(name: &str) -> String {
+    format!("this gateway was built without the Cargo feature `{name}`; build it with `--features {name}`")
 }
 
 /// Parses an HTTP or HTTPS URL. Errors do not quote the URL, which may contain a password.
@@ -433,6 +435,10 @@ settings! {
         pub has_envelope: bool = true => Computed;
     }
 }
+
+/// The address stays text in a build that refuses the target.
+#[cfg(not(feature = "nats"))]
+type ServerAddr = String;
 
 fn servers(text: &str) -> Result<Vec<ServerAddr>, String> {
     // The error omits the address, which may contain a password.

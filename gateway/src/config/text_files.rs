@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use eventstream_decode::PayloadFilter;
+use eventstream_record::PayloadFilter;
 use eventstream_settings::{
     Boolean, Dialect, Item, Kind, Settings as _, Shape, Text, Written, list, optional, section, settings, text_with,
     words,

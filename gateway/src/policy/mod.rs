@@ -25,7 +25,7 @@ use foldhash::HashSet;
 pub use self::evidence::Evidence;
 use crate::item::Item;
 use crate::lane::Batch;
-use crate::target::{Failure, Fault, Receipt, Response, Target};
+use crate::targets::{Failure, Fault, Receipt, Response, Target};
 
 /// Initial and maximum retry delay. The delay doubles after each retry.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];

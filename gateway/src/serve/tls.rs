@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-use eventstream_tls::EXPIRES_SOON;
+use eventstream_net::tls::EXPIRES_SOON;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::Certificate;

@@ -1,6 +1,6 @@
 //! Reads times from fields, and formats them in a time zone.
 
-use eventstream_decode::{Field, parse_time};
+use eventstream_record::{Field, parse_time};
 use foldhash::HashMap;
 use jiff::Timestamp;
 use jiff::civil::DateTime;

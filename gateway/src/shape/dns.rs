@@ -9,8 +9,8 @@
 
 use std::time::{Duration, Instant};
 
-use eventstream_dns::{Queries, Response, Zone, zones};
-use eventstream_throttle::Throttle;
+use eventstream_net::dns::{Queries, Response, Zone, zones};
+use eventstream_text::throttle::Throttle;
 use foldhash::{HashMap, HashSet};
 
 /// Number of addresses at which the cache is cleared.

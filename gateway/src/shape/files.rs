@@ -3,7 +3,7 @@
 //! **Invariant**: whatever the sender puts into an event, each value stays within its level of the path, and the event
 //! becomes exactly one line.
 
-use eventstream_decode::PayloadFilter;
+use eventstream_record::PayloadFilter;
 
 use super::clock::{Clock, read_time};
 use super::object::Object;
@@ -14,8 +14,8 @@ use super::syslog::{Header, MONTHS, Stamp, trim_end};
 use super::value::{Expansion, Piece, replace_text};
 use crate::config::{FileRule, FileTarget, LineFormat, Shape};
 use crate::item::{Shaped, without_trailing_nuls};
-use crate::target::text::{escape_controls, quote_csv};
-use crate::target::{write_after_timestamp, write_rfc5424};
+use crate::targets::text::{escape_controls, quote_csv};
+use crate::targets::{write_after_timestamp, write_rfc5424};
 use crate::template::{Source, TimeFormat, truncate};
 
 /// `NAME_MAX` of Linux.

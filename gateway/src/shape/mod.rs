@@ -31,7 +31,7 @@ mod value;
 use std::sync::Arc;
 
 use eventstream_client::Event;
-use eventstream_throttle::Throttle;
+use eventstream_text::throttle::Throttle;
 
 use self::files::Rules;
 use self::object::Object;
@@ -40,7 +40,7 @@ use self::routes::{Pass, Routes, write_name};
 use self::value::{Appended, Expansion, Value};
 use crate::config::{self, Format, RecordKey, Target};
 use crate::item::Shaped;
-use crate::target::text::text;
+use crate::targets::text::text;
 use crate::template::FIELD_SEPARATOR;
 
 /// The fields by which the Graphite target recognizes the parts of a summary's window. They never become points.

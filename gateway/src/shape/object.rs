@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use eventstream_decode::Field;
+use eventstream_record::Field;
 use serde_json::value::RawValue;
 
 use super::record::{Catalog, MESSAGE, Record, Slot};

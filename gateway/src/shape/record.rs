@@ -4,14 +4,14 @@ use std::cell::{OnceCell, RefCell};
 use std::net::IpAddr;
 
 use eventstream_client::Event;
-use eventstream_decode::{Field, FieldReader, Fields};
+use eventstream_record::{Field, FieldReader, Fields};
 use jiff::tz::TimeZone;
 
 use super::dns::Resolver;
 use super::syslog::{Header, trim_end};
 use crate::config::SYSLOG_FIELDS;
 use crate::item::without_trailing_nuls;
-use crate::target::is_syslog_record;
+use crate::targets::is_syslog_record;
 use crate::template::{Source, SyslogPart};
 
 /// The field in which a payload that is not a JSON object appears. It is also in `raw`.

@@ -1,10 +1,10 @@
 //! Expands placeholders and templates into a buffer. The caller then escapes what was appended.
 
-use eventstream_decode::Field;
+use eventstream_record::Field;
 
 use super::clock::{Clock, read_time};
 use super::record::{Catalog, Record, Slot};
-use crate::target::text::{text, write_time};
+use crate::targets::text::{text, write_time};
 use crate::template::{Case, Conversion, Part, Placeholder, Source, Template};
 
 const SEVERITIES: [&str; 8] = ["emerg", "alert", "crit", "err", "warning", "notice", "info", "debug"];

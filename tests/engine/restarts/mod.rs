@@ -3,6 +3,7 @@
 mod changes;
 mod connections;
 mod failures;
+mod handlers;
 mod service;
 mod state;
 

@@ -5,7 +5,7 @@
 
 use libfuzzer_sys::fuzz_target;
 
-#[path = "../../../engine/decode/tests/decode/columns/compare.rs"]
+#[path = "../../../engine/collector/decode/tests/decode/columns/compare.rs"]
 mod compare;
 
 fuzz_target!(|data: &[u8]| {
@@ -15,6 +15,6 @@ fuzz_target!(|data: &[u8]| {
     compare::assert_same_results(&payloads, filter, None);
     compare::assert_same_results(&payloads, None, Some(&compare::summary("a b/24", "bytes", "b")));
 
-    let (mut reader, rows) = (eventstream_decode::columns::ColumnReader::default(), Vec::from_iter(0..4));
+    let (mut reader, rows) = (eventstream_record::columns::ColumnReader::default(), Vec::from_iter(0..4));
     _ = reader.open(data, rows.len()).and_then(|()| reader.print(&rows));
 });

@@ -5,7 +5,10 @@
 
 use std::time::Duration;
 
-use eventstream_decode::{Decoder, Exporters, ExtractFormat, ExtractSpec, ExtractType, FlowLimits, Plan, Processor, Spec, Step, SummarySpec, Window, events};
+use eventstream_decode::{
+    Decoder, Exporters, ExtractFormat, ExtractSpec, ExtractType, FlowLimits, Plan, Processor, Spec, Step, events,
+};
+use eventstream_record::{SummarySpec, Window};
 use libfuzzer_sys::fuzz_target;
 
 const NOW_NS: i64 = 1_773_480_413_000_000_000;

@@ -3,7 +3,8 @@
 //! The first line is the filter. The rest is a payload.
 #![no_main]
 
-use eventstream_decode::{Decoder, PayloadFilter, Plan, Spec};
+use eventstream_decode::{Decoder, Plan, Spec};
+use eventstream_record::PayloadFilter;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {

@@ -5,10 +5,12 @@
 //! new inputs in `corpus`.
 #![no_main]
 
-use eventstream_core::frame::{FrameView, LENGTH_BYTES, Limits, Malformed, ParsedFrame, Parser, Priority, StreamStep, Transport};
+use eventstream_core::frame::{
+    FrameView, LENGTH_BYTES, Limits, Malformed, ParsedFrame, Parser, Priority, StreamStep, Transport,
+};
 use libfuzzer_sys::fuzz_target;
 
-#[path = "../../../engine/core/src/frame/tests/reference.rs"]
+#[path = "../../../engine/pipeline/core/src/frame/tests/reference.rs"]
 mod reference;
 
 use reference::{Frame, Refusal, Rules, Step};

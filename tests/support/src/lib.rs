@@ -8,6 +8,7 @@ pub mod browser;
 pub mod cpus;
 pub mod debian;
 mod error;
+pub mod fuzz;
 #[cfg(feature = "http")]
 pub mod http;
 pub mod load;

@@ -11,7 +11,7 @@ use crate::setup::Installer;
 
 const DENO: &str = "deno==2.9.8";
 /// The directory of the modules, and of the settings in `deno.json`.
-const PAGE: &str = "engine/src/admin/page";
+const PAGE: &str = "engine/operations/admin/src/page";
 
 pub fn check(installer: Installer) -> Result<Outcome> {
     let deno = match package(DENO, installer) {

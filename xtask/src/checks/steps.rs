@@ -91,6 +91,12 @@ pub const VERIFY: &[Step] = &[
     step("chaos", "a cluster of real processes under random faults", &[], chaos),
     step("soak", "mixed traffic with pauses, floods, reloads and takeovers", &[], soak),
     step("models", "the lock-free code under loom and shuttle", &[], models),
+    step(
+        "sanitizers",
+        "the lock-free code under ThreadSanitizer and AddressSanitizer",
+        &[Purpose::Nightly],
+        sanitizers,
+    ),
     step("benches", "every benchmark, with a small load", &[], benches),
     step("browser", "the web pages in Chromium", &[], |context| system_tests(context, &BROWSER_TESTS, &[])),
     step(
@@ -109,22 +115,16 @@ pub const VERIFY: &[Step] = &[
 ];
 
 /// Steps that run only with `verify --full` or when named explicitly. `ebpf` must first build its linker, and `tidy`
-/// already detects objects that are older than their sources. `sanitizers` needs a second compiler and two more builds of
-/// code that `models` checks too. `fuzz` must compile the decoders again, and every test run already feeds them mutated
-/// input. `overload` takes minutes, `restarts` needs a fast machine, and `embedding` must check every dependency again.
+/// already detects objects that are older than their sources. `fuzz` must compile the decoders again, and every test
+/// run already feeds them mutated input. `overload` takes minutes, `restarts` needs a fast machine, and `embedding` must
+/// check every dependency again.
 pub const FULL: &[Step] = &[
     step("ebpf", "rebuilds the committed XDP programs from their sources", &[Purpose::Ebpf], ebpf_objects),
-    step(
-        "sanitizers",
-        "the lock-free code under ThreadSanitizer and AddressSanitizer",
-        &[Purpose::Nightly],
-        sanitizers,
-    ),
     step("fuzz", "the frame parser, decoders, filters and columns", &[Purpose::Nightly, Purpose::Fuzz], fuzz),
     step("slow", "tests that take half a minute or more each", &[], slow_tests),
     step("overload", "fair shedding, memory limits and shutdowns on a slow disk", &[], overload),
     step("restarts", "twenty takeovers at 100,000 datagrams per second", &[], restarts),
-    step("embedding", "the library without the `cli` feature", &[], embedding),
+    step("embedding", "the library and the gateway without their optional features", &[], embedding),
 ];
 
 fn checked(command: &mut Command) -> Result<Outcome> {
@@ -149,7 +149,7 @@ fn selection<'a>(context: &'a Context, targets: &'a [&'a str]) -> Selection<'a> 
 }
 
 fn unit_tests(context: &Context) -> Result<Outcome> {
-    let binaries = ["eventstream", "eventstream-gateway", "xtask"].map(|name| ["--bin", name]);
+    let binaries = ["eventstream-gateway", "xtask"].map(|name| ["--bin", name]);
     let targets = [&["--lib", "--test", "pipeline", "--test", "shared"], binaries.as_flattened()].concat();
     Selection { filters: context.filter.as_deref().as_slice(), ..selection(context, &targets) }.run()
 }
@@ -177,7 +177,7 @@ fn doctests(context: &Context) -> Result<Outcome> {
 
 fn restarts(context: &Context) -> Result<Outcome> {
     const TARGETS: &[&str] = &["--test", "engine"];
-    build(context, TARGETS)?;
+    build(context, &[TARGETS, &["--examples"]].concat())?;
     let environment = &[("EVENTSTREAM_TEST_FULL", "1")];
     Selection { filters: &["restarts::"], environment, ..selection(context, TARGETS) }.run()
 }
@@ -202,7 +202,14 @@ fn load_tests(context: &Context, filters: &[&str], environment: &[(&str, &str)])
 }
 
 fn embedding(_: &Context) -> Result<Outcome> {
-    checked(cargo().args(["check", "--package", "eventstream", "--no-default-features"]))
+    checked(cargo().args([
+        "check",
+        "--package",
+        "eventstream",
+        "--package",
+        "eventstream-gateway",
+        "--no-default-features",
+    ]))
 }
 
 /// Runs the cluster simulator. On failure, the test prints the seed and how to replay it.

@@ -63,10 +63,10 @@ const RELEASED: &[&str] = &[
 
 /// Released names that are too common to allow everywhere. Each is paired with the Rust files that may use it.
 const CONFINED: &[(&str, &[&str])] = &[
-    ("damaged", &["engine/src/subscribe/durable/store.rs", "engine/storage/src/backup/"]),
-    ("folder", &["engine/src/engine/build/logging.rs"]),
-    ("rights", &["engine/src/bin/eventstream/doctor/", "tests/engine/doctor.rs"]),
-    ("troubles", &["engine/src/server/tls/refusals.rs"]),
+    ("damaged", &["engine/store/subscribe/src/durable/store.rs", "engine/store/storage/src/backup/"]),
+    ("folder", &["engine/operations/control/src/engine/wiring/logging.rs"]),
+    ("rights", &["engine/operations/cli/src/doctor/", "tests/engine/doctor.rs"]),
+    ("troubles", &["engine/pipeline/server/src/tls/refusals.rs"]),
 ];
 
 /// Reports every rejected word in the file `name`.

@@ -9,7 +9,7 @@ const RELEASED: &str = include_str!("exhaustive_types.txt");
 /// Reports each new public enum, and each new public struct without a private field, that is exhaustive.
 pub fn check(name: &str, text: &str) -> Vec<String> {
     let mut crates = RELEASED.split("\n\n").filter_map(|list| list.split_once('\n'));
-    let found = crates.find(|(directory, _)| name.starts_with(directory) && !name.contains("/bin/"));
+    let found = crates.find(|(directory, _)| name.starts_with(directory));
     let Some((_, released)) = found else { return Vec::new() };
     let code = code(text);
     let lines: Vec<&str> = code.lines().map(str::trim).collect();

@@ -9,6 +9,10 @@ use serde_json::Value;
 
 use super::source::code;
 
+/// Crates that each hold a single component, whose files may use each other.
+const COMPONENTS: [&str; 9] =
+    ["admin", "config", "dispatch", "ingest", "metrics", "replication", "server", "subscribe", "worker"];
+
 /// Maps each node to its dependencies, each with the source location of its first use.
 type Graph = BTreeMap<String, BTreeMap<String, String>>;
 
@@ -24,6 +28,9 @@ pub fn check(metadata: &Value, root: &Path, files: &[PathBuf]) -> Vec<String> {
         // Cargo itself allows cycles through dev-dependencies.
         let used = items(package, "dependencies").map(|used| (text(used, "name"), text(package, "manifest_path")));
         crates.insert(text(package, "name"), used.collect());
+        if COMPONENTS.contains(&text(package, "name").trim_start_matches("eventstream-")) {
+            continue;
+        }
         for target in
             items(package, "targets").filter(|target| target["kind"][0] == "lib" || target["kind"][0] == "bin")
         {

@@ -3,15 +3,15 @@
 /// Paths in which unsafe code is allowed: the kernel interface, memory management, the lock-free structures, the clock
 /// and prefetching. Tests, benchmarks and the XDP program are exempt because they are not part of the engine.
 const UNSAFE_ALLOWED: &[&str] = &[
-    "engine/nic/",
-    "engine/core/src/clock.rs",
-    "engine/core/src/dedup/table/",
-    "engine/core/src/frame/append.rs",
-    "engine/core/src/memory/",
-    "engine/core/src/queue/",
-    "engine/core/examples/",
-    "engine/core/tests/",
-    "engine/decode/src/prefetch.rs",
+    "engine/pipeline/nic/",
+    "engine/pipeline/core/src/clock.rs",
+    "engine/pipeline/core/src/dedup/table/",
+    "engine/pipeline/core/src/frame/append.rs",
+    "engine/pipeline/core/src/memory/",
+    "engine/pipeline/core/src/queue/",
+    "engine/pipeline/core/examples/",
+    "engine/pipeline/core/tests/",
+    "engine/common/record/src/prefetch.rs",
     "tests/",
     "benches/",
     "ebpf/program/",
@@ -191,18 +191,18 @@ mod tests {
         let text = "// unsafe here\nlet a = \"unsafe\"; /* unsafe */\n#![deny(unsafe_op_in_unsafe_fn)]\n\
                     let b = r#\"unsafe \" \"#; let c = '\"'; let d = '\\''; fn f<'a>() {}\nunsafe { g() }\n";
         assert_eq!(
-            unsafe_code("engine/src/worker/mod.rs", text),
-            ["engine/src/worker/mod.rs:5: unsafe code outside the modules that allow it"]
+            unsafe_code("engine/pipeline/worker/src/lib.rs", text),
+            ["engine/pipeline/worker/src/lib.rs:5: unsafe code outside the modules that allow it"]
         );
         for name in [
-            "engine/core/src/queue/mpsc.rs",
-            "engine/core/src/clock.rs",
+            "engine/pipeline/core/src/queue/mpsc.rs",
+            "engine/pipeline/core/src/clock.rs",
             "tests/src/lib.rs",
             "ebpf/program/src/main.rs",
         ] {
             assert!(unsafe_code(name, text).is_empty(), "{name}");
         }
-        assert_eq!(unsafe_code("engine/core/src/runtime/idle.rs", text).len(), 1);
+        assert_eq!(unsafe_code("engine/pipeline/core/src/runtime/idle.rs", text).len(), 1);
     }
 
     #[test]

@@ -1,0 +1,211 @@
+//! An ingest agent's decoders, which turn messages into frames.
+//!
+//! - **Thread**: the ingest agent's.
+//! - **Overload**: a frame that does not fit in the caller's buffer waits here, and decoding pauses.
+//! - **Invariant**: only a decoder's first message, its retirement and the rare outbox entries allocate or lock.
+
+use std::sync::Arc;
+
+use eventstream_core::memory::{Peer, off_data_path};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_decode::{Aggregation, Counter, Dropped, FRAME_HEADER_BYTES, Processor, Step};
+
+use super::exchange::Exchange;
+use super::timing::catch_up_ns;
+use super::{Content, DecodingHub, InputDecoder, lock, unix_now_ns};
+use crate::senders::Loss;
+
+/// The decoders that an agent has used.
+#[derive(Default)]
+pub struct AgentDecoders(Vec<AgentDecoder>);
+
+/// One agent's state for one decoder.
+pub struct AgentDecoder {
+    pub input: Arc<InputDecoder>,
+    pub hub: Arc<DecodingHub>,
+    pub processor: Processor,
+    exchange: Arc<Exchange>,
+    has_spread: bool,
+    peer: Peer,
+    /// Unix time at which the current message arrived.
+    arrival_ns: i64,
+    /// Whether a message has been started and not finished.
+    is_busy: bool,
+    /// Whether a message has been started since the last housekeeping.
+    was_used: bool,
+}
+
+impl AgentDecoders {
+    pub const fn new() -> Self {
+        Self(Vec::new())
+    }
+
+    /// Returns the agent's state for `input`, or `None` if the engine no longer exists.
+    #[inline]
+    pub fn get(&mut self, input: &Arc<InputDecoder>) -> Option<&mut AgentDecoder> {
+        let known = self.0.iter().position(|decoder| Arc::ptr_eq(&decoder.input, input));
+        let index = known.or_else(|| off_data_path(|| self.add(input)))?;
+        self.0.get_mut(index)
+    }
+
+    #[cold]
+    fn add(&mut self, input: &Arc<InputDecoder>) -> Option<usize> {
+        let (hub, exchange) = (input.hub.upgrade()?, Arc::new(Exchange::new()));
+        lock(&hub.new_exchanges).push((input.clone(), exchange.clone()));
+        hub.wake_thread();
+        let mut processor = Processor::new(&input.plan, &input.state.exporters).with_priority(input.priority as u8);
+        let now_ns = exchange.created_ns;
+        if let Some(since_ns) = hub.queued_since_ns(input, now_ns) {
+            processor.set_stall(since_ns..now_ns + catch_up_ns(now_ns.abs_diff(since_ns)) as i64);
+        }
+        let (input, has_spread) = (input.clone(), input.plan.aggregations().iter().any(Aggregation::has_spread));
+        self.0.push(AgentDecoder {
+            input,
+            hub,
+            processor,
+            exchange,
+            has_spread,
+            peer: Peer::NONE,
+            arrival_ns: 0,
+            is_busy: false,
+            was_used: true,
+        });
+        Some(self.0.len() - 1)
+    }
+
+    /// Records whether the agent reads its messages as they arrive. Call this before [`Self::housekeeping`].
+    pub fn note_progress(&self, now: Nanos, is_blocked: bool) {
+        for AgentDecoder { input, hub, processor, exchange, .. } in &self.0 {
+            // Flows that have waited for their template count in a later window than that of their arrival.
+            if processor.counts().get(Counter::Released) > 0 {
+                input.note_missed(hub.unix_ns(now));
+            }
+            if !is_blocked || processor.counts().get(Counter::Datagrams) > 0 {
+                exchange.stalls.note_reading(now);
+            }
+        }
+    }
+
+    /// Publishes the counts, swaps the requested tables, and releases the retired decoders that are no longer in use.
+    pub fn housekeeping(&mut self) {
+        for index in (0..self.0.len()).rev() {
+            let decoder = &mut self.0[index];
+            let is_retired = decoder.input.is_retired(&decoder.hub);
+            let is_handed_over = is_retired && decoder.hub.is_handing_over();
+            let has_delayed_flows = !is_handed_over && decoder.input.state.exporters.has_overdue(i64::MAX);
+            if has_delayed_flows && !decoder.is_busy {
+                off_data_path(|| decoder.release_overdue(if is_retired { i64::MAX } else { unix_now_ns() }));
+            }
+            let is_in_use = std::mem::take(&mut decoder.was_used) || decoder.is_busy || has_delayed_flows;
+            // A message that finished after the last housekeeping may have started before it.
+            decoder.was_used = decoder.is_busy;
+            decoder.exchange.respond(&mut decoder.processor);
+            if is_in_use {
+                decoder.input.state.counts.add(&decoder.processor.take_counts());
+            } else if is_retired {
+                off_data_path(|| {
+                    let AgentDecoder { hub, processor, exchange, .. } = self.0.swap_remove(index);
+                    exchange.close(processor);
+                    hub.wake_thread();
+                });
+            }
+        }
+    }
+}
+
+impl AgentDecoder {
+    /// Starts a message. The previous one must have reached [`Step::Done`].
+    #[inline]
+    pub fn start(&mut self, peer: Peer, unix_ns: i64) {
+        (self.peer, self.arrival_ns, self.is_busy, self.was_used) = (peer, unix_ns, true, true);
+        self.processor.start_from(peer.address, peer.port, unix_ns);
+    }
+
+    /// Like [`start`](Self::start), for a datagram that was read at `now` on the engine's clock.
+    #[inline]
+    pub fn start_datagram(&mut self, peer: Peer, now: Nanos) {
+        if self.has_spread
+            && let Some(stall) = self.exchange.stalls.note_message(now)
+        {
+            self.processor.set_stall(self.hub.unix_ns(stall.start)..self.hub.unix_ns(stall.end));
+        }
+        self.start(peer, self.hub.unix_ns(now));
+    }
+
+    /// Decodes `message`, and writes its events to `buffer` as frames. Returns their total size.
+    #[inline]
+    pub fn fill(&mut self, message: &[u8], buffer: &mut [u8]) -> (usize, Step) {
+        let before = self.record_counts();
+        let (bytes, step) = self.processor.fill(message, buffer);
+        self.count_sender(message, before, step);
+        if let Step::Done(error) = step {
+            self.is_busy = false;
+            if let Some(reason) = error {
+                self.input.sample(&self.hub, message, self.peer, reason);
+            }
+        }
+        (bytes, step)
+    }
+
+    /// Returns the numbers of decoded and of shed records since the last housekeeping.
+    #[inline]
+    fn record_counts(&self) -> (u64, u64) {
+        (self.processor.counts().get(Counter::Decoded), self.processor.counts().dropped(Dropped::Overload))
+    }
+
+    /// Attributes one call of [`fill`](Self::fill) to the sender. `before` are the earlier record counts.
+    #[inline]
+    fn count_sender(&self, message: &[u8], before: (u64, u64), step: Step) {
+        let ((decoded, shed), messages) = (self.record_counts(), u64::from(matches!(step, Step::Done(_))));
+        let senders = &self.input.senders.table;
+        let Some(slot) = senders.count(&self.peer.address, messages, decoded - before.0, self.arrival_ns) else {
+            return;
+        };
+        slot.lose(Loss::Shed, shed - before.1);
+        match step {
+            Step::Done(None) if slot.wants_sample() => {
+                std::hint::cold_path();
+                slot.put_sample(self.processor.sample_sender(message));
+            }
+            Step::Done(Some(_)) => slot.lose(Loss::Undecodable, 1),
+            _ => {}
+        }
+    }
+
+    /// Attributes a datagram without a message, which was read at `now` on the engine's clock, to its sender.
+    #[cold]
+    pub fn count_empty(&self, peer: &Peer, now: Nanos) {
+        self.input.senders.table.count_invalid(&peer.address, self.hub.unix_ns(now));
+    }
+
+    /// Sends the event that caused [`Step::Full`] through the outbox, because it exceeds all of the agent's slots. Returns
+    /// `false` if it must wait.
+    #[cold]
+    pub fn divert(&mut self) -> bool {
+        let outbox = &self.hub.outbox;
+        let Some((topic, payload)) = outbox.has_capacity().then(|| self.processor.take_pending()).flatten() else {
+            return false;
+        };
+        off_data_path(|| outbox.push_event(Content::Record, self.peer, self.input.priority, topic, payload));
+        true
+    }
+
+    /// Sends the flows whose sampling rate has not arrived by `due_ns` through the outbox, as far as it has capacity.
+    #[cold]
+    fn release_overdue(&mut self, due_ns: i64) {
+        let (outbox, priority) = (&self.hub.outbox, self.input.priority);
+        let push = |(address, port), topic: &[u8], payload: &[u8]| {
+            outbox.push_event(Content::Record, Peer { address, port }, priority, topic, payload);
+        };
+        while outbox.has_capacity() && self.processor.release_overdue(due_ns, push) {
+            // The flows may count in a later window than that of their arrival.
+            self.input.note_missed(unix_now_ns());
+        }
+    }
+
+    /// Returns an upper bound on the size of the frame for a syslog or JSON message. Escaping turns a byte into at
+    /// most six.
+    pub fn frame_bytes_max(&self, message_bytes: usize) -> usize {
+        FRAME_HEADER_BYTES + self.input.plan.spec().event_bytes_max.min(6 * message_bytes + 1024)
+    }
+}

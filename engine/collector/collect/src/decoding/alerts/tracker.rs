@@ -1,0 +1,293 @@
+//! Decides when an alert starts and ends for a key. It does no I/O.
+//!
+//! Time is measured in the windows that were observed, so neither downtime nor a step of the clock counts.
+//!
+//! A partial window may lack records, so a key that does not match in it proves nothing. It may also have records that
+//! were held up, so it starts no alert alone. It can confirm an earlier match, because during a flood, when alerts matter
+//! most, every window can be partial. Nor does a missing row prove anything if the summary's table was too full.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use eventstream_metrics::{AlertCounts, filled};
+use eventstream_record::{AlertRows, AlertSpec, Cell, Column, Role, Row, Window};
+use eventstream_search::time::shown;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::super::history::key_text;
+use super::super::unix_now_ns;
+
+/// Number of unstored events at which no further alert starts.
+const UNSTORED_MAX: usize = 20_000;
+/// Number of keys above which a partial window also resets the hold time of those that do not match.
+const PENDING_MAX: usize = 100_000;
+/// Maximum size of the row in an event, which must fit in a slot.
+const ROW_BYTES_MAX: usize = 60_000;
+
+/// An alert that is active for one key. This is event data, so escape it wherever it is shown.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ActiveAlert {
+    /// Name of the alert.
+    pub name: String,
+    /// The `alert_id` of its two events.
+    pub id: String,
+    /// Topic of its events.
+    pub topic: String,
+    /// The fields of the key, each with its value as text.
+    pub key: Vec<(String, Option<String>)>,
+    /// The other fields of the last row that matched.
+    pub values: Vec<(String, Value)>,
+    /// The time at which it started, in milliseconds since the Unix epoch.
+    pub start_ms: i64,
+    /// Whether it did not match in the last complete window, and so is about to end.
+    pub is_clearing: bool,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Activation {
+    alert: ActiveAlert,
+    /// The JSON of the last row that matched.
+    row: String,
+    /// The magnitude of the value that ranked that row: its first sum, or else its count.
+    #[serde(default)]
+    weight: f64,
+    quiet_ns: i64,
+}
+
+/// An event that is not known to be in the log.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Event {
+    pub id: [u8; 16],
+    /// The alert and the key. Events with the same subject must be stored in order.
+    pub subject: String,
+    pub topic: String,
+    pub payload: String,
+    #[serde(skip, default = "unix_now_ns")]
+    pub created_ns: i64,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Reason {
+    Cleared,
+    Removed,
+    Stopped,
+}
+
+/// The state of one alert. Only the active keys outlast a run.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Rule {
+    active: BTreeMap<String, Activation>,
+    /// The time for which each other key has matched.
+    #[serde(skip)]
+    pending_ns: HashMap<String, i64>,
+    #[serde(skip)]
+    counts: AlertCounts,
+}
+
+#[derive(Default)]
+pub(super) struct Tracker {
+    pub rules: BTreeMap<String, Rule>,
+    /// The events in the order of their creation.
+    pub unstored: Vec<Event>,
+    /// Whether the state file is out of date.
+    pub is_changed: bool,
+}
+
+fn cell_value(cell: &Cell) -> Value {
+    match cell {
+        Cell::Absent => Value::Null,
+        Cell::Unsigned(number) => json!(number),
+        Cell::Float(number) => json!(number),
+        Cell::Text(text) => json!(text),
+    }
+}
+
+impl Activation {
+    fn update(&mut self, columns: &[Column], row: &Row) {
+        let values = columns.iter().zip(&row.cells).filter(|(column, _)| column.role != Role::Key);
+        self.alert.values = values.map(|(column, cell)| (column.name.clone(), cell_value(cell))).collect();
+        self.row =
+            if row.payload.len() <= ROW_BYTES_MAX { String::from_utf8_lossy(&row.payload).into() } else { "{}".into() };
+        let totals = columns.iter().zip(&row.cells).filter(|(column, _)| column.role == Role::Total);
+        self.weight = totals.take(2).last().and_then(|(_, cell)| cell_value(cell).as_f64()).map_or(0.0, f64::abs);
+        (self.quiet_ns, self.alert.is_clearing) = (0, false);
+    }
+
+    /// Returns the start event, or the end event for a time and a reason.
+    fn event(&self, key: &str, end: Option<(i64, Reason)>) -> Event {
+        let ActiveAlert { name, id, topic, start_ms, .. } = &self.alert;
+        let (state, start) = (if end.is_some() { "ended" } else { "started" }, shown(*start_ms as u64 * 1_000_000));
+        let mut payload =
+            format!(r#"{{"alert":{},"alert_state":"{state}","alert_id":"{id}","alert_start":"{start}""#, json!(name));
+        if let Some((end_ns, reason)) = end {
+            let reason = match reason {
+                Reason::Cleared => "cleared",
+                Reason::Removed => "removed",
+                Reason::Stopped => "stopped",
+            };
+            payload += &format!(r#","alert_end":"{}","alert_reason":"{reason}""#, shown(end_ns as u64));
+        }
+        let members = self.row.strip_prefix('{').unwrap_or("}");
+        payload.extend([if members == "}" { "" } else { "," }, members]);
+        let id = xxhash_rust::xxh3::xxh3_128(format!("{id} {state}").as_bytes()).to_be_bytes();
+        Event { id, subject: format!("{name} {key}"), topic: topic.clone(), payload, created_ns: unix_now_ns() }
+    }
+}
+
+impl Tracker {
+    /// Returns whether there are alerts, or events of former ones.
+    pub fn is_used(&self) -> bool {
+        !self.rules.is_empty() || !self.unstored.is_empty()
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        self.rules.keys().cloned().collect()
+    }
+
+    pub fn declare(&mut self, name: &str) {
+        self.rules.entry(name.to_owned()).or_default();
+    }
+
+    /// Returns the part of the state that outlasts a run.
+    pub fn saved_rules(&self) -> BTreeMap<String, Rule> {
+        let saved =
+            |(name, rule): (&String, &Rule)| (name.clone(), Rule { active: rule.active.clone(), ..Rule::default() });
+        self.rules.iter().filter(|(_, rule)| !rule.active.is_empty()).map(saved).collect()
+    }
+
+    pub fn active(&self) -> Vec<ActiveAlert> {
+        self.rules.values().flat_map(|rule| rule.active.values()).map(|active| active.alert.clone()).collect()
+    }
+
+    pub fn counts(&self) -> Vec<AlertCounts> {
+        let counts = |(name, rule): (&String, &Rule)| {
+            filled!(AlertCounts { name: name.clone(), active: rule.active.len() as u64, ..rule.counts.clone() })
+        };
+        self.rules.iter().map(counts).collect()
+    }
+
+    /// Accounts for one window, given the rows that meet a condition.
+    pub fn observe(&mut self, spec: &AlertSpec, window: Window, columns: &[Column], found: AlertRows) {
+        let (length_ns, known_count) = (window.end_ns - window.start_ns, self.unstored.len());
+        let rule = self.rules.entry(spec.name.clone()).or_default();
+        let keys = || columns.iter().take_while(|column| column.role == Role::Key).map(|column| &column.name);
+        let identity = |row: &Row| json!(Vec::from_iter(keys().zip(row.cells.iter().map(cell_value)))).to_string();
+        let rows = Vec::from_iter(found.rows.into_iter().map(|(row, starts)| (identity(&row), row, starts)));
+        let is_complete = !window.is_partial && !found.may_lack_keys;
+        rule.counts.may_lack_keys = found.may_lack_keys;
+
+        if is_complete {
+            let matching: HashSet<&String> = rows.iter().map(|(key, ..)| key).collect();
+            rule.active.retain(|key, active| {
+                if matching.contains(key) {
+                    return true;
+                }
+                // With as much traffic as before, the key could be in the `other` row.
+                if found.error_bound.is_some_and(|bound| active.weight <= bound) {
+                    rule.counts.may_lack_keys = true;
+                    return true;
+                }
+                (active.quiet_ns, active.alert.is_clearing) = (active.quiet_ns + length_ns, true);
+                let has_ended = active.quiet_ns as u128 >= spec.clear_after.as_nanos();
+                self.unstored.extend(has_ended.then(|| active.event(key, Some((window.end_ns, Reason::Cleared)))));
+                rule.counts.ended += u64::from(has_ended);
+                !has_ended
+            });
+        }
+
+        let mut earlier = std::mem::take(&mut rule.pending_ns);
+        rule.counts.suppressed = 0;
+        for (key, row, starts) in rows {
+            if let Some(active) = rule.active.get_mut(&key) {
+                active.update(columns, &row);
+            } else if starts {
+                let before_ns = earlier.remove(&key).or((!window.is_partial).then_some(0));
+                let held_ns = before_ns.map_or(0, |before_ns| before_ns + length_ns);
+                let is_due = before_ns.is_some() && held_ns as u128 >= spec.hold.as_nanos();
+                if !is_due || rule.active.len() >= spec.max_active || self.unstored.len() >= UNSTORED_MAX {
+                    rule.counts.suppressed += u64::from(is_due);
+                    rule.pending_ns.insert(key, held_ns);
+                    continue;
+                }
+                let alert = ActiveAlert {
+                    name: spec.name.clone(),
+                    id: format!("{:032x}", fastrand::u128(..) ^ window.end_ns as u128),
+                    topic: row.topic.clone(),
+                    key: keys().cloned().zip(row.cells.iter().map(key_text)).collect(),
+                    start_ms: window.end_ns / 1_000_000,
+                    ..ActiveAlert::default()
+                };
+                let mut active = Activation { alert, row: String::new(), weight: 0.0, quiet_ns: 0 };
+                active.update(columns, &row);
+                self.unstored.push(active.event(&key, None));
+                rule.active.insert(key, active);
+                rule.counts.started += 1;
+            }
+        }
+        if !is_complete && rule.pending_ns.len() + earlier.len() <= PENDING_MAX {
+            rule.pending_ns.extend(earlier);
+        }
+        self.is_changed |= self.unstored.len() > known_count;
+    }
+
+    /// Ends an alert for all of its keys.
+    pub fn end_all(&mut self, name: &str, now_ns: i64, reason: Reason) {
+        let Some(rule) = self.rules.get_mut(name) else { return };
+        for (key, active) in std::mem::take(&mut rule.active) {
+            self.unstored.push(active.event(&key, Some((now_ns, reason))));
+            rule.counts.ended += 1;
+            self.is_changed = true;
+        }
+    }
+
+    /// Ends and forgets an alert.
+    pub fn remove(&mut self, name: &str, now_ns: i64, reason: Reason) {
+        self.end_all(name, now_ns, reason);
+        self.rules.remove(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Plays one window of a second for each letter, and returns `S` or `E` where an event was created. The key meets
+    /// `when` in `x`, only `while` in `w`, and neither in `.`. The windows `X` and `?` are partial `x` and `.`.
+    /// In `f`, the table is too full for any key that matches, and in `b` for one as small as this.
+    fn play(hold: u64, clear_after: u64, windows: &str) -> String {
+        let [hold, clear_after] = [hold, clear_after].map(Duration::from_secs);
+        let (spec, mut tracker) =
+            (AlertSpec { hold, clear_after, max_active: 1, ..AlertSpec::default() }, Tracker::default());
+        let step = |(second, letter): (i64, char)| {
+            let start_ns = second * 1_000_000_000;
+            let window = Window { start_ns, end_ns: start_ns + 1_000_000_000, is_partial: "X?".contains(letter) };
+            let row = Row { topic: "t".into(), payload: br#"{"count":1}"#.into(), cells: Vec::new(), is_other: false };
+            let mut found = AlertRows::default();
+            found.rows.extend("xXw".contains(letter).then_some((row, letter != 'w')));
+            (found.may_lack_keys, found.error_bound) = (letter == 'f', (letter == 'b').then_some(1.0));
+            tracker.observe(&spec, window, &[], found);
+            let event = tracker.unstored.pop().map(|event| serde_json::from_str::<Value>(&event.payload).unwrap());
+            event.map_or(' ', |event| if event["alert_state"] == "started" { 'S' } else { 'E' })
+        };
+        (0..).zip(windows.chars()).map(step).collect()
+    }
+
+    #[test]
+    fn hold_times_and_partial_windows_decide_the_events() {
+        for (hold, clear_after, [windows, events]) in [
+            (0, 0, ["xx.x.", "S ESE"]),
+            (3, 2, ["xx.xxxx.x..", "     S    E"]),
+            (2, 1, ["wwxwxxww.", "     S  E"]),
+            (0, 0, ["X.X.x???.", "    S   E"]),
+            (2, 2, ["x?x.?.", "  S  E"]),
+            (2, 0, ["XXXX?", "  S  "]),
+            (2, 0, ["xfxfbx.", "  S   E"]),
+        ] {
+            assert_eq!(play(hold, clear_after, windows), events, "{windows}");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Feeds the flushes of statsd inputs to the series that `/metrics/statsd` serves.
+//!
+//! - **Threads**: the `summaries` thread updates the series, and scrapes copy them. Reports read only the counts, so
+//!   they never wait for a flush.
+//! - **Overload**: series beyond an input's limit are left out and counted. Their rows are published all the same.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use eventstream_config::{Config, Input};
+use eventstream_decode::{Decoder, Merger, Spec};
+use eventstream_exporter::{Exporter, Options, Outcome, Registry, SavedSeries, Snapshot};
+use eventstream_metrics::ExportedSeries;
+use eventstream_record::{Report, Window};
+use eventstream_text::throttle::Throttle;
+
+use super::{DecodingHub, DecodingState, InputDecoder, lock, unix_now_ns};
+
+const LOG_TARGET: &str = "eventstream::engine::decoding";
+/// Under a memory limit, an input's series take at most one part in this many of it.
+const MEMORY_SHARE: u64 = 16;
+/// Number of series that a restart passes on even if the page has never been read.
+const UNREAD_SERIES_MAX: usize = 10_000;
+
+/// The series of all inputs.
+#[derive(Default)]
+pub(super) struct StatsdPage {
+    registry: Mutex<Registry>,
+    is_scraped: AtomicBool,
+}
+
+/// One input's share of the page.
+#[derive(Default)]
+pub(super) struct InputExport {
+    /// The input's number in the registry, which is its index among the hub's inputs.
+    owner: usize,
+    /// The current settings, or `None` if the input is not on the page.
+    options: Mutex<Option<Options>>,
+    exporter: Mutex<Option<Exporter>>,
+    counts: Mutex<ExportedSeries>,
+    warnings: Throttle<60>,
+}
+
+impl std::fmt::Debug for InputExport {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InputExport").field("owner", &self.owner).finish_non_exhaustive()
+    }
+}
+
+impl InputExport {
+    pub fn new(owner: usize) -> Self {
+        Self { owner, ..Self::default() }
+    }
+
+    /// Applies the settings from the next flush on.
+    pub fn configure(&self, input: &Input, spec: &Spec) {
+        let settings = input.decoding.as_ref().map(|decoding| &decoding.prometheus);
+        let settings = settings.filter(|settings| spec.decoder == Decoder::Statsd && settings.max_series > 0);
+        match settings.map(|settings| settings.options(spec.flush)).transpose() {
+            Ok(options) => {
+                let old = std::mem::replace(&mut *lock(&self.options), options.clone());
+                // The warnings of the first settings are logged at startup.
+                let is_reload = old.is_some() && old != options;
+                for warning in settings.iter().filter(|_| is_reload).flat_map(|settings| &settings.warnings) {
+                    tracing::warn!(target: LOG_TARGET, input = %input.name, "{warning}");
+                }
+            }
+            Err(error) => tracing::error!(target: LOG_TARGET, input = %input.name, "cannot use the mapping: {error}"),
+        }
+    }
+
+    pub fn counts(&self) -> Option<ExportedSeries> {
+        lock(&self.options).is_some().then(|| lock(&self.counts).clone())
+    }
+}
+
+impl DecodingHub {
+    /// Scales the waiting rows and each input's series to the memory limit.
+    pub fn fit_memory_limit(&self, config: &Config) {
+        self.outbox.fit_memory_limit(config);
+        lock(&self.statsd_page.registry).limit_memory(config.share_of_limit(MEMORY_SHARE, u64::MAX) as usize);
+    }
+
+    /// Ends a window. If it has statsd series, adds them to the page.
+    pub(super) fn finish_window(
+        &self,
+        input: &InputDecoder,
+        index: usize,
+        merger: &mut Merger,
+        (window, is_last): (Window, bool),
+    ) -> Box<dyn Iterator<Item = Report>> {
+        let export = &input.state.export;
+        let options = lock(&export.options).clone().filter(|_| input.plan.aggregations()[index].is_statsd());
+        let Some(options) = options else { return merger.finish(window, is_last) };
+        let (mut exporter, mut registry) = (lock(&export.exporter), lock(&self.statsd_page.registry));
+        if exporter.take_if(|old| *old.options() != options).is_some() {
+            registry.note_new_mapping();
+        }
+        let exporter = exporter.get_or_insert_with(|| Exporter::new(export.owner, options));
+        if registry.series_count(export.owner) >= exporter.options().max_series {
+            registry.expire(unix_now_ns(), |_| true);
+        }
+        let (now_ns, mut outcomes, mut example) = (unix_now_ns(), [0; Outcome::NAMES.len()], None);
+        let reports = merger.finish_with(window, is_last, &mut |update| {
+            let outcome = exporter.update(&mut registry, update, now_ns);
+            outcomes[outcome as usize] += 1;
+            if !matches!(outcome, Outcome::Exported | Outcome::Dropped) {
+                example.get_or_insert_with(|| (update.name.to_owned(), Outcome::NAMES[outcome as usize]));
+            }
+        });
+        let mut counts = lock(&export.counts);
+        counts.series = registry.series_count(export.owner) as u64;
+        counts.is_scraped = self.is_scraped();
+        for (name, count) in Outcome::NAMES.into_iter().zip(outcomes) {
+            *counts.updates.entry(name.to_owned()).or_default() += count;
+        }
+        let omitted = Outcome::NAMES.into_iter().zip(outcomes).skip(Outcome::Conflict as usize);
+        counts.last_omitted =
+            omitted.filter(|(_, count)| *count > 0).map(|(name, count)| (name.into(), count)).collect();
+        if let Some((name, reason)) = example.filter(|_| counts.is_scraped)
+            && export.warnings.allows()
+        {
+            let input = &input.plan.spec().name;
+            tracing::warn!(target: LOG_TARGET, %input, ?name, reason, "left a series out of /metrics/statsd");
+        }
+        reports
+    }
+
+    /// Removes the expired series, and those of inputs that are no longer on the page.
+    pub(super) fn expire_series(&self) {
+        let inputs = lock(&self.inputs).clone();
+        let is_listed = |state: &DecodingState| state.is_configured() && lock(&state.export.options).is_some();
+        let listed = Vec::from_iter(inputs.iter().map(|state| is_listed(state)));
+        let mut registry = lock(&self.statsd_page.registry);
+        registry.expire(unix_now_ns(), |owner| listed.get(owner).is_none_or(|is_listed| *is_listed));
+        for export in inputs.iter().map(|state| &state.export) {
+            lock(&export.counts).series = registry.series_count(export.owner) as u64;
+        }
+    }
+
+    /// Returns the series for a scrape.
+    pub fn statsd_snapshot(&self) -> Snapshot {
+        // Relaxed: the flag publishes no other data.
+        self.statsd_page.is_scraped.store(true, Ordering::Relaxed);
+        lock(&self.statsd_page.registry).snapshot(unix_now_ns())
+    }
+
+    /// Returns whether the page has been read, in this run or in one that it continues.
+    pub(super) fn is_scraped(&self) -> bool {
+        self.statsd_page.is_scraped.load(Ordering::Relaxed)
+    }
+
+    /// Returns an input's series for the next run. Many series delay a restart, which only a reader of the page justifies.
+    pub(super) fn save_series(&self, state: &DecodingState) -> Vec<SavedSeries> {
+        let (registry, owner) = (lock(&self.statsd_page.registry), state.export.owner);
+        let is_wanted = self.is_scraped() || registry.series_count(owner) <= UNREAD_SERIES_MAX;
+        if is_wanted { registry.save(owner) } else { Vec::new() }
+    }
+
+    pub(super) fn restore_series(&self, state: &DecodingState, saved: Vec<SavedSeries>, was_scraped: bool) {
+        // Older versions do not pass the flag on.
+        self.statsd_page.is_scraped.fetch_or(was_scraped || saved.len() > UNREAD_SERIES_MAX, Ordering::Relaxed);
+        let mut registry = lock(&self.statsd_page.registry);
+        registry.restore(state.export.owner, saved);
+        lock(&state.export.counts).series = registry.series_count(state.export.owner) as u64;
+    }
+}

@@ -1,0 +1,324 @@
+//! Runs the decoders, filters and summaries of inputs.
+//!
+//! ```text
+//!   ingest agents ─ kept records ──────────────────────────────────────────────► dispatcher
+//!     (agent)  │                                                                     ▲
+//!              └─ partial tables ─► `summaries` thread ─ rows ─► outbox ─► first UDP agent
+//!                   (exchange)          (merging)
+//! ```
+//!
+//! - **Threads**: the control thread creates an [`InputDecoder`] for each version of an input's settings. An ingest
+//!   agent allocates its tables for one when it receives the first message.
+//! - **Invariant**: every table that an agent has filled is merged exactly once, also across a reload.
+
+mod agent;
+pub mod alerts;
+mod carry_over;
+mod exchange;
+mod export;
+pub mod history;
+mod identity;
+mod last_window;
+mod merging;
+mod outbox;
+mod template_format;
+mod templates;
+mod timing;
+
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use eventstream_config::{Input, Limits};
+use eventstream_core::frame::{HEADER_BYTES, Priority};
+use eventstream_core::memory::{Peer, off_data_path};
+use eventstream_core::runtime::clock::{Nanos, unix_now};
+use eventstream_core::runtime::lock;
+use eventstream_decode::{Decoder, Dropped, Exporters, FlowLimits, Gauge, Keep, Plan, Totals, Undecodable};
+use eventstream_metrics::{InputRecords, InputRows};
+
+pub use self::agent::{AgentDecoder, AgentDecoders};
+pub use self::carry_over::CarriedInput;
+use self::exchange::Exchange;
+use self::export::{InputExport, StatsdPage};
+pub use self::identity::InputIdentity;
+pub use self::last_window::LastWindow;
+pub use self::merging::SummaryThread;
+pub use self::outbox::{Content, Outbox};
+pub use self::templates::TemplateFile;
+use crate::senders::InputSenders;
+
+/// Maximum number of undecodable messages per input and minute that become dead letters.
+const SAMPLES_PER_MINUTE: u64 = 10;
+
+/// The state that connects all decoding inputs of an engine with the `summaries` thread.
+pub struct DecodingHub {
+    limits: Limits,
+    pub outbox: Outbox,
+    pub alerts: alerts::Alerts,
+    /// The state of every input that has had a decoder since startup.
+    inputs: Mutex<Vec<Arc<DecodingState>>>,
+    /// The exchanges that the `summaries` thread has not picked up yet.
+    new_exchanges: Mutex<Vec<(Arc<InputDecoder>, Arc<Exchange>)>>,
+    last_windows: Mutex<Vec<Arc<LastWindow>>>,
+    statsd_page: StatsdPage,
+    thread: OnceLock<std::thread::Thread>,
+    /// Offset from the engine's clock to Unix time.
+    unix_offset_ns: AtomicI64,
+    /// Unix time at which the last pause ended, or `i64::MAX` during a pause.
+    accepting_since_ns: AtomicI64,
+    /// Unix time at which the previous run stopped reading the sockets that this one has inherited.
+    queued_since_ns: OnceLock<i64>,
+    /// Unix time at which the ingest agents started.
+    started_ns: OnceLock<i64>,
+    /// Set at shutdown, which retires all decoders.
+    is_closing: AtomicBool,
+    /// Set if the shutdown is part of a restart.
+    keeps_held_data: AtomicBool,
+    /// Whether the last attempt to save the templates failed.
+    pub has_unsaved_templates: AtomicBool,
+}
+
+/// The counters and templates of a decoding input, which are preserved across reloads.
+#[derive(Debug)]
+pub struct DecodingState {
+    /// The input's current identity, under which its state is saved.
+    identity: Mutex<InputIdentity>,
+    /// Number of times that the identity in the templates file has become outdated.
+    identity_version: AtomicU64,
+    /// The input's latest decoder.
+    decoder: Mutex<Weak<InputDecoder>>,
+    counts: Totals,
+    exporters: Exporters,
+    /// The statsd gauges of a retired decoder or of the previous run, which the next decoder continues.
+    gauges: Mutex<Vec<Gauge>>,
+    export: InputExport,
+    /// Undecodable messages in the current minute.
+    undecodable_count: AtomicU64,
+    pub dead_lettered: AtomicU64,
+    /// Unix time at which an overload last kept records out of the summaries.
+    missed_ns: AtomicI64,
+    rows: Mutex<InputRows>,
+}
+
+/// One version of an input's decoding settings.
+pub struct InputDecoder {
+    plan: Arc<Plan>,
+    priority: Priority,
+    state: Arc<DecodingState>,
+    senders: Arc<InputSenders>,
+    hub: Weak<DecodingHub>,
+    created_ns: i64,
+    /// Whether these settings have replaced others in a reload.
+    has_predecessor: bool,
+    /// Set once a reload has replaced these settings or removed the input.
+    is_retired: AtomicBool,
+}
+
+impl std::fmt::Debug for InputDecoder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.plan.spec().fmt(f)
+    }
+}
+
+#[inline]
+pub fn unix_now_ns() -> i64 {
+    unix_now() as i64
+}
+
+impl DecodingHub {
+    pub fn new(limits: Limits) -> Arc<Self> {
+        Arc::new(Self {
+            limits,
+            outbox: Outbox::default(),
+            alerts: alerts::Alerts::default(),
+            inputs: Mutex::default(),
+            new_exchanges: Mutex::default(),
+            last_windows: Mutex::default(),
+            statsd_page: StatsdPage::default(),
+            thread: OnceLock::new(),
+            unix_offset_ns: AtomicI64::new(0),
+            accepting_since_ns: AtomicI64::new(0),
+            queued_since_ns: OnceLock::new(),
+            started_ns: OnceLock::new(),
+            is_closing: AtomicBool::new(false),
+            keeps_held_data: AtomicBool::new(false),
+            has_unsaved_templates: AtomicBool::new(false),
+        })
+    }
+
+    /// Checks that an input's settings compile under the running engine's limits, which a reload cannot change.
+    pub fn check(&self, input: &Input) -> Result<(), String> {
+        let plan = input.decoder_spec(&self.limits).map(Plan::new).transpose();
+        plan.map(drop).map_err(|error| format!("input {}: {error}", input.name))
+    }
+
+    /// Returns the decoder for `input`, if it has one. That is `previous` if the settings have not changed, so that its
+    /// windows stay open.
+    pub fn decoder(
+        self: &Arc<Self>,
+        input: &Input,
+        state: &OnceLock<Arc<DecodingState>>,
+        senders: &Arc<InputSenders>,
+        previous: Option<&Arc<InputDecoder>>,
+    ) -> Option<Arc<InputDecoder>> {
+        let (spec, flow_limits) = (input.decoder_spec(&self.limits)?, input.decoding.as_ref()?.flow_limits());
+        let state = state.get_or_init(|| {
+            let mut inputs = lock(&self.inputs);
+            let state = Arc::new(DecodingState { export: InputExport::new(inputs.len()), ..DecodingState::new() });
+            inputs.push(state.clone());
+            state
+        });
+        state.export.configure(input, &spec);
+        state.exporters.set_limits(flow_limits);
+        let identity = InputIdentity::of(input);
+        if std::mem::replace(&mut *lock(&state.identity), identity.clone()) != identity && state.exporters.version() > 0
+        {
+            state.identity_version.fetch_add(1, Ordering::Relaxed);
+        }
+        let is_same = |old: &&Arc<InputDecoder>| {
+            !old.is_retired.load(Ordering::Relaxed) && *old.plan.spec() == spec && old.priority == input.priority
+        };
+        let decoder = previous.filter(is_same).cloned().or_else(|| {
+            Some(Arc::new(InputDecoder {
+                plan: Plan::new(spec).ok()?,
+                priority: input.priority,
+                state: state.clone(),
+                senders: senders.clone(),
+                hub: Arc::downgrade(self),
+                created_ns: unix_now_ns(),
+                has_predecessor: previous.is_some(),
+                is_retired: AtomicBool::new(false),
+            }))
+        })?;
+        *lock(&state.decoder) = Arc::downgrade(&decoder);
+        Some(decoder)
+    }
+
+    /// Converts a time on the engine's clock to Unix time.
+    #[inline]
+    pub fn unix_ns(&self, time_ns: Nanos) -> i64 {
+        (time_ns as i64).wrapping_add(self.unix_offset_ns.load(Ordering::Relaxed))
+    }
+
+    /// Records that messages have been queuing up for `gap_ns`, because of a restart.
+    pub fn note_restart(&self, gap_ns: Nanos) {
+        self.queued_since_ns.get_or_init(|| unix_now_ns().saturating_sub_unsigned(gap_ns));
+    }
+
+    /// Returns since when a restart has queued the messages of `input`, if its first one is read at `now_ns`.
+    fn queued_since_ns(&self, input: &InputDecoder, now_ns: i64) -> Option<i64> {
+        /// An input whose first message comes this long after the agents started had none queued.
+        const FIRST_READ_MAX_NS: i64 = 1_000_000_000;
+        let is_first = |&started_ns: &i64| input.created_ns <= started_ns && now_ns - started_ns < FIRST_READ_MAX_NS;
+        self.queued_since_ns.get().copied().filter(|_| self.started_ns.get().is_none_or(is_first))
+    }
+
+    pub fn note_started(&self) {
+        self.started_ns.get_or_init(unix_now_ns);
+    }
+
+    pub fn note_accepting(&self, is_accepting: bool) {
+        self.accepting_since_ns.store(if is_accepting { unix_now_ns() } else { i64::MAX }, Ordering::Relaxed);
+    }
+
+    /// Returns the number of records that the current inputs have shed.
+    pub fn shed_records(&self) -> u64 {
+        lock(&self.inputs).iter().map(|input| input.counts.read().dropped(Dropped::Overload)).sum()
+    }
+
+    fn wake_thread(&self) {
+        self.thread.get().into_iter().for_each(std::thread::Thread::unpark);
+    }
+}
+
+impl DecodingState {
+    fn new() -> Self {
+        Self {
+            identity: Mutex::default(),
+            identity_version: AtomicU64::new(0),
+            decoder: Mutex::default(),
+            counts: Totals::default(),
+            exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)),
+            gauges: Mutex::default(),
+            export: InputExport::default(),
+            undecodable_count: AtomicU64::new(0),
+            dead_lettered: AtomicU64::new(0),
+            missed_ns: AtomicI64::new(0),
+            rows: Mutex::default(),
+        }
+    }
+
+    /// Returns whether the input is still in the configuration.
+    fn is_configured(&self) -> bool {
+        lock(&self.decoder).upgrade().is_some_and(|decoder| !decoder.is_retired.load(Ordering::Relaxed))
+    }
+
+    /// Returns the input's counts for the ledger.
+    pub fn records(&self) -> InputRecords {
+        let (rows, dead_lettered) = (*lock(&self.rows), self.dead_lettered.load(Ordering::Relaxed));
+        InputRecords {
+            rows,
+            dead_lettered,
+            prometheus: self.export.counts(),
+            ..InputRecords::from(&self.counts.read())
+        }
+    }
+
+    /// Returns the counters of the flow exporters that have lost or dropped data.
+    pub fn exporter_losses(&self) -> Vec<eventstream_decode::ExporterInfo> {
+        self.exporters.losses()
+    }
+
+    /// Counts waiting rows that have become events.
+    pub fn count_published(&self, sent_count: u64, accepted_count: u64) {
+        let mut rows = lock(&self.rows);
+        rows.waiting -= sent_count;
+        rows.published += accepted_count;
+    }
+}
+
+impl InputDecoder {
+    /// Returns whether records are only aggregated, and never become individual events.
+    #[inline]
+    pub fn only_aggregates(&self) -> bool {
+        let spec = self.plan.spec();
+        spec.keep == Keep::None || spec.decoder == Decoder::Statsd
+    }
+
+    /// Records that records were shed or dropped before they reached the summaries, which makes the open windows
+    /// partial.
+    pub fn note_missed(&self, unix_ns: i64) {
+        // Relaxed: the `summaries` thread exchanges tables with this agent before it reads the time.
+        self.state.missed_ns.store(unix_ns, Ordering::Relaxed);
+    }
+
+    pub fn priority(&self) -> Priority {
+        self.priority
+    }
+
+    /// Makes the agents hand over their tables, which closes the open windows early.
+    pub fn retire(&self) {
+        // Relaxed: the flag publishes no other data.
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    fn is_retired(&self, hub: &DecodingHub) -> bool {
+        self.is_retired.load(Ordering::Relaxed) || hub.is_closing.load(Ordering::Relaxed)
+    }
+
+    /// Queues an undecodable message for the dead letter queue, unless the input has had enough samples this minute.
+    #[cold]
+    fn sample(&self, hub: &DecodingHub, message: &[u8], peer: Peer, reason: Undecodable) {
+        if self.state.undecodable_count.fetch_add(1, Ordering::Relaxed) >= SAMPLES_PER_MINUTE {
+            return;
+        }
+        off_data_path(|| {
+            let spec = self.plan.spec();
+            let mut topic = format!("undecodable/{}", spec.name);
+            topic.truncate(spec.topic_bytes_max.min(spec.event_bytes_max - HEADER_BYTES));
+            let message = &message[..message.len().min(spec.event_bytes_max - topic.len())];
+            let content = Content::Undecodable(self.state.clone(), reason);
+            hub.outbox.push_event(content, peer, self.priority, topic.as_bytes(), message);
+        });
+    }
+}

@@ -1,0 +1,255 @@
+//! The flow decoder: NetFlow v5 and v9, IPFIX and sFlow v5.
+//!
+//! Every format is reduced to the same thing: the bytes of a record, and the position of each known element in them
+//! ([`layout::Spans`]). Fields are read from there on demand.
+//!
+//! - **Threads**: each ingest agent has a [`FlowDecoder`] with a private cache of the shared [`Exporters`]. It takes
+//!   a lock only for a new exporter or port, a changed template, a sampling option, held data, and a datagram that is
+//!   out of sequence.
+//! - **Overload**: anything that exceeds a limit in [`FlowLimits`] is refused and counted.
+
+mod cache;
+mod drops;
+mod exporters;
+mod held;
+mod interfaces;
+mod layout;
+mod netflow;
+mod options;
+mod packet;
+mod rates;
+mod reboot;
+mod record;
+mod saved;
+mod sequence;
+mod session;
+mod sets;
+mod sflow;
+mod store;
+mod template;
+mod times;
+mod totals;
+
+use eventstream_record::amount::Rate;
+use eventstream_record::value::Address;
+use serde::{Deserialize, Serialize};
+
+use self::cache::Cache;
+pub use self::exporters::{ColdPath, Exporters, FlowLimits};
+use self::held::HeldSet;
+pub(crate) use self::interfaces::InterfaceCache;
+pub(crate) use self::layout::ELEMENTS_MAX;
+pub use self::layout::{Element, ElementType};
+use self::layout::{Spans, View};
+pub use self::rates::DefaultRate;
+#[cfg(test)]
+pub(crate) use self::record::DECLARED;
+pub(crate) use self::record::{ElementKeys, FIELDS, Flow, OriginCache};
+pub use self::saved::{ExporterInfo, HeldData, OptionInfo, OptionKey, SavedSequence};
+pub use self::template::{Template, TemplateField};
+pub use self::totals::SavedFlow;
+use crate::counts::{Counts, Undecodable};
+
+/// The protocol of a flow exporter.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FlowFormat {
+    /// NetFlow version 5.
+    #[default]
+    Netflow5,
+    /// NetFlow version 9, RFC 3954.
+    Netflow9,
+    /// IPFIX, RFC 7011.
+    Ipfix,
+    /// sFlow version 5.
+    Sflow5,
+}
+
+impl FlowFormat {
+    /// Returns the value of the `format` field.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Netflow5 => "netflow5",
+            Self::Netflow9 => "netflow9",
+            Self::Ipfix => "ipfix",
+            Self::Sflow5 => "sflow5",
+        }
+    }
+
+    /// Returns whether sequence numbers count records. Otherwise they count datagrams.
+    pub fn numbers_records(self) -> bool {
+        matches!(self, Self::Netflow5 | Self::Ipfix)
+    }
+}
+
+/// The unit for which losses are reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct ExporterKey {
+    source: Address,
+    /// The agent address of sFlow. Otherwise the same as `source`.
+    agent: Address,
+    format: FlowFormat,
+    domain: u32,
+}
+
+/// The scope of templates and sequence numbers: one source port of an exporter.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Origin {
+    key: ExporterKey,
+    port: u16,
+}
+
+/// The header fields that apply to all records of a message.
+#[derive(Clone, Copy, Debug, Default)]
+struct Header {
+    key: ExporterKey,
+    port: u16,
+    sequence: u32,
+    export_ms: i64,
+    uptime_ms: Option<u32>,
+}
+
+impl Header {
+    #[inline(always)]
+    fn origin(&self) -> Origin {
+        Origin { key: self.key, port: self.port }
+    }
+}
+
+/// Receives the flows of a datagram.
+pub(crate) trait Sink {
+    /// Returns `false` to pause the decoder after this flow.
+    fn flow(&mut self, flow: &Flow<'_>) -> bool;
+
+    fn counts(&mut self) -> &mut Counts;
+}
+
+/// Progress through one datagram.
+#[derive(Debug, Default)]
+struct Cursor {
+    is_started: bool,
+    now_ns: i64,
+    header: Header,
+    /// Index of the exporter in the cache. `None` if it is beyond the limit, or if the message is stale.
+    exporter: Option<usize>,
+    /// Whether the message is from before the exporter's last reboot.
+    is_stale: bool,
+    /// Export time since the port's previous message.
+    pause_ms: i64,
+    /// Whether the message has changed an option.
+    has_new_options: bool,
+    /// Whether flows wait for the end of the message, because options follow them.
+    is_deferring: bool,
+    /// Whether the decoder only has to finish a set that has waited long enough for its sampling rate.
+    is_overdue: bool,
+    /// Position of the next record, set or sample.
+    position: usize,
+    message_end: usize,
+    /// Records or samples that are left in a NetFlow v5 or sFlow datagram.
+    remaining: u32,
+    /// Sampling rate in a NetFlow v5 header.
+    sampling_rate: u64,
+    /// Data records in the current message. `None` once a set could not be read.
+    record_count: Option<u32>,
+    option_count: u32,
+    set: Option<sets::DataSet>,
+    error: Option<Undecodable>,
+}
+
+/// An input's flow settings.
+pub(crate) struct FlowSettings {
+    pub(crate) elements: Vec<Element>,
+    pub(crate) default_sampling_rates: Vec<DefaultRate>,
+    pub(crate) default_sampling_rate: Option<u32>,
+    pub(crate) override_sampling_rate: Option<u32>,
+    /// Whether a lookup needs the names of interfaces.
+    pub(crate) reads_interfaces: bool,
+}
+
+pub(crate) struct FlowDecoder {
+    cache: Cache,
+    cursor: Cursor,
+    /// Held sets whose templates have arrived, newest first. The last one is being decoded.
+    released: Vec<HeldSet>,
+    /// The spans of a record that has no fixed layout.
+    spans: Spans,
+    v5: Spans,
+    override_rate: Rate,
+    reads_interfaces: bool,
+}
+
+impl FlowDecoder {
+    pub(crate) fn new(exporters: Exporters, settings: &FlowSettings) -> Self {
+        Self {
+            cache: Cache::new(exporters, settings),
+            cursor: Cursor::default(),
+            released: Vec::new(),
+            spans: Spans::EMPTY,
+            v5: netflow::v5_spans(),
+            override_rate: Rate::whole(settings.override_sampling_rate.unwrap_or(0).into()),
+            reads_interfaces: settings.reads_interfaces,
+        }
+    }
+
+    pub(crate) fn start(&mut self, source: Address, port: u16, now_ns: i64) {
+        let key = ExporterKey { source, agent: source, ..ExporterKey::default() };
+        self.cursor = Cursor { now_ns, header: Header { key, port, ..Header::default() }, ..Cursor::default() };
+        self.cache.revalidate();
+    }
+
+    /// Starts a set whose sampling rate has not arrived by `due_ns`, and returns its sender.
+    pub(crate) fn start_overdue(&mut self, due_ns: i64, now_ns: i64) -> Option<(Address, u16)> {
+        self.cache.shared.has_overdue(due_ns).then_some(())?;
+        self.cache.shared.with_store(|store| self.released.extend(store.held.pop_overdue(due_ns)));
+        let Header { key, port, .. } = self.released.last()?.header;
+        self.start(key.source, port, now_ns);
+        (self.cursor.is_started, self.cursor.is_overdue) = (true, true);
+        Some((key.source, port))
+    }
+
+    /// Passes flows to `sink`. Returns `Ok(false)` if the sink paused, and `Ok(true)` at the end of the datagram.
+    #[inline]
+    pub(crate) fn run(&mut self, datagram: &[u8], sink: &mut impl Sink) -> Result<bool, Undecodable> {
+        let is_done = match datagram {
+            _ if datagram.len() > usize::from(u16::MAX) => return Err(Undecodable::BadLength),
+            _ if matches!(datagram, [0, 9 | 10, ..]) || self.cursor.is_overdue => self.run_sets(datagram, sink),
+            [0, 5, ..] => self.run_v5(datagram, sink).ok_or(Undecodable::Truncated)?,
+            [0, 0, 0, 5, ..] => self.run_sflow(datagram, sink).ok_or(Undecodable::Truncated)?,
+            [] => return Err(Undecodable::Empty),
+            [_] | [0, 0] | [0, 0, 0] => return Err(Undecodable::Truncated),
+            _ => return Err(Undecodable::UnknownVersion),
+        };
+        self.cursor.error.filter(|_| is_done).map_or(Ok(is_done), Err)
+    }
+
+    /// Returns the export time in the last datagram's header. sFlow has none.
+    pub(crate) fn export_time_ns(&self) -> Option<i64> {
+        let Header { key, export_ms, .. } = self.cursor.header;
+        (key.format != FlowFormat::Sflow5).then(|| export_ms.saturating_mul(1_000_000))
+    }
+
+    /// Applies the configuration to the rate that an exporter reported. 0 stands for an unknown rate.
+    #[inline(always)]
+    fn sampling_rate(&self, reported: u64) -> Rate {
+        self.override_rate.known().or(Rate::whole(reported).known()).unwrap_or_else(|| match self.cursor.exporter {
+            Some(index) => self.cache.exporters[index].default_rate,
+            None => self.cache.default_rate(&self.cursor.header.key),
+        })
+    }
+
+    /// Returns a flow of a format without templates.
+    #[inline(always)]
+    fn flow<'a>(&'a self, view: View<'a>, rate: Rate) -> Flow<'a> {
+        Flow { view, header: &self.cursor.header, elements: &self.cache.elements, rate, delta: None }
+    }
+}
+
+#[inline(always)]
+fn be16(bytes: &[u8], at: usize) -> Option<u16> {
+    bytes.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)
+}
+
+#[inline(always)]
+fn be32(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes.get(at..)?.first_chunk().copied().map(u32::from_be_bytes)
+}

@@ -1,0 +1,482 @@
+//! Turns one input's payloads into events on one ingest agent: decode, filter, summarize, sample, render.
+//!
+//! - **Overload**: a kept record that does not fit into the caller's buffer waits in the [`FrameWriter`], and decoding
+//!   pauses. Nothing is decoded or counted twice.
+//! - **Invariant**: no allocation or lock per record.
+
+mod adder;
+mod extended;
+mod sampler;
+mod sender;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use eventstream_record::canonical::with_utf8;
+use eventstream_record::json::{JsonError, Scanner};
+use eventstream_record::scan::trim_line;
+use eventstream_record::value::{Address, Record};
+
+use self::adder::Adder;
+use self::sampler::Sampler;
+pub use self::sender::SenderSample;
+use crate::aggregation::{Aggregation, Partial, Table};
+use crate::counts::{Counter, Counts, Dropped, Undecodable};
+use crate::flow::{Exporters, Flow, FlowDecoder, OriginCache, Sink};
+use crate::frames::{FrameWriter, Target};
+use crate::invalid_json::InvalidJson;
+use crate::plan::Plan;
+use crate::spec::{Decoder, Keep};
+use crate::text::Line;
+use crate::{statsd, syslog};
+
+/// The reason why [`Processor::fill`] stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The next event does not fit. Call `fill` again with another buffer, or use [`Processor::take_pending`].
+    Full,
+    /// The payload has no more events. Holds the reason if all or part of it could not be decoded.
+    Done(Option<Undecodable>),
+}
+
+/// The work that an overloaded agent skips for a payload. Its records are still counted, and templates, options and
+/// sequence numbers are still read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shed {
+    /// No work is skipped.
+    #[default]
+    Nothing,
+    /// Records count in summaries, but do not become events.
+    Events,
+    /// Records are dropped. The exception is statsd gauges, because later values can be relative to them.
+    Records,
+}
+
+enum State {
+    Syslog,
+    Text,
+    Flow(Box<FlowDecoder>),
+    Statsd,
+    Json(Scanner),
+}
+
+/// One agent's decoder for one input.
+pub struct Processor {
+    state: State,
+    stages: Stages,
+    source: Address,
+    now_ns: i64,
+    /// Set once the current payload is decoded, although its last event may still be pending.
+    outcome: Option<Option<Undecodable>>,
+}
+
+/// The steps that follow decoding.
+struct Stages {
+    plan: Arc<Plan>,
+    counts: Counts,
+    tables: Vec<Partial>,
+    sampler: Sampler,
+    shed: Shed,
+    origin: OriginCache,
+    frames: FrameWriter,
+    adder: Option<Box<Adder>>,
+}
+
+impl Processor {
+    /// Allocates all tables and buffers. All processors of a flow input must get the same `exporters`.
+    pub fn new(plan: &Arc<Plan>, exporters: &Exporters) -> Self {
+        let spec = &plan.spec;
+        let state = match spec.decoder {
+            Decoder::Syslog if spec.is_text => State::Text,
+            Decoder::Syslog => State::Syslog,
+            Decoder::Flow => State::Flow(Box::new(FlowDecoder::new(exporters.clone(), &spec.flow_settings()))),
+            Decoder::Statsd => State::Statsd,
+            Decoder::Json => State::Json(Scanner::new(&plan.schema, spec.event_bytes_max.max(64 * 1024))),
+        };
+        let stages = Stages {
+            plan: plan.clone(),
+            counts: Counts::default(),
+            tables: plan.aggregations().iter().map(Aggregation::agent_partial).collect(),
+            sampler: Sampler::new(if let Keep::OneIn(count) = spec.keep { count.into() } else { 1 }),
+            shed: Shed::Nothing,
+            origin: OriginCache::default(),
+            frames: FrameWriter::new(spec.event_bytes_max),
+            adder: Adder::new(plan, exporters),
+        };
+        Self { state, stages, source: Address::default(), now_ns: 0, outcome: Some(None) }
+    }
+
+    /// Sets the priority in the header of each frame.
+    pub fn with_priority(mut self, priority: u8) -> Self {
+        self.stages.frames.priority = priority;
+        self
+    }
+
+    /// Starts a datagram or line. The previous one must have reached [`Step::Done`].
+    ///
+    /// `source` is the sender's address, IPv6-mapped if it is IPv4. `now_ns` is the arrival time since the Unix epoch.
+    #[inline]
+    pub fn start(&mut self, source: [u8; 16], now_ns: i64) {
+        self.start_from(source, 0, now_ns);
+    }
+
+    /// Like [`start`](Self::start), with the source port, which separates flow exporters at one address.
+    #[inline]
+    pub fn start_from(&mut self, source: [u8; 16], port: u16, now_ns: i64) {
+        debug_assert!(self.outcome.is_some() && !self.stages.frames.has_pending());
+        (self.source, self.now_ns, self.outcome) = (Address(u128::from_be_bytes(source)), now_ns, None);
+        self.stages.shed = Shed::Nothing;
+        if let Some(adder) = &mut self.stages.adder {
+            adder.now_ns = now_ns;
+        }
+        if let State::Flow(decoder) = &mut self.state {
+            decoder.start(self.source, port, now_ns);
+        }
+    }
+
+    /// Decodes one set of flows whose sampling rate has not arrived by `due_ns`, and passes the sender's address and
+    /// port, the topic and the payload of each event to `emit`. Returns `false` if there is no such set.
+    ///
+    /// Call it between payloads: regularly, and with `i64::MAX` before the processor is dropped.
+    pub fn release_overdue(&mut self, due_ns: i64, mut emit: impl FnMut(([u8; 16], u16), &[u8], &[u8])) -> bool {
+        let State::Flow(decoder) = &mut self.state else { return false };
+        let Some((source, port)) = decoder.start_overdue(due_ns, self.now_ns) else { return false };
+        self.stages.shed = Shed::Nothing;
+        let mut output = Output { stages: &mut self.stages, target: Target { buffer: &mut [], used: 0 } };
+        while decoder.run(&[], &mut output) == Ok(false) {
+            if let Some((topic, payload)) = output.stages.frames.take_pending() {
+                emit((source.0.to_be_bytes(), port), topic, payload);
+            }
+        }
+        true
+    }
+
+    /// Declares that the payloads that are started during `stall` may have arrived at any time in it. Summaries with
+    /// `spread` distribute flows without times evenly over it.
+    pub fn set_stall(&mut self, stall: Range<i64>) {
+        for table in &mut self.stages.tables {
+            if let Table::Held(tables) = &mut table.0 {
+                tables.stall = stall.start..stall.end;
+            }
+        }
+    }
+
+    /// Skips work for the payload that has just been [started](Self::start).
+    pub fn shed(&mut self, shed: Shed) {
+        self.stages.shed = shed;
+    }
+
+    /// Returns the counts since the last call to [`take_counts`](Self::take_counts).
+    pub fn counts(&self) -> &Counts {
+        &self.stages.counts
+    }
+
+    /// Processes `payload`, and writes its events to `buffer` as frames. Returns their total size.
+    ///
+    /// The payload must have the same content in every call, but it may move. The buffer may be empty, and its bytes
+    /// after the frames are overwritten.
+    pub fn fill(&mut self, payload: &[u8], buffer: &mut [u8]) -> (usize, Step) {
+        if let State::Flow(_) = self.state {
+            self.stages.tables.iter_mut().for_each(|table| table.set_time(self.now_ns));
+        }
+        let mut output = Output { stages: &mut self.stages, target: Target { buffer, used: 0 } };
+        while output.stages.frames.flush(&mut output.target) {
+            if let Some(outcome) = self.outcome {
+                return (output.target.used, Step::Done(outcome));
+            }
+            let result = match &mut self.state {
+                _ if payload.is_empty() => Err(Undecodable::Empty),
+                State::Flow(decoder) => decoder.run(payload, &mut output),
+                State::Syslog => Ok(output.syslog(payload, self.source, self.now_ns)),
+                State::Text => Ok(output.text(payload, self.source)),
+                State::Statsd => output.stages.statsd(payload, self.source, self.now_ns),
+                State::Json(scanner) => output.scan_json(scanner, payload, self.source),
+            };
+            if result != Ok(false) {
+                self.outcome = Some(result.err());
+                output.stages.counts.count_datagram(result.err());
+            }
+        }
+        (output.target.used, Step::Full)
+    }
+
+    /// Returns the size of the frame that caused [`Step::Full`].
+    pub fn pending_bytes(&self) -> usize {
+        self.stages.frames.pending_bytes()
+    }
+
+    /// Moves only that frame to `buffer`, and returns its size. Returns 0 if it does not fit.
+    pub fn write_pending(&mut self, buffer: &mut [u8]) -> usize {
+        let mut target = Target { buffer, used: 0 };
+        self.stages.frames.flush(&mut target);
+        target.used
+    }
+
+    /// Removes the event that caused [`Step::Full`], and returns its topic and payload. It is already counted as kept.
+    pub fn take_pending(&mut self) -> Option<(&[u8], &[u8])> {
+        self.stages.frames.take_pending()
+    }
+
+    /// Exchanges this agent's table for `partial`, which must be empty and come from [`Aggregation::partial`]. Returns
+    /// `false` and does nothing if it belongs to another plan.
+    #[must_use]
+    pub fn swap(&mut self, partial: &mut Partial) -> bool {
+        let table = self.stages.tables.iter_mut().find(|table| table.is_like(partial));
+        table.map(|table| table.exchange(partial)).is_some()
+    }
+
+    /// Returns this agent's tables in the order of [`Plan::aggregations`], at a reload or shutdown.
+    pub fn into_partials(self) -> Vec<Partial> {
+        self.stages.tables
+    }
+
+    /// Returns the counts since the previous call.
+    pub fn take_counts(&mut self) -> Counts {
+        std::mem::take(&mut self.stages.counts)
+    }
+}
+
+/// Applies the input's filter, and adds a matching record to the summaries.
+#[inline(always)]
+fn filter_and_summarize(plan: &Plan, tables: &mut [Partial], counts: &mut Counts, record: &impl Record) -> bool {
+    if !passes_filter(plan, counts, record) {
+        return false;
+    }
+    summarize(tables, record);
+    true
+}
+
+#[inline(always)]
+fn passes_filter(plan: &Plan, counts: &mut Counts, record: &impl Record) -> bool {
+    if plan.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
+        counts.count(Counter::Filtered);
+        return false;
+    }
+    true
+}
+
+#[inline(always)]
+fn summarize(tables: &mut [Partial], record: &impl Record) {
+    for table in tables {
+        match &mut table.0 {
+            Table::Summary(table) => table.add(record),
+            Table::Held(tables) => tables.add(record),
+            Table::Series(_) => {}
+        }
+    }
+}
+
+/// Returns whether a record is to be rendered. Otherwise it counts the outcome.
+#[inline(always)]
+fn admit(
+    plan: &Plan,
+    tables: &mut [Partial],
+    (sampler, shed): (&mut Sampler, Shed),
+    counts: &mut Counts,
+    record: &impl Record,
+) -> bool {
+    if shed == Shed::Records {
+        counts.count_dropped(Dropped::Overload);
+        return false;
+    }
+    filter_and_summarize(plan, tables, counts, record) && is_kept(plan, (sampler, shed), counts)
+}
+
+/// Returns whether a matching record is to be rendered. Otherwise it counts the outcome.
+#[inline(always)]
+fn is_kept(plan: &Plan, (sampler, shed): (&mut Sampler, Shed), counts: &mut Counts) -> bool {
+    match plan.spec.keep {
+        Keep::None => counts.count(Counter::SummarizedOnly),
+        Keep::OneIn(_) if !sampler.picks() => counts.count(Counter::SampledOut),
+        _ if shed == Shed::Events => counts.count_dropped(Dropped::Overload),
+        _ => return true,
+    }
+    false
+}
+
+impl Stages {
+    fn statsd(&mut self, datagram: &[u8], source: Address, now_ns: i64) -> Result<bool, Undecodable> {
+        let Self { plan, tables, counts, shed, adder, .. } = self;
+        let mut result = Ok(true);
+        statsd::parse(datagram, source, &plan.schema, |metric| {
+            counts.count(Counter::Decoded);
+            let mut passes = |metric: &statsd::Metric<'_>| match adder {
+                None => filter_and_summarize(plan, tables, counts, metric),
+                Some(adder) => extended::filter_and_summarize(plan, tables, counts, adder, (metric, &[])),
+            };
+            let outcome = match metric {
+                Ok(metric) if *shed == Shed::Records && !metric.is_gauge() => Err(Dropped::Overload),
+                Ok(metric) if !passes(metric) => return,
+                Ok(metric) => match tables.last_mut() {
+                    Some(Partial(Table::Series(table))) => table.add(metric, now_ns),
+                    _ => Ok(()),
+                },
+                Err(reason) => Err(reason),
+            };
+            match outcome {
+                Ok(()) => counts.count(Counter::SummarizedOnly),
+                Err(reason) => counts.count_dropped(reason),
+            }
+            if outcome == Err(Dropped::Malformed) {
+                result = Err(Undecodable::Syntax);
+            }
+        });
+        result
+    }
+}
+
+/// The stages, together with the caller's buffer for one call of `fill`.
+struct Output<'a> {
+    stages: &'a mut Stages,
+    target: Target<'a>,
+}
+
+impl Output<'_> {
+    fn syslog(&mut self, text: &[u8], source: Address, now_ns: i64) -> bool {
+        if let Some((mut steps, _)) = self.stages.extended() {
+            let (message, one_in) =
+                (syslog::Message::new(text, source, &steps.plan.syslog, now_ns), steps.sampler.one_in);
+            steps.counts.count(Counter::Decoded);
+            steps.text((&message, text.len()), &mut self.target, |out, cache, max| {
+                message.render(out, cache, one_in, max)
+            });
+            return true;
+        }
+        let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
+        let message = syslog::Message::new(text, source, &plan.syslog, now_ns);
+        counts.count(Counter::Decoded);
+        if admit(plan, tables, (sampler, *shed), counts, &message) {
+            write_or_shorten(plan, counts, text.len(), |text_bytes_max| {
+                frames.write(plan, &message, &mut self.target, |buffer, cache| {
+                    message.render(buffer, cache, sampler.one_in, text_bytes_max)
+                })
+            });
+        }
+        true
+    }
+
+    #[inline(never)]
+    fn text(&mut self, text: &[u8], source: Address) -> bool {
+        let (line, one_in) = (Line::new(text, source), self.stages.sampler.one_in);
+        self.stages.counts.count(Counter::Decoded);
+        if let Some((mut steps, _)) = self.stages.extended() {
+            steps.text((&line, text.len()), &mut self.target, |out, cache, max| line.render(out, cache, one_in, max));
+            return true;
+        }
+        let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
+        if admit(plan, tables, (sampler, *shed), counts, &line) {
+            write_or_shorten(plan, counts, text.len(), |max| {
+                frames.write(plan, &line, &mut self.target, |out, cache| line.render(out, cache, one_in, max))
+            });
+        }
+        true
+    }
+
+    fn scan_json(&mut self, scanner: &mut Scanner, payload: &[u8], source: Address) -> Result<bool, Undecodable> {
+        // Valid JSON is passed on unchanged, including the white space around it.
+        let line = trim_line(payload);
+        let text = if line.len() == payload.len() || line.trim_ascii().len() == payload.trim_ascii().len() {
+            payload
+        } else {
+            line
+        };
+        match scanner.scan(text, Some(source)) {
+            Ok(record) => Ok(self.json(&record, text)),
+            // A NUL after the last line break arrives as a line of its own.
+            Err(_) if line.is_empty() => Ok(true),
+            Err(_) if self.stages.plan.spec.keeps_invalid => Ok(self.invalid_json(line, source)),
+            Err(JsonError::Syntax) => Err(Undecodable::Syntax),
+            Err(JsonError::TooDeep) => Err(Undecodable::TooDeep),
+        }
+    }
+
+    #[cold]
+    fn invalid_json(&mut self, text: &[u8], source: Address) -> bool {
+        if let Some((mut steps, _)) = self.stages.extended() {
+            steps.counts.count(Counter::Decoded);
+            with_utf8(text, |text| {
+                let record = InvalidJson { schema: &steps.plan.schema, source, text };
+                steps.text((&record, text.len()), &mut self.target, |out, cache, max| record.render(out, cache, max));
+            });
+            return true;
+        }
+        let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
+        let record = InvalidJson { schema: &plan.schema, source, text };
+        counts.count(Counter::Decoded);
+        // Filters must see the text as it will be stored.
+        if with_utf8(text, |text| admit(plan, tables, (sampler, *shed), counts, &InvalidJson { text, ..record })) {
+            write_or_shorten(plan, counts, text.len(), |bytes_max| {
+                frames.write(plan, &record, &mut self.target, |buffer, cache| record.render(buffer, cache, bytes_max))
+            });
+        }
+        true
+    }
+
+    fn json(&mut self, record: &impl Record, payload: &[u8]) -> bool {
+        self.stages.counts.count(Counter::Decoded);
+        if let Some((mut steps, _)) = self.stages.extended() {
+            steps.json(record, payload, &mut self.target);
+            return true;
+        }
+        let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
+        if admit(plan, tables, (sampler, *shed), counts, record) {
+            let is_kept = frames.write(plan, record, &mut self.target, |buffer, _| {
+                buffer.get_mut(..payload.len())?.copy_from_slice(payload);
+                Some(payload.len())
+            });
+            count_rendered(counts, is_kept);
+        }
+        true
+    }
+
+    /// Writes a flow. Returns whether there may be space for another.
+    #[inline(never)]
+    fn keep_flow(&mut self, flow: &Flow<'_>) -> bool {
+        let Stages { plan, counts, sampler, origin, frames, .. } = self.stages;
+        let rendered = if sampler.one_in > 1 { &flow.sampled(sampler.one_in) } else { flow };
+        let is_kept = frames.write(plan, flow, &mut self.target, |buffer, cache| {
+            rendered.render(buffer, cache, origin, &plan.element_keys)
+        });
+        count_rendered(counts, is_kept);
+        !frames.has_pending()
+    }
+}
+
+impl Sink for Output<'_> {
+    #[inline(always)]
+    fn flow(&mut self, flow: &Flow<'_>) -> bool {
+        if let Some((mut steps, origin)) = self.stages.extended() {
+            return steps.flow(flow, origin, &mut self.target);
+        }
+        let Stages { plan, counts, tables, sampler, shed, .. } = self.stages;
+        !admit(plan, tables, (sampler, *shed), counts, flow) || self.keep_flow(flow)
+    }
+
+    #[inline(always)]
+    fn counts(&mut self) -> &mut Counts {
+        &mut self.stages.counts
+    }
+}
+
+/// Calls `write` with decreasing limits on the length of a record's text until the record fits, and counts the outcome.
+#[inline(always)]
+fn write_or_shorten(plan: &Plan, counts: &mut Counts, text_bytes: usize, mut write: impl FnMut(Option<usize>) -> bool) {
+    let mut bytes_max = None;
+    while !write(bytes_max) {
+        bytes_max = Some(match bytes_max {
+            Some(0) => return counts.count_dropped(Dropped::TooLarge),
+            // The whole text may fit once `raw` is omitted.
+            None if plan.spec.raw => text_bytes,
+            _ => bytes_max.unwrap_or(text_bytes).min(plan.spec.event_bytes_max) * 3 / 4,
+        });
+    }
+    counts.count(Counter::Kept);
+    if bytes_max.is_some() {
+        counts.count(Counter::Shortened);
+    }
+}
+
+#[inline(always)]
+fn count_rendered(counts: &mut Counts, is_kept: bool) {
+    if is_kept { counts.count(Counter::Kept) } else { counts.count_dropped(Dropped::TooLarge) }
+}

@@ -1,0 +1,43 @@
+//! Runs the stages that [add fields](crate::added): extraction, then lookups.
+
+use eventstream_record::schema::Phase;
+use eventstream_record::value::Record;
+
+use crate::added::AddedFields;
+use crate::counts::Counts;
+use crate::extract::Extractor;
+use crate::flow::Exporters;
+use crate::lookup::Searcher;
+use crate::plan::Plan;
+
+/// One agent's state for the stages that add fields.
+pub(super) struct Adder {
+    pub(super) fields: AddedFields,
+    extractor: Option<Extractor>,
+    searcher: Searcher,
+    /// The arrival time of the current payload.
+    pub(super) now_ns: i64,
+}
+
+impl Adder {
+    /// Returns `None` if the input adds no fields.
+    pub(super) fn new(plan: &Plan, exporters: &Exporters) -> Option<Box<Self>> {
+        plan.schema.has_added_fields().then(|| {
+            Box::new(Self {
+                fields: AddedFields::new(&plan.schema),
+                extractor: Extractor::new(&plan.extraction),
+                searcher: Searcher::new(&plan.spec.lookups, exporters),
+                now_ns: 0,
+            })
+        })
+    }
+
+    /// Runs the stages that are due before `phase`.
+    #[inline]
+    pub(super) fn run(&mut self, plan: &Plan, phase: Phase, base: &impl Record, counts: &mut Counts) {
+        if let Some(extractor) = self.extractor.as_mut().filter(|_| phase == plan.extraction.phase) {
+            extractor.run(&plan.extraction, base, (&plan.syslog.zones, self.now_ns), &mut self.fields, counts);
+        }
+        self.searcher.run(&plan.lookups, phase, (base, &mut self.fields), counts);
+    }
+}

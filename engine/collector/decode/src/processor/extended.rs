@@ -1,0 +1,149 @@
+//! The steps after decoding for an input that [adds fields](crate::added). They are out of line, so that other inputs
+//! only pay for a branch.
+
+use eventstream_record::scalars::HourCache;
+use eventstream_record::schema::Phase;
+use eventstream_record::value::Record;
+
+use super::adder::Adder;
+use super::{Sampler, Shed, Stages, count_rendered, is_kept, passes_filter, summarize, write_or_shorten};
+use crate::added::AddedFields;
+use crate::aggregation::Partial;
+use crate::counts::{Counter, Counts, Dropped};
+use crate::flow::{Flow, OriginCache};
+use crate::frames::{FrameWriter, Target};
+use crate::plan::Plan;
+
+/// If an event is too large, extracted text of at least these lengths is omitted, before the message itself is cut.
+const TEXT_BYTES_ENDS: [usize; 3] = [usize::MAX, 256, 0];
+
+pub(super) struct Steps<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) counts: &'a mut Counts,
+    tables: &'a mut [Partial],
+    pub(super) sampler: &'a mut Sampler,
+    shed: Shed,
+    frames: &'a mut FrameWriter,
+    adder: &'a mut Adder,
+}
+
+impl Stages {
+    /// Returns `None` if the input adds no fields.
+    #[inline(always)]
+    pub(super) fn extended(&mut self) -> Option<(Steps<'_>, &mut OriginCache)> {
+        let Self { plan, counts, tables, sampler, shed, frames, adder, origin } = self;
+        Some((Steps { adder: adder.as_deref_mut()?, plan, counts, tables, sampler, shed: *shed, frames }, origin))
+    }
+}
+
+/// Applies the filter, and adds a matching record to the summaries. `object` is the payload of a JSON record.
+#[inline(never)]
+pub(super) fn filter_and_summarize(
+    plan: &Plan,
+    tables: &mut [Partial],
+    counts: &mut Counts,
+    adder: &mut Adder,
+    (base, object): (&impl Record, &[u8]),
+) -> bool {
+    adder.fields.clear();
+    prepare(plan, Phase::Filter, counts, adder, (base, object));
+    if !passes_filter(plan, counts, &adder.fields.on(base)) {
+        return false;
+    }
+    prepare(plan, Phase::Summaries, counts, adder, (base, object));
+    summarize(tables, &adder.fields.on(base));
+    true
+}
+
+#[inline]
+fn prepare(plan: &Plan, phase: Phase, counts: &mut Counts, adder: &mut Adder, (base, object): (&impl Record, &[u8])) {
+    if !object.is_empty() && phase == plan.extraction.phase && !adder.fields.adopt(object) {
+        counts.count(Counter::Limited);
+    }
+    adder.run(plan, phase, base, counts);
+}
+
+impl Steps<'_> {
+    /// Processes a record whose text `render` can cut.
+    #[inline(never)]
+    pub(super) fn text(
+        &mut self,
+        (base, text_bytes): (&impl Record, usize),
+        target: &mut Target<'_>,
+        render: impl Fn(&mut [u8], &mut HourCache, Option<usize>) -> Option<usize>,
+    ) {
+        if self.admit(base, &[]) {
+            self.write(base, text_bytes, target, |_, buffer, cache, bytes_max| render(buffer, cache, bytes_max));
+        }
+    }
+
+    #[inline(never)]
+    pub(super) fn json(&mut self, base: &impl Record, payload: &[u8], target: &mut Target<'_>) {
+        let object = Some(payload.trim_ascii()).filter(|json| json.starts_with(b"{"));
+        if !self.admit(base, object.unwrap_or_default()) {
+            return;
+        }
+        let copy = |json: &[u8], buffer: &mut [u8]| {
+            buffer.get_mut(..json.len())?.copy_from_slice(json);
+            Some(json.len())
+        };
+        if object.is_some() {
+            self.write(base, 0, target, |fields, buffer, _, _| copy(fields.object(), buffer));
+        } else {
+            let record = self.adder.fields.on(base);
+            count_rendered(self.counts, self.frames.write(self.plan, &record, target, |out, _| copy(payload, out)));
+        }
+    }
+
+    /// Returns whether there may be space for another flow.
+    #[inline(never)]
+    pub(super) fn flow(&mut self, flow: &Flow<'_>, origin: &mut OriginCache, target: &mut Target<'_>) -> bool {
+        if self.admit(flow, &[]) {
+            let rendered = if self.sampler.one_in > 1 { &flow.sampled(self.sampler.one_in) } else { flow };
+            let keys = &self.plan.element_keys;
+            self.write(flow, 0, target, |_, buffer, cache, _| rendered.render(buffer, cache, origin, keys));
+        }
+        !self.frames.has_pending()
+    }
+
+    /// Returns whether a record is to be rendered. Otherwise it counts the outcome.
+    #[inline]
+    fn admit(&mut self, base: &impl Record, object: &[u8]) -> bool {
+        if self.shed == Shed::Records {
+            self.counts.count_dropped(Dropped::Overload);
+            return false;
+        }
+        let is_admitted = filter_and_summarize(self.plan, self.tables, self.counts, self.adder, (base, object))
+            && is_kept(self.plan, (self.sampler, self.shed), self.counts);
+        if is_admitted {
+            prepare(self.plan, Phase::Render, self.counts, self.adder, (base, object));
+        }
+        is_admitted
+    }
+
+    fn write(
+        &mut self,
+        base: &impl Record,
+        text_bytes: usize,
+        target: &mut Target<'_>,
+        mut render: impl FnMut(&AddedFields, &mut [u8], &mut HourCache, Option<usize>) -> Option<usize>,
+    ) {
+        let Self { plan, counts, frames, adder, .. } = self;
+        let mut write = |bytes_max: Option<usize>, text_bytes_end: usize| {
+            frames.write(plan, &adder.fields.on(base), target, |buffer, cache| {
+                let length = render(&adder.fields, buffer, cache, bytes_max)?;
+                adder.fields.append(buffer, length, cache, text_bytes_end)
+            })
+        };
+        // The first of these attempts only omits `raw`.
+        let ends = &TEXT_BYTES_ENDS[usize::from(!plan.spec.raw)..];
+        if write(None, usize::MAX) {
+            counts.count(Counter::Kept);
+        } else if ends.iter().any(|end| write(Some(text_bytes), *end)) {
+            counts.count(Counter::Kept);
+            counts.count(Counter::Shortened);
+        } else {
+            write_or_shorten(plan, counts, text_bytes, |bytes_max| bytes_max.is_some() && write(bytes_max, 0));
+        }
+    }
+}

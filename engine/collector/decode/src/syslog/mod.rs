@@ -1,0 +1,178 @@
+//! The syslog decoder. It accepts any text: what is not a header stays in `message`.
+//!
+//! Only the priority is parsed up front, so a message that is filtered by severity costs almost nothing.
+
+mod abbreviations;
+mod header;
+mod pairs;
+mod tag;
+mod timestamp;
+mod words;
+mod zone;
+
+use std::cell::OnceCell;
+
+use eventstream_record::scalars::HourCache;
+use eventstream_record::scan::{BYTE_ORDER_MARK, floor_char_boundary};
+use eventstream_record::schema::{Declaration, Kind, SOURCE_FIELD, names_and_kinds};
+use eventstream_record::time::SECOND_NS;
+use eventstream_record::value::{Address, FieldId, Record, Value, decimal};
+use eventstream_record::writer::{Writer, key};
+
+use self::header::Header;
+use self::timestamp::DeviceTime;
+pub(crate) use self::zone::SenderZones;
+pub use self::zone::TimeZone;
+
+pub(crate) const DECLARED: [Declaration; 10] = [
+    SOURCE_FIELD,
+    ("facility", Kind::Number, "0 to 23. It is 1 (user) if the message has no valid priority."),
+    ("severity", Kind::Number, "0 (emergency) to 7 (debug). It is 5 (notice) if the message has no valid priority."),
+    (
+        "time",
+        Kind::Time,
+        "The sender's timestamp. Without a year, it gets the nearest one, at most half a year ahead. Without an \
+         offset, it is in the sender's zone. A leap second becomes second 59. It may be absent outside the years 1678 \
+         to 2261.",
+    ),
+    ("hostname", Kind::Text, "The host name in the header."),
+    ("app", Kind::Text, "The application name, or the tag of RFC 3164."),
+    ("procid", Kind::Text, "The process id."),
+    ("msgid", Kind::Text, "The message type."),
+    ("structured_data", Kind::Text, "The structured data of RFC 5424, as it was sent."),
+    ("message", Kind::Text, "Always present. It has no byte order mark, and no trailing NUL or line break."),
+];
+pub(crate) const FIELDS: [(&str, Kind); 10] = names_and_kinds(&DECLARED);
+
+/// `user.notice`, which RFC 3164 prescribes for a message without a priority.
+const DEFAULT_PRIORITY: u64 = 13;
+
+/// An input's syslog settings.
+#[derive(Debug)]
+pub(crate) struct SyslogOptions {
+    pub(crate) zones: SenderZones,
+    pub(crate) keeps_raw: bool,
+    /// One bit for each field that a lookup writes instead.
+    pub(crate) replaced: u64,
+}
+
+pub(crate) struct Message<'a> {
+    source: Address,
+    priority: u64,
+    raw: &'a [u8],
+    /// The text after the priority.
+    text: &'a [u8],
+    header: OnceCell<Header<'a>>,
+    options: &'a SyslogOptions,
+    now_ns: i64,
+}
+
+impl<'a> Message<'a> {
+    #[inline(always)]
+    pub(crate) fn new(raw: &'a [u8], source: Address, options: &'a SyslogOptions, now_ns: i64) -> Self {
+        let text = words::skip(raw, BYTE_ORDER_MARK);
+        let (priority, text) = priority(text).unwrap_or((DEFAULT_PRIORITY, text));
+        Self { source, priority, raw, text, header: OnceCell::new(), options, now_ns }
+    }
+
+    fn header(&self) -> &Header<'a> {
+        self.header.get_or_init(|| {
+            let mut text = self.text;
+            while let [rest @ .., 0 | b'\n' | b'\r'] = text {
+                text = rest;
+            }
+            let mut header = Header::parse(text, self.now_ns / SECOND_NS);
+            // A reader may understand an ambiguous zone or an impossible date, so the message keeps that timestamp.
+            if header.time.as_ref().is_some_and(DeviceTime::is_doubtful) && self.time(&header).is_absent() {
+                header.message = text;
+            }
+            header
+        })
+    }
+
+    /// Renders the message. With `text_bytes_max`, its two unbounded fields are cut, `raw` is omitted, and it is marked
+    /// as truncated.
+    #[inline(never)]
+    pub(crate) fn render(
+        &self,
+        buffer: &mut [u8],
+        cache: &mut HourCache,
+        one_in: u64,
+        text_bytes_max: Option<usize>,
+    ) -> Option<usize> {
+        let (header, mut out) = (self.header(), Writer::new(buffer));
+        let cut = |text: &'a [u8]| text_bytes_max.map_or(text, |bytes| &text[..floor_char_boundary(text, bytes)]);
+        out.member(b"{\"source\":", Value::Address(self.source), cache);
+        out.member(key!("time"), self.time(header), cache);
+        out.member(key!("facility"), Value::Unsigned(self.priority / 8), cache);
+        out.member(key!("severity"), Value::Unsigned(self.priority % 8), cache);
+        let own = |field: FieldId, text: &'a [u8]| if self.options.replaced >> field & 1 == 0 { text } else { b"" };
+        out.member(key!("hostname"), optional(own(4, header.hostname)), cache);
+        out.member(key!("app"), optional(own(5, header.app)), cache);
+        out.member(key!("procid"), optional(header.procid), cache);
+        out.member(key!("msgid"), optional(header.msgid), cache);
+        out.member(key!("structured_data"), optional(cut(header.structured_data)), cache);
+        out.member(key!("message"), Value::Text(cut(header.message)), cache);
+        if one_in > 1 {
+            out.member(key!("sampling_rate"), Value::Unsigned(one_in), cache);
+        }
+        if text_bytes_max.is_some() {
+            out.member(key!("truncated"), Value::Bool(true), cache);
+        } else if self.options.keeps_raw {
+            out.member(key!("raw"), Value::Text(self.raw), cache);
+        }
+        out.raw(b"}");
+        out.finish()
+    }
+
+    /// Returns the host name, which may be empty, and the timestamp.
+    pub(crate) fn hostname_and_time(&self) -> (&'a [u8], Option<i64>) {
+        let header = self.header();
+        (header.hostname, if let Value::Time(time_ns) = self.time(header) { Some(time_ns) } else { None })
+    }
+
+    fn time(&self, header: &Header<'_>) -> Value<'static> {
+        let zone = self.options.zones.of(self.source);
+        let time_ns = header.time.as_ref().and_then(|time| zone.resolve(time, self.now_ns / SECOND_NS));
+        time_ns.map_or(Value::Absent, Value::Time)
+    }
+}
+
+impl Record for Message<'_> {
+    /// The numbers are positions in [`FIELDS`], which `raw` follows if it is configured.
+    #[inline]
+    fn get(&self, field: FieldId) -> Value<'_> {
+        match field {
+            0 => Value::Address(self.source),
+            1 => Value::Unsigned(self.priority / 8),
+            2 => Value::Unsigned(self.priority % 8),
+            3 => self.time(self.header()),
+            4 => optional(self.header().hostname),
+            5 => optional(self.header().app),
+            6 => optional(self.header().procid),
+            7 => optional(self.header().msgid),
+            8 => optional(self.header().structured_data),
+            9 => Value::Text(self.header().message),
+            _ => Value::Text(self.raw),
+        }
+    }
+}
+
+/// Parses a Unix time, or a time in any form that headers use, as `sender` means it at `now_ns`.
+pub(crate) fn parse_time(text: &[u8], (zones, sender, now_ns): (&SenderZones, Address, i64)) -> Option<i64> {
+    let now = now_ns / SECOND_NS;
+    let whole = DeviceTime::parse(text, now).filter(|(_, rest)| rest.is_empty()).map(|(time, _)| time);
+    zones.of(sender).resolve(&whole.or_else(|| DeviceTime::unix(text))?, now)
+}
+
+#[inline]
+fn priority(text: &[u8]) -> Option<(u64, &[u8])> {
+    let text = text.strip_prefix(b"<")?;
+    let end = text.iter().take(4).position(|&byte| byte == b'>')?;
+    Some((decimal(&text[..end]).filter(|priority| *priority < 192)?, &text[end + 1..]))
+}
+
+#[inline(always)]
+fn optional(text: &[u8]) -> Value<'_> {
+    if text.is_empty() { Value::Absent } else { Value::Text(text) }
+}

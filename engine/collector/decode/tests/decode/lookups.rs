@@ -1,0 +1,193 @@
+//! Lookups in flows, and the keys of summaries that go with them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use eventstream_core::memory::{data_path_allocations, on_data_path};
+use eventstream_decode::{
+    ColumnType, Decoder, Exporters, Keep, LookupField, LookupSource, LookupSpec, Plan, SharedTable, Spec, TableBuilder,
+    TableValue,
+};
+use eventstream_record::SummarySpec;
+use serde_json::json;
+
+use crate::packets::{described, ipfix, set, shorts, v5, v9, words};
+use crate::{Input, NOW_NS, assert_fields, sender};
+
+fn lookup(key: &str, source: LookupSource, prefix: &str, fields: &[(&str, ColumnType)]) -> LookupSpec {
+    let field = |&(name, column_type): &(&str, _)| LookupField {
+        name: name.to_owned(),
+        column: name.to_owned(),
+        column_type,
+        default: None,
+    };
+    let fields = Some(fields.iter().map(field).collect());
+    LookupSpec { key: vec![key.to_owned()], source, prefix: prefix.to_owned(), fields, fills: true }
+}
+
+fn publish(shared: &SharedTable, network: &str, bits: u8, number: u64) {
+    let mut table = TableBuilder::new(Some(0));
+    let row = table.row(&[TableValue::Unsigned(number)]).unwrap();
+    table.insert(&[], Some((network.parse().unwrap(), bits)), row, 1).unwrap();
+    shared.publish(table.finish().unwrap());
+}
+
+/// Returns a lookup that fills `src_as` for one network.
+fn as_lookup(network: &str, bits: u8, number: u64) -> (LookupSpec, Arc<SharedTable>) {
+    let shared = Arc::new(SharedTable::default());
+    publish(&shared, network, bits, number);
+    (lookup("src_addr", LookupSource::Table(shared.clone()), "src_", &[("as", ColumnType::Number)]), shared)
+}
+
+#[test]
+fn a_built_in_field_is_filled_only_on_request_and_only_where_it_is_unset() {
+    let lookups = vec![as_lookup("10.0.0.0", 24, 1).0, as_lookup("10.0.0.0", 8, 2).0];
+    let spec = Spec { lookups, filter: Some("src_as != 9 or not src_as".into()), ..Spec::new(Decoder::Flow, "t") };
+    let mut input = Input::new(spec.clone());
+    let mut src_as = |address: u32, own: Option<u32>| {
+        let template = [shorts(&[256, 1 + u16::from(own.is_some()), 8, 4]), own.map_or(vec![], |_| shorts(&[16, 4]))];
+        let record = words(&Vec::from_iter([address].into_iter().chain(own)));
+        input.send(ipfix(1, 0, &[set(2, &template.concat()), set(256, &record)])).remove(0)["src_as"].clone()
+    };
+    let (near, far, outside) = (0x0a00_0001, 0x0a01_0001, 0x0b00_0001);
+    let cases = [(near, None), (near, Some(0)), (near, Some(7)), (far, Some(0)), (outside, Some(0)), (outside, None)];
+    assert_eq!(json!(cases.map(|(address, own)| src_as(address, own))), json!([1, 1, 7, 2, 0, null]));
+    assert_eq!(input.counts().lookups(), [[3, 3], [4, 2]]);
+    let lookups = vec![LookupSpec { fills: false, ..spec.lookups[0].clone() }];
+    assert!(Plan::new(Spec { lookups, ..spec }).unwrap_err().message.contains("set `fill: true`"));
+}
+
+#[test]
+fn a_member_that_imitates_a_field_is_renamed_or_counted() {
+    let lookups = vec![LookupSpec { key: vec!["source".into()], fills: false, ..as_lookup("10.0.0.0", 8, 1).0 }];
+    let mut input = Input::new(Spec { lookups, ..Spec::new(Decoder::Json, "t") });
+    for (key_count, renamed, limited) in [(511, json!(7), 0), (512, json!(null), 1)] {
+        let members = String::from_iter((0..key_count).map(|key| format!(r#""k{key}":1,"#)));
+        assert_eq!(input.send(format!(r#"{{{members}"src_as":7}}"#))[0]["src_as_2"], renamed);
+        assert_eq!(input.counts().get(eventstream_decode::Counter::Limited), limited);
+    }
+}
+
+#[test]
+fn a_lookup_does_not_see_what_a_later_one_fills() {
+    let by_as = lookup("src_as", LookupSource::Table(Arc::default()), "", &[("owner", ColumnType::Text)]);
+    let lookups = vec![as_lookup("11.0.0.0", 8, 1).0, by_as, as_lookup("10.0.0.0", 8, 2).0];
+    let mut input = Input::new(Spec { lookups, filter: Some("src_as == 2".into()), ..Spec::new(Decoder::Flow, "t") });
+    input.send(ipfix(1, 0, &[set(2, &shorts(&[256, 1, 8, 4])), set(256, &words(&[0x0a00_0001]))]));
+    assert_eq!(input.counts().lookups(), [[0, 1], [0, 0], [1, 0]]);
+}
+
+#[test]
+fn both_directions_need_a_lookup_for_each_end() {
+    let plan = |lookups: &[(&str, &str)], by: &str, filter: Option<&str>| {
+        let named = |&(key, prefix): &(&str, &str)| {
+            lookup(key, LookupSource::Table(Arc::default()), prefix, &[("as", ColumnType::Number)])
+        };
+        let (by, filter) = (vec![by.to_owned()], filter.map(Into::into));
+        let summary =
+            SummarySpec { by, filter, both_directions: true, ..SummarySpec::new("s", Duration::from_secs(1)) };
+        let lookups = lookups.iter().map(named).collect();
+        Plan::new(Spec { lookups, summaries: vec![summary], ..Spec::new(Decoder::Flow, "t") }).err().map(|it| it.key)
+    };
+    assert_eq!(plan(&[("src_addr", "src_")], "src_as", None), Some("both_directions"));
+    assert_eq!(plan(&[("src_addr", "own_"), ("own_as", "up_")], "protocol", Some("up_as")), Some("both_directions"));
+    assert_eq!(plan(&[("src_addr", "src_"), ("dst_addr", "dst_")], "src_as", None), None);
+    assert_eq!(plan(&[("source", "site_"), ("src_addr", "own_")], "site_as", None), None);
+}
+
+#[test]
+fn a_6to4_address_has_the_row_of_its_ipv4_address() {
+    let (mut table, shared) = (TableBuilder::new(Some(0)), Arc::new(SharedTable::default()));
+    let row = table.row(&[TableValue::Unsigned(7)]).unwrap();
+    table.insert(&[], Some(("10.0.0.1".parse().unwrap(), 32)), row, 1).unwrap();
+    let mut table = table.finish().unwrap();
+    table.add_alias("2002::".parse().unwrap(), 16);
+    shared.publish(table);
+    let lookups = vec![lookup("ip", LookupSource::Table(shared), "", &[("n", ColumnType::Number)])];
+    let mut input = Input::new(Spec { lookups, ..Spec::new(Decoder::Json, "t") });
+    let found = ["2002:a00:1::9", "2002:a00:2::", "2003:a00:1::"].map(|ip| input.send(json!({"ip": ip}).to_string()));
+    assert_fields(&found.concat(), &[json!({"n": 7}), json!({"n": null}), json!({"n": null})]);
+}
+
+#[test]
+fn lookups_neither_allocate_nor_free_when_the_table_changes() {
+    let (lookup, shared) = as_lookup("10.0.0.0", 8, 1);
+    let mut input = Input::new(Spec { lookups: vec![lookup], ..Spec::new(Decoder::Flow, "t") });
+    input.send(v5(0, 1));
+    publish(&shared, "11.0.0.0", 8, 2);
+    let (datagram, mut buffer) = (v5(1, 1), [0; 2048]);
+    on_data_path(|| {
+        input.agents[0].start_from(sender(1), input.port, NOW_NS);
+        input.agents[0].fill(&datagram, &mut buffer);
+    });
+    assert_eq!((data_path_allocations(), input.agents[0].counts().lookups()), (Some(0), &[[0, 1]][..]));
+}
+
+#[test]
+fn interface_names_come_from_options_and_survive_a_restart() {
+    let fields = [("name", ColumnType::Text), ("description", ColumnType::Text)];
+    let lookups = ["in_if", "out_if"].map(|key| lookup(key, LookupSource::Exporter, &format!("{key}_"), &fields));
+    let spec = Spec { lookups: lookups.into(), ..Spec::new(Decoder::Flow, "t") };
+    let (mut input, flow) = (Input::new(spec.clone()), ipfix(1, 0, &[described(256, &[(10, 3), (14, 4)])]));
+    assert_fields(&input.send(&flow), &[json!({"in_if": 3, "in_if_name": null})]);
+    // Cisco's interface table: the system is the scope, and the names are padded.
+    let template = set(1, &shorts(&[300, 4, 12, 1, 4, 10, 4, 82, 8, 83, 8, 0]));
+    let record = [&words(&[0, 3])[..], b"Gi0/3\0\0\0uplink\0\0"].concat();
+    input.send_to(1, 1, v9(6, &[template, set(300, &record)]));
+    let template = set(3, &shorts(&[301, 2, 1, 10, 4, 82, 0xffff]));
+    input.send(ipfix(2, 0, &[template, set(301, b"\0\0\0\x04\x04eth4")]));
+    // A template with only one of the texts leaves the other one alone.
+    let template = set(3, &shorts(&[302, 2, 1, 10, 4, 83, 4]));
+    input.send(ipfix(2, 1, &[template, set(302, b"\0\0\0\x04core")]));
+    let expected = [json!({
+        "in_if_name": "Gi0/3", "in_if_description": "uplink", "out_if_name": "eth4", "out_if_description": "core",
+    })];
+    assert_fields(&input.send(&flow), &expected);
+    assert_fields(&input.send_to(0, 2, &flow), &[json!({"in_if_name": null})]);
+    let (saved, exporters) = (serde_json::to_string(&input.exporters.list()).unwrap(), Exporters::default());
+    exporters.restore(&serde_json::from_str::<Vec<_>>(&saved).unwrap(), NOW_NS);
+    assert_fields(&Input::with_exporters(spec, exporters).send(&flow), &expected);
+}
+
+#[test]
+fn exporters_behind_one_address_keep_their_own_interface_names() {
+    let lookups = vec![lookup("in_if", LookupSource::Exporter, "", &[("name", ColumnType::Text)])];
+    let spec = Spec { lookups, ..Spec::new(Decoder::Flow, "t") };
+    let (mut input, origins) = (Input::new(spec.clone()), [(1, 1, "wan"), (2, 1, "lan"), (2, 2, "dmz")]);
+    for (port, domain, name) in origins {
+        input.port = port;
+        let record = [&words(&[3])[..], name.as_bytes()].concat();
+        input.send(ipfix(domain, 0, &[set(3, &shorts(&[301, 2, 1, 10, 4, 82, 3])), set(301, &record)]));
+    }
+    let (saved, exporters) = (serde_json::to_string(&input.exporters.list()).unwrap(), Exporters::default());
+    exporters.restore(&serde_json::from_str::<Vec<_>>(&saved).unwrap(), NOW_NS);
+    for mut input in [input, Input::with_exporters(spec, exporters)] {
+        for (port, domain, name) in origins.into_iter().chain([(1, 9, "wan"), (9, 2, "dmz")]) {
+            input.port = port;
+            assert_fields(&input.send(ipfix(domain, 1, &[described(256, &[(10, 3)])])), &[json!({"name": name})]);
+        }
+    }
+}
+
+#[test]
+fn a_summary_groups_by_networks_and_by_24_fields() {
+    let mut by: Vec<String> = (0..22).map(|index| format!("f{index}")).collect();
+    by.extend(["ip/24/32", "ip/8"].map(String::from));
+    let summary = SummarySpec { by, top: Some(3), ..SummarySpec::new("s", Duration::from_secs(10)) };
+    let spec = |summary| Spec { keep: Keep::None, summaries: vec![summary], ..Spec::new(Decoder::Json, "t") };
+    let mut input = Input::new(spec(summary.clone()));
+    let records =
+        [("10.1.2.3", "ü", 4), ("10.1.2.9", "ü", 1), ("10.1.2.3", "b", 3), ("2001:db8:1::1", "b", 2), ("x", "b", 1)];
+    for (ip, text, count) in records {
+        (0..count).for_each(|_| _ = input.send(json!({"f0": 1, "f15": true, "f21": text, "ip": ip}).to_string()));
+    }
+    let expected = [
+        json!({"f0": 1, "f1": null, "f15": true, "f21": "ü", "ip/24/32": "10.1.2.0/24", "ip/8": "10.0.0.0/8", "count": 5}),
+        json!({"f21": "b", "ip/24/32": "10.1.2.0/24", "count": 3}),
+        json!({"ip/24/32": "2001:db8::/32", "count": 2}),
+        json!({"other": true, "f21": null, "count": 1}),
+    ];
+    assert_fields(&input.flush(), &expected);
+    let by = [summary.by.clone(), vec!["one_more".into()]].concat();
+    assert_eq!(Plan::new(spec(SummarySpec { by, ..summary })).unwrap_err().key, "by");
+}

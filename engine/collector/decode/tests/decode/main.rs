@@ -1,0 +1,139 @@
+//! Tests of the decoders, filters and summaries through the crate's public interface.
+
+mod alerts;
+mod charts;
+mod columns;
+mod equivalence;
+mod extract;
+mod filters;
+mod flow_exporters;
+mod flow_sums;
+mod flows;
+mod lookups;
+mod packets;
+mod queries;
+mod robustness;
+mod shedding;
+mod spread;
+mod summaries;
+mod syslog;
+mod text;
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use eventstream_decode::{Counts, Decoder, Exporters, Merger, Plan, Processor, Shed, Spec, Step, Totals};
+use eventstream_record::Window;
+use serde_json::Value;
+
+/// 2026-03-14T09:26:53Z.
+const NOW_NS: i64 = 1_773_480_413_000_000_000;
+
+fn sender(host: u8) -> [u8; 16] {
+    Ipv4Addr::new(192, 0, 2, host).to_ipv6_mapped().octets()
+}
+
+/// An input with three agents.
+struct Input {
+    plan: Arc<Plan>,
+    exporters: Exporters,
+    agents: Vec<Processor>,
+    mergers: Vec<Merger>,
+    totals: Totals,
+    buffer_bytes: usize,
+    topics: Vec<String>,
+    shed: Shed,
+    port: u16,
+    now_ns: i64,
+}
+
+impl Input {
+    fn of(decoder: Decoder) -> Self {
+        Self::new(Spec::new(decoder, "events"))
+    }
+
+    fn new(spec: Spec) -> Self {
+        Self::with_exporters(spec, Exporters::default())
+    }
+
+    fn with_exporters(spec: Spec, exporters: Exporters) -> Self {
+        let plan = Plan::new(spec).unwrap();
+        let agents = (0..3).map(|_| Processor::new(&plan, &exporters)).collect();
+        let mergers = plan.aggregations().iter().map(|aggregation| aggregation.merger()).collect();
+        Self {
+            plan,
+            exporters,
+            agents,
+            mergers,
+            totals: Totals::default(),
+            buffer_bytes: 2048,
+            topics: Vec::new(),
+            shed: Shed::Nothing,
+            port: 5000,
+            now_ns: NOW_NS,
+        }
+    }
+
+    fn send(&mut self, payload: impl AsRef<[u8]>) -> Vec<Value> {
+        self.send_to(0, 1, payload)
+    }
+
+    fn send_to(&mut self, agent: usize, host: u8, payload: impl AsRef<[u8]>) -> Vec<Value> {
+        let (agent, mut buffer, mut events) = (&mut self.agents[agent], vec![0; self.buffer_bytes], Vec::new());
+        agent.start_from(sender(host), self.port, self.now_ns);
+        agent.shed(self.shed);
+        loop {
+            let (bytes, step) = agent.fill(payload.as_ref(), &mut buffer);
+            // As in the engine, an event that fits into an empty buffer waits for the next one.
+            let oversized = if bytes == 0 { agent.take_pending() } else { None };
+            for (topic, json) in eventstream_decode::events(&buffer[..bytes]).chain(oversized) {
+                self.topics.push(String::from_utf8(topic.to_vec()).unwrap());
+                events.push(serde_json::from_slice(json).unwrap());
+            }
+            if step != Step::Full {
+                break;
+            }
+        }
+        self.totals.add(&agent.take_counts());
+        self.counts();
+        events
+    }
+
+    /// Lets time pass, and returns the flows that have stopped waiting for a sampling rate.
+    fn wait(&mut self, seconds: u32) -> Vec<Value> {
+        self.now_ns += i64::from(seconds) * 1_000_000_000;
+        let (agent, mut events) = (&mut self.agents[0], Vec::new());
+        while agent.release_overdue(self.now_ns, |_, _, json| events.push(serde_json::from_slice(json).unwrap())) {}
+        self.totals.add(&agent.take_counts());
+        events
+    }
+
+    fn counts(&self) -> Counts {
+        let counts = self.totals.read();
+        assert!(counts.is_balanced(), "{counts:?}");
+        counts
+    }
+
+    /// Closes the window of the first aggregation, and returns its rows.
+    fn flush(&mut self) -> Vec<Value> {
+        let mut partial = self.plan.aggregations()[0].partial();
+        for agent in &mut self.agents {
+            assert!(agent.swap(&mut partial) && self.mergers[0].absorb(&mut partial));
+        }
+        let report = self.mergers[0].finish(Window::at(NOW_NS, Duration::from_secs(10)), true).next().unwrap();
+        self.topics.extend(report.rows.iter().map(|row| row.topic.clone()));
+        report.rows.iter().map(|row| serde_json::from_slice(&row.payload).unwrap()).collect()
+    }
+}
+
+/// Asserts that there is one event for each expected object, with at least its fields. `null` stands for absent.
+#[track_caller]
+fn assert_fields(events: &[Value], expected: &[Value]) {
+    assert_eq!(events.len(), expected.len(), "{events:?}");
+    for (event, expected) in events.iter().zip(expected) {
+        for (key, value) in expected.as_object().unwrap() {
+            assert_eq!(&event[key], value, "{key} in {event}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Flows are divided among the windows that they span. Times are in seconds since `NOW_NS`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use eventstream_core::memory::{data_path_allocations, on_data_path};
+use eventstream_decode::*;
+use eventstream_record::{Cell, PayloadQuery, Report, Row, SummarySpec, Window};
+use proptest::prelude::*;
+
+use crate::packets::{ipfix, set, sflow, shorts, words};
+use crate::{NOW_NS, sender};
+
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// The count and the bytes of each window.
+type Sums = BTreeMap<i64, [u64; 2]>;
+
+fn add(sums: &mut Sums, window: Window, rows: impl IntoIterator<Item = Row>) {
+    for row in rows {
+        let [.., Cell::Unsigned(count), Cell::Unsigned(bytes)] = row.cells[..] else { panic!("{row:?}") };
+        let sum = sums.entry((window.start_ns - NOW_NS) / SECOND_NS).or_default();
+        *sum = [sum[0] + count, sum[1] + bytes];
+    }
+}
+
+/// Returns the results of a summary and of a search. Each flow has its arrival, start, end and bytes.
+fn run(flows: &[[i64; 4]], is_stalled: bool) -> [Sums; 2] {
+    let (by, sum, spread) = (vec!["bytes".into()], vec!["bytes".into()], Some(Duration::from_secs(5)));
+    let summary = SummarySpec { by, sum, spread, max_keys: 2, ..SummarySpec::new("t", Duration::from_secs(1)) };
+    let mut query = PayloadQuery::new(None, Some(&summary), 1 << 20).unwrap();
+    let plan = Plan::new(Spec { summaries: vec![summary], ..Spec::new(Decoder::Flow, "t") }).unwrap();
+    let (mut agent, mut buffer) = (Processor::new(&plan, &Exporters::default()), [0; 2048]);
+    let (mut spare, mut merger) = (plan.aggregations()[0].partial(), plan.aggregations()[0].merger());
+    let (mut reports, mut sums) = (Vec::new(), <[Sums; 2]>::default());
+    let mut window = Window::at(NOW_NS, Duration::from_secs(1));
+    let template = set(2, &shorts(&[256, 3, 150, 4, 151, 4, 1, 4]));
+    for (&[arrival, start, end, bytes], sequence) in flows.iter().zip(0..) {
+        let record = words(&[NOW_NS / SECOND_NS + start, NOW_NS / SECOND_NS + end, bytes].map(|word| word as u32));
+        window.end_ns = NOW_NS + arrival * SECOND_NS;
+        agent.start(sender(1), window.end_ns);
+        let used = agent.fill(&ipfix(1, sequence, &[template.clone(), set(256, &record)]), &mut buffer).0;
+        assert!(events(&buffer[..used]).all(|(topic, payload)| query.process(topic, payload, window.end_ns)));
+        // The second exchange returns the tables.
+        for _ in 0..if is_stalled { 0 } else { 2 } {
+            spare.set_time(window.end_ns);
+            on_data_path(|| assert!(agent.swap(&mut spare)));
+            assert!(merger.absorb(&mut spare) && data_path_allocations() == Some(0));
+            reports.extend(merger.finish(window, false).filter(|report| !report.rows.is_empty()));
+        }
+    }
+    assert!(merger.absorb(&mut agent.into_partials()[0]));
+    reports.extend(merger.finish(window, true));
+    assert!(reports.is_sorted_by(|a, b| a.window.end_ns <= b.window.start_ns), "windows overlap");
+    reports.into_iter().for_each(|report| add(&mut sums[0], report.window, report.rows));
+    while let Some((window, ranking)) = query.take_closed(i64::MAX) {
+        add(&mut sums[1], window, ranking.rows(window));
+    }
+    sums
+}
+
+#[test]
+fn a_flow_keeps_its_rate_even_if_the_exporters_clock_is_wrong() {
+    for (start, first) in [(6, 6), (3, 5), (-3600, 7), (3600, 7)] {
+        let expected = Sums::from([(first, [0, 33]), (first + 1, [0, 33]), (first + 2, [1, 34])]);
+        assert_eq!(run(&[[10, start, start + 3, 100]], false), [expected.clone(), expected]);
+    }
+}
+
+#[test]
+fn flows_without_times_keep_their_rate_in_a_stall() {
+    // The second stall has more windows than there are tables.
+    for (seconds, is_sflow) in [(4, false), (60, false), (4, true), (60, true)] {
+        let (every, end_ns) = (Duration::from_secs(1), NOW_NS + seconds * SECOND_NS);
+        let summary = SummarySpec { spread: Some(5 * every), max_keys: 2, ..SummarySpec::new("t", every) };
+        let plan = Plan::new(Spec { summaries: vec![summary], ..Spec::new(Decoder::Flow, "t") }).unwrap();
+        let (mut agent, mut merger) = (Processor::new(&plan, &Exporters::default()), plan.aggregations()[0].merger());
+        let sets = [set(2, &shorts(&[256, 1, 1, 4])), set(256, &words(&[1]))];
+        agent.set_stall(NOW_NS..end_ns);
+        for sequence in 0..100 * seconds as u32 {
+            agent.start(sender(1), end_ns - SECOND_NS - 1);
+            agent.fill(&if is_sflow { sflow() } else { ipfix(1, sequence, &sets) }, &mut [0; 2048]);
+        }
+        assert!(merger.absorb(&mut agent.into_partials()[0]));
+        let mut total = 0;
+        for Report { window, rows, .. } in merger.finish(Window::at(end_ns, every), true) {
+            let [.., Cell::Unsigned(count)] = rows[0].cells[..] else { panic!("{rows:?}") };
+            let rate = count as i64 * SECOND_NS / (window.end_ns - window.start_ns);
+            assert!((95..=105).contains(&rate), "{count} in {window:?}");
+            total += count as i64;
+        }
+        assert_eq!(total, 100 * seconds);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn totals_are_exact_and_a_search_agrees_with_a_summary(
+        flows in prop::collection::vec((0..60_i64, -3..12_i64, -1..9_i64, 1..1_i64 << 32), 1..40),
+        is_stalled: bool,
+    ) {
+        let flow = |&(arrival, age, length, bytes): &(i64, i64, i64, i64)| {
+            [arrival, arrival - age, arrival - age + length, bytes]
+        };
+        let mut flows = Vec::from_iter(flows.iter().map(flow));
+        flows.sort_unstable();
+        let [summarized, searched] = run(&flows, is_stalled);
+        let totals = [0, 1].map(|index| summarized.values().map(|sum| sum[index]).sum::<u64>());
+        prop_assert_eq!(totals, [flows.len() as u64, flows.iter().map(|flow| flow[3] as u64).sum()]);
+        prop_assert!(is_stalled || summarized == searched, "{summarized:?} {searched:?}");
+    }
+}

@@ -1,0 +1,119 @@
+//! Builds the settings of servers and cluster nodes. Their own certificates are validated first, so that a reload never
+//! replaces a good certificate with one that clients would reject.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::sign::CertifiedKey;
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use x509_parser::extensions::GeneralName;
+
+use crate::tls::{certificates, key, provider};
+
+/// Servers log a warning if their certificate expires within this time.
+pub const EXPIRES_SOON: Duration = Duration::from_secs(14 * 86_400);
+
+/// A currently valid certificate, with its chain and private key.
+pub struct Identity {
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+    pub expires: SystemTime,
+}
+
+/// An error in either the certificate file or the key file.
+#[derive(Debug)]
+pub enum FileError {
+    Certificate(String),
+    Key(String),
+}
+
+impl Identity {
+    pub fn load(certificate_file: &Path, key_file: &Path) -> Result<Self, FileError> {
+        let chain = certificates(certificate_file).map_err(FileError::Certificate)?;
+        let expires = check_time(&chain[0]).map_err(FileError::Certificate)?;
+        let key = key(key_file).map_err(FileError::Key)?;
+        match CertifiedKey::from_der(chain.clone(), key.clone_key(), &provider()) {
+            Ok(_) => Ok(Self { chain, key, expires }),
+            Err(rustls::Error::InconsistentKeys(_)) => Err(FileError::Key(format!(
+                "this key does not match the first certificate in {}",
+                certificate_file.display()
+            ))),
+            Err(error) => Err(FileError::Certificate(error.to_string())),
+        }
+    }
+
+    /// Returns a server's settings. With a `verifier`, clients must present a certificate.
+    pub fn server_config(
+        &self,
+        verifier: Option<Arc<dyn ClientCertVerifier>>,
+        allows_tls12: bool,
+    ) -> Result<ServerConfig, rustls::Error> {
+        let versions: &[_] = if allows_tls12 { &[&TLS13, &TLS12] } else { &[&TLS13] };
+        ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(versions)?
+            .with_client_cert_verifier(verifier.unwrap_or_else(WebPkiClientVerifier::no_client_auth))
+            .with_single_cert(self.chain.clone(), self.key.clone_key())
+    }
+
+    /// Returns the settings with which a cluster node connects to its peers.
+    pub fn peer_config(&self, roots: RootCertStore) -> Result<ClientConfig, rustls::Error> {
+        let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
+        builder.with_root_certificates(roots).with_client_auth_cert(self.chain.clone(), self.key.clone_key())
+    }
+
+    /// Verifies the chain as a cluster node's peers would: as the server certificate of `host`, and as a client's.
+    pub fn verify_as_peer(&self, host: &str, roots: &RootCertStore) -> Result<(), Box<dyn std::error::Error>> {
+        let (own, intermediates, now) = (&self.chain[0], &self.chain[1..], UnixTime::now());
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone().into(), provider()).build()?;
+        server_verifier.verify_server_cert(own, intermediates, &ServerName::try_from(host)?, &[], now)?;
+        client_verifier(roots.clone())?.verify_client_cert(own, intermediates, now)?;
+        Ok(())
+    }
+}
+
+/// Returns a verifier that requires a client certificate from one of the CAs in `roots`.
+pub fn client_verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    WebPkiClientVerifier::builder_with_provider(roots.into(), provider()).build().map_err(|error| error.to_string())
+}
+
+/// Returns the names in a verified certificate: its DNS names, email addresses and URIs, or its common name if it has
+/// none of those.
+pub fn names_in(certificate: &CertificateDer<'_>) -> Vec<String> {
+    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return Vec::new() };
+    let alternatives = parsed.subject_alternative_name().ok().flatten();
+    let named = alternatives.iter().flat_map(|names| &names.value.general_names).filter_map(|name| match name {
+        GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => Some((*name).to_owned()),
+        _ => None,
+    });
+    let names: Vec<String> = named.collect();
+    if !names.is_empty() {
+        return names;
+    }
+    parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok()).map(str::to_owned).collect()
+}
+
+/// Returns a certificate's expiry time. Fails if the certificate is not currently valid, so that a reload keeps the old
+/// one.
+pub fn check_time(certificate: &CertificateDer<'_>) -> Result<SystemTime, String> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|error| format!("the first certificate cannot be read: {error}"))?;
+    let validity = parsed.validity();
+    let at = |time: x509_parser::time::ASN1Time| {
+        UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default())
+    };
+    let now = SystemTime::now();
+    if now > at(validity.not_after) {
+        return Err(format!("the certificate expired on {}", validity.not_after));
+    }
+    if now < at(validity.not_before) {
+        return Err(format!("the certificate is not valid until {}", validity.not_before));
+    }
+    Ok(at(validity.not_after))
+}

@@ -1,0 +1,63 @@
+//! Compares two fields of a record.
+
+use std::cmp::Ordering;
+
+use super::Table;
+use crate::columns::as_in_json;
+use crate::scalars::Window;
+use crate::time;
+use crate::value::{Address, FieldId, Flag, Value, parse_mac};
+
+#[derive(Clone, Debug)]
+pub struct Comparison {
+    pub(super) fields: [FieldId; 2],
+    /// The result if the first field is less than, equal to, and greater than the second.
+    results: [bool; 3],
+}
+
+impl Comparison {
+    pub(super) fn new(fields: [FieldId; 2], operator: &str) -> Self {
+        let results = [operator.contains('<'), operator.contains('='), operator.contains('>')];
+        Self { fields, results: if operator == "!=" { [true, false, true] } else { results } }
+    }
+
+    /// Compares the values, and calls `flag` if their types do not fit each other.
+    #[inline(never)]
+    pub(super) fn holds(&self, [left, right]: [Value<'_>; 2], flag: impl FnOnce(FieldId, Flag)) -> bool {
+        if left.is_absent() || right.is_absent() {
+            return false;
+        }
+        if let Some(order) = compare(left, right) {
+            return self.results[(order as i8 + 1) as usize];
+        }
+        flag(self.fields[usize::from(matches!(right, Value::Text(_)))], Flag::ComparedField);
+        self.results == [true, false, true]
+    }
+
+    /// Returns those of `rows` that match. Returns `None` if the columns are malformed.
+    pub(super) fn select(&self, table: &mut Table<'_>, rows: &[u32]) -> Option<Vec<u32>> {
+        self.fields.iter().try_for_each(|field| table.fields[*field].load(table.reader))?;
+        let (reader, [left, right]) = (&*table.reader, self.fields.map(|field| &table.fields[field]));
+        let holds = |row: &u32| {
+            let (Some(one), Some(other)) = (left.kind_in(reader.shape(*row)), right.kind_in(reader.shape(*row))) else {
+                return false;
+            };
+            let (mut first, mut second) = (Window::default(), Window::default());
+            let one = as_in_json(reader, one, left.stored(*row), &mut first);
+            let other = as_in_json(reader, other, right.stored(*row), &mut second);
+            self.holds([one, other], |field, flag| table.warnings.set(field, flag))
+        };
+        Some(rows.iter().copied().filter(holds).collect())
+    }
+}
+
+/// Orders two values. JSON has addresses and times as strings, and they must compare as they did on the input.
+fn compare(left: Value<'_>, right: Value<'_>) -> Option<Ordering> {
+    let typed = |value: Value<'_>| match value {
+        Value::Text(text) => (Address::parse(text).map(Value::Address))
+            .or_else(|| time::rfc3339(text).map(Value::Time))
+            .or_else(|| parse_mac(text).map(Value::Mac)),
+        _ => None,
+    };
+    typed(left).unwrap_or(left).compare(typed(right).unwrap_or(right)).or_else(|| left.compare(right))
+}

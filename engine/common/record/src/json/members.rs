@@ -1,0 +1,41 @@
+//! Iterates over the members of a JSON object that is known to be valid.
+
+use super::{skip_space, string_end};
+
+pub struct Member<'a> {
+    /// The key between its quotes, with its escapes.
+    pub key: &'a [u8],
+    /// The source text of the value.
+    pub value: &'a [u8],
+    /// The source text of both.
+    pub text: &'a [u8],
+}
+
+/// Returns the members of the object whose opening brace starts `json`.
+pub fn members(json: &[u8]) -> impl Iterator<Item = Member<'_>> {
+    let mut separator = 0;
+    std::iter::from_fn(move || {
+        json.get(separator).filter(|byte| matches!(byte, b'{' | b','))?;
+        let start = skip_space(json, separator + 1);
+        json.get(start).filter(|&&byte| byte == b'"')?;
+        let key_end = string_end(json, start + 1)?;
+        let value = skip_space(json, skip_space(json, key_end + 1) + 1);
+        let end = value_end(json, value)?;
+        separator = skip_space(json, end);
+        Some(Member { key: &json[start + 1..key_end], value: &json[value..end], text: &json[start..end] })
+    })
+}
+
+fn value_end(json: &[u8], mut at: usize) -> Option<usize> {
+    let mut depth = 0_usize;
+    loop {
+        match json.get(at)? {
+            b',' | b'}' | b']' | b' ' | b'\t' | b'\n' | b'\r' if depth == 0 => return Some(at),
+            b'"' => at = string_end(json, at + 1)?,
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth -= 1,
+            _ => {}
+        }
+        at += 1;
+    }
+}

@@ -1,0 +1,45 @@
+//! Records, whichever protocol they came from: their values, filters, summaries and stored form. This crate does no I/O
+//! and reads no clock.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`value`], [`schema`] | the values of a record, and the names and types of its fields |
+//! | [`json`], [`writer`] | reading and writing a record as JSON |
+//! | [`filter`], [`summary`] | the filter language, and sums by key |
+//! | [`columns`] | JSON payloads as the event log stores them |
+//!
+//! Decoders implement [`value::Record`]. Subscriptions and bridges use [`PayloadFilter`]. Searches use [`PayloadQuery`],
+//! which reads the columns without parsing them.
+
+#![deny(unsafe_code)]
+#![warn(unreachable_pub)]
+
+pub mod amount;
+pub mod canonical;
+pub mod columns;
+pub mod error;
+pub mod filter;
+pub mod json;
+pub mod prefetch;
+mod query;
+pub mod rows;
+pub mod scalars;
+pub mod scan;
+pub mod schema;
+pub mod spec;
+mod stored;
+pub mod summary;
+pub mod time;
+pub mod topic;
+pub mod value;
+pub mod vocabulary;
+pub mod writer;
+
+pub use error::SpecError;
+pub use filter::{FilterError, PayloadFilter};
+pub use json::{Field, FieldReader, Fields};
+pub use query::{Matched, Matcher, PayloadQuery, TextFilter};
+pub use rows::{AlertRows, Cell, Column, Report, Role, Row, Window};
+pub use spec::{AlertSpec, SummarySpec};
+pub use summary::{Chart, Ranking, Timeline};
+pub use time::{date, rfc3339 as parse_time};

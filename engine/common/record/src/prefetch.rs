@@ -1,0 +1,20 @@
+//! The crate's only unsafe code. `eventstream-core` has the same function, but depending on it would link its counting
+//! allocator into the gateway, which has an allocator of its own.
+
+#![allow(unsafe_code)]
+
+/// Number of records between the prefetch of a record's hash bucket and the prefetch of the entry that it points to.
+pub const PREFETCH_DISTANCE: usize = 8;
+
+/// Prefetches the cache line that contains `place`. This is only a performance hint.
+#[inline]
+pub fn prefetch<T>(place: &T) {
+    #[cfg(target_arch = "x86_64")]
+    {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        // SAFETY: a prefetch has no visible memory effects. SSE is part of x86_64.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(place).cast()) };
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = place;
+}

@@ -1,0 +1,155 @@
+//! The windows that a summary with `spread` holds open.
+//!
+//! - **Threads**: an agent has a table for each open window, and hands it over once, when the window closes. It gets
+//!   the empty table back in the next exchange, and never allocates.
+//! - **Overload**: if no table is free, because the merging thread has stalled, a neighboring window grows.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::spread::Spread;
+use super::{Summary, SummaryMerger, SummaryTable};
+use crate::rows::{Report, Window};
+use crate::value::Record;
+
+/// 2^64 divided by the golden ratio. Its multiples cover a range evenly, however many there are.
+const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+
+pub struct HeldTables {
+    pub summary: Arc<Summary>,
+    /// Arrival time of the current datagram.
+    pub now_ns: i64,
+    /// The last stall, including the time to catch up.
+    pub stall: Range<i64>,
+    /// The position in `stall` of the last flow without times, as a fraction of 2^64.
+    stall_position: u64,
+    /// The end of the last closed window.
+    closed_ns: i64,
+    /// Sorted by time.
+    open: Vec<(Window, SummaryTable)>,
+    /// A stack, so that the reserve stays untouched.
+    free: Vec<SummaryTable>,
+    encoded: Vec<u64>,
+}
+
+/// Returns the end of the last window that is closed at `now_ns`.
+fn closed_ns(spread: &Spread, now_ns: i64) -> i64 {
+    Window::at(now_ns.saturating_sub(spread.length_ns), spread.every).start_ns
+}
+
+fn widen(window: &mut Window, other: Window) {
+    window.is_partial |= *window != other;
+    (window.start_ns, window.end_ns) = (window.start_ns.min(other.start_ns), window.end_ns.max(other.end_ns));
+}
+
+impl HeldTables {
+    /// Creates a container for exchanges, which has no tables of its own.
+    pub fn new(summary: Arc<Summary>) -> Self {
+        let (open, free) = (Vec::with_capacity(summary.table_count()), Vec::with_capacity(summary.table_count()));
+        let encoded = vec![0; summary.record_words()];
+        Self { now_ns: 0, stall: 0..0, stall_position: 0, closed_ns: i64::MIN, open, free, encoded, summary }
+    }
+
+    /// Allocates an agent's tables.
+    pub fn allocate(&mut self) {
+        self.free.resize_with(self.summary.table_count(), || SummaryTable::new(self.summary.clone()));
+    }
+
+    #[inline(never)]
+    pub fn add(&mut self, record: &impl Record) {
+        let Self { summary, open, free, encoded, .. } = self;
+        let Some(spread) = &summary.spread else { return };
+        let mut moved_ns = None;
+        if self.stall.contains(&self.now_ns) && spread.lacks_times(record, self.now_ns) {
+            // Each flow goes to one window, because dividing it would slow down an agent that is already behind.
+            let start_ns = self.stall.start.max(self.closed_ns).min(self.now_ns);
+            self.stall_position = self.stall_position.wrapping_add(GOLDEN_STEP);
+            let offset_ns = (u128::from(self.stall.end.abs_diff(start_ns)) * u128::from(self.stall_position)) >> 64;
+            moved_ns = Some(start_ns.saturating_add_unsigned(offset_ns as u64).max(self.closed_ns).min(i64::MAX - 1));
+        }
+        let mut divide = |encoded: &[u64]| {
+            let period = match moved_ns {
+                Some(time_ns) => time_ns..time_ns + 1,
+                None => spread.period(record, self.now_ns, self.closed_ns),
+            };
+            for (window, share) in spread.shares(period, i64::MIN..i64::MAX) {
+                let mut index = open.partition_point(|(known, _)| known.end_ns <= window.start_ns);
+                if open.get(index).is_none_or(|(known, _)| known.start_ns > window.start_ns) {
+                    if let Some(table) = free.pop() {
+                        open.insert(index, (window, table));
+                    } else {
+                        index = index.saturating_sub(1);
+                        widen(&mut open[index].0, window);
+                    }
+                }
+                open[index].1.add_share(encoded, share);
+            }
+        };
+        if summary.encode(record, encoded) {
+            divide(encoded);
+        }
+        let reversed = summary.reversal.as_ref().and_then(|reversal| reversal.of(record));
+        if reversed.is_some_and(|reversed| summary.encode(&reversed, encoded)) {
+            divide(encoded);
+        }
+    }
+
+    /// Takes back the empty tables of `spare`, and gives it those that are closed at its time.
+    pub fn exchange(&mut self, spare: &mut Self) {
+        let Some(spread) = &self.summary.spread else { return };
+        self.free.append(&mut spare.free);
+        (self.now_ns, self.closed_ns) = (self.now_ns.max(spare.now_ns), closed_ns(spread, spare.now_ns));
+        // After the clock has been set back, windows in the future must not use up the tables.
+        let future_ns = spare.now_ns.saturating_add(spread.length_ns);
+        let is_closed = |(window, _): &mut (Window, _)| window.end_ns <= self.closed_ns || window.start_ns > future_ns;
+        // The agent always keeps a table.
+        let count = self.open.len() - usize::from(self.free.is_empty());
+        spare.open.extend(self.open.extract_if(..count, is_closed));
+    }
+}
+
+pub struct HeldMerger {
+    pub summary: Arc<Summary>,
+    /// The windows by their start.
+    windows: BTreeMap<i64, (Window, SummaryMerger)>,
+    /// The time since which every record has arrived. `None` before the first window has ended.
+    complete_ns: Option<i64>,
+}
+
+impl HeldMerger {
+    pub fn new(summary: Arc<Summary>) -> Self {
+        Self { summary, windows: BTreeMap::new(), complete_ns: None }
+    }
+
+    fn merger(&mut self, window: Window) -> &mut SummaryMerger {
+        let new = || (window, SummaryMerger::new(self.summary.clone()));
+        let (known, merger) = self.windows.entry(window.start_ns).or_insert_with(new);
+        widen(known, window);
+        merger
+    }
+
+    pub fn absorb(&mut self, tables: &mut HeldTables) {
+        for (window, mut table) in tables.open.drain(..) {
+            self.merger(window).absorb(&mut table);
+            tables.free.push(table);
+        }
+    }
+
+    /// Returns the windows that close at the end of the arrival time `ended`, or all of them if it `is_last`.
+    pub fn close(&mut self, ended: Window, is_last: bool) -> impl Iterator<Item = Report> + use<> {
+        let complete_ns = if ended.is_partial { ended.end_ns } else { self.complete_ns.unwrap_or(ended.start_ns) };
+        self.complete_ns = Some(complete_ns);
+        let mut open = BTreeMap::new();
+        if let Some(spread) = self.summary.spread.as_ref().filter(|_| !is_last) {
+            let closed_ns = closed_ns(spread, ended.end_ns);
+            // A window without records is reported too, so that it replaces the previous one on the admin port.
+            self.merger(Window::at(closed_ns - 1, spread.every));
+            open = self.windows.split_off(&closed_ns);
+        }
+        std::mem::replace(&mut self.windows, open).into_values().map(move |(mut window, mut merger)| {
+            window.is_partial |= is_last || window.start_ns < complete_ns;
+            merger.finish(window)
+        })
+    }
+}

@@ -1,0 +1,168 @@
+//! Merges the agents' tables and ranks the rows, off the data path.
+
+use std::sync::Arc;
+
+use foldhash::HashMap;
+
+use super::alerts::AlertMatcher;
+use super::{Summary, SummaryTable, distinct, extreme_value, key, sum_value};
+use crate::rows::{Report, Role, Row, RowWriter, Window};
+use crate::value::{FieldId, Record, Value, finite};
+
+struct Measures {
+    words: Vec<u64>,
+    sketches: Vec<u8>,
+}
+
+impl Measures {
+    fn new(summary: &Summary) -> Self {
+        Self { words: vec![0; summary.measure_words()], sketches: vec![0; summary.sketch_bytes()] }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.words.iter().all(|word| *word == 0) && self.sketches.iter().all(|register| *register == 0)
+    }
+
+    fn add(&mut self, summary: &Summary, words: &[u64], sketches: &[u8]) {
+        summary.combine(&mut self.words, words);
+        distinct::combine(&mut self.sketches, sketches);
+    }
+
+    /// Returns the values in the order of the columns.
+    fn values<'a>(&self, summary: &Summary) -> impl Iterator<Item = Value<'a>> {
+        let (sums, extremes) = self.words[1..].as_chunks().0.split_at(summary.sums.len());
+        let estimates = self.sketches.chunks(summary.register_count).map(distinct::estimate).map(Value::Unsigned);
+        let numbers =
+            sums.iter().map(|sum| sum_value(sum)).chain(extremes.iter().map(|extreme| extreme_value(extreme)));
+        std::iter::once(Value::Unsigned(self.words[0])).chain(numbers).chain(estimates)
+    }
+
+    /// Calls `read` with the values of all columns.
+    fn with_values<R>(&self, summary: &Summary, key: &[u64], read: impl FnOnce(&[Value<'_>]) -> R) -> R {
+        let bytes: Vec<u8> = key.iter().flat_map(|word| word.to_le_bytes()).collect();
+        let mut values = key::decode(key, &bytes, summary.by.len());
+        let networks = Vec::from_iter(summary.networks.iter().zip(&values).map(|(it, value)| (*it)?.1.show(*value)));
+        for (value, network) in values.iter_mut().zip(&networks) {
+            *value = network.as_ref().map_or(*value, |text| Value::Text(text.as_bytes()));
+        }
+        values.extend(self.values(summary));
+        read(&values)
+    }
+
+    fn rank(&self, summary: &Summary) -> f64 {
+        self.values(summary).nth(summary.sums.len().min(1)).and_then(Value::as_f64).unwrap_or(0.0)
+    }
+}
+
+pub struct SummaryMerger {
+    pub summary: Arc<Summary>,
+    /// The `other` row has the empty key.
+    rows: HashMap<Vec<u64>, Measures>,
+    /// The sum of the tables' error bounds.
+    error_bound: f64,
+}
+
+impl SummaryMerger {
+    pub fn new(summary: Arc<Summary>) -> Self {
+        Self { summary, rows: HashMap::default(), error_bound: 0.0 }
+    }
+
+    pub(super) fn row_count(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Returns whether a table had no row for some records.
+    pub(super) fn has_overflowed(&self) -> bool {
+        self.rows.get(&Vec::new()).is_some_and(|other| !other.is_empty())
+    }
+
+    /// Estimates the row of the largest key that a full table has left out. Only the value that ranks it has a bound.
+    /// Its other totals are taken to be in the same proportion as in the `other` row.
+    fn largest_left_out(&self) -> Option<Vec<Value<'static>>> {
+        let (summary, other) = (&*self.summary, self.rows.get(&Vec::new()).filter(|other| !other.is_empty())?);
+        let weight = other.rank(summary).abs();
+        let share = if weight > self.error_bound { self.error_bound / weight } else { 1.0 };
+        let measures = other.values(summary).zip(&summary.columns[summary.by.len()..]).map(|(value, column)| {
+            let can_grow = column.role == Role::Total || column.name.starts_with("distinct_");
+            value.as_f64().filter(|_| can_grow).map_or(value, |total| Value::number(finite(total * share)))
+        });
+        Some(summary.by.iter().map(|_| Value::Absent).chain(measures).collect())
+    }
+
+    pub fn absorb(&mut self, table: &mut SummaryTable) {
+        table.apply_queue();
+        self.error_bound += table.error_bound();
+        for (key, words, sketches) in table.rows() {
+            let key = key::canonical(key, self.summary.by.len(), self.summary.tag_list);
+            let row = self.rows.entry(key).or_insert_with(|| Measures::new(&self.summary));
+            row.add(&self.summary, words, sketches);
+        }
+        table.clear();
+    }
+
+    pub fn finish(&mut self, window: Window) -> Report {
+        let mut matcher = AlertMatcher::new(&self.summary, window, self.largest_left_out());
+        for (key, row) in self.rows.iter().filter(|(key, _)| !key.is_empty() && !self.summary.alerts.is_empty()) {
+            row.with_values(&self.summary, key, |values| matcher.add(values, row.rank(&self.summary)));
+        }
+        Report { window, alerts: matcher.finish(self.error_bound), rows: self.rank().rows(window).collect() }
+    }
+
+    /// Takes the merged rows, and adds those beyond the top ones to `other`.
+    pub(super) fn rank(&mut self) -> Ranking {
+        let summary = &*self.summary;
+        let mut other = self.rows.remove(&Vec::new()).unwrap_or_else(|| Measures::new(summary));
+        let mut ranked: Vec<_> = self.rows.drain().map(|(key, row)| (row.rank(summary), key, row)).collect();
+        ranked.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then_with(|| a.1.cmp(&b.1)));
+        for (_, _, row) in ranked.drain(summary.top.min(ranked.len())..) {
+            other.add(summary, &row.words, &row.sketches);
+        }
+        let (other, error_bound) =
+            (Some(other).filter(|other| !other.is_empty()), std::mem::take(&mut self.error_bound));
+        Ranking { summary: self.summary.clone(), ranked, other, error_bound }
+    }
+}
+
+/// The rows of a summary in their final order. They are rendered one at a time, because a rendered row is several
+/// times as large.
+pub struct Ranking {
+    summary: Arc<Summary>,
+    ranked: Vec<(f64, Vec<u64>, Measures)>,
+    other: Option<Measures>,
+    error_bound: f64,
+}
+
+impl Ranking {
+    /// Creates rows with these keys, and with empty measures.
+    pub(super) fn of_keys(summary: Arc<Summary>, keys: impl Iterator<Item = Vec<u64>>) -> Self {
+        let ranked = keys.map(|key| (0.0, key, Measures::new(&summary))).collect();
+        Self { summary, ranked, other: None, error_bound: 0.0 }
+    }
+
+    /// Returns the number of rows, including `other`.
+    pub fn row_count(&self) -> usize {
+        self.ranked.len() + usize::from(self.other.is_some())
+    }
+
+    /// Renders the rows for `window`.
+    pub fn rows(&self, window: Window) -> impl Iterator<Item = Row> {
+        let summary = &*self.summary;
+        let mut writer = RowWriter::new(&summary.topic, &summary.columns, window);
+        if self.error_bound > 0.0 {
+            writer.error_bound = Value::number(finite(self.error_bound));
+        }
+        let ranked = self.ranked.iter().map(|(_, key, row)| (&key[..], row, false));
+        ranked.chain(self.other.iter().map(|other| (&[0][..], other, true))).map(move |(key, row, is_other)| {
+            row.with_values(summary, key, |values| writer.row(values, &Values(values), is_other))
+        })
+    }
+}
+
+/// A row as a record whose fields are its columns.
+struct Values<'a>(&'a [Value<'a>]);
+
+impl Record for Values<'_> {
+    fn get(&self, field: FieldId) -> Value<'_> {
+        self.0[field]
+    }
+}

@@ -1,0 +1,399 @@
+//! One agent's table for one summary. It never allocates after it is created.
+//!
+//! A lookup misses the cache twice, at the bucket and at the row. Records are therefore queued, and their memory
+//! is prefetched while the following records are decoded.
+//!
+//! **Overload**: a full table runs Filtered Space-Saving, with a threshold in place of the exact minimum. A record's
+//! weight is the magnitude of its first sum, or its count. Each row has a *ceiling* on its key's total weight, and each
+//! bucket has one for all of its keys that have no row. A key whose ceiling exceeds the threshold replaces a row whose
+//! ceiling does not. When no such row is left, the threshold rises to the rows' median, which takes constant amortized
+//! time. Replaced rows and refused records are added to `other`, so totals stay exact.
+//!
+//! **Invariant**: no key has more weight in `other` than the threshold, which is at most `2 / max_keys` of all weight.
+//! A record adds at most its weight to the rows' excess over the threshold, and a rise by `d` takes `d` from at least
+//! half of the rows. The bound is linear in the weight, so it also holds for merged tables.
+
+use std::sync::Arc;
+
+use super::spread::Share;
+use super::{Summary, add, distinct, improve, key};
+use crate::prefetch::{PREFETCH_DISTANCE, prefetch};
+use crate::time;
+use crate::value::{Flag, Record, Value};
+
+/// A row starts with the link to the next row in its bucket, its key's length and its ceiling. Its measures and its key
+/// follow.
+const HEAD_WORDS: usize = 3;
+const NEXT: usize = 0;
+const KEY_LENGTH: usize = 1;
+const CEILING: usize = 2;
+/// The index of the `other` row. It is in no bucket, so this also ends a chain.
+const OTHER: usize = 0;
+/// A queued record has the layout of a row, with its bucket in place of the link and its weight in place of the
+/// ceiling. The hashes for its distinct counts follow.
+const BUCKET: usize = NEXT;
+const QUEUE_RECORDS: usize = 64;
+
+pub struct SummaryTable {
+    pub summary: Arc<Summary>,
+    /// The first row of each hash bucket.
+    buckets: Vec<u32>,
+    words: Vec<u64>,
+    sketches: Vec<u8>,
+    row_words: usize,
+    key_offset: usize,
+    key_count: usize,
+    /// The ceiling of each bucket. It is untouched until the table is full.
+    ceilings: Vec<f64>,
+    threshold: f64,
+    /// Space for selecting the median. Floats that are not negative have the same order as their bits.
+    scratch: Vec<u64>,
+    /// The last row that was considered for replacement since the threshold rose.
+    hand: usize,
+    queue: Vec<u64>,
+    record_words: usize,
+    queued_count: usize,
+    queued_count_max: usize,
+}
+
+impl Summary {
+    fn bucket_count(&self) -> usize {
+        (4 * self.max_keys).next_power_of_two()
+    }
+
+    #[inline(always)]
+    pub(super) fn record_words(&self) -> usize {
+        HEAD_WORDS + self.measure_words() + self.key_words + self.distinct.len()
+    }
+
+    pub(super) fn row_bytes(&self) -> usize {
+        8 * (HEAD_WORDS + self.measure_words() + self.key_words) + self.sketch_bytes()
+    }
+
+    pub(super) fn table_bytes(&self) -> usize {
+        (self.max_keys + 1) * (self.row_bytes() + 8) + self.bucket_count() * (4 + 8)
+    }
+
+    /// Writes a record in the layout of the queue, with its hash in place of the bucket. Returns `false` if the filter
+    /// rejects it. Every amount in a summary or a search is taken here.
+    #[inline(always)]
+    pub(super) fn encode(&self, record: &impl Record, encoded: &mut [u64]) -> bool {
+        if self.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
+            return false;
+        }
+        let (row, rest) = encoded.split_at_mut(HEAD_WORDS + self.measure_words());
+        let (key, hashes) = rest.split_at_mut(self.key_words);
+        let (mut tags, mut length) = (0, 1);
+        if self.has_plain_key {
+            for (index, &field) in self.by.iter().enumerate() {
+                let (tag, words) = key::encode(record.get(field), &mut key[length..]);
+                tags |= tag << (4 * index);
+                length += words;
+            }
+            key[0] = tags;
+        } else {
+            length = self.encode_any_key(record, key);
+        }
+        let (head, measures) = row.split_at_mut(HEAD_WORDS + 1);
+        let (sums, extremes) = measures.as_chunks_mut().0.split_at_mut(self.sums.len());
+        for (sum, &field) in sums.iter_mut().zip(&self.sums) {
+            let value = record.measure(field);
+            if !matches!(value, Value::Unsigned(_) | Value::Float(_) | Value::Absent) {
+                record.flag(field, Flag::NotSummable);
+            }
+            *sum = [0; 2];
+            add(sum, value);
+        }
+        for (extreme, &(field, order)) in extremes.iter_mut().zip(&self.extremes) {
+            let value = match record.measure(field) {
+                Value::Text(text) => time::rfc3339(text).map_or(Value::Text(text), Value::Time),
+                value => value,
+            };
+            match value {
+                Value::Absent => {}
+                Value::Unsigned(_) | Value::Float(_) => record.flag(field, Flag::NumberExtreme),
+                Value::Time(_) => record.flag(field, Flag::TimeExtreme),
+                _ => record.flag(field, Flag::NotOrdered),
+            }
+            *extreme = [0; 2];
+            improve(extreme, value, order);
+        }
+        for (hash, &field) in hashes.iter_mut().zip(&self.distinct) {
+            *hash = distinct::hash(record.get(field), self.distinct_seed);
+        }
+        head.copy_from_slice(&[key::hash(&key[..length], self.seed), length as u64, weight(sums, 1).to_bits(), 1]);
+        true
+    }
+
+    /// Returns the hash, the key and the first sum of an encoded record.
+    #[inline(always)]
+    pub(super) fn parts<'a>(&self, encoded: &'a [u64]) -> (u64, &'a [u64], Option<[u64; 2]>) {
+        let key = &encoded[HEAD_WORDS + self.measure_words()..][..encoded[KEY_LENGTH] as usize];
+        (encoded[BUCKET], key, (!self.sums.is_empty()).then(|| [encoded[HEAD_WORDS + 1], encoded[HEAD_WORDS + 2]]))
+    }
+
+    /// Writes a key that has networks or many fields, and returns its length.
+    #[inline(never)]
+    fn encode_any_key(&self, record: &impl Record, key: &mut [u64]) -> usize {
+        let mut length = key::type_words(self.by.len());
+        key[..length].fill(0);
+        for (index, (&field, network)) in self.by.iter().zip(&self.networks).enumerate() {
+            let value = match (record.get(field), *network) {
+                (Value::Absent, Some((address, prefix))) => prefix.network(record.get(address)),
+                (own, Some((_, prefix))) => prefix.network(own),
+                (own, None) => own,
+            };
+            let (tag, words) = key::encode(value, &mut key[length..]);
+            key[index / 16] |= tag << (index % 16 * 4);
+            length += words;
+        }
+        length
+    }
+
+    /// Removes the unused words from the key of an encoded record. Returns the lengths of the key and of the record.
+    #[inline(always)]
+    pub(super) fn shorten(&self, encoded: &mut [u64]) -> (usize, usize) {
+        let (key_offset, key_words) = (HEAD_WORDS + self.measure_words(), encoded[KEY_LENGTH] as usize);
+        if !self.distinct.is_empty() {
+            encoded.copy_within(key_offset + self.key_words..self.record_words(), key_offset + key_words);
+        }
+        (key_words, key_offset + key_words + self.distinct.len())
+    }
+}
+
+#[inline(always)]
+fn weight(sums: &[[u64; 2]], count: u64) -> f64 {
+    sums.first().map_or(count as f64, |&[whole, rest]| whole as f64 + f64::from_bits(rest).abs())
+}
+
+impl SummaryTable {
+    pub fn new(summary: Arc<Summary>) -> Self {
+        let (key_offset, row_count) = (HEAD_WORDS + summary.measure_words(), summary.max_keys + 1);
+        let row_words = key_offset + summary.key_words;
+        let record_words = summary.record_words();
+        // A search with `spread` has many small tables, which would otherwise consist mostly of their queues.
+        let queued_count_max = if summary.has_spread() { summary.max_keys.min(QUEUE_RECORDS) } else { QUEUE_RECORDS };
+        Self {
+            buckets: vec![0; summary.bucket_count()],
+            ceilings: vec![0.0; summary.bucket_count()],
+            threshold: 0.0,
+            scratch: vec![0; summary.max_keys],
+            words: vec![0; row_count * row_words],
+            sketches: vec![0; row_count * summary.sketch_bytes()],
+            queue: vec![0; queued_count_max * record_words],
+            queued_count_max,
+            record_words,
+            queued_count: 0,
+            row_words,
+            key_offset,
+            key_count: 0,
+            hand: 0,
+            summary,
+        }
+    }
+
+    #[inline]
+    pub fn add(&mut self, record: &impl Record) {
+        if self.summary.reversal.is_some() {
+            self.add_reverse(record);
+        }
+        if self.summary.encode(record, &mut self.queue[self.queued_count * self.record_words..]) {
+            self.enqueue();
+        }
+    }
+
+    #[inline(never)]
+    fn add_reverse(&mut self, record: &impl Record) {
+        let (summary, queued) = (&*self.summary, &mut self.queue[self.queued_count * self.record_words..]);
+        let encode = |reversed| summary.encode(&reversed, queued);
+        if summary.reversal.as_ref().and_then(|reversal| reversal.of(record)).is_some_and(encode) {
+            self.enqueue();
+        }
+    }
+
+    /// Adds an encoded record, which may have been shortened. It bypasses the queue.
+    #[inline]
+    pub(super) fn add_encoded(&mut self, encoded: &[u64]) {
+        let hashes = &encoded[encoded.len() - self.summary.distinct.len()..];
+        self.apply(encoded[BUCKET] as usize & (self.buckets.len() - 1), encoded, hashes);
+    }
+
+    /// Prefetches the bucket of the encoded record `far`, and the row of `near`, which will be added earlier.
+    #[inline(always)]
+    pub(super) fn prefetch_encoded(&self, near: &[u64], far: &[u64]) {
+        prefetch(&self.buckets[far[BUCKET] as usize & (self.buckets.len() - 1)]);
+        self.prefetch_row(near);
+    }
+
+    /// Adds a share of the sums of an encoded record. The record itself counts with its last share.
+    pub(super) fn add_share(&mut self, encoded: &[u64], share: Share) {
+        let queued = &mut self.queue[self.queued_count * self.record_words..][..self.record_words];
+        // The record may have been shortened.
+        let (row, hashes) = encoded.split_at(encoded.len() - self.summary.distinct.len());
+        queued[..row.len()].copy_from_slice(row);
+        queued[self.row_words..].copy_from_slice(hashes);
+        let (head, measures) = queued.split_at_mut(HEAD_WORDS + 1);
+        let (sums, count) = (&mut measures.as_chunks_mut().0[..self.summary.sums.len()], share.is_last().into());
+        sums.iter_mut().for_each(|sum| *sum = share.of(*sum));
+        (head[CEILING], head[HEAD_WORDS]) = (weight(sums, count).to_bits(), count);
+        self.enqueue();
+    }
+
+    /// Extends the queue by the record that has been written after its end.
+    #[inline(always)]
+    fn enqueue(&mut self) {
+        let bucket = &mut self.queue[self.queued_count * self.record_words + BUCKET];
+        *bucket &= self.buckets.len() as u64 - 1;
+        prefetch(&self.buckets[*bucket as usize]);
+        if let Some(earlier) = self.queued_count.checked_sub(PREFETCH_DISTANCE) {
+            self.prefetch_row(&self.queue[earlier * self.record_words..]);
+        }
+        self.queued_count += 1;
+        if self.queued_count >= self.queued_count_max {
+            self.apply_queue();
+        }
+    }
+
+    /// Prefetches the first row in the bucket of a queued or encoded record.
+    #[inline(always)]
+    fn prefetch_row(&self, record: &[u64]) {
+        let bucket = record[BUCKET] as usize & (self.buckets.len() - 1);
+        let row = &self.words[self.buckets[bucket] as usize * self.row_words..];
+        prefetch(&row[NEXT]);
+        prefetch(&row[self.key_offset / 2]);
+        prefetch(&row[self.key_offset + record[KEY_LENGTH] as usize - 1]);
+    }
+
+    /// Adds the queued records to their rows.
+    #[inline(never)]
+    pub(super) fn apply_queue(&mut self) {
+        let (queue, count) = (std::mem::take(&mut self.queue), std::mem::take(&mut self.queued_count));
+        let records = queue.chunks_exact(self.record_words).take(count);
+        records.clone().skip(count.saturating_sub(PREFETCH_DISTANCE)).for_each(|record| self.prefetch_row(record));
+        records.for_each(|record| self.apply(record[BUCKET] as usize, record, &record[self.row_words..]));
+        self.queue = queue;
+    }
+
+    #[inline(always)]
+    fn apply(&mut self, bucket: usize, record: &[u64], hashes: &[u64]) {
+        let weight = f64::from_bits(record[CEILING]);
+        let key = &record[self.key_offset..][..record[KEY_LENGTH] as usize];
+        let index = self.find(bucket, key).unwrap_or_else(|| self.insert(bucket, key, weight));
+        let (summary, row) = (&*self.summary, &mut self.words[index * self.row_words..][..self.key_offset]);
+        row[CEILING] = (f64::from_bits(row[CEILING]) + weight).to_bits();
+        summary.combine(&mut row[HEAD_WORDS..], &record[HEAD_WORDS..self.key_offset]);
+        for (position, &hash) in hashes.iter().enumerate() {
+            let start = index * summary.sketch_bytes() + position * summary.register_count;
+            distinct::insert(&mut self.sketches[start..][..summary.register_count], hash);
+        }
+    }
+
+    #[inline(always)]
+    fn find(&self, bucket: usize, key: &[u64]) -> Option<usize> {
+        let mut index = self.buckets[bucket] as usize;
+        while index != OTHER {
+            let start = index * self.row_words;
+            // Keys describe their own length, so none is a prefix of another.
+            if self.words[start + self.key_offset..][..key.len()].iter().zip(key).all(|(a, b)| a == b) {
+                return Some(index);
+            }
+            index = self.words[start + NEXT] as usize;
+        }
+        None
+    }
+
+    /// Returns the row for a new key, which is `other` if it cannot replace one.
+    #[inline(never)]
+    fn insert(&mut self, bucket: usize, key: &[u64], weight: f64) -> usize {
+        let index = if self.key_count < self.summary.max_keys {
+            self.key_count += 1;
+            self.key_count
+        } else {
+            let ceiling = self.ceilings[bucket];
+            if ceiling + weight <= self.threshold || !self.free_row(ceiling + weight) {
+                self.ceilings[bucket] = ceiling + weight;
+                return OTHER;
+            }
+            self.words[self.hand * self.row_words + CEILING] = ceiling.to_bits();
+            self.hand
+        };
+        let row = &mut self.words[index * self.row_words..];
+        (row[NEXT], row[KEY_LENGTH]) = (self.buckets[bucket].into(), key.len() as u64);
+        row[self.key_offset..][..key.len()].copy_from_slice(key);
+        self.buckets[bucket] = index as u32;
+        index
+    }
+
+    /// Evicts a light row, and leaves the hand on it. Returns `false` if the threshold rises to `ceiling` instead.
+    #[inline(never)]
+    fn free_row(&mut self, ceiling: f64) -> bool {
+        while ceiling > self.threshold {
+            let bits = |index: usize| self.words[index * self.row_words + CEILING];
+            let is_light = |index: &usize| bits(*index) <= self.threshold.to_bits();
+            if let Some(index) = (self.hand + 1..self.key_count + 1).find(is_light) {
+                self.hand = index;
+                self.evict(index);
+                return true;
+            }
+            self.scratch.iter_mut().zip(1..).for_each(|(slot, index)| *slot = bits(index));
+            let median = *self.scratch.select_nth_unstable((self.key_count - 1) / 2).1;
+            (self.threshold, self.hand) = (f64::from_bits(median), 0);
+        }
+        false
+    }
+
+    /// Returns the most weight that any one key has in `other`.
+    pub(super) fn error_bound(&self) -> f64 {
+        if self.threshold > 0.0 { self.ceilings.iter().copied().fold(0.0, f64::max) } else { 0.0 }
+    }
+
+    fn evict(&mut self, index: usize) {
+        let bucket = key::hash(self.row(index).0, self.summary.seed) as usize & (self.buckets.len() - 1);
+        self.ceilings[bucket] = self.ceilings[bucket].max(f64::from_bits(self.words[index * self.row_words + CEILING]));
+        let next = self.words[index * self.row_words + NEXT];
+        let mut previous = self.buckets[bucket] as usize;
+        if previous == index {
+            self.buckets[bucket] = next as u32;
+        } else {
+            while self.words[previous * self.row_words + NEXT] != index as u64 {
+                previous = self.words[previous * self.row_words + NEXT] as usize;
+            }
+            self.words[previous * self.row_words + NEXT] = next;
+        }
+        let (other, row) = self.words.split_at_mut(index * self.row_words);
+        self.summary.combine(&mut other[HEAD_WORDS..self.key_offset], &row[HEAD_WORDS..self.key_offset]);
+        row[..self.key_offset].fill(0);
+        let sketch_bytes = self.summary.sketch_bytes();
+        let (other, row) = self.sketches.split_at_mut(index * sketch_bytes);
+        distinct::combine(other, &row[..sketch_bytes]);
+        row[..sketch_bytes].fill(0);
+    }
+
+    /// Returns a row's key, measures and sketches. The key of `other` is empty.
+    fn row(&self, index: usize) -> (&[u64], &[u64], &[u8]) {
+        let (row, sketch_bytes) = (&self.words[index * self.row_words..], self.summary.sketch_bytes());
+        let key = &row[self.key_offset..][..row[KEY_LENGTH] as usize];
+        (key, &row[HEAD_WORDS..self.key_offset], &self.sketches[index * sketch_bytes..][..sketch_bytes])
+    }
+
+    pub(super) fn rows(&self) -> impl Iterator<Item = (&[u64], &[u64], &[u8])> {
+        (0..=self.key_count).map(|index| self.row(index))
+    }
+
+    /// Returns whether another record might find no free row.
+    pub(super) fn is_full(&self) -> bool {
+        self.key_count + self.queued_count >= self.summary.max_keys
+    }
+
+    pub(super) fn clear(&mut self) {
+        if std::mem::take(&mut self.threshold) > 0.0 {
+            self.ceilings.fill(0.0);
+        }
+        if self.key_count > 0 {
+            self.buckets.fill(0);
+        }
+        self.words[..(self.key_count + 1) * self.row_words].fill(0);
+        self.sketches[..(self.key_count + 1) * self.summary.sketch_bytes()].fill(0);
+        (self.key_count, self.hand) = (0, 0);
+    }
+}

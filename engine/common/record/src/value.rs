@@ -1,0 +1,250 @@
+//! Field values, borrowed from the datagram that they were decoded from.
+
+use std::cmp::Ordering;
+use std::net::IpAddr;
+
+/// Index of a field in its schema.
+pub type FieldId = usize;
+
+/// Every decoder's first field: the sender's address.
+pub const SOURCE: FieldId = 0;
+
+const IPV4_PREFIX: u128 = 0xffff << 32;
+
+/// An IP address. IPv4 addresses are in their IPv6-mapped form.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Address(pub u128);
+
+impl Address {
+    /// Reads an address of 4 or 16 bytes in network order.
+    #[inline(always)]
+    pub fn read(bytes: &[u8]) -> Option<Self> {
+        match <[u8; 4]>::try_from(bytes) {
+            Ok(v4) => Some(Self::of_v4(u32::from_be_bytes(v4))),
+            Err(_) => Some(Self(u128::from_be_bytes(bytes.try_into().ok()?))),
+        }
+    }
+
+    #[inline(always)]
+    pub fn of_v4(address: u32) -> Self {
+        Self(IPV4_PREFIX | u128::from(address))
+    }
+
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        str::from_utf8(text).ok()?.parse::<IpAddr>().ok().map(Self::from)
+    }
+
+    #[inline(always)]
+    pub fn v4(self) -> Option<u32> {
+        (self.0 >> 32 == 0xffff).then_some(self.0 as u32)
+    }
+
+    pub fn ip(self) -> IpAddr {
+        IpAddr::V6(self.0.into()).to_canonical()
+    }
+}
+
+impl From<IpAddr> for Address {
+    fn from(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(v4) => Self::of_v4(v4.to_bits()),
+            IpAddr::V6(v6) => Self(v6.to_bits()),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Value<'a> {
+    Absent,
+    Unsigned(u64),
+    /// Any other finite number. Build it with [`Value::number`], so that equal numbers are equal keys.
+    Float(f64),
+    /// UTF-8, except that invalid bytes are read as Latin-1.
+    Text(&'a [u8]),
+    Address(Address),
+    Mac(u64),
+    /// Nanoseconds since the Unix epoch.
+    Time(i64),
+    Bool(bool),
+}
+
+impl Value<'_> {
+    #[inline]
+    pub fn number(number: f64) -> Self {
+        if number < u64::MAX as f64 && number as u64 as f64 == number {
+            Self::Unsigned(number as u64)
+        } else if number.is_finite() {
+            Self::Float(number)
+        } else {
+            Self::Absent
+        }
+    }
+
+    /// Parses a decimal number. Returns `Absent` for any other text.
+    #[inline]
+    pub fn parse_number(text: &[u8]) -> Self {
+        decimal(text).map_or_else(|| parse_float(text).map_or(Self::Absent, Self::number), Self::Unsigned)
+    }
+
+    #[inline]
+    pub(crate) fn as_f64(self) -> Option<f64> {
+        match self {
+            Self::Unsigned(number) => Some(number as f64),
+            Self::Float(number) => Some(number),
+            _ => None,
+        }
+    }
+
+    #[inline(always)]
+    pub fn is_absent(self) -> bool {
+        matches!(self, Self::Absent)
+    }
+
+    /// Orders two values. Returns `None` if their types differ.
+    #[inline(always)]
+    pub(crate) fn compare(self, other: Value<'_>) -> Option<Ordering> {
+        match (self, other) {
+            (Self::Unsigned(a), Value::Unsigned(b)) | (Self::Mac(a), Value::Mac(b)) => Some(a.cmp(&b)),
+            (Self::Text(a), Value::Text(b)) => Some(a.cmp(b)),
+            (Self::Address(a), Value::Address(b)) => Some(a.cmp(&b)),
+            (Self::Time(a), Value::Time(b)) => Some(a.cmp(&b)),
+            (Self::Bool(a), Value::Bool(b)) => Some(a.cmp(&b)),
+            _ => self.as_f64()?.partial_cmp(&other.as_f64()?),
+        }
+    }
+}
+
+/// Parses a MAC address in either case, with colons or hyphens.
+pub fn parse_mac(text: &[u8]) -> Option<u64> {
+    let push = |mac: u64, pair: &str| Some(mac << 8 | u64::from_str_radix(pair, 16).ok().filter(|_| pair.len() == 2)?);
+    str::from_utf8(Some(text).filter(|text| text.len() == 17)?).ok()?.split([':', '-']).try_fold(0, push)
+}
+
+/// Parses text that consists only of digits.
+#[inline]
+pub fn decimal(text: &[u8]) -> Option<u64> {
+    let push = |number: u64, byte: &u8| {
+        let digit = byte.is_ascii_digit().then(|| byte - b'0')?;
+        number.checked_mul(10)?.checked_add(digit.into())
+    };
+    text.iter().try_fold(0, push).filter(|_| !text.is_empty())
+}
+
+/// Clamps to the range of a float. JSON has no infinity, and a sum would never return from it.
+#[inline(always)]
+pub fn finite(number: f64) -> f64 {
+    number.clamp(f64::MIN, f64::MAX)
+}
+
+/// Parses a finite decimal number.
+#[inline(always)]
+pub fn parse_float(text: &[u8]) -> Option<f64> {
+    parse_short_float(text).or_else(|| parse_any_float(text))
+}
+
+/// Parses a number like `12` or `12.345` with at most 15 digits. The division rounds correctly, because a float holds
+/// both of its operands exactly.
+#[inline(always)]
+fn parse_short_float(text: &[u8]) -> Option<f64> {
+    let (mut digits, mut scale) = (0_i64, 0_i64);
+    for byte in Some(text).filter(|text| text.len() <= 15 && text.first().is_some_and(u8::is_ascii_digit))? {
+        match byte {
+            b'0'..=b'9' => (digits, scale) = (digits * 10 + i64::from(byte - b'0'), scale * 10),
+            b'.' if scale == 0 => scale = 1,
+            _ => return None,
+        }
+    }
+    Some(digits as f64 / scale.max(1) as f64)
+}
+
+#[inline(never)]
+fn parse_any_float(text: &[u8]) -> Option<f64> {
+    // The addition turns a negative zero into zero.
+    str::from_utf8(text).ok()?.parse().ok().filter(|number: &f64| number.is_finite()).map(|number| number + 0.0)
+}
+
+/// Splits `text` before the first byte for which `is_end` holds, or at its end.
+#[inline(always)]
+pub fn split_before(text: &[u8], is_end: impl Fn(u8) -> bool) -> (&[u8], &[u8]) {
+    text.split_at(text.iter().position(|&byte| is_end(byte)).unwrap_or(text.len()))
+}
+
+/// The fields of a stored payload. A string has the type that a column would give it, so that text and columns agree.
+pub(crate) trait Fields {
+    fn get(&self, field: FieldId) -> Value<'_>;
+}
+
+/// A record whose fields are decoded on demand.
+pub trait Record {
+    fn get(&self, field: FieldId) -> Value<'_>;
+
+    /// Returns whether a decoder has chosen the types of the fields, as opposed to the author of a JSON payload.
+    #[inline(always)]
+    fn is_decoded(&self) -> bool {
+        true
+    }
+
+    /// Returns a flow's observation domain and source port, which distinguish the exporters behind one address.
+    #[inline(always)]
+    fn origin(&self) -> (u32, u16) {
+        (0, 0)
+    }
+
+    /// Records an observation about a field's type. Only JSON needs it: other types are checked at compilation.
+    #[inline(always)]
+    fn flag(&self, _field: FieldId, _flag: Flag) {}
+
+    /// Returns a field's value for use in a sum: flow counters are scaled by the sampling rate.
+    #[inline(always)]
+    fn measure(&self, field: FieldId) -> Value<'_> {
+        self.get(field)
+    }
+}
+
+/// An observation about one field.
+#[derive(Clone, Copy)]
+pub enum Flag {
+    ComparedText,
+    ComparedNumber,
+    ComparedBool,
+    ComparedSender,
+    QuotedValue,
+    NotSummable,
+    NotOrdered,
+    NumberExtreme,
+    TimeExtreme,
+    BeyondSpread,
+    CombinedLater,
+    ScaledLater,
+    ComparedField,
+}
+
+impl Flag {
+    /// Returns the flag for a value whose type does not fit a condition.
+    pub(crate) fn compared(value: Value<'_>) -> Self {
+        match value {
+            Value::Text(_) => Self::ComparedText,
+            Value::Bool(_) => Self::ComparedBool,
+            Value::Address(_) => Self::ComparedSender,
+            _ => Self::ComparedNumber,
+        }
+    }
+
+    pub(crate) const fn bit(self) -> u16 {
+        1 << self as u16
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn floats_parse_as_in_the_standard_library(text in "[0-9]{0,16}\\.?[0-9]{0,16}|[-+.e0-9]{0,6}") {
+            prop_assert_eq!(parse_float(text.as_bytes()), text.parse().ok().filter(|number: &f64| number.is_finite()));
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The field names and value names that the decoders use. A filter on stored JSON needs them, because JSON lacks types.
+//!
+//! A test in the `decode` crate compares them with the decoders' declarations.
+
+use crate::schema::Kind;
+
+/// The start of a field name that refers to one statsd tag.
+pub const TAG_PREFIX: &str = "tags.";
+
+#[rustfmt::skip]
+pub(crate) const SEVERITIES: &[(&str, u64)] = &[
+    ("emerg", 0), ("emergency", 0), ("alert", 1), ("crit", 2), ("critical", 2), ("err", 3), ("error", 3), ("warn", 4),
+    ("warning", 4), ("notice", 5), ("info", 6), ("informational", 6), ("debug", 7),
+];
+
+#[rustfmt::skip]
+pub const FACILITIES: &[(&str, u64)] = &[
+    ("kern", 0), ("user", 1), ("mail", 2), ("daemon", 3), ("auth", 4), ("syslog", 5), ("lpr", 6), ("news", 7),
+    ("uucp", 8), ("cron", 9), ("authpriv", 10), ("ftp", 11), ("ntp", 12), ("audit", 13), ("alert", 14), ("clock", 15),
+    ("local0", 16), ("local1", 17), ("local2", 18), ("local3", 19), ("local4", 20), ("local5", 21), ("local6", 22),
+    ("local7", 23),
+];
+
+#[rustfmt::skip]
+pub(crate) const PROTOCOLS: &[(&str, u64)] = &[
+    ("icmp", 1), ("igmp", 2), ("tcp", 6), ("udp", 17), ("gre", 47), ("esp", 50), ("ah", 51), ("icmpv6", 58),
+    ("ospf", 89), ("sctp", 132),
+];
+
+/// Returns the names that can stand for the numbers in a field.
+pub(crate) fn value_names(field: &str) -> &'static [(&'static str, u64)] {
+    match field {
+        "severity" | "syslog.severity" => SEVERITIES,
+        "facility" | "syslog.facility" => FACILITIES,
+        "protocol" => PROTOCOLS,
+        _ => &[],
+    }
+}
+
+/// Returns the type that a decoder gives to the field of this name.
+pub fn decoded_kind(name: &str) -> Option<Kind> {
+    Some(match name {
+        "source" | "exporter" | "src_addr" | "dst_addr" | "next_hop" | "nat_src_addr" | "nat_dst_addr" => Kind::Address,
+        "src_mac" | "dst_mac" => Kind::Mac,
+        "time" | "start" | "end" | "delta_start" => Kind::Time,
+        "facility"
+        | "severity"
+        | "domain"
+        | "src_port"
+        | "dst_port"
+        | "protocol"
+        | "bytes"
+        | "packets"
+        | "sampling_rate"
+        | "in_if"
+        | "out_if"
+        | "tcp_flags"
+        | "tos"
+        | "icmp_type"
+        | "icmp_code"
+        | "src_as"
+        | "dst_as"
+        | "src_mask"
+        | "dst_mask"
+        | "vlan"
+        | "direction"
+        | "reverse_bytes"
+        | "reverse_packets"
+        | "delta_bytes"
+        | "delta_packets"
+        | "delta_reverse_bytes"
+        | "delta_reverse_packets"
+        | "sampling_ratio"
+        | "discard_reason"
+        | "dscp"
+        | "firewall_event"
+        | "nat_event"
+        | "nat_src_port"
+        | "nat_dst_port"
+        | "value" => Kind::Number,
+        "hostname" | "app" | "procid" | "msgid" | "structured_data" | "message" | "format" | "name" | "type"
+        | "tags" | "raw" => Kind::Text,
+        _ if name.starts_with(TAG_PREFIX) => Kind::Text,
+        _ => return None,
+    })
+}

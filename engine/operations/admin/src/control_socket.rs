@@ -1,0 +1,484 @@
+//! The control socket. Requests and responses are JSON, one per line. Only the engine's own user and root may connect.
+
+use std::fs;
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use eventstream_control::engine::Control;
+use eventstream_core::runtime::{State, descriptors};
+use eventstream_handover::takeover::{Successor, TakeoverRequest};
+use eventstream_handover::{Descriptors, Name, Role};
+use eventstream_protocol::released_text;
+use eventstream_storage::ReplayOrder;
+use eventstream_storage::format::{LetterQueue, parse_reason};
+use eventstream_storage::letters::LetterFilter;
+use eventstream_storage::topics::TopicFilter;
+use eventstream_subscribe::NameKind;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::OwnedWriteHalf;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc;
+
+use super::cluster::ClusterRequest;
+use super::letter_lines::{Query, send};
+use super::reload_request::{ReloadRequest, Reloads};
+use super::reply::{self, ControlError, Reply, ReplyCode, lacks_command};
+use super::senders::{self, SenderRequest};
+use super::summary_tables;
+
+/// Maximum length of a request line, in bytes. Real requests are much shorter.
+const REQUEST_BYTES_MAX: u64 = 4096;
+const NOT_ALLOWED: &str = "permission denied: only the engine's user and root may use its control socket";
+
+/// A request to a running engine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
+pub enum Request {
+    /// Returns the live report.
+    Status,
+    State,
+    SetState {
+        state: String,
+    },
+    /// Reloads the configuration file.
+    Reload,
+    /// Lists the matching dead letters, one per line.
+    DlqList(Listing),
+    /// Shows one dead letter with its payload.
+    DlqShow {
+        /// The dead letter queue: `failed` or `shed`.
+        queue: String,
+        offset: u64,
+    },
+    /// Counts the dead letters that match.
+    DlqStats(Which),
+    /// Deletes the dead letters that match.
+    DlqPurge(Which),
+    /// Starts a replay of the dead letters that match.
+    DlqReplay(Replay),
+    /// Returns the progress of the most recent replay.
+    DlqReplayStatus,
+    /// Lists durable subscriptions and consumer groups.
+    Subscriptions,
+    /// Deletes a durable subscription or consumer group that has no members.
+    SubscriptionDelete {
+        name: String,
+        #[serde(default)]
+        kind: Option<NameKind>,
+    },
+    /// Inspects or changes the cluster.
+    Cluster(ClusterRequest),
+}
+
+/// A request about the engine's decoders. It is a separate type because [`Request`] cannot get new variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
+pub enum DecodingRequest {
+    /// Lists the flow exporters of each input, with their templates.
+    Templates,
+    /// Returns the last window of each summary as a table.
+    Summaries,
+    /// Lists the active alerts.
+    Alerts,
+}
+
+/// A filter for dead letters. A dead letter must match all of the conditions that are set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Which {
+    /// The dead letter queue: `failed` or `shed`.
+    pub queue: Option<String>,
+    pub reason: Option<String>,
+    /// A topic filter.
+    pub topic: Option<String>,
+    pub since_ns: Option<u64>,
+    pub until_ns: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Listing {
+    pub which: Which,
+    /// Maximum number of dead letters to list.
+    pub limit: Option<u64>,
+    /// Whether to include the payload and all other fields.
+    pub whole: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Replay {
+    pub which: Which,
+    /// Maximum number of dead letters to replay per second.
+    pub per_s: Option<u64>,
+}
+
+impl Which {
+    pub(super) fn parse(&self) -> Result<(Option<LetterQueue>, LetterFilter), ControlError> {
+        self.queue_and_filter().map_err(|why| ReplyCode::BadRequest.error(why))
+    }
+
+    fn queue_and_filter(&self) -> Result<(Option<LetterQueue>, LetterFilter), String> {
+        let queue = |name: &String| {
+            let found = LetterQueue::ALL.into_iter().find(|queue| queue.as_str() == name);
+            found.ok_or_else(|| format!("queue `{name}` is not one of failed, shed"))
+        };
+        let named = match &self.reason {
+            Some(name) => Some(parse_reason(name).ok_or_else(|| format!("unknown reason `{name}`"))?),
+            None => None,
+        };
+        let filter = LetterFilter {
+            reason: named.map(|(reason, _)| reason),
+            consumer: named.and_then(|(_, group)| group.map(str::to_owned)),
+            topic: self.topic.as_deref().map(TopicFilter::parse).transpose()?,
+            since_ns: self.since_ns,
+            until_ns: self.until_ns,
+        };
+        Ok((self.queue.as_ref().map(queue).transpose()?, filter))
+    }
+}
+
+/// The listening control socket. Dropping it removes the socket file, unless the socket was handed over to the next
+/// run.
+pub struct ControlSocket {
+    listener: UnixListener,
+    path: PathBuf,
+    descriptors: Descriptors,
+    takeovers: Option<Takeovers>,
+}
+
+/// Receives the connection of each successor that requests a takeover.
+type Takeovers = mpsc::UnboundedSender<std::os::unix::net::UnixStream>;
+
+impl ControlSocket {
+    /// Binds the socket to the first usable path in `paths`, replacing any stale socket file. The iterator is not
+    /// advanced past that path.
+    pub fn bind(paths: impl IntoIterator<Item = PathBuf>) -> Result<Self, String> {
+        Self::open(paths, Descriptors::default(), None)
+    }
+
+    /// Like [`bind`](Self::bind), but reuses the engine's inherited socket, and accepts takeover requests.
+    pub fn bind_for_restarts(
+        paths: impl IntoIterator<Item = PathBuf>,
+        control: &Control,
+        takeovers: Takeovers,
+    ) -> Result<Self, String> {
+        Self::open(paths, control.descriptors().clone(), Some(takeovers))
+    }
+
+    /// Checks that a successor will have a control socket on one of `paths`. `inherited` is its predecessor's path.
+    pub fn check(paths: impl IntoIterator<Item = PathBuf>, inherited: Option<&Path>) -> Result<(), String> {
+        let mut is_inherited = false;
+        let before_inherited = paths.into_iter().take_while(|path| {
+            is_inherited = Some(path.as_path()) == inherited;
+            !is_inherited
+        });
+        // Dropping the socket removes its file again.
+        Self::bind(before_inherited).map(drop).or_else(|error| if is_inherited { Ok(()) } else { Err(error) })
+    }
+
+    fn open(
+        paths: impl IntoIterator<Item = PathBuf>,
+        descriptors: Descriptors,
+        takeovers: Option<Takeovers>,
+    ) -> Result<Self, String> {
+        let mut inherited = descriptors.take(Role::Control).and_then(with_path);
+        let mut refused = Vec::new();
+        for path in paths {
+            let reused = inherited.take_if(|(_, bound)| *bound == path);
+            match reused.map_or_else(|| bind_one(&path), |(listener, _)| Ok(listener)) {
+                Ok(listener) => {
+                    descriptors.add(Name::only(Role::Control), listener.as_fd());
+                    return Ok(Self { listener, path, descriptors, takeovers });
+                }
+                Err(error) => refused.push(format!("{}: {error}", path.display())),
+            }
+        }
+        Err(refused.join("; "))
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Serves connections until the task is dropped. Reload requests are acknowledged immediately and forwarded to
+    /// `reloads`.
+    pub async fn serve(self, control: Control, reloads: mpsc::Sender<()>) {
+        self.serve_with(control, Reloads::Unanswered(reloads)).await;
+    }
+
+    /// Like [`Self::serve`], but waits for each reload to finish and responds with the result from `reloads`.
+    pub async fn serve_waiting(self, control: Control, reloads: mpsc::Sender<ReloadRequest>) {
+        self.serve_with(control, Reloads::Answered(reloads)).await;
+    }
+
+    async fn serve_with(self, control: Control, reloads: Reloads) {
+        loop {
+            match self.listener.accept().await {
+                // Close the connection, because the remaining file descriptors are reserved for the event log.
+                Ok((stream, _)) if !descriptors::may_keep(&stream, descriptors::Use::Reader) => drop(stream),
+                Ok((stream, _)) => {
+                    tokio::spawn(serve_connection(stream, control.clone(), reloads.clone(), self.takeovers.clone()));
+                }
+                // Out of file descriptors. Wait for some to be closed instead of spinning.
+                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+            }
+        }
+    }
+}
+
+impl Drop for ControlSocket {
+    fn drop(&mut self) {
+        if !self.descriptors.is_handed_over() {
+            self.descriptors.remove(|name| name.role == Role::Control);
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// Returns an inherited socket with its path, or `None` if its file has been removed.
+fn with_path(socket: OwnedFd) -> Option<(UnixListener, PathBuf)> {
+    // Clients see the credentials of the last process that called `listen`. A negative backlog selects the maximum.
+    rustix::net::listen(&socket, -1).ok()?;
+    let listener = UnixListener::from_std(socket.into()).ok()?;
+    let path = listener.local_addr().ok()?.as_pathname()?.to_owned();
+    path.exists().then_some((listener, path))
+}
+
+fn bind_one(path: &Path) -> io::Result<UnixListener> {
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)?;
+    }
+    if path.exists() {
+        if std::os::unix::net::UnixStream::connect(path).is_ok() {
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, "in use by another engine"));
+        }
+        fs::remove_file(path)?;
+    }
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+async fn serve_connection(stream: UnixStream, control: Control, reloads: Reloads, takeovers: Option<Takeovers>) {
+    let own = rustix::process::geteuid().as_raw();
+    let allowed = stream.peer_cred().is_ok_and(|peer| peer.uid() == own || peer.uid() == 0);
+    let (read, mut write) = stream.into_split();
+    let mut line = String::new();
+    let mut reader = tokio::io::BufReader::new(read).take(REQUEST_BYTES_MAX);
+    if !matches!(reader.read_line(&mut line).await, Ok(count) if count > 0) {
+        return;
+    }
+    let is_takeover = serde_json::from_str::<TakeoverRequest>(&line).is_ok();
+    if let Some(takeovers) = takeovers.filter(|_| allowed && is_takeover) {
+        let stream = reader.into_inner().into_inner().reunite(write).ok().and_then(|stream| stream.into_std().ok());
+        if let Some(Err(refused)) = stream.map(|stream| takeovers.send(stream)) {
+            Successor::refuse(&refused.0, "another takeover or a restart is in progress");
+        }
+        return;
+    }
+    let result = match allowed {
+        true => respond(&line, &control, &reloads, &mut write).await,
+        false => Err(ReplyCode::NotAllowed.error(NOT_ALLOWED)),
+    };
+    let response = match result {
+        // A released successor cannot parse an error that has a second key.
+        Err(error) if is_takeover => json!({ "error": error.message }),
+        result => reply::encode(result),
+    };
+    // Ignore write errors: the client may have disconnected.
+    let _ = write.write_all(format!("{response}\n").as_bytes()).await;
+}
+
+async fn respond(
+    line: &str,
+    control: &Control,
+    reloads: &Reloads,
+    write: &mut OwnedWriteHalf,
+) -> Result<Reply, ControlError> {
+    if let Ok(request) = serde_json::from_str(line) {
+        return senders::execute(request, control.clone()).await.map(Reply::ok);
+    }
+    Ok(Reply::ok(match serde_json::from_str(line) {
+        Err(error) => match serde_json::from_str(line) {
+            Ok(DecodingRequest::Templates) => to_value(control.decoding().exporters())?,
+            Ok(DecodingRequest::Alerts) => to_value(control.decoding().alerts.active())?,
+            Ok(DecodingRequest::Summaries) => {
+                to_value(summary_tables::tables(&control.decoding().last_windows(), |_| true))?
+            }
+            Err(_) => {
+                let is_unknown = lacks_command::<Request>(line)
+                    && lacks_command::<DecodingRequest>(line)
+                    && lacks_command::<SenderRequest>(line);
+                let code = if is_unknown { ReplyCode::UnknownCommand } else { ReplyCode::BadRequest };
+                return Err(code.error(format!("{}{error}", released_text::INVALID_REQUEST)));
+            }
+        },
+        Ok(Request::DlqList(Listing { which, limit, whole })) => {
+            Value::from(send(Query::list(&which, limit, whole)?, control, write).await?)
+        }
+        Ok(Request::DlqShow { queue, offset }) => Value::from(send(Query::one(&queue, offset)?, control, write).await?),
+        Ok(Request::Reload) => return reloads.ask(write).await,
+        Ok(request) => execute(request, control).await?,
+    }))
+}
+
+fn to_value(value: impl Serialize) -> Result<Value, ControlError> {
+    serde_json::to_value(value).map_err(|error| error.to_string().into())
+}
+
+async fn execute(request: Request, control: &Control) -> Result<Value, ControlError> {
+    match request {
+        Request::Status => to_value(control.report()),
+        Request::State => Ok(json!(control.state().name())),
+        Request::SetState { state } => {
+            let known = State::ALL.into_iter().find(|known| known.name() == state);
+            let known = known.ok_or_else(|| {
+                let message = format!("unknown state `{state}`; use `running`, `paused`, `dropping` or `emergency`");
+                ReplyCode::BadRequest.error(message)
+            })?;
+            control.set_state(known)?;
+            Ok(json!(control.state().name()))
+        }
+        request => {
+            let control = control.clone();
+            // These requests can block on disk I/O.
+            let asked = tokio::task::spawn_blocking(move || match request {
+                Request::Subscriptions | Request::SubscriptionDelete { .. } => {
+                    execute_subscription_request(request, &control)
+                }
+                Request::Cluster(request) => {
+                    request.answer(control.cluster().map_err(|why| ReplyCode::Disabled.error(why))?)
+                }
+                request => execute_dlq_request(&request, &control),
+            });
+            asked.await.map_err(|error| error.to_string())?
+        }
+    }
+}
+
+pub(super) const IN_MEMORY: &str =
+    "the engine keeps dead letters only in memory; set storage.directory to list, purge and replay them";
+
+fn execute_subscription_request(request: Request, control: &Control) -> Result<Value, ControlError> {
+    let disabled = || ReplyCode::Disabled.error("subscriptions are disabled because tcp.enabled is false");
+    let names = control.names().ok_or_else(disabled)?;
+    let unavailable = |why: String| ReplyCode::Unavailable.error(why);
+    if let Ok(node) = control.cluster() {
+        node.wait_for_names().map_err(unavailable)?;
+    }
+    match request {
+        Request::SubscriptionDelete { name, kind } => match names.delete(kind, name) {
+            Err(why) if control.cluster().is_ok_and(|node| node.report().leader.is_none()) => Err(unavailable(why)),
+            deleted => to_value(deleted?),
+        },
+        _ => to_value(names.list().map_err(unavailable)?),
+    }
+}
+
+fn execute_dlq_request(request: &Request, control: &Control) -> Result<Value, ControlError> {
+    let letters = control.dead_letters().ok_or_else(|| ReplyCode::Disabled.error(IN_MEMORY))?;
+    match request {
+        Request::DlqStats(which) => {
+            let (queue, filter) = which.parse()?;
+            to_value(letters.stats(queue, &filter)?)
+        }
+        Request::DlqPurge(which) => {
+            let (queue, filter) = which.parse()?;
+            to_value(letters.purge(queue, &filter)?)
+        }
+        Request::DlqReplay(Replay { which, per_s }) => {
+            let (queue, filter) = which.parse()?;
+            letters.replay(ReplayOrder { queue, filter, per_s: *per_s })?;
+            Ok(json!("begun"))
+        }
+        _ => to_value(letters.replay_status()?),
+    }
+}
+
+/// Sends a request to a running engine and returns the response. Calls `each` for every dead letter in the response as
+/// it arrives.
+pub fn ask(
+    paths: impl IntoIterator<Item = PathBuf>,
+    request: &Request,
+    each: impl FnMut(Value) -> Result<(), String>,
+) -> Result<Value, String> {
+    send_request(paths, request, each)
+}
+
+/// Like [`ask`], for any type of request.
+pub fn send_request(
+    paths: impl IntoIterator<Item = PathBuf>,
+    request: &impl Serialize,
+    each: impl FnMut(Value) -> Result<(), String>,
+) -> Result<Value, String> {
+    call(paths, request, each).map(|reply| reply.value).map_err(|error| error.message)
+}
+
+/// Like [`send_request`], but also returns the reply's code.
+pub fn call(
+    paths: impl IntoIterator<Item = PathBuf>,
+    request: &impl Serialize,
+    each: impl FnMut(Value) -> Result<(), String>,
+) -> Result<Reply, ControlError> {
+    let mut refused = Vec::new();
+    for path in paths {
+        match std::os::unix::net::UnixStream::connect(&path) {
+            Ok(stream) => {
+                return exchange(stream, request, each)
+                    .map_err(|error| error.code.error(format!("{}: {error}", path.display())));
+            }
+            Err(error) => refused.push(format!("{}: {error}", path.display())),
+        }
+    }
+    Err(ReplyCode::Unavailable.error(format!(
+        "no running engine found; start one, or pass its configuration file with --config ({})",
+        refused.join("; ")
+    )))
+}
+
+fn exchange(
+    mut stream: std::os::unix::net::UnixStream,
+    request: &impl Serialize,
+    mut each: impl FnMut(Value) -> Result<(), String>,
+) -> Result<Reply, ControlError> {
+    let text = |error: io::Error| error.to_string();
+    stream.set_read_timeout(Some(Duration::from_secs(10))).map_err(text)?;
+    let line = serde_json::to_string(request).map_err(|error| error.to_string())?;
+    stream.write_all(format!("{line}\n").as_bytes()).map_err(text)?;
+    let (mut reader, mut line) = (BufReader::new(stream), String::new());
+    loop {
+        line.clear();
+        reader.read_line(&mut line).map_err(text)?;
+        let mut response: Value = serde_json::from_str(&line).map_err(|error| format!("invalid response: {error}"))?;
+        if let Some(letter) = response.get_mut("letter") {
+            each(letter.take())?;
+        } else if let Some(result) = reply::decode(response) {
+            return result;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn bind_does_not_evaluate_paths_after_the_first_usable_one() {
+        let scratch = tempfile::tempdir().unwrap();
+        let directory = scratch.path();
+        // The first path cannot be bound, because its parent is a regular file.
+        fs::write(directory.join("file"), "").unwrap();
+        let mut asked = Vec::new();
+        let paths = ["file/control.sock", "second/control.sock", "third/control.sock"].map(|path| directory.join(path));
+        let socket = ControlSocket::bind(paths.iter().inspect(|path| asked.push(path.to_path_buf())).cloned()).unwrap();
+        assert_eq!((socket.path(), &asked[..]), (paths[1].as_path(), &paths[..2]));
+        drop(socket);
+        assert!(!directory.join("third").exists());
+    }
+}

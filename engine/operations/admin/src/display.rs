@@ -1,0 +1,373 @@
+//! Formats the report as text: the periodic status line, and the tables printed by `status` and at shutdown.
+
+use std::fmt::Write;
+use std::io::IsTerminal as _;
+use std::sync::LazyLock;
+
+use eventstream_control::health::overview::short;
+use eventstream_control::health::{self};
+use eventstream_metrics::{ByReason, Finding, InputFlow, QueueReport, Report, RunnerReport, Rx};
+use eventstream_text::escape::{escaped, escaped_json};
+
+/// Prepares JSON for standard output. On a terminal, also escapes the control characters that JSON allows in strings.
+pub fn json_for_stdout(json: String) -> String {
+    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
+    if *IS_TERMINAL { escaped_json(json) } else { json }
+}
+
+/// Formats the periodic status line from the difference between two reports.
+#[derive(Debug, Default)]
+pub struct StatusLine {
+    last: Option<(f64, Totals)>,
+    loads: Loads,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Totals {
+    datagrams: u64,
+    events: u64,
+    bytes: u64,
+    drops: u64,
+    malformed: u64,
+}
+
+/// Busy and elapsed time of each runner, in nanoseconds.
+type Loads = Vec<(u64, u64)>;
+
+/// Returns the utilization of the busiest runner between two samples, in percent.
+fn busiest(now: &Loads, before: &Loads) -> u64 {
+    let share = |(index, (busy, elapsed)): (usize, &(u64, u64))| {
+        let (busy_before, elapsed_before) = before.get(index).copied().unwrap_or_default();
+        busy.saturating_sub(busy_before) * 100 / elapsed.saturating_sub(elapsed_before).max(1)
+    };
+    now.iter().enumerate().map(share).max().unwrap_or(0).min(100)
+}
+
+fn total(reasons: &ByReason) -> u64 {
+    reasons.values().sum()
+}
+
+/// Formats a number with thousands separators, for example `1234567` as `1,234,567`.
+fn grouped(count: u64) -> String {
+    let digits = count.to_string();
+    let mut out = String::new();
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
+            out.push(',');
+        }
+        out.push(digit);
+    }
+    out
+}
+
+fn micros(ns: u64) -> String {
+    format!("{:.1}", ns as f64 / 1e3)
+}
+
+impl StatusLine {
+    /// Returns the status line for `report`. Rates cover the time since the previous report.
+    pub fn next(&mut self, report: &Report) -> String {
+        let ledger = &report.ledger;
+        let kernel = &ledger.datagrams.kernel;
+        let now = Totals {
+            datagrams: ledger.datagrams.consumed + ledger.datagrams.socket_received,
+            events: ledger.events.processed.total() + ledger.events.duplicate,
+            bytes: report.counters.get("bytes_received").copied().unwrap_or(0),
+            drops: kernel.rx_dropped
+                + kernel.rx_ring_full
+                + kernel.redirect_failed
+                + ledger.datagrams.socket_dropped
+                + total(&ledger.events.lost),
+            malformed: total(&ledger.datagrams.malformed),
+        };
+        let (then, before) = self.last.replace((report.seconds, now)).unwrap_or_default();
+        let seconds = (report.seconds - then).max(1e-3);
+        let rate = |now: u64, before: u64| short(now.saturating_sub(before) as f64 / seconds);
+        let queued: u64 = report.depths.values().sum::<u64>() + report.backlog.events;
+        let pool = &report.frames;
+        let latency = &report.latency_ns.rx_to_handler;
+        let loads = report.runners.iter().map(|runner| (runner.busy_ns, runner.elapsed_ns)).collect();
+        let busy = busiest(&loads, &self.loads);
+        self.loads = loads;
+        let mut line = format!(
+            "{:>5.0}s {:<9} {:>7} dgram/s {:>7} events/s {:>6.2} Gbit/s  queued {:>6}  frames {:>3}% free  drops {:>7}/s  dead {:>6}  busy {:>3}%  rx→handler p50 {} p99 {} µs",
+            report.seconds,
+            report.state,
+            rate(now.datagrams, before.datagrams),
+            rate(now.events, before.events),
+            now.bytes.saturating_sub(before.bytes) as f64 * 8.0 / 1e9 / seconds,
+            queued,
+            (pool.free + pool.kernel) * 100 / pool.slots.max(1),
+            rate(now.drops, before.drops),
+            short(total(&ledger.events.dead_lettered) as f64),
+            busy,
+            micros(latency.p50),
+            micros(latency.p99),
+        );
+        if now.malformed > before.malformed {
+            line += &format!("  malformed {}/s", rate(now.malformed, before.malformed));
+        }
+        // Any user can read this line through systemd, so it shows no more than `/readyz` does.
+        let is_shown = |finding: &&Finding| finding.unready_reason.is_some() && finding.condition != report.state;
+        if let Some(finding) = health::findings(report).iter().find(is_shown) {
+            line += format!("  {}: {}", label(finding), finding.subject).trim_end_matches(": ");
+        }
+        line
+    }
+}
+
+/// Formats a condition's name, for example `disk_full` as `DISK FULL`.
+fn label(finding: &Finding) -> String {
+    finding.condition.to_uppercase().replace('_', " ")
+}
+
+/// Formats the terminal output of `eventstream status`: the state and throughput, followed by the ledger and latencies.
+pub fn status_page(report: &Report) -> String {
+    let Report { run_id, seconds, state, state_transitions, rates, frames, queues, .. } = report;
+    let free = (frames.free + frames.kernel) * 100 / frames.slots.max(1);
+    let mut out = format!(
+        "{state} for {seconds:.0} s, state changes: {state_transitions}, run {run_id}\n{} datagrams/s, {} \
+         events/s, {:.2} Gbit/s on average; {free}% of frame slots free\n",
+        short(rates.datagrams_per_s),
+        short(rates.events_per_s),
+        rates.bits_per_s / 1e9,
+    );
+    for finding in health::findings(report) {
+        // Findings can contain names that clients chose.
+        let [title, detail, remedy] =
+            [&finding.title, &finding.detail, &finding.remedy].map(|text| escaped(text.as_bytes()));
+        let _ = writeln!(out, "{}: {detail}\n  {title}. {remedy}", label(&finding));
+    }
+    if let Some(restart) = &report.restart {
+        let _ = writeln!(out, "{restart}");
+    }
+    out += &queue_lines(queues);
+    let _ = write!(out, "\n{}", ledger_table(report));
+    if !report.ledger.balanced {
+        out +=
+            "  The counters were read while the engine was running, so any differences are due to events in flight.\n";
+    }
+    let _ = write!(out, "\n{}", time_table(report));
+    out
+}
+
+/// Formats one line per queue. A reason that applies to consecutive queues appears only for the first.
+pub fn queue_lines(queues: &[QueueReport]) -> String {
+    let (mut out, mut previous) = (String::new(), "");
+    for QueueReport { iface, queue, mode, reason } in queues {
+        let is_new = std::mem::replace(&mut previous, reason) != reason && !reason.is_empty();
+        let reason = if is_new { format!("  ({reason})") } else { String::new() };
+        let _ = writeln!(out, "queue {iface}:{queue} {mode}{reason}");
+    }
+    out
+}
+
+/// Formats the ledger as a table of datagram and event counts by outcome.
+pub fn ledger_table(report: &Report) -> String {
+    let mut table = Table::default();
+    let ledger = &report.ledger;
+    let (d, t, e) = (&ledger.datagrams, &ledger.tcp_frames, &ledger.events);
+    table.head("packets seen by the XDP program", d.program_runs);
+    table.row("steered into AF_XDP", d.steered);
+    table.rows("passed to the kernel: ", d.passed_reasons.iter().map(|(k, v)| (k.as_str(), *v)));
+    table.row("refused (paused or draining)", d.refused);
+    table.row("filtered (wrong checksum)", d.filtered);
+    table.row("refused (source not allowed)", d.source_refused);
+    table.row("refused (source over rate limit)", d.source_over_rate);
+    table.head("steered into AF_XDP", d.steered);
+    table.row("consumed", d.consumed);
+    table.row("dropped by the kernel: rx_dropped", d.kernel.rx_dropped);
+    table.row("dropped by the kernel: rx_ring_full", d.kernel.rx_ring_full);
+    table.row("dropped by the kernel: redirect_failed", d.kernel.redirect_failed);
+    table.note("of these, fill ring empty", d.kernel.fill_ring_empty);
+    table.head("datagrams from the kernel socket", d.socket_received);
+    table.note("dropped before that: socket_dropped", d.socket_dropped);
+    table.note("of these, while paused or draining", d.socket_refused);
+    table.note("of these, between two runs", d.socket_restart_dropped);
+    table.note("refused: source not allowed", d.socket_source_refused);
+    table.note("refused: source over rate limit", d.socket_source_over_rate);
+    table.note("truncated", d.truncated);
+    table.head("datagrams received", d.consumed + d.socket_received);
+    table.row("parsed", d.parsed);
+    table.reasons("malformed: ", &d.malformed);
+    table.head("TCP frames", t.found);
+    table.row("accepted", t.accepted);
+    table.row("control", t.control);
+    table.row("refused (not authorized to publish)", t.refused);
+    table.reasons("malformed: ", &t.malformed);
+    table.head("events accepted", e.accepted);
+    table.note("plus replayed dead letters", e.replayed);
+    table.note("plus events from cluster nodes", e.from_nodes);
+    table.note("plus events from the previous run", e.inherited);
+    table.row("processed realtime", e.processed.realtime);
+    table.row("processed transactional", e.processed.transactional);
+    table.row("processed batch", e.processed.batch);
+    if e.handed_over > 0 {
+        table.row("handed over to the next run", e.handed_over);
+    }
+    if e.forwarded + e.returned > 0 {
+        table.row("forwarded to the cluster's leader", e.forwarded);
+        table.row("returned to their senders", e.returned);
+    }
+    table.row("duplicate", e.duplicate);
+    table.note("deduplication ids evicted early", report.dedup.map_or(0, |dedup| dedup.evicted_early));
+    table.reasons("dead-lettered: ", &e.dead_lettered);
+    table.reasons("lost: ", &e.lost);
+    table.row("in flight", e.in_flight);
+    table.note("of these, in the backlog", ledger.stages.backlog);
+    table.note("links to stalled workers", report.stalled_links);
+    for InputFlow { name, datagrams, events, sequence, lines_refused, stream, records, copies, .. } in &ledger.inputs {
+        table.head(&format!("events from input {name}"), *events);
+        if let Some(datagrams) = datagrams {
+            table.note("datagrams", datagrams.received);
+            table.note("of these, malformed", datagrams.malformed);
+        }
+        if let Some(sequence) = sequence {
+            table.note("missing sequence numbers", sequence.missing);
+            table.note("sequence resets", sequence.resets);
+            table.note("sequence not tracked", sequence.untracked);
+        }
+        table.note("messages refused: too long or truncated", *lines_refused);
+        if let Some(stream) = stream {
+            table.note("bytes refused", stream.refused_bytes);
+            table.note("connections refused", stream.connections_refused);
+            table.note("connections interrupted", stream.connections_interrupted);
+        }
+        if let Some(records) = records {
+            table.rows("undecodable: ", records.undecodable.iter().map(|(reason, count)| (reason.as_str(), *count)));
+            table.head(&format!("records decoded by input {name}"), records.decoded);
+            table.row("kept", records.kept);
+            table.row("filtered", records.filtered);
+            table.row("sampled out", records.sampled_out);
+            table.row("summarized only", records.summarized_only);
+            table.note("waiting for a template", records.waiting_for_template);
+            table.rows("dropped: ", records.dropped.iter().map(|(reason, count)| (reason.as_str(), *count)));
+            table.note("summary rows published", records.rows.published);
+            table.note("summary rows dropped", records.rows.dropped);
+        }
+        for copies in copies {
+            table.head(&format!("copies of input {name} to {}", copies.name), copies.offered);
+            table.row("sent", copies.sent);
+            table.note("waiting", copies.waiting);
+            table.rows("dropped: ", copies.dropped.iter().map(|(reason, count)| (reason.as_str(), *count)));
+        }
+    }
+    let acks = &ledger.acks;
+    if acks.asked > 0 {
+        table.head("acknowledgements requested", acks.asked);
+        table.row("sent", acks.sent);
+        table.row("undeliverable", acks.undeliverable);
+        table.row("outstanding", acks.outstanding);
+    }
+    let subscriptions = &ledger.subscriptions;
+    if subscriptions.matched + subscriptions.filtered + subscriptions.overflowed > 0 {
+        table.head("events for subscriptions", subscriptions.matched + subscriptions.redelivered);
+        table.row("delivered", subscriptions.delivered);
+        table.reasons("dropped: ", &subscriptions.dropped);
+        table.row("waiting", subscriptions.waiting);
+        table.note("filtered out by `where`", subscriptions.filtered);
+        table.note("live events dropped for all subscribers", subscriptions.overflowed);
+    }
+    table.head("dead letters held", ledger.dlq.held);
+    table.note("evicted to free space", ledger.dlq.evicted);
+    let mut out = table.0;
+    if let Some(pktgen) = &report.pktgen {
+        let _ = writeln!(out, "{pktgen}");
+    }
+    let _ = writeln!(out, "balanced: {}", ledger.balanced);
+    for imbalance in &ledger.imbalances {
+        let _ = writeln!(out, "  {imbalance}");
+    }
+    for drops in report.nic_drops.iter().filter(|drops| drops.has_loss()) {
+        let _ = writeln!(out, "not in the ledger: {drops}");
+    }
+    out
+}
+
+/// Formats a table of latency percentiles and the CPU time that each runner spends per event.
+pub fn time_table(report: &Report) -> String {
+    let latency = &report.latency_ns;
+    let mut out = format!("{:<44}{:>10}{:>10}{:>10}{:>10}\n", "time in µs", "p50", "p99", "p99.9", "max");
+    for (name, span) in latency.named() {
+        let is_from_dequeue = name == "rx_to_handler" && latency.rx_is == Rx::Consumed;
+        let mut name = name.replace("_to_", " to ");
+        if is_from_dequeue {
+            name += " (measured from dequeue)";
+        }
+        let [p50, p99, p999, max] = [span.p50, span.p99, span.p999, span.max].map(micros);
+        let _ = writeln!(out, "  {name:<42}{p50:>10}{p99:>10}{p999:>10}{max:>10}");
+    }
+    for RunnerReport { name, busy_share, busy_ns_per_event, .. } in &report.runners {
+        let what = format!("runner {name} busy");
+        let _ = writeln!(out, "{what:<44}{:>9.1}% {busy_ns_per_event:>9.1} ns per event", busy_share * 100.0);
+    }
+    out
+}
+
+/// A two-column text table. Headings are always shown; rows and notes are omitted when their count is zero.
+#[derive(Default)]
+struct Table(String);
+
+impl Table {
+    fn head(&mut self, what: &str, count: u64) {
+        let _ = writeln!(self.0, "{what:<44}{:>18}", grouped(count));
+    }
+
+    fn row(&mut self, what: &str, count: u64) {
+        if count > 0 {
+            let _ = writeln!(self.0, "  {what:<42}{:>18}", grouped(count));
+        }
+    }
+
+    fn rows<'a>(&mut self, prefix: &str, reasons: impl Iterator<Item = (&'a str, u64)>) {
+        reasons.for_each(|(reason, count)| self.row(&format!("{prefix}{reason}"), count));
+    }
+
+    fn reasons(&mut self, prefix: &str, reasons: &ByReason) {
+        self.rows(prefix, reasons.iter().map(|(reason, count)| (*reason, *count)));
+    }
+
+    /// Adds an informational row that is not part of any total.
+    fn note(&mut self, what: &str, count: u64) {
+        self.row(&format!("({what})"), count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use eventstream_metrics::DiskTrouble;
+
+    use super::*;
+
+    #[test]
+    fn the_status_shows_a_condition_that_only_a_newer_engine_knows() {
+        let report = r#"{"findings": [{"condition": "new_one", "severity": "notice", "title": "New\u001b"}]}"#;
+        let page = status_page(&serde_json::from_str(report).unwrap());
+        assert!(page.contains("NEW ONE") && !page.contains('\x1b'), "{page}");
+    }
+
+    #[test]
+    fn long_numbers_are_grouped() {
+        let grouped: Vec<String> = [0, 999, 1000, 1_234_567].into_iter().map(grouped).collect();
+        assert_eq!(grouped, ["0", "999", "1,000", "1,234,567"]);
+    }
+
+    #[test]
+    fn a_full_disk_is_in_the_status_line_and_on_the_page() {
+        let mut report = Report::default();
+        assert!(!StatusLine::default().next(&report).contains("DISK"));
+        let (what, error) = ("event log default".to_owned(), "no space".to_owned());
+        report.disk_troubles.push(DiskTrouble { what, disk_full: true, error });
+        assert!(StatusLine::default().next(&report).ends_with("DISK FULL: event log default"));
+        assert!(status_page(&report).contains("DISK FULL: event log default: no space\n"));
+    }
+
+    #[test]
+    fn a_stalled_log_is_in_the_status_line_and_on_the_page() {
+        for is_log_stalled in [false, true] {
+            let report = Report { is_log_stalled, ..Report::default() };
+            let texts = [StatusLine::default().next(&report), status_page(&report)];
+            assert_eq!(texts.map(|text| text.contains("LOG STALLED")), [is_log_stalled; 2]);
+        }
+    }
+}

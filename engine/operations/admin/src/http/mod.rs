@@ -1,0 +1,263 @@
+//! The HTTP admin interface. It serves `/metrics` for Prometheus, the live ledger at `/report`, the state at `/health`,
+//! the probes `/livez`, `/ready` and `/readyz`, and a web [page]. Authorized users can change log levels at
+//! `/log/level`.
+//!
+//! ```text
+//!   connections   accepts clients, with or without TLS, and limits their resource use
+//!   authorize     authenticates and authorizes requests
+//!   events        serves searches, charts and a live tail to the page
+//!   hosts         checks the Host header when authentication is disabled
+//!   senders       lists and forgets the senders of inputs
+//!   statsd        serves `/metrics/statsd`
+//! ```
+
+mod authorize;
+mod connections;
+mod events;
+mod hosts;
+mod senders;
+mod statsd;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State as Extract;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::http::{HeaderValue, StatusCode};
+use axum::middleware::map_response;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, put};
+use axum::{Extension, Json, Router};
+use connections::ConnectionSlots;
+use eventstream_control::engine::Control;
+use eventstream_handover::{Descriptors, Role};
+use eventstream_metrics::Finding;
+use eventstream_server::access::Identity;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+
+use super::page;
+use super::prometheus::{self, Readings, SlowReadings};
+use super::senders::Viewer;
+
+/// The response header that identifies an error.
+const CODE_HEADER: &str = "eventstream-code";
+/// How long a scrape waits for metrics that need disk access. Prometheus's default scrape timeout is 10 s.
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limits scrapes to one disk read at a time. Without this limit, each scrape would leave another thread blocked on a
+/// hung disk.
+static DISK: Semaphore = Semaphore::const_new(1);
+
+/// Binds `address` and serves requests until the runtime shuts down. Returns the bound address.
+pub async fn serve(address: SocketAddr, control: Control) -> Result<SocketAddr, String> {
+    // The engine's own table would keep the port open after the runtime has shut down.
+    start_in(&Descriptors::default(), address, control).map(|(bound, _)| bound)
+}
+
+/// Like [`serve`], but keeps the port open across a restart, and also returns the task that accepts connections.
+pub fn start(address: SocketAddr, control: Control) -> Result<(SocketAddr, JoinHandle<()>), String> {
+    start_in(&control.descriptors().clone(), address, control)
+}
+
+fn start_in(
+    table: &Descriptors,
+    address: SocketAddr,
+    control: Control,
+) -> Result<(SocketAddr, JoinHandle<()>), String> {
+    let listener = table.listen_alone(Role::Admin, address).and_then(TcpListener::from_std);
+    let listener = listener.map_err(|error| format!("cannot bind {address}: {error}"))?;
+    let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
+    let is_loopback = bound.ip().to_canonical().is_loopback();
+    let router = Router::new()
+        .route("/metrics", get(metrics))
+        .route("/metrics/summaries", get(move |control, user| summaries(control, user, is_loopback)))
+        .route("/metrics/statsd", get(move |control, user| statsd::page(control, user, is_loopback)))
+        .route("/summaries", get(move |control, user| summary_tables(control, user, is_loopback)))
+        .route("/alerts", get(move |control, user| active_alerts(control, user, is_loopback)))
+        .route("/report", get(report))
+        .route("/health", get(|Extract(control): Extract<Control>| async move { control.state().name() }))
+        .route(authorize::OPEN_PATH, get(liveness))
+        .route(authorize::READY_PATH, get(ready))
+        .route("/readyz", get(readiness))
+        .merge(events::routes(is_loopback))
+        .merge(senders::routes())
+        .merge(changes(&control))
+        .with_state(control.clone())
+        // Merge the page before adding the guard, so that the guard covers it too.
+        .merge(page::routes(control.clone()))
+        .layer(Extension(senders::IsLoopback(is_loopback)));
+    let router = match control.access() {
+        Some(access) => authorize::guarded(router, access.clone()),
+        // With TLS, the browser checks the name against the certificate.
+        None if is_loopback && control.admin_tls().is_none() => hosts::guarded(router, control.admin_hosts()),
+        None => router,
+    };
+    let router = router.layer(map_response(add_error_code));
+    let slots = ConnectionSlots::new(control.access().is_some());
+    let accepting = match control.admin_tls() {
+        Some(tls) => connections::serve_tls(listener, tls, slots, router).map_err(|error| format!("admin: {error}"))?,
+        None => tokio::spawn(connections::serve(listener, slots, router)),
+    };
+    Ok((bound, accepting))
+}
+
+/// Gives an error response the code for its status, unless the handler has set a more specific one.
+async fn add_error_code(mut response: Response) -> Response {
+    let code = match response.status().as_u16() {
+        ..=399 => return response,
+        401 => "auth_required",
+        403 => "not_allowed",
+        404 | 405 => "unknown_command",
+        429 => "too_many_attempts",
+        503 => "unavailable",
+        500.. => "failed",
+        _ => "bad_request",
+    };
+    response.headers_mut().entry(CODE_HEADER).or_insert(HeaderValue::from_static(code));
+    response
+}
+
+const NEEDS_CONTROL: (StatusCode, &str) = (
+    StatusCode::FORBIDDEN,
+    "this request requires a user with the `admin: [control]` permission; see access.users_file\n",
+);
+
+/// Returns the routes that modify the engine.
+///
+/// These routes are disabled when authentication is off, because any client could use them. Changes must then be made
+/// through the control socket or a reload.
+fn changes(control: &Control) -> Router<Control> {
+    let levels = match control.access() {
+        Some(_) => put(put_log_level),
+        None => put(|| async { NEEDS_CONTROL }),
+    };
+    Router::new().route("/log/level", levels)
+}
+
+/// Runs `read` on a blocking thread, so that waiting for a disk or a drain does not stall other requests.
+pub(super) async fn run_blocking<T: Send + 'static>(
+    read: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, StatusCode> {
+    tokio::task::spawn_blocking(read).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+async fn metrics(Extract(control): Extract<Control>, viewer: Viewer) -> Result<impl IntoResponse, StatusCode> {
+    let asked = control.clone();
+    let disk_read = async {
+        let turn = DISK.acquire().await;
+        run_blocking(move || {
+            let _turn = turn;
+            SlowReadings::read(&asked)
+        })
+        .await
+    };
+    let slow = tokio::time::timeout(DISK_TIMEOUT, disk_read).await;
+    let slow = slow.ok().and_then(Result::ok).unwrap_or_default();
+    let text = run_blocking(move || {
+        prometheus::text(&Readings::with(&control.report(), slow).with_senders(viewer.list(&control)))
+    })
+    .await?;
+    Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
+}
+
+/// Returns a predicate for the topics whose event data the client may see: those that its user may subscribe to.
+/// Without users, event data is served only on loopback.
+fn readable_topics(user: Option<Extension<Arc<Identity>>>, is_loopback: bool) -> Option<impl Fn(&str) -> bool> {
+    let may_read_any = user.is_some() || is_loopback;
+    may_read_any.then_some(move |topic: &str| user.as_ref().is_none_or(|user| user.may_read(topic.as_bytes())))
+}
+
+const SUMMARIES_REFUSED: (StatusCode, &str) = (
+    StatusCode::FORBIDDEN,
+    "summaries and statsd series are event data; set access.users_file, or set admin.address to a loopback address\n",
+);
+
+async fn summaries(
+    Extract(control): Extract<Control>,
+    user: Option<Extension<Arc<Identity>>>,
+    is_loopback: bool,
+) -> Result<Response, StatusCode> {
+    let Some(may_read) = readable_topics(user, is_loopback) else { return Ok(SUMMARIES_REFUSED.into_response()) };
+    let text = run_blocking(move || prometheus::summaries::text(&control.decoding().last_windows(), may_read)).await?;
+    Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
+}
+
+async fn summary_tables(
+    Extract(control): Extract<Control>,
+    user: Option<Extension<Arc<Identity>>>,
+    is_loopback: bool,
+) -> Result<Response, StatusCode> {
+    let Some(may_read) = readable_topics(user, is_loopback) else { return Ok(SUMMARIES_REFUSED.into_response()) };
+    let tables = run_blocking(move || super::summary_tables::tables(&control.decoding().last_windows(), may_read));
+    Ok(([(CACHE_CONTROL, "no-store")], Json(tables.await?)).into_response())
+}
+
+async fn active_alerts(
+    Extract(control): Extract<Control>,
+    user: Option<Extension<Arc<Identity>>>,
+    is_loopback: bool,
+) -> Result<Response, StatusCode> {
+    let Some(may_read) = readable_topics(user, is_loopback) else { return Ok(SUMMARIES_REFUSED.into_response()) };
+    let mut alerts = run_blocking(move || control.decoding().alerts.active()).await?;
+    alerts.retain(|alert| may_read(&alert.topic));
+    Ok(([(CACHE_CONTROL, "no-store")], Json(alerts)).into_response())
+}
+
+async fn report(Extract(control): Extract<Control>, viewer: Viewer) -> Result<impl IntoResponse, StatusCode> {
+    let read = move || {
+        let mut report = control.report();
+        report.findings.iter_mut().for_each(|findings| viewer.redact(&control, findings));
+        report
+    };
+    run_blocking(read).await.map(Json)
+}
+
+async fn liveness(Extract(control): Extract<Control>) -> impl IntoResponse {
+    if control.is_alive() { (StatusCode::OK, "alive") } else { (StatusCode::SERVICE_UNAVAILABLE, "hung") }
+}
+
+/// Returns the findings that fail readiness. The others can name senders and consumers, so they require the `report`
+/// permission.
+fn obstacles(control: &Control) -> Vec<Value> {
+    let obstacle = |Finding { condition, unready_reason, title, detail, .. }| {
+        Some(json!({"reason": unready_reason?, "message": format!("{title}. {detail}"), "condition": condition}))
+    };
+    control.findings().into_iter().filter_map(obstacle).collect()
+}
+
+async fn readiness(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {
+    let obstacles = run_blocking(move || obstacles(&control)).await?;
+    let status = if obstacles.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    Ok((status, Json(obstacles)))
+}
+
+/// Responds with the same status as `/readyz`, but omits the reasons.
+async fn ready(Extract(control): Extract<Control>) -> Result<impl IntoResponse, StatusCode> {
+    let is_ready = run_blocking(move || obstacles(&control).is_empty()).await?;
+    Ok(if is_ready { (StatusCode::OK, "ready") } else { (StatusCode::SERVICE_UNAVAILABLE, "not ready") })
+}
+
+async fn put_log_level(Extract(control): Extract<Control>, levels: String) -> (StatusCode, String) {
+    match run_blocking(move || control.set_log_levels(levels.trim())).await {
+        Ok(Ok(levels)) => (StatusCode::OK, levels + "\n"),
+        Ok(Err(why)) => (StatusCode::BAD_REQUEST, why + "\n"),
+        Err(status) => (status, String::new()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_errors_get_a_code_and_a_specific_one_stays() {
+        let code = async |response| add_error_code(response).await.headers().get(CODE_HEADER).cloned();
+        assert_eq!(code(StatusCode::OK.into_response()).await, None);
+        assert_eq!(code(SUMMARIES_REFUSED.into_response()).await.unwrap(), "not_allowed");
+        let specific = (StatusCode::BAD_REQUEST, [(CODE_HEADER, "bad_filter")]).into_response();
+        assert_eq!(code(specific).await.unwrap(), "bad_filter");
+    }
+}

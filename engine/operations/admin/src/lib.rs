@@ -1,0 +1,40 @@
+//! Operator interfaces of a running engine: the control socket, HTTP, metrics and the web page.
+//!
+//! This module runs on the main thread, on one tokio runtime. It reads published counters and sets the engine's state,
+//! and does not otherwise touch the data path.
+#![forbid(unsafe_code)]
+
+mod cluster;
+mod control_socket;
+mod display;
+mod event_line;
+mod http;
+mod letter_lines;
+mod page;
+mod prometheus;
+pub mod record_line;
+mod reload_request;
+mod reply;
+mod senders;
+mod signals;
+mod socket_paths;
+mod summary_tables;
+
+pub use cluster::ClusterRequest;
+pub use control_socket::{ControlSocket, DecodingRequest, Listing, Replay, Request, Which, ask, call, send_request};
+pub use display::{StatusLine, json_for_stdout, ledger_table, queue_lines, status_page, time_table};
+pub use event_line::EventLine;
+pub use eventstream_collect::decoding::alerts::ActiveAlert;
+pub use eventstream_control::health::overview::{
+    Consumer, DecoderRates, ExporterLoss, Ingest, LinkLevel, Loss, Overview, Stage, ThreadLoad, Watcher, short,
+};
+pub use eventstream_metrics::{Finding, Severity};
+pub use eventstream_search::time::parse as parse_time;
+pub use http::{serve as serve_http, start as start_http};
+pub use prometheus::prometheus;
+pub use reload_request::ReloadRequest;
+pub use reply::{ControlError, Reply, ReplyCode};
+pub use senders::{Forget, SenderRequest};
+pub use signals::{Signal, Signals};
+pub use socket_paths::{existing_private_folder, private_folder, sockets_of_users};
+pub use summary_tables::{SummaryLine, SummaryRow, SummaryTable};

@@ -1,0 +1,28 @@
+//! The metrics of the alerts on summaries.
+
+use eventstream_metrics::AlertCounts;
+
+use super::table::{Metric, counter, gauge};
+use super::{Readings, Samples};
+
+pub(super) const METRICS: &[Metric] = &[
+    gauge("alerts_active", &["alert"], "Keys for which an alert on a summary is active.", |all, out| {
+        each(all, out, |alert| alert.active);
+    }),
+    gauge("alerts_suppressed", &["alert"], "Keys for which an alert cannot start, because of a limit.", |all, out| {
+        each(all, out, |alert| alert.suppressed);
+    }),
+    counter("alerts_started", &["alert"], "Times that an alert has started for a key.", |all, out| {
+        each(all, out, |alert| alert.started);
+    }),
+    counter("alerts_ended", &["alert"], "Times that an alert has ended for a key.", |all, out| {
+        each(all, out, |alert| alert.ended);
+    }),
+    gauge("alert_events_unstored", &[], "Events of alerts that are not in the event log yet.", |all, out| {
+        all.report.alerts.iter().for_each(|alerts| out.add(&[], alerts.unstored_events));
+    }),
+];
+
+fn each(all: &Readings<'_>, out: &mut Samples<'_>, count: fn(&AlertCounts) -> u64) {
+    all.report.alerts.iter().flat_map(|alerts| &alerts.rules).for_each(|alert| out.add(&[&alert.name], count(alert)));
+}

@@ -1,0 +1,284 @@
+//! `eventstream cluster`: manages the cluster through one of its running nodes.
+
+mod recover;
+mod verify;
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use eventstream_admin::{ClusterRequest, ControlError, Request};
+use eventstream_replication::{ClusterNodeReport, ClusterOverview};
+use serde_json::Value;
+
+use self::recover::recover;
+use self::verify::verify;
+use crate::columns::columns;
+
+/// Interval between checks on whether a new node has caught up.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Exit codes: 0 on success; 1 if the cluster is unhealthy, its logs differ, or it was not recovered; 2 if the command
+/// failed.
+#[derive(Args)]
+pub struct ClusterOptions {
+    #[command(subcommand)]
+    command: ClusterCommand,
+    /// The engine's configuration file. Required if it sets control.socket, and for `recover`.
+    #[arg(long, global = true)]
+    config: Option<PathBuf>,
+}
+
+#[derive(Subcommand)]
+enum ClusterCommand {
+    /// Shows the status of all nodes, and the cause if replication is unavailable. Works without a quorum.
+    Status {
+        /// Print all fields as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Checks the cluster's health by committing an empty log entry, and prints how long that took.
+    Health,
+    /// Reads the log on every node and compares the copies. Nodes repair any corruption that is found.
+    Verify,
+    /// Adds a node, which must already be running. The node becomes a voter once it has caught up.
+    Add(NewNode),
+    /// Permanently removes a node. Its id cannot be reused.
+    Remove {
+        /// Id of the node to remove.
+        node: u64,
+        /// Remove the node even if too few of the remaining nodes are reachable to form a majority. The cluster is
+        /// unavailable until they return.
+        #[arg(long)]
+        force: bool,
+    },
+    /// Adds a new node, then removes an old one.
+    Replace {
+        /// Id of the node to replace, which may already be lost.
+        old: u64,
+        #[command(flatten)]
+        new: NewNode,
+    },
+    /// Transfers leadership to another node.
+    TransferLeader {
+        /// Id of the new leader. By default, the most up-to-date node is chosen.
+        node: Option<u64>,
+    },
+    /// Creates a new single-node cluster from this node after the majority is permanently lost. The engine must be
+    /// stopped.
+    Recover {
+        /// Accept the loss of events that were stored only on the lost nodes. Without this flag, the command only shows
+        /// how much of the log this node has.
+        #[arg(long)]
+        accept_loss: bool,
+    },
+}
+
+#[derive(Args)]
+struct NewNode {
+    /// Id of the new node. It must not have been used before.
+    #[arg(id = "new_node", value_name = "NODE")]
+    node: u64,
+    /// Host and port that other nodes use to reach the new node, as listed in its cluster.nodes.
+    address: String,
+}
+
+/// A function that sends a cluster request to the engine.
+type Ask<'a> = &'a dyn Fn(ClusterRequest) -> Result<Value, String>;
+
+impl ClusterOptions {
+    /// Runs the command, using `ask` to send requests to the engine. Returns false if the cluster is unhealthy, its
+    /// logs differ, or it was not recovered.
+    pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<bool, String> {
+        self.run_with_codes(|request, config| ask(request, config).map_err(ControlError::of_release))
+    }
+
+    /// Like [`run`](Self::run), for an `ask` that keeps the codes of errors.
+    pub fn run_with_codes(
+        &self,
+        ask: impl Fn(&Request, Option<&Path>) -> Result<Value, ControlError>,
+    ) -> Result<bool, String> {
+        let local_problem = || {
+            let status = ask(&Request::Status, self.config.as_deref()).ok()?;
+            Some(status["cluster"]["trouble"]["message"].as_str()?.to_owned())
+        };
+        let call = |request| ask(&Request::Cluster(request), self.config.as_deref());
+        let ask: Ask<'_> = &|request| call(request).map_err(|error| error.message);
+        match &self.command {
+            ClusterCommand::Status { json: true } => {
+                let response = ask(ClusterRequest::Overview)?;
+                print(&format!("{response:#}\n"))?;
+                Ok(true)
+            }
+            ClusterCommand::Status { json: false } => {
+                print(&table(&overview(ask(ClusterRequest::Overview)?)?))?;
+                Ok(true)
+            }
+            ClusterCommand::Health => match ask(ClusterRequest::Probe) {
+                Ok(seconds) => {
+                    let ms = seconds.as_f64().unwrap_or_default() * 1e3;
+                    print(&format!("healthy: a log entry was replicated to a majority of nodes in {ms:.1} ms\n"))?;
+                    local_problem().map_or(Ok(()), |trouble| print(&format!("warning: {trouble}\n")))?;
+                    Ok(true)
+                }
+                // Fetch the cause from the engine. If the engine is unreachable, the command fails instead.
+                Err(why) => {
+                    let overview = overview(ask(ClusterRequest::Overview)?)?;
+                    print(&format!("not healthy: {}\n", overview.trouble.unwrap_or(why)))?;
+                    Ok(false)
+                }
+            },
+            ClusterCommand::Verify => {
+                let (text, is_equal) = verify(&overview(ask(ClusterRequest::Compare)?)?, &call)?;
+                print(&text)?;
+                Ok(is_equal)
+            }
+            ClusterCommand::Add(new) => add(new, ask).map(|()| true),
+            ClusterCommand::Remove { node, force } => remove(*node, *force, ask).map(|()| true),
+            ClusterCommand::Replace { old, new } => {
+                add(new, ask)?;
+                remove(*old, false, ask).map(|()| true)
+            }
+            ClusterCommand::TransferLeader { node } => {
+                let leader = ask(ClusterRequest::TransferLead { node: *node })?;
+                print(&format!("node {leader} is now the leader\n"))?;
+                Ok(true)
+            }
+            ClusterCommand::Recover { accept_loss } => {
+                print(&recover(self.config.as_deref(), *accept_loss)?)?;
+                Ok(*accept_loss)
+            }
+        }
+    }
+}
+
+fn add(new: &NewNode, ask: Ask<'_>) -> Result<(), String> {
+    let node = new.node;
+    ask(ClusterRequest::Add { node, address: new.address.clone() })?;
+    print(&format!("node {node} is catching up\n"))?;
+    while ask(ClusterRequest::Promote { node })? != Value::Bool(true) {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    print(&format!("node {node} has caught up and is now a voter\n"))
+}
+
+fn remove(node: u64, force: bool, ask: Ask<'_>) -> Result<(), String> {
+    if !force {
+        check_majority_without(node, &overview(ask(ClusterRequest::Overview)?)?)?;
+    }
+    ask(ClusterRequest::Remove { node })?;
+    print(&format!("node {node} was removed and can now be stopped\n"))
+}
+
+/// Fails if removing a voter would leave the reachable nodes without a majority. The cluster could then commit nothing,
+/// not even a change that undoes the removal.
+fn check_majority_without(removed: u64, overview: &ClusterOverview) -> Result<(), String> {
+    let voters = || overview.nodes.iter().filter(|node| node.member.votes);
+    let remaining = voters().filter(|node| node.member.node != removed);
+    let (up, down): (Vec<_>, Vec<_>) = remaining.partition(|node| node.role.is_some());
+    let needed = (up.len() + down.len()) / 2 + 1;
+    if up.len() >= needed || down.is_empty() || !voters().any(|node| node.member.node == removed) {
+        return Ok(());
+    }
+    let down: Vec<String> = down.iter().map(|node| node.member.node.to_string()).collect();
+    Err(format!(
+        "removing node {removed} would leave no majority: {needed} voting nodes are needed but only {} would be \
+         up, because node {} does not respond. Start or remove the unreachable node first, or run `eventstream \
+         cluster remove {removed} --force`",
+        up.len(),
+        down.join(", ")
+    ))
+}
+
+fn overview(response: Value) -> Result<ClusterOverview, String> {
+    serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))
+}
+
+/// Writes to standard output. A broken pipe, as with `head`, is not an error.
+fn print(text: &str) -> Result<(), String> {
+    match io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(format!("standard output: {error}")),
+        _ => Ok(()),
+    }
+}
+
+fn table(overview: &ClusterOverview) -> String {
+    let head = [
+        "NODE",
+        "ADDRESS",
+        "ROLE",
+        "VOTES",
+        "TERM",
+        "LAST",
+        "COMMITTED",
+        "APPLIED",
+        "OFFSET",
+        "LAG",
+        "SEEN",
+        "WRITE P99",
+        "PROBLEM",
+    ];
+    let mut rows = vec![head.map(str::to_owned)];
+    rows.extend(overview.nodes.iter().map(|node| {
+        let member = &node.member;
+        let if_reachable = |number: u64| node.role.as_ref().map_or_else(String::new, |_| number.to_string());
+        [
+            member.node.to_string(),
+            member.address.clone(),
+            node.role.as_deref().unwrap_or(if node.is_out_of_service() { "failed" } else { "unreachable" }).to_owned(),
+            if member.votes { "yes" } else { "no" }.to_owned(),
+            if_reachable(node.term),
+            if_reachable(node.last_entry),
+            if_reachable(node.committed_entry),
+            if_reachable(node.applied_entry),
+            if_reachable(node.next_offset),
+            lag(node, overview),
+            member.silent_ms.map_or_else(String::new, |ms| format!("{ms} ms ago")),
+            node.role.as_ref().map_or_else(String::new, |_| format!("{:.1} ms", node.write_p99_us as f64 / 1e3)),
+            member.trouble.clone().unwrap_or_default(),
+        ]
+    }));
+    let trouble = overview.trouble.as_ref().map_or_else(String::new, |why| format!("{why}\n"));
+    let voters = overview.nodes.iter().filter(|node| node.member.votes).count();
+    let warning = if voters == 2 {
+        "the cluster has only two voters, so replicated topics become unavailable if either fails. Add a third \
+         node\n"
+    } else {
+        ""
+    };
+    let duplicates = if overview.deduplicates_forwarded || overview.trouble.is_some() {
+        ""
+    } else {
+        "events without ids can be logged twice until every node has connected with a version that prevents it\n"
+    };
+    trouble + &columns(&rows) + warning + duplicates
+}
+
+/// Formats the number of entries by which a node lags behind the longest log.
+fn lag(node: &ClusterNodeReport, overview: &ClusterOverview) -> String {
+    let longest = overview.nodes.iter().map(|node| node.last_entry).max().unwrap_or_default();
+    node.role.as_ref().map_or_else(String::new, |_| (longest - node.last_entry).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use eventstream_metrics::ClusterMember;
+
+    use super::*;
+
+    fn node(id: u64) -> ClusterNodeReport {
+        let member = ClusterMember { node: id, ..ClusterMember::default() };
+        ClusterNodeReport { member, role: Some("follower".into()), ..ClusterNodeReport::default() }
+    }
+
+    #[test]
+    fn the_status_warns_of_two_voters() {
+        let warns = |voters: u64| {
+            let mut nodes: Vec<_> = (1..=3).map(node).collect();
+            nodes.iter_mut().for_each(|node| node.member.votes = node.member.node <= voters);
+            table(&ClusterOverview { nodes, ..ClusterOverview::default() }).contains("only two voters")
+        };
+        assert_eq!([1, 2, 3].map(warns), [false, true, false]);
+    }
+}

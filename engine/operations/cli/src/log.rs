@@ -1,0 +1,33 @@
+//! `eventstream log`: the subcommands of the library's [`LogCommand`], which cannot gain variants, and later ones.
+
+use std::path::PathBuf;
+
+use eventstream_data_cli::{LogCommand, Verdict, accept_loss, decompress};
+
+#[derive(clap::Subcommand)]
+pub enum LogAction {
+    #[command(flatten)]
+    Released(LogCommand),
+    /// Converts compressed segments to the plain format, so that a release without compression can open the directory.
+    Decompress {
+        /// The data directory (storage.directory). It must not be in use by an engine.
+        #[arg(long)]
+        directory: PathBuf,
+    },
+    /// Accepts the corrupt or missing data that `verify` lists, so that it is no longer reported. Deletes no events.
+    AcceptLoss {
+        /// The data directory (storage.directory). An engine may be running on it.
+        #[arg(long)]
+        directory: PathBuf,
+    },
+}
+
+impl LogAction {
+    pub fn run(&self) -> Result<Verdict, String> {
+        match self {
+            Self::Released(command) => command.run(),
+            Self::Decompress { directory } => decompress(directory),
+            Self::AcceptLoss { directory } => accept_loss(directory),
+        }
+    }
+}

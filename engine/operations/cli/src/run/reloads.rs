@@ -1,0 +1,37 @@
+//! Reloads the configuration file at runtime and returns the result to the requesting client.
+
+use eventstream_admin::ReloadRequest;
+use eventstream_control::engine::Control;
+use tokio::sync::mpsc::Receiver;
+
+use crate::options::{LayoutOptions, configured};
+
+const LOG_TARGET: &str = "eventstream::run::reloads";
+
+/// Handles requests one at a time. The file is loaded on a blocking thread, because a large file can take seconds.
+pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layout: LayoutOptions) {
+    while let Some(request) = requests.recv().await {
+        let (control, layout) = (control.clone(), layout.clone());
+        let reloaded = tokio::task::spawn_blocking(move || reload(&control, &layout)).await;
+        request.answer(reloaded.unwrap_or_else(|error| Err(error.to_string())));
+    }
+}
+
+/// Reloads the configuration. Returns the changed keys that need a restart.
+fn reload(control: &Control, layout: &LayoutOptions) -> Result<Vec<String>, String> {
+    let reloaded = match &layout.config {
+        None => Err("the engine was started without --config, so it has no configuration file to reload".to_owned()),
+        // Reapply the command-line overrides, or they would be seen as changes.
+        Some(_) => {
+            configured(layout).and_then(|config| control.reload_from_file(config).map_err(|error| error.to_string()))
+        }
+    };
+    match &reloaded {
+        Err(error) => tracing::error!(target: LOG_TARGET, %error, "cannot reload; keeping the current configuration"),
+        Ok(restart) if !restart.is_empty() => {
+            tracing::warn!(target: LOG_TARGET, ?restart, "these changes take effect after a restart")
+        }
+        Ok(_) => {}
+    }
+    reloaded
+}

@@ -1,0 +1,295 @@
+//! One run of the engine: its admin interfaces, its status, and its shutdown or handover.
+//!
+//! - **Thread**: the main thread.
+
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use eventstream_admin::{ControlSocket, ReloadRequest, Signal, StatusLine};
+use eventstream_control::engine::{Control, Engine, RetiredEngine};
+use eventstream_control::topology;
+use eventstream_core::runtime::threads::{self, ThreadWork};
+use eventstream_handover::takeover::{Predecessor, Successor};
+use eventstream_handover::{Bundle, WantedConnections};
+use eventstream_metrics::Report;
+use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, Interval};
+
+use super::announcement::{announcement, layout};
+use super::process::Process;
+use super::supervisor::{self, Supervisor};
+use super::{LOG_FLUSH_TIMEOUT, reloads};
+use crate::control_socket::socket_paths;
+use crate::output::Output;
+
+const LOG_TARGET: &str = "eventstream::run";
+
+/// Maximum time to wait for standard output or standard error while no process reads the sockets.
+const GAP_FLUSH_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// The outcome of a run.
+pub enum Outcome {
+    Stopped(Box<Report>),
+    /// The engine has drained, and the successor is waiting for these descriptors to be released.
+    HandedOver(Box<RetiredEngine>, Bundle, Successor),
+}
+
+/// The reason for stopping a run.
+enum Ending {
+    Shutdown,
+    /// systemd is restarting the service, and holds its sockets.
+    Restart,
+    Takeover(Successor),
+}
+
+/// The admin interfaces of a run.
+struct Interfaces {
+    reload: mpsc::Sender<ReloadRequest>,
+    reloads: JoinHandle<()>,
+    takeovers: mpsc::UnboundedReceiver<UnixStream>,
+    control_socket: Option<JoinHandle<()>>,
+    http: Option<JoinHandle<()>>,
+}
+
+/// The supervisor, if there is one, and the timer for its notifications.
+struct Notifier {
+    supervisor: Option<Supervisor>,
+    tick: Interval,
+    control: Control,
+}
+
+impl Process<'_> {
+    /// Serves until a signal arrives, `--seconds` has elapsed or a successor is ready, and then drains the engine.
+    pub async fn serve(&mut self, engine: Engine) -> Result<Outcome, String> {
+        // The pause lets the runtime deliver a signal that arrived during startup.
+        if self.predecessor.as_ref().is_some_and(Predecessor::is_waiting)
+            && self.unless_stopped(tokio::time::sleep(Duration::from_millis(1))).await.is_none()
+        {
+            return Err("the takeover was cancelled by a signal; the old engine resumes".to_owned());
+        }
+        let (control, has_store) = (engine.control(), self.store.is_some());
+        let mut interfaces = self.open(&control);
+        let supervisor = Supervisor::from_env();
+        // The first tick fires immediately.
+        let tick = tokio::time::interval(supervisor.as_ref().map_or(supervisor::INTERVAL, Supervisor::interval));
+        let mut notifier = Notifier { supervisor, tick, control: control.clone() };
+        let ending = self.wait_for_ending(&control, &mut interfaces, &mut notifier, has_store).await;
+        let Interfaces { reloads, control_socket, http, takeovers, .. } = interfaces;
+        reloads.abort();
+        drop(takeovers);
+        let timeout = control.config().drain.timeout;
+        let successor = match ending {
+            Ending::Shutdown => {
+                // Dropping the task removes the socket file. The HTTP interface stays, and reports the draining state.
+                stop(control_socket).await;
+                notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_stopping(timeout));
+                return Ok(Outcome::Stopped(Box::new(notifier.during(|| engine.drain()).await?)));
+            }
+            Ending::Restart => {
+                // systemd starts the next process only once this one has exited.
+                [&self.log.output, self.screen].into_iter().for_each(|output| output.limit_flushes(GAP_FLUSH_TIMEOUT));
+                None
+            }
+            Ending::Takeover(successor) => Some(successor),
+        };
+        tracing::info!(target: LOG_TARGET, "handing the sockets over to the next process");
+        // The inputs, the clients, the cluster and the drain each have their own timeout.
+        notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_stopping(4 * timeout));
+        let closing = notifier.during(|| {
+            let wanted =
+                successor.as_ref().map_or_else(WantedConnections::after_restart, Successor::wanted_connections);
+            engine.keep_connections(wanted);
+            let descriptors = engine.commit_to_restart();
+            successor.iter().for_each(|successor| successor.send_descriptors(&descriptors));
+            engine.close_connections();
+            (engine, descriptors, successor)
+        });
+        let (engine, descriptors, successor) = closing.await?;
+        // From now on, operators and probes wait in the backlog for the next run.
+        stop(control_socket).await;
+        stop(http).await;
+        let retired = notifier.during(|| engine.retire()).await?;
+        Ok(match successor {
+            Some(successor) => Outcome::HandedOver(Box::new(retired), descriptors, successor),
+            None => Outcome::Stopped(Box::new(retired.report())),
+        })
+    }
+
+    /// Opens the admin interfaces, drops this thread's privileges, and lets the engine serve.
+    fn open(&mut self, control: &Control) -> Interfaces {
+        let Self { options, log, screen, privileges, .. } = *self;
+        let (config, changing) = (control.config(), log.clone());
+        control.on_log_change(move |changed| changing.change(changed));
+        // This applies to this thread and the runtime's threads. The control thread sets its own affinity.
+        let cpus = &control.plan().control_cpus;
+        if let Err(error) = topology::confine(cpus) {
+            tracing::warn!(target: LOG_TARGET, %error, "cannot exclude the control plane from the data threads' CPUs; latency may increase");
+        }
+        [&log.output, screen].into_iter().for_each(|output| output.confine(cpus));
+        let (reload, requests) = mpsc::channel(1);
+        let reloads = tokio::spawn(reloads::serve(requests, control.clone(), options.layout.clone()));
+        if std::mem::take(&mut self.is_reload_pending) {
+            drop(reload.try_send(ReloadRequest::by_signal()));
+        }
+        let (takeover, takeovers) = mpsc::unbounded_channel();
+        let socket = ControlSocket::bind_for_restarts(
+            socket_paths(&config, eventstream_admin::private_folder),
+            control,
+            takeover,
+        );
+        let socket = socket.inspect_err(|error| {
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot open a control socket; commands such as `eventstream status`, `state` and `reload` cannot \
+                 reach this engine"
+            );
+        });
+        let control_path = socket.as_ref().ok().map(|socket| socket.path().to_owned());
+        let control_socket =
+            socket.ok().map(|socket| tokio::spawn(socket.serve_waiting(control.clone(), reload.clone())));
+        let http = config.admin.enabled.then(|| {
+            eventstream_admin::start_http((config.admin.address, config.admin.port).into(), control.clone()).inspect_err(|error| {
+                tracing::warn!(target: LOG_TARGET, %error, "cannot serve the admin interface; metrics and health checks are unavailable");
+            })
+        });
+        let (admin_address, http) = http.and_then(Result::ok).unzip();
+        threads::begin(ThreadWork::Files);
+        if let Some(refused) = privileges.refused() {
+            tracing::warn!(
+                target: LOG_TARGET, %refused,
+                "the kernel did not allow the process to drop some privileges; continuing without dropping those \
+                 privileges"
+            );
+        }
+        self.predecessor.take().into_iter().for_each(|mut predecessor| predecessor.confirm());
+        // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.
+        control.start_serving(self.store.take());
+        let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
+        screen.print(
+            layout(control, privileges, options.verbose)
+                + &announcement(control, &config, control_path.as_deref(), admin_address),
+        );
+        Interfaces { reload, reloads, takeovers, control_socket, http }
+    }
+
+    async fn wait_for_ending(
+        &mut self,
+        control: &Control,
+        interfaces: &mut Interfaces,
+        notifier: &mut Notifier,
+        has_store: bool,
+    ) -> Ending {
+        let Some(signals) = &mut self.signals else { return Ending::Shutdown };
+        let mut status = Status { screen: self.screen, line: StatusLine::default(), is_missing: false };
+        let mut tick = tokio::time::interval(Duration::from_secs(1));
+        tick.tick().await;
+        let elapsed = self.ready_at.get_or_insert_with(Instant::now).elapsed();
+        let end =
+            tokio::time::sleep(self.options.seconds.map_or(Duration::MAX, Duration::from_secs).saturating_sub(elapsed));
+        tokio::pin!(end);
+        let (mut negotiation, mut negotiating) = (JoinSet::new(), None::<UnixStream>);
+        let ending = loop {
+            tokio::select! {
+                signal = signals.next() => match signal {
+                    // The packaged unit sends SIGINT for a restart, and SIGTERM for a stop.
+                    Signal::End if has_store && signals.was_interrupt() => break Ending::Restart,
+                    Signal::End => break Ending::Shutdown,
+                    // If a request is already queued, it will read the current file, so this one can be dropped.
+                    Signal::Reload => drop(interfaces.reload.try_send(ReloadRequest::by_signal())),
+                },
+                Some(stream) = interfaces.takeovers.recv() => if has_store {
+                    Successor::refuse(&stream, "systemd holds this engine's sockets; use `systemctl restart`");
+                } else if !negotiation.is_empty() {
+                    Successor::refuse(&stream, "another takeover is in progress");
+                } else {
+                    negotiating = stream.try_clone().ok();
+                    let control = control.clone();
+                    negotiation.spawn_blocking(move || negotiate(stream, &control));
+                },
+                Some(result) = negotiation.join_next() => {
+                    match result.unwrap_or_else(|error| Err(error.to_string())) {
+                        Ok(successor) => return Ending::Takeover(successor),
+                        Err(reason) => count_failure(control, &reason),
+                    }
+                    negotiating = None;
+                },
+                _ = tick.tick() => {
+                    self.log.print_held_back();
+                    if !self.options.quiet {
+                        status.print(control);
+                    }
+                },
+                _ = notifier.tick.tick() => notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_status(control)),
+                () = &mut end => break Ending::Shutdown,
+            }
+        };
+        negotiating.iter().for_each(|stream| Successor::refuse(stream, "the running engine is shutting down"));
+        ending
+    }
+}
+
+/// Lets a successor prepare, unless the handover would lose events.
+fn negotiate(stream: UnixStream, control: &Control) -> Result<Successor, String> {
+    let refusals = stream.try_clone().map_err(|error| format!("cannot use the successor's connection: {error}"))?;
+    let check =
+        || control.wait_for_takeover().inspect(|reason| Successor::refuse(&refusals, reason)).map_or(Ok(()), Err);
+    check()?;
+    tracing::info!(target: LOG_TARGET, "a successor is preparing to take over");
+    let successor = Successor::negotiate(stream, control.offer())?;
+    // The disk may have failed or stalled while the successor was preparing.
+    check().map(|()| successor)
+}
+
+fn count_failure(control: &Control, reason: &str) {
+    control.count_failed_takeover();
+    tracing::warn!(target: LOG_TARGET, %reason, "the takeover failed before its commit point; continuing");
+}
+
+async fn stop(task: Option<JoinHandle<()>>) {
+    if let Some(task) = task {
+        task.abort();
+        let _ = task.await;
+    }
+}
+
+impl Notifier {
+    /// Runs a step of the shutdown on another thread, so that this one can serve HTTP and feed the watchdog.
+    async fn during<T: Send + 'static>(&mut self, step: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+        let mut running = tokio::task::spawn_blocking(step);
+        let result = loop {
+            tokio::select! {
+                result = &mut running => break result,
+                _ = self.tick.tick() => match &mut self.supervisor {
+                    Some(supervisor) if self.control.is_waiting_for_disk() => supervisor.notify_waiting_for_disk(),
+                    Some(supervisor) => supervisor.notify_draining(),
+                    None => {}
+                },
+            }
+        };
+        result.map_err(|error| match error.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(error) => error.to_string(),
+        })
+    }
+}
+
+/// Prints a status line once per second.
+struct Status<'a> {
+    screen: &'a Output,
+    line: StatusLine,
+    /// Whether the last line could not be written. Used to log the failure only once.
+    is_missing: bool,
+}
+
+impl Status<'_> {
+    fn print(&mut self, control: &Control) {
+        let printed = self.screen.print_now_or_never(self.line.next(&control.report()) + "\n");
+        if let Err(reason) = &printed
+            && !self.is_missing
+        {
+            tracing::warn!(target: LOG_TARGET, %reason, "cannot print the status line; continuing without it");
+        }
+        self.is_missing = printed.is_err();
+    }
+}

@@ -1,0 +1,141 @@
+//! `eventstream subscriptions`: manages the durable subscriptions and consumer groups of a running engine.
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Subcommand, ValueEnum};
+use eventstream_admin::{Request, json_for_stdout};
+use eventstream_subscribe::{Listed, NameKind};
+use serde_json::Value;
+
+use super::columns::columns;
+
+#[derive(Subcommand)]
+pub enum SubscriptionsCommand {
+    /// Lists durable subscriptions and consumer groups with their position, lag and members.
+    List {
+        /// Print all fields as JSON.
+        #[arg(long)]
+        json: bool,
+        /// The running engine's configuration file. Required if it sets control.socket.
+        #[arg(long)]
+        config: Option<PathBuf>,
+    },
+    /// Deletes a durable subscription or consumer group, including its position. It must have no connected members.
+    Delete {
+        /// Name of the subscription or group.
+        name: String,
+        /// The kind to delete, if a durable subscription and a consumer group have the same name.
+        #[arg(long)]
+        kind: Option<Kind>,
+        /// The running engine's configuration file. Required if it sets control.socket.
+        #[arg(long)]
+        config: Option<PathBuf>,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Kind {
+    Durable,
+    Group,
+}
+
+impl From<Kind> for NameKind {
+    fn from(kind: Kind) -> Self {
+        match kind {
+            Kind::Durable => Self::Durable,
+            Kind::Group => Self::Group,
+        }
+    }
+}
+
+impl SubscriptionsCommand {
+    /// Runs the command, using `ask` to send requests to the engine.
+    pub fn run(&self, ask: impl Fn(&Request, Option<&Path>) -> Result<Value, String>) -> Result<(), String> {
+        match self {
+            Self::List { json, config } => {
+                let response = ask(&Request::Subscriptions, config.as_deref())?;
+                if let Some(notice) = left_out(&ask(&Request::Status, config.as_deref())?["cluster"]) {
+                    eprintln!("eventstream: {notice}");
+                }
+                let text = if *json { json_for_stdout(format!("{response:#}\n")) } else { table(response)? };
+                match std::io::stdout().write_all(text.as_bytes()) {
+                    // A broken pipe, as with `head`, is not an error.
+                    Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+                        Err(format!("standard output: {error}"))
+                    }
+                    _ => Ok(()),
+                }
+            }
+            Self::Delete { name, kind, config } => {
+                let kind = kind.map(NameKind::from);
+                let deleted = ask(&Request::SubscriptionDelete { name: name.clone(), kind }, config.as_deref())?;
+                println!("{} {name} deleted", deleted.as_str().unwrap_or_default());
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Returns a notice if this node's list is incomplete because it is not the leader. `cluster` is the cluster section of
+/// its status.
+fn left_out(cluster: &Value) -> Option<String> {
+    cluster["role"].as_str().filter(|role| *role != "leader")?;
+    let leader = cluster["leader"]
+        .as_u64()
+        .map_or_else(|| "there is currently no leader".to_owned(), |id| format!("run this command on node {id}"));
+    Some(format!("only the cluster's leader lists subscriptions to replicated topics; {leader}"))
+}
+
+fn table(response: Value) -> Result<String, String> {
+    let all: Vec<Listed> =
+        serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))?;
+    let head = ["KIND", "NAME", "STREAM", "EPOCH", "OFFSET", "LAG", "MEMBERS", "IN FLIGHT", "FILTER"];
+    let mut rows = vec![head.map(str::to_owned)];
+    rows.extend(all.into_iter().map(|name| {
+        [
+            name.kind.as_str().to_owned(),
+            name.name,
+            name.stream,
+            name.position.epoch.to_string(),
+            name.position.offset.to_string(),
+            name.lag.map_or_else(|| "no stream".to_owned(), |lag| lag.to_string()),
+            match name.late_members {
+                0 => name.members.to_string(),
+                late => format!("{}, {late} late", name.members),
+            },
+            name.in_flight.to_string(),
+            match name.payload_filter {
+                Some(text) => format!(
+                    "{} where {}",
+                    name.filter,
+                    eventstream_text::escape::escaped(text.replace('\n', " ").as_bytes())
+                ),
+                None => name.filter,
+            },
+        ]
+    }));
+    Ok(columns(&rows))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_fit_their_widest_cell() {
+        let one = serde_json::json!({
+            "kind": "group", "name": "billing", "filter": "orders/#", "classes": ["batch"], "stream": "default",
+            "by_topic": true, "position": {"epoch": 2, "offset": 1234}, "lag": null, "members": 0, "in_flight": 7,
+        });
+        let mut other = one.clone();
+        (other["members"], other["late_members"]) = (3.into(), 1.into());
+        let table = table(serde_json::json!([one, other])).unwrap();
+        let wanted = "\
+KIND   NAME     STREAM   EPOCH  OFFSET  LAG        MEMBERS    IN FLIGHT  FILTER
+group  billing  default  2      1234    no stream  0          7          orders/#
+group  billing  default  2      1234    no stream  3, 1 late  7          orders/#
+";
+        assert_eq!(table, wanted);
+    }
+}

@@ -1,0 +1,445 @@
+//! The settings of an input that decodes, filters and summarizes its payloads.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use eventstream_core::frame::HEADER_BYTES;
+use eventstream_decode::{self as decode, FlowLimits, Plan, Spec};
+pub use eventstream_decode::{Keep, Percentile};
+use eventstream_record::SummarySpec;
+use eventstream_settings::{
+    Boolean, Computed, Condition, Item, Kind, Limit, Words, Written, convert, custom, decimal, list, nullable,
+    optional, range, section, settings, string, text, text_with,
+};
+use serde::Serialize;
+
+use super::alerts::{self, Alert};
+use super::extract::ExtractRule;
+use super::inputs::{INPUT_TOPIC_BYTES_MAX, Input};
+use super::lookup::Lookup;
+use super::words::{Decoder, ElementType, InputFormat, InvalidJson, StatsdDialect, StatsdStatistics, StatsdType};
+use super::{Limits, Network, StatsdPrometheus, topics};
+
+/// Maximum size of a decoded event's topic and payload. With its frame header, it fits in a socket's slot.
+const EVENT_BYTES_MAX: usize = 65_000;
+const INTERVAL: Limit = range(100, 86_400_000, "ms");
+const SAMPLING_RATE: Limit = range(1, u32::MAX as u64, "packets per sample");
+const ROWS: Limit = range(1, 4_000_000, "rows");
+const ZONE_DIRECTORY: &str = "/usr/share/zoneinfo";
+const INCOMPLETE_SUMMARY: &str = "is missing; write an entry such as {topic: talkers, every: 10s, by: [src_addr]}";
+const INCOMPLETE_ELEMENT: &str = "is missing; write an entry such as {name: flow_id, id: 148}";
+const INCOMPLETE_RATE: &str = "is missing; write an entry such as {exporter: 192.0.2.0/24, rate: 1000}";
+const INCOMPLETE_ZONE: &str = "is missing; write an entry such as {network: 10.8.0.0/16, time_zone: America/Chicago}";
+
+/// The values of `decode`. `None` stands for `text`, which the released [`Decoder`] has no variant for.
+pub(super) const DECODE: Words<Option<Decoder>> = {
+    use Decoder::{Flow, Json, Statsd, Syslog};
+    Words::new(
+        &[Syslog.as_str(), Flow.as_str(), Statsd.as_str(), Json.as_str(), "text"],
+        &[Some(Syslog), Some(Flow), Some(Statsd), Some(Json), None],
+    )
+};
+
+const DECODING: Condition = Condition {
+    holds: |input| input.has("decode"),
+    message: || format!("needs a decoder; set decode to one of {DECODE}"),
+};
+const SYSLOG: Condition =
+    Condition { holds: |input| may_decode(input, Decoder::Syslog), message: || only_for(Decoder::Syslog) };
+const TEXTUAL: Condition = Condition {
+    holds: |input| {
+        input.has("decode") && !matches!(input.key("decode").peek(&DECODE), Some(Some(Decoder::Flow | Decoder::Statsd)))
+    },
+    message: || "applies only to an input with `decode: syslog`, `text` or `json`".to_owned(),
+};
+const ZONED: Condition = Condition {
+    holds: |input| may_decode(input, Decoder::Syslog) || input.has("extract"),
+    message: || only_for(Decoder::Syslog) + ", or with `extract`",
+};
+const FLOW: Condition =
+    Condition { holds: |input| may_decode(input, Decoder::Flow), message: || only_for(Decoder::Flow) };
+const JSON: Condition =
+    Condition { holds: |input| may_decode(input, Decoder::Json), message: || only_for(Decoder::Json) };
+const STATSD: Condition =
+    Condition { holds: |input| may_decode(input, Decoder::Statsd), message: || only_for(Decoder::Statsd) };
+
+settings! {
+    /// Decoding settings of an input. `None` selects the decoder's default.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Decoding: Serialize {
+        /// Format of the payloads. Each record becomes a JSON event. See docs/decoders.md.
+        pub decode using(is_text): Decoder = Decoder::Json
+            => decoder(*is_text), defaults_to("payloads are passed on unchanged");
+        /// Whether the input has `decode: text`. The field `decode` is then `Syslog`.
+        pub is_text: bool => Computed;
+        /// Rules that turn parts of a message into fields. See docs/extract.md.
+        pub extract: Vec<ExtractRule> => list(64, "rules", section()), sparse, only(TEXTUAL);
+        /// Lookups, which add fields from tables, MaxMind files or DNS before the filter. See docs/lookups.md.
+        pub lookup: Vec<Lookup> => list(decode::LOOKUPS_MAX, "lookups", section()), sparse, only(DECODING);
+        /// Filter that records must match, such as `severity <= info`. See docs/filters.md.
+        pub filter as "where": Option<String> => nullable(string("a filter")), sparse, only(DECODING);
+        /// Share of the matching records that become events. A fraction selects them at random.
+        pub keep: Keep => keep(), only(DECODING);
+        /// Summaries of the matching records.
+        pub summaries: Vec<Summary> => list(16, "summaries", section()), sparse, only(DECODING);
+        /// Time zone of timestamps that have no offset.
+        pub time_zone: Option<TimeZone> => nullable(text("a time zone", TimeZone::parse)), sparse, only(ZONED);
+        /// Time zones that replace `time_zone` for the senders in certain networks.
+        pub time_zones: Vec<NetworkZone> => list(1024, "networks", section()), sparse, only(ZONED);
+        /// Whether records also contain the message as it was received.
+        pub raw: bool = false => Boolean, sparse, only(SYSLOG);
+        /// Handling of payloads that are not valid JSON. `keep` stores their text in `message`.
+        pub invalid: InvalidJson = InvalidJson::Drop => InvalidJson::WORDS, sparse, only(JSON);
+        /// Additional flow elements to decode.
+        pub elements: Vec<Element> => list(32, "elements", section()), sparse, only(FLOW);
+        /// Sampling rate of flows whose exporter reports none.
+        pub default_sampling_rate: Option<u32> => optional(SAMPLING_RATE), only(FLOW);
+        /// Rates that replace `default_sampling_rate` for certain exporters.
+        pub default_sampling_rates: Vec<ExporterRate> => list(1024, "rates", section()), sparse, only(FLOW);
+        /// Sampling rate of all flows, regardless of what their exporter reports.
+        pub override_sampling_rate: Option<u32> => optional(SAMPLING_RATE), only(FLOW);
+        /// Maximum number of flow exporters.
+        pub max_exporters: Option<usize>
+            => optional(range(1, 1_000_000, "exporters")).or(FlowLimits::default().max_exporters), only(FLOW);
+        /// Maximum number of flow templates.
+        pub max_templates: Option<usize>
+            => optional(range(1, 4_000_000, "templates")).or(FlowLimits::default().max_templates), only(FLOW);
+        /// Maximum size of the flow data that waits for templates.
+        pub max_held_bytes: Option<usize>
+            => optional(range(0, 1 << 30, "bytes")).or(FlowLimits::default().max_held_bytes), only(FLOW);
+        /// Number of flows whose running totals are remembered.
+        pub max_flows: Option<usize>
+            => optional(range(16, 16_000_000, "flows")).or(FlowLimits::default().max_flows), only(FLOW);
+        /// Interval at which statsd series are published, in milliseconds.
+        pub flush_ms as "flush": Option<u64>
+            => optional(INTERVAL).or(statsd().flush.as_millis() as usize), only(STATSD);
+        /// Maximum number of statsd series per ingest agent and flush.
+        pub max_series: Option<usize> => optional(range(1, 4_000_000, "series")).or(statsd().max_series), only(STATSD);
+        /// Number of statsd timer values and set members that are stored individually, per ingest agent and flush.
+        pub max_values: Option<usize> => optional(range(1, 32_000_000, "values")).or(statsd().max_values), only(STATSD);
+        /// Percentiles that timers report.
+        pub percentiles: Vec<Percentile> = statsd().percentiles
+            => list(16, "percentiles", decimal("a number such as 99.9", Percentile::parse)), sparse, only(STATSD);
+        /// Rules by which values are aggregated. With `dogstatsd`, signed gauges are absolute, and timer values are
+        /// weighted by their sample rate.
+        pub dialect: StatsdDialect = StatsdDialect::Statsd => StatsdDialect::WORDS, sparse, only(STATSD);
+        /// Fields of statsd rows. `all` adds the remaining timer statistics of the reference statsd. See docs/statsd.md.
+        pub statistics: StatsdStatistics = StatsdStatistics::Basic => StatsdStatistics::WORDS, sparse, only(STATSD);
+        /// Types of statsd series that also have a row in a flush without values: the last value of a gauge, or else 0.
+        pub repeat_idle: Vec<StatsdType> => list(4, "types", StatsdType::WORDS), sparse, only(STATSD);
+        /// Settings of the statsd series at `/metrics/statsd`.
+        pub prometheus: StatsdPrometheus => section(), sparse, only(STATSD);
+    }
+    then Decoding::complete;
+}
+
+settings! {
+    /// A summary, which publishes one row per key and window.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Summary: Serialize {
+        /// Topic of the rows. May contain the fields in `by` as placeholders.
+        pub topic: String
+            => text("a topic", |text| check_topic(text).map(|()| text.to_owned())), if_missing(INCOMPLETE_SUMMARY);
+        /// Length of a window, in milliseconds.
+        pub every_ms as "every": u64 => INTERVAL, if_missing(INCOMPLETE_SUMMARY);
+        /// Filter that records must match in addition to the input's.
+        pub filter as "where": Option<String> => nullable(string("a filter")), sparse;
+        /// Fields that form the key. `src_addr/24` groups by network, and `src_addr/24/48` gives IPv6 its own length.
+        pub by: Vec<String> => list(24, "fields", string("a string"));
+        /// Fields to add up.
+        pub sum: Vec<String> => fields();
+        /// Fields whose minimum is reported.
+        pub min: Vec<String> => fields();
+        /// Fields whose maximum is reported.
+        pub max: Vec<String> => fields();
+        /// Fields whose distinct values are counted approximately.
+        pub distinct: Vec<String> => fields();
+        /// Number of rows to publish, besides the `other` row.
+        pub top: Option<usize> => optional(ROWS), defaults_to("all rows");
+        /// Maximum number of keys per ingest agent and window.
+        pub max_keys: Option<usize> => optional(ROWS).or(SummarySpec::new("", Duration::ZERO).max_keys);
+        /// Time for which windows stay open, so that each flow is divided among those that it spans, in milliseconds.
+        pub spread_ms as "spread": Option<u64> => optional(INTERVAL), defaults_to("a flow counts when it arrives");
+        /// Whether the reverse direction of a flow counts too, with source and destination swapped.
+        pub both_directions: bool = false => Boolean, sparse;
+        /// Alerts on the rows, including those beyond `top`. See docs/alerts.md.
+        pub alerts: Vec<Alert> => alerts::kind(), sparse;
+    }
+}
+
+settings! {
+    /// An additional flow element, which becomes a field.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Element: Serialize {
+        /// Name of the field.
+        pub name: String => string("a field name"), if_missing(INCOMPLETE_ELEMENT);
+        /// Private enterprise number. 0 for IANA's elements and for NetFlow v9.
+        pub enterprise: u32 = 0 => range(0, u32::MAX as u64, "enterprise number");
+        /// Element number.
+        pub id: u16 => range(0, 65_535, "element number"), if_missing(INCOMPLETE_ELEMENT);
+        /// Interpretation of the element's bytes.
+        pub element_type as "type": ElementType = ElementType::Unsigned => ElementType::WORDS;
+    }
+}
+
+settings! {
+    /// The time zone of the syslog senders in a network.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct NetworkZone: Serialize {
+        /// Addresses of the senders.
+        pub network: Network = Network::PLACEHOLDER => text("a network", Network::parse), if_missing(INCOMPLETE_ZONE);
+        /// Time zone of their timestamps that have no offset.
+        pub time_zone: TimeZone = TimeZone { text: "UTC".into(), rule: decode::TimeZone::default() }
+            => text("a time zone", TimeZone::parse), if_missing(INCOMPLETE_ZONE);
+    }
+}
+
+settings! {
+    /// The default sampling rate of some flow exporters.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct ExporterRate: Serialize {
+        /// Address or network of the senders or sFlow agents.
+        pub exporter: Network = Network::PLACEHOLDER
+            => text("an address or network", Network::parse), if_missing(INCOMPLETE_RATE);
+        /// Packets per sample.
+        pub rate: u32 = 1 => SAMPLING_RATE, if_missing(INCOMPLETE_RATE);
+    }
+}
+
+/// A time zone, with the text that it was parsed from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
+pub struct TimeZone {
+    text: String,
+    #[serde(skip)]
+    rule: decode::TimeZone,
+}
+
+impl TimeZone {
+    /// Parses `UTC`, an offset such as `+05:30` or a POSIX rule, or looks up a name such as `Europe/Berlin`.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let is_name = text.starts_with(char::is_alphabetic) && !text.contains('.');
+        let rule = decode::TimeZone::parse(text).or_else(|error| {
+            // These directories hold the same zones. The second counts leap seconds, and Unix time does not.
+            let name = text.trim_start_matches("posix/").trim_start_matches("right/");
+            let file = is_name.then(|| std::fs::read(format!("{ZONE_DIRECTORY}/{name}")).ok()).flatten();
+            let rule = file.and_then(|file| decode::TimeZone::from_tzif(&file));
+            let rule = rule.or_else(|| decode::TimeZone::bundled(name));
+            rule.ok_or_else(|| format!("{error}, and the time zone database has no zone of that name"))
+        })?;
+        Ok(Self { text: text.to_owned(), rule })
+    }
+}
+
+fn decoder(is_text: bool) -> impl Kind<Decoder> {
+    custom(
+        DECODE,
+        |words, item| Some(words.read(item, None)?.unwrap_or(Decoder::Syslog)),
+        move |words, decoder| words.write(&Some(*decoder).filter(|decoder| !is_text || *decoder != Decoder::Syslog)),
+    )
+}
+
+fn keep() -> impl Kind<Keep> {
+    let share = text_with("all, none or a fraction such as 1/100", Keep::parse, |keep| match keep {
+        Keep::All => Written::plain(&"all"),
+        Keep::None => Written::plain(&"none"),
+        Keep::OneIn(count) => Written::plain(&format!("1/{count}")),
+    });
+    convert(nullable(share), Option::unwrap_or_default, |keep| Some(*keep))
+}
+
+fn fields() -> impl Kind<Vec<String>> {
+    list(8, "fields", string("a string"))
+}
+
+/// Returns the defaults of the statsd decoder.
+fn statsd() -> Spec {
+    Spec::new(decode::Decoder::Statsd, "")
+}
+
+impl Input {
+    /// Returns the settings in the decoder's terms, or `None` if the input does not decode.
+    #[doc(hidden)]
+    pub fn decoder_spec(&self, limits: &Limits) -> Option<Spec> {
+        let spec = self.decoding.as_ref()?.spec(self.topic.as_str(), &self.name, self.port(), limits.topic_bytes);
+        let event_bytes_max = EVENT_BYTES_MAX.min(limits.frame_bytes as usize - HEADER_BYTES);
+        Some(Spec { event_bytes_max, ..spec })
+    }
+}
+
+impl Decoding {
+    fn complete(&mut self, item: &Item<'_>) {
+        self.is_text = item.key("decode").peek(&DECODE) == Some(None);
+        self.extract.retain(ExtractRule::is_complete);
+    }
+
+    /// Returns the limits of a flow input.
+    #[doc(hidden)]
+    pub fn flow_limits(&self) -> FlowLimits {
+        let default = FlowLimits::default();
+        FlowLimits {
+            max_exporters: self.max_exporters.unwrap_or(default.max_exporters),
+            max_templates: self.max_templates.unwrap_or(default.max_templates),
+            max_held_bytes: self.max_held_bytes.unwrap_or(default.max_held_bytes),
+            max_flows: self.max_flows.unwrap_or(default.max_flows),
+        }
+    }
+
+    fn spec(&self, topic: &str, name: &str, port: u16, topic_bytes: u16) -> Spec {
+        let decoder = match self.decode {
+            Decoder::Syslog => decode::Decoder::Syslog,
+            Decoder::Flow => decode::Decoder::Flow,
+            Decoder::Statsd => decode::Decoder::Statsd,
+            Decoder::Json => decode::Decoder::Json,
+        };
+        let default = Spec::new(decoder, topic);
+        Spec {
+            name: name.to_owned(),
+            port,
+            topic_bytes_max: INPUT_TOPIC_BYTES_MAX.min(topic_bytes.into()),
+            is_text: self.is_text,
+            extract: self.extract.iter().map(ExtractRule::spec).collect(),
+            lookups: self.lookup.iter().map(Lookup::spec).collect(),
+            filter: self.filter.clone(),
+            keep: self.keep,
+            summaries: self.summaries.iter().map(Summary::spec).collect(),
+            time_zone: self.time_zone.as_ref().map(|zone| zone.rule.clone()).unwrap_or_default(),
+            time_zones: self.time_zones.iter().map(NetworkZone::spec).collect(),
+            raw: self.raw,
+            keeps_invalid: self.invalid == InvalidJson::Keep,
+            percentiles: self.percentiles.clone(),
+            is_dogstatsd: self.dialect == StatsdDialect::Dogstatsd,
+            has_all_statistics: self.statistics == StatsdStatistics::All,
+            repeat_idle: self.repeat_idle.iter().map(|own| own.spec()).collect(),
+            elements: self.elements.iter().map(Element::spec).collect(),
+            default_sampling_rate: self.default_sampling_rate,
+            default_sampling_rates: self.default_sampling_rates.iter().map(ExporterRate::spec).collect(),
+            override_sampling_rate: self.override_sampling_rate,
+            flush: self.flush_ms.map_or(default.flush, Duration::from_millis),
+            max_series: self.max_series.unwrap_or(default.max_series),
+            max_values: self.max_values.unwrap_or(default.max_values),
+            ..default
+        }
+    }
+
+    /// Returns the framing to use if `format` is not set.
+    pub(super) fn default_format(&self, is_tcp: bool) -> InputFormat {
+        if is_tcp || self.is_text || self.decode == Decoder::Json { InputFormat::Lines } else { InputFormat::Datagram }
+    }
+
+    /// Compiles the settings of `input`, to report errors at their positions.
+    pub(super) fn check(&self, input: &Input, item: &Item<'_>, topic_bytes: u16) {
+        if item.has("id") {
+            item.key("id").error("cannot be combined with decode, because decoded records have no ids");
+        }
+        if self.decode == Decoder::Flow && item.has("tcp_port") {
+            item.key("decode").error("flows are only decoded over UDP; use udp_port");
+        }
+        if self.decode == Decoder::Flow && input.udp_port.is_some() && input.format == InputFormat::Lines {
+            item.key("format").error("flow datagrams are binary, and cannot be split into lines; remove this key");
+        }
+        let spec = self.spec(input.topic.as_str(), &input.name, input.port(), topic_bytes);
+        // Compile each summary separately, so that errors in other keys do not affect it.
+        let plain = Spec { topic: "t".to_owned(), filter: None, keep: Keep::None, ..spec.clone() };
+        let mut summaries = Vec::new();
+        for entry in item.key("summaries").items().filter(|_| !self.summaries.is_empty()) {
+            let Some(summary) = entry.peek(&section::<Summary>()) else { continue };
+            match Plan::new(Spec { summaries: vec![summary.spec()], ..plain.clone() }) {
+                Err(error) if error.summary.is_some() => entry.key(error.key).error(error.message),
+                _ => summaries.push(summary.spec()),
+            }
+        }
+        match Plan::new(Spec { summaries, ..spec }) {
+            Err(error) if error.summary.is_some() => item.key("summaries").error(error.to_string()),
+            Err(eventstream_record::SpecError { rule: Some(index), key, message, .. }) => {
+                let rules = item.key("extract");
+                let is_read =
+                    |rule: &Item<'_>| rule.peek(&section()).is_some_and(|rule| ExtractRule::is_complete(&rule));
+                rules.items().filter(is_read).nth(index).unwrap_or(rules).key(key).error(message);
+            }
+            Err(error) => item.key(error.key).error(error.message),
+            Ok(_) => {}
+        }
+    }
+}
+
+/// Returns whether an input has this decoder, or an invalid one that may have been meant as this one.
+fn may_decode(input: &Item<'_>, decoder: Decoder) -> bool {
+    input.has("decode") && input.key("decode").peek(&DECODE).is_none_or(|own| own == Some(decoder))
+}
+
+fn only_for(decoder: Decoder) -> String {
+    format!("applies only to an input with `decode: {decoder}`")
+}
+
+/// Checks the literal parts of a topic that can contain fields.
+pub(super) fn check_topic(text: &str) -> Result<(), String> {
+    topics::check_name(text, u16::MAX)?;
+    if text.starts_with('$') { Err("the topic of decoded records cannot start with `$`".to_owned()) } else { Ok(()) }
+}
+
+impl Summary {
+    fn spec(&self) -> SummarySpec {
+        let Self {
+            topic,
+            every_ms,
+            filter,
+            by,
+            sum,
+            min,
+            max,
+            distinct,
+            top,
+            max_keys,
+            spread_ms,
+            both_directions,
+            alerts,
+        } = self.clone();
+        let default = SummarySpec::new(&topic, Duration::from_millis(every_ms));
+        let max_keys = max_keys.unwrap_or(default.max_keys);
+        let spread = spread_ms.map(Duration::from_millis);
+        let alerts = alerts.iter().map(Alert::spec).collect();
+        SummarySpec { filter, by, sum, min, max, distinct, top, max_keys, spread, both_directions, alerts, ..default }
+    }
+}
+
+impl StatsdType {
+    fn spec(self) -> decode::MetricType {
+        match self {
+            Self::Counter => decode::MetricType::Counter,
+            Self::Gauge => decode::MetricType::Gauge,
+            Self::Timer => decode::MetricType::Timer,
+            Self::Set => decode::MetricType::Set,
+        }
+    }
+}
+
+impl NetworkZone {
+    fn spec(&self) -> (IpAddr, u8, decode::TimeZone) {
+        (self.network.address(), self.network.prefix_bits(), self.time_zone.rule.clone())
+    }
+}
+
+impl ExporterRate {
+    fn spec(&self) -> decode::DefaultRate {
+        decode::DefaultRate::new(self.exporter.address(), self.exporter.prefix_bits(), self.rate)
+    }
+}
+
+impl Element {
+    fn spec(&self) -> decode::Element {
+        let element_type = match self.element_type {
+            ElementType::Unsigned => decode::ElementType::Unsigned,
+            ElementType::Signed => decode::ElementType::Signed,
+            ElementType::Float => decode::ElementType::Float,
+            ElementType::Address => decode::ElementType::Address,
+            ElementType::Mac => decode::ElementType::Mac,
+            ElementType::String => decode::ElementType::String,
+            ElementType::Seconds => decode::ElementType::Seconds,
+            ElementType::Milliseconds => decode::ElementType::Milliseconds,
+        };
+        decode::Element { name: self.name.clone(), enterprise: self.enterprise, id: self.id, element_type }
+    }
+}

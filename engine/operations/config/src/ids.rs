@@ -1,0 +1,267 @@
+//! The `id` setting of an input: which part of a payload identifies a message, and how sequence numbers are tracked.
+
+use eventstream_settings::{Boolean, Dialect, Item, Kind, Shape, Written, optional, range, section, settings};
+use serde::{Serialize, Serializer};
+
+use super::document::Value;
+use super::words::{IdScope, SequenceFormat};
+use super::{Config, Input};
+
+const FIELD_BYTES: u16 = 8;
+
+/// The part of a payload that identifies a message, for deduplication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InputId {
+    /// A field of the payload.
+    Field {
+        /// Offset of the field from the start of the payload, in bytes.
+        at: u16,
+        /// Length of the field in bytes. A payload too short to contain the field gets no id.
+        bytes: u16,
+    },
+    /// The entire payload.
+    Payload,
+}
+
+settings! {
+    /// Options for an [`InputId`]. In the configuration file, they are keys under `id`.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct IdOptions: Default, Serialize {
+        /// Which senders share an id space. `topic` compares ids across all senders, and `sender` compares them per
+        /// sender address.
+        pub scope: Option<IdScope>
+            => optional(IdScope::WORDS), defaults_to("`topic`, with a warning if the topic contains `{source}`");
+        /// Encoding of the sequence number in the id field, which is used to report gaps.
+        pub sequence: SequenceFormat = SequenceFormat::Auto => SequenceFormat::WORDS, sparse;
+        /// Whether to assign new ids after the sequence resets or wraps around. Otherwise, messages that reuse a
+        /// sequence number are dropped as duplicates.
+        pub reset: bool = false => Boolean, sparse;
+    }
+}
+
+impl IdOptions {
+    /// Returns whether each sender address has its own id space.
+    pub fn is_per_sender(self) -> bool {
+        self.scope == Some(IdScope::Sender)
+    }
+
+    /// Returns the length of the id field if it is tracked as a sequence number.
+    pub fn sequence_bytes(self, id: InputId) -> Option<u16> {
+        match id {
+            InputId::Field { bytes, .. } if bytes <= bytes_max(self.sequence) => Some(bytes),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the maximum field length for `format`, in bytes. The limit ensures that the value fits in 64 bits.
+const fn bytes_max(format: SequenceFormat) -> u16 {
+    match format {
+        SequenceFormat::Auto | SequenceFormat::BigEndian | SequenceFormat::LittleEndian => 8,
+        SequenceFormat::Decimal => 19,
+        SequenceFormat::Off => 0,
+    }
+}
+
+settings! {
+    /// An id and its options, in the form used by the configuration file.
+    #[derive(Clone)]
+    struct IdKeys {
+        /// Offset of the id field from the start of the payload.
+        at: Option<u16> => optional(range(0, 65_000, "offset in bytes")).or(0);
+        /// Length of the id field. A payload that is too short has no id.
+        bytes: Option<u16> => optional(range(1, 64, "bytes")).or(FIELD_BYTES.into());
+        /// Whether the whole payload is the id, instead of a field. `id: payload` is shorthand for this.
+        payload: bool = false => Boolean, sparse;
+        /// Scope and sequence options.
+        options: IdOptions => section(), flat;
+    }
+    then Self::check;
+}
+
+impl IdKeys {
+    fn id(&self) -> InputId {
+        let field = InputId::Field { at: self.at.unwrap_or(0), bytes: self.bytes.unwrap_or(FIELD_BYTES) };
+        if self.payload { InputId::Payload } else { field }
+    }
+
+    fn check(&self, item: &Item<'_>) {
+        let (id, options) = (self.id(), self.options);
+        if self.payload && (item.has("at") || item.has("bytes")) {
+            item.key("payload").error("set either `payload: true` or a field with `at` and `bytes`, not both");
+        }
+        let names_format = !matches!(options.sequence, SequenceFormat::Auto | SequenceFormat::Off);
+        if (names_format || options.reset) && options.sequence_bytes(id).is_none() {
+            let rule = match (id, options.sequence) {
+                (InputId::Payload, _) => "a field with `at` and `bytes`, not the whole payload".to_owned(),
+                (_, SequenceFormat::Off) => "a sequence number; remove `sequence: off`".to_owned(),
+                (InputId::Field { bytes, .. }, format) => {
+                    format!("a field of at most {} bytes; this one has {bytes}", bytes_max(format))
+                }
+            };
+            item.key(if names_format { "sequence" } else { "reset" }).error(format!("needs {rule}"));
+        }
+    }
+}
+
+impl Serialize for InputId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        IdKind(IdOptions::default()).write(self).serialize(serializer)
+    }
+}
+
+/// The kind of an input's `id` key, with the options to print inside it.
+pub(super) struct IdKind(pub IdOptions);
+
+impl Kind<InputId> for IdKind {
+    fn read(&self, item: &Item<'_>, _: Option<&InputId>) -> Option<InputId> {
+        const ALLOWED: &str = "null | payload | {at: offset in bytes, bytes: length}";
+        match item.value() {
+            Value::Map(_) => section::<IdKeys>().read(item, None).map(|keys| keys.id()),
+            Value::Text(text) if text == "payload" => Some(InputId::Payload),
+            other => item.accept(Err(format!("expected {ALLOWED}, found {other}"))),
+        }
+    }
+
+    fn write(&self, id: &InputId) -> Written {
+        let (at, bytes) = match *id {
+            InputId::Field { at, bytes } => (Some(at), Some(bytes)),
+            InputId::Payload if self.0 == IdOptions::default() => return Written::plain(&"payload"),
+            InputId::Payload => (None, None),
+        };
+        Written::of(&IdKeys { at, bytes, payload: at.is_none(), options: self.0 })
+    }
+
+    fn shape(&self, _: Option<&InputId>, dialect: Dialect) -> Shape {
+        Shape::words(&["payload"], &[]).or(section::<IdKeys>().shape(None, dialect))
+    }
+}
+
+impl Config {
+    /// Returns warnings about id settings that are likely to drop distinct messages or let duplicates through.
+    pub(super) fn id_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (index, input) in self.inputs.iter().enumerate().filter(|(_, input)| input.id.is_some()) {
+            let (place, options) = (self.places.of(&format!("inputs[{index}].id")), input.id_options);
+            if options.scope.is_none() && input.topic.has_source() {
+                let example = if input.id == Some(InputId::Payload) { "payload: true" } else { "at: ..., bytes: ..." };
+                warnings.push(format!(
+                    "{place} has no scope, although the topic contains {{source}}: all senders of input {} share \
+                     one id space, so their messages are dropped as duplicates of each other. Set `id: \
+                     {{{example}, scope: sender}}`, or use `scope: topic` if the senders send copies of the same \
+                     feed",
+                    input.name
+                ));
+            }
+            if options.reset && self.cluster.replicates(input) {
+                warnings.push(format!(
+                    "{place} has `reset: true`, and each node numbers the sessions by itself: a copy that arrives at \
+                     another node is stored again. Send all copies of input {} to one node",
+                    input.name
+                ));
+            }
+            let differs = |other: &&Input| {
+                let theirs = other.id_options;
+                let is_same = theirs.is_per_sender() == options.is_per_sender()
+                    && (theirs.reset, theirs.sequence) == (options.reset, options.sequence);
+                other.id.is_some() && other.topic == input.topic && !is_same
+            };
+            if let Some(other) = self.inputs[..index].iter().find(differs) {
+                warnings.push(format!(
+                    "the options of {place} differ from the id options of input {}, which has the same topic, so \
+                     the two inputs are not treated as one feed. Use the same `scope`, `sequence` and `reset` \
+                     values for both",
+                    other.name
+                ));
+            }
+        }
+        warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(inputs: &[(&str, &str)]) -> Result<Config, String> {
+        let input = |((topic, id), port)| format!("{{udp_port: {port}, format: datagram, topic: '{topic}', id: {id}}}");
+        let inputs: Vec<String> = inputs.iter().copied().zip(1..).map(input).collect();
+        Config::parse(&format!("inputs: [{}]", inputs.join(", ")), "c.yaml").map_err(|errors| errors.to_string())
+    }
+
+    fn node(topic: &str, id: &str) -> Config {
+        let text = format!(
+            "storage: {{directory: /data}}\ndedup: {{scope: topic}}\n\
+             cluster: {{topics: ['feed/#'], node: 1, nodes: [{{id: 1, address: '127.0.0.1:7400'}}]}}\n\
+             inputs: [{{udp_port: 7, format: datagram, topic: '{topic}', id: {id}}}]"
+        );
+        Config::parse(&text, "c.yaml").unwrap()
+    }
+
+    #[test]
+    fn sessions_on_a_replicated_topic_are_warned_about() {
+        let warns = |(topic, id)| node(topic, id).warnings().concat().contains("another node");
+        assert_eq!(
+            [("feed/a", "{reset: true}"), ("feed/a", "{at: 0}"), ("a", "{reset: true}")].map(warns),
+            [true, false, false]
+        );
+    }
+
+    #[test]
+    fn a_new_scope_of_replicated_ids_needs_a_restart() {
+        let restart = |old: &Config, topic| crate::diff_reload(old, &node(topic, "payload")).restart;
+        let without_ids = node("feed/{source}", "null");
+        assert_eq!(restart(&without_ids, "feed/{source}"), ["inputs[0].id"]);
+        assert!(restart(&without_ids, "feed/a").is_empty() && restart(&without_ids, "local/{source}").is_empty());
+        assert!(restart(&node("feed/{source}", "{at: 4}"), "feed/{source}").is_empty());
+    }
+
+    #[test]
+    fn options_survive_printing_and_a_change_is_reloaded() {
+        let plain = parse(&[("t", "{at: 0, bytes: 8}")]).unwrap();
+        assert_eq!(serde_json::to_value(&plain).unwrap()["inputs"][0]["id"], serde_json::json!({"at": 0, "bytes": 8}));
+        for id in [
+            "payload",
+            "{payload: true, scope: sender}",
+            "{scope: topic}",
+            "{sequence: off}",
+            "{reset: true}",
+            "{at: 2, bytes: 19, scope: sender, sequence: decimal, reset: true}",
+        ] {
+            let config = parse(&[("t", id)]).unwrap();
+            let printed = serde_saphyr::to_string(&config).unwrap();
+            assert_eq!(
+                Config::parse(&printed, "printed").unwrap_or_else(|errors| panic!("{errors}")).inputs,
+                config.inputs
+            );
+            assert_eq!(crate::diff_reload(&plain, &config).live, ["inputs"], "{id}");
+        }
+    }
+
+    #[test]
+    fn invalid_options_are_rejected_with_the_rule() {
+        for (id, words) in [
+            ("{scope: host}", "id.scope: value `host` is not one of topic | sender"),
+            ("{payload: true, at: 4}", "id.payload: set either"),
+            ("{payload: true, reset: true}", "id.reset: needs a field with"),
+            ("{bytes: 9, reset: true}", "id.reset: needs a field of at most 8 bytes; this one has 9"),
+            ("{bytes: 20, sequence: decimal}", "id.sequence: needs a field of at most 19 bytes"),
+            ("{sequence: off, reset: true}", "id.reset: needs a sequence number"),
+        ] {
+            let error = parse(&[("t", id)]).unwrap_err();
+            assert!(error.starts_with("c.yaml:1:") && error.contains(words), "{id}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_missing_scope_and_unequal_options_are_warned_about() {
+        let warnings = |inputs| parse(inputs).unwrap().warnings();
+        let missing = warnings(&[("a", "payload"), ("from/{source}", "{bytes: 4}")]);
+        assert!(missing.len() == 1 && missing[0].contains("inputs[1].id has no scope"), "{missing:?}");
+        let given = [("a/{source}", "{scope: topic}"), ("b/{source}", "{scope: sender}"), ("c/{source}", "null")];
+        assert_eq!(warnings(&given), [""; 0]);
+        assert_eq!(warnings(&[("feed", "{at: 4}"), ("feed", "{at: 8, scope: topic}")]), [""; 0]);
+        let unequal = warnings(&[("feed", "{reset: true}"), ("feed", "{at: 0}")]);
+        assert!(unequal.len() == 1 && unequal[0].contains("id options of input udp-1"), "{unequal:?}");
+    }
+}

@@ -1,0 +1,328 @@
+//! Parses YAML text into a validated [`Config`].
+//!
+//! This runs at startup and on the control plane for each reload, never on the data path. A `Config` holds plain values
+//! whose ranges and combinations have been checked, so later code does not check them again.
+
+#![forbid(unsafe_code)]
+#![deny(missing_docs)]
+
+mod access;
+mod alerts;
+mod batch;
+mod cluster;
+mod copies;
+mod decoding;
+mod document;
+mod error;
+mod extract;
+mod ids;
+mod ingest;
+mod inputs;
+mod kinds;
+mod layout;
+mod log;
+mod lookup;
+mod memory;
+mod multicast;
+mod operation;
+mod partial;
+mod pipeline;
+mod places;
+mod process;
+mod prometheus;
+mod reload;
+mod rules;
+mod search;
+mod sender_tracking;
+mod senders;
+mod storage;
+#[doc(hidden)]
+pub mod storage_options;
+mod stream;
+mod subscriptions;
+mod tls;
+mod topics;
+mod tracing;
+mod umem;
+mod users;
+mod validate;
+mod warnings;
+mod words;
+
+#[cfg(test)]
+mod tests;
+
+use std::io::Read;
+use std::net::IpAddr;
+use std::path::Path;
+
+pub use access::Access;
+pub use alerts::Alert;
+pub use batch::{Batch, Window, WindowMemory};
+pub use cluster::{Cluster, ClusterNode, ClusterTls};
+pub use copies::{COPY_RECEIVERS_MAX, CopyReceiver};
+pub use decoding::{Decoding, Element, ExporterRate, Keep, NetworkZone, Percentile, Summary, TimeZone};
+pub use error::{ConfigError, ConfigErrors, Position};
+pub use eventstream_protocol::FRAME_BYTES_MAX;
+use eventstream_settings::{Computed, Dialect, Findings, Reference, range, section, settings};
+pub use extract::{ExtractFormat, ExtractRule, ExtractType};
+pub use ids::{IdOptions, InputId};
+pub use ingest::{Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
+pub use inputs::{INPUT_TOPIC_BYTES_MAX, INPUTS_MAX, Input, InputTopics, TopicPattern};
+pub use layout::{AgentPattern, Layout, Runner};
+pub use log::{Log, ModuleLevel};
+pub use lookup::{Lookup, LookupFrom, LookupType};
+pub use operation::{Admin, Control, Drain, Threshold, Thresholds};
+pub use pipeline::{Dedup, Dlq, GapTracking, Queues, Retry, Spill, Workers};
+pub use places::Places;
+pub use process::Process;
+pub use prometheus::StatsdPrometheus;
+pub use reload::{ReloadDiff, diff_reload, refused_file, refused_move};
+pub use search::Search;
+pub use sender_tracking::SenderTracking;
+pub use senders::{NETWORKS_MAX, Network, Senders};
+pub use storage::{Storage, Stream, StreamPolicy};
+pub use stream::StreamOptions;
+pub use subscriptions::Subscriptions;
+pub use tls::Tls;
+pub use topics::{TOPICS_MAX, Topic, WINDOWS_MAX};
+pub use tracing::Tracing;
+#[doc(hidden)]
+pub use umem::UmemHost;
+#[doc(hidden)]
+pub use users::{AdminRight, check_durable_name};
+pub use users::{TokenHash, User, check_name, hex_of, load_users, parse_users};
+#[doc(hidden)]
+pub use words::PRIORITY;
+pub use words::{
+    AdminAction, ChecksumPolicy, Class, Compression, Decoder, DedupScope, ElementType, Framing, FsyncPolicy, Gro,
+    IdScope, Idle, InputFormat, InvalidJson, LayoutMode, LogFormat, LogLevel, Priority, SequenceFormat, StatsdDialect,
+    StatsdStatistics, StatsdType, TlsVersion, TopicOrder, XdpMode, XdpRequire,
+};
+
+settings! {
+    /// The engine's complete configuration. `configs/default.yaml` documents the unit, range and default of every key.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Config: Default, Serialize {
+        /// Addresses and ports for events in the engine's own protocol. For syslog and other formats, see `inputs`.
+        pub listen: Listen => section();
+        /// Receives UDP through AF_XDP, bypassing the kernel's network stack. Firewall rules and tcpdump do not see
+        /// these datagrams.
+        pub xdp: Xdp => section();
+        /// The kernel UDP socket. It is always open, and receives fragments, datagrams on queues that are not steered,
+        /// and all datagrams if XDP is off.
+        pub udp: Udp => section();
+        /// The TCP server for publishers and subscribers.
+        pub tcp: Tcp => section();
+        /// TLS for listen.tcp_port. If you set a certificate, the port accepts only TLS connections. A reload rereads
+        /// the files without closing connections, and keeps the current certificate if a file is invalid. Each TCP
+        /// input has its own `tls`.
+        pub tls: Tls => Tls::kind(), live;
+        /// Authentication and permissions for the TCP port and the admin port. See docs/access.md. A reload rereads the
+        /// users file and applies it immediately, even to open connections. Turning the users file on or off needs a
+        /// restart.
+        // The restart ensures that deleting a line by accident cannot disable authentication.
+        pub access: Access => section::<Access>().reload_if(|running, new| running.is_on() == new.is_on()), live;
+        /// Ports that turn raw datagrams or lines into events, for syslog, flow records, metrics and feeds. See
+        /// docs/inputs.md for examples.
+        pub inputs using(limits): Vec<Input> => inputs::kind(limits.topic_bytes), live;
+        /// Size limits. A frame that exceeds them is counted as malformed.
+        pub limits: Limits => section(), early;
+        /// Capacity of the rings between stages. Deeper rings absorb longer bursts, but can be slower on CPUs with
+        /// small caches.
+        pub queues: Queues => section();
+        /// Number of dispatchers. Each has its own queue and a fixed set of sources. One dispatcher can keep up with
+        /// several NIC queues.
+        pub dispatchers: u32 = 1 => range(1, 8, "dispatchers");
+        /// Topics with a fixed class, such as `{name: orders/new, class: transactional, order: strict}`. For all other
+        /// topics, each event's priority determines its class.
+        pub topics using(limits, batch): Vec<Topic> => topics::kind(limits.topic_bytes, batch), live;
+        /// Windows, which pass several batch events to the handler in one call. A window closes when it reaches
+        /// max_events, max_bytes or max_ms. Events are copied to window memory, which is allocated only if some topic
+        /// uses windows. Topics that are not listed under `topics` are hashed to shared windows.
+        pub batch: Batch => section(), early;
+        /// Number of workers for each class. Events with the same topic, class and source always go to the same worker.
+        pub workers: Workers => section();
+        /// Retries in the transactional and batch workers.
+        pub retry: Retry => section();
+        /// Spill pools, to which events are copied when their worker already holds its share of a frame pool. When a
+        /// spill pool is full, UDP events wait in the backlog. TCP events stay in their slots, and the engine stops
+        /// reading events of that class. TCP events are dead-lettered only if their worker has stalled.
+        pub spill: Spill => section();
+        /// Deduplication by event id. Events without an id are never duplicates.
+        pub dedup: Dedup => section();
+        /// Counts missing, late and repeated sequence numbers, for event ids that consist of an 8-byte producer number
+        /// and an 8-byte sequence number.
+        pub gap_tracking: GapTracking => section();
+        /// The dead letter queue. Failed events and shed events have separate limits, so that a flood of one kind
+        /// cannot evict the other. At a limit, the engine evicts the oldest dead letters and counts them.
+        pub dlq: Dlq => section();
+        /// On-disk storage for the event log (all transactional and batch events), dead letters, and the positions of
+        /// durable subscriptions.
+        pub storage: Storage => Storage::kind();
+        /// Replicates topics across several engines, so that events acknowledged as replicated survive the loss of a
+        /// host. See docs/cluster.md. Nodes refuse to connect to each other if their topics, stream, `dedup` or
+        /// `limits` differ.
+        pub cluster: Cluster => section();
+        /// Limits for subscribers on the TCP port.
+        pub subscriptions: Subscriptions => section();
+        /// Limits for searches of the event log; see docs/search.md.
+        pub search: Search => section();
+        /// Lists the senders of each input, and reports those that go silent; see docs/senders.md.
+        pub senders: SenderTracking => section();
+        /// Assigns agents to threads. The agents are xdp-N (one per steered queue), udp-N, tcp-N, dispatcher-N,
+        /// realtime-N, transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an explicit layout.
+        pub layout: Layout => section();
+        /// The control socket, and the response to stalls and overloads. See docs/flow-control.md.
+        pub control: Control => section();
+        /// The HTTP server for metrics, health checks, the ledger and the monitoring page.
+        pub admin: Admin => section();
+        /// Graceful shutdown: the engine stops accepting events, and completes the events in flight.
+        pub drain: Drain => section();
+        /// Logging to standard error. The engine never logs individual events.
+        pub log: Log => section(), live;
+        /// Privileges of the process after startup. docs/access.md lists the capabilities that it keeps. These settings
+        /// do not affect an application that embeds the engine.
+        pub process: Process => section();
+        /// Exports OpenTelemetry traces for a sample of events.
+        pub tracing: Tracing => section();
+        /// The source location of each value, for error messages.
+        pub places: Places => Computed;
+    }
+}
+
+impl Config {
+    /// Reads and validates a file.
+    pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigErrors> {
+        let mut config = with_text(path.as_ref(), Self::parse)?;
+        let file = std::path::absolute(&path).unwrap_or_else(|_| path.as_ref().to_owned());
+        config.resolve_table_paths(file.parent().unwrap_or(Path::new("")));
+        Ok(config)
+    }
+
+    /// Parses and validates `text`, expanding environment variables in its values. `file_name` is used in error
+    /// messages.
+    pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigErrors> {
+        Self::parse_with(text, file_name, &eventstream_text::yaml::environment)
+    }
+
+    fn parse_with(
+        text: &str,
+        file_name: &str,
+        lookup: eventstream_text::yaml::Lookup<'_>,
+    ) -> Result<Self, ConfigErrors> {
+        let refuse = |error| ConfigErrors { file: file_name.to_owned(), errors: vec![error], omitted: 0 };
+        let text = text.trim_start_matches('\u{feff}');
+        let mut document = document::parse(text).map_err(refuse)?;
+        let warnings = eventstream_text::yaml::expand(&mut document, lookup);
+        let findings = Findings::default();
+        let mut config: Self = eventstream_settings::read(&document, &findings);
+        // Only run cross-key rules if all values are valid. Otherwise they could blame a default that replaced an
+        // invalid value.
+        if findings.is_clean() {
+            rules::check(&config, &findings);
+        }
+        let mapping_warnings = config.read_mapping_files(file_name, &findings);
+        if !findings.is_clean() {
+            return Err(ConfigErrors::of(findings, file_name).with_hints(text));
+        }
+        config.places = Places::of_file(file_name, findings.into_positions());
+        config.places.warnings = warnings.into_iter().map(|warning| warnings::located(file_name, &warning)).collect();
+        config.places.warnings.extend(mapping_warnings);
+        Ok(config)
+    }
+
+    /// Returns the window limits for `topic`, or `None` if it does not use windows.
+    pub fn window_of(&self, topic: &Topic) -> Option<Window> {
+        let window = topic.window.unwrap_or(self.batch.window);
+        (topic.class == Class::Batch && window.is_on()).then_some(window)
+    }
+
+    /// Returns a one-line description of where an input listens.
+    pub fn describe_input(&self, input: &Input) -> String {
+        let (protocol, default) = match (input.tcp_port, &input.stream.tls) {
+            (None, _) => ("udp", self.listen.udp_address),
+            (Some(_), None) => ("tcp", self.listen.tcp_address),
+            (Some(_), Some(_)) => ("tls", self.listen.tcp_address),
+        };
+        let address = std::net::SocketAddr::new(input.address.unwrap_or(default), input.port());
+        let is_local = input.address.is_none() && default.is_loopback();
+        let hint = if is_local {
+            " (this host only; to accept traffic from other hosts, change the address under `listen` or in the \
+             input's settings)"
+        } else if input.udp_port.is_some() && input.address.is_some() && self.xdp.interface.is_some() {
+            " (without XDP, because it has its own address)"
+        } else {
+            ""
+        };
+        format!("input {} listens on {protocol} {address}{hint}", input.name)
+    }
+
+    /// Returns the UDP ports that XDP steers: `listen.udp_port`, and the ports of inputs without their own address.
+    pub fn steered_ports(&self) -> Vec<u16> {
+        let inputs = self.inputs.iter().filter(|input| input.address.is_none() && input.takes_unicast(&self.inputs));
+        std::iter::once(self.listen.udp_port).chain(inputs.filter_map(|input| input.udp_port)).collect()
+    }
+
+    /// Returns the allowed senders for each port that XDP steers.
+    pub fn senders_of_steered_ports(&self) -> Vec<(u16, &Senders)> {
+        let inputs = self.inputs.iter().filter(|input| input.address.is_none() && input.takes_unicast(&self.inputs));
+        let inputs = inputs.filter_map(|input| Some((input.udp_port?, &input.allow)));
+        std::iter::once((self.listen.udp_port, &self.udp.allow)).chain(inputs).collect()
+    }
+
+    /// Returns all multicast groups to join, from `xdp.multicast_groups` and from the inputs.
+    pub fn multicast_groups(&self) -> Vec<IpAddr> {
+        let mut groups = self.xdp.multicast_groups.clone();
+        for group in self.inputs.iter().flat_map(|input| &input.multicast_groups) {
+            if !groups.contains(group) {
+                groups.push(*group);
+            }
+        }
+        groups
+    }
+
+    /// Returns whether any topic uses windows.
+    pub fn has_windows(&self) -> bool {
+        self.batch.window.is_on() || self.topics.iter().any(|topic| self.window_of(topic).is_some())
+    }
+}
+
+/// Returns the JSON Schema of the configuration file.
+pub fn json_schema() -> String {
+    Reference::of::<Config>(Dialect::Strict).schema()
+}
+
+/// Returns the JSON Schema of the users file.
+pub fn users_json_schema() -> String {
+    Reference::of::<users::UsersFile>(Dialect::Strict).schema()
+}
+
+/// Reads a file, and calls `parse` with its text and the file name to use in error messages.
+fn with_text<T>(path: &Path, parse: impl FnOnce(&str, &str) -> Result<T, ConfigErrors>) -> Result<T, ConfigErrors> {
+    let file = path.display().to_string();
+    let refuse = |at, message| ConfigErrors {
+        file: file.clone(),
+        errors: vec![ConfigError { at, key: String::new(), message }],
+        omitted: 0,
+    };
+    let bytes = read_bounded(path).map_err(|error| refuse(None, format!("cannot be read: {error}")))?;
+    let text = eventstream_text::decode(&bytes).map_err(|error| refuse(Some(end_of(&error.before)), error.message))?;
+    parse(&text, &file)
+}
+
+/// Reads a file, stopping one byte past the size limit. This prevents a device file or a huge file from exhausting
+/// memory.
+fn read_bounded(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path)?;
+    file.take(document::TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Returns the position after the last character of `text`.
+fn end_of(text: &str) -> Position {
+    let last_line = text.rsplit('\n').next().unwrap_or_default();
+    let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX).saturating_add(1);
+    Position { line: number(text.matches('\n').count()), column: number(last_line.chars().count()) }
+}

@@ -1,0 +1,316 @@
+//! The `lookup` list of an input, and the loading of its files.
+//!
+//! Parsing reads no file. [`Config::load_tables`] then attaches the tables, and checks the settings that depend on
+//! their columns.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use eventstream_decode::{
+    ColumnType, KEY_PARTS_MAX, LOOKUP_FIELDS_MAX, LookupField, LookupSource, LookupSpec, Plan, Spec,
+};
+use eventstream_lookup::{Column, FileSpec, Format, KeyColumn, Loader, Resolver, TableFile, check_encoding};
+use eventstream_settings::{
+    Boolean, Computed, Dialect, Item, Kind, Shape, Written, decimal, list, map, optional, settings, string, text,
+    text_with, words,
+};
+
+use super::Config;
+use super::document::{Value, shown};
+
+const INCOMPLETE: &str = "is missing; write an entry such as {key: source, table: devices.csv}";
+
+words! {
+    /// A supplier of names that is not a file.
+    #[non_exhaustive]
+    LookupFrom {
+        /// The reverse DNS name of an address.
+        Dns = "dns",
+        /// The name and description of an interface, from the options records of a flow's exporter.
+        Exporter = "exporter",
+    }
+}
+
+words! {
+    /// The type of a looked-up field.
+    #[non_exhaustive]
+    LookupType {
+        /// Text, even if it consists of digits.
+        Text = "text",
+        /// A number.
+        Number = "number" | "integer",
+    }
+}
+
+settings! {
+    /// A lookup, which adds fields to each record. Exactly one of `table`, `mmdb` and `from` is set.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Lookup: Serialize {
+        /// Field whose value is looked up. The key of a `table` can consist of several fields.
+        pub key: Vec<String> => Names, if_missing(INCOMPLETE);
+        /// CSV file with a header. A relative path starts in the directory of the configuration file.
+        pub table: Option<PathBuf> => optional(file());
+        /// File in the MaxMind DB format. A relative path starts in the directory of the configuration file.
+        pub mmdb: Option<PathBuf> => optional(file());
+        /// Supplier other than a file: `dns` has the reverse DNS `name` of an address, and `exporter` has the `name`
+        /// and `description` of an interface in a flow.
+        pub from: Option<LookupFrom> => optional(LookupFrom::WORDS);
+        /// Fields to add, each with its column, or with a path such as `country.iso_code` for `mmdb`. In a list, the
+        /// fields have the names of their columns.
+        pub fields: BTreeMap<String, String> => Fields, sparse, defaults_to("all columns except the key");
+        /// Text before the name of each added field. The keys of `fields`, `types` and `defaults` do not include it.
+        pub prefix: Option<String>
+            => optional(string("a string")), defaults_to("none, or the key and `_` with `from` and no `fields`");
+        /// Columns of the `table` that hold the key.
+        pub key_columns: Vec<String>
+            => Names, sparse, defaults_to("the column with the field's name, or else the first suitable one");
+        /// Types of fields. By default, a column has numbers if all of its cells do.
+        pub types: BTreeMap<String, LookupType> => map(LookupType::WORDS), sparse;
+        /// Values of fields for which the lookup finds none.
+        pub defaults: BTreeMap<String, String>
+            => map(decimal("text or a number", |text| Ok(text.to_owned()))), sparse;
+        /// Whether a field that already exists, such as `src_as`, is set where it is absent or 0.
+        pub fill: bool = false => Boolean, sparse;
+        /// Whether the engine starts while the file is missing, and reads it once it appears. Needs `fields`.
+        pub optional: bool = false => Boolean, sparse;
+        /// Code page of the `table`, such as `windows-1250` or `gbk`.
+        pub encoding: Option<String>
+            => optional(text("an encoding", check_encoding)), defaults_to("UTF-8, UTF-16 or Windows-1252");
+        /// The table, once it has been loaded.
+        loaded: Option<Loaded> => Computed;
+    }
+    then Self::check;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Loaded {
+    File(Arc<TableFile>),
+    Resolver(Arc<Resolver>),
+}
+
+fn file() -> impl Kind<PathBuf> {
+    let parse = |path: &str| match path.is_empty() || path.ends_with('/') || path.contains('\0') {
+        true => Err(format!("value `{}` is not a file path", shown(path))),
+        false => Ok(PathBuf::from(path)),
+    };
+    text_with("a file path", parse, |path| Written::plain(&path.to_string_lossy()))
+}
+
+fn names(count_max: usize) -> impl Kind<Vec<String>> {
+    list(count_max, "names", string::<String>("a name")).unique("")
+}
+
+/// One name, or a list of them.
+struct Names;
+
+impl Kind<Vec<String>> for Names {
+    fn read(&self, item: &Item<'_>, _: Option<&Vec<String>>) -> Option<Vec<String>> {
+        item.text().map(|name| vec![name.to_owned()]).or_else(|| names(KEY_PARTS_MAX).read(item, None))
+    }
+
+    fn write(&self, value: &Vec<String>) -> Written {
+        names(KEY_PARTS_MAX).write(value)
+    }
+
+    fn shape(&self, _: Option<&Vec<String>>, dialect: Dialect) -> Shape {
+        Shape::text("a name", dialect).or(names(KEY_PARTS_MAX).shape(None, dialect))
+    }
+}
+
+/// A mapping from fields to columns, or a list of columns.
+struct Fields;
+
+impl Kind<BTreeMap<String, String>> for Fields {
+    fn read(&self, item: &Item<'_>, _: Option<&BTreeMap<String, String>>) -> Option<BTreeMap<String, String>> {
+        if !matches!(item.value(), Value::List(_)) {
+            return map(string::<String>("a column")).read(item, None);
+        }
+        Some(names(LOOKUP_FIELDS_MAX).read(item, None)?.into_iter().map(|name| (name.clone(), name)).collect())
+    }
+
+    fn write(&self, value: &BTreeMap<String, String>) -> Written {
+        Written::plain(value)
+    }
+
+    fn shape(&self, _: Option<&BTreeMap<String, String>>, dialect: Dialect) -> Shape {
+        let columns = Kind::<BTreeMap<String, String>>::shape(&map(string::<String>("a column")), None, dialect);
+        names(LOOKUP_FIELDS_MAX).shape(None, dialect).or(columns)
+    }
+}
+
+impl Lookup {
+    fn check(&mut self, item: &Item<'_>) {
+        if ["table", "mmdb", "from"].into_iter().filter(|key| item.has(key)).count() != 1 {
+            item.error("needs exactly one of `table`, `mmdb` and `from`");
+        }
+        for key in ["key_columns", "encoding"].into_iter().filter(|key| item.has(key) && !item.has("table")) {
+            item.key(key).error("applies only to a `table`");
+        }
+        for key in ["types", "optional"].into_iter().filter(|key| item.has(key) && item.has("from")) {
+            item.key(key).error("applies only to a `table` or an `mmdb`");
+        }
+        if self.mmdb.is_some() && self.key.len() > 1 {
+            item.key("key").error("must be one field with an address");
+        }
+        if !self.key_columns.is_empty() && self.key_columns.len() != self.key.len() {
+            item.key("key_columns").error("must have one column for each field in `key`");
+        }
+        if self.fields.is_empty() && self.mmdb.is_some() {
+            item.key("fields").error("is missing; name the values to add, as in {country: country.iso_code}");
+        } else if self.fields.is_empty() && self.optional {
+            item.key("fields").error("is missing; with `optional`, the columns must be known without the file");
+        }
+        let fields = self.named_fields();
+        let names =
+            self.types.keys().map(|name| ("types", name)).chain(self.defaults.keys().map(|it| ("defaults", it)));
+        for (key, name) in names.filter(|(_, name)| !fields.contains_key(*name)) {
+            let known = Vec::from_iter(fields.keys().map(String::as_str)).join(", ");
+            item.key(key).error(format!("`{}` is not one of the lookup's fields: {known}", shown(name)));
+        }
+    }
+
+    /// Returns the CSV or MaxMind file.
+    pub fn path(&self) -> Option<&Path> {
+        self.table.as_deref().or(self.mmdb.as_deref())
+    }
+
+    /// Returns the fields that are known without the file, each with its column.
+    fn named_fields(&self) -> BTreeMap<String, String> {
+        let names: Vec<&str> = match self.from {
+            _ if !self.fields.is_empty() => return self.fields.clone(),
+            Some(LookupFrom::Dns) => vec!["name"],
+            Some(LookupFrom::Exporter) => vec!["name", "description"],
+            None => self.types.keys().chain(self.defaults.keys()).map(String::as_str).collect(),
+        };
+        names.into_iter().map(|name| (name.to_owned(), name.to_owned())).collect()
+    }
+
+    fn named_columns(&self) -> Vec<Column> {
+        let column = |(field, name): (String, String)| {
+            let column_type = match self.types.get(&field) {
+                Some(LookupType::Number) => ColumnType::Number,
+                None if self.from.is_none() => ColumnType::Any,
+                _ => ColumnType::Text,
+            };
+            Column { name, column_type }
+        };
+        self.named_fields().into_iter().map(column).collect()
+    }
+
+    fn file_spec(&self, input: &Spec) -> Option<FileSpec> {
+        let key = |(part, field): (usize, &String)| KeyColumn {
+            name: self.key_columns.get(part).unwrap_or(field).clone(),
+            has_fallback: self.key_columns.is_empty(),
+            key_type: input.key_type(field),
+        };
+        let keys = self.key.iter().enumerate().map(key).collect();
+        let csv = Format::Csv { keys, has_all_columns: self.fields.is_empty(), encoding: self.encoding.clone() };
+        let format = if self.table.is_some() { csv } else { Format::Mmdb };
+        Some(FileSpec { path: self.path()?.to_owned(), format, columns: self.named_columns() })
+    }
+
+    /// Returns the settings in the decoder's terms. A table that has not been loaded is empty.
+    pub(super) fn spec(&self) -> LookupSpec {
+        let (source, columns) = match (&self.loaded, self.from) {
+            (Some(Loaded::File(file)), _) => (LookupSource::Table(file.table()), Some(file.spec().columns.clone())),
+            (Some(Loaded::Resolver(resolver)), _) => (LookupSource::Resolver(resolver.table()), None),
+            (None, Some(LookupFrom::Dns)) => (LookupSource::Resolver(Arc::default()), None),
+            (None, Some(LookupFrom::Exporter)) => (LookupSource::Exporter, None),
+            (None, None) => (LookupSource::Table(Arc::default()), None),
+        };
+        let are_named = self.from.is_some() || !self.fields.is_empty();
+        let columns = columns.or_else(|| are_named.then(|| self.named_columns()));
+        // The columns that the header has supplied follow the named ones.
+        let mut names = self.named_fields().into_keys();
+        let field = |Column { name: column, column_type }| {
+            let name = names.next().unwrap_or_else(|| column.clone());
+            LookupField { default: self.defaults.get(&name).cloned(), name, column, column_type }
+        };
+        let key_prefix = self.key.first().filter(|_| self.from.is_some() && self.fields.is_empty());
+        LookupSpec {
+            key: self.key.clone(),
+            source,
+            prefix: self.prefix.clone().or(key_prefix.map(|key| format!("{key}_"))).unwrap_or_default(),
+            fields: columns.map(|columns| columns.into_iter().map(field).collect()),
+            fills: self.fill,
+        }
+    }
+}
+
+impl Config {
+    /// Returns the lookups of all inputs.
+    pub fn lookups(&self) -> impl Iterator<Item = &Lookup> {
+        self.inputs.iter().flat_map(|input| &input.decoding).flat_map(|decoding| &decoding.lookup)
+    }
+
+    pub(super) fn resolve_table_paths(&mut self, directory: &Path) {
+        let lookups = self.inputs.iter_mut().flat_map(|input| &mut input.decoding).flat_map(|it| &mut it.lookup);
+        for path in lookups.flat_map(|lookup| lookup.table.iter_mut().chain(&mut lookup.mmdb)) {
+            *path = directory.join(&*path);
+        }
+    }
+
+    /// Returns the files that have been loaded, each once.
+    #[doc(hidden)]
+    pub fn table_files(&self) -> Vec<Arc<TableFile>> {
+        let mut files = Vec::new();
+        for lookup in self.lookups() {
+            if let Some(Loaded::File(file)) = &lookup.loaded
+                && !files.contains(file)
+            {
+                files.push(file.clone());
+            }
+        }
+        files
+    }
+
+    #[doc(hidden)]
+    pub fn resolver(&self) -> Option<Arc<Resolver>> {
+        self.lookups()
+            .find_map(|it| if let Some(Loaded::Resolver(own)) = &it.loaded { Some(own.clone()) } else { None })
+    }
+
+    /// Reads the files of all lookups, and checks the inputs against their columns.
+    #[doc(hidden)]
+    pub fn load_tables(&mut self) -> Result<(), String> {
+        self.reload_tables(Vec::new(), None).map(drop)
+    }
+
+    /// Like [`load_tables`](Self::load_tables), but continues the running files and DNS cache. Their contents change
+    /// when the result is committed.
+    #[doc(hidden)]
+    pub fn reload_tables(
+        &mut self,
+        running: Vec<Arc<TableFile>>,
+        mut resolver: Option<Arc<Resolver>>,
+    ) -> Result<Loader, String> {
+        let mut loader = Loader::new(running);
+        for (index, input) in self.inputs.iter_mut().enumerate() {
+            let spec = input.decoder_spec(&self.limits).filter(|spec| !spec.lookups.is_empty());
+            let (Some(spec), Some(decoding)) = (spec, &mut input.decoding) else { continue };
+            for (position, lookup) in decoding.lookup.iter_mut().enumerate() {
+                let place = || self.places.of(&format!("inputs[{index}].lookup[{position}]"));
+                let file = lookup.file_spec(&spec).map(|file| loader.load(&file, lookup.optional)).transpose();
+                let file = file.map_err(|error| format!("{}: {error}", place()))?;
+                let is_dns = lookup.from == Some(LookupFrom::Dns);
+                let resolver = is_dns.then(|| Loaded::Resolver(resolver.get_or_insert_default().clone()));
+                lookup.loaded = file.map(Loaded::File).or(resolver);
+            }
+            let plan = input.decoder_spec(&self.limits).map(Plan::new).transpose();
+            plan.map_err(|error| format!("{}: {error}", self.places.of(&format!("inputs[{index}]"))))?;
+        }
+        Ok(loader)
+    }
+
+    /// Returns warnings about the loaded files, including the optional ones that are missing.
+    #[doc(hidden)]
+    pub fn table_warnings(&self) -> Vec<String> {
+        let warning = |file: &Arc<TableFile>| {
+            let status = file.status();
+            let missing = status.error.map(|error| format!("{error}; its lookups find nothing until it appears"));
+            missing.or(status.warning.map(|warning| format!("{}: {warning}", file.spec().path.display())))
+        };
+        self.table_files().iter().filter_map(warning).collect()
+    }
+}

@@ -1,0 +1,147 @@
+//! Pipeline settings: queues, workers, retries, spill pools, deduplication, gap tracking and dead letters.
+
+use std::time::Duration;
+
+use eventstream_core::dedup::Scope;
+use eventstream_settings::{Boolean, Limit, list, nullable, power_of_two, range, settings};
+
+use super::words::{CLASS, Class, DedupScope};
+
+const WORKERS: Limit = range(1, 16, "workers");
+const MEMORY: Limit = range(64 << 10, 64 << 30, "bytes");
+const DISK: Limit = range(1 << 20, 1 << 50, "bytes");
+
+settings! {
+    /// Capacities of the queues between pipeline stages, in events.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Queues: Default, Serialize {
+        /// Capacity of the ring from each ingest agent to its dispatcher.
+        // An ingest agent claims up to 256 cells at once. Two claims must fit, or producers would wait for each other.
+        pub mpsc_depth: u32 = 65_536 => power_of_two(512, 1 << 22, "events");
+        /// Capacity of each ring from a dispatcher to a worker. Half of this number is divided among the TCP agents as
+        /// credits, which limit the TCP events in flight. Each agent needs at least 8 credits, and one class can hold a
+        /// quarter of an agent's credits.
+        pub spsc_depth: u32 = 16_384 => power_of_two(64, 1 << 20, "events");
+    }
+}
+
+settings! {
+    /// The number of workers in each class, and their stall timeout.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Workers: Default, Serialize {
+        /// Realtime workers handle events immediately, and do not retry them or write them to the event log.
+        pub realtime: u32 = 1 => WORKERS;
+        /// Transactional workers deduplicate events, handle them with retries, and write them to the event log.
+        pub transactional: u32 = 1 => WORKERS;
+        /// Batch workers handle events singly or in windows, with retries, and write them to the event log.
+        pub batch: u32 = 1 => WORKERS;
+        /// A worker counts as stalled if it has events but completes none for this long.
+        pub stall as "stall_ms": Duration = Duration::from_millis(1000) => range(10, 600_000, "ms");
+    }
+}
+
+impl Workers {
+    /// Returns the number of workers configured for `class`.
+    pub const fn count(&self, class: Class) -> u32 {
+        match class {
+            Class::Realtime => self.realtime,
+            Class::Transactional => self.transactional,
+            Class::Batch => self.batch,
+        }
+    }
+}
+
+settings! {
+    /// Retry policy of the transactional and batch workers.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Retry: Default, Serialize {
+        /// Maximum number of handler calls per event, including the first. If they all fail, the event is
+        /// dead-lettered.
+        pub max_attempts: u32 = 3 => range(1, 100, "attempts");
+        /// Delay before the first retry. It doubles with each further retry.
+        pub backoff_initial as "backoff_initial_ms": Duration = Duration::from_millis(10) => range(1, 60_000, "ms");
+        /// Maximum delay between attempts.
+        pub backoff_max as "backoff_max_ms": Duration = Duration::from_millis(1000) => range(1, 3_600_000, "ms");
+        /// Maximum number of events per worker that are waiting for a retry, or are held behind one by strict order.
+        /// Further events are dead-lettered as retry_overflow.
+        pub queue_depth: u32 = 1024 => power_of_two(16, 65_536, "events");
+    }
+}
+
+settings! {
+    /// Spill pool settings. Each class has a spill pool, into which events are copied when their worker has reached its
+    /// quota of frame pool slots.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Spill: Default, Serialize {
+        /// Size of each class's spill pool, at least twice limits.frame_bytes.
+        pub bytes_per_class: u64 = 4 << 20 => range(64 << 10, 4 << 30, "bytes");
+    }
+}
+
+settings! {
+    /// Settings for deduplication by event id. Events without an id are never duplicates.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Dedup: Default, Serialize {
+        /// How long an id is remembered. If the table fills up, ids are forgotten sooner, and the gauge
+        /// effective_window_ns shows the actual time.
+        pub window as "window_ms": Duration = Duration::from_millis(60_000) => range(1, 86_400_000, "ms");
+        /// Number of ids that the table holds. To cover the whole window, it must be at least the rate of new ids times
+        /// the window. The defaults cover about 17,000 ids per second.
+        pub capacity: u32 = 1 << 20 => power_of_two(1024, 1 << 28, "ids");
+        /// Classes whose events are deduplicated. A topic's own `dedup` setting takes precedence.
+        pub classes: Vec<Class> = vec![Class::Transactional] => list(3, "classes", CLASS).unique("");
+        /// Scope in which a client's event ids must be unique. global: across all topics. topic: within each topic, so
+        /// that a user cannot suppress events on topics that it may not publish to. null: global, with a warning if
+        /// there are users. Inputs have their own scope.
+        pub scope: Option<DedupScope> => nullable(DedupScope::WORDS);
+    }
+}
+
+impl Dedup {
+    /// Returns whether each class is deduplicated by default. This applies to topics that are not listed in `topics`.
+    pub fn by_class(&self) -> [bool; 3] {
+        Class::ALL.map(|class| self.classes.contains(&class))
+    }
+
+    /// Returns the scope in effect.
+    #[doc(hidden)]
+    pub fn id_scope(&self) -> Scope {
+        match self.scope {
+            None | Some(DedupScope::Global) => Scope::Global,
+            Some(DedupScope::Topic) => Scope::Topic,
+        }
+    }
+}
+
+settings! {
+    /// Settings for detecting missing, late and repeated events from producers whose ids contain a sequence number.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct GapTracking: Default, Serialize {
+        /// Whether to track gaps. This is off by default, because ids in any other format would be reported as gaps.
+        pub enabled: bool = false => Boolean;
+        /// Maximum number of producers to track. At the limit, the engine evicts the producer that has been silent
+        /// longest.
+        pub producers: u32 = 4096 => power_of_two(64, 1 << 20, "producers");
+    }
+}
+
+settings! {
+    /// Dead letter queue settings. Failed and shed events have separate limits, so a flood of shed events cannot evict
+    /// failed events.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Dlq: Default, Serialize {
+        /// Memory for events that were rejected or ran out of retries. Used if storage.directory is not set.
+        pub failed_memory_bytes: u64 = 8 << 20 => MEMORY;
+        /// Memory for events that were shed in an overload state, or because their worker had no capacity. Used if
+        /// storage.directory is not set.
+        pub shed_memory_bytes: u64 = 8 << 20 => MEMORY;
+        /// Disk space for failed events if storage.directory is set, including a reserve for when the disk is full. At
+        /// least eight times limits.frame_bytes.
+        pub failed_disk_bytes: u64 = 1 << 30 => DISK;
+        /// Disk space for shed events, with the same rules as failed_disk_bytes.
+        pub shed_disk_bytes: u64 = 1 << 30 => DISK;
+        /// Maximum rate at which shed events are stored. Events beyond this rate are counted as lost, because copying
+        /// them would use the CPU time that shedding is meant to save.
+        pub shed_bytes_per_s: u64 = 64 << 20 => range(0, 64 << 30, "bytes/s");
+    }
+}

@@ -1,0 +1,84 @@
+//! The settings of `/metrics/statsd` for one input, and its mapping file.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use eventstream_exporter::{Mapping, Options};
+use eventstream_settings::{Computed, Findings, nullable, range, settings, string};
+use eventstream_text::yaml;
+
+use super::{Config, Position};
+
+const FILE_BYTES_MAX: u64 = 4 << 20;
+/// Maximum number of warnings about one file.
+const WARNINGS_MAX: usize = 50;
+
+settings! {
+    /// The settings with which the series of a statsd input appear at `/metrics/statsd`.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct StatsdPrometheus: Default, Serialize {
+        /// A mapping file of statsd_exporter. A relative path starts at the directory of this configuration file.
+        pub mapping_file: Option<PathBuf> => nullable(string("a path"));
+        /// Time after which a series without values is removed, in milliseconds, unless the mapping file has a `ttl`.
+        /// 0 keeps it forever.
+        pub ttl_ms as "ttl": u64 = 86_400_000 => range(0, 31_536_000_000, "ms");
+        /// Maximum number of series on the page. A histogram counts as one. 0 leaves this input out.
+        pub max_series: usize = 100_000 => range(0, 4_000_000, "series");
+        /// The contents of `mapping_file`. They are part of the settings, so that a reload notices a change.
+        mapping: Option<Arc<Mapping>> => Computed;
+        /// The warnings about `mapping_file`.
+        pub warnings: Vec<String> => Computed;
+    }
+}
+
+impl StatsdPrometheus {
+    /// Returns the settings in the exporter's terms. Reads the mapping file of a configuration that was built in code.
+    #[doc(hidden)]
+    pub fn options(&self, flush: Duration) -> Result<Options, String> {
+        let mapping = match (&self.mapping_file, &self.mapping) {
+            (None, _) => Arc::default(),
+            (Some(_), Some(mapping)) => mapping.clone(),
+            (Some(path), None) => Arc::new(read(path)?.0),
+        };
+        Ok(Options { mapping, ttl: Duration::from_millis(self.ttl_ms), max_series: self.max_series, flush })
+    }
+}
+
+/// Returns the mapping in a file, and the warnings about it.
+fn read(path: &Path) -> Result<(Mapping, Vec<String>), String> {
+    let (name, mut bytes) = (path.display(), Vec::new());
+    let file = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    if file.map_err(|error| format!("{name} cannot be read: {error}"))? as u64 > FILE_BYTES_MAX {
+        return Err(format!("{name} is larger than {FILE_BYTES_MAX} bytes"));
+    }
+    let text = eventstream_text::decode(&bytes).map_err(|error| format!("{name}: {error}"))?;
+    let located = |yaml::Error { at: Position { line, column }, key, message }: yaml::Error| {
+        format!("{name}:{line}:{column}: {key}{}{message}", if key.is_empty() { "" } else { ": " })
+    };
+    let (mapping, warnings) = Mapping::parse(&text).map_err(located)?;
+    let omitted =
+        warnings.len().checked_sub(WARNINGS_MAX + 1).map(|more| format!("{name}: {} more warnings", more + 1));
+    Ok((mapping, warnings.into_iter().take(WARNINGS_MAX).map(located).chain(omitted).collect()))
+}
+
+impl Config {
+    /// Reads the mapping files of the configuration in `file_name`. Returns the warnings about them.
+    pub(super) fn read_mapping_files(&mut self, file_name: &str, findings: &Findings) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (index, input) in self.inputs.iter_mut().enumerate() {
+            let Some(settings) = input.decoding.as_mut().map(|decoding| &mut decoding.prometheus) else { continue };
+            let Some(path) = &mut settings.mapping_file else { continue };
+            *path = Path::new(file_name).with_file_name("").join(&*path);
+            match read(path) {
+                Ok((mapping, found)) => {
+                    warnings.extend_from_slice(&found);
+                    (settings.mapping, settings.warnings) = (Some(Arc::new(mapping)), found);
+                }
+                Err(message) => findings.conflict(&[&format!("inputs[{index}].prometheus.mapping_file")], message),
+            }
+        }
+        warnings
+    }
+}

@@ -1,0 +1,137 @@
+//! The entries of the `topics` list.
+
+use std::collections::{HashMap, HashSet};
+
+use eventstream_settings::{
+    Boolean, Dialect, Item, Kind, Limit, Settings, Shape, Written, convert, list, optional, range, section, settings,
+    string,
+};
+
+use super::batch::{Batch, Window};
+use super::document::{Value, shown};
+use super::words::{CLASS, Class, PRIORITY, Priority, TopicOrder};
+
+/// Maximum number of distinct window settings, including the defaults in `batch`. The limit exists because the
+/// dispatcher passes an index into these settings with each event.
+pub const WINDOWS_MAX: usize = 31;
+
+/// Maximum number of entries in the topic table.
+pub const TOPICS_MAX: usize = 1_000_000;
+
+settings! {
+    /// Per-topic settings: a fixed class, and optional overrides for deduplication, ordering and windows.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Topic: Serialize {
+        /// Exact name of the topic, without wildcards.
+        pub name: Box<str> => string("the name of a topic"), if_missing("is missing; each entry needs a topic name");
+        /// The topic's class, either set directly or derived from its priority.
+        pub class: Class = Class::Batch => convert(section(), ClassKeys::class, ClassKeys::of), flat;
+        /// Whether to deduplicate the topic's events.
+        pub dedup: Option<bool> => optional(Boolean), defaults_to("follows `dedup.classes`");
+        /// With `relaxed`, later events overtake an event that is waiting for a retry. With `strict`, they wait for it
+        /// in the retry queue.
+        pub order: TopicOrder = TopicOrder::Relaxed => TopicOrder::WORDS;
+        /// Window limits for a topic of the batch class. Omitted limits are those of `batch`. There can be up to 30
+        /// different sizes.
+        pub window: Option<Window> => optional(section());
+    }
+}
+
+settings! {
+    /// The two ways to set a topic's class.
+    #[derive(Clone)]
+    struct ClassKeys {
+        /// The topic's class. Exactly one of `class` and `priority` must be set.
+        class: Option<Class> => optional(CLASS);
+        /// Selects the class that events of this priority have by default.
+        priority: Option<Priority> => optional(PriorityKind);
+    }
+    then Self::check;
+}
+
+impl ClassKeys {
+    fn of(class: &Class) -> Self {
+        Self { class: Some(*class), priority: None }
+    }
+
+    fn class(self) -> Class {
+        self.class.or(self.priority.map(Priority::class)).unwrap_or(Class::Batch)
+    }
+
+    fn check(&self, item: &Item<'_>) {
+        match (item.has("class"), item.has("priority")) {
+            (false, false) => item.key("class").error("is missing; each entry needs a class or a priority"),
+            (true, true) => item.key("priority").error("set either class or priority, not both"),
+            _ => {}
+        }
+    }
+}
+
+/// Returns the kind of the `topics` list. Names longer than `topic_bytes` are rejected, because no valid event could
+/// match them.
+pub(super) fn kind(topic_bytes: u16, batch: &Batch) -> impl Kind<Vec<Topic>> {
+    let (mut lines, mut windows) = (HashMap::new(), HashSet::from([batch.window]));
+    let topic = section().with_defaults(Topic { window: Some(batch.window), ..Topic::initial() });
+    list(TOPICS_MAX, "topics", topic).each(move |Topic { name, class, window, .. }, item, _| {
+        if let Err(message) = check_name(name, topic_bytes) {
+            item.key("name").error(message);
+        } else if let Some(first) = lines.insert(name.clone(), item.at.line) {
+            item.error(format!("topic `{}` is already listed on line {first}", shown(name)));
+        }
+        window.take_if(|_| !item.has("window"));
+        let Some(window) = *window else { return };
+        batch.check(&item.key("window"), &window);
+        if *class != Class::Batch {
+            item.key("window").error(format!("only batch topics can have windows, but this topic's class is {class}"));
+        }
+        if window.is_on() && windows.insert(window) && windows.len() > WINDOWS_MAX {
+            let count = WINDOWS_MAX - 1;
+            item.error(format!(
+                "too many different window settings; {count} are allowed in addition to those in `batch`"
+            ));
+        }
+    })
+}
+
+/// The kind of a priority given by name or by its number in the wire format.
+struct PriorityKind;
+
+const WIRE_PRIORITY: Limit = range(0, 4, "or the priority's name");
+
+impl Kind<Priority> for PriorityKind {
+    fn read(&self, item: &Item<'_>, _: Option<&Priority>) -> Option<Priority> {
+        let is_number = match item.value() {
+            Value::Text(text) => text.has_variables() && text.starts_with(|c: char| c.is_ascii_digit()),
+            other => matches!(other, Value::Integer(_)),
+        };
+        if is_number { WIRE_PRIORITY.read(item, None).map(Priority::from_wire) } else { PRIORITY.read(item, None) }
+    }
+
+    fn write(&self, priority: &Priority) -> Written {
+        PRIORITY.write(priority)
+    }
+
+    fn shape(&self, _: Option<&Priority>, dialect: Dialect) -> Shape {
+        PRIORITY.shape(None, dialect).or(WIRE_PRIORITY.shape(None::<&u8>, dialect))
+    }
+}
+
+/// Rejects topic names that the frame parser would reject in a published event.
+#[doc(hidden)]
+pub fn check_name(name: &str, topic_bytes: u16) -> Result<(), String> {
+    let shown = shown(name);
+    if !(1..=usize::from(topic_bytes)).contains(&name.len()) {
+        Err(format!(
+            "topic `{shown}` is {} bytes long, but the allowed range is 1..={topic_bytes} (limits.topic_bytes)",
+            name.len()
+        ))
+    } else if name.contains('\0') {
+        Err(format!("topic `{shown}` contains a NUL byte"))
+    } else if name.split('/').any(|level| level == "+" || level == "#") {
+        Err(format!("topic `{shown}` contains a wildcard; each entry must name a single topic"))
+    } else if name.starts_with("$esc/") {
+        Err(format!("topic `{shown}` starts with `$esc/`, which is reserved for the protocol"))
+    } else {
+        Ok(())
+    }
+}

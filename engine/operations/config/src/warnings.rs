@@ -1,0 +1,136 @@
+//! Warnings about settings that are valid, but ineffective or insecure.
+
+use std::net::IpAddr;
+
+use eventstream_decode::Plan;
+use eventstream_text::topic::star_warning;
+use eventstream_text::yaml;
+
+use super::access::OpenPort;
+use super::{Config, Position, Storage, Stream};
+
+/// Maximum number of warnings about `*` in topics and filters. Without a limit, a large topic table could produce a
+/// million warnings.
+const STAR_WARNINGS_MAX: usize = 10;
+
+/// Formats a warning from the YAML reader, with its location.
+pub(super) fn located(file: &str, yaml::Error { at: Position { line, column }, message, .. }: &yaml::Error) -> String {
+    format!("{file}:{line}:{column}: {message}")
+}
+
+impl Config {
+    /// Returns warnings about likely mistakes, each with its location. These include settings that have no effect,
+    /// ports that are open to any host, tokens sent without TLS, and two-node clusters.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.ineffective_settings();
+        warnings.extend(self.id_warnings());
+        warnings.extend(self.filter_warnings());
+        warnings.extend(self.table_warnings());
+        warnings.extend(self.places.warnings.iter().cloned().chain(self.stars()));
+        if self.access.allow_anonymous.is_none() {
+            let open = |OpenPort { key, clients_may, .. }| {
+                format!(
+                    "{} is not a loopback address and authentication is disabled, so any host that can reach the \
+                     port may {clients_may}. Set access.users_file, or set `access.allow_anonymous: true` if this \
+                     is intended",
+                    self.places.of(key)
+                )
+            };
+            warnings.extend(self.open_ports().into_iter().map(open));
+        }
+        warnings.extend(self.readable_tokens());
+        if self.access.is_on() && self.dedup.scope.is_none() {
+            warnings.push(format!(
+                "{} is set and dedup.scope is not, so a user can cause other users' events to be treated as \
+                 duplicates by publishing their ids first. Set `dedup.scope: topic`, or `dedup.scope: global` if \
+                 users trust each other",
+                self.places.of("access.users_file")
+            ));
+        }
+        if self.cluster.is_on() && self.cluster.nodes.len() == 2 {
+            let place = self.places.of("cluster.nodes");
+            warnings.push(format!(
+                "{place} has two nodes, so replicated topics become unavailable if either fails. Add a third node"
+            ));
+        }
+        warnings
+    }
+
+    /// Returns warnings about the conditions of inputs that can never be true.
+    fn filter_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (index, input) in self.inputs.iter().enumerate() {
+            let Some(Ok(plan)) = input.decoder_spec(&self.limits).map(Plan::new) else { continue };
+            let place = self.places.of(&format!("inputs[{index}]"));
+            warnings.extend(plan.take_warnings().iter().map(|warning| format!("{place}: {warning}")));
+        }
+        warnings
+    }
+
+    /// Returns warnings about `*` in topics and filters.
+    fn stars(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let mut check = |topic: &str, key: std::fmt::Arguments<'_>| {
+            if let Some(warning) = star_warning(topic).filter(|_| warnings.len() < STAR_WARNINGS_MAX) {
+                warnings.push(format!("{}: {warning}", self.places.of(&key.to_string())));
+            }
+        };
+        for (stream, Stream { topics, .. }) in self.storage.streams.iter().enumerate() {
+            for (index, filter) in topics.iter().enumerate() {
+                check(filter.as_str(), format_args!("storage.streams[{stream}].topics[{index}]"));
+            }
+        }
+        for (index, filter) in self.cluster.topics.iter().enumerate() {
+            check(filter.as_str(), format_args!("cluster.topics[{index}]"));
+        }
+        for (index, input) in self.inputs.iter().enumerate() {
+            check(input.topic.as_str(), format_args!("inputs[{index}].topic"));
+        }
+        for (index, topic) in self.topics.iter().enumerate() {
+            check(&topic.name, format_args!("topics[{index}].name"));
+        }
+        warnings
+    }
+
+    fn readable_tokens(&self) -> Vec<String> {
+        let Self { listen, tcp, admin, tls, access, .. } = self;
+        let ports = [
+            (tcp.enabled && !tls.is_on(), "listen.tcp_address", listen.tcp_address, "tls"),
+            (admin.enabled && !admin.tls.is_on(), "admin.address", admin.address, "admin.tls"),
+        ];
+        let is_readable = |(is_plain, _, address, _): &(bool, _, IpAddr, _)| {
+            access.is_on() && *is_plain && !address.to_canonical().is_loopback()
+        };
+        let warning = |(_, key, _, section)| {
+            format!(
+                "{} is not a loopback address and the port has no TLS, so anyone on the network path can read the \
+                 clients' tokens. Set {section}.cert_file and {section}.key_file",
+                self.places.of(key)
+            )
+        };
+        ports.into_iter().filter(is_readable).map(warning).collect()
+    }
+
+    /// Returns the warnings about settings that need `storage.directory`.
+    #[doc(hidden)]
+    pub fn ineffective_settings(&self) -> Vec<String> {
+        let (storage, default) = (&self.storage, Storage::default());
+        if storage.directory.is_some() {
+            return Vec::new();
+        }
+        let (policy, usual) = (&storage.policy, &default.policy);
+        let settings = [
+            ("storage.fsync", policy.fsync != usual.fsync),
+            ("storage.fsync_every_ms", policy.fsync_every != usual.fsync_every),
+            ("storage.retention_bytes", policy.retention_bytes != usual.retention_bytes),
+            ("storage.retention_age_ms", policy.retention_age != usual.retention_age),
+            ("storage.min_free_bytes", storage.min_free_bytes != default.min_free_bytes),
+            ("storage.streams", !storage.streams.is_empty()),
+        ];
+        let ineffective_settings = settings.into_iter().filter(|(_, is_changed)| *is_changed);
+        let warning = |(key, _)| {
+            format!("{} has no effect without storage.directory: events are not stored on disk", self.places.of(key))
+        };
+        ineffective_settings.map(warning).collect()
+    }
+}

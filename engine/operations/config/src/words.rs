@@ -1,0 +1,322 @@
+//! Enums for configuration values that are one of a fixed set of keywords.
+//!
+//! Each keyword is defined once, in its enum. Parsing, printing and the list of allowed values in error messages all
+//! use that definition.
+
+pub use eventstream_core::frame::{Class, Priority};
+use eventstream_settings::{Words, words};
+
+pub(super) const CLASS: Words<Class> = {
+    use Class::{Batch, Realtime, Transactional};
+    Words::new(&[Realtime.as_str(), Transactional.as_str(), Batch.as_str()], &[Realtime, Transactional, Batch])
+};
+
+#[doc(hidden)]
+pub const PRIORITY: Words<Priority> = {
+    use Priority::{Batch, Critical, High, Low, Medium};
+    Words::new(
+        &[Batch.as_str(), Low.as_str(), Medium.as_str(), High.as_str(), Critical.as_str()],
+        &[Batch, Low, Medium, High, Critical],
+    )
+};
+
+words! {
+    /// The format that an input decodes.
+    Decoder {
+        /// Syslog messages in RFC 5424, RFC 3164 or a vendor's format.
+        Syslog = "syslog",
+        /// NetFlow v5 and v9, IPFIX and sFlow v5.
+        Flow = "flow",
+        /// Lines of statsd or DogStatsD.
+        Statsd = "statsd",
+        /// One JSON value per message.
+        Json = "json",
+    }
+}
+
+words! {
+    /// The rules by which statsd values are aggregated.
+    #[non_exhaustive]
+    StatsdDialect {
+        /// The rules of the reference implementation.
+        Statsd = "statsd",
+        /// Signed gauges are absolute, and timer values are weighted by their sample rate.
+        Dogstatsd = "dogstatsd",
+    }
+}
+
+words! {
+    /// The fields of statsd rows.
+    #[non_exhaustive]
+    StatsdStatistics {
+        /// A timer has its count, sum, minimum, maximum, mean and percentiles.
+        Basic = "basic",
+        /// A timer has all statistics of the reference statsd.
+        All = "all",
+    }
+}
+
+words! {
+    /// The type of a statsd series.
+    #[non_exhaustive]
+    StatsdType {
+        /// A sum of increments.
+        Counter = "counter",
+        /// A current value.
+        Gauge = "gauge",
+        /// A distribution of values.
+        Timer = "timer",
+        /// A number of distinct members.
+        Set = "set",
+    }
+}
+
+words! {
+    /// The handling of payloads that are not valid JSON.
+    #[non_exhaustive]
+    InvalidJson {
+        /// They are counted as undecodable.
+        Drop = "drop",
+        /// They become records with their text in `message`.
+        Keep = "keep",
+    }
+}
+
+words! {
+    /// The type of an additional flow element.
+    ElementType {
+        /// An unsigned integer.
+        Unsigned = "unsigned",
+        /// A signed integer.
+        Signed = "signed",
+        /// A floating-point number.
+        Float = "float",
+        /// An IPv4 or IPv6 address.
+        Address = "address",
+        /// A MAC address.
+        Mac = "mac",
+        /// Text.
+        String = "string",
+        /// A time in seconds since the Unix epoch.
+        Seconds = "seconds",
+        /// A time in milliseconds since the Unix epoch.
+        Milliseconds = "milliseconds",
+    }
+}
+
+words! {
+    /// Determines which of an input's senders share an id space.
+    IdScope {
+        /// All senders share one id space, across all inputs with the same topic pattern.
+        Topic = "topic",
+        /// Each sender address has its own id space.
+        Sender = "sender",
+    }
+}
+
+words! {
+    /// Encoding of the sequence number in an input's id field.
+    SequenceFormat {
+        /// Treats the field as a big-endian sequence number if it is at most 8 bytes long and consecutive values are
+        /// observed.
+        Auto = "auto",
+        /// An unsigned integer with the most significant byte first.
+        BigEndian = "big_endian",
+        /// An unsigned integer with the least significant byte first.
+        LittleEndian = "little_endian",
+        /// ASCII digits, padded with zeros or spaces.
+        Decimal = "decimal",
+        /// The field is not a sequence number.
+        Off = "off",
+    }
+}
+
+words! {
+    /// The scope within which client-supplied event ids must be unique.
+    DedupScope {
+        /// Ids must be unique across all topics.
+        Global = "global",
+        /// Ids must be unique within each topic.
+        Topic = "topic",
+    }
+}
+
+words! {
+    /// Whether a topic's later events may overtake an event that is waiting for a retry.
+    TopicOrder {
+        /// Later events may overtake an event that is waiting for a retry.
+        Relaxed = "relaxed",
+        /// Later events wait for the retried event, as long as the retry queue has capacity.
+        Strict = "strict",
+    }
+}
+
+words! {
+    /// How messages are delimited in a TCP stream.
+    Framing {
+        /// Detects the framing of each connection.
+        Auto = "auto",
+        /// A message ends with LF or CR LF.
+        Newline = "newline" | "lines",
+        /// A message ends with a NUL byte.
+        Nul = "nul",
+        /// Each message is preceded by its length and a space (RFC 6587).
+        OctetCount = "octet_count" | "octet_counting",
+    }
+}
+
+words! {
+    /// How an input splits the data that it receives into events.
+    InputFormat {
+        /// Each datagram is one event.
+        Datagram = "datagram",
+        /// Each line is one event.
+        Lines = "lines",
+    }
+}
+
+words! {
+    /// Whether the kernel socket uses UDP_GRO.
+    Gro {
+        /// Same as `Off`, because GRO makes the kernel undercount dropped datagrams.
+        Auto = "auto",
+        /// Enabled. Faster, but the kernel counts a dropped group of datagrams as one drop.
+        On = "on",
+        /// Disabled, so that every dropped datagram is counted.
+        Off = "off",
+    }
+}
+
+words! {
+    /// The oldest version of TLS that clients may use.
+    TlsVersion {
+        /// Accepts TLS 1.2 and TLS 1.3.
+        V12 = "TLSv1.2",
+        /// Accepts only TLS 1.3.
+        V13 = "TLSv1.3",
+    }
+}
+
+words! {
+    /// An action that a user may be allowed to perform on the admin port.
+    AdminAction {
+        /// Query the engine's state and readiness.
+        Health = "health",
+        /// Read the Prometheus metrics at `/metrics`.
+        Metrics = "metrics",
+        /// Read the report, including the ledger.
+        Report = "report",
+    }
+}
+
+words! {
+    /// How the closed segments of the event log are compressed.
+    Compression {
+        /// In blocks, with zstd.
+        Zstd = "zstd",
+        /// Not at all. Segments that are already compressed stay readable.
+        None = "none",
+    }
+}
+
+words! {
+    /// When written records are synced to disk.
+    FsyncPolicy {
+        /// Syncs immediately after writing.
+        Always = "always",
+        /// Syncs at a fixed interval.
+        Every = "every",
+        /// Leaves syncing to the kernel.
+        Never = "never",
+    }
+}
+
+words! {
+    /// The slowest XDP mode with which the engine may start. Applies to every queue.
+    XdpRequire {
+        /// Accepts any mode, including the fallback to the kernel socket.
+        Any = "any",
+        /// Requires XDP in the driver, with or without zero-copy.
+        Native = "native",
+        /// Requires XDP in the driver with zero-copy.
+        Zerocopy = "zerocopy",
+    }
+}
+
+words! {
+    /// Where the XDP program may be attached.
+    XdpMode {
+        /// Attaches in the driver if possible, and otherwise in the generic hook.
+        Auto = "auto",
+        /// Attaches only in the driver.
+        Native = "native",
+        /// Attaches only in the kernel's generic hook, which needs no driver support but is slower.
+        Generic = "generic",
+    }
+}
+
+words! {
+    /// Whether the engine verifies the UDP checksum of steered datagrams itself.
+    ChecksumPolicy {
+        /// Verifies on all interfaces except veth, where local senders leave checksums incomplete.
+        Auto = "auto",
+        /// Verifies on every interface, and drops datagrams with a wrong checksum.
+        Always = "always",
+        /// Steers datagrams without verifying their checksum.
+        Never = "never",
+    }
+}
+
+words! {
+    /// How agents are assigned to threads.
+    LayoutMode {
+        /// Uses `Dedicated` if there are enough CPUs, and otherwise `Shared`.
+        Auto = "auto",
+        /// Uses at most one thread per CPU, and assigns agents to the threads in data-path order.
+        Shared = "shared",
+        /// Runs each agent on its own thread.
+        Dedicated = "dedicated",
+        /// Uses the assignment in `layout.runners`.
+        Explicit = "explicit",
+    }
+}
+
+words! {
+    /// The strategy that a runner uses when none of its agents has work.
+    Idle {
+        /// Spins if the runner has a dedicated CPU, and backs off if the CPU is shared.
+        Auto = "auto",
+        /// Spins continuously. Has the lowest latency and uses the whole CPU.
+        BusySpin = "busy_spin",
+        /// Yields the CPU to other threads between polls, but never blocks.
+        Yield = "yield",
+        /// Spins, then yields, then blocks until a file descriptor or another runner wakes it up.
+        Backoff = "backoff",
+    }
+}
+
+words! {
+    /// The minimum severity of messages to log.
+    LogLevel {
+        /// Logs only errors.
+        Error = "error",
+        /// Logs warnings and errors.
+        Warn = "warn",
+        /// Logs informational messages, warnings and errors.
+        Info = "info",
+        /// Logs everything except trace messages.
+        Debug = "debug",
+        /// Logs all messages.
+        Trace = "trace",
+    }
+}
+
+words! {
+    /// The format of log messages.
+    LogFormat {
+        /// Human-readable lines.
+        Text = "text",
+        /// One JSON object per line.
+        Json = "json",
+    }
+}

@@ -1,0 +1,193 @@
+//! The public handle to a running engine.
+
+use std::fmt;
+use std::sync::Arc;
+
+use eventstream_collect::decoding::DecodingHub;
+use eventstream_config::{Config, refused_file};
+use eventstream_core::runtime::State;
+use eventstream_metrics::{Ledger, MemoryReport, NapiReport, QueueReport, Report};
+use eventstream_replication::NodeLink;
+use eventstream_search::Searches;
+use eventstream_server::access::AccessControl;
+use eventstream_server::publish::{self, PublishError, Publisher};
+use eventstream_server::tls::{TlsTasks, TlsThreads};
+use eventstream_storage::LetterControl;
+use eventstream_subscribe::{Events, NameControl, SubscribeError, Subscription};
+
+use super::{ControlPlane, LOG_TARGET, reload, reporting};
+use crate::engine::Ports;
+use crate::topology::Plan;
+
+/// A handle for monitoring and controlling a running engine.
+#[derive(Clone)]
+pub struct Control(pub(in crate::engine) Arc<ControlPlane>);
+
+/// The reason why a reload was rejected. A rejected reload changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReloadError(pub String);
+
+impl fmt::Display for ReloadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for ReloadError {}
+
+impl Control {
+    /// Returns a snapshot of the engine's metrics, including the ledger.
+    pub fn report(&self) -> Report {
+        self.0.on_control_thread_if_steered(|plane| reporting::report(plane, &mut plane.lock()))
+    }
+
+    /// Returns a snapshot of the ledger. It may not balance while events are in flight.
+    pub fn ledger(&self) -> Ledger {
+        self.0.on_control_thread_if_steered(|plane| reporting::ledger(plane, &mut plane.lock()))
+    }
+
+    /// Returns the engine's current state.
+    pub fn state(&self) -> State {
+        self.0.run.reported_state()
+    }
+
+    /// Sets the engine's state on behalf of an operator. Fails for `Draining`; use
+    /// [`Engine::drain`](super::Engine::drain) instead.
+    pub fn set_state(&self, state: State) -> Result<(), String> {
+        self.0.on_control_thread_if_steered(move |plane| {
+            let guarded = &mut *plane.lock();
+            guarded.states.set_by_operator(plane, &mut guarded.pipeline, state)
+        })
+    }
+
+    /// Applies the reloadable settings in `config`. Returns the changed settings that require a restart.
+    pub fn reload(&self, mut config: Config) -> Result<Vec<String>, ReloadError> {
+        config.validate().map_err(|errors| ReloadError(errors.to_string()))?;
+        // Large tables take seconds to read, which must not hold up the control thread.
+        let running = self.0.lock();
+        let (files, resolver) = (running.config.table_files(), running.config.resolver());
+        drop(running);
+        let tables = config.reload_tables(files, resolver).map_err(ReloadError)?;
+        for warning in config.table_warnings() {
+            tracing::warn!(target: LOG_TARGET, "{warning}");
+        }
+        let restart_keys = self.0.on_control_thread(|plane| reload::reload(plane, config))?;
+        tables.commit();
+        Ok(restart_keys)
+    }
+
+    /// Like [`reload`](Self::reload), for a configuration that was read from a file. To guard against partially written
+    /// files, it rejects a file that is empty or that implicitly removes all topics.
+    pub fn reload_from_file(&self, config: Config) -> Result<Vec<String>, ReloadError> {
+        let refused = refused_file(&self.0.lock().config, &config);
+        refused.map_or_else(|| self.reload(config), |why| Err(ReloadError(why)))
+    }
+
+    /// Starts accepting TCP clients, if the engine was built with [`hold_clients`](super::EngineBuilder::hold_clients).
+    pub fn admit_clients(&self) {
+        self.0.services.admission.open();
+    }
+
+    /// Returns the link to the local cluster node, or an error if no topic is replicated.
+    #[doc(hidden)]
+    pub fn cluster(&self) -> Result<&NodeLink, String> {
+        self.0
+            .services
+            .cluster
+            .as_ref()
+            .ok_or_else(|| "replication is not enabled: cluster.topics is not set".to_owned())
+    }
+
+    /// Returns the handle for dead letter commands, or `None` if dead letters are not stored on disk.
+    pub fn dead_letters(&self) -> Option<&LetterControl> {
+        self.0.services.dead_letters.as_ref()
+    }
+
+    /// Like [`events`](Self::events), but returns the error as a string.
+    pub fn subscribe(&self, wanted: Subscription) -> Result<Events, String> {
+        self.events(wanted).map_err(|error| error.to_string())
+    }
+
+    /// Creates an in-process subscription to live events or to the event log. Requires `tcp.enabled`, because it uses
+    /// the TCP server's delivery agent.
+    pub fn events(&self, wanted: Subscription) -> Result<Events, SubscribeError> {
+        let link = self.0.services.subscriptions.as_ref().ok_or_else(|| SubscribeError::Refused {
+            code: "tcp_disabled".to_owned(),
+            message: "cannot subscribe: tcp.enabled is false".to_owned(),
+        });
+        eventstream_subscribe::subscribe(link?, wanted)
+    }
+
+    /// Creates an in-process publisher, which gets the same acknowledgements and backpressure as a TCP client. Requires
+    /// `tcp.enabled`.
+    pub fn publisher(&self) -> Result<Publisher, PublishError> {
+        let port =
+            self.ports().tcp.ok_or_else(|| PublishError::Usage("cannot publish: tcp.enabled is false".to_owned()));
+        let address = publish::own_address(self.0.lock().config.listen.tcp_address, port?);
+        let token = self.0.services.access.as_ref().map(|access| access.own_token());
+        publish::publisher(address, self.0.lock().pipeline.background.tls.as_ref().and_then(TlsThreads::local), token)
+    }
+
+    /// Returns the access control state, or `None` if clients do not have to authenticate.
+    #[doc(hidden)]
+    pub fn access(&self) -> Option<&Arc<AccessControl>> {
+        self.0.services.access.as_ref()
+    }
+
+    #[doc(hidden)]
+    pub fn decoding(&self) -> &DecodingHub {
+        &self.0.services.decoding
+    }
+
+    #[doc(hidden)]
+    pub fn searches(&self) -> &Arc<Searches> {
+        &self.0.services.searches
+    }
+
+    /// Returns the admin port's TLS tasks, if it uses TLS.
+    #[doc(hidden)]
+    pub fn admin_tls(&self) -> Option<&TlsTasks> {
+        self.0.services.admin_tls.as_ref()
+    }
+
+    /// Returns `admin.hosts`.
+    #[doc(hidden)]
+    pub fn admin_hosts(&self) -> Arc<[String]> {
+        self.0.services.admin_hosts.clone()
+    }
+
+    /// Returns the handle for managing durable subscriptions and consumer groups, or `None` if TCP is disabled.
+    pub fn names(&self) -> Option<NameControl> {
+        self.0.services.subscriptions.clone().map(NameControl::new)
+    }
+
+    /// Returns the assignment of agents to threads and CPUs that was chosen at startup. It implements `Display`.
+    pub fn plan(&self) -> &Plan {
+        &self.0.run.plan
+    }
+
+    /// Returns the NAPI threads that the engine pinned at startup according to `layout.napi_cpus`.
+    pub fn napi_threads(&self) -> &[NapiReport] {
+        &self.0.napi_reports
+    }
+
+    /// Returns the size and NUMA placement of each frame pool.
+    pub fn memory(&self) -> &[MemoryReport] {
+        &self.0.observers.memory
+    }
+
+    /// Returns the bound UDP and TCP ports, including any that were chosen for a configured port of 0.
+    pub fn ports(&self) -> &Ports {
+        &self.0.services.ports
+    }
+
+    /// Returns the random identifier of this run, as 16 hexadecimal digits.
+    pub fn run_id(&self) -> &str {
+        &self.0.run.id
+    }
+
+    /// Returns the mode of each receive queue. Without `xdp.interface`, returns a single entry with mode `socket`.
+    pub fn queue_modes(&self) -> Vec<QueueReport> {
+        self.0.lock().pipeline.interface.queue_reports()
+    }
+}

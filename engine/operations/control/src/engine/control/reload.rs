@@ -1,0 +1,131 @@
+//! Applies the reloadable settings of a new configuration.
+//!
+//! - **Invariant**: all validation happens before any change is applied.
+
+use std::time::{Duration, SystemTime};
+
+use eventstream_cluster::transport::PeerTls;
+use eventstream_config::{Config, diff_reload, refused_move};
+use eventstream_server::access::Directory;
+use eventstream_server::tls::{Prepared, load_peers};
+
+use super::{ControlPlane, ControlState, ReloadError};
+use crate::engine::wiring::disk_space::warn_if_disk_is_too_small;
+use crate::engine::wiring::topics::topic_entries;
+
+const LOG_TARGET: &str = "eventstream::engine::shared::reload";
+
+/// The current contents of the certificate and user files, which may have changed even if their paths have not.
+struct Files {
+    certificates: Option<Prepared>,
+    admin_certificates: Option<Prepared>,
+    cluster_certificates: Option<(PeerTls, SystemTime)>,
+    users: Option<Directory>,
+}
+
+pub(super) fn reload(plane: &ControlPlane, mut config: Config) -> Result<Vec<String>, ReloadError> {
+    let mut guarded = plane.lock();
+    if plane.run.descriptors.is_handed_over() {
+        return Err(ReloadError("the engine is restarting; reload the new process instead".into()));
+    }
+    if config.listen.udp_port == 0 {
+        // Port 0 means any free port, so keep the current one.
+        config.listen.udp_port = guarded.config.listen.udp_port;
+    }
+    let diff = diff_reload(&guarded.config, &config);
+    // The `batch` section is not reloadable, so topics without their own window settings keep the defaults from
+    // startup.
+    let config = Config { batch: guarded.config.batch.clone(), ..config };
+    guarded.topics.check(&config).map_err(ReloadError)?;
+    if let Some(why) = refused_move(&guarded.config, &config) {
+        return Err(ReloadError(why));
+    }
+    let files = read_files(plane, &config, &guarded).map_err(ReloadError)?;
+    if config.inputs != guarded.config.inputs || config.udp.allow != guarded.config.udp.allow {
+        // Keep the other settings that affect inputs as they are, because changing them needs a restart.
+        let udp = eventstream_config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
+        let inputs =
+            Config { inputs: config.inputs.clone(), udp, places: config.places.clone(), ..guarded.config.clone() };
+        let ControlState { pipeline, config, .. } = &mut *guarded;
+        pipeline.inputs.change(&config.inputs, &inputs, pipeline.interface.nic.as_mut()).map_err(ReloadError)?;
+        for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {
+            tracing::info!(target: LOG_TARGET, "{}", inputs.describe_input(input));
+        }
+        let has_copies = config.inputs.iter().chain(&inputs.inputs).any(|input| !input.copy_to.is_empty());
+        config.inputs = inputs.inputs;
+        config.udp = inputs.udp;
+        guarded.pipeline.runners.wake();
+        if has_copies {
+            // Each agent then has the new receivers, so the next datagram already reaches them.
+            guarded.pipeline.runners.wait_for_counters(Duration::from_secs(1));
+        }
+    } else {
+        // The inputs' certificate files may have been renewed.
+        let certificates = guarded.pipeline.inputs.handshakes.prepare(&config).map_err(ReloadError)?;
+        guarded.pipeline.inputs.handshakes.apply(certificates);
+    }
+    apply_files(plane, files, &guarded);
+    let storage = guarded.config.storage.with_retention_of(&config.storage);
+    if storage != guarded.config.storage {
+        plane.observers.retention.send((&storage).into());
+        guarded.config.storage = storage;
+        warn_if_disk_is_too_small(&guarded.config);
+    }
+    let count = guarded.topics.table.publish(&topic_entries(&config));
+    guarded.states.controller.configure(&config.control);
+    // Retention limits intended for a different directory must not delete events in this one.
+    let is_same_log = config.cluster.is_on() && config.storage.directory == guarded.config.storage.directory;
+    if let Some(cluster) = plane.services.cluster.as_ref().filter(|_| is_same_log) {
+        cluster.set_retention(&config);
+    }
+    if guarded.config.log != config.log {
+        plane.log.apply(&config.log);
+    }
+    // Keep the old values of settings that need a restart, so that every reload reports them until then.
+    guarded.config.apply_live_keys(&config);
+    plane.services.searches.reload(&guarded.config);
+    tracing::info!(
+        target: LOG_TARGET, topics = count, live = ?diff.live, restart = ?diff.restart,
+        "configuration reloaded"
+    );
+    Ok(diff.restart.iter().map(ToString::to_string).collect())
+}
+
+fn read_files(plane: &ControlPlane, config: &Config, running: &ControlState) -> Result<Files, String> {
+    let (places, has_tls) = (&config.places, running.pipeline.background.tls.is_some());
+    // A new address takes effect only after a restart.
+    let address = running.config.cluster.own_address().unwrap_or_default();
+    let read = |is_used: bool, tls: &eventstream_config::Tls, section| {
+        (is_used && tls.is_on()).then(|| Prepared::load(tls, section, places)).transpose()
+    };
+    Ok(Files {
+        certificates: read(has_tls, &config.tls, "tls")?,
+        admin_certificates: read(plane.services.admin_tls.is_some(), &config.admin.tls, "admin.tls")?,
+        cluster_certificates: match &plane.services.cluster {
+            Some(node) if node.has_tls() => load_peers(&config.cluster.tls, address, places)?
+                .map(|loaded| loaded.rejection.map_or(Ok((loaded.tls, loaded.expires)), Err))
+                .transpose()?,
+            _ => None,
+        },
+        users: (plane.services.access.is_some() && config.access.is_on())
+            .then(|| Directory::load(config))
+            .transpose()?,
+    })
+}
+
+fn apply_files(plane: &ControlPlane, files: Files, guarded: &ControlState) {
+    if let (Some(tls), Some(certificates)) = (&guarded.pipeline.background.tls, files.certificates) {
+        tls.reload(certificates);
+    }
+    if let (Some(tls), Some(certificates)) = (&plane.services.admin_tls, files.admin_certificates) {
+        tls.reload(certificates);
+    }
+    if let (Some(node), Some(certificates)) = (&plane.services.cluster, files.cluster_certificates) {
+        node.use_tls(certificates);
+    }
+    if let (Some(access), Some(users)) = (&plane.services.access, files.users) {
+        access.reload(users);
+        // Wake the TCP agents so that they update the permissions of connected clients.
+        guarded.pipeline.runners.wake();
+    }
+}

@@ -1,0 +1,242 @@
+//! Starts reading the inherited sockets, disposes of those that are no longer wanted, and accounts for the gap.
+
+use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use eventstream_core::runtime::DrainStatus;
+use eventstream_core::runtime::clock::{Nanos, kernel_now};
+use eventstream_handover::state::State;
+use eventstream_handover::store::Store;
+use eventstream_handover::{BACKLOG, Leftovers, Role};
+use eventstream_ingest::udp::UdpRestartStep;
+use eventstream_metrics::{Counter, RestartReport};
+use eventstream_nic::{SocketHandle, UdpSocket};
+use eventstream_server::TcpRestartStep;
+use rustix::net::{Shutdown, SocketFlags};
+
+use super::super::{Control, ControlPlane, ControlState};
+use super::{checkpoint, connections, hold_udp};
+use crate::engine::wait_until;
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
+
+/// Maximum time to read the sockets' backlog before returning to AF_XDP, whose datagrams would overtake it. The kernel
+/// socket may be too slow to ever catch up.
+const BACKLOG_TIMEOUT: Duration = Duration::from_millis(250);
+
+const LOST_IN_CRASH: &str = "events that were in the crashed run's memory, AF_XDP rings or open TCP connections";
+const LOST_WHILE_CLOSED: &str = "datagrams that were queued in the sockets, or arrived while the ports were closed";
+const LOST_IN_RESET: &str = "packets that were in the NIC's zero-copy queues when the driver reset them";
+const LOST_WITHOUT_STATE: &str =
+    "datagrams that the kernel dropped before this run, because the saved state is missing";
+
+/// The state and sockets that a restarted run has inherited.
+pub(crate) struct Inheritance {
+    pub previous: Option<State>,
+    /// The UDP sockets, each with the drop count that the previous run reached.
+    pub sockets: Vec<(SocketHandle, u32)>,
+}
+
+/// Returns what is known about the previous run at startup. `crashed_run` comes from the data directory.
+pub(super) fn initial_report(inheritance: Option<&Inheritance>, crashed_run: Option<String>) -> Option<RestartReport> {
+    let (previous_run_id, is_after_crash, other_loss) = match inheritance.map(|inheritance| &inheritance.previous) {
+        Some(Some(previous)) => (previous.run_id.clone(), !previous.is_final, None),
+        Some(None) => (crashed_run.unwrap_or_else(|| "unknown".to_owned()), true, Some(LOST_WITHOUT_STATE)),
+        None => (crashed_run?, true, Some(LOST_WHILE_CLOSED)),
+    };
+    let unknown_losses: Vec<String> =
+        is_after_crash.then_some(LOST_IN_CRASH).into_iter().chain(other_loss).map(Into::into).collect();
+    if is_after_crash {
+        tracing::warn!(
+            target: LOG_TARGET, run = %previous_run_id,
+            "the previous run crashed; these losses cannot be counted: {}", unknown_losses.join("; ")
+        );
+    }
+    let previous = inheritance.and_then(|inheritance| inheritance.previous.as_ref());
+    let previous_run_lost_events =
+        previous.map_or(0, |previous| previous.lost_events.saturating_sub(previous.spooled_events));
+    if previous_run_lost_events > 0 {
+        tracing::error!(
+            target: LOG_TARGET, run = %previous_run_id, events = previous_run_lost_events,
+            "the previous run lost events while it handed over; its log gives the cause"
+        );
+    }
+    Some(RestartReport {
+        previous_run_id,
+        is_after_crash,
+        previous_run_lost_events,
+        unknown_losses,
+        ..RestartReport::default()
+    })
+}
+
+impl Control {
+    /// Starts reading the sockets and accepting clients. From now on, `store` holds copies of the descriptors.
+    #[doc(hidden)]
+    pub fn start_serving(&self, store: Option<Store>) {
+        self.0.on_control_thread(|plane| start_serving(plane, store));
+    }
+}
+
+fn start_serving(plane: &ControlPlane, store: Option<Store>) {
+    let guarded = &mut *plane.lock();
+    let inheritance = guarded.restarts.inheritance.take();
+    let previous = inheritance.as_ref().and_then(|inheritance| inheritance.previous.as_ref());
+    if previous.is_some_and(|previous| previous.is_paused)
+        && guarded
+            .states
+            .set_by_operator(plane, &mut guarded.pipeline, eventstream_core::runtime::State::Paused)
+            .is_ok()
+    {
+        tracing::warn!(target: LOG_TARGET, "the engine is still paused; run `eventstream state set running`");
+    }
+    plane.observers.spools.control.start_serving();
+    if inheritance.is_some() || store.is_some() {
+        // The inherited state becomes stale with the first event.
+        guarded.restarts.takes_checkpoints =
+            guarded.restarts.save(&checkpoint(&plane.run, &guarded.pipeline.interface)) && store.is_some();
+    }
+    if let Some(inheritance) = inheritance {
+        let queue = plane.run.descriptors.take(Role::Connections);
+        let counts = inheritance.previous.as_ref().map(|previous| previous.connections).unwrap_or_default();
+        read_inherited_sockets(plane, guarded, inheritance);
+        connections::inherit_connections(guarded, queue, counts);
+    }
+    plane.services.admission.open();
+    if let Some(store) = store {
+        guarded.restarts.register(plane, &guarded.pipeline.interface);
+        plane.run.descriptors.keep_in(store);
+    }
+}
+
+fn read_inherited_sockets(
+    plane: &ControlPlane,
+    guarded: &mut ControlState,
+    Inheritance { previous, mut sockets }: Inheritance,
+) {
+    let seconds_since = |time_ns: Nanos| kernel_now().saturating_sub(time_ns) as f64 / 1e9;
+    let mut report = guarded.restarts.report.take().unwrap_or_default();
+    report_resets(&mut report, previous.as_ref(), guarded.pipeline.interface.zero_copy_queues());
+    let Leftovers { udp, others } = plane.run.descriptors.take_leftovers();
+    let (replaced, unwanted): (Vec<_>, Vec<_>) = udp.into_iter().partition(|(name, _)| {
+        let port = name.address.port();
+        let is_wanted =
+            port == plane.services.ports.udp || guarded.config.inputs.iter().any(|input| input.udp_port == Some(port));
+        name.role.is_unicast_udp() && is_wanted || guarded.pipeline.inputs.groups.replacement_of(name).is_some()
+    });
+    // The replaced sockets are still open here.
+    let dropped = |(socket, counted): &(SocketHandle, u32)| Some(u64::from(socket.drops()?.wrapping_sub(*counted)));
+    let dropped_count: u64 = sockets.iter().filter_map(dropped).sum();
+    for ((name, socket), agent) in replaced.into_iter().zip(guarded.pipeline.inputs.agents.udp_restart.iter().cycle()) {
+        if name.role.is_unicast_udp()
+            && let Err(error) = socket.step_aside()
+        {
+            tracing::warn!(target: LOG_TARGET, %name, %error, "a replaced socket may drop datagrams until it is closed");
+        }
+        if !name.role.is_unicast_udp() {
+            tracing::warn!(
+                target: LOG_TARGET, %name,
+                "replaced a multicast socket; datagrams that arrived while both were joined are received twice"
+            );
+        }
+        agent.push(UdpRestartStep::Retire(socket, guarded.pipeline.inputs.groups.replacement_of(&name)));
+    }
+    hold_udp(guarded, false);
+    report.gap_seconds = previous.as_ref().map(|previous| seconds_since(previous.stopped_ns));
+    for (name, socket) in unwanted {
+        report.discarded_datagrams += discard(guarded, &socket);
+        tracing::info!(target: LOG_TARGET, address = %name.address, "closed a UDP socket that is no longer configured");
+    }
+    for (name, listener) in others.into_iter().filter(|(name, _)| name.role.is_tcp()) {
+        report.closed_connections += retire_listener(guarded, listener, name.address.port());
+    }
+    if let Some(nic) = guarded.pipeline.interface.nic.as_mut().filter(|nic| nic.program.is_some()) {
+        wait_until(BACKLOG_TIMEOUT, || {
+            sockets.retain(|(socket, _)| socket.has_queued());
+            sockets.is_empty()
+        });
+        nic.start_steering();
+        report.xdp_gap_seconds = previous.and_then(|previous| previous.xdp_stopped_ns).map(seconds_since);
+    }
+    guarded.pipeline.runners.wake();
+    guarded.restarts.dropped_count = dropped_count + report.discarded_datagrams;
+    log_gap(&report, dropped_count);
+    guarded.restarts.report = Some(report);
+}
+
+/// Reports the queues that are in zero-copy mode in either run. Drivers do not count the packets that a reset discards.
+fn report_resets(report: &mut RestartReport, previous: Option<&State>, mut queues: BTreeSet<(String, u32)>) {
+    queues.extend(previous.iter().flat_map(|previous| previous.zero_copy_queues.iter().cloned()));
+    report.reset_queues = queues.len() as u64;
+    if !queues.is_empty() {
+        report.unknown_losses.push(LOST_IN_RESET.to_owned());
+        tracing::warn!(
+            target: LOG_TARGET, queues = queues.len(),
+            "the restart has reset zero-copy queues, and the number of packets lost in them is unknown; set \
+             xdp.zero_copy to false to avoid this"
+        );
+    }
+}
+
+/// Empties a socket that no input can interpret, and counts its datagrams as dropped. Returns how many were queued.
+fn discard(guarded: &mut ControlState, socket: &UdpSocket) -> u64 {
+    let counted = socket.counted_drops().load(std::sync::atomic::Ordering::Relaxed);
+    let queued_count = socket.discard_queue().unwrap_or(0);
+    let dropped_count = socket.drops().map_or(0, |drops| drops.wrapping_sub(counted));
+    let counters = &mut guarded.restarts.counters;
+    counters.add(Counter::DATAGRAMS_SOCKET_DROPPED, queued_count + u64::from(dropped_count));
+    counters.add(Counter::DATAGRAMS_SOCKET_REFUSED, queued_count);
+    counters.flush();
+    queued_count
+}
+
+/// Closes a listener that this run does not use. If an input still has its port, the waiting senders are served.
+/// Otherwise, returns the number of connections that were closed.
+fn retire_listener(guarded: &ControlState, listener: OwnedFd, port: u16) -> u64 {
+    let table = guarded.pipeline.inputs.table();
+    let input = table.configured().iter().find(|entry| entry.input.tcp_port == Some(port));
+    if let Some((input, agent)) = input.zip(guarded.pipeline.inputs.agents.tcp_restart.first()) {
+        agent.push((TcpRestartStep::Retire(listener, input.clone()), DrainStatus::default()));
+        return 0;
+    }
+    let waiting = (0..BACKLOG).map_while(|_| rustix::net::accept_with(&listener, SocketFlags::CLOEXEC).ok());
+    let count = waiting.count() as u64;
+    // Unlike a close, this takes effect while other processes hold the socket.
+    let _ = rustix::net::shutdown(&listener, Shutdown::Read);
+    count
+}
+
+fn log_gap(report: &RestartReport, dropped: u64) {
+    let millis = |seconds: Option<f64>| seconds.map(|seconds| (seconds * 1e3).ceil() as u64);
+    let (gap_ms, xdp_gap_ms) = (millis(report.gap_seconds), millis(report.xdp_gap_seconds));
+    tracing::info!(target: LOG_TARGET, previous_run = %report.previous_run_id, gap_ms, xdp_gap_ms, dropped, "reading the inherited sockets");
+    if dropped > 0 {
+        tracing::warn!(
+            target: LOG_TARGET, dropped, gap_ms,
+            "the kernel dropped datagrams while no engine was reading; raise udp.receive_buffer_bytes"
+        );
+    }
+    if report.discarded_datagrams + report.closed_connections > 0 {
+        tracing::warn!(
+            target: LOG_TARGET, datagrams = report.discarded_datagrams, connections = report.closed_connections,
+            "discarded traffic that was waiting on ports that are no longer configured"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_zero_copy_queue_of_either_run_is_an_unknown_loss() {
+        let queues = |count| (0..count).map(|queue| ("eth0".to_owned(), queue)).collect();
+        for (before, after, expected) in [(0, 0, (0, 0)), (4, 0, (4, 1)), (0, 2, (2, 1)), (4, 4, (4, 1))] {
+            let previous = State { zero_copy_queues: queues(before), ..State::default() };
+            let mut report = RestartReport::default();
+            report_resets(&mut report, Some(&previous), queues(after));
+            assert_eq!((report.reset_queues, report.unknown_losses.len()), expected);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Stops a run so that the next one can continue with its sockets.
+
+use eventstream_config::Config;
+use eventstream_core::runtime::clock::kernel_now;
+use eventstream_handover::Bundle;
+use eventstream_handover::state::{SavedIds, State};
+use eventstream_metrics::Counter;
+use eventstream_nic::{NicSetup, PreparedNic};
+
+use super::super::{ControlPlane, Drained};
+use super::{checkpoint, disk, hold_udp};
+use crate::engine::wiring::deduplication;
+use crate::topology::Machine;
+
+/// Allowance in the spool for the events in the queues between the backlog and the log.
+const QUEUED_BYTES: u64 = 64 << 20;
+
+/// Returns the descriptors for the next run. From now on, a reload cannot change them.
+pub(in crate::engine) fn commit_to_restart(plane: &ControlPlane) -> Bundle {
+    let guarded = &mut *plane.lock();
+    guarded.restarts.save(&checkpoint(&plane.run, &guarded.pipeline.interface));
+    if !guarded.restarts.takes_checkpoints {
+        guarded.restarts.register(plane, &guarded.pipeline.interface);
+    }
+    plane.run.descriptors.set_handed_over();
+    // A failing disk must not block the connections while they drain. Datagrams still arrive, hence the limit.
+    let waiting_bytes = plane.observers.backlog_bytes + guarded.config.storage.buffer_bytes + QUEUED_BYTES;
+    plane.observers.spools.control.start_restart(waiting_bytes);
+    guarded.pipeline.runners.wake();
+    plane.run.descriptors.bundle()
+}
+
+/// Leaves new datagrams to the kernel sockets, drains, and saves the final state.
+pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
+    let guarded = &mut *plane.lock();
+    let State { is_paused, zero_copy_queues, .. } = checkpoint(&plane.run, &guarded.pipeline.interface);
+    // Restore the interface's settings now, because the successor reads them as the original ones.
+    guarded.pipeline.interface.napi.restore_all();
+    let xdp_stopped_ns = guarded.pipeline.interface.program().filter(|program| program.is_attached()).map(|program| {
+        let now = kernel_now();
+        program.park();
+        now
+    });
+    let stopped_ns = kernel_now();
+    hold_udp(guarded, true);
+    plane.services.decoding.keep_held_data();
+    let spools = &plane.observers.spools.control;
+    spools.start_restart(u64::MAX);
+    disk::flush_backlog(plane);
+    let drained = plane.drain_stages(guarded);
+    let ledger = &drained.report.ledger;
+    let lost_events = ledger.events.in_flight + plane.observers.lost_to_disk() + spools.lost_count();
+    let spooled_events = plane.observers.sum(Counter::EVENTS_HANDED_OVER);
+    // After a failed drain, the table may hold ids of events that are not in the log.
+    let table = plane.observers.dedup.as_ref().filter(|_| lost_events == 0);
+    let state = State {
+        is_final: true,
+        lost_events: lost_events + spooled_events,
+        spooled_events,
+        is_paused,
+        zero_copy_queues,
+        stopped_ns,
+        xdp_stopped_ns,
+        connections: guarded.restarts.connections.counts,
+        inputs: plane.services.decoding.carry_out(),
+        feeds: guarded.pipeline.inputs.table().carry_feeds_out(),
+        senders: guarded.pipeline.inputs.table().carry_senders_out(),
+        dns_names: guarded.config.resolver().map(|resolver| resolver.names()).unwrap_or_default(),
+        dedup: table.map(|_| deduplication::describe(&guarded.config)),
+        ids: table
+            .map(|table| SavedIds::of(table, plane.run.clock.now(), plane.run.data_directory.is_some()))
+            .unwrap_or_default(),
+        ..checkpoint(&plane.run, &guarded.pipeline.interface)
+    };
+    guarded.restarts.save(&state);
+    plane.run.descriptors.close();
+    drained
+}
+
+/// Returns the configuration, machine description and interface for another run in this process.
+pub(in crate::engine) fn take_parts_for_next_run(plane: &ControlPlane) -> (Config, Machine, Option<PreparedNic>) {
+    let mut guarded = plane.lock();
+    (
+        guarded.config.clone(),
+        guarded.restarts.machine.clone(),
+        guarded.pipeline.interface.nic.take().map(NicSetup::recycle),
+    )
+}

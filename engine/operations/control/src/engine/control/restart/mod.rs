@@ -1,0 +1,198 @@
+//! The control plane's part in a restart. [`eventstream_handover`] describes the whole procedure.
+//!
+//! - **Thread**: control, except where noted.
+
+pub(crate) mod connections;
+pub(crate) mod disk;
+mod inherit;
+pub(crate) mod leave;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use eventstream_config::Config;
+use eventstream_core::runtime::clock::kernel_now;
+use eventstream_handover::state::State;
+use eventstream_handover::takeover::Offer;
+use eventstream_handover::{Descriptors, Name, Role};
+use eventstream_ingest::udp::UdpRestartStep;
+use eventstream_metrics::{CounterBlock, Counters, Report, RestartReport};
+
+pub(crate) use self::inherit::Inheritance;
+use super::{Control, ControlPlane, ControlState, Interface};
+use crate::engine::wiring::cluster::shared_settings;
+use crate::engine::{Run, wait_until};
+use crate::topology::Machine;
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
+
+/// Age up to which a backlog drains quickly enough for a handover, during which no socket is read.
+const SMALL_BACKLOG: Duration = Duration::from_millis(500);
+/// Time for which a takeover waits for the backlog to shrink.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// This run's relation to the runs before and after it.
+pub(crate) struct Restarts {
+    /// Present until a restarted run starts to read its sockets.
+    inheritance: Option<Inheritance>,
+    pub(super) report: Option<RestartReport>,
+    /// Datagrams that were lost between the runs.
+    pub(super) dropped_count: u64,
+    /// The counts of inherited sockets that no agent reads.
+    counters: Counters,
+    state_file: Option<File>,
+    /// Whether the state is saved at each control interval, because the descriptors would survive a crash.
+    takes_checkpoints: bool,
+    /// The final report of this process's previous run, which this run's counts continue.
+    pub(super) earlier: Option<Report>,
+    pub(super) failed_takeovers: u64,
+    machine: Machine,
+    connections: connections::LeavingConnections,
+}
+
+impl Restarts {
+    pub fn new(
+        inheritance: Option<Inheritance>,
+        state_file: Option<File>,
+        crashed_run: Option<String>,
+        earlier: Option<Report>,
+        machine: Machine,
+    ) -> Self {
+        Self {
+            report: inherit::initial_report(inheritance.as_ref(), crashed_run),
+            inheritance,
+            dropped_count: 0,
+            counters: Counters::default(),
+            state_file,
+            takes_checkpoints: false,
+            failed_takeovers: earlier.as_ref().map_or(0, |earlier| earlier.failed_takeovers),
+            earlier,
+            machine,
+            connections: connections::LeavingConnections::default(),
+        }
+    }
+
+    pub fn counters(&self) -> Arc<CounterBlock> {
+        self.counters.block()
+    }
+
+    /// Saves a checkpoint if the next run would inherit it after a crash.
+    pub(super) fn checkpoint_if_needed(&mut self, run: &Run, interface: &Interface) {
+        self.takes_checkpoints = self.takes_checkpoints && self.save(&checkpoint(run, interface));
+    }
+
+    /// Writes the state file, creating it if necessary. Returns whether that succeeded.
+    fn save(&mut self, state: &State) -> bool {
+        let mut write = || -> io::Result<()> {
+            let file = self.state_file.take().map_or_else(State::create_file, Ok)?;
+            state.write(self.state_file.insert(file))
+        };
+        let warn = |error: &io::Error| {
+            tracing::warn!(
+                target: LOG_TARGET, %error,
+                "cannot save the state for the next run, which will treat this run as crashed"
+            );
+        };
+        write().inspect_err(warn).is_ok()
+    }
+
+    /// Registers the state file, the spools and the current XDP links for the next run.
+    fn register(&self, plane: &ControlPlane, interface: &Interface) {
+        self.state_file.iter().for_each(|file| plane.run.descriptors.add(Name::only(Role::State), file.as_fd()));
+        plane.observers.spools.register(&plane.run.descriptors);
+        interface.register_links(&plane.run.descriptors);
+    }
+}
+
+impl Control {
+    #[doc(hidden)]
+    pub fn descriptors(&self) -> &Descriptors {
+        &self.0.run.descriptors
+    }
+
+    /// Returns the configuration that is in effect.
+    #[doc(hidden)]
+    pub fn config(&self) -> Config {
+        self.0.lock().config.clone()
+    }
+
+    /// Describes what a successor would receive.
+    #[doc(hidden)]
+    pub fn offer(&self) -> Offer {
+        let names = self.0.run.descriptors.bundle().into_iter().map(|(name, _)| name).collect();
+        // A node without a leader may be cut off by its settings, which the successor must be able to correct.
+        let cluster = self.0.services.cluster.as_ref().map(|node| node.report());
+        let has_peers = cluster.is_some_and(|cluster| cluster.leader.is_some() && cluster.members.len() > 1);
+        Offer {
+            cluster_settings: if has_peers { shared_settings(&self.0.lock().config) } else { BTreeMap::new() },
+            run_id: self.0.run.id.clone(),
+            connections_version: eventstream_handover::connections::VERSION,
+            state_version: eventstream_handover::state::VERSION,
+            data_directory: self.0.run.data_directory.clone(),
+            names,
+        }
+    }
+
+    /// Returns the reason why a takeover must be refused now, if there is one.
+    fn takeover_obstacle(&self) -> Option<String> {
+        if disk::is_disk_stalled(&self.0) {
+            return Some("the running engine's disk is stalled; try again when it responds".to_owned());
+        }
+        if let Some(fault) = self.0.observers.disk.list().into_iter().next() {
+            return Some(format!(
+                "the running engine cannot write to its disk ({}: {}); fix the disk, then try again",
+                fault.what, fault.error
+            ));
+        }
+        let backlog = self.0.observers.backlog();
+        self.is_behind().then(|| {
+            format!(
+                "the running engine has a backlog of {} events, the oldest from {:.1} s ago, and could lose them; \
+                 try again when `eventstream status` shows no backlog",
+                backlog.events,
+                backlog.age_ns as f64 / 1e9
+            )
+        })
+    }
+
+    fn is_behind(&self) -> bool {
+        self.0.observers.backlog().age_ns > SMALL_BACKLOG.as_nanos() as u64
+    }
+
+    /// Waits for a few seconds until the backlog is small enough for a handover. Returns the reason why a handover
+    /// would still lose events, if there is one.
+    #[doc(hidden)]
+    pub fn wait_for_takeover(&self) -> Option<String> {
+        wait_until(BACKLOG_TIMEOUT, || !self.is_behind());
+        self.takeover_obstacle()
+            .or_else(|| self.0.services.cluster.as_ref()?.takeover_obstacle())
+            .or_else(|| connections::stalled_senders(&self.0))
+    }
+
+    /// Counts a takeover that failed before its commit point.
+    #[doc(hidden)]
+    pub fn count_failed_takeover(&self) {
+        self.0.lock().restarts.failed_takeovers += 1;
+    }
+}
+
+fn checkpoint(run: &Run, interface: &Interface) -> State {
+    State {
+        run_id: run.id.clone(),
+        stopped_ns: kernel_now(),
+        counted_drops: run.descriptors.counted_drops(),
+        is_paused: run.state.get() == eventstream_core::runtime::State::Paused,
+        zero_copy_queues: interface.zero_copy_queues(),
+        ..State::default()
+    }
+}
+
+/// Makes the UDP agents stop or start reading, and waits until they have.
+fn hold_udp(ControlState { config, pipeline, .. }: &ControlState, is_held: bool) {
+    pipeline.inputs.agents.udp_restart.iter().for_each(|agent| agent.push(UdpRestartStep::Hold(is_held)));
+    pipeline.runners.wait_for_counters(config.drain.timeout);
+}

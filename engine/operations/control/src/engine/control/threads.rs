@@ -1,0 +1,103 @@
+//! Detects data threads that hang, usually in a handler.
+//!
+//! - **Thread**: the control thread, and any thread that serves a probe. The state has its own lock, because the holder
+//!   of the control plane's lock may be waiting for the hung thread.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use eventstream_core::runtime::clock::Clock;
+use eventstream_core::runtime::{RunnerHandle, State, StateCell};
+
+use super::{Control, Nanos};
+use crate::engine::Run;
+
+/// Time without progress after which a thread counts as hung. An idle thread completes ten rounds per second.
+const HUNG_NS: Nanos = 5_000_000_000;
+/// Maximum time that one check adds to a stall. After a longer interval, the whole process may have been suspended.
+const STEP_NS: Nanos = 1_000_000_000;
+
+/// The progress of one data thread.
+struct ThreadWatch {
+    name: String,
+    rounds: Arc<AtomicU64>,
+    last: Mutex<LastCheck>,
+}
+
+#[derive(Default)]
+struct LastCheck {
+    at: Nanos,
+    rounds: u64,
+    stalled_ns: Nanos,
+}
+
+impl ThreadWatch {
+    pub fn new(name: &str, rounds: Arc<AtomicU64>) -> Self {
+        Self { name: name.to_owned(), rounds, last: Mutex::default() }
+    }
+
+    fn rounds(&self) -> u64 {
+        // Relaxed: the counter does not synchronize other data.
+        self.rounds.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the thread hangs.
+    fn check(&self, now: Nanos) -> bool {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let (rounds, step_ns) = (self.rounds(), now.saturating_sub(last.at).min(STEP_NS));
+        let stalled_ns = if rounds == last.rounds { last.stalled_ns + step_ns } else { 0 };
+        *last = LastCheck { at: now.max(last.at), rounds, stalled_ns };
+        stalled_ns >= HUNG_NS
+    }
+}
+
+pub(super) struct Liveness {
+    threads: Vec<ThreadWatch>,
+    clock: Clock,
+    state: StateCell,
+}
+
+impl Liveness {
+    pub fn new(run: &Run, runners: &[RunnerHandle]) -> Self {
+        let data_runners = run.plan.runners.iter().zip(runners);
+        let threads = data_runners.map(|(plan, runner)| ThreadWatch::new(&plan.name, runner.rounds())).collect();
+        Self { threads, clock: run.clock.clone(), state: run.state.clone() }
+    }
+
+    /// Returns the names of the data threads that hang. During a drain, which has its own timeout, there are none.
+    pub fn hung_threads(&self) -> Vec<String> {
+        let (now, is_draining) = (self.clock.now(), self.state.get() == State::Draining);
+        let hung = self.threads.iter().filter(|thread| !is_draining && thread.check(now));
+        hung.map(|thread| thread.name.clone()).collect()
+    }
+}
+
+impl Control {
+    /// Returns the name of each data thread and a counter that increases several times per second. If a counter stops
+    /// increasing, the thread is stuck, usually in a handler. Never blocks, even during a drain.
+    pub fn data_thread_rounds(&self) -> Vec<(&str, u64)> {
+        self.0.liveness.threads.iter().map(|thread| (thread.name.as_str(), thread.rounds())).collect()
+    }
+
+    /// Returns whether no data thread hangs. Does not wait for the control thread.
+    #[doc(hidden)]
+    pub fn is_alive(&self) -> bool {
+        self.0.liveness.hung_threads().is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_hangs_only_if_it_stalls_while_the_process_runs() {
+        let rounds = Arc::new(AtomicU64::new(1));
+        let watch = ThreadWatch::new("data", rounds.clone());
+        let hangs_at = |second: Nanos| watch.check(second * 1_000_000_000);
+        assert_eq!([0, 1, 2, 3, 4, 5].map(hangs_at), [false, false, false, false, false, true]);
+        rounds.store(2, Ordering::Relaxed);
+        assert!(!hangs_at(6), "the thread has resumed");
+        assert!(!hangs_at(600), "the process was suspended");
+    }
+}

@@ -1,0 +1,185 @@
+//! Starts, monitors, controls and shuts down an engine.
+//!
+//! ```text
+//!   Engine::builder().config(..).handlers(..).start()
+//!        │ nic::open ─► plan ─► pools, queues, agents ─► runners           (wiring)
+//!        ▼
+//!   running: data threads step agents; the control thread evaluates load   (control)
+//!        │ drain: stop ingest ─► drain each stage ─► read kernel counters ─► detach ─► stop
+//!        ▼
+//!   Report with the ledger
+//! ```
+//!
+//! A restart splits the start in two (`prepared`), and replaces the drain with a handover (`retired`).
+
+pub(crate) mod control;
+mod prepared;
+mod retired;
+mod run;
+mod sender_file;
+mod wiring;
+
+use std::fmt;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use control::ControlPlane;
+pub use control::{Control, ReloadError};
+use eventstream_config::Config;
+use eventstream_core::frame::Class;
+pub use eventstream_core::runtime::State;
+use eventstream_metrics::Report;
+use eventstream_server::access::Directory;
+use eventstream_server::tls::Prepared;
+pub use eventstream_storage::format::LetterQueue;
+pub use eventstream_storage::letters::LetterFilter;
+pub use eventstream_storage::{LetterControl, ReplayOrder, ReplayStatus};
+use eventstream_worker::{CountingHandler, Handlers, SharedHandlers};
+use run::Run;
+#[doc(hidden)]
+pub use wiring::multicast::check_multicast;
+pub use wiring::sources::Ports;
+#[doc(hidden)]
+pub use {prepared::PreparedEngine, retired::RetiredEngine};
+
+/// The error returned when the engine fails to start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EngineError(pub String);
+
+impl fmt::Display for EngineError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for EngineError {}
+
+/// Configures and starts an [`Engine`].
+pub struct EngineBuilder<F> {
+    config: Config,
+    /// `None` selects [`DefaultHandlers`](eventstream_worker::DefaultHandlers).
+    handlers: Option<F>,
+    holds_clients: bool,
+}
+
+/// A running engine. Dropping it without calling [`drain`](Engine::drain) stops the threads and loses the events in
+/// flight.
+pub struct Engine {
+    shared: Arc<ControlPlane>,
+    control: Option<JoinHandle<()>>,
+    /// The handlers with which the engine resumes after a failed takeover.
+    next_handlers: Option<SharedHandlers>,
+}
+
+impl Engine {
+    /// Returns a builder with the default configuration and the default handler.
+    pub fn builder() -> EngineBuilder<fn(Class, usize) -> CountingHandler> {
+        EngineBuilder { config: Config::default(), handlers: None, holds_clients: false }
+    }
+
+    /// Returns a handle for monitoring and controlling the engine from other threads.
+    pub fn control(&self) -> Control {
+        Control(self.shared.clone())
+    }
+
+    /// Shuts down gracefully: stops accepting events, waits for those in flight to complete, and returns the final
+    /// report.
+    ///
+    /// If a handler does not return within the drain timeout, the remaining events appear as `in flight` in the report,
+    /// and `balanced` is false.
+    ///
+    /// # Panics
+    ///
+    /// In debug builds, panics if all events completed but a frame slot was not returned to its pool. This indicates a
+    /// bug. The log identifies the slot.
+    pub fn drain(mut self) -> Report {
+        let drained = self.shared.on_control_thread(ControlPlane::drain);
+        self.stop_control();
+        debug_assert!(drained.lost_slots == 0, "{} frame slots leaked", drained.lost_slots);
+        drained.report
+    }
+
+    fn stop_control(&mut self) {
+        self.shared.tasks.stop();
+        if let Some(control) = self.control.take() {
+            // If the control thread panicked, the panic hook has already logged it.
+            let _ = control.join();
+        }
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        self.shared.on_control_thread(ControlPlane::abandon);
+        self.stop_control();
+    }
+}
+
+impl<F: Handlers> EngineBuilder<F> {
+    /// Sets the configuration, which [`start`](Self::start) validates.
+    pub fn config(mut self, config: Config) -> Self {
+        self.config = config;
+        self
+    }
+
+    /// Sets the [handler factory](eventstream_worker::HandlerFactory). It is called once per worker, with the
+    /// worker's class and index.
+    pub fn handlers<G: Handlers>(self, handlers: G) -> EngineBuilder<G> {
+        EngineBuilder { config: self.config, handlers: Some(handlers), holds_clients: self.holds_clients }
+    }
+
+    /// Delays accepting TCP clients until [`Control::admit_clients`] is called, so that the application can finish its
+    /// setup first.
+    pub fn hold_clients(self) -> Self {
+        Self { holds_clients: true, ..self }
+    }
+
+    /// Opens the interface and the sockets, and starts the threads.
+    pub fn start(self) -> Result<Engine, EngineError> {
+        self.prepare(&[])?.start(Vec::new(), None)
+    }
+}
+
+/// Checks that the certificate, user and lookup files in `config` can be loaded, as a start or reload would load them. The
+/// error names the configuration key and the file.
+pub fn check_files(config: &Config) -> Result<(), String> {
+    for (tls, section) in [(&config.tls, "tls"), (&config.admin.tls, "admin.tls")] {
+        if tls.is_on() {
+            Prepared::load(tls, section, &config.places)?;
+        }
+    }
+    eventstream_server::InputCertificates::load(config)?;
+    if config.access.is_on() {
+        Directory::load(config)?;
+    }
+    if config.lookups().any(|lookup| lookup.path().is_some()) && config.table_files().is_empty() {
+        config.clone().load_tables()?;
+    }
+    Ok(())
+}
+
+/// Checks that the configured certificates and users file can be loaded. Deprecated alias of [`check_files`].
+#[deprecated(note = "use `check_files`")]
+pub fn check_certificates(config: &Config) -> Result<(), String> {
+    check_files(config)
+}
+
+/// Polls `done` until it returns true or `timeout` expires. Returns `false` on timeout.
+fn wait_until(timeout: Duration, mut done: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    loop {
+        if done() {
+            return true;
+        }
+        if Instant::now() >= deadline {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Returns whether an operator may set this state.
+pub const fn is_operator_state(state: State) -> bool {
+    !matches!(state, State::Draining)
+}

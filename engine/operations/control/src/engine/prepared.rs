@@ -1,0 +1,316 @@
+//! Starts an engine in two steps, so that most failures occur while a predecessor can still continue unharmed.
+//!
+//! - **Thread**: the thread that starts the engine.
+//! - **Invariant**: preparing changes nothing that another engine uses.
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use eventstream_config::Config;
+use eventstream_core::memory::are_huge_pages_forbidden;
+use eventstream_core::runtime::clock::Clock;
+use eventstream_handover::state::{self, State};
+use eventstream_handover::takeover::Offer;
+use eventstream_handover::{Bundle, Descriptors, Name, NewSocketHook, Role};
+use eventstream_metrics::Report;
+use eventstream_nic::{PortKind, PreparedNic, holder_name};
+use eventstream_server::access::Directory;
+use eventstream_server::tls::{Prepared, TlsTasks};
+use eventstream_storage::StorageError;
+use eventstream_storage::directory::{DataDirectory, Owner};
+use eventstream_worker::{DefaultHandlers, Handlers};
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::control::restart::{Inheritance, Restarts};
+use super::control::{ControlPlane, Interface, Tasks, control_loop};
+use super::wiring::napi::PinnedNapi;
+use super::wiring::nic::{open_nic, prepare_nic};
+use super::wiring::reserved::Reserved;
+use super::wiring::{self, Credentials, Resources, sources};
+use super::{Engine, EngineBuilder, EngineError, Run, check_multicast, wait_until};
+use crate::topology::{Machine, Nic, Plan, PlanError};
+
+const LOG_TARGET: &str = "eventstream::engine";
+
+/// Time to wait for the data directory after a handover. A process that was killed releases it only as it exits.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of descriptors that a start needs for files, netlink sockets and the threads off the data path.
+const OTHER_DESCRIPTORS: usize = 32;
+
+/// An engine that has loaded its files and its XDP program, but has not opened any socket or its data directory.
+pub struct PreparedEngine<F> {
+    builder: EngineBuilder<F>,
+    credentials: Credentials,
+    clock: Clock,
+    machine: Machine,
+    wanted: Nic,
+    nic: Option<PreparedNic>,
+    reserved: Reserved,
+    /// Whether another process may still be releasing the data directory.
+    follows_another: bool,
+    /// The final report of this process's previous run.
+    pub(super) earlier: Option<Report>,
+}
+
+impl From<PlanError> for EngineError {
+    fn from(error: PlanError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl<F: Handlers> EngineBuilder<F> {
+    /// Runs the first step of [`start`](Self::start). `inherited` names the descriptors that the second step will get.
+    #[doc(hidden)]
+    pub fn prepare(mut self, inherited: &[String]) -> Result<PreparedEngine<F>, EngineError> {
+        let config = &mut self.config;
+        config.validate().map_err(|errors| EngineError(errors.to_string()))?;
+        config.load_tables().map_err(EngineError)?;
+        for warning in config.warnings() {
+            tracing::warn!(target: LOG_TARGET, "{warning}");
+        }
+        // A failure while joining would leave the groups that the inherited sockets have joined.
+        if !inherited.is_empty()
+            && let Some(error) = check_multicast(config).into_iter().next()
+        {
+            return Err(EngineError(error));
+        }
+        sources::choose_udp_port(config, &parse_names(inherited))?;
+        Nic::wanted(config)?.0.size_umems(config);
+        let machine = Machine::discover().with_disk_of(config.storage.directory.as_deref());
+        if !machine.is_this_system {
+            return Err(EngineError(
+                "the hwloc topology describes another machine, so it can only be used with `eventstream topology`"
+                    .into(),
+            ));
+        }
+        let mut prepared = self.load_files(machine)?;
+        let config = &prepared.builder.config;
+        // Reject an invalid layout before changing anything on the interface.
+        let memory_node = match Nic::wanted(config)? {
+            (wanted, None) => Plan::derive(config, &prepared.machine, &wanted)?.nic_node,
+            // Preparing the interface below reports a more specific error.
+            (_, Some(_)) => None,
+        };
+        prepared.nic = prepare_nic(config, memory_node)?;
+        Ok(prepared)
+    }
+
+    /// Like [`prepare`](Self::prepare), but reuses an earlier run's resources, which require privileges to obtain.
+    pub(super) fn prepare_again(
+        self,
+        machine: Machine,
+        nic: Option<PreparedNic>,
+    ) -> Result<PreparedEngine<F>, EngineError> {
+        Ok(PreparedEngine { nic, ..self.load_files(machine)? })
+    }
+
+    fn load_files(self, machine: Machine) -> Result<PreparedEngine<F>, EngineError> {
+        let config = &self.config;
+        let certificates = (config.tls.is_on() && config.tcp.enabled)
+            .then(|| Prepared::load(&config.tls, "tls", &config.places))
+            .transpose()
+            .map_err(EngineError)?;
+        let admin_tls = (config.admin.tls.is_on() && config.admin.enabled)
+            .then(|| Prepared::load(&config.admin.tls, "admin.tls", &config.places).map(TlsTasks::new))
+            .transpose()
+            .map_err(EngineError)?;
+        let users = config.access.is_on().then(|| Directory::load(config)?.guard());
+        Ok(PreparedEngine {
+            credentials: Credentials { certificates, admin_tls, access: users.transpose().map_err(EngineError)? },
+            clock: Clock::calibrated(),
+            machine,
+            wanted: Nic::wanted(config)?.0,
+            nic: None,
+            reserved: Reserved::default(),
+            follows_another: false,
+            earlier: None,
+            builder: self,
+        })
+    }
+}
+
+impl<F: Handlers> PreparedEngine<F> {
+    /// Checks what can be checked while the engine that made `offer` is running, and allocates the memory. The offer is
+    /// empty if that engine is a release without takeovers.
+    pub fn prepare_takeover(&mut self, offer: &Offer) -> Result<(), EngineError> {
+        let config = &self.builder.config;
+        eventstream_storage::version::check(offer.state_version, state::VERSION).map_err(newer_state)?;
+        wiring::cluster::check_shared_settings(config, &offer.cluster_settings)?;
+        self.nic.iter().try_for_each(|nic| check_nic(config, nic))?;
+        eventstream_server::InputCertificates::load(config).map_err(EngineError)?;
+        check_multicast(config).into_iter().next().map_or(Ok(()), |error| Err(EngineError(error)))?;
+        check_ports(config, &parse_names(&offer.names))?;
+        if let Some(path) =
+            config.storage.directory.as_ref().filter(|path| Some(*path) != offer.data_directory.as_ref())
+        {
+            // The predecessor may know the same directory under another path.
+            let is_predecessor = |error: &StorageError| match offer.run_id.as_str() {
+                "" => error.is_locked(),
+                run_id => error.lock_owner().is_some_and(|owner| owner.run_id == run_id),
+            };
+            let error = lock_error(path).filter(|error| !is_predecessor(error));
+            error.map_or(Ok(()), |error| Err(EngineError(error.to_string())))?;
+        }
+        let is_multi_buffer = self.nic.as_ref().is_some_and(PreparedNic::is_multi_buffer);
+        let plan = Plan::derive(config, &self.machine, &self.wanted)?.with_jumbo_pools(config, is_multi_buffer)?;
+        // Each descriptor that is handed over is duplicated, and each agent and each thread has one to wait on.
+        check_free_descriptors(2 * offer.names.len() + plan.agents().count() + plan.runners.len() + OTHER_DESCRIPTORS)?;
+        self.reserved = Reserved::allocate(config, &plan)?;
+        self.follows_another = true;
+        Ok(())
+    }
+
+    /// Opens the interface, the sockets and the data directory, and starts the threads. If `inherited` is not empty, no
+    /// UDP socket is read until [`Control::start_serving`](super::Control::start_serving) is called.
+    pub fn start(self, inherited: Bundle, on_new_socket: Option<NewSocketHook>) -> Result<Engine, EngineError> {
+        let Self { builder, credentials, clock, machine, wanted, nic, reserved, follows_another, earlier } = self;
+        let EngineBuilder { config, mut handlers, holds_clients } = builder;
+        let handlers: &mut dyn Handlers = match &mut handlers {
+            Some(handlers) => handlers,
+            None => &mut DefaultHandlers::default(),
+        };
+        let is_restart = !inherited.is_empty();
+        let (descriptors, state_file, mut previous) = inherit(inherited, on_new_socket.filter(|_| is_restart))?;
+        if let Some(path) = config.storage.directory.as_ref().filter(|_| is_restart || follows_another) {
+            // Any remaining error is reported when the directory is opened.
+            wait_until(LOCK_TIMEOUT, || lock_error(path).is_none_or(|error| !error.is_locked()));
+        }
+        let mut nic = nic.map(|nic| open_nic(nic, is_restart.then_some(&descriptors))).transpose()?;
+        let napi = PinnedNapi::pin(&config, nic.as_ref())?;
+        let ready = nic.as_mut().map(|nic| std::mem::take(&mut nic.queues)).unwrap_or_default();
+        let is_multi_buffer = nic.as_ref().is_some_and(|nic| nic.is_multi_buffer());
+        let got = Nic { queues: ready.iter().map(|ready| ready.queue).collect(), ..wanted };
+        let plan = Plan::derive(&config, &machine, &got)?.with_jumbo_pools(&config, is_multi_buffer)?;
+        let inherited_udp = descriptors.inherited_udp();
+        let run = Run::new(&config, plan, clock, descriptors, is_restart);
+        let resources = Resources { xsk: ready, is_multi_buffer, reserved, credentials, previous: previous.as_mut() };
+        let mut built =
+            wiring::paging(&config, &run.plan).scope(|| wiring::build(&config, &run, resources, handlers))?;
+        if are_huge_pages_forbidden() {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "the container's hugetlb limit prevents the use of huge pages; frame pools use regular pages, \
+                 which is slower. Raise the limit to use huge pages"
+            );
+        }
+        let has_crashed = built.crashed_run.is_some() || previous.as_ref().is_some_and(|state| !state.is_final);
+        for input in config.inputs.iter().filter(|input| has_crashed && input.id_options.reset) {
+            tracing::warn!(
+                target: LOG_TARGET, input = %input.name,
+                "the crash lost the sessions of `reset: true`, so late copies of earlier messages are processed again"
+            );
+        }
+        let inheritance = is_restart.then_some(Inheritance { previous, sockets: inherited_udp });
+        let restarts = Restarts::new(inheritance, state_file, built.crashed_run.take(), earlier, machine);
+        let (tasks, task_receiver) = Tasks::new(nic.as_ref().is_some_and(|nic| nic.program.is_some()));
+        let shared = Arc::new(ControlPlane::new(config, run, Interface::new(nic, napi), built, restarts, tasks));
+        let control = control_loop::spawn(shared.clone(), task_receiver)?;
+        let engine = Engine { shared, control: Some(control), next_handlers: handlers.for_next_run() };
+        if !holds_clients {
+            engine.control().admit_clients();
+        }
+        Ok(engine)
+    }
+}
+
+fn parse_names(names: &[String]) -> Vec<Name> {
+    names.iter().filter_map(|name| Name::parse(name)).collect()
+}
+
+fn newer_state(error: std::io::Error) -> EngineError {
+    EngineError(format!(
+        "cannot read the previous run's state (the memory file eventstream-state): {error}, or stop the engine and \
+         then start this one"
+    ))
+}
+
+/// Builds the table of inherited descriptors. Also returns the state file and its contents.
+fn inherit(
+    mut bundle: Bundle,
+    on_new_socket: Option<NewSocketHook>,
+) -> Result<(Descriptors, Option<File>, Option<State>), EngineError> {
+    let failed = |error| EngineError(format!("cannot use the inherited descriptors: {error}"));
+    let file = bundle.extract_if(.., |(name, _)| Name::parse(name) == Some(Name::only(Role::State))).next();
+    let file = file.map(|(_, file)| file.try_clone().map(File::from)).transpose().map_err(failed)?;
+    let state = match file.as_ref().map(State::read).transpose() {
+        Ok(state) => state,
+        Err(error) if error.kind() == std::io::ErrorKind::Unsupported => return Err(newer_state(error)),
+        Err(error) => {
+            tracing::warn!(target: LOG_TARGET, %error, "cannot read the previous run's state");
+            None
+        }
+    };
+    let descriptors = Descriptors::inherit(bundle, state.as_ref().map(|state| &state.counted_drops), on_new_socket);
+    Ok((descriptors.map_err(failed)?, file, state))
+}
+
+/// Returns the reason why a data directory cannot be locked now.
+fn lock_error(path: &Path) -> Option<StorageError> {
+    DataDirectory::lock_or_make(path, Owner::this("the engine", "")).err()
+}
+
+/// Checks that the interface will work as configured, as far as that is known while the predecessor uses it.
+fn check_nic(config: &Config, nic: &PreparedNic) -> Result<(), EngineError> {
+    if let Some(reason) = nic.unmet_requirement() {
+        return Err(EngineError(format!("{} cannot be met: {reason}", config.places.of("xdp.require"))));
+    }
+    if nic.load_error().is_some() {
+        return Ok(());
+    }
+    let assignment = nic.assignment().map_err(|error| EngineError(error.to_string()))?;
+    // A fallback to the kernel socket must not replace an engine that has AF_XDP.
+    let mut in_use = assignment.devices.iter().filter(|device| !device.attached.is_empty());
+    if let Some(error) = in_use.find_map(|device| nic.fallback_reason(device)) {
+        return Err(EngineError(format!(
+            "cannot create the AF_XDP sockets for {}: {error}",
+            assignment.interface.name
+        )));
+    }
+    PinnedNapi::check(config, &assignment.devices)
+}
+
+/// Checks that the process can open `count` more descriptors.
+fn check_free_descriptors(count: usize) -> Result<(), EngineError> {
+    let opened: Result<Vec<_>, _> = (0..count).map(|_| eventfd(0, EventfdFlags::CLOEXEC)).collect();
+    opened.map(drop).map_err(|error| {
+        let limit = eventstream_core::runtime::descriptors::limit();
+        EngineError(format!("cannot open {count} more descriptors ({error}): raise the open file limit of {limit}"))
+    })
+}
+
+/// Binds and closes each configured address. If the predecessor holds the port, only the address is tested.
+fn check_ports(config: &Config, offered: &[Name]) -> Result<(), EngineError> {
+    let listen = &config.listen;
+    let mut wanted = vec![(Role::Udp, SocketAddr::new(listen.udp_address, listen.udp_port))];
+    wanted.extend(config.tcp.enabled.then_some((Role::Tcp, SocketAddr::new(listen.tcp_address, listen.tcp_port))));
+    for input in &config.inputs {
+        wanted
+            .extend(input.udp_port.map(|port| (Role::Udp, (input.address.unwrap_or(listen.udp_address), port).into())));
+        wanted
+            .extend(input.tcp_port.map(|port| (Role::Tcp, (input.address.unwrap_or(listen.tcp_address), port).into())));
+    }
+    if config.cluster.is_on() {
+        wanted.push((Role::Cluster, wiring::cluster_address::listen_address(config, None)?));
+    }
+    // The engine starts without its admin port, but a takeover must not lose one that works.
+    if config.admin.enabled && offered.iter().any(|name| name.role == Role::Admin) {
+        wanted.push((Role::Admin, SocketAddr::new(config.admin.address, config.admin.port)));
+    }
+    for (role, mut address) in wanted {
+        // A release without takeovers does not list its sockets.
+        let kind = if role == Role::Udp { PortKind::Udp } else { PortKind::Tcp };
+        let is_an_engines = || holder_name(kind, address).is_some_and(|name| name.starts_with("eventstream"));
+        if offered.iter().any(|name| name.is_on_port(role, address.port())) || offered.is_empty() && is_an_engines() {
+            address.set_port(0);
+        }
+        let bound = match role {
+            Role::Udp => wiring::udp_sockets::check_address(config, address),
+            _ => eventstream_server::check_address(address),
+        };
+        bound.map_err(EngineError)?;
+    }
+    Ok(())
+}

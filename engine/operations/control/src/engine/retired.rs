@@ -1,0 +1,70 @@
+//! Stops an engine for a restart, and starts it again if its successor fails.
+
+use eventstream_handover::{Bundle, WantedConnections};
+use eventstream_metrics::Report;
+
+use super::control::restart::{connections, disk, leave};
+use super::{Engine, EngineError};
+
+/// An engine that has drained and left its sockets open. Its control thread remains, because it has the privileges that
+/// another run would need.
+pub struct RetiredEngine {
+    engine: Engine,
+    report: Report,
+}
+
+impl Engine {
+    /// Makes the restart pass on these connections. Call this before [`commit_to_restart`](Self::commit_to_restart).
+    #[doc(hidden)]
+    pub fn keep_connections(&self, wanted: WantedConnections) {
+        connections::open_connection_queue(&self.shared, wanted);
+    }
+
+    /// Commits to a restart. Returns the descriptors for the next run, which stay open while the result exists.
+    #[doc(hidden)]
+    pub fn commit_to_restart(&self) -> Bundle {
+        disk::wait_for_disk(&self.shared);
+        self.shared.on_control_thread(leave::commit_to_restart)
+    }
+
+    /// Passes on or closes the TCP connections. Datagrams are still read, so a slow peer does not lengthen the gap.
+    #[doc(hidden)]
+    pub fn close_connections(&self) {
+        connections::close_connections(&self.shared);
+    }
+
+    /// Like [`drain`](Self::drain), but leaves new datagrams queued, and saves the state for the next run. Call this
+    /// after [`commit_to_restart`](Self::commit_to_restart).
+    #[doc(hidden)]
+    pub fn retire(self) -> RetiredEngine {
+        // The disk may have stalled while the connections were closing. Datagrams are still read during this wait.
+        disk::wait_for_disk(&self.shared);
+        let drained = self.shared.on_control_thread(leave::retire);
+        debug_assert!(drained.lost_slots == 0, "{} frame slots leaked", drained.lost_slots);
+        RetiredEngine { engine: self, report: drained.report }
+    }
+}
+
+impl RetiredEngine {
+    /// Returns the final report.
+    pub fn report(&self) -> Report {
+        self.report.clone()
+    }
+
+    /// Starts a new run with new handlers from the same factory, the last configuration and the same descriptors. Its
+    /// ledger continues this one.
+    pub fn resume(self, descriptors: Bundle) -> Result<Engine, EngineError> {
+        let Self { engine, mut report } = self;
+        let handlers = engine.next_handlers.clone().ok_or_else(|| {
+            EngineError("the handler factory was dropped at startup; run the engine with `run_cli`".into())
+        })?;
+        report.failed_takeovers += 1;
+        engine.shared.on_control_thread(move |shared| {
+            let (config, machine, nic) = leave::take_parts_for_next_run(shared);
+            let builder = Engine::builder().config(config).handlers(handlers).hold_clients();
+            let mut prepared = builder.prepare_again(machine, nic)?;
+            prepared.earlier = Some(report);
+            prepared.start(descriptors, None)
+        })
+    }
+}

@@ -1,0 +1,44 @@
+//! The identity and the fixed resources of one run, which the build and the control plane share.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::path::PathBuf;
+use std::time::Instant;
+
+use eventstream_config::Config;
+use eventstream_core::runtime::clock::Clock;
+use eventstream_core::runtime::{State, StateCell};
+use eventstream_handover::Descriptors;
+
+use crate::topology::Plan;
+
+pub(crate) struct Run {
+    pub id: String,
+    pub plan: Plan,
+    pub clock: Clock,
+    /// The state that an operator, a threshold or a shutdown has set. The data path obeys it.
+    pub state: StateCell,
+    /// The state that describes what the data path is shedding by itself.
+    pub shedding: StateCell,
+    /// The table through which sockets are opened.
+    pub descriptors: Descriptors,
+    pub data_directory: Option<PathBuf>,
+    /// Whether this run inherited descriptors.
+    pub is_restart: bool,
+}
+
+impl Run {
+    pub fn new(config: &Config, plan: Plan, clock: Clock, descriptors: Descriptors, is_restart: bool) -> Self {
+        let id = format!("{:016x}", RandomState::new().hash_one(Instant::now()));
+        let [state, shedding] = [State::Running; 2].map(StateCell::new);
+        let data_directory = config.storage.directory.clone();
+        Self { id, plan, clock, state, shedding, descriptors, data_directory, is_restart }
+    }
+
+    /// Returns the more severe of the state that was set and the one that describes the shedding.
+    pub fn reported_state(&self) -> State {
+        match (self.state.get(), self.shedding.get()) {
+            (State::Running, shedding) | (State::Dropping, shedding @ State::Emergency) => shedding,
+            (set, _) => set,
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Creates the deduplication table, and fills it with the ids that a predecessor saved or that are in the log.
+
+use std::sync::Arc;
+
+use eventstream_config::{Config, Input, InputTopics};
+use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, EventId, Outcome, Scope};
+use eventstream_core::frame::{Parser, Priority, Transport};
+use eventstream_core::runtime::clock::{Nanos, unix_now};
+use eventstream_dispatch::{TopicTable, topic_word};
+use eventstream_handover::state::{SavedDedup, SavedIds};
+use eventstream_storage::format::{Contents, RecordView};
+use eventstream_storage::log::{EventLog, Item};
+
+use super::Context;
+use super::logging::Logging;
+use super::topics::claiming;
+use crate::engine::EngineError;
+use crate::topology::{Plan, Role};
+
+const LOG_TARGET: &str = "eventstream::engine::logging";
+
+/// Allocates the table, and returns one claimer for each worker that deduplicates.
+pub(super) fn allocate(config: &Config, plan: &Plan) -> Result<Vec<Claimer>, EngineError> {
+    let claiming = claiming(config);
+    let workers = plan.agents().filter(|agent| matches!(agent.role, Role::Worker(class) if claiming[class as usize]));
+    let (dedup, claimers) = (&config.dedup, workers.count());
+    if claimers == 0 {
+        return Ok(Vec::new());
+    }
+    let config =
+        DedupConfig { capacity: dedup.capacity as usize, window_ns: dedup.window.as_nanos() as Nanos, claimers };
+    let table = DedupTable::new(config);
+    Ok(table.map_err(|error| EngineError(format!("cannot allocate the deduplication table: {error}")))?.1)
+}
+
+/// Returns the claimers of a table that has the ids from earlier runs.
+pub(super) fn claimers(
+    context: &Context<'_>,
+    reserved: Option<Vec<Claimer>>,
+    previous: Option<(SavedDedup, SavedIds)>,
+    log: Option<&Logging>,
+) -> Result<Vec<Claimer>, EngineError> {
+    let config = context.config;
+    let mut claimers = reserved.map_or_else(|| allocate(config, &context.run.plan), Ok)?;
+    let scope = config.dedup.id_scope();
+    let previous = previous.filter(|(saved, _)| match saved.secret {
+        Some(secret) => scope == Scope::Topic && Scope::inherit_secret(secret),
+        None => scope == Scope::Global,
+    });
+    let is_complete = previous.as_ref().is_some_and(|(saved, _)| saved.settings == describe(config).settings);
+    if let Some((_, ids)) = previous.filter(|_| !claimers.is_empty()) {
+        let now = context.run.clock.now();
+        // Each claimer owns a share of the table.
+        for (index, (id, claimed_ns, outcome)) in (0..claimers.len()).cycle().zip(ids.into_sorted()) {
+            claimers[index].insert_at(id, claimed_ns.min(now), outcome);
+        }
+    }
+    let mut claimers: Vec<_> = claimers.into_iter().map(|claimer| claimer.with_scope(scope)).collect();
+    if let Some(log) = log.filter(|_| !is_complete && !claimers.is_empty()) {
+        load_ids(context, log, &mut claimers)?;
+    }
+    Ok(claimers)
+}
+
+/// Returns the settings that a successor compares with its own.
+pub(crate) fn describe(config: &Config) -> SavedDedup {
+    let inputs: Vec<_> = config.inputs.iter().filter(|input| input.id.is_some()).collect();
+    let settings = (&config.dedup, &config.topics, inputs, &config.storage.directory);
+    SavedDedup {
+        secret: (config.dedup.id_scope() == Scope::Topic).then(Scope::secret),
+        settings: serde_json::to_string(&settings).unwrap_or_default(),
+    }
+}
+
+/// Rebuilds the deduplication table from the records within the deduplication window. IDs in the event log are
+/// marked as processed. IDs in the `failed` dead letter queue are marked as dead-lettered.
+///
+/// Only topics and classes with deduplication enabled are loaded. Other events were never added to the table, so
+/// their IDs must not cause new events to be dropped as duplicates after a restart.
+fn load_ids(context: &Context<'_>, log: &Logging, claimers: &mut [Claimer]) -> Result<(), EngineError> {
+    let window_ns = context.config.dedup.window.as_nanos() as u64;
+    let logs = log.streams.logs().iter().chain([log.failed.log()]);
+    let last_ns = logs.filter_map(EventLog::last_record_ns).max().unwrap_or(u64::MAX);
+    // If the clock has jumped forward, the most recent records must still fall inside the window.
+    let since_ns = unix_now().min(last_ns).saturating_sub(window_ns);
+    let now = context.run.clock.now();
+    let claiming = DedupRules {
+        topics: context.topics.load().1,
+        parser: context.parser(Transport::Tcp, Priority::Critical),
+        classes: context.config.dedup.by_class(),
+        inputs: context.config.inputs.iter().filter(|input| input.id.is_some()).map(Input::topics).collect(),
+    };
+    let mut loader = IdLoader { claimers, next: 0, claiming, now };
+    let (mut processed, mut dead_lettered) = (0, 0);
+    for view in log.streams.logs().iter().map(EventLog::view).chain(log.former.iter().cloned()) {
+        if view.last_deleted_ns().is_some_and(|deleted_ns| deleted_ns > since_ns) {
+            tracing::warn!(
+                target: LOG_TARGET,
+                stream = %view.stream,
+                "retention has deleted events of the last dedup.window_ms, so resent copies of them are stored again; \
+                 give the stream more space"
+            );
+        }
+        let truncated = |_| EngineError("the event log has no readable record".to_owned());
+        let mut reader = view.reader_since(since_ns).map_err(truncated)?.needing(Contents::IDS);
+        while let Some(item) = reader.read()? {
+            let Item::Record(record) = item else { continue };
+            processed += u64::from(loader.insert(&record, Outcome::Done));
+        }
+    }
+    // Skip the `shed` queue, because shed events never claimed their ids.
+    let mut reader = log.failed.letters().reader_of_ids(since_ns)?;
+    while let Some(letter) = reader.read()? {
+        dead_lettered += u64::from(loader.insert(&letter, Outcome::DeadLettered));
+    }
+    tracing::info!(target: LOG_TARGET, processed, dead_lettered, "loaded event ids for deduplication");
+    Ok(())
+}
+
+/// Decides which events are deduplicated, using the same rules as the dispatchers.
+struct DedupRules {
+    topics: Arc<TopicTable>,
+    parser: Parser,
+    /// Whether each class is deduplicated. Applies to topics that have no entry in the topic table.
+    classes: [bool; 3],
+    /// The topics of inputs whose events are always deduplicated.
+    inputs: Vec<InputTopics>,
+}
+
+impl DedupRules {
+    fn is_deduplicated(&self, record: &RecordView<'_>) -> bool {
+        let topic = record.event().topic_bytes();
+        if self.inputs.iter().any(|input| input.may_have(topic)) {
+            return true;
+        }
+        match self.topics.find(self.parser.topic_hash(topic), || topic) {
+            Some(found) => found.word & topic_word::DEDUP != 0,
+            // Use the recorded class, because the listener may have capped the priority given in the frame.
+            None => self.classes[record.class as usize],
+        }
+    }
+}
+
+/// Inserts IDs into the deduplication table at startup. Each claimer owns a share of the table, so insertions are
+/// spread across the claimers round-robin.
+struct IdLoader<'c> {
+    claimers: &'c mut [Claimer],
+    next: usize,
+    claiming: DedupRules,
+    now: Nanos,
+}
+
+impl IdLoader<'_> {
+    fn insert(&mut self, record: &RecordView<'_>, outcome: Outcome) -> bool {
+        let id = record.event().id().filter(|_| self.claiming.is_deduplicated(record));
+        let Some(id) = id else { return false };
+        let claimer = &mut self.claimers[self.next];
+        let (scope, topic) = (claimer.scope(), record.event().topic_bytes());
+        let is_new = claimer.insert_at(scope.key(id, || topic), self.now, outcome);
+        // A record does not show whether it came from a client or from an input, and input ids have their own scope.
+        if scope != Scope::Global && self.claiming.inputs.iter().any(|input| input.may_have(topic)) {
+            claimer.insert_at(EventId(id), self.now, outcome);
+        }
+        self.next = if self.next + 1 < self.claimers.len() { self.next + 1 } else { 0 };
+        is_new
+    }
+}

@@ -1,0 +1,136 @@
+//! Builds the dispatchers, their backlogs, and the queues that lead to them.
+
+use std::sync::Arc;
+
+use eventstream_config::Config;
+use eventstream_core::acks::AckSender;
+use eventstream_core::dedup::GapTable;
+use eventstream_core::frame::Class;
+use eventstream_core::memory::{Event, FramePool, Frames};
+use eventstream_core::overload::BacklogGauges;
+use eventstream_core::queue::mpsc;
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_dispatch::{BacklogSpec, Dispatcher, DispatcherSpec, Link, Sampler, SpillPool};
+use eventstream_ingest::inputs::InputCell;
+
+use super::cluster::Clustering;
+use super::dead_letters::DeadLetterLinks;
+use super::observe::Edge;
+use super::reserved::Reserved;
+use super::sources::Sources;
+use super::{Assembly, Context, PlacedAgent};
+use crate::engine::EngineError;
+use crate::topology::{BACKLOG, DEAD_LETTERS, Plan, Role};
+
+pub(super) struct DispatcherParts<'a, 'c> {
+    pub agents: Vec<(&'c PlacedAgent, AckSender)>,
+    pub links: Vec<Vec<Link>>,
+    pub reserved: Reserved,
+    pub frames: &'a Frames,
+    pub sources: &'a Sources<'c>,
+    pub inputs: &'a Arc<InputCell>,
+    pub letters: &'a mut DeadLetterLinks<'c>,
+    pub clustering: Option<&'a mut Clustering>,
+}
+
+/// A dispatcher, and one producer of its queue.
+pub(super) type QueueEnd<'c> = (&'c PlacedAgent, mpsc::Producer<Event>);
+
+/// The parts of the dispatchers that the stages before them use.
+pub(super) struct Dispatchers<'c> {
+    /// One end for each ingest agent, in data path order.
+    pub ingest: Vec<QueueEnd<'c>>,
+    /// The end for replayed dead letters, if they are stored on disk.
+    pub replay: Option<QueueEnd<'c>>,
+    pub backlogs: Vec<Arc<BacklogGauges>>,
+}
+
+/// Returns the positions, in data path order, of the ingest agents that a dispatcher serves.
+fn sources_of(config: &Config, plan: &Plan, dispatcher_index: usize) -> Vec<usize> {
+    let count = plan.agents().filter(|agent| agent.role.is_ingest()).count();
+    (dispatcher_index..count).step_by(config.dispatchers as usize).collect()
+}
+
+fn receives_replays(config: &Config, dispatcher_index: usize) -> bool {
+    dispatcher_index == 0 && config.storage.directory.is_some()
+}
+
+/// Returns the number of producers of a dispatcher's queue, which needs one even without sources.
+pub(super) fn producer_count(config: &Config, plan: &Plan, index: usize) -> usize {
+    (sources_of(config, plan, index).len() + usize::from(receives_replays(config, index))).max(1)
+}
+
+pub(super) fn build<'c>(
+    context: &Context<'_>,
+    assembly: &mut Assembly,
+    parts: DispatcherParts<'_, 'c>,
+) -> Result<Dispatchers<'c>, EngineError> {
+    let DispatcherParts { agents, links, mut reserved, frames, sources, inputs, letters, mut clustering } = parts;
+    let (config, plan) = (context.config, &context.run.plan);
+    let (mut ingest, mut replay) = (Vec::new(), None);
+    for ((agent, acks), links) in agents.into_iter().zip(links) {
+        let (name, served) = (&agent.name, sources_of(config, plan, agent.index));
+        let (producers, queue) = reserved.take_queue(config, producer_count(config, plan, agent.index));
+        let mut ends = producers.into_iter().rev().map(|producer| (agent, producer));
+        ingest.extend(served.iter().copied().zip(&mut ends));
+        if receives_replays(config, agent.index) {
+            replay = ends.next();
+        }
+        let probe = queue.depth();
+        assembly.observers.queue(Edge::Ingest, format!("ingest -> {name}"), probe.capacity(), move || probe.len());
+        let [realtime, transactional, batch] = Class::ALL.map(|class| assembly.pool(&format!("{name} spill {class}")));
+        let route = clustering.as_mut().map(|clustering| clustering.route(context, assembly, agent, frames));
+        let (sampler, samples) = Sampler::new(frames.clone());
+        assembly.samples.push(samples);
+        let inputs = inputs.clone();
+        let dispatcher = Dispatcher::new(DispatcherSpec {
+            name: name.clone(),
+            queue,
+            links,
+            spill: [realtime?, transactional?, batch?].map(SpillPool::new),
+            frames: frames.clone(),
+            topics: context.topics.clone(),
+            state: context.run.state.clone(),
+            dead_letters: letters.sender(assembly, agent),
+            acks,
+            dedup: config.dedup.by_class(),
+            gaps: config.gap_tracking.enabled.then(|| GapTable::new(config.gap_tracking.producers as usize)),
+            accounts: served.iter().filter_map(|position| sources.account(*position)).collect(),
+            clock: context.run.clock.clone(),
+        })
+        .with_sampler(sampler)
+        .with_shed_senders(move |run| inputs.count_shed(run))
+        .with_replicated(route.transpose()?)
+        .with_umems(context.agents(|role| matches!(role, Role::Xdp { .. })).len(), config.xdp.frames)
+        .with_backlog(backlog(context, assembly, agent)?)
+        // The plan has this pool only if dead letters wait for a disk.
+        .with_dead_letter_pool(overflow_pool(assembly, agent, DEAD_LETTERS).ok().map(SpillPool::new));
+        assembly.observers.blocks.push(dispatcher.counters().block());
+        assembly.observers.stalled_links.push(dispatcher.stalled_links_gauge());
+        assembly.observers.spans.extend(dispatcher.spans());
+        assembly.add(agent, Box::new(dispatcher));
+    }
+    ingest.sort_by_key(|(position, _)| *position);
+    let ingest = ingest.into_iter().map(|(_, end)| end).collect();
+    Ok(Dispatchers { ingest, replay, backlogs: assembly.observers.backlogs.clone() })
+}
+
+fn overflow_pool(assembly: &mut Assembly, agent: &PlacedAgent, kind: &str) -> Result<FramePool, EngineError> {
+    let owner = format!("{} {kind}", agent.name);
+    assembly.take_pool(&owner).inspect(|pool| assembly.observers.overflow_pool(&owner, pool))
+}
+
+fn backlog(context: &Context<'_>, assembly: &mut Assembly, agent: &PlacedAgent) -> Result<BacklogSpec, EngineError> {
+    let (pool, gauges) = (overflow_pool(assembly, agent, BACKLOG)?, Arc::<BacklogGauges>::default());
+    assembly.observers.backlog_bytes += (pool.slots() * pool.slot_bytes()) as u64;
+    assembly.observers.backlogs.push(gauges.clone());
+    let workers = context.agents(|role| matches!(role, Role::Worker(_)));
+    Ok(BacklogSpec {
+        pool,
+        burst_ns: context.config.control.burst.as_nanos() as Nanos,
+        drain_ns: context.config.drain.timeout.as_nanos() as Nanos,
+        threads: workers.iter().map(|worker| worker.runner_index).collect(),
+        gauges,
+        notes: assembly.shed_notes(),
+    })
+}

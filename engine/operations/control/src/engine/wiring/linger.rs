@@ -1,0 +1,33 @@
+//! Decides how long events that are waiting for the log's next sync may stay in a worker or in a socket.
+
+use eventstream_config::{FsyncPolicy, Storage};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_ingest::LogWait;
+use eventstream_storage::{LingerDeadline, is_logged};
+
+use super::{Context, PlacedAgent};
+use crate::topology::Role;
+
+/// Returns how long a worker may buffer records that no client is waiting for.
+///
+/// A record becomes durable and visible to subscribers only at the next sync, so buffering it until then adds no
+/// latency. Buffered records are lost if the process crashes, so the delay is capped.
+pub(super) fn length_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
+    const LINGER_MAX_NS: Nanos = 5_000_000;
+    let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
+    let limits = policies.map(|policy| match policy.fsync {
+        FsyncPolicy::Every if coalescing_ns > 0 => LINGER_MAX_NS.min(policy.fsync_every.as_nanos() as u64),
+        FsyncPolicy::Every | FsyncPolicy::Always | FsyncPolicy::Never => 0,
+    });
+    limits.min().unwrap_or(0)
+}
+
+/// Returns the log's wait if the workers that feed the log run on the thread of `source`.
+pub(super) fn log_wait(context: &Context<'_>, source: &PlacedAgent, deadline: &LingerDeadline) -> Option<LogWait> {
+    let workers = context.agents(|role| matches!(role, Role::Worker(class) if is_logged(class)));
+    workers.iter().all(|worker| worker.runner_index == source.runner_index).then(|| LogWait {
+        linger_ns: length_ns(&context.config.storage, source.coalescing_ns),
+        deadline: deadline.clone(),
+        has_realtime_topics: context.topics.has_realtime(),
+    })
+}

@@ -1,0 +1,102 @@
+//! Translates the configuration into the options for `xdp.interface`, opens it, and logs any fallback.
+
+use eventstream_config::Config;
+use eventstream_handover::Descriptors;
+use eventstream_nic::{ChecksumPolicy, NicSetup, PortSenders, PreparedNic, Require, SteerProgram, XdpOptions};
+
+use super::multicast;
+use crate::engine::EngineError;
+use crate::topology::Nic;
+
+const LOG_TARGET: &str = "eventstream::engine::sources";
+
+/// The engine warns if more than this many queues have fewer than [`FEW_FRAMES`] each.
+const MANY_QUEUES: usize = 16;
+const FEW_FRAMES: u32 = 1024;
+
+pub(crate) const fn required(require: eventstream_config::XdpRequire) -> Require {
+    match require {
+        eventstream_config::XdpRequire::Any => Require::Any,
+        eventstream_config::XdpRequire::Native => Require::Native,
+        eventstream_config::XdpRequire::Zerocopy => Require::Zerocopy,
+    }
+}
+
+/// Returns the networks that are allowed to send to each steered port.
+pub(crate) fn port_senders(config: &Config) -> Vec<PortSenders> {
+    let networks = |senders: &eventstream_config::Senders| {
+        let networks = senders.networks().iter().map(|network| (network.address(), network.prefix_bits()));
+        (!senders.is_all()).then(|| networks.collect())
+    };
+    let of_ports = config.senders_of_steered_ports().into_iter();
+    of_ports.map(|(port, senders)| PortSenders { port, networks: networks(senders) }).collect()
+}
+
+/// Loads the XDP program, and allocates the UMEMs on `memory_node`. Returns `None` if no interface is configured.
+pub(crate) fn prepare_nic(config: &Config, memory_node: Option<u32>) -> Result<Option<PreparedNic>, EngineError> {
+    let Some(interface) = &config.xdp.interface else { return Ok(None) };
+    let (xdp, (queues, attach)) = (&config.xdp, Nic::selection(config));
+    let options = XdpOptions {
+        queues: queues.map(Vec::from),
+        require: required(xdp.require),
+        attach,
+        verify_udp_checksum: match xdp.verify_udp_checksum {
+            eventstream_config::ChecksumPolicy::Auto => ChecksumPolicy::Auto,
+            eventstream_config::ChecksumPolicy::Always => ChecksumPolicy::Always,
+            eventstream_config::ChecksumPolicy::Never => ChecksumPolicy::Never,
+        },
+        zero_copy: xdp.zero_copy,
+        accepts_small_umem: !config.has_automatic_frames() || xdp.require == eventstream_config::XdpRequire::Zerocopy,
+        frame_bytes: xdp.frame_bytes,
+        multi_buffer: xdp.multi_buffer,
+        busy_poll_budget: xdp.busy_poll.then_some(xdp.busy_poll_budget),
+        frames: xdp.frames,
+        rx_ring: xdp.rx_ring,
+        // The fill ring is large enough to hand every free frame to the kernel.
+        fill_ring: xdp.frames,
+        channels: multicast::steered(config),
+        udp_address: config.listen.udp_address,
+        udp_ports: config.steered_ports(),
+        senders: port_senders(config),
+        source_rate: config.udp.source_rate(),
+        memory_node,
+        ..XdpOptions::new(interface, config.listen.udp_port)
+    };
+    PreparedNic::new(&options).map(Some).map_err(|error| EngineError(error.to_string()))
+}
+
+/// Opens the interface. `inherited` is present in a restart.
+pub(crate) fn open_nic(nic: PreparedNic, inherited: Option<&Descriptors>) -> Result<NicSetup, EngineError> {
+    let setup = match inherited {
+        Some(inherited) => nic.open_held(inherited.take_all(eventstream_handover::Role::XdpLink)),
+        None => nic.open(),
+    };
+    let setup = setup.map_err(|error| EngineError(error.to_string()))?;
+    let interface = &setup.interface.name;
+    if !setup.stale_removed.is_empty() {
+        tracing::warn!(
+            target: LOG_TARGET, %interface, programs = ?setup.stale_removed,
+            "replaced XDP programs left attached by an engine that was killed"
+        );
+    }
+    if setup.queues.len() > MANY_QUEUES && setup.frames() < FEW_FRAMES {
+        tracing::warn!(
+            target: LOG_TARGET, %interface, queues = setup.modes.len(), frames = setup.frames(),
+            "each NIC queue has so few frames that it may drop a short burst; use fewer queues (`ethtool -L`), or \
+             raise xdp.frames"
+        );
+    }
+    if let Some(reason) = &setup.jumbo_fallback {
+        tracing::warn!(
+            target: LOG_TARGET, %interface, mtu = setup.interface.mtu,
+            "jumbo frames are not fully supported: {reason}. Lower the MTU, or run `eventstream doctor`"
+        );
+    }
+    if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {
+        tracing::info!(
+            target: LOG_TARGET, %interface, %reason,
+            "no XDP timestamps are available; the rx_to_handler latency is measured from the ingest agent instead"
+        );
+    }
+    Ok(setup)
+}

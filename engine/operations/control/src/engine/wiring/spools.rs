@@ -1,0 +1,96 @@
+//! Opens the spools in which unwritten events and dead letters pass between runs, and connects them to their writers.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::mpsc::{self, Receiver, Sender};
+
+use eventstream_core::runtime::waker::Waker;
+use eventstream_handover::{Descriptors, Name, Role};
+use eventstream_storage::{LetterAgent, LogWriter, Spool, SpoolControl};
+
+use super::LOG_TARGET;
+use super::observe::Observers;
+use crate::engine::{EngineError, Run};
+
+const ROLES: [Role; 2] = [Role::EventSpool, Role::LetterSpool];
+
+/// The control plane's end of the spools.
+#[derive(Default)]
+pub(crate) struct Spools {
+    pub control: Arc<SpoolControl>,
+    /// Number of inherited events that have no outcome yet.
+    pub held: Arc<AtomicU64>,
+    files: Vec<Arc<File>>,
+    writer: Option<(Sender<Sender<()>>, Waker)>,
+}
+
+impl Spools {
+    /// Registers the files for the next run.
+    pub fn register(&self, descriptors: &Descriptors) {
+        ROLES.into_iter().zip(&self.files).for_each(|(role, file)| descriptors.add(Name::only(role), file.as_fd()));
+    }
+
+    /// Returns a channel that disconnects once the log writer has had a response from its disk.
+    pub fn probe_disk(&self) -> Receiver<()> {
+        let (probe, response) = mpsc::channel();
+        if let Some((probes, waker)) = &self.writer
+            && probes.send(probe).is_ok()
+        {
+            waker.wake();
+        }
+        response
+    }
+}
+
+/// Opens the spools of the events and of the dead letters. Fails instead of discarding inherited records.
+pub(super) fn open(run: &Run, spools: &mut Spools) -> Result<Option<[Spool; 2]>, EngineError> {
+    let failed = |error| EngineError(format!("cannot store the events that the previous run handed over: {error}"));
+    let has_directory = run.data_directory.is_some();
+    let mut opened = Vec::new();
+    for role in ROLES {
+        let inherited = run.descriptors.take(role).map(File::from);
+        let Some(file) = inherited.or_else(|| has_directory.then(create_file)?).map(Arc::new) else { break };
+        let spool = Spool::open(file.clone(), spools.control.clone()).map_err(failed)?;
+        if has_directory {
+            spools.files.push(file);
+            opened.push(spool);
+        } else if spool.inherited_count() > 0 {
+            return Err(failed(io::Error::other("set storage.directory, or stop the engine to discard them")));
+        }
+    }
+    Ok(opened.try_into().ok())
+}
+
+fn create_file() -> Option<File> {
+    let warn = |error: &io::Error| {
+        tracing::warn!(
+            target: LOG_TARGET, %error,
+            "cannot create a memory file; a restart on a failing disk will lose events"
+        );
+    };
+    Spool::create_file().inspect_err(warn).ok()
+}
+
+pub(super) fn connect(
+    [event_spool, letter_spool]: [Spool; 2],
+    observers: &mut Observers,
+    log: &mut LogWriter,
+    letters: &mut LetterAgent,
+    waker: &Waker,
+) {
+    let (events, dead_letter_records) = (event_spool.inherited_count(), letter_spool.inherited_count());
+    if events + dead_letter_records > 0 {
+        tracing::warn!(
+            target: LOG_TARGET, events, dead_letter_records,
+            "the previous run could not write to its disk; its records stay in memory until they are stored"
+        );
+    }
+    let (probes, receiver) = mpsc::channel();
+    observers.spools.writer = Some((probes, waker.clone()));
+    observers.held.push(observers.spools.held.clone());
+    log.set_spool(event_spool, observers.spools.held.clone(), receiver);
+    letters.set_spool(letter_spool);
+}

@@ -1,0 +1,90 @@
+//! Binds the UDP sockets, and warns if the host cannot provide the configured options.
+
+use std::net::SocketAddr;
+
+use eventstream_config::{Config, Input};
+use eventstream_handover::{Descriptors, Role};
+use eventstream_nic::{UdpSocket, UdpSocketOptions};
+
+use crate::engine::EngineError;
+
+const LOG_TARGET: &str = "eventstream::engine::udp_sockets";
+
+/// Returns a UDP port that was free at the time of the call.
+pub(crate) fn free_port(config: &Config) -> Result<u16, EngineError> {
+    let socket = UdpSocket::bind(&UdpSocketOptions { port: 0, ..options(config) }).map_err(EngineError)?;
+    Ok(socket.local_port())
+}
+
+/// Checks that a socket can be bound to `address`.
+pub(crate) fn check_address(config: &Config, address: SocketAddr) -> Result<(), String> {
+    UdpSocket::bind(&UdpSocketOptions { address: address.ip(), port: address.port(), ..options(config) }).map(drop)
+}
+
+pub(super) fn options(config: &Config) -> UdpSocketOptions {
+    UdpSocketOptions {
+        address: config.listen.udp_address,
+        port: config.listen.udp_port,
+        reuse_port: false,
+        receive_buffer_bytes: config.udp.receive_buffer_bytes,
+        gro: match config.udp.gro {
+            eventstream_config::Gro::Auto => eventstream_nic::Gro::Auto,
+            eventstream_config::Gro::On => eventstream_nic::Gro::On,
+            eventstream_config::Gro::Off => eventstream_nic::Gro::Off,
+        },
+    }
+}
+
+/// Binds `count` sockets to `listen.udp_port`, one per UDP agent.
+pub(crate) fn bind(descriptors: &Descriptors, config: &Config, count: usize) -> Result<Vec<UdpSocket>, EngineError> {
+    let options = options(config);
+    let sockets = descriptors.bind_udp(Role::Udp, &options, count).map_err(EngineError)?;
+    descriptors.add_udp_port(Role::Udp, options.address, &sockets);
+    let Some(first) = sockets.first() else { return Ok(sockets) };
+    if let Some(reason) = first.without_ipv6() {
+        tracing::warn!(target: LOG_TARGET, %reason, "the host has no IPv6; receiving UDP events over IPv4 only");
+    }
+    if first.gro() && options.gro != eventstream_nic::Gro::On {
+        tracing::warn!(target: LOG_TARGET, "udp.gro stays on for inherited sockets; stop and start the engine to turn it off");
+    }
+    // The kernel reports twice the granted size, to account for its own overhead.
+    let (wanted, granted) = (options.receive_buffer_bytes as usize, first.receive_buffer_bytes() / 2);
+    if granted < wanted {
+        tracing::warn!(
+            target: LOG_TARGET,
+            wanted,
+            granted,
+            "the kernel granted a smaller receive buffer than requested (udp.receive_buffer_bytes), so long \
+             bursts may be lost; grant CAP_NET_ADMIN or raise net.core.rmem_max"
+        );
+    }
+    if config.xdp.interface.is_some() && config.xdp.multicast_groups.contains(&options.address) {
+        leave_group_to_its_socket(first).map_err(EngineError)?;
+    }
+    Ok(sockets)
+}
+
+/// Binds `count` sockets to an input's port, one per UDP agent.
+pub(crate) fn bind_input(
+    descriptors: &Descriptors,
+    config: &Config,
+    input: &Input,
+    port: u16,
+    count: usize,
+) -> Result<Vec<UdpSocket>, String> {
+    let options = options(config);
+    let address = input.address.unwrap_or(options.address);
+    let sockets = descriptors.bind_udp(Role::UdpInput, &UdpSocketOptions { address, port, ..options }, count)?;
+    if let Some(first) = sockets.first().filter(|_| address.is_multicast()) {
+        leave_group_to_its_socket(first)?;
+    }
+    Ok(sockets)
+}
+
+/// Prevents a socket bound to a multicast address from also receiving datagrams intended for the group's dedicated
+/// socket.
+fn leave_group_to_its_socket(socket: &UdpSocket) -> Result<(), String> {
+    socket
+        .ignore_other_groups()
+        .map_err(|error| format!("cannot set multicast options: {}", eventstream_nic::describe(&error)))
+}

@@ -1,0 +1,140 @@
+//! Builds the workers, and the rings that lead to them.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use eventstream_config::Config;
+use eventstream_core::acks::{AckSender, AckStatus};
+use eventstream_core::dedup::Claimer;
+use eventstream_core::frame::Class;
+use eventstream_core::memory::{Event, FramePool, Frames};
+use eventstream_core::queue::spsc;
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::waker::Waker;
+use eventstream_dispatch::trace::{Marker, Probe};
+use eventstream_dispatch::{Link, LinkSpec, SpillPool};
+use eventstream_storage::{LogProducer, StreamAnswers, is_logged};
+use eventstream_worker::{Handlers, RetryPolicy, RetryQueue, Windows, WindowsSpec, Worker, WorkerSpec};
+
+use super::dead_letters::DeadLetterLinks;
+use super::logging::Logging;
+use super::observe::Edge;
+use super::subscriptions::Subscribing;
+use super::topics::claiming;
+use super::{Assembly, Context, PlacedAgent};
+use crate::topology::Role;
+
+pub(super) struct WorkerParts<'a, 'c> {
+    pub agents: Vec<(&'c PlacedAgent, Class, AckSender)>,
+    /// One claimer for each worker that deduplicates.
+    pub claimers: Vec<Claimer>,
+    pub frames: &'a Frames,
+    pub letters: &'a mut DeadLetterLinks<'c>,
+    pub log: Option<&'a mut Logging>,
+    pub subscribing: Option<&'a mut Subscribing>,
+}
+
+/// Builds the workers. Returns each dispatcher's links to them.
+pub(super) fn build(
+    context: &Context<'_>,
+    assembly: &mut Assembly,
+    parts: WorkerParts<'_, '_>,
+    handlers: &mut dyn Handlers,
+) -> Vec<Vec<Link>> {
+    let WorkerParts { agents, claimers, frames, letters, mut log, mut subscribing } = parts;
+    let (config, clock) = (context.config, &context.run.clock);
+    let (mut claimers, claiming) = (claimers.into_iter(), claiming(config));
+    let dispatchers = context.agents(|role| role == Role::Dispatcher);
+    let mut links: Vec<Vec<Link>> = dispatchers.iter().map(|_| Vec::new()).collect();
+    for (agent, class, acks) in agents {
+        let mut log = log.as_deref_mut().filter(|_| is_logged(class));
+        let feed = log.as_mut().map(|log| log.feed(config, agent, class));
+        let (mut rings, mut marks) = (Vec::new(), Vec::new());
+        for (dispatcher, links) in dispatchers.iter().zip(&mut links) {
+            let (name, waker) = (format!("{} -> {}", dispatcher.name, agent.name), agent.waker_for(dispatcher));
+            let (spec, ring) = ring(config, assembly, name, class, waker, feed.as_ref().map(LogProducer::waits));
+            let marker = |_| Marker::new(clock.clone(), config.tracing.events_per_s);
+            let (marker, mark_ring) = config.tracing.endpoint.as_ref().map(marker).unzip();
+            links.push(Link::new(spec, frames).with_marker(marker).with_feed(feed.as_ref().map(LogProducer::progress)));
+            rings.push(ring);
+            marks.extend(mark_ring);
+        }
+        let (probe, traces) = (!marks.is_empty()).then(|| Probe::new(class, clock.clone(), marks)).unzip();
+        assembly.traces.extend(traces);
+        // Subscribers read logged events from the log.
+        let live = subscribing.as_deref_mut().filter(|_| log.is_none());
+        let worker = Worker::new(WorkerSpec {
+            name: agent.name.clone(),
+            class,
+            handler: (),
+            rings,
+            frames: frames.clone(),
+            dead_letters: letters.sender(assembly, agent),
+            acks,
+            claimer: if claiming[class as usize] { claimers.next() } else { None },
+            // The plan has these pools only for the workers that need them.
+            retries: assembly.pool(&format!("{} retry", agent.name)).ok().map(|pool| retry_queue(config, pool)),
+            windows: assembly.pool(&format!("{} windows", agent.name)).ok().map(|pool| windows(context, pool)),
+            log: feed,
+            done: log.as_ref().map_or(AckStatus::PROCESSED, |log| log.done),
+            clock: clock.clone(),
+            state: context.run.state.clone(),
+        })
+        .with_outlet(live.map(|subscribing| subscribing.outlet(context, agent, class)))
+        .with_answers(log.map(|_| StreamAnswers::new(&config.storage)))
+        .with_probe(probe)
+        .with_spools(is_logged(class).then(|| assembly.observers.spools.control.clone()));
+        let observers = &mut assembly.observers;
+        observers.blocks.push(worker.counters().block());
+        observers.held.push(worker.held_gauge());
+        observers.lags.push(worker.lag_gauge());
+        observers.workers.push((agent.name.clone(), worker.busy_gauge()));
+        observers.spans.extend(worker.spans());
+        assembly.add(agent, handlers.attach(worker, agent.index));
+    }
+    links
+}
+
+/// Creates a ring that a dispatcher fills. `waits` is set while the consumer is blocked on a log.
+pub(super) fn ring(
+    config: &Config,
+    assembly: &mut Assembly,
+    name: String,
+    class: Class,
+    waker: Option<Waker>,
+    waits: Option<Arc<AtomicBool>>,
+) -> (LinkSpec, spsc::Consumer<Event>) {
+    let depth = u64::from(config.queues.spsc_depth);
+    let (producer, consumer) = spsc::ring(depth as usize);
+    let probe = producer.depth();
+    assembly.observers.queue(Edge::Worker(class), name, depth, move || probe.len()).waits = waits.clone();
+    let reserved = if config.tcp.enabled { depth / 2 } else { 0 };
+    // Critical events are rare, so this reserve covers a burst. After that, the worker drains them faster than they
+    // arrive.
+    let reserved_critical = (depth - reserved) / 8;
+    let stall_ns = config.workers.stall.as_nanos() as Nanos;
+    (LinkSpec { producer, class, reserved, reserved_critical, stall_ns, waker, waits }, consumer)
+}
+
+fn retry_policy(Config { retry, .. }: &Config) -> RetryPolicy {
+    RetryPolicy {
+        max_attempts: retry.max_attempts,
+        backoff_initial_ns: retry.backoff_initial.as_nanos() as Nanos,
+        backoff_max_ns: retry.backoff_max.as_nanos() as Nanos,
+    }
+}
+
+pub(super) fn retry_queue(config: &Config, pool: FramePool) -> RetryQueue {
+    RetryQueue::new(retry_policy(config), config.retry.queue_depth as usize, SpillPool::new(pool))
+}
+
+fn windows(context: &Context<'_>, pool: FramePool) -> Windows {
+    let memory = &context.config.batch.memory;
+    Windows::new(WindowsSpec {
+        spill: SpillPool::new(pool),
+        events: memory.events() as usize,
+        windows: memory.windows as usize,
+        profiles: context.topics.windows().clone(),
+        retry: retry_policy(context.config),
+    })
+}

@@ -1,0 +1,82 @@
+//! Conditions of subscribers, durable subscriptions and consumer groups.
+
+use eventstream_metrics::Subscriptions;
+
+use super::{Alert, Condition, Evidence, PROBLEM, WARNING, at_least_one};
+use crate::health::overview::Consumer;
+
+/// Number of seconds without progress after which a consumer with events in flight is considered stalled.
+const STALLED_S: f64 = 5.0;
+
+pub(super) const CONDITIONS: &[Condition] = &[
+    Condition {
+        name: "moved_topics_unread",
+        title: "A consumer misses moved topics: {}",
+        remedy: "Subscribe without `stream`. If another consumer reads those streams, delete and recreate this one.",
+        alert: Alert::Rules(&["MovedTopicsUnread"]),
+        detect: |all, out| {
+            for (consumer, name, lag) in lagging(all).filter(|(one, ..)| !one.unread_streams.is_empty()) {
+                let streams = consumer.unread_streams.join(", ");
+                out.add(&name, format!("It does not read the streams {streams}; {lag} events are waiting."));
+            }
+        },
+        ..PROBLEM
+    },
+    Condition {
+        name: "consumer_absent",
+        title: "No consumer is connected: {}",
+        remedy: "Start the consumer, or remove the subscription with `eventstream subscriptions delete`.",
+        alert: Alert::Rules(&["ConsumerLags"]),
+        detect: |all, out| {
+            for (_, name, lag) in lagging(all).filter(|(one, ..)| one.members == 0 && one.unread_streams.is_empty()) {
+                out.add(&name, format!("{lag} events are waiting."));
+            }
+        },
+        ..WARNING
+    },
+    Condition {
+        name: "consumer_stalled",
+        title: "A consumer is stalled: {}",
+        remedy: "Check the client: it has received events but is not acknowledging them.",
+        detect: |all, out| {
+            for (&Consumer { members, late_members, in_flight, stands_for_s, .. }, name, lag) in lagging(all) {
+                if members > 0 && (late_members > 0 || (in_flight > 0 && stands_for_s >= STALLED_S)) {
+                    let late = format!("{} of {members} clients are not acknowledging events", late_members.max(1));
+                    out.add(&name, format!("{late}; {lag} events are waiting, and {in_flight} are in flight."));
+                }
+            }
+        },
+        ..PROBLEM
+    },
+    Condition {
+        name: "filters_out_of_time",
+        title: "Subscription filters are out of time",
+        remedy: "Simplify the clients' `where` filters, narrow their topic filters, or log these events.",
+        alert: Alert::Rules(&["FiltersOutOfTime"]),
+        detect: |all, out| out.add_some(missed(all, |counts| counts.dropped.get("filter_time").copied().unwrap_or(0))),
+        ..PROBLEM
+    },
+    Condition {
+        name: "delivery_overloaded",
+        title: "The thread that serves subscribers is overloaded",
+        remedy: "Reduce the number of subscribers or replays, or add a CPU that has no data thread.",
+        alert: Alert::AfterMinutes(1),
+        detect: |all, out| out.add_some(missed(all, |counts| counts.overflowed)),
+        ..PROBLEM
+    },
+];
+
+/// Returns each consumer that is behind, with its display name and its lag.
+fn lagging<'a>(all: &Evidence<'a>) -> impl Iterator<Item = (&'a Consumer, String, u64)> {
+    all.overview.consumers.iter().filter_map(|consumer| {
+        // Events that a stalled member never acknowledges are dead-lettered, so the lag can drop to zero.
+        let lag = consumer.lag.filter(|lag| *lag > 0 || consumer.late_members > 0)?;
+        Some((consumer, format!("{} {}", consumer.kind, consumer.name), lag))
+    })
+}
+
+/// Describes the live events that subscribers missed although they were reading.
+fn missed(all: &Evidence<'_>, count: fn(&Subscriptions) -> u64) -> Option<String> {
+    let per_s = all.step.rate(|report| count(&report.ledger.subscriptions));
+    (per_s > 0.0).then(|| format!("{} live events/s are not reaching subscribers.", at_least_one(per_s)))
+}

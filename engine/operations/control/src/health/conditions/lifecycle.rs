@@ -1,0 +1,69 @@
+//! Conditions of pauses, shutdowns and restarts.
+
+use eventstream_metrics::{Report, RestartReport};
+
+use super::{Alert, Condition, Level, WARNING};
+
+/// Number of seconds for which a restart's losses are reported.
+const RECENT_RESTART_S: f64 = 900.0;
+
+pub(super) const CONDITIONS: &[Condition] = &[
+    Condition {
+        name: "paused",
+        unready_reason: Some("paused"),
+        title: "The engine is paused",
+        remedy: "Run `eventstream state set running` to resume.",
+        level: Level::INFO,
+        alert: Alert::AfterMinutes(15),
+        detect: |all, out| out.add_some((all.report.state == "paused").then_some("No new events are accepted.")),
+        ..WARNING
+    },
+    Condition {
+        name: "draining",
+        unready_reason: Some("draining"),
+        title: "The engine is shutting down",
+        remedy: "If this takes longer than drain.timeout_ms, check the disk.",
+        alert: Alert::Rules(&["Unreachable"]),
+        detect: |all, out| {
+            out.add_some((all.report.state == "draining").then_some("Accepted events are being processed."))
+        },
+        ..WARNING
+    },
+    Condition {
+        name: "restart_lost_data",
+        title: "The last restart lost data",
+        remedy: "See docs/restarts.md, and run `eventstream doctor`.",
+        alert: Alert::Rules(&["RestartLostData"]),
+        detect: |all, out| out.add_some(restart_loss(all.report)),
+        ..WARNING
+    },
+    Condition {
+        name: "restart_reset_queues",
+        title: "The last restart may have lost packets",
+        remedy: "To avoid this, set xdp.zero_copy to false.",
+        alert: Alert::AfterMinutes(1),
+        detect: |all, out| {
+            let restart = recent_restart(all.report).filter(|restart| restart.reset_queues > 0);
+            out.add_some(restart.map(uncounted));
+        },
+        ..WARNING
+    },
+];
+
+fn recent_restart(report: &Report) -> Option<&RestartReport> {
+    report.restart.as_ref().filter(|_| report.seconds < RECENT_RESTART_S)
+}
+
+fn uncounted(restart: &RestartReport) -> String {
+    format!("Not counted: {}.", restart.unknown_losses.join("; "))
+}
+
+fn restart_loss(report: &Report) -> Option<String> {
+    let restart = recent_restart(report)?;
+    match (restart.previous_run_lost_events, report.ledger.datagrams.socket_restart_dropped) {
+        _ if restart.is_after_crash => Some(format!("The previous run crashed. {}", uncounted(restart))),
+        (0, 0) => (restart.interrupted_connections > 0).then(|| uncounted(restart)),
+        (0, dropped) => Some(format!("{dropped} datagrams were dropped between the previous run and this one.")),
+        (lost, _) => Some(format!("The previous run lost {lost} events while it handed over.")),
+    }
+}

@@ -1,0 +1,147 @@
+//! Predicts which stage of a layout limits its throughput.
+//!
+//! The load is a flood of small datagrams, spread evenly over the queues and topics. It goes to the input with the most
+//! expensive decoder, if there is one. Each stage's cost is divided among its agents, and the thread with the largest
+//! sum saturates first. The costs are in nanoseconds per event, from `docs/results/e2e.md`. Only their ratios matter.
+
+use eventstream_config::{Config, Decoder, Input, Keep};
+use eventstream_core::frame::{Class, Priority};
+use eventstream_storage::is_logged;
+use serde::Serialize;
+
+use super::{AgentPlan, Machine, Nic, Role, RunnerPlan};
+
+/// The busy time of `xdp_1ev`, divided among three stages in the proportions of `single_events` in `core.md`.
+pub(super) const XDP_NS: u32 = 62;
+pub(super) const DISPATCH_NS: u32 = 33;
+const WORKER_NS: u32 = 30;
+/// The kernel receive time of `xdp_1ev`. This is copy mode on veth; zero-copy has not been measured.
+const KERNEL_NS: u32 = 1076;
+/// The CPU time of `syslog_flood` through a socket, less the kernel receive time and the two later stages.
+const SOCKET_NS: u32 = 2300 - 1213 - DISPATCH_NS - WORKER_NS;
+/// The inverse of the throughput of `log_64b`.
+const LOG_NS: u32 = 281;
+
+/// The stage that is expected to limit throughput.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Bottleneck {
+    /// One of `kernel`, `ingest`, `dispatch`, `workers` and `log`.
+    pub stage: &'static str,
+    /// The traffic that the prediction assumes.
+    pub load: String,
+    /// The change that raises the limit.
+    pub advice: String,
+}
+
+struct Load {
+    description: String,
+    kernel_ns: u32,
+    ingest_ns: u32,
+    /// Share of the records that become events.
+    kept: f64,
+    class: Class,
+}
+
+impl Load {
+    fn of(config: &Config, nic: &Nic) -> Self {
+        let inputs = || config.inputs.iter().filter(|input| input.udp_port.is_some());
+        inputs().filter_map(Self::decoded).max_by_key(|load| load.ingest_ns).unwrap_or_else(|| Self {
+            description: "one small event per datagram".into(),
+            kernel_ns: KERNEL_NS,
+            ingest_ns: if nic.queues.is_empty() { SOCKET_NS } else { XDP_NS },
+            kept: 1.0,
+            class: inputs().next().map_or(Priority::Medium, |input| input.priority).class(),
+        })
+    }
+
+    fn decoded(input: &Input) -> Option<Self> {
+        let decoding = input.decoding.as_ref()?;
+        let kept = match decoding.keep {
+            Keep::None => 0.0,
+            _ if decoding.decode == Decoder::Statsd => 0.0,
+            Keep::OneIn(count) => 1.0 / f64::from(count),
+            Keep::All => 1.0,
+        };
+        // The process times of the `decode_*` cases, and their records per datagram. They include storing the kept
+        // records, so they are upper bounds. JSON has no case of its own.
+        let (ingest_ns, records) = match decoding.decode {
+            Decoder::Flow => (190 + (kept * (2415.0 - 190.0)) as u32, 28),
+            Decoder::Statsd => (388, 37),
+            Decoder::Syslog | Decoder::Json => (1162, 1),
+        };
+        let description = format!("records decoded by input {}", input.name);
+        Some(Self { description, kernel_ns: KERNEL_NS / records, ingest_ns, kept, class: input.priority.class() })
+    }
+
+    /// Returns an agent's time per record of the whole load.
+    fn cost_ns(&self, config: &Config, nic: &Nic, agent: &AgentPlan) -> f64 {
+        let sources = if nic.queues.is_empty() { config.udp.sockets } else { nic.queues.len() as u32 };
+        let divided = |ns: u32, agents: u32| f64::from(ns) / f64::from(agents.max(1));
+        match agent.role {
+            Role::Xdp { .. } => divided(self.ingest_ns, sources),
+            Role::Udp if nic.queues.is_empty() => divided(self.ingest_ns, sources),
+            Role::Dispatcher => self.kept * divided(DISPATCH_NS, config.dispatchers.min(sources)),
+            Role::Worker(class) if class == self.class => self.kept * divided(WORKER_NS, config.workers.count(class)),
+            _ => 0.0,
+        }
+    }
+}
+
+pub(super) fn predict(config: &Config, machine: &Machine, nic: &Nic, runners: &[RunnerPlan]) -> Bottleneck {
+    let load = Load::of(config, nic);
+    let mut limits: Vec<Limit> = runners.iter().filter_map(|runner| of_runner(config, nic, &load, runner)).collect();
+    limits.extend(of_kernel(config, machine, nic, &load));
+    if config.storage.directory.is_some() && is_logged(load.class) {
+        let advice = "one thread writes the log; use a faster disk, filter or summarize records, or add hosts".into();
+        limits.push(Limit { cost_ns: load.kept * f64::from(LOG_NS), stage: "log", advice });
+    }
+    let slowest = limits.into_iter().rev().max_by(|one, other| one.cost_ns.total_cmp(&other.cost_ns));
+    slowest.map(|Limit { stage, advice, .. }| Bottleneck { stage, load: load.description, advice }).unwrap_or_default()
+}
+
+/// A candidate for the bottleneck.
+struct Limit {
+    cost_ns: f64,
+    stage: &'static str,
+    advice: String,
+}
+
+fn of_runner(config: &Config, nic: &Nic, load: &Load, runner: &RunnerPlan) -> Option<Limit> {
+    let cost = |agent: &AgentPlan| load.cost_ns(config, nic, agent);
+    let stage_of = |agent: &AgentPlan| match agent.role {
+        role if role.is_ingest() => "ingest",
+        Role::Dispatcher => "dispatch",
+        _ => "workers",
+    };
+    let busy = || runner.agents.iter().filter(|agent| cost(agent) > 0.0);
+    let stage_ns = |of: &AgentPlan| busy().filter(|agent| stage_of(agent) == stage_of(of)).map(cost).sum::<f64>();
+    let agent = busy().max_by(|one, other| stage_ns(one).total_cmp(&stage_ns(other)))?;
+    let advice = match (busy().count(), agent.role) {
+        (count @ 2.., _) => {
+            format!("thread {} runs {count} busy agents; list more cores in layout.cpus, or add hosts", runner.name)
+        }
+        (_, Role::Xdp { .. }) => MORE_QUEUES.into(),
+        (_, Role::Udp) => "set xdp.interface, or raise udp.sockets".into(),
+        (_, Role::Worker(class)) => format!("raise workers.{}", class.as_str()),
+        _ => "raise dispatchers".into(),
+    };
+    Some(Limit { cost_ns: busy().map(cost).sum(), stage: stage_of(agent), advice })
+}
+
+const MORE_QUEUES: &str = "receive on more NIC queues (ethtool -L, xdp.queues)";
+
+fn of_kernel(config: &Config, machine: &Machine, nic: &Nic, load: &Load) -> Option<Limit> {
+    let cores = || machine.cpus.iter().filter(|cpu| cpu.thread == 0);
+    let interrupted = cores().filter(|core| nic.interrupts_core(config, machine, core.number)).count();
+    let possible = cores().count().min(nic.queue_count());
+    let (used, advice) = match interrupted {
+        1.. if interrupted < possible => {
+            (interrupted, "spread the NIC's interrupts, or layout.napi_cpus, over more cores")
+        }
+        _ if possible < cores().count() => (possible, MORE_QUEUES),
+        _ => (possible, "send several events per datagram, or add cores or hosts"),
+    };
+    let advice = format!("{advice}; this assumes the cost of copy mode");
+    (used > 0).then(|| Limit { cost_ns: f64::from(load.kernel_ns) / used as f64, stage: "kernel", advice })
+}

@@ -1,0 +1,37 @@
+//! Plans the layout: the agents, the links between them, their cores and their memory.
+//!
+//! ```text
+//!   hwloc ─ discover ─► Machine ─┐
+//!   the interface ─────► Nic ────┼─► Plan:  agents ─► place (runners, cores) ─► links, pools ─► check, bottleneck
+//!   the file ──────────► Config ─┘
+//! ```
+//!
+//! A [`Plan`] is a pure function of these three inputs. `--check-config` and `eventstream topology` print it, and the
+//! engine builds exactly what it describes. An unworkable plan is rejected before any socket or file is opened.
+
+mod agents;
+mod bottleneck;
+mod check;
+mod discover;
+mod disk;
+#[doc(hidden)]
+pub mod disk_budget;
+mod machine;
+mod near_nic;
+mod nic;
+mod place;
+mod plan;
+mod pools;
+mod show;
+#[cfg(test)]
+mod tests;
+
+pub use agents::{AgentPlan, DEAD_LETTER, DEAD_LETTER_LINK_DEPTH, LOG, LinkPlan, Role, SUBSCRIBERS, ack_link_depth};
+pub use bottleneck::Bottleneck;
+pub use eventstream_core::runtime::confine;
+pub use machine::{Cache, Cpu, Machine, Node};
+pub use nic::Nic;
+pub use plan::{Plan, PlanError, RunnerPlan};
+pub(crate) use pools::{ADMISSION, BACKLOG, CLUSTER_RETRY, DEAD_LETTERS, FORWARDING, cluster_spill};
+pub use pools::{PoolPlan, REPLAY};
+pub use show::{Described, DescribedNic};

@@ -1,0 +1,127 @@
+//! The plan of agents, links, cores and memory, which is derived and validated before the engine is built.
+
+use std::fmt;
+
+use eventstream_config::{Config, XdpQueues};
+use eventstream_core::runtime::IdleStrategy;
+use eventstream_nic::Interface;
+use serde::Serialize;
+
+use super::agents::{self, AgentPlan, LinkPlan};
+use super::bottleneck::{self, Bottleneck};
+use super::pools::{self, PoolPlan};
+use super::{Machine, Nic, check, place, show};
+
+/// A planned runner thread.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RunnerPlan {
+    /// The runner's name. It is also the thread name, so it is limited to 15 bytes.
+    pub name: String,
+    pub cpu: Option<u32>,
+    #[serde(serialize_with = "show::idle_name")]
+    pub idle: IdleStrategy,
+    /// The runner's agents, in data path order.
+    #[serde(serialize_with = "show::agent_names")]
+    pub agents: Vec<AgentPlan>,
+}
+
+/// An error for a layout that cannot work.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlanError {
+    /// The offending configuration key, with its file and line.
+    pub place: String,
+    pub message: String,
+}
+
+impl fmt::Display for PlanError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.place, self.message)
+    }
+}
+
+impl std::error::Error for PlanError {}
+
+impl PlanError {
+    pub(super) fn new(config: &Config, key: &str, message: impl Into<String>) -> Self {
+        Self { place: config.places.of(key), message: message.into() }
+    }
+}
+
+/// The layout and memory of an engine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Plan {
+    pub runners: Vec<RunnerPlan>,
+    pub links: Vec<LinkPlan>,
+    pub pools: Vec<PoolPlan>,
+    /// Memory used outside the pools, in bytes: queues, tables, partial frames, dead letters and the binary itself.
+    pub other_bytes: u64,
+    /// NUMA node for the interface's UMEM.
+    pub nic_node: Option<u32>,
+    /// CPUs for all non-data threads. CPUs without a data thread are preferred.
+    pub control_cpus: Vec<u32>,
+    /// The control plane CPU used by threads that block on disk I/O.
+    pub log_cpu: Option<u32>,
+    pub bottleneck: Bottleneck,
+    /// Notes about parts of the layout that work but are inefficient.
+    pub notes: Vec<String>,
+}
+
+impl Plan {
+    /// Derives the plan and checks it.
+    pub fn derive(config: &Config, machine: &Machine, nic: &Nic) -> Result<Self, PlanError> {
+        check::configured_cpus(config, machine)?;
+        let nic_node = check::memory_node(config, machine, nic)?;
+        let runners = place::runners(config, machine, nic, nic_node, agents::agents(config, &nic.queues))?;
+        let agents = agents::in_path_order(&runners);
+        let links = agents::links(config, &agents);
+        let other_bytes = pools::other_bytes(config, &agents);
+        let pools = pools::pools(config, machine, nic, nic_node, &runners);
+        let control_cpus = place::control_cpus(config, machine, &runners);
+        let log_cpu = place::log_cpu(config, machine, nic, &runners, &control_cpus);
+        let bottleneck = bottleneck::predict(config, machine, nic, &runners);
+        let mut plan =
+            Self { runners, links, pools, other_bytes, nic_node, control_cpus, log_cpu, bottleneck, notes: Vec::new() };
+        check::plan(&plan, config, machine)?;
+        plan.notes = check::notes(&plan, config, machine, nic);
+        Ok(plan)
+    }
+
+    /// Derives the plan for the configured interface as it is now. Any assumptions are added to the notes.
+    pub fn for_host(config: &Config, machine: &Machine) -> Result<Self, PlanError> {
+        let (config, (nic, assumed)) = (&mut config.clone(), Nic::wanted(config)?);
+        nic.size_umems(config);
+        let mut plan = Self::derive(config, machine, &nic)?;
+        plan.notes.extend(assumed);
+        let interface = config.xdp.interface.as_deref().and_then(|name| Interface::named(name).ok());
+        let is_jumbo = interface.is_some_and(|found| found.jumbo_packet_bytes(config.xdp.frame_bytes).is_some());
+        plan.with_jumbo_pools(config, config.xdp.multi_buffer && is_jumbo)
+    }
+
+    /// Returns the NIC queues selected by `xdp.queues`, given the number of `available` queues.
+    pub fn xdp_queues(config: &Config, available: u32) -> Result<Vec<u32>, PlanError> {
+        match &config.xdp.queues {
+            XdpQueues::All => Ok((0..available).collect()),
+            XdpQueues::These(queues) => match queues.iter().find(|queue| **queue >= available) {
+                Some(queue) => {
+                    let message = format!("there is no queue {queue}: the interface has {available} receive queues");
+                    Err(PlanError::new(config, "xdp.queues", message))
+                }
+                None => Ok(queues.clone()),
+            },
+        }
+    }
+
+    /// Returns all agents in data path order, regardless of the order of the runners.
+    pub fn agents(&self) -> impl Iterator<Item = &AgentPlan> {
+        agents::in_path_order(&self.runners).into_iter()
+    }
+
+    /// Returns the NUMA node of the pool that belongs to `owner`.
+    pub fn pool_node(&self, owner: &str) -> Option<u32> {
+        self.pools.iter().find(|pool| pool.owner == owner)?.node
+    }
+
+    pub fn memory_bytes(&self) -> u64 {
+        self.pools.iter().map(|pool| pool.slots * pool.slot_bytes).sum::<u64>() + self.other_bytes
+    }
+}

@@ -1,0 +1,422 @@
+//! `eventstream dlq`: manages dead letters in a running engine or in a data directory.
+
+mod running;
+mod time_argument;
+
+use std::collections::BTreeMap;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use clap::{Subcommand, ValueEnum};
+use eventstream_admin::record_line::{NamedReason, Row, letter_as_text, parse_reason, whole};
+use eventstream_admin::{Request, json_for_stdout};
+use eventstream_config::FRAME_BYTES_MAX;
+use eventstream_core::runtime::clock::{kernel_now, unix_now};
+use eventstream_search::time;
+use eventstream_storage::disk;
+use eventstream_storage::format::{LetterQueue, RecordView, reason_of_letter};
+use eventstream_storage::letters::{HeldLetters, LetterFilter, LetterOptions, Letters};
+use eventstream_storage::log::{Fsync, Position, Refused};
+use eventstream_storage::topics::TopicFilter;
+use serde_json::Value;
+
+use self::time_argument::TimeArgument;
+use crate::progress::Progress;
+use crate::{Verdict, locked, parse_filter, printed};
+
+#[derive(Subcommand)]
+pub enum DlqCommand {
+    /// Lists dead letters, oldest first.
+    List {
+        #[command(flatten)]
+        of: Of,
+        #[command(flatten)]
+        which: Which,
+        /// Print each dead letter as a JSON object, with its payload in base64.
+        #[arg(long)]
+        json: bool,
+        /// Print each dead letter in the format of `tail --json`, with the payload as text if it is valid UTF-8.
+        #[arg(long)]
+        text: bool,
+        /// List at most this many dead letters.
+        #[arg(long)]
+        limit: Option<usize>,
+    },
+    /// Shows one dead letter as JSON, including its payload.
+    Show {
+        /// Read this data directory instead of querying the running engine. The directory must not be in use.
+        #[arg(long, conflicts_with = "config")]
+        directory: Option<PathBuf>,
+        /// The running engine's configuration file. Required if it sets control.socket.
+        #[arg(long)]
+        config: Option<PathBuf>,
+        /// Use the format of `tail --json`, with the payload as text if it is valid UTF-8. By default, the payload is
+        /// in base64.
+        #[arg(long)]
+        text: bool,
+        /// The queue that contains the dead letter.
+        queue: Queue,
+        /// The dead letter's offset, as printed by `list`.
+        offset: u64,
+    },
+    /// Deletes the matching dead letters, or all of them with --all.
+    Purge {
+        #[command(flatten)]
+        of: Of,
+        #[command(flatten)]
+        which: Which,
+        /// Delete all dead letters in the selected queue, or in both queues if none is selected.
+        #[arg(long)]
+        all: bool,
+    },
+    /// Resubmits dead letters to the running engine as new events, and waits for the result.
+    Replay {
+        #[command(flatten)]
+        of: OfEngine,
+        #[command(flatten)]
+        which: Which,
+        /// Replay at most this many dead letters per second.
+        #[arg(long)]
+        rate: Option<u64>,
+    },
+    /// Counts dead letters by queue and reason.
+    Stats {
+        #[command(flatten)]
+        of: Of,
+        #[command(flatten)]
+        which: Which,
+        /// Print the counts as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Queue {
+    Failed,
+    Shed,
+}
+
+impl From<Queue> for LetterQueue {
+    fn from(queue: Queue) -> Self {
+        match queue {
+            Queue::Failed => Self::Failed,
+            Queue::Shed => Self::Shed,
+        }
+    }
+}
+
+#[derive(clap::Args)]
+pub struct OfEngine {
+    /// The running engine's configuration file. Required if it sets control.socket.
+    #[arg(long)]
+    pub(super) config: Option<PathBuf>,
+    /// Use only this queue: events that failed, or events that were shed under overload.
+    #[arg(long)]
+    pub(super) queue: Option<Queue>,
+}
+
+#[derive(clap::Args)]
+pub struct Of {
+    /// Read this data directory (storage.directory) instead of querying the running engine. The directory must not be
+    /// in use.
+    #[arg(long, conflicts_with = "config")]
+    directory: Option<PathBuf>,
+    /// The running engine's configuration file. Required if it sets control.socket.
+    #[arg(long)]
+    config: Option<PathBuf>,
+    /// Use only this queue: events that failed, or events that were shed under overload.
+    #[arg(long)]
+    queue: Option<Queue>,
+}
+
+/// Filters for dead letters. A dead letter must match all of the given conditions.
+#[derive(clap::Args)]
+pub struct Which {
+    /// Select dead letters with this reason, such as rejected, shed_dropping or consumer:GROUP.
+    #[arg(long, value_parser = parse_reason)]
+    pub(super) reason: Option<NamedReason>,
+    /// Select topics that match this filter, such as orders/+/new or orders/#.
+    #[arg(long, value_parser = parse_filter)]
+    pub(super) topic: Option<TopicFilter>,
+    /// Select events dead-lettered at or after this time: 1h (ago), 2026-11-24, 2026-11-24T10:30:00+01:00, or @
+    /// followed by seconds or nanoseconds since 1970.
+    #[arg(long, value_parser = TimeArgument::parse)]
+    pub(super) since: Option<TimeArgument>,
+    /// Select events dead-lettered before this time.
+    #[arg(long, value_parser = TimeArgument::parse)]
+    pub(super) until: Option<TimeArgument>,
+}
+
+impl Which {
+    fn filter(&self) -> LetterFilter {
+        let Self { reason, topic, since, until } = self;
+        LetterFilter {
+            reason: reason.as_ref().map(|named| named.reason),
+            consumer: reason.as_ref().and_then(|named| named.consumer.clone()),
+            topic: topic.clone(),
+            since_ns: since.map(|since| since.time_ns),
+            until_ns: until.map(|until| until.time_ns),
+        }
+    }
+
+    fn check_unambiguous(&self) -> Result<(), String> {
+        self.since.map_or(Ok(()), |since| since.check_unambiguous("--since"))?;
+        self.until.map_or(Ok(()), |until| until.check_unambiguous("--until"))
+    }
+
+    const fn is_everything(&self) -> bool {
+        self.reason.is_none() && self.topic.is_none() && self.since.is_none() && self.until.is_none()
+    }
+}
+
+impl DlqCommand {
+    /// Runs the command, using `ask` to send requests to the engine.
+    pub fn run(
+        &self,
+        ask: impl Fn(&Request, Option<&Path>, running::OnLetter<'_>) -> Result<Value, String>,
+    ) -> Result<Verdict, String> {
+        if let Self::Purge { which, .. } | Self::Replay { which, .. } = self {
+            which.check_unambiguous()?;
+        }
+        match self {
+            Self::List { of, which, json, text, limit } => {
+                let form = Form::of(*json, *text);
+                match of.engine() {
+                    Some(engine) => running::list(&engine, which, form, *limit, ask),
+                    None => list(of, which, form, limit.unwrap_or(usize::MAX)),
+                }
+            }
+            Self::Show { directory, config, text, queue, offset } => {
+                let form = Form::of(true, *text);
+                let of = Of { directory: directory.clone(), config: config.clone(), queue: Some(*queue) };
+                match of.engine() {
+                    Some(engine) => running::show(engine.config.as_deref(), ((*queue).into(), *offset), form, ask),
+                    None => show(&of, *offset, form),
+                }
+            }
+            Self::Purge { of, which, all } => {
+                if which.is_everything() && !all {
+                    return Err(
+                        "specify which dead letters to purge: --reason, --topic, --since, --until, or --all".to_owned()
+                    );
+                }
+                match of.engine() {
+                    Some(engine) => running::purge(&engine, which, ask),
+                    None => purge(of, which),
+                }
+            }
+            Self::Replay { of, which, rate } => running::replay(of, which, *rate, ask),
+            Self::Stats { of, which, json } => match of.engine() {
+                Some(engine) => running::stats(&engine, which, *json, ask),
+                None => stats(of, which, *json),
+            },
+        }
+    }
+}
+
+/// The output format for dead letters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    Row,
+    Json,
+    /// JSON with the payload as text.
+    Text,
+}
+
+impl Form {
+    const fn of(json: bool, text: bool) -> Self {
+        match (json, text) {
+            (_, true) => Self::Text,
+            (true, false) => Self::Json,
+            (false, false) => Self::Row,
+        }
+    }
+
+    /// Formats a complete dead letter as a line of JSON.
+    pub fn line(self, letter: Value) -> Result<String, String> {
+        let letter = if self == Self::Text { letter_as_text(&letter)? } else { letter };
+        Ok(json_for_stdout(letter.to_string()))
+    }
+}
+
+impl Of {
+    /// Returns the engine to query, or `None` if the command reads a data directory.
+    fn engine(&self) -> Option<OfEngine> {
+        self.directory.is_none().then(|| OfEngine { config: self.config.clone(), queue: self.queue })
+    }
+}
+
+/// Calls `visit` with each selected queue that exists, and its directory.
+fn each(of: &Of, command: &str, mut visit: impl FnMut(LetterQueue, &Path) -> Result<(), String>) -> Result<(), String> {
+    let directory = of.directory.as_deref().ok_or_else(|| format!("{command} needs --directory"))?;
+    let directory = locked(directory, command)?;
+    let wanted = of.queue.map(LetterQueue::from);
+    for queue in LetterQueue::ALL.into_iter().filter(|queue| wanted.is_none_or(|wanted| wanted == *queue)) {
+        let queue_dir = directory.letters(queue);
+        if queue_dir.is_dir() {
+            visit(queue, &queue_dir)?;
+        }
+    }
+    Ok(())
+}
+
+fn held(queue: LetterQueue, queue_dir: &Path) -> Result<HeldLetters, String> {
+    let (letters, findings) =
+        HeldLetters::of(disk::for_process()?, queue_dir, queue).map_err(|error| error.to_string())?;
+    if findings.is_damage() {
+        eprintln!("eventstream: {}: skipping dead letters that are corrupt or missing", queue_dir.display());
+    }
+    Ok(letters)
+}
+
+/// Calls `visit` with each matching dead letter, until it returns false.
+fn matching(
+    letters: &HeldLetters,
+    filter: &LetterFilter,
+    mut visit: impl FnMut(&RecordView<'_>) -> Result<bool, String>,
+) -> Result<(), String> {
+    let mut reader = letters.reader().map_err(|error| error.to_string())?;
+    while let Some(letter) = reader.read().map_err(|error| error.to_string())? {
+        if filter.matches(&letter) && !visit(&letter)? {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn list(of: &Of, which: &Which, form: Form, limit: usize) -> Result<Verdict, String> {
+    let mut out = BufWriter::new(std::io::stdout());
+    let mut left = limit;
+    let filter = which.filter();
+    each(of, "dlq list", |queue, queue_dir| {
+        matching(&held(queue, queue_dir)?, &filter, |letter| {
+            if left == 0 {
+                return Ok(false);
+            }
+            left -= 1;
+            if form == Form::Row {
+                printed(writeln!(out, "{}", Row::of(queue, letter)))?;
+            } else {
+                print_json(queue, letter, form, &mut out)?;
+            }
+            Ok(true)
+        })
+    })?;
+    printed(out.flush())?;
+    Ok(Verdict::Whole)
+}
+
+fn print_json(queue: LetterQueue, letter: &RecordView<'_>, form: Form, out: &mut impl Write) -> Result<(), String> {
+    let line = form.line(whole(queue, letter).map_err(|error| error.to_string())?)?;
+    printed(writeln!(out, "{line}"))
+}
+
+fn show(of: &Of, offset: u64, form: Form) -> Result<Verdict, String> {
+    let mut found = false;
+    each(of, "dlq show", |queue, queue_dir| {
+        let held = held(queue, queue_dir)?;
+        let mut reader = held.reader_from(offset).map_err(|error| error.to_string())?;
+        let letter = reader.read().map_err(|error| error.to_string())?.filter(|letter| letter.offset == offset);
+        found = letter.is_some();
+        letter.map_or(Ok(()), |letter| print_json(queue, &letter, form, &mut std::io::stdout()))
+    })?;
+    if found { Ok(Verdict::Whole) } else { Err(not_held(offset)) }
+}
+
+pub(super) fn not_held(offset: u64) -> String {
+    format!("no dead letter with offset {offset} in the specified queue")
+}
+
+fn purge(of: &Of, which: &Which) -> Result<Verdict, String> {
+    let filter = which.filter();
+    let mut purged = 0u64;
+    let progress = Progress::shown_unless(false, "dead letters purged");
+    each(of, "dlq purge", |queue, queue_dir| {
+        let mut letters = open(queue, queue_dir)?;
+        let mut positions = Vec::new();
+        matching(letters.letters(), &filter, |letter| {
+            positions.push(Position { epoch: letter.epoch, offset: letter.offset });
+            Ok(true)
+        })?;
+        for position in positions {
+            let mut removed = letters.remove(position, false, unix_now());
+            if removed == Err(Refused::Full) {
+                flush(&mut letters)?;
+                removed = letters.remove(position, false, unix_now());
+            }
+            purged +=
+                u64::from(removed.map_err(|_| {
+                    "not enough space to record the purge; purge fewer dead letters at a time".to_owned()
+                })?);
+            progress.set(purged);
+        }
+        letters.close(kernel_now()).map_err(|error| error.to_string())
+    })?;
+    drop(progress);
+    println!("{purged} letters purged");
+    Ok(Verdict::Whole)
+}
+
+/// Space for the removal records that a purge writes, in bytes. A removal record is much smaller than a maximum-size
+/// dead letter.
+const PURGE_BYTES: u64 = 128 << 20;
+
+fn open(queue: LetterQueue, queue_dir: &Path) -> Result<Letters, String> {
+    let options = LetterOptions {
+        fsync: Fsync::Always,
+        bytes: PURGE_BYTES,
+        buffer_bytes: 4 << 20,
+        frame_bytes: FRAME_BYTES_MAX.into(),
+        after_crash: false,
+    };
+    let opened = Letters::open(disk::for_process()?, queue_dir, queue, &options);
+    opened.map(|(letters, _)| letters).map_err(|error| error.to_string())
+}
+
+fn flush(letters: &mut Letters) -> Result<(), String> {
+    let now = kernel_now();
+    letters.write(now).and_then(|()| letters.sync(now)).map_err(|error| error.to_string())
+}
+
+/// Statistics for the dead letters with one reason.
+#[derive(Default, serde::Serialize)]
+struct Held {
+    letters: u64,
+    payload_bytes: u64,
+    oldest_ns: u64,
+    newest_ns: u64,
+}
+
+fn stats(of: &Of, which: &Which, json: bool) -> Result<Verdict, String> {
+    let filter = which.filter();
+    let mut all: BTreeMap<&str, BTreeMap<String, Held>> = BTreeMap::new();
+    each(of, "dlq stats", |queue, queue_dir| {
+        let by_reason = all.entry(queue.as_str()).or_default();
+        matching(&held(queue, queue_dir)?, &filter, |letter| {
+            let held = by_reason.entry(reason_of_letter(letter).into_owned()).or_default();
+            if held.letters == 0 {
+                held.oldest_ns = letter.time_ns;
+            }
+            held.letters += 1;
+            held.payload_bytes += letter.event().payload().len() as u64;
+            held.newest_ns = held.newest_ns.max(letter.time_ns);
+            Ok(true)
+        })
+    })?;
+    let mut out = std::io::stdout().lock();
+    if json {
+        printed(writeln!(out, "{}", serde_json::to_string_pretty(&all).map_err(|error| error.to_string())?))?;
+        return Ok(Verdict::Whole);
+    }
+    for (queue, by_reason) in &all {
+        let count: u64 = by_reason.values().map(|held| held.letters).sum();
+        printed(writeln!(out, "{queue}: {count} letters held"))?;
+        for (reason, held) in by_reason {
+            let (oldest, newest) = (time::shown(held.oldest_ns), time::shown(held.newest_ns));
+            let (letters, bytes) = (held.letters, held.payload_bytes);
+            printed(writeln!(out, "  {reason:<18} {letters:>10}  {bytes:>12} bytes  {oldest} to {newest}"))?;
+        }
+    }
+    Ok(Verdict::Whole)
+}

@@ -1,0 +1,158 @@
+//! Runs `eventstream dlq` against a running engine, through its control socket.
+
+use std::io::{BufWriter, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use eventstream_admin::record_line::Row;
+use eventstream_admin::{Listing, Request};
+use eventstream_search::time;
+use eventstream_storage::ReplayStatus;
+use eventstream_storage::format::LetterQueue;
+use serde_json::Value;
+
+use super::{Form, OfEngine, Which, not_held};
+use crate::progress::Progress;
+use crate::{Verdict, printed};
+
+fn no_letters(_: Value) -> Result<(), String> {
+    Ok(())
+}
+
+/// Interval between polls of a replay's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+fn which(of: &OfEngine, which: &Which) -> eventstream_admin::Which {
+    let queue = of.queue.map(|queue| LetterQueue::from(queue).as_str().to_owned());
+    let Which { reason, topic, since, until } = which;
+    eventstream_admin::Which {
+        queue,
+        reason: reason.as_ref().map(ToString::to_string),
+        topic: topic.as_ref().map(ToString::to_string),
+        since_ns: since.map(|since| since.time_ns),
+        until_ns: until.map(|until| until.time_ns),
+    }
+}
+
+/// A callback that receives each dead letter in a response.
+pub(super) type OnLetter<'h> = &'h mut dyn FnMut(Value) -> Result<(), String>;
+
+/// Warns about matching dead letters that a command has left out because they are not on disk yet.
+fn warn_of_unwritten(
+    of: &OfEngine,
+    matching: &Which,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+) {
+    let query = |request: Request| ask(&request, of.config.as_deref(), &mut no_letters).unwrap_or_default();
+    // Counting reads every dead letter, so skip it while the disk works.
+    if query(Request::Status)["disk_troubles"].is_null() {
+        return;
+    }
+    let stats = query(Request::DlqStats(which(of, matching)));
+    let count: u64 = stats.as_array().into_iter().flatten().filter_map(|held| held["waiting_for_disk"].as_u64()).sum();
+    if count > 0 {
+        eprintln!("{count} matching dead letters were left out: they are only in memory until the disk can be written");
+    }
+}
+
+pub(super) fn list(
+    of: &OfEngine,
+    matching: &Which,
+    form: Form,
+    limit: Option<usize>,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+) -> Result<Verdict, String> {
+    let mut out = BufWriter::new(std::io::stdout());
+    let listing =
+        Listing { which: which(of, matching), limit: limit.map(|limit| limit as u64), whole: form != Form::Row };
+    ask(&Request::DlqList(listing), of.config.as_deref(), &mut |letter| {
+        if form != Form::Row {
+            return printed(writeln!(out, "{}", form.line(letter)?));
+        }
+        let row: Row = serde_json::from_value(letter).map_err(|error| error.to_string())?;
+        printed(writeln!(out, "{row}"))
+    })?;
+    printed(out.flush())?;
+    warn_of_unwritten(of, matching, ask);
+    Ok(Verdict::Whole)
+}
+
+pub(super) fn show(
+    config: Option<&Path>,
+    (queue, offset): (LetterQueue, u64),
+    form: Form,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+) -> Result<Verdict, String> {
+    let request = Request::DlqShow { queue: queue.as_str().to_owned(), offset };
+    let shown = ask(&request, config, &mut |letter| printed(writeln!(std::io::stdout(), "{}", form.line(letter)?)))?;
+    if shown == 1 { Ok(Verdict::Whole) } else { Err(not_held(offset)) }
+}
+
+pub(super) fn purge(
+    of: &OfEngine,
+    matching: &Which,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+) -> Result<Verdict, String> {
+    let progress = Progress::show(false, |_, seconds| format!("purging dead letters ({seconds} s)"));
+    let purged = ask(&Request::DlqPurge(which(of, matching)), of.config.as_deref(), &mut no_letters)?;
+    drop(progress);
+    println!("{purged} letters purged");
+    warn_of_unwritten(of, matching, ask);
+    Ok(Verdict::Whole)
+}
+
+/// Starts a replay, waits for all of its events to complete, and prints the outcomes.
+pub(super) fn replay(
+    of: &OfEngine,
+    matching: &Which,
+    per_s: Option<u64>,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+) -> Result<Verdict, String> {
+    let config = of.config.as_deref();
+    ask(&Request::DlqReplay(eventstream_admin::Replay { which: which(of, matching), per_s }), config, &mut no_letters)?;
+    let progress = Progress::shown_unless(false, "dead letters replayed");
+    let status = loop {
+        let status = ask(&Request::DlqReplayStatus, config, &mut no_letters)?;
+        let status: ReplayStatus = serde_json::from_value(status).map_err(|error| error.to_string())?;
+        if !status.running {
+            break status;
+        }
+        progress.set(status.replayed);
+        std::thread::sleep(POLL_INTERVAL);
+    };
+    drop(progress);
+    let ReplayStatus { replayed, processed, duplicate, dead_lettered, kept, returned, .. } = status;
+    let to_groups = if returned > 0 { format!("; {returned} returned to their groups") } else { String::new() };
+    println!(
+        "{replayed} letters replayed: {processed} processed, {duplicate} duplicates, {dead_lettered} failed \
+         again; {kept} kept{to_groups}"
+    );
+    warn_of_unwritten(of, matching, ask);
+    Ok(Verdict::Whole)
+}
+
+pub(super) fn stats(
+    of: &OfEngine,
+    matching: &Which,
+    json: bool,
+    ask: impl Fn(&Request, Option<&Path>, OnLetter<'_>) -> Result<Value, String>,
+) -> Result<Verdict, String> {
+    let response = ask(&Request::DlqStats(which(of, matching)), of.config.as_deref(), &mut no_letters)?;
+    let mut out = std::io::stdout().lock();
+    if json {
+        printed(writeln!(out, "{response:#}"))?;
+        return Ok(Verdict::Whole);
+    }
+    for held in response.as_array().into_iter().flatten() {
+        let text = |key: &str| held[key].as_str().unwrap_or_default();
+        let number = |key: &str| held[key].as_u64().unwrap_or_default();
+        let (queue, reason, letters, bytes) =
+            (text("queue"), text("reason"), number("letters"), number("payload_bytes"));
+        let (oldest, newest) = (time::shown(number("oldest_ns")), time::shown(number("newest_ns")));
+        printed(writeln!(out, "{queue:<6} {reason:<18} {letters:>10}  {bytes:>12} bytes  {oldest} to {newest}"))?;
+        if let waiting @ 1.. = number("waiting_for_disk") {
+            printed(writeln!(out, "       of these, {waiting} are only in memory until the disk can be written"))?;
+        }
+    }
+    Ok(Verdict::Whole)
+}

@@ -1,0 +1,82 @@
+//! The commands that read or write events in bulk. Unlike the rest of the command line, this crate is optimized.
+//!
+//! A command that can modify a data directory holds the directory's lock while it runs, and fails if the directory is
+//! already locked. The exit code is 0 on success, 1 if data is corrupt or missing, and 2 if the command itself failed.
+#![forbid(unsafe_code)]
+
+mod backup;
+mod client;
+mod decode;
+mod dlq;
+mod log;
+mod progress;
+mod search;
+mod send;
+mod tail;
+
+use std::path::Path;
+
+pub use backup::back_up;
+pub use decode::DecodeOptions;
+pub use dlq::DlqCommand;
+use eventstream_storage::backup::known_differences;
+use eventstream_storage::directory::{DataDirectory, Owner};
+use eventstream_storage::topics::TopicFilter;
+use eventstream_text::topic::star_warning;
+pub use log::{LogCommand, accept_loss, decompress, search_catalog};
+pub use progress::Progress;
+pub use search::SearchOptions;
+pub use send::SendOptions;
+pub use tail::TailOptions;
+
+/// Exit code when a command fails.
+pub const FAILED: u8 = 2;
+
+/// Whether a completed command found the data intact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Whole,
+    Damaged,
+}
+
+impl Verdict {
+    const fn of(corrupt: bool) -> Self {
+        if corrupt { Self::Damaged } else { Self::Whole }
+    }
+}
+
+/// Locks a data directory on behalf of `command`.
+pub fn locked(directory: &Path, command: &str) -> Result<DataDirectory, String> {
+    let owner = Owner::this(format!("eventstream {command}"), "");
+    supported(DataDirectory::lock(directory, owner).map_err(|error| error.to_string())?)
+}
+
+fn read_only(directory: &Path) -> Result<DataDirectory, String> {
+    supported(DataDirectory::open_read_only(directory).map_err(|error| error.to_string())?)
+}
+
+/// Refuses a backup in a newer format.
+fn supported(directory: DataDirectory) -> Result<DataDirectory, String> {
+    known_differences(&directory).map_err(|error| error.to_string())?;
+    Ok(directory)
+}
+
+fn is_of_cluster(directory: &DataDirectory) -> bool {
+    directory.path().join(eventstream_replication::NAME).is_dir()
+}
+
+/// Parses a topic filter argument, and warns if it contains `*`.
+pub fn parse_filter(text: &str) -> Result<TopicFilter, String> {
+    if let Some(warning) = star_warning(text) {
+        eprintln!("eventstream: warning: {warning}");
+    }
+    TopicFilter::parse(text).map_err(|why| why.to_string())
+}
+
+/// Handles the result of writing to standard output. On a broken pipe, as with `head`, the process exits successfully.
+fn printed(result: std::io::Result<()>) -> Result<(), String> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
+        result => result.map_err(|error| format!("standard output: {error}")),
+    }
+}

@@ -1,0 +1,32 @@
+//! `eventstream log decompress`: converts a data directory to the format that releases without compression read.
+
+use std::io::Write as _;
+use std::path::Path;
+
+use super::local_view;
+use crate::progress::Progress;
+use crate::{Verdict, locked, printed};
+
+/// Decompresses every segment in a data directory that no engine is using.
+#[doc(hidden)]
+pub fn decompress(directory: &Path) -> Result<Verdict, String> {
+    let directory = locked(directory, "log decompress")?;
+    let progress = Progress::shown_unless(false, "segments decompressed");
+    let (mut segments, mut lost) = (0, 0);
+    for stream in directory.streams().map_err(|error| error.to_string())? {
+        let (view, findings) = local_view(&directory, &stream)?;
+        lost += findings.missing.iter().map(|lost| lost.until - lost.from).sum::<u64>();
+        let converted = view.decompress(|index| {
+            segments += 1;
+            lost += index.quarantined.iter().map(|range| range.until - range.from).sum::<u64>();
+            progress.set(segments);
+        });
+        converted.map_err(|error| error.to_string())?;
+    }
+    drop(progress);
+    if lost > 0 {
+        eprintln!("eventstream: {lost} records are corrupt or missing; `eventstream log verify` lists their offsets");
+    }
+    printed(writeln!(std::io::stdout(), "decompressed {segments} segments"))?;
+    Ok(Verdict::of(lost > 0))
+}

@@ -1,0 +1,305 @@
+//! `eventstream log import`: imports records from standard input or a file into a data directory.
+
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::io::{BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+
+use eventstream_admin::record_line::{frame_of, record_of};
+use eventstream_config::{Cluster, FRAME_BYTES_MAX};
+use eventstream_core::frame::{Class, LENGTH_BYTES, Limits, Parser, Priority, StreamStep, Transport};
+use eventstream_core::runtime::clock::{kernel_now, unix_now};
+use eventstream_json::{Dialect, ParsedLine};
+use eventstream_storage::directory::{DataDirectory, Owner};
+use eventstream_storage::format::Record;
+use eventstream_storage::log::{EventLog, Fsync, LogOptions, Position, Refused};
+use eventstream_storage::runs::Runs;
+use eventstream_storage::{DEFAULT_STREAM, disk, run_loader};
+use eventstream_text::{Encoding, Lines};
+
+use super::export::Format;
+use super::unfinished::{Stored, Unfinished};
+use crate::progress::Progress;
+use crate::{Verdict, printed};
+
+#[derive(clap::Args)]
+pub struct Import {
+    /// The data directory. It is created if it does not exist.
+    #[arg(long)]
+    directory: PathBuf,
+    /// The stream to append all records to. Default: each line's `stream` key, or `default` if it has none.
+    #[arg(long)]
+    stream: Option<String>,
+    /// Input format.
+    #[arg(long, value_enum, default_value = "json")]
+    format: Format,
+    /// Read lines in the format of `tail --json` and `export --text`, with payloads as text. By default, payloads are
+    /// in base64.
+    #[arg(long)]
+    text: bool,
+    /// Encoding of the input, such as windows-1252. Not needed for UTF-8, or for UTF-16 with a byte order mark.
+    #[arg(long, value_name = "NAME")]
+    encoding: Option<Encoding>,
+    /// Class to assign to events with --format frames. By default, the class is derived from each event's priority.
+    #[arg(long, value_parser = parse_class)]
+    class: Option<Class>,
+    /// Sync each record before reading the next, and print its offset.
+    #[arg(long)]
+    sync_each: bool,
+    /// File to read. If omitted or `-`, standard input is read.
+    file: Option<PathBuf>,
+}
+
+/// Amount of buffered data that triggers a sync, in bytes.
+const BATCH_BYTES: usize = 4 << 20;
+const READ_BYTES: usize = 1 << 20;
+
+impl Import {
+    pub(super) fn run(&self) -> Result<Verdict, String> {
+        if self.format == Format::Frames && (self.text || self.encoding.is_some()) {
+            return Err("--text and --encoding cannot be combined with --format frames".to_owned());
+        }
+        let owner = Owner::this("eventstream log import", "");
+        let directory = DataDirectory::lock_or_make(&self.directory, owner).map_err(|error| error.to_string())?;
+        let input: Box<dyn Read> = match self.file.as_deref().filter(|file| *file != Path::new("-")) {
+            None => Box::new(std::io::stdin()),
+            Some(file) => Box::new(std::fs::File::open(file).map_err(|error| format!("{}: {error}", file.display()))?),
+        };
+        let progress = Progress::shown_unless(false, "records imported");
+        let runs = run_loader::for_import(&directory).map_err(|error| error.to_string())?;
+        let mut sinks = Sinks { import: self, directory: &directory, runs, open: BTreeMap::new(), taken: 0, progress };
+        if self.stream.is_some() {
+            sinks.of(None)?;
+        }
+        let read = match self.format {
+            Format::Json => self.read_lines(input, &mut sinks),
+            Format::Frames => read_frames(input, self.class, &mut sinks),
+        };
+        sinks.close(read).map(|()| Verdict::Whole)
+    }
+
+    fn read_lines(&self, input: Box<dyn Read>, sinks: &mut Sinks<'_>) -> Result<(), String> {
+        let mut lines = Lines::new(BufReader::new(input), self.encoding).map_err(|error| error.to_string())?;
+        let (mut next, mut has_warned) = (1, false);
+        while let Some(line) = lines.next_line().map_err(|error| format!("line {next}: {error}"))? {
+            next = line.number + 1;
+            let at = |error: String| format!("line {}: {error}", line.number);
+            let Some(parsed) = self.parse(&line).map_err(at)? else { continue };
+            if !has_warned && parsed.looks_like_text() {
+                has_warned = true;
+                let note =
+                    "the payload was decoded as base64 and the result is not text; use --text to read payloads as text";
+                eprintln!("eventstream: {}", at(note.to_owned()));
+            }
+            let fields = parsed.record().map_err(at)?;
+            let frame = frame_of(&fields).map_err(at)?;
+            let record = record_of(&fields, &frame, unix_now()).map_err(at)?;
+            sinks.take(fields.stream.as_deref(), &record, fields.time_ns != 0).map_err(at)?;
+        }
+        Ok(())
+    }
+
+    /// Parses a line. Returns `None` for a blank line, or for a gap notice written by `export`.
+    fn parse<'l>(&self, line: &eventstream_text::Line<'l>) -> Result<Option<ParsedLine<'l>>, String> {
+        if line.is_blank() {
+            return Ok(None);
+        }
+        line.check_text()?;
+        let hint = |error: String| match line.is_old_mac() {
+            true => format!("{error}; the input has CR line endings: use LF or CR LF"),
+            false => error,
+        };
+        ParsedLine::parse(line.bytes, if self.text { Dialect::Text } else { Dialect::Base64 }).map_err(hint)
+    }
+}
+
+/// The streams that an import appends to. Each is opened when its first record arrives.
+struct Sinks<'i> {
+    import: &'i Import,
+    directory: &'i DataDirectory,
+    runs: Option<Runs>,
+    open: BTreeMap<String, Sink>,
+    taken: u64,
+    progress: Progress,
+}
+
+impl Sinks<'_> {
+    /// Returns the sink for a record, given the `stream` key of its line.
+    fn of(&mut self, stream: Option<&str>) -> Result<&mut Sink, String> {
+        let stream = self.import.stream.as_deref().or(stream).unwrap_or(DEFAULT_STREAM);
+        Ok(match self.open.entry(stream.to_owned()) {
+            Entry::Occupied(sink) => sink.into_mut(),
+            Entry::Vacant(place) => {
+                let sink = Sink::open(self.directory, stream, self.import.sync_each)?;
+                if let Some(runs) = &self.runs {
+                    runs.begin_import(sink.log.view()).map_err(|error| error.to_string())?;
+                }
+                place.insert(sink)
+            }
+        })
+    }
+
+    fn take(&mut self, stream: Option<&str>, record: &Record<'_>, has_time: bool) -> Result<(), String> {
+        self.taken += 1;
+        self.progress.set(self.taken);
+        self.of(stream)?.take(record, has_time)
+    }
+
+    /// Closes all streams and prints their record counts. Records read before an error are kept and included in the
+    /// counts.
+    fn close(mut self, mut result: Result<(), String>) -> Result<(), String> {
+        if self.open.is_empty() {
+            result = result.and(self.of(None).map(drop));
+        }
+        drop(self.progress);
+        let mut stored = 0;
+        for (stream, Sink { log, first, skipped, .. }) in &mut self.open {
+            result = result.and(log.close(kernel_now()).map_err(|error| error.to_string()));
+            let (count, end) = (log.durable_offset() - *first, log.durable_offset());
+            stored += count + *skipped;
+            let skipped = match skipped {
+                0 => String::new(),
+                skipped => format!("; {skipped} were already stored by an interrupted import"),
+            };
+            let place = if stream == DEFAULT_STREAM || self.import.stream.is_some() {
+                String::new()
+            } else {
+                format!(" into stream {stream}")
+            };
+            println!("{count} records imported{place}, offsets {first} to {end} (exclusive){skipped}");
+        }
+        self.runs.iter().for_each(Runs::finish);
+        for Sink { log, attempts, .. } in self.open.into_values() {
+            if result.is_ok() {
+                attempts.finished()?;
+            } else if let Err(save_error) = attempts.ended(log.durable_offset()) {
+                eprintln!("eventstream: cannot save the import's progress: {save_error}");
+            }
+        }
+        result.map_err(|error| match stored {
+            0 => error,
+            stored => format!("{error}; {stored} records were stored and will be skipped if you repeat the command"),
+        })
+    }
+}
+
+/// A stream that is open for appending.
+struct Sink {
+    log: EventLog,
+    sync_each: bool,
+    /// Offset of the first record of this import.
+    first: u64,
+    attempts: Unfinished,
+    /// Records that an earlier, interrupted import already stored.
+    already_stored: Stored,
+    skipped: u64,
+}
+
+impl Sink {
+    fn open(directory: &DataDirectory, stream: &str, sync_each: bool) -> Result<Self, String> {
+        let named = stream.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        if !named || stream.is_empty() {
+            return Err(format!("`{}` is not a stream name: use only letters, digits, - and _", stream.escape_debug()));
+        }
+        Self::check_not_replicated(directory, stream)?;
+        let options = LogOptions { fsync: Fsync::Always, ..LogOptions::new(stream) };
+        let dir = directory.stream(stream);
+        let before = Unfinished::of(&dir)?;
+        let (log, recovery) = EventLog::open(disk::for_process()?, &dir, options).map_err(|error| error.to_string())?;
+        if recovery.findings.is_damage() {
+            eprintln!("eventstream: the stream is corrupt; run `eventstream log verify` for details");
+        }
+        let first = log.next_offset();
+        let (attempts, already_stored) = before.begin(Position { epoch: log.epoch(), offset: first })?;
+        Ok(Self { log, sync_each, first, attempts, already_stored, skipped: 0 })
+    }
+
+    /// Rejects imports into the replicated stream, because the records would exist on only one node and never reach
+    /// subscribers. The data directory does not record that stream's configured name, so only the default name is
+    /// rejected, and other new streams get a warning.
+    fn check_not_replicated(directory: &DataDirectory, stream: &str) -> Result<(), String> {
+        if !crate::is_of_cluster(directory) || directory.stream(stream).is_dir() {
+            return Ok(());
+        }
+        if *stream == *Cluster::default().stream {
+            return Err(format!(
+                "{}: stream {stream} is replicated and does not support imports; publish the events to a running \
+                 node with `eventstream send`",
+                directory.path().display()
+            ));
+        }
+        eprintln!("eventstream: stream {stream} is created on this node only and is not replicated");
+        Ok(())
+    }
+
+    fn take(&mut self, record: &Record<'_>, has_time: bool) -> Result<(), String> {
+        if self.already_stored.take(record, has_time) {
+            self.skipped += 1;
+            return Ok(());
+        }
+        let offset = match self.log.append(record) {
+            Err(Refused::Full) => {
+                self.flush()?;
+                self.log.append(record)
+            }
+            taken => taken,
+        };
+        let offset = offset.map_err(|_| "the record is too large for a segment".to_owned())?;
+        if self.sync_each {
+            self.flush()?;
+            printed(writeln!(std::io::stdout(), "durable {offset}"))?;
+        } else if self.log.pending_bytes() > BATCH_BYTES {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), String> {
+        let now = kernel_now();
+        self.log.write(now).and_then(|()| self.log.sync(now)).map_err(|error| error.to_string())
+    }
+}
+
+fn read_frames(mut input: Box<dyn Read>, class: Option<Class>, sinks: &mut Sinks<'_>) -> Result<(), String> {
+    let limits = Limits { frame_bytes: FRAME_BYTES_MAX, topic_bytes: u16::MAX };
+    let parser = Parser::new(limits, Transport::Tcp, Priority::Critical, 0);
+    let (mut bytes, mut passed) = (Vec::new(), 0u64);
+    loop {
+        let mut rest = bytes.as_slice();
+        loop {
+            let at = || passed + (bytes.len() - rest.len()) as u64;
+            match parser.stream(rest) {
+                Err(wrong) => {
+                    return Err(format!(
+                        "byte {}: not a valid frame: {}",
+                        at() + wrong.at_byte as u64,
+                        wrong.reason.name()
+                    ));
+                }
+                Ok(StreamStep::Control(_)) => {
+                    return Err(format!("byte {}: a control frame ($esc/...) cannot be imported", at()));
+                }
+                Ok(StreamStep::Incomplete(_)) => break,
+                Ok(StreamStep::Frame(frame)) => {
+                    let (whole, after) = rest.split_at(LENGTH_BYTES + frame.length as usize);
+                    let class = class.unwrap_or_else(|| frame.shape.priority().class());
+                    sinks.take(None, &Record::event(unix_now(), class, whole), false)?;
+                    rest = after;
+                }
+            }
+        }
+        let kept = rest.len();
+        passed += (bytes.len() - kept) as u64;
+        bytes.drain(..bytes.len() - kept);
+        bytes.resize(kept + READ_BYTES, 0);
+        let count = input.read(&mut bytes[kept..]).map_err(|error| error.to_string())?;
+        bytes.truncate(kept + count);
+        if count == 0 {
+            return if kept == 0 { Ok(()) } else { Err(format!("byte {passed}: the last frame is incomplete")) };
+        }
+    }
+}
+
+fn parse_class(name: &str) -> Result<Class, String> {
+    let class = Class::ALL.into_iter().find(|class| class.as_str() == name);
+    class.ok_or_else(|| "expected realtime, transactional or batch".to_owned())
+}

@@ -1,0 +1,44 @@
+//! Opens the streams of a data directory for `eventstream search`, with the faults that a scan cannot notice.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use eventstream_search::{Catalog, Stream};
+use eventstream_storage::backup::known_differences;
+use eventstream_storage::directory::DataDirectory;
+use eventstream_storage::disk;
+use eventstream_storage::inventory::AcceptedOffsets;
+use eventstream_storage::log::{Survey, Trust};
+
+use super::replicated::{self, Replicated};
+use super::{local_streams, read_only};
+
+/// Returns all streams in a data directory, whether or not an engine is running on it.
+pub fn search_catalog(directory: &Path) -> Result<Catalog, String> {
+    let directory = read_only(directory)?;
+    let names = local_streams(&directory)?;
+    let replicated = replicated::stream_name(&directory).map(|name| replicated_stream(&directory, &name));
+    let streams = names.iter().map(|name| local_stream(&directory, name)).chain(replicated);
+    let mut differences = known_differences(&directory).map_err(|error| error.to_string())?.into_iter();
+    let lost = differences.find(|(file, _)| file.ends_with(".segment") && !file.starts_with("dlq/"));
+    let loss = lost.map(|(file, difference)| format!("the backup's file {file} {difference}"));
+    Ok(Catalog::of_streams(streams.collect::<Result<_, _>>()?).with_loss(loss))
+}
+
+fn local_stream(directory: &DataDirectory, name: &str) -> Result<Stream, String> {
+    let (disk, dir) = (disk::for_process()?, directory.stream(name));
+    let survey = Survey::of_live(&*disk, &dir, name, Trust::Indexes).map_err(|error| error.to_string())?;
+    let (view, findings) = survey.into_view(disk, dir, name);
+    let findings = AcceptedOffsets::of(&view.directory).filter(findings);
+    let end = view.end_offset();
+    // A torn tail was never acknowledged. But if the header is corrupt, corrupt records also look like a torn tail.
+    let has_lost_tail = findings.cut.iter().any(|cut| findings.headers.contains(&cut.segment))
+        || findings.quarantined.iter().any(|corrupt| corrupt.range.from >= end);
+    Ok(Stream { has_lost_tail, ..Stream::new(Arc::new(view)) })
+}
+
+fn replicated_stream(directory: &DataDirectory, name: &str) -> Result<Stream, String> {
+    let replicated = Replicated::open(directory, name)?;
+    let (committed_offset, has_lost_tail) = (replicated.committed_offset()?, replicated.has_lost_tail());
+    Ok(Stream { committed_offset, has_lost_tail, ..Stream::new(replicated.view) })
+}

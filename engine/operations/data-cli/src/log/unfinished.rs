@@ -1,0 +1,154 @@
+//! Makes interrupted imports resumable: repeating the command skips the records that were already stored.
+//!
+//! A file next to the stream's directory records where each attempt started. The next attempt compares its input with
+//! those records by content, so lines may be corrected, removed or reordered in between.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use eventstream_storage::disk::{self, keep_owner};
+use eventstream_storage::format::{Record, RecordView, Reference};
+use eventstream_storage::log::{Item, Position, Start, Survey, Trust};
+use serde::{Deserialize, Serialize};
+
+/// The range of the stream that one attempt wrote.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Attempt {
+    first: Position,
+    /// The offset after the attempt's last record, or `None` if the process was killed.
+    end: Option<u64>,
+}
+
+/// The attempts to import one input into a stream. The last attempt may still be in progress.
+pub(super) struct Unfinished {
+    path: PathBuf,
+    attempts: Vec<Attempt>,
+    stored: Stored,
+}
+
+/// The records that earlier attempts stored and that have not yet been matched to an input line, counted by content
+/// hash.
+///
+/// Each record is hashed both with and without its timestamp, because a line may omit the timestamp.
+#[derive(Default)]
+pub(super) struct Stored {
+    hasher: RandomState,
+    counts: HashMap<u64, u32>,
+}
+
+impl Unfinished {
+    /// Loads the earlier attempts for the stream in `dir`. Call this before opening the stream for appending.
+    pub fn of(dir: &Path) -> Result<Self, String> {
+        let path = dir.with_extension("import");
+        let attempts: Vec<Attempt> = match fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            Err(error) => return Err(format!("{}: {error}", path.display())),
+            Ok(text) => serde_json::from_slice(&text).map_err(|error| format!("{}: {error}", path.display()))?,
+        };
+        let mut stored = Stored::default();
+        if !attempts.is_empty() && dir.is_dir() {
+            stored.read(dir, &attempts)?;
+        }
+        Ok(Self { path, attempts, stored })
+    }
+
+    /// Records that a new attempt starts at `first`.
+    pub fn begin(mut self, first: Position) -> Result<(Self, Stored), String> {
+        self.attempts.push(Attempt { first, end: None });
+        self.write()?;
+        let stored = std::mem::take(&mut self.stored);
+        Ok((self, stored))
+    }
+
+    /// Records the offset at which the current attempt failed.
+    pub fn ended(mut self, end: u64) -> Result<(), String> {
+        self.attempts.last_mut().into_iter().for_each(|attempt| attempt.end = Some(end));
+        self.write()
+    }
+
+    fn write(&self) -> Result<(), String> {
+        let text = serde_json::to_vec(&self.attempts).map_err(|error| error.to_string())?;
+        // Write a new file and rename it, so that the old file survives if the disk is full.
+        let new = self.path.with_extension("import.new");
+        let written = File::create(&new).and_then(|mut file| file.write_all(&text).and_then(|()| file.sync_all()));
+        keep_owner(&new);
+        let replaced = written.and_then(|()| fs::rename(&new, &self.path));
+        replaced.map_err(|error| format!("{}: {error}", self.path.display()))
+    }
+
+    /// Deletes the attempt history, so that a later import of the same input appends all of its records again.
+    pub fn finished(self) -> Result<(), String> {
+        fs::remove_file(&self.path).map_err(|error| format!("{}: {error}", self.path.display()))
+    }
+}
+
+impl Stored {
+    /// Loads the records that `attempts` stored.
+    ///
+    /// An attempt that was killed has no recorded end. It is assumed to extend to the end of its epoch, because
+    /// reopening the stream starts a new epoch.
+    fn read(&mut self, dir: &Path, attempts: &[Attempt]) -> Result<(), String> {
+        let disk = disk::for_process()?;
+        let stream = dir.file_name().unwrap_or_default().to_string_lossy();
+        let survey = Survey::of(&*disk, dir, &stream, Trust::Indexes).map_err(|error| error.to_string())?;
+        let (view, _) = survey.into_view(disk, dir.to_owned(), &stream);
+        let (view, first) =
+            (Arc::new(view), attempts.first().map_or(Start::Earliest, |attempt| Start::At(attempt.first)));
+        // Recovery may have truncated the log before the position where the first attempt started.
+        let reader = view.clone().reader(first, None).or_else(|_| view.reader(Start::Earliest, None));
+        let mut reader = reader.map_err(|_| "the stream cannot be read".to_owned())?;
+        while let Some(item) = reader.read().map_err(|error| error.to_string())? {
+            let Item::Record(record) = item else { continue };
+            let is_of = |Attempt { first, end }: &Attempt| {
+                record.epoch == first.epoch
+                    && record.offset >= first.offset
+                    && end.is_none_or(|end| record.offset < end)
+            };
+            if attempts.iter().any(is_of) {
+                let record = content_of(&record);
+                for has_time in [true, false] {
+                    *self.counts.entry(self.sum(&record, has_time)).or_default() += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `record` is already stored. Each stored record matches only once. If `has_time` is true, the
+    /// input specified a timestamp, which must also match.
+    pub fn take(&mut self, record: &Record<'_>, has_time: bool) -> bool {
+        if self.counts.is_empty() || !self.remove(record, has_time) {
+            return false;
+        }
+        if has_time {
+            self.remove(record, false);
+        }
+        true
+    }
+
+    fn remove(&mut self, record: &Record<'_>, has_time: bool) -> bool {
+        let sum = self.sum(record, has_time);
+        let Some(count) = self.counts.get_mut(&sum) else { return false };
+        *count -= 1;
+        if *count == 0 {
+            self.counts.remove(&sum);
+        }
+        true
+    }
+
+    fn sum(&self, record: &Record<'_>, has_time: bool) -> u64 {
+        let Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame } = record;
+        let reference = reference.map(|Reference { queue, epoch, offset }| (queue, epoch, offset));
+        let time = has_time.then_some(time_ns);
+        self.hasher.hash_one((time, class, kind, reason, arrival_ns, reference, consumer, rejection, frame))
+    }
+}
+
+fn content_of<'a>(record: &RecordView<'a>) -> Record<'a> {
+    let RecordView { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame, .. } = *record;
+    Record { time_ns, class, kind, reason, arrival_ns, reference, consumer, rejection, frame }
+}

@@ -1,0 +1,188 @@
+//! `eventstream search`: searches the stored events of a running engine, or of a data directory.
+
+mod columns;
+mod printer;
+
+use std::io::{self, IsTerminal as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use eventstream_client::{Search, SearchEnd, SearchItem, Searcher};
+use eventstream_search::{Limits, Plan, lower_priority};
+use eventstream_text::escape::escaped;
+use eventstream_text::topic::star_warning;
+
+use self::printer::{Format, Printer};
+use crate::client::endpoint::TokenOptions;
+use crate::client::tls::TlsOptions;
+use crate::client::{ADDRESS, failed, is_broken_pipe};
+
+/// The limits with `--directory`, where the search uses no memory of an engine.
+const DIRECTORY_LIMITS: Limits = Limits { memory_bytes: 1 << 30, max_results: u64::MAX };
+
+#[derive(Args)]
+pub struct SearchOptions {
+    /// The topics to search. + matches one level, and a trailing # matches all remaining levels.
+    filter: String,
+    /// The engine's TCP address. With several, separated by commas, the first node that responds is searched.
+    #[arg(long, value_name = "HOST:PORT", default_value = ADDRESS)]
+    address: String,
+    /// Search this data directory instead of connecting to an engine. An engine may be running on it.
+    #[arg(long, value_name = "PATH", conflicts_with = "address")]
+    directory: Option<PathBuf>,
+    /// Search events stored at or after this time: 1h (ago), 2026-12-20 (midnight UTC), 2026-12-20T10:30:00+01:00, or @
+    /// with seconds or nanoseconds since 1970.
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Search events stored before this time.
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
+    /// Select JSON payloads by their fields, such as 'hostname == "web-7" and severity <= err'.
+    #[arg(long = "where", value_name = "FILTER")]
+    condition: Option<String>,
+    /// Select payloads that contain this text.
+    #[arg(long, allow_hyphen_values = true)]
+    text: Option<String>,
+    /// Ignore the case of letters in --text.
+    #[arg(long, short = 'i', requires = "text")]
+    ignore_case: bool,
+    /// Print only the newest N events.
+    #[arg(long, value_name = "N")]
+    last: Option<u64>,
+    /// Stop after N events or rows. If there are more, the exit code is 1.
+    #[arg(long, short = 'n', value_name = "N")]
+    limit: Option<u64>,
+    /// Print the number of events instead of the events.
+    #[arg(long, help_heading = "Aggregates")]
+    count: bool,
+    /// Print rows for each interval of this length, such as 1m: a histogram over time.
+    #[arg(long, value_name = "DURATION", help_heading = "Aggregates")]
+    every: Option<String>,
+    /// Divide each flow among the intervals that it spans, up to this long before it was stored (1h if omitted).
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1h", help_heading = "Aggregates")]
+    spread: Option<String>,
+    /// Print one row for each combination of these fields. `topic` is the event's topic, and `src_addr/24` the
+    /// network of an address.
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', help_heading = "Aggregates")]
+    by: Vec<String>,
+    /// Add up these fields. Flow counters are scaled by their sampling rate.
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', help_heading = "Aggregates")]
+    sum: Vec<String>,
+    /// Print the minimum of these numbers or times.
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', help_heading = "Aggregates")]
+    min: Vec<String>,
+    /// Print the maximum of these numbers or times.
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', help_heading = "Aggregates")]
+    max: Vec<String>,
+    /// Estimate the number of different values of these fields.
+    #[arg(long, value_name = "FIELDS", value_delimiter = ',', help_heading = "Aggregates")]
+    distinct: Vec<String>,
+    /// Print the N rows with the largest first sum or count, and one row for all others.
+    #[arg(long, value_name = "N", help_heading = "Aggregates")]
+    top: Option<u64>,
+    /// Print each event as `tail --json` does, or each row as a JSON object.
+    #[arg(long, group = "format", help_heading = "Output")]
+    json: bool,
+    /// Print CSV with a header line. Text that a spreadsheet would run as a formula gets a leading apostrophe.
+    #[arg(long, group = "format", help_heading = "Output")]
+    csv: bool,
+    /// Print only payloads, each followed by a line break. Control characters are escaped only on a terminal.
+    #[arg(long, short, group = "format", help_heading = "Output")]
+    payload: bool,
+    /// The fields of events to print as columns, in a table or CSV.
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["json", "payload"], help_heading = "Output")]
+    fields: Vec<String>,
+    #[command(flatten)]
+    tls: TlsOptions,
+    #[command(flatten)]
+    token: TokenOptions,
+}
+
+/// The reason why a search did not reach its end.
+enum Failure {
+    Output(io::Error),
+    Search(String),
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Output(error)
+    }
+}
+
+impl SearchOptions {
+    pub fn run(&self) -> Result<ExitCode, String> {
+        if let Some(warning) = star_warning(&self.filter) {
+            eprintln!("eventstream: warning: {warning}");
+        }
+        let mut printer = Printer::new(self.format(), self.fields.clone(), self.every.is_some());
+        let end = match &self.directory {
+            Some(directory) => self.search_directory(directory, &mut printer),
+            None => self.search_engine(&mut printer),
+        };
+        let flushed = printer.finish();
+        match end.and_then(|end| Ok(flushed.map(|()| end)?)) {
+            Ok(end) => Ok(report(&end)),
+            Err(Failure::Output(error)) if is_broken_pipe(&error) => Ok(ExitCode::SUCCESS),
+            Err(Failure::Output(error)) => Err(format!("standard output: {error}")),
+            Err(Failure::Search(message)) => Err(escaped(message.as_bytes()).into_owned()),
+        }
+    }
+
+    fn format(&self) -> Format {
+        match self {
+            Self { json: true, .. } => Format::Json,
+            Self { csv: true, .. } => Format::Csv,
+            Self { payload: true, .. } => Format::Payload,
+            _ if io::stdout().is_terminal() || !self.fields.is_empty() => Format::Table,
+            _ => Format::Lines,
+        }
+    }
+
+    fn search(&self) -> Search {
+        let mut search = Search::new(&self.filter).by(&self.by).sum(&self.sum).min(&self.min).max(&self.max);
+        (search.since, search.until, search.every) = (self.since.clone(), self.until.clone(), self.every.clone());
+        (search.condition, search.text, search.spread) =
+            (self.condition.clone(), self.text.clone(), self.spread.clone());
+        (search.last, search.limit, search.top, search.count) = (self.last, self.limit, self.top, self.count);
+        search.ignore_case = self.ignore_case;
+        search.distinct(&self.distinct)
+    }
+
+    fn search_directory(&self, directory: &Path, printer: &mut Printer) -> Result<SearchEnd, Failure> {
+        let plan = Plan::new(&self.search(), DIRECTORY_LIMITS).map_err(|error| Failure::Search(error.to_string()))?;
+        let catalog = crate::search_catalog(directory).map_err(Failure::Search)?;
+        lower_priority();
+        printer.print(SearchItem::Start(plan.start()))?;
+        Ok(plan.run(&catalog, &mut |item| printer.print(item))?)
+    }
+
+    fn search_engine(&self, printer: &mut Printer) -> Result<SearchEnd, Failure> {
+        let searcher = Searcher::connect(&self.token.endpoint(&self.address, &self.tls), &self.search());
+        let incomplete = |error: &dyn std::fmt::Display| {
+            Failure::Search(format!("the result is incomplete: {}", failed(&self.address, error)))
+        };
+        for item in searcher.map_err(|error| Failure::Search(failed(&self.address, &error)))? {
+            match item.map_err(|error| incomplete(&error))? {
+                SearchItem::End(end) => return Ok(end),
+                item => printer.print(item)?,
+            }
+        }
+        Err(incomplete(&"the engine did not report the outcome"))
+    }
+}
+
+/// Prints the warnings and omissions, and returns the exit code.
+fn report(end: &SearchEnd) -> ExitCode {
+    for warning in &end.warnings {
+        eprintln!("eventstream: warning: {}", escaped(warning.as_bytes()));
+    }
+    for omission in &end.incomplete {
+        eprintln!("eventstream: the result is incomplete: {}", escaped(omission.message.as_bytes()));
+    }
+    if end.matched == 0 && io::stdout().is_terminal() {
+        eprintln!("eventstream: no stored event matches");
+    }
+    ExitCode::from(u8::from(!end.complete))
+}

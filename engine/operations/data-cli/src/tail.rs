@@ -1,0 +1,351 @@
+//! `eventstream tail`: prints events, one per line.
+//!
+//! Each subscription has a thread that forwards all available deliveries as a batch. The printing thread flushes when
+//! its buffer is full or no more deliveries are available, and acknowledges events only after flushing them.
+
+use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::process::ExitCode;
+use std::sync::{LazyLock, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use eventstream_admin::{json_for_stdout, parse_time};
+use eventstream_client::{Class, Delivery, Error, Event, Handle, Position, Start, Subscriber, Subscription};
+use eventstream_json::{EventLine, delivery_json};
+use eventstream_record::{FilterError, PayloadFilter};
+use eventstream_text::escape::escaped;
+use eventstream_text::topic::star_warning;
+use serde_json::json;
+
+use crate::client::endpoint::TokenOptions;
+use crate::client::tls::TlsOptions;
+use crate::client::waiting::{WaitMonitor, parse_seconds};
+use crate::client::{ADDRESS, failed, is_broken_pipe};
+
+/// Subscribes to topics and prints their events. Reconnects when the engine restarts.
+///
+/// Exit codes: 0 if interrupted or --count was reached, 1 if --timeout expired first, 2 if the subscription failed or
+/// was not established within --timeout.
+#[derive(Args)]
+pub struct TailOptions {
+    /// Topic filters to subscribe to. + matches one level, and a trailing # matches all remaining levels.
+    #[arg(required = true)]
+    filters: Vec<String>,
+    /// Print only events whose JSON payload matches this filter, such as 'severity <= err'. The engine evaluates it.
+    #[arg(long = "where", value_name = "FILTER", value_parser = parse_where)]
+    payload_filter: Option<String>,
+    /// The engine's TCP address. For a cluster, list the addresses of all nodes, separated by commas.
+    #[arg(long, value_name = "HOST:PORT", default_value = ADDRESS)]
+    address: String,
+    /// Where to start: live, earliest, latest, EPOCH:OFFSET, STREAM:EPOCH:OFFSET, or a time such as 1h (ago), 2026-11-24,
+    /// 2026-11-24T10:30:00+01:00, or @ with seconds or nanoseconds since 1970.
+    #[arg(long, default_value = "live", value_parser = parse_start)]
+    start: Start,
+    /// Print only events of this class: realtime, transactional or batch. May be given several times.
+    #[arg(long = "class", value_parser = parse_class)]
+    classes: Vec<Class>,
+    /// Use a durable subscription with this name. The engine stores its position, so the next run resumes after the
+    /// last printed event.
+    #[arg(long, value_name = "NAME", conflicts_with = "group")]
+    durable: Option<String>,
+    /// Join this consumer group. Like --durable, but each event is delivered to only one of the group's members.
+    #[arg(long, value_name = "NAME")]
+    group: Option<String>,
+    /// Print only events from this stream of the event log. A new durable subscription or consumer group reads a single
+    /// stream: the one given here, or else the one that stores the filter's topics, or else `default`.
+    #[arg(long, value_name = "NAME")]
+    stream: Option<String>,
+    /// Disconnect any client that is currently using the durable subscription.
+    #[arg(long, requires = "durable")]
+    take_over: bool,
+    /// Stop after N events.
+    #[arg(long, short = 'n', value_name = "N")]
+    count: Option<u64>,
+    /// Stop after this time, including the time to connect.
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    timeout: Option<Duration>,
+    /// Print only payloads, each followed by a line break. Control characters are escaped only on a terminal.
+    #[arg(long, short, conflicts_with = "json")]
+    payload: bool,
+    /// Print each event as a JSON object. Also prints notices about events that were lost or dropped.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    tls: TlsOptions,
+    #[command(flatten)]
+    token: TokenOptions,
+}
+
+fn parse_where(text: &str) -> Result<String, FilterError> {
+    PayloadFilter::new(text).map(|_| text.to_owned())
+}
+
+fn parse_class(text: &str) -> Result<Class, String> {
+    let class = Class::ALL.into_iter().find(|class| class.as_str() == text);
+    class.ok_or_else(|| "expected realtime, transactional or batch".to_owned())
+}
+
+fn parse_start(text: &str) -> Result<Start, String> {
+    match text {
+        "live" => return Ok(Start::Live),
+        "earliest" => return Ok(Start::Earliest),
+        "latest" => return Ok(Start::Latest),
+        _ => {}
+    }
+    // A small number is probably meant as an offset. As a time, it would print the whole log.
+    if text.parse::<u64>().is_ok_and(|number| number < 1_000_000_000) {
+        return Err(format!("ambiguous number; use EPOCH:{text} for an offset, or @{text} for seconds since 1970"));
+    }
+    // Without this check, a time with no UTC offset would be parsed as STREAM:EPOCH:OFFSET.
+    let has_date = text.get(..10).is_some_and(|date| date.contains('-') && parse_time(date).is_ok())
+        && text[10..].starts_with(['T', 't', ' ']);
+    match parse_position(text).filter(|_| !has_date) {
+        Some(position) => Ok(Start::At(position)),
+        None => parse_time(text).map(Start::Time).map_err(|error| {
+            format!("{error}. You can also use live, earliest, latest, EPOCH:OFFSET or STREAM:EPOCH:OFFSET")
+        }),
+    }
+}
+
+fn parse_position(text: &str) -> Option<Position> {
+    let (rest, offset) = text.rsplit_once(':')?;
+    let (stream, epoch) = rest.rsplit_once(':').unwrap_or(("default", rest));
+    Some(Position { stream: stream.to_owned(), epoch: epoch.parse().ok()?, offset: offset.parse().ok()? })
+}
+
+/// Interval between connection checks while no events are arriving.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+const OUTPUT_BYTES: usize = 64 << 10;
+/// Maximum number of unacknowledged events for a durable subscription. With the engine's default of 1024, the client
+/// and the engine each spend half their time waiting for the other. Consumer groups keep the default, because their
+/// members share the events.
+const IN_FLIGHT_MAX: u32 = 4096;
+
+/// A batch of deliveries, with the index of their subscription.
+type Received = (usize, Vec<Result<Delivery, Error>>);
+
+/// Waits for a delivery, and returns it with any others that have already arrived. Returns an empty batch once the
+/// subscription has closed.
+fn next_batch(subscriber: &mut Subscriber) -> Vec<Result<Delivery, Error>> {
+    let mut deliveries: Vec<_> = subscriber.next().into_iter().collect();
+    while let Some(Ok(_)) = deliveries.last()
+        && let Some(next) = subscriber.next_within(Duration::ZERO).transpose()
+    {
+        deliveries.push(next);
+    }
+    deliveries
+}
+
+impl TailOptions {
+    pub fn run(&self) -> Result<ExitCode, String> {
+        for warning in self.filters.iter().filter_map(|filter| star_warning(filter)) {
+            eprintln!("eventstream: warning: {warning}");
+        }
+        let (send, received) = mpsc::sync_channel::<Received>(0);
+        let mut handles = Vec::new();
+        let deadline = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let engine = self.token.endpoint(&self.address, &self.tls);
+        let waiting = WaitMonitor::watched(&self.address, "accept the subscription", self.timeout, self.tls.tls());
+        for (index, filter) in self.filters.iter().enumerate() {
+            let subscribed = waiting.during(|| Subscriber::connect(&engine, self.subscription(filter), None));
+            let mut subscriber = subscribed.map_err(|error| failed(&self.address, &error))?;
+            warn_of_streams(filter, &subscriber);
+            handles.push(subscriber.handle());
+            let send = send.clone();
+            // The thread exits when the receiver is dropped.
+            thread::spawn(move || {
+                let batches =
+                    std::iter::from_fn(|| Some(next_batch(&mut subscriber)).filter(|batch| !batch.is_empty()));
+                let _ = batches.map(|batch| (index, batch)).all(|batch| send.send(batch).is_ok());
+            });
+        }
+        drop(send);
+        waiting.release_deadline();
+        let ended = match self.print(&received, &handles, (deadline, &waiting)) {
+            Err(StopReason::BrokenPipe) => Ok(ExitCode::SUCCESS),
+            Err(StopReason::Error(error)) => Err(error),
+            Ok(code) => Ok(code),
+        };
+        handles.iter().for_each(Handle::close);
+        ended
+    }
+
+    fn subscription(&self, filter: &str) -> Subscription {
+        let subscription = Subscription::new(filter).start(self.start.clone()).classes(&self.classes);
+        let subscription = self.payload_filter.iter().fold(subscription, |all, text| all.where_(text));
+        let subscription = match &self.stream {
+            Some(stream) => subscription.stream(stream),
+            None => subscription,
+        };
+        match (&self.durable, &self.group) {
+            (Some(name), _) => {
+                let durable = subscription.durable(name).max_in_flight(IN_FLIGHT_MAX);
+                if self.take_over { durable.take_over() } else { durable }
+            }
+            (_, Some(name)) => subscription.group(name),
+            _ => subscription,
+        }
+    }
+
+    fn print(
+        &self,
+        received: &mpsc::Receiver<Received>,
+        handles: &[Handle],
+        (deadline, waiting): (Option<Instant>, &WaitMonitor),
+    ) -> Result<ExitCode, StopReason> {
+        let mut out = BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock());
+        let mut left = self.count.unwrap_or(u64::MAX);
+        while left > 0 {
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                out.flush()?;
+                return Ok(ExitCode::from(1));
+            }
+            let (index, batch) = match received.try_recv() {
+                Ok(next) => next,
+                Err(_) => {
+                    out.flush()?;
+                    let until_deadline = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+                    match received.recv_timeout(until_deadline.map_or(POLL_INTERVAL, |left| left.min(POLL_INTERVAL))) {
+                        Ok(next) => next,
+                        Err(mpsc::RecvTimeoutError::Disconnected) => return Ok(ExitCode::SUCCESS),
+                        Err(mpsc::RecvTimeoutError::Timeout) => {
+                            // An idle engine is normal, so only report waiting if a subscription is disconnected.
+                            waiting.set(handles.iter().any(|handle| !handle.is_subscribed()));
+                            continue;
+                        }
+                    }
+                }
+            };
+            waiting.set(false);
+            left -= self.print_batch(&mut out, &handles[index], batch, left)?;
+        }
+        out.flush()?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Prints a batch of deliveries, stopping after `most` events. Returns the number of events printed.
+    fn print_batch(
+        &self,
+        out: &mut impl Write,
+        handle: &Handle,
+        batch: Vec<Result<Delivery, Error>>,
+        most: u64,
+    ) -> Result<u64, StopReason> {
+        let failed = |error: Error| StopReason::Error(failed(&self.address, &error));
+        let (mut printed, mut ended) = (Vec::new(), Ok(()));
+        for delivery in batch {
+            match delivery {
+                Ok(Delivery::Event(event)) => {
+                    self.write(out, &event)?;
+                    printed.push(event);
+                    if printed.len() as u64 == most {
+                        break;
+                    }
+                }
+                Ok(notice) => self.notify(out, &notice)?,
+                Err(error) => ended = Err(failed(error)),
+            }
+        }
+        if self.durable.is_some() || self.group.is_some() {
+            // Flush before acknowledging. After a crash, events may be printed twice, but none are lost.
+            out.flush()?;
+            handle.done(&printed.iter().collect::<Vec<_>>()).map_err(failed)?;
+        }
+        ended.map(|()| printed.len() as u64)
+    }
+
+    fn write(&self, out: &mut impl Write, event: &Event) -> io::Result<()> {
+        static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+        if self.json {
+            return writeln!(out, "{}", json_for_stdout(json!(EventLine::from(event)).to_string()));
+        }
+        let mut write = |text: &[u8]| {
+            if *IS_TERMINAL { out.write_all(escaped(text).as_bytes()) } else { out.write_all(text) }
+        };
+        if !self.payload {
+            write(event.topic.as_bytes())?;
+            write(b" ")?;
+        }
+        write(&event.payload)?;
+        out.write_all(b"\n")
+    }
+
+    fn notify(&self, out: &mut impl Write, notice: &Delivery) -> io::Result<()> {
+        if self.json {
+            return writeln!(out, "{}", delivery_json(notice));
+        }
+        // Flush first, so that a terminal shows the notice after the preceding events.
+        out.flush()?;
+        eprintln!("eventstream: {}", describe_notice(notice));
+        Ok(())
+    }
+}
+
+/// The reason why printing stopped.
+enum StopReason {
+    /// The reader of standard output, such as `head`, has exited. This is not an error.
+    BrokenPipe,
+    Error(String),
+}
+
+impl From<io::Error> for StopReason {
+    fn from(error: io::Error) -> Self {
+        if is_broken_pipe(&error) { Self::BrokenPipe } else { Self::Error(format!("standard output: {error}")) }
+    }
+}
+
+/// Warns if the filter matches topics in other streams, because a durable subscription or consumer group only reads one
+/// stream.
+fn warn_of_streams(filter: &str, subscriber: &Subscriber) {
+    let left_out = subscriber.left_out();
+    if let Some(stream) = subscriber.stream().filter(|_| !left_out.is_empty()) {
+        let others = left_out.join(", ");
+        eprintln!(
+            "eventstream: reading {filter} from stream {stream} only, but matching topics may also be stored in \
+             {others}; to read those, use --stream with a different subscription name"
+        );
+    }
+}
+
+fn describe_notice(notice: &Delivery) -> String {
+    match notice {
+        Delivery::Gap(gap) => {
+            format!(
+                "{} events in stream {}, starting at offset {}, are no longer in the log",
+                gap.count, gap.stream, gap.start
+            )
+        }
+        Delivery::Dropped(count) => format!("the engine dropped {count} events because they were not read in time"),
+        Delivery::Reconnected { .. } => {
+            "reconnected; events published while the client was disconnected may be missing".to_owned()
+        }
+        Delivery::Event(event) => event.topic.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_accepts_keywords_positions_and_times() {
+        let at = |stream: &str, epoch, offset| Start::At(Position { stream: stream.into(), epoch, offset });
+        for (text, start) in [
+            ("live", Start::Live),
+            ("earliest", Start::Earliest),
+            ("1:7", at("default", 1, 7)),
+            ("orders:2:9", at("orders", 2, 9)),
+            ("2026-11-24:2:9", at("2026-11-24", 2, 9)),
+            ("@5", Start::Time(5_000_000_000)),
+            ("1795516200", Start::Time(1_795_516_200_000_000_000)),
+            ("2026-11-24T11:30:00+01:00", Start::Time(1_795_516_200_000_000_000)),
+        ] {
+            assert_eq!(parse_start(text), Ok(start), "{text}");
+        }
+        for text in ["", "first", "1", "1:x", "@", "a:b:c", "2026-11-24T10:30:00"] {
+            assert!(parse_start(text).is_err(), "{text}");
+        }
+    }
+}

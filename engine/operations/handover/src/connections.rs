@@ -1,0 +1,259 @@
+//! Passes the connections of plain TCP senders to the next run.
+//!
+//! The connections wait in the receive queue of a Unix socket, and only that socket is handed over. It takes one entry
+//! of systemd's store, however many connections there are. Each message has a memory file with the connections' state,
+//! as JSON, followed by their sockets.
+//!
+//! - **Invariant**: a run empties the queue only when it starts to serve. A run that fails earlier leaves the
+//!   connections to the next one, and no two runs get the same bytes. A release that does not know the queue closes it,
+//!   which closes the connections.
+
+use std::fs::{self, File};
+use std::io::{self, IoSlice, IoSliceMut, Write as _};
+use std::mem::MaybeUninit;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use eventstream_config::{Config, TokenHash};
+use eventstream_core::runtime::descriptors;
+use eventstream_ingest::framing::stream::SavedLines;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+const LOG_TARGET: &str = "eventstream::engine::handover";
+
+/// The version of the format, which is the only byte of each message.
+pub const VERSION: u8 = 1;
+/// The name of the memory files. A binary that contains this text can read the format.
+const FORMAT_NAME: &str = "eventstream-connections-v1";
+/// The kernel's limit on the descriptors in one message (`SCM_MAX_FD`).
+const MESSAGE_DESCRIPTORS_MAX: usize = 253;
+/// Estimated number of descriptors that a run opens before it takes the connections, apart from its listening sockets.
+const OTHER_DESCRIPTORS: usize = 64;
+
+/// A connection on its way to the next run.
+#[doc(hidden)]
+pub struct PassedConnection {
+    pub socket: OwnedFd,
+    pub state: ConnectionState,
+}
+
+/// The state of a connection. Different releases exchange it, so an incompatible change needs a new [`VERSION`].
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[doc(hidden)]
+pub enum ConnectionState {
+    /// A proxy's connection to an input, with the part of its PROXY header that has been read.
+    Proxy { port: u16, proxy: SocketAddr, header: Bytes },
+    /// A sender on an input. `frames` are its encoded messages that are not events yet, and `unsplit` follows them.
+    Input { port: u16, lines: SavedLines, frames: Bytes, unsplit: Bytes },
+    /// A publisher on the client port. `frames` starts at `position` in its stream.
+    Publisher {
+        position: u64,
+        frames: Bytes,
+        responses: Bytes,
+        token: Option<TokenHash>,
+        has_published: bool,
+        wants_heartbeat: bool,
+        wants_taken_over: bool,
+    },
+}
+
+impl ConnectionState {
+    pub fn input_port(&self) -> Option<u16> {
+        match self {
+            Self::Proxy { port, .. } | Self::Input { port, .. } => Some(*port),
+            Self::Publisher { .. } => None,
+        }
+    }
+}
+
+/// Bytes that are serialized as Base64.
+#[doc(hidden)]
+pub struct Bytes(pub Vec<u8>);
+
+impl Serialize for Bytes {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64_STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Bytes {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        BASE64_STANDARD.decode(String::deserialize(deserializer)?).map(Self).map_err(serde::de::Error::custom)
+    }
+}
+
+/// The connections that the next run can continue. The default is none.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct WantedConnections {
+    pub count_max: usize,
+    /// The ports of the inputs without TLS.
+    input_ports: Vec<u16>,
+    /// Whether the client port is open, and without TLS.
+    has_client_port: bool,
+    /// Whether the next run's configuration is unknown, so that it gets every connection, and may close some.
+    #[serde(skip)]
+    pub is_assumed: bool,
+}
+
+impl WantedConnections {
+    /// Returns the connections that this process can continue with `config`.
+    pub(super) fn by(config: &Config, inherited_count: usize) -> Self {
+        let limit = usize::try_from(descriptors::clients_below(descriptors::limit())).unwrap_or(usize::MAX);
+        let configured = config.tcp.max_connections - config.tcp.max_connections % config.tcp.agents.max(1);
+        let plain_inputs = config.inputs.iter().filter(|input| input.stream.tls.is_none());
+        Self {
+            count_max: limit.saturating_sub(2 * inherited_count + OTHER_DESCRIPTORS).min(configured as usize),
+            input_ports: plain_inputs.filter_map(|input| input.tcp_port).collect(),
+            has_client_port: config.tcp.enabled && !config.tls.is_on(),
+            is_assumed: false,
+        }
+    }
+
+    /// Returns the connections to leave in systemd's store: all, unless a downgrade has replaced this process's binary.
+    pub fn after_restart() -> Self {
+        let binary = std::env::args_os().next().unwrap_or_default();
+        if lacks_format(Path::new(&binary)).unwrap_or(false) {
+            tracing::info!(target: LOG_TARGET, "the installed release cannot continue TCP connections; closing them");
+            return Self::default();
+        }
+        Self::all()
+    }
+
+    pub fn all() -> Self {
+        Self { count_max: usize::MAX, is_assumed: true, ..Self::default() }
+    }
+
+    /// Returns whether plain connections to an input are wanted, or with `None`, those to the client port.
+    pub fn includes(&self, input_port: Option<u16>) -> bool {
+        self.is_assumed || input_port.map_or(self.has_client_port, |port| self.input_ports.contains(&port))
+    }
+}
+
+/// Returns whether `binary` cannot read the queue. It is searched, because the sandbox does not allow running it.
+fn lacks_format(binary: &Path) -> io::Result<bool> {
+    let identity = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
+    if identity(binary)? == identity(Path::new("/proc/self/exe"))? {
+        return Ok(false);
+    }
+    // `black_box` keeps the text in one piece in this binary.
+    let (name, file) = (std::hint::black_box(FORMAT_NAME).as_bytes(), File::open(binary)?);
+    let (mut chunk, mut position) = (vec![0; 1 << 20], 0);
+    loop {
+        let count = file.read_at(&mut chunk, position)?;
+        let is_found = memchr::memmem::find(&chunk[..count], name).is_some();
+        if is_found || count <= name.len() {
+            return Ok(!is_found);
+        }
+        position += (count - name.len()) as u64;
+    }
+}
+
+/// The sending end of the queue.
+pub struct ConnectionQueue(UnixStream);
+
+impl ConnectionQueue {
+    /// Returns the queue, and the descriptor from which the next run [receives](receive) the connections.
+    pub fn new() -> io::Result<(Self, OwnedFd)> {
+        let (sender, receiver) = UnixStream::pair()?;
+        Ok((Self(sender), receiver.into()))
+    }
+
+    /// Moves connections to the queue. After an error, `connections` has those that were not moved.
+    pub fn send(&self, connections: &mut Vec<PassedConnection>) -> io::Result<()> {
+        while !connections.is_empty() {
+            let batch = &connections[..connections.len().min(MESSAGE_DESCRIPTORS_MAX - 1)];
+            let mut file = File::from(memfd_create(FORMAT_NAME, MemfdFlags::CLOEXEC)?);
+            file.write_all(&serde_json::to_vec(&batch.iter().map(|passed| &passed.state).collect::<Vec<_>>())?)?;
+            let mut attached = vec![file.as_fd()];
+            attached.extend(batch.iter().map(|passed| passed.socket.as_fd()));
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MESSAGE_DESCRIPTORS_MAX))];
+            let mut control = SendAncillaryBuffer::new(&mut space);
+            control.push(SendAncillaryMessage::ScmRights(&attached));
+            let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
+            rustix::net::sendmsg(&self.0, &[IoSlice::new(&[VERSION])], &mut control, flags)?;
+            let count = batch.len();
+            connections.drain(..count);
+        }
+        Ok(())
+    }
+}
+
+/// Empties a queue. The kernel closes the connections that exceed the open file limit.
+pub fn receive(queue: &OwnedFd) -> Vec<PassedConnection> {
+    let mut connections = Vec::new();
+    loop {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MESSAGE_DESCRIPTORS_MAX))];
+        let (mut version, mut control) = ([0], RecvAncillaryBuffer::new(&mut space));
+        let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
+        let received = rustix::net::recvmsg(queue, &mut [IoSliceMut::new(&mut version)], &mut control, flags);
+        if !received.is_ok_and(|received| received.bytes > 0) {
+            return connections;
+        }
+        let Some(RecvAncillaryMessage::ScmRights(mut attached)) = control.drain().next() else { continue };
+        match attached.next().map_or(Ok(Vec::new()), |file| read_states(version[0], &file.into())) {
+            Ok(states) => {
+                connections.extend(attached.zip(states).map(|(socket, state)| PassedConnection { socket, state }));
+            }
+            Err(error) => {
+                tracing::error!(
+                    target: LOG_TARGET, %error,
+                    "cannot read the state of inherited TCP connections; closing them"
+                );
+            }
+        }
+    }
+}
+
+fn read_states(version: u8, file: &File) -> io::Result<Vec<ConnectionState>> {
+    if version != VERSION {
+        return Err(io::Error::other(format!("version {version} of the format is not supported")));
+    }
+    let mut bytes = vec![0; file.metadata()?.len() as usize];
+    file.read_exact_at(&mut bytes, 0)?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_stable() {
+        let states = serde_json::json!([
+            {"proxy": {"port": 601, "proxy": "192.0.2.1:9", "header": "UFJP"}},
+            {"input": {"port": 601, "frames": "", "unsplit": "YQ==", "lines": {
+                "sender": "192.0.2.2:9", "proxy": null, "end": "Open", "has_received": true, "left_bytes": null,
+                "pending_count": 0, "pending_bytes": 0,
+                "splitter": {
+                    "detection": {"Decided": 0}, "skip": {"Until": 0}, "is_at_start": false, "was_counted": false,
+                },
+            }}},
+            {"publisher": {
+                "position": 7, "frames": "AA==", "responses": "", "token": null, "has_published": true,
+                "wants_heartbeat": false, "wants_taken_over": false,
+            }},
+        ]);
+        let parsed: Vec<ConnectionState> = serde_json::from_value(states.clone()).unwrap();
+        assert_eq!(serde_json::to_value(parsed).unwrap(), states);
+    }
+
+    #[test]
+    fn a_binary_without_the_format_is_recognized() {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(&vec![0; (1 << 20) - 5]).unwrap();
+        assert!(lacks_format(file.path()).unwrap());
+        file.write_all(FORMAT_NAME.as_bytes()).unwrap();
+        assert!(!lacks_format(file.path()).unwrap(), "the name spans two reads");
+    }
+}

@@ -1,0 +1,79 @@
+//! The ledger's counts of datagram copies.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The reason why a copy was not sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum CopyDrop {
+    QueueFull,
+    Congested,
+    Unreachable,
+    SendFailed,
+    AddressFamily,
+    NoSocket,
+    Loop,
+}
+
+impl CopyDrop {
+    /// All reasons, in the order of their declaration.
+    pub const ALL: [Self; 7] = [
+        Self::QueueFull,
+        Self::Congested,
+        Self::Unreachable,
+        Self::SendFailed,
+        Self::AddressFamily,
+        Self::NoSocket,
+        Self::Loop,
+    ];
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::QueueFull => "queue_full",
+            Self::Congested => "congested",
+            Self::Unreachable => "unreachable",
+            Self::SendFailed => "send_failed",
+            Self::AddressFamily => "address_family",
+            Self::NoSocket => "no_socket",
+            Self::Loop => "loop",
+        }
+    }
+}
+
+/// The copies of an input's datagrams for one receiver.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct InputCopies {
+    /// Address and port of the receiver.
+    pub name: String,
+    /// Datagrams of the input whose sender is in the receiver's `from`.
+    pub offered: u64,
+    /// Copies that the kernel has accepted. UDP does not confirm that they arrive.
+    pub sent: u64,
+    /// Copies that were not sent, by reason.
+    pub dropped: BTreeMap<String, u64>,
+    /// Copies that are queued.
+    pub waiting: u64,
+    /// ICMP errors in response to sent copies. This is a lower bound, and is not part of any total.
+    pub bounced: u64,
+    /// The last error of the receiver's socket, even if it has recovered since.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+}
+
+impl InputCopies {
+    /// Returns a description of the imbalance if the counts do not add up, or if copies are still waiting.
+    pub(super) fn imbalance(&self, input: &str) -> Option<String> {
+        let Self { name, offered, waiting, .. } = self;
+        let outcomes = self.sent + self.dropped.values().sum::<u64>() + waiting;
+        if *offered != outcomes {
+            return Some(format!(
+                "copies of input {input} to {name} = sent + dropped + waiting: {offered} is not {outcomes}"
+            ));
+        }
+        (*waiting > 0).then(|| format!("{waiting} copies of input {input} to {name} are still waiting"))
+    }
+}

@@ -1,0 +1,154 @@
+//! The latency spans that the engine measures, and their representation in the report.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Histogram, LatencySummary};
+
+/// A part of an event's path whose latency is measured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Span {
+    /// Time in the AF_XDP ring, from the XDP program to the ingest agent. Recorded for packets that have a timestamp.
+    RxToConsumed,
+    /// Time from ingestion until the dispatcher publishes the event to its worker. Recorded for the first event of each
+    /// burst.
+    ConsumedToDispatched,
+    /// Time from ingestion until a worker starts the burst that contains the event.
+    ConsumedToHandler,
+    /// Time from arrival at the XDP program until a worker starts the burst that contains the event. Recorded for
+    /// packets that have a timestamp.
+    RxToHandler,
+    /// Time from the frame's send timestamp until a worker starts the burst that contains the event. The timestamp
+    /// comes from the sender's clock. Within a burst, one measurement is used for all events from the same slot.
+    SendToHandler,
+    /// Duration of one `fdatasync` of an event log segment.
+    LogSync,
+}
+
+/// Latency histograms, each with its span. Several agents may record the same span.
+pub type Spans = Vec<(Span, Histogram)>;
+
+/// The `latency_ns` section of the report. Spans without samples are omitted.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Latencies {
+    /// Time from reception until a worker starts the burst that contains the event. Equals `consumed_to_handler` if no
+    /// packet had a timestamp.
+    pub rx_to_handler: LatencySummary,
+    /// The starting point of `rx_to_handler`.
+    pub rx_is: Rx,
+    /// Time from arrival at the XDP program until the ingest agent takes the packet off the AF_XDP ring. Only a sample
+    /// of packets is measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rx_to_consumed: Option<LatencySummary>,
+    /// Time from ingestion until the dispatcher publishes the event to its worker. Sampled once per burst.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consumed_to_dispatched: Option<LatencySummary>,
+    /// Time from ingestion until a worker starts the burst that contains the event.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consumed_to_handler: Option<LatencySummary>,
+    /// Time from the frame's send timestamp until a worker starts the burst that contains the event. The timestamp
+    /// comes from the sender's clock. Only a sample of events is measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub send_to_handler: Option<LatencySummary>,
+    /// Duration of one `fdatasync` of an event log segment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_sync: Option<LatencySummary>,
+}
+
+/// The starting point of the `rx_to_handler` span.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Rx {
+    /// The span starts when the XDP program sees the packet.
+    XdpProgram,
+    /// The span starts when the ingest agent dequeues the datagram, because no packet had a timestamp.
+    #[default]
+    Consumed,
+}
+
+impl Rx {
+    /// Returns the name used in the report.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::XdpProgram => "xdp_program",
+            Self::Consumed => "consumed",
+        }
+    }
+}
+
+impl Latencies {
+    #[doc(hidden)]
+    pub fn read(spans: &[(Span, Histogram)]) -> Self {
+        let of = |wanted| {
+            let histograms = spans.iter().filter(|(span, _)| *span == wanted).map(|(_, histogram)| histogram);
+            Some(Histogram::summarize(histograms)).filter(|summary| summary.count > 0)
+        };
+        let (rx_to_handler, consumed_to_handler) = (of(Span::RxToHandler), of(Span::ConsumedToHandler));
+        Self {
+            rx_to_handler: rx_to_handler.or(consumed_to_handler).unwrap_or_default(),
+            rx_is: if rx_to_handler.is_some() { Rx::XdpProgram } else { Rx::Consumed },
+            rx_to_consumed: of(Span::RxToConsumed),
+            consumed_to_dispatched: of(Span::ConsumedToDispatched),
+            consumed_to_handler,
+            send_to_handler: of(Span::SendToHandler),
+            log_sync: of(Span::LogSync),
+        }
+    }
+
+    /// Returns the number of samples of `rx_to_handler` by their upper bound.
+    #[doc(hidden)]
+    pub fn histogram(&self, spans: &[(Span, Histogram)]) -> BTreeMap<u64, u64> {
+        let wanted = if self.rx_is == Rx::XdpProgram { Span::RxToHandler } else { Span::ConsumedToHandler };
+        let mut counts = BTreeMap::new();
+        for (top_ns, count) in spans.iter().filter(|(span, _)| *span == wanted).flat_map(|(_, one)| one.ranges()) {
+            *counts.entry(top_ns).or_default() += count;
+        }
+        counts
+    }
+
+    /// Returns every span that has samples, with its key in the report.
+    pub fn named(&self) -> impl Iterator<Item = (&'static str, LatencySummary)> {
+        let rx_to_handler = Some(self.rx_to_handler).filter(|summary| summary.count > 0);
+        let all = [
+            ("rx_to_consumed", self.rx_to_consumed),
+            ("consumed_to_dispatched", self.consumed_to_dispatched),
+            ("consumed_to_handler", self.consumed_to_handler),
+            ("rx_to_handler", rx_to_handler),
+            ("send_to_handler", self.send_to_handler),
+            ("log_sync", self.log_sync),
+        ];
+        all.into_iter().filter_map(|(name, summary)| Some((name, summary?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn recorded(value: u64) -> Histogram {
+        let histogram = Histogram::default();
+        histogram.record(value, 1);
+        histogram
+    }
+
+    #[test]
+    fn without_stamps_rx_is_when_the_packet_was_consumed() {
+        let mut spans = vec![(Span::ConsumedToHandler, recorded(10)), (Span::RxToHandler, Histogram::default())];
+        let latencies = Latencies::read(&spans);
+        assert_eq!((latencies.rx_is, latencies.rx_to_handler.max), (Rx::Consumed, 10));
+        assert!(latencies.rx_to_consumed.is_none() && latencies.send_to_handler.is_none());
+        spans.push((Span::RxToHandler, recorded(25)));
+        let latencies = Latencies::read(&spans);
+        assert_eq!((latencies.rx_is, latencies.rx_to_handler.max), (Rx::XdpProgram, 25));
+        assert_eq!(latencies.consumed_to_handler.map(|summary| summary.max), Some(10));
+    }
+
+    #[test]
+    fn agents_with_the_same_span_are_summed() {
+        let spans = [(Span::SendToHandler, recorded(10)), (Span::SendToHandler, recorded(20))];
+        let summary = Latencies::read(&spans).send_to_handler.unwrap();
+        assert_eq!((summary.count, summary.max), (2, 20));
+    }
+}

@@ -1,0 +1,69 @@
+//! The engine's [`Report`], including the [`Ledger`] that accounts for every datagram and event.
+//!
+//! The control thread builds both from the counters that the data threads publish.
+#![forbid(unsafe_code)]
+#![deny(missing_docs)]
+
+mod alerts;
+mod backlog;
+mod copies;
+mod exporters;
+mod finding;
+mod inputs;
+mod latency;
+mod ledger;
+mod lookups;
+mod nic;
+mod pktgen;
+mod records;
+mod report;
+mod restart;
+mod senders;
+
+pub use alerts::{AlertCounts, AlertReport};
+pub use backlog::BacklogReport;
+#[doc(hidden)]
+pub use copies::CopyDrop;
+pub use copies::InputCopies;
+#[doc(hidden)]
+pub use eventstream_core::counters::{Counter, CounterBlock, Counters, Histogram};
+pub use eventstream_core::counters::{DeadLetterReason, LatencySummary, LostReason, MalformedReason, NO_QUORUM};
+pub use eventstream_storage::{DiskTrouble, StorageReport};
+pub use exporters::ExporterReport;
+pub use finding::{Finding, Severity};
+pub use inputs::{InputDatagrams, InputFlow, InputSequence, InputStream};
+pub use latency::{Latencies, Rx, Span, Spans};
+pub use ledger::{
+    Acks, ByReason, Datagrams, DeadLetters, Events, KernelDrops, Ledger, Processed, Subscriptions, TcpFrames, Totals,
+};
+pub use lookups::{LookupCounts, LookupTableReport};
+pub use nic::NicDrops;
+pub use pktgen::PktgenReport;
+#[doc(hidden)]
+pub use records::LIMITS as FLOW_LIMITS;
+pub use records::{ExportedSeries, InputRecords, InputRows};
+pub use report::{
+    ClusterMember, ClusterReport, ClusterTrouble, DedupLevels, FrameLevels, IngestReport, InterfaceReport,
+    MemoryReport, NapiReport, PoolLevels, QueueReport, Rates, Report, RunnerReport, Traffic, TrafficShare,
+    WorkerReport,
+};
+pub use restart::RestartReport;
+pub use senders::{SenderCounts, SenderListing, SenderReport, SenderState, rate_text, seconds_text};
+
+/// Evaluates a struct expression for a `#[non_exhaustive]` type, which only its own crate could write directly. Fields
+/// that are not listed come from the base, which is evaluated first, or have their default values.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! filled {
+    ($type:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {
+        $crate::filled!($type { $($field $(: $value)?,)* ..$type::default() })
+    };
+    ($type:ident { $($field:ident $(: $value:expr)?,)* ..$base:expr }) => {{
+        let mut filled: $type = $base;
+        $(filled.$field = $crate::filled!(@first $($value,)? $field);)*
+        filled
+    }};
+    (@first $value:expr $(, $field:ident)?) => {
+        $value
+    };
+}

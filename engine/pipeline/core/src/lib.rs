@@ -1,0 +1,30 @@
+//! Building blocks of the data path. This crate does not depend on sockets, files or the configuration.
+//!
+//! This is an internal crate; use it through `eventstream`. It is built standalone for loom, shuttle, the sanitizers
+//! and the fuzzer.
+//!
+//! | check | location |
+//! |---|---|
+//! | loom models | `models.rs` in each lock-free module |
+//! | larger scenarios under random schedules | `tests/schedules.rs` |
+//! | stress tests, also run under the sanitizers | `tests/stress.rs` |
+//! | deliberate bugs that the sanitizers must detect | `examples/seeded_fault.rs` |
+#![deny(unsafe_code)]
+
+pub mod acks;
+#[allow(unsafe_code)]
+pub mod clock;
+pub mod counters;
+#[allow(unsafe_code)]
+pub mod dedup;
+pub mod fault;
+pub mod fold;
+#[deny(missing_docs)]
+pub mod frame;
+#[allow(unsafe_code)]
+pub mod memory;
+pub mod overload;
+#[allow(unsafe_code)]
+pub mod queue;
+pub mod runtime;
+mod sync;

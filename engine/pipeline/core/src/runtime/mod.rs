@@ -1,0 +1,27 @@
+//! The runtime for pipeline stages: agents, the pinned runner threads that step them, and their shared clock.
+
+mod affinity;
+pub mod agent;
+pub mod descriptors;
+mod drain;
+mod epoll_set;
+mod idle;
+pub mod invoker;
+mod lock;
+#[cfg(all(test, loom_model))]
+mod models;
+mod polling;
+mod runner;
+mod spin;
+mod state;
+pub mod threads;
+pub mod waker;
+
+pub use affinity::confine;
+pub use drain::DrainStatus;
+pub use idle::IdleStrategy;
+pub use lock::lock;
+pub use runner::{RunnerHandle, RunnerLoad, RunnerSpec, Shutdown};
+pub use state::{State, StateCell};
+
+pub use crate::clock;

@@ -1,0 +1,152 @@
+//! Decides which events to shed at one bottleneck, from the level of its queues.
+//!
+//! Everything is admitted up to a limit, so the bottleneck always has work, and shedding stops as soon as the level
+//! falls. The limit is three quarters of the available memory, or 100 ms of work while the queue is
+//! [standing](super::trend). Lower priorities do not count toward an event's level. Above the limit, only senders
+//! within their [fair share](FairShare) are sure to be admitted.
+
+use eventstream_core::frame::Priority;
+use eventstream_core::overload::{FairShare, Origin, SenderSlot, ShedNote, WINDOW_S};
+use eventstream_core::queue::spsc;
+use eventstream_core::runtime::clock::Nanos;
+
+use super::trend::Trend;
+
+/// The work that a standing queue keeps, in seconds.
+const STANDING_S: f64 = 0.1;
+/// The part of the capacity that is divided into shares. The rest lets the level fall back to its limit.
+const SHARED_FRACTION: f64 = 0.9;
+/// In a stall, the shares are small enough for the free memory to last this many seconds. They shrink as it fills, so
+/// the quietest senders are admitted longest.
+const RESERVE_S: f64 = 4.0;
+/// A queue leaves this fraction of its size free, for higher priorities and for other bottlenecks.
+const SPARED_DIVISOR: u64 = 32;
+/// Time for which a bottleneck is still watched after its queues have emptied. A slow disk empties them at each sync.
+const WATCH_NS: Nanos = 2_000_000_000;
+
+/// Waiting bytes, indexed by priority.
+pub(super) type Levels = [u64; Priority::ALL.len()];
+
+pub(super) struct Bottleneck {
+    pub levels: Levels,
+    /// Whether events must be [offered](Self::admit). Otherwise, nothing waits and nothing is shed.
+    pub is_watched: bool,
+    /// The last time at which an event was waiting.
+    waited_ns: Nanos,
+    shares: FairShare,
+    trend: Trend,
+    burst_ns: Nanos,
+    /// Number of bytes that may be admitted above the limit before the shares are divided again.
+    division_bytes: u64,
+    /// The part of its share that a heavy sender gets. It is below 1 if the shares include free memory.
+    served_fraction: f64,
+}
+
+impl Bottleneck {
+    pub fn new(burst_ns: Nanos) -> Self {
+        Self {
+            levels: Levels::default(),
+            is_watched: false,
+            waited_ns: 0,
+            shares: FairShare::new(),
+            trend: Trend::default(),
+            burst_ns,
+            division_bytes: 0,
+            served_fraction: 0.0,
+        }
+    }
+
+    /// Records that an event is waiting.
+    #[inline]
+    pub fn watch(&mut self, now: Nanos) {
+        self.waited_ns = now;
+        if !std::mem::replace(&mut self.is_watched, true) {
+            self.trend = Trend::new(self.burst_ns, now);
+        }
+    }
+
+    pub fn has_stopped(&self, now: Nanos) -> bool {
+        self.trend.has_stopped(now)
+    }
+
+    #[inline]
+    pub fn is_standing(&self) -> bool {
+        self.trend.is_standing
+    }
+
+    /// Records an event. Returns its sender, and whether to keep it given the backlog's `free_bytes`.
+    #[inline]
+    pub fn admit(&mut self, origin: Origin, bytes: u64, free_bytes: u64) -> (SenderSlot, bool) {
+        self.offer_unshed(bytes);
+        let sender = self.shares.offer(origin, bytes);
+        let level = self.level_from(origin.priority);
+        let standing_bytes = (self.trend.capacity * STANDING_S) as u64;
+        let is_full = level > 3 * free_bytes;
+        if !(is_full || self.trend.is_standing && level > standing_bytes) {
+            return (sender, true);
+        }
+        if level / SPARED_DIVISOR >= free_bytes {
+            return (sender, false);
+        }
+        if self.division_bytes == 0 {
+            self.divide(free_bytes);
+        }
+        let fraction = match is_full {
+            true if level >= 4 * free_bytes => 0.0,
+            false if level > 2 * standing_bytes => 0.5,
+            _ => 1.0,
+        };
+        let is_kept = self.shares.admits(sender, fraction * self.served_fraction);
+        self.division_bytes = self.division_bytes.saturating_sub(if is_kept { bytes } else { 0 });
+        (sender, is_kept)
+    }
+
+    /// Records an event that is never shed.
+    #[inline]
+    pub fn offer_unshed(&mut self, bytes: u64) {
+        self.trend.offered_bytes += bytes;
+    }
+
+    #[inline]
+    fn level_from(&self, priority: Priority) -> u64 {
+        self.levels[priority as usize..].iter().sum()
+    }
+
+    #[cold]
+    fn divide(&mut self, free_bytes: u64) {
+        let (served, reserve) = if self.trend.is_standing && self.level_from(Priority::Batch) < 3 * free_bytes {
+            (self.trend.capacity * WINDOW_S, 0.0)
+        } else {
+            let spared_bytes = self.level_from(Priority::Batch) / SPARED_DIVISOR;
+            (self.shares.served_bytes(), free_bytes.saturating_sub(spared_bytes) as f64 * WINDOW_S / RESERVE_S)
+        };
+        let allowance = (served * SHARED_FRACTION).max(reserve).max(1.0);
+        self.shares.divide(allowance);
+        self.served_fraction = served * SHARED_FRACTION / allowance;
+        // A flood that starts now must not use up the memory before the next tick.
+        self.division_bytes = (free_bytes / 16).max(1);
+    }
+
+    pub fn count_shed(&mut self, sender: SenderSlot, now: Nanos) {
+        self.watch(now);
+        self.shares.count_shed(sender, 1);
+        self.trend.has_shed = true;
+    }
+
+    /// Records an event that a worker's ring has accepted.
+    #[inline]
+    pub fn serve(&mut self, bytes: u64) {
+        self.shares.serve(bytes);
+        self.trend.served_bytes += bytes;
+    }
+
+    pub fn tick(&mut self, now: Nanos, notes: &mut spsc::Producer<ShedNote>) {
+        let is_empty = self.levels == Levels::default();
+        self.waited_ns = if is_empty { self.waited_ns } else { now };
+        self.is_watched = now < self.waited_ns + WATCH_NS;
+        self.trend.tick(is_empty, now);
+        if self.shares.tick(now, notes) {
+            self.division_bytes = 0;
+        }
+    }
+}

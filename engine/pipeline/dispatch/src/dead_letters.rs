@@ -1,0 +1,104 @@
+//! Completes the events that do not reach a worker.
+
+use eventstream_collect::senders::{RecentSenders, SenderRun};
+use eventstream_core::acks::AckStatus;
+use eventstream_core::frame::Class;
+use eventstream_core::memory::Event;
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::{Counter, DeadLetterReason, LostReason};
+use eventstream_storage::Sent;
+
+use super::dispatcher::{Dispatcher, Router};
+use super::spill::SpillPool;
+
+/// Counts the events of each input's senders that reach no worker.
+pub(super) struct ShedSenders {
+    recent: RecentSenders,
+    publish: Box<dyn FnMut(SenderRun) + Send>,
+}
+
+impl ShedSenders {
+    pub fn flush(&mut self, now: Nanos) {
+        self.recent.flush(now, &mut self.publish);
+    }
+}
+
+impl Dispatcher {
+    /// Copies dead letters to `pool` while they wait for the disk. A disk that hangs would otherwise hold the slots
+    /// that the datagram sources need.
+    pub fn with_dead_letter_pool(mut self, pool: Option<SpillPool>) -> Self {
+        self.router.letter_pool = pool;
+        self
+    }
+
+    /// Passes the number of events that each sender loses to `publish`, which must not block.
+    pub fn with_shed_senders(mut self, publish: impl FnMut(SenderRun) + Send + 'static) -> Self {
+        let senders = ShedSenders { recent: RecentSenders::default(), publish: Box::new(publish) };
+        self.router.shed_senders = Some(Box::new(senders));
+        self
+    }
+}
+
+impl Router {
+    fn count_for_sender(&mut self, event: &Event, now: Nanos) {
+        // The native port and summary rows have the input number 0.
+        if let Some((senders, input)) = self.shed_senders.as_mut().zip(self.frames.input(event).checked_sub(1)) {
+            let address = u128::from_le_bytes(self.frames.sender(event).address);
+            senders.recent.count(input.into(), address, now, &mut senders.publish);
+        }
+    }
+
+    /// Dead-letters an event for which a link has no capacity.
+    #[cold]
+    pub(super) fn overflow(&mut self, event: Event, link: u32, now: Nanos) {
+        if self.lacks_quorum(link) {
+            self.dead_letters.explain_no_quorum();
+        }
+        self.dead_letter(event, self.links[link as usize].class(), DeadLetterReason::LinkFull, now);
+    }
+
+    pub(super) fn dead_letter(&mut self, mut event: Event, class: Class, reason: DeadLetterReason, now: Nanos) {
+        self.count_for_sender(&event, now);
+        let source_pool = usize::from(event.pool());
+        if let Some(pool) = &mut self.letter_pool
+            && pool.can_hold(&event)
+            && !self.frames.slot(&event).is_reliable()
+            && self.dead_letters.would_keep(event.length(), now)
+        {
+            let Some(copy) = pool.copy(&event, &self.frames) else {
+                self.dead_letters.forget_explanation();
+                return self.count_lost(event, LostReason::DeadLetterLinkFull);
+            };
+            self.releaser.release(std::mem::replace(&mut event, copy));
+        }
+        self.settled[source_pool] += 1;
+        let request = self.acks.request(&event, &self.frames);
+        let Self { dead_letters, counters, releaser, .. } = self;
+        // The dispatcher claims no ids, so there is no claim to settle.
+        let (counter, status) = match dead_letters.send(event, (class, reason, None), now, counters, releaser) {
+            Sent::Later => (Counter::DISPATCHER_DEAD_LETTERED, None),
+            Sent::Kept(_) => (Counter::DISPATCHER_DEAD_LETTERED, Some(AckStatus::dead_lettered(reason))),
+            Sent::Lost(lost, _) => (Counter::DISPATCHER_LOST, Some(AckStatus::lost(lost))),
+        };
+        self.counters.add(counter, 1);
+        if let (Some(request), Some(status)) = (request, status) {
+            self.acks.acknowledge(request, status);
+        }
+    }
+
+    /// Counts an event as lost, without trying to dead-letter it.
+    pub(super) fn lose(&mut self, event: Event, reason: LostReason, now: Nanos) {
+        self.count_for_sender(&event, now);
+        self.count_lost(event, reason);
+    }
+
+    fn count_lost(&mut self, event: Event, reason: LostReason) {
+        self.settled[usize::from(event.pool())] += 1;
+        self.counters.add(Counter::lost(reason), 1);
+        self.counters.add(Counter::DISPATCHER_LOST, 1);
+        if let Some(request) = self.acks.request(&event, &self.frames) {
+            self.acks.acknowledge(request, AckStatus::lost(reason));
+        }
+        self.releaser.release(event);
+    }
+}

@@ -1,0 +1,494 @@
+//! The dispatcher's end of a worker's ring. Tracks the slots and credits that the worker's events hold.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use eventstream_core::frame::{Class, Priority};
+use eventstream_core::memory::{Event, EventSlot, Frames, SlotCounter};
+use eventstream_core::queue::picks::Picks;
+use eventstream_core::queue::spsc;
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::waker::Waker;
+use eventstream_storage::FeedProgress;
+
+use super::pins::Pins;
+use super::routes::RUN;
+use crate::trace::Marker;
+
+/// Maximum time that a single refresh adds to a worker's stall timers.
+///
+/// Even an idle dispatcher runs every 100 ms. A longer interval means that the whole process was suspended, which must
+/// not count as a worker stall.
+const TICK_MAX_NS: Nanos = 200_000_000;
+
+/// Determines how much of a ring an event may use. Higher priorities can also use reserved capacity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AdmissionPriority {
+    /// A UDP or XDP event, which waits in the backlog if the ring is full.
+    Lossy,
+    /// A UDP or XDP event with critical priority.
+    Critical,
+    /// An event from a source with credit-based flow control.
+    Reliable,
+}
+
+impl AdmissionPriority {
+    #[inline]
+    pub fn of(slot: &EventSlot, event: &Event) -> Self {
+        if slot.is_reliable() {
+            Self::Reliable
+        } else if event.shape().priority() == Priority::Critical {
+            Self::Critical
+        } else {
+            Self::Lossy
+        }
+    }
+}
+
+/// The inputs for constructing a [`Link`].
+pub struct LinkSpec {
+    pub producer: spsc::Producer<Event>,
+    pub class: Class,
+    /// Ring capacity reserved for [`Reliable`](AdmissionPriority::Reliable) events.
+    pub reserved: u64,
+    /// Additional ring capacity reserved for critical and reliable events.
+    pub reserved_critical: u64,
+    /// Time without progress after which the worker is considered stalled.
+    pub stall_ns: Nanos,
+    /// Wakes the worker's runner. `None` if the worker is on the dispatcher's runner.
+    pub waker: Option<Waker>,
+    /// Set while the worker is waiting for the event log, which does not count as a stall. `None` if the class is not
+    /// logged.
+    pub waits: Option<Arc<AtomicBool>>,
+}
+
+/// The dispatcher's connection to one worker.
+pub struct Link {
+    spec: LinkSpec,
+    /// Ring occupancy at which events are refused, indexed by [`AdmissionPriority`].
+    limits: [u64; 3],
+    pins: Pins,
+    last_consumed: u64,
+    last_progress_ns: Nanos,
+    stalled: bool,
+    /// Time since the worker last completed an event. Unlike the stall timer, this includes time spent waiting for the
+    /// event log.
+    idle_ns: Nanos,
+    refreshed_ns: Nanos,
+    /// Selects the events to trace.
+    marker: Option<Box<Marker>>,
+    /// The worker's feed to the event log, if its class is logged.
+    feed: Option<Arc<FeedProgress>>,
+    /// A ring sequence number, and the number of frames that the feed had received when it was consumed.
+    checkpoint: (u64, u64),
+    completed: u64,
+}
+
+impl Link {
+    pub fn new(spec: LinkSpec, frames: &Frames) -> Self {
+        let capacity = spec.producer.capacity();
+        Self {
+            limits: [capacity - spec.reserved - spec.reserved_critical, capacity - spec.reserved, capacity],
+            pins: Pins::new(capacity as usize, frames.pool_count()),
+            last_consumed: 0,
+            last_progress_ns: 0,
+            stalled: false,
+            idle_ns: 0,
+            refreshed_ns: 0,
+            marker: None,
+            feed: None,
+            checkpoint: (0, 0),
+            completed: 0,
+            spec,
+        }
+    }
+
+    pub fn with_marker(self, marker: Option<Marker>) -> Self {
+        Self { marker: marker.map(Box::new), ..self }
+    }
+
+    pub fn with_feed(self, feed: Option<Arc<FeedProgress>>) -> Self {
+        Self { feed, ..self }
+    }
+
+    pub fn class(&self) -> Class {
+        self.spec.class
+    }
+
+    pub fn is_stalled(&self) -> bool {
+        self.stalled
+    }
+
+    /// Returns whether the worker has made no progress for the stall timeout, even if it is waiting for the event log.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.idle_ns > self.spec.stall_ns
+    }
+
+    pub(super) fn idle_ns(&self) -> Nanos {
+        self.idle_ns
+    }
+
+    pub(super) fn is_logged(&self) -> bool {
+        self.spec.waits.is_some()
+    }
+
+    #[inline]
+    pub fn pins(&self, pool: u8) -> u32 {
+        self.pins.count(pool)
+    }
+
+    /// Returns the number of credits consumed by the ring's events from `pool`.
+    pub fn held(&self, pool: u8) -> u64 {
+        self.pins.held(pool, self.sequence())
+    }
+
+    /// Returns whether the ring has capacity for an event of this priority, as of the last [`refresh`](Self::refresh).
+    #[inline]
+    pub fn has_room(&self, priority: AdmissionPriority) -> bool {
+        self.spec.producer.occupied() < self.limits[priority as usize]
+    }
+
+    /// Returns whether an event in `slot` would pin an additional slot. This is the case unless `slot` is the most
+    /// recently pinned slot.
+    #[inline]
+    pub fn is_new_slot(&self, slot: &EventSlot) -> bool {
+        self.pins.newest.is_none() || self.pins.newest.key() != slot.key()
+    }
+
+    #[deprecated(note = "use `is_new_slot`")]
+    pub fn pins_anew(&self, slot: &EventSlot) -> bool {
+        self.is_new_slot(slot)
+    }
+
+    /// Pushes an event along with its topic word (the topic number and flags).
+    ///
+    /// Returns `false` without calling `event` if there is no [capacity](Self::has_room) for its priority. If the event
+    /// is in a [new slot](Self::is_new_slot), call [`pin_slot`](Self::pin_slot) first.
+    #[inline(always)]
+    pub fn push(&mut self, priority: AdmissionPriority, event: impl FnOnce() -> Event, word: u32) -> bool {
+        let limit = self.limits[priority as usize];
+        self.spec.producer.push_below(limit, event, |event| event.set_topic(word))
+    }
+
+    #[deprecated(note = "use `pin_slot`")]
+    pub fn begin_run(&mut self, slot: &EventSlot) {
+        self.pin_slot(slot);
+    }
+
+    /// Records that the next event to be pushed is the first one in `slot`.
+    #[inline]
+    pub fn pin_slot(&mut self, slot: &EventSlot) {
+        self.pins.pin(*slot, self.sequence());
+    }
+
+    /// Pushes several events along with their topic words (topic numbers and flags).
+    ///
+    /// Stops at the first event that would need reserved capacity, exceed `pin_limits` or come from a different pool.
+    /// Also stops when the ring wraps around.
+    #[inline]
+    pub(super) fn push_picks(
+        &mut self,
+        events: &mut Picks<'_, Event>,
+        words: &[u32; RUN],
+        frames: &Frames,
+        pin_limits: &[u32],
+    ) {
+        let Some(first) = events.first().filter(|_| self.has_room(AdmissionPriority::Lossy)) else { return };
+        let mut most = pin_limits[usize::from(first.pool())].saturating_sub(self.pins(first.pool()));
+        if !self.pins.newest.is_of_pool(first.pool()) {
+            let Some(further) = most.checked_sub(1) else { return };
+            most = further;
+            self.pin_slot(&frames.slot(first));
+        }
+        let limit = self.limits[AdmissionPriority::Lossy as usize];
+        let mut slots = SlotCounter::new(self.pins.newest, most);
+        push_admitted(&mut self.spec.producer, limit, events, words, &mut slots);
+        let (last, left) = slots.end();
+        if left < most {
+            self.pins.pin_several(last, most - left, self.sequence() - 1);
+        }
+    }
+
+    /// Returns the sequence number of the next event, for use as a barrier.
+    pub fn sequence(&self) -> u64 {
+        self.spec.producer.sequence()
+    }
+
+    pub fn consumed(&self) -> u64 {
+        self.last_consumed
+    }
+
+    /// Returns the sequence number up to which events have been consumed and logged, as of the last
+    /// [`poll_feed`](Self::poll_feed).
+    pub(super) fn completed(&self) -> u64 {
+        if self.feed.is_some() { self.completed } else { self.last_consumed }
+    }
+
+    pub(super) fn poll_feed(&mut self) {
+        if let Some(feed) = self.feed.as_ref().filter(|feed| feed.settled() >= self.checkpoint.1) {
+            self.completed = std::mem::replace(&mut self.checkpoint, (self.last_consumed, feed.appended())).0;
+        }
+    }
+
+    /// Publishes the pushed events, wakes the worker, and returns the number of events published.
+    #[inline]
+    pub fn publish(&mut self) -> u64 {
+        if let Some(marker) = &mut self.marker {
+            marker.sample(self.spec.producer.sequence());
+        }
+        let count = self.spec.producer.publish();
+        if count > 0
+            && let Some(waker) = &self.spec.waker
+        {
+            waker.wake();
+        }
+        count
+    }
+
+    /// Reads the worker's progress and retires the events that it has consumed. Calls `settle` for each pool with the
+    /// number of credits returned.
+    #[inline]
+    pub fn refresh(&mut self, now: Nanos, settle: impl FnMut(u8, u64)) {
+        let consumed = self.spec.producer.refresh();
+        let elapsed_ns = now.saturating_sub(std::mem::replace(&mut self.refreshed_ns, now)).min(TICK_MAX_NS);
+        let is_idle = consumed == self.last_consumed && self.spec.producer.occupied() > 0;
+        self.idle_ns = if is_idle { self.idle_ns + elapsed_ns } else { 0 };
+        if consumed != self.last_consumed {
+            self.last_consumed = consumed;
+            self.last_progress_ns = now;
+            self.stalled = false;
+            self.pins.retire(consumed, self.sequence(), settle);
+            // Without the second check, `rewind` could load a newer index and free capacity whose pins have not been
+            // retired.
+            if self.spec.waker.is_none() && consumed == self.sequence() {
+                self.spec.producer.rewind();
+            }
+        } else if self.spec.producer.occupied() == 0 || self.waits() {
+            self.last_progress_ns = now;
+        } else if now.saturating_sub(self.last_progress_ns) > self.spec.stall_ns {
+            self.stall(settle);
+        }
+    }
+
+    /// Returns whether the worker is waiting for the event log.
+    pub(super) fn waits(&self) -> bool {
+        self.spec.waits.as_ref().is_some_and(|waits| waits.load(Ordering::Relaxed))
+    }
+
+    /// Marks the worker as stalled. The credits for its queued events are returned early, so that senders can continue
+    /// to publish to other workers.
+    #[cold]
+    fn stall(&mut self, settle: impl FnMut(u8, u64)) {
+        self.stalled = true;
+        self.pins.write_off(self.sequence(), settle);
+    }
+}
+
+/// The inner loop of [`Link::push_picks`]. It is a separate leaf function so that its state stays in registers.
+#[inline(never)]
+fn push_admitted(
+    producer: &mut spsc::Producer<Event>,
+    limit: u64,
+    events: &mut Picks<'_, Event>,
+    words: &[u32; RUN],
+    slots: &mut SlotCounter,
+) {
+    let mut own = events.split_off(u64::MAX);
+    let admitted = std::iter::from_fn(|| {
+        let (index, mut event) = own.next_if(|event| slots.admits(event))?;
+        event.set_topic(words[index]);
+        Some(event)
+    });
+    producer.push_contiguous(limit, admitted);
+    *events = own;
+}
+
+#[cfg(test)]
+mod tests {
+    use eventstream_core::memory::{FramePool, Peer, PoolSpec, Region, Releaser, Route};
+
+    use super::*;
+
+    const STALL_NS: Nanos = 1000;
+
+    /// Test fixture: a link, the worker's end of its ring, and two frame pools.
+    struct Setup {
+        pools: [FramePool; 2],
+        frames: Frames,
+        link: Link,
+        ring: spsc::Consumer<Event>,
+        releaser: Releaser,
+        /// Credits returned by `refresh` so far, indexed by pool.
+        settled: [u64; 2],
+    }
+
+    impl Setup {
+        fn new(depth: usize, reserved: u64) -> Self {
+            let pools = [0, 1].map(|index| {
+                let spec = PoolSpec { slot_bytes: 64, reliable: index == 0 };
+                FramePool::new(index, Region::map(64 * 64).unwrap(), &spec)
+            });
+            let frames = Frames::new(&[&pools[0], &pools[1]]);
+            let (producer, ring) = spsc::ring(depth);
+            let (class, reserved_critical) = (Class::Batch, reserved / 4);
+            let spec =
+                LinkSpec { producer, class, reserved, reserved_critical, stall_ns: STALL_NS, waker: None, waits: None };
+            let (link, releaser) = (Link::new(spec, &frames), Releaser::new(frames.clone()));
+            Self { pools, frames, link, ring, releaser, settled: [0; 2] }
+        }
+
+        /// Pushes `count` events that share one slot.
+        fn push(&mut self, pool: usize, count: u32) {
+            let slot = self.pools[pool].acquire().unwrap();
+            let mut maker = self.pools[pool].seal(slot, count, 0, Peer::NONE);
+            for _ in 0..count {
+                let event = maker.make(0, 4, Route::default());
+                let slot = self.frames.slot(&event);
+                if self.link.is_new_slot(&slot) {
+                    self.link.pin_slot(&slot);
+                }
+                assert!(self.link.push(AdmissionPriority::of(&slot, &event), || event, 0));
+            }
+            drop(maker);
+            self.link.publish();
+        }
+
+        /// Passes a batch of events to `push_picks`. Each slot is given as a (pool, event count) pair. Returns the
+        /// number of events that the link accepted.
+        fn offer(&mut self, slots: &[(usize, u32)], pin_limit: u32) -> u64 {
+            let (mut producer, mut queue) = spsc::ring(RUN);
+            for &(pool, count) in slots {
+                let slot = self.pools[pool].acquire().unwrap();
+                let mut maker = self.pools[pool].seal(slot, count, 0, Peer::NONE);
+                producer.push_each(count as usize, |_| maker.make(0, 4, Route::default()));
+            }
+            producer.publish();
+            let count = queue.available(RUN);
+            let mut events = queue.take_picks(count);
+            self.link.push_picks(&mut events, &std::array::from_fn(|at| at as u32), &self.frames, &[pin_limit; 2]);
+            events.for_each(|(_, event)| self.releaser.release(event));
+            self.link.publish()
+        }
+
+        /// Completes `count` events, as the worker would.
+        fn end(&mut self, count: usize) {
+            assert_eq!(self.ring.available(count), count);
+            (0..count).for_each(|_| self.releaser.release(self.ring.take().unwrap()));
+            self.releaser.flush();
+            self.ring.release();
+        }
+
+        fn refresh(&mut self, now: Nanos) {
+            self.link.refresh(now, |pool, count| self.settled[usize::from(pool)] += count);
+        }
+
+        fn pins(&self) -> [u32; 2] {
+            [0, 1].map(|pool| self.link.pins(pool))
+        }
+    }
+
+    impl Drop for Setup {
+        fn drop(&mut self) {
+            while let Some(event) = self.ring.take() {
+                self.releaser.release(event);
+            }
+        }
+    }
+
+    #[test]
+    fn a_slot_is_pinned_until_its_last_event_completes() {
+        let mut setup = Setup::new(64, 0);
+        setup.push(0, 3);
+        setup.push(0, 1);
+        setup.push(1, 2);
+        assert_eq!(setup.pins(), [2, 1]);
+        for (ended, pins, settled) in
+            [(2, [2, 1], [2, 0]), (1, [1, 1], [3, 0]), (2, [0, 1], [4, 1]), (1, [0, 0], [4, 2])]
+        {
+            setup.end(ended);
+            setup.refresh(1);
+            assert_eq!((setup.pins(), setup.settled), (pins, settled));
+        }
+    }
+
+    #[test]
+    fn a_run_stops_at_the_pin_limit_a_pool_change_or_reserved_capacity() {
+        let mut setup = Setup::new(16, 4);
+        assert_eq!((setup.offer(&[(0, 2), (0, 1), (0, 3), (0, 1)], 3), setup.pins()), (6, [3, 0]));
+        assert_eq!((setup.offer(&[(0, 1)], 3), setup.offer(&[(1, 1)], 0), setup.pins()), (0, 0, [3, 0]));
+        assert_eq!((setup.offer(&[(1, 2), (0, 1), (1, 1)], 9), setup.pins()), (2, [3, 1]));
+        assert_eq!((setup.offer(&[(1, 2), (1, 2), (1, 2)], 9), setup.pins()), (3, [3, 3]));
+        assert_eq!((setup.offer(&[(0, 1)], 9), setup.pins()), (0, [3, 3]));
+        let count = setup.ring.available(16);
+        assert!(setup.ring.peek(0..count).map(Event::topic).eq([0, 1, 2, 3, 4, 5, 0, 1, 0, 1, 2]));
+    }
+
+    #[test]
+    fn the_slots_of_a_run_are_unpinned_together_and_its_credits_return_one_by_one() {
+        let mut setup = Setup::new(64, 0);
+        assert_eq!(setup.offer(&[(0, 2), (0, 1), (0, 3)], 9), 6);
+        for (ended, pins, settled) in [(3, 3, 3), (2, 1, 5), (1, 0, 6)] {
+            setup.end(ended);
+            setup.refresh(1);
+            assert_eq!((setup.link.pins(0), setup.settled[0], setup.link.held(0)), (pins, settled, 6 - settled));
+        }
+    }
+
+    #[test]
+    fn a_stalled_workers_credits_are_returned_once() {
+        let mut setup = Setup::new(64, 0);
+        setup.refresh(1);
+        setup.push(0, 10);
+        setup.push(1, 3);
+        setup.end(4);
+        setup.refresh(10);
+        assert_eq!(setup.settled, [4, 0]);
+        setup.refresh(10 + STALL_NS);
+        assert!(!setup.link.is_stalled());
+        setup.refresh(11 + STALL_NS);
+        assert!(setup.link.is_stalled());
+        assert_eq!(setup.settled, [10, 3], "the stalled worker's credits are returned early");
+        setup.push(0, 2);
+        setup.refresh(12 + STALL_NS);
+        setup.refresh(13 + STALL_NS);
+        assert_eq!(setup.settled, [12, 3], "later events also return their credits, exactly once");
+        setup.end(7);
+        setup.refresh(14 + STALL_NS);
+        assert!(!setup.link.is_stalled());
+        setup.push(0, 5);
+        setup.end(4);
+        setup.refresh(15 + STALL_NS);
+        assert_eq!(setup.settled, [12, 3], "credits that were returned early are not returned again");
+        setup.end(5);
+        setup.refresh(16 + STALL_NS);
+        assert_eq!((setup.settled, setup.pins()), ([17, 3], [0, 0]));
+    }
+
+    #[test]
+    fn an_idle_worker_is_not_a_stalled_one() {
+        let mut setup = Setup::new(64, 0);
+        setup.refresh(1);
+        setup.refresh(100 * STALL_NS);
+        setup.push(0, 1);
+        setup.refresh(101 * STALL_NS);
+        assert!(!setup.link.is_stalled());
+    }
+
+    #[test]
+    fn each_admission_priority_has_its_reserve() {
+        let mut setup = Setup::new(8, 4);
+        let room = |setup: &Setup| {
+            [AdmissionPriority::Lossy, AdmissionPriority::Critical, AdmissionPriority::Reliable]
+                .map(|priority| setup.link.has_room(priority))
+        };
+        setup.push(1, 3);
+        assert_eq!(room(&setup), [false, true, true]);
+        setup.push(0, 1);
+        assert_eq!(room(&setup), [false, false, true]);
+        setup.push(0, 4);
+        assert_eq!(room(&setup), [false, false, false]);
+        setup.end(6);
+        setup.refresh(1);
+        assert_eq!(room(&setup), [true, true, true]);
+    }
+}

@@ -1,0 +1,46 @@
+//! Dispatches events on replicated topics to the cluster, regardless of their class.
+
+use eventstream_replication::{NodeLink, Topics};
+
+use super::dispatcher::{Dispatcher, Router};
+use super::link::Link;
+use super::spill::SpillPool;
+
+/// The route for events on replicated topics. Like each class, it has its own link and spill pool, so that a stalled
+/// cluster does not affect other topics.
+#[doc(hidden)]
+pub struct ReplicatedRoute {
+    pub topics: Topics,
+    pub node: NodeLink,
+    pub link: Link,
+    pub spill: SpillPool,
+}
+
+/// The dispatcher's state for a [`ReplicatedRoute`].
+pub(super) struct Replicated {
+    pub topics: Topics,
+    node: NodeLink,
+    /// Index of the route's link, which comes after the links of all classes.
+    pub link: usize,
+    pub spill: SpillPool,
+}
+
+impl Dispatcher {
+    /// Enables routing of replicated topics to the cluster.
+    pub fn with_replicated(mut self, route: Option<ReplicatedRoute>) -> Self {
+        if let Some(ReplicatedRoute { topics, node, link, spill }) = route {
+            let router = &mut self.router;
+            router.replicated = Some(Replicated { topics, node, link: router.links.len(), spill });
+            router.links.push(link);
+            router.barriers = Some(vec![0; router.links.len()].into());
+        }
+        self
+    }
+}
+
+impl Router {
+    /// Returns whether `link` leads to a cluster that has no leader.
+    pub(super) fn lacks_quorum(&self, link: u32) -> bool {
+        self.replicated.as_ref().is_some_and(|route| route.link == link as usize && !route.node.has_leader())
+    }
+}

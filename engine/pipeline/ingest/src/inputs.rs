@@ -1,0 +1,498 @@
+//! The ingest agents' view of the configured inputs: which ports belong to an input, and how their payloads become
+//! events.
+//!
+//! - **Threads**: the control thread publishes tables through an [`InputCell`]. Each ingest agent has its own
+//!   [`InputReader`].
+//! - **Invariant**: for each input, datagrams = parsed + malformed.
+//!
+//! An event needs a frame header in front of its payload: the length, flags, topic and an optional id. The kernel
+//! reserves headroom in UMEM frames, and socket reads leave the same kind of space, so the header is added without
+//! moving the datagram.
+
+mod carry_over;
+mod channels;
+mod copying;
+mod feed;
+mod head;
+mod head_cache;
+mod senders;
+mod unknown;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use arc_swap::ArcSwap;
+use eventstream_collect::copies::{CopyHub, CopyQueue, CopyRoute, CopyTotals};
+use eventstream_collect::decoding::{AgentDecoder, AgentDecoders, DecodingHub, DecodingState, InputDecoder};
+use eventstream_collect::senders::{InputSenders, RecentSenders};
+use eventstream_config::{Config, Input, InputFormat};
+use eventstream_core::frame::{FLAG_DEDUP, ParsedFrame, Parser};
+use eventstream_core::memory::{Peer, off_data_path};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::{InputDatagrams, InputFlow, InputSequence};
+
+pub use self::carry_over::CarriedFeed;
+pub(super) use self::channels::ChannelTable;
+pub use self::channels::{Destination, InterfaceId, Multicast};
+pub use self::feed::{Feed, Review};
+pub use self::head::HEAD_BYTES_MAX;
+pub(super) use self::head::{Head, Sources};
+use self::head_cache::HeadCache;
+pub use self::senders::CarriedSenders;
+use self::unknown::Sampler;
+pub use self::unknown::{UnknownDatagram, UnknownDatagrams};
+use super::coalescing::Traffic;
+use super::framing::stream::{Refusal, StreamTotals};
+
+/// Counters of one input, summed over all agents and preserved across reloads.
+#[derive(Debug, Default)]
+pub struct InputTotals {
+    pub datagrams: AtomicU64,
+    pub parsed: AtomicU64,
+    pub malformed: AtomicU64,
+    pub events: AtomicU64,
+    /// Sequence number statistics, updated by the control thread.
+    pub sequence: Mutex<InputSequence>,
+    pub lines_refused: AtomicU64,
+    pub stream: StreamTotals,
+    pub(crate) copies: CopyTotals,
+    /// Set once the input has had a decoder.
+    pub decoding: OnceLock<Arc<DecodingState>>,
+    pub senders: Arc<InputSenders>,
+}
+
+/// Counts that one agent has not yet added to the totals.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct InputCounts {
+    pub datagrams: u64,
+    pub parsed: u64,
+    pub malformed: u64,
+    pub events: u64,
+}
+
+impl InputTotals {
+    fn add(&self, counts: InputCounts) {
+        // Update `datagrams` first, so that a concurrent reader never sees more outcomes than datagrams. Release: pairs
+        // with the Acquire in `flow`.
+        for (total, count) in [
+            (&self.datagrams, counts.datagrams),
+            (&self.parsed, counts.parsed),
+            (&self.malformed, counts.malformed),
+            (&self.events, counts.events),
+        ] {
+            if count > 0 {
+                total.fetch_add(count, Ordering::Release);
+            }
+        }
+    }
+}
+
+/// A configured input, with its counters and its frame header template.
+#[derive(Clone, Debug)]
+pub struct InputEntry {
+    pub input: Arc<Input>,
+    pub totals: Arc<InputTotals>,
+    pub(super) head: Arc<Head>,
+    pub(crate) decoder: Option<Arc<InputDecoder>>,
+    pub(crate) copies: Option<Arc<CopyRoute>>,
+}
+
+impl InputEntry {
+    fn new(input: &Input, totals: Arc<InputTotals>, feed: Option<Arc<Feed>>) -> Self {
+        Self {
+            input: Arc::new(input.clone()),
+            totals,
+            head: Arc::new(Head::new(input, feed)),
+            decoder: None,
+            copies: None,
+        }
+    }
+
+    /// Returns the input's sequence tracking state, or `None` if its ids are not sequence numbers.
+    pub fn feed(&self) -> Option<&Arc<Feed>> {
+        self.head.feed.as_ref()
+    }
+
+    pub fn add_sequence_counts(&self, counts: InputSequence) {
+        *self.totals.sequence.lock().unwrap_or_else(PoisonError::into_inner) += counts;
+    }
+
+    /// Counts events received over TCP, and flags them for deduplication if the input assigns ids.
+    pub(crate) fn note_events(&self, frames: &mut [ParsedFrame]) {
+        // Release: as in `add`.
+        self.totals.events.fetch_add(frames.len() as u64, Ordering::Release);
+        if self.head.has_ids() {
+            frames.iter_mut().for_each(|frame| frame.shape = frame.shape.with(FLAG_DEDUP));
+        }
+    }
+
+    /// Counts and logs a refused connection.
+    pub fn refuse_connection(&self, sender: Peer, refusal: Refusal) {
+        self.totals.stream.connections_refused.fetch_add(1, Ordering::Relaxed);
+        self.totals.stream.warn(&self.input.name, sender, refusal);
+    }
+
+    /// Returns the input's counters for the ledger.
+    pub fn flow(&self) -> InputFlow {
+        // Acquire: pairs with the Release in `add`. The outcomes are read before the datagram count.
+        let read = |total: &AtomicU64| total.load(Ordering::Acquire);
+        let InputTotals {
+            datagrams, parsed, malformed, events, sequence, lines_refused, stream, copies, decoding, ..
+        } = &*self.totals;
+        let (events, parsed, malformed) = (read(events), read(parsed), read(malformed));
+        let datagrams = InputDatagrams { parsed, malformed, received: read(datagrams) };
+        InputFlow {
+            name: self.input.name.to_string(),
+            format: self.input.format.as_str().to_owned(),
+            topic: self.input.topic.as_str().to_owned(),
+            datagrams: self.input.udp_port.map(|_| datagrams),
+            events,
+            sequence: self.feed().map(|_| *sequence.lock().unwrap_or_else(PoisonError::into_inner)),
+            lines_refused: read(lines_refused),
+            stream: self.input.tcp_port.map(|_| stream.read()),
+            records: decoding.get().map(|state| state.records()),
+            copies: copies.report(),
+        }
+    }
+
+    /// Creates a placeholder entry that does not appear in reports. A published entry replaces it later.
+    pub fn unpublished(input: &Input) -> Self {
+        Self::new(input, Arc::default(), None)
+    }
+
+    fn only_aggregates(&self) -> bool {
+        self.copies.is_none() && self.decoder.as_ref().is_some_and(|decoder| decoder.only_aggregates())
+    }
+
+    fn is_for(&self, input: &Input) -> bool {
+        (self.input.udp_port, self.input.tcp_port) == (input.udp_port, input.tcp_port)
+    }
+}
+
+/// A snapshot of the configured inputs.
+#[derive(Debug, Default)]
+pub struct InputTable {
+    /// The configured inputs, followed by the inputs that the last reload removed or moved to other multicast groups.
+    /// The latter are kept because their datagrams may still be in flight.
+    entries: Vec<InputEntry>,
+    configured: usize,
+    /// UDP port and format of each entry, stored compactly because the list is searched for every datagram. The port is
+    /// `None` if unicast traffic on that port goes to a different entry.
+    ports: Vec<(Option<u16>, InputFormat)>,
+    channels: ChannelTable<(usize, InputFormat)>,
+}
+
+impl InputTable {
+    pub fn configured(&self) -> &[InputEntry] {
+        &self.entries[..self.configured]
+    }
+
+    /// Returns all entries, including those that the last reload removed.
+    pub fn entries(&self) -> &[InputEntry] {
+        &self.entries
+    }
+
+    #[inline]
+    fn index_of(&self, port: u16) -> Option<(usize, InputFormat)> {
+        let index = self.ports.iter().position(|(known, _)| *known == Some(port))?;
+        Some((index, self.ports[index].1))
+    }
+}
+
+/// Holds the current input table, and a version number that lets agents detect updates.
+pub struct InputCell {
+    version: AtomicU64,
+    current: ArcSwap<InputTable>,
+    /// Every input configured since startup, so that counters survive the removal of an input.
+    known: Mutex<Vec<InputEntry>>,
+    unknown: UnknownDatagrams,
+    pub decoding: Arc<DecodingHub>,
+    pub copies: Arc<CopyHub>,
+    max_senders: usize,
+}
+
+impl InputCell {
+    pub fn new(inputs: &[Input]) -> Arc<Self> {
+        Self::with_limits(inputs, &Config::default())
+    }
+
+    /// Like [`new`](Self::new), with the limits in `config`.
+    pub fn with_limits(inputs: &[Input], config: &Config) -> Arc<Self> {
+        let cell = Self {
+            version: AtomicU64::new(0),
+            current: ArcSwap::default(),
+            known: Mutex::default(),
+            unknown: UnknownDatagrams::default(),
+            decoding: DecodingHub::new(config.limits.clone()),
+            max_senders: config.senders.max_per_input as usize,
+            copies: Arc::default(),
+        };
+        cell.publish(inputs);
+        Arc::new(cell)
+    }
+
+    /// Publishes a new list of inputs. Only the control thread may call this.
+    pub fn publish(&self, inputs: &[Input]) {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries: Vec<InputEntry> = Vec::with_capacity(inputs.len());
+        let current = self.current.load();
+        let predecessors = carry_over::predecessors(&known, inputs);
+        let feeds = carry_over::feeds(&known, inputs, &predecessors);
+        for ((input, before), feed) in inputs.iter().zip(predecessors).zip(feeds) {
+            let totals = before.map(|index| known[index].totals.clone()).unwrap_or_else(|| {
+                Arc::new(InputTotals { senders: InputSenders::new(self.max_senders).into(), ..InputTotals::default() })
+            });
+            let previous = before.and_then(|index| known[index].decoder.as_ref());
+            let decoder = self.decoding.decoder(input, &totals.decoding, &totals.senders, previous);
+            let copies = CopyRoute::new(input, &totals.copies, before.and_then(|index| known[index].copies.as_ref()));
+            let entry = InputEntry { decoder, copies, ..InputEntry::new(input, totals, feed) };
+            match before {
+                Some(index) => {
+                    entry.head.input_key.store(known[index].head.input_key.load(Ordering::Relaxed), Ordering::Relaxed);
+                    known[index] = entry.clone();
+                }
+                None => known.push(entry.clone()),
+            }
+            entries.push(entry);
+        }
+        for old in current.configured().iter().filter_map(|entry| entry.decoder.as_ref()) {
+            if !entries.iter().filter_map(|entry| entry.decoder.as_ref()).any(|new| Arc::ptr_eq(new, old)) {
+                old.retire();
+            }
+        }
+        let configured = entries.len();
+        let port = |input: &Input| (input.udp_port.filter(|_| input.takes_unicast(inputs)), input.format);
+        let mut ports: Vec<_> = inputs.iter().map(port).collect();
+        for (old, port) in current.configured().iter().zip(&current.ports) {
+            let channels = |input: &Input| (input.channels(), input.multicast_interface.clone());
+            if !inputs.iter().any(|input| old.is_for(input) && channels(input) == channels(&old.input)) {
+                entries.push(old.clone());
+                ports.push(*port);
+            }
+        }
+        let indexed = entries.iter().enumerate().map(|(index, entry)| (&*entry.input, (index, entry.input.format)));
+        let channels = ChannelTable::new(indexed);
+        self.current.store(Arc::new(InputTable { entries, configured, ports, channels }));
+        // Release: pairs with the Acquire loads in `InputReader`.
+        self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns the queue of sampled datagrams that were not recognized, because they neither contained valid frames nor
+    /// belonged to an input.
+    pub fn unknown(&self) -> UnknownDatagrams {
+        self.unknown.clone()
+    }
+
+    pub fn load(&self) -> Arc<InputTable> {
+        self.current.load_full()
+    }
+
+    /// Returns every input configured since startup, for reports.
+    pub fn known(&self) -> Vec<InputEntry> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// One agent's view of the inputs.
+pub struct InputReader {
+    cell: Arc<InputCell>,
+    /// The port that receives frames in the engine's native protocol.
+    frame_port: u16,
+    version: u64,
+    table: Arc<InputTable>,
+    counts: Vec<InputCounts>,
+    sources: Sources,
+    heads: HeadCache,
+    recent: RecentSenders,
+    decoders: AgentDecoders,
+    /// The queue of each entry. The list is empty if no input has `copy_to`.
+    copy_queues: Vec<Option<CopyQueue>>,
+    /// The parser for input frames. Unlike the agent's parser, it does not cap priorities, because an input's priority
+    /// is set by the operator.
+    pub(super) parser: Parser,
+    unknown: Sampler,
+}
+
+impl InputReader {
+    pub fn new(cell: Arc<InputCell>, frame_port: u16, parser: Parser) -> Self {
+        let unknown = Sampler::new(cell.unknown());
+        let (table, counts, sources) = (Arc::default(), Vec::new(), Sources::default());
+        let mut reader = Self {
+            cell,
+            frame_port,
+            version: 0,
+            table,
+            counts,
+            sources,
+            heads: HeadCache::default(),
+            recent: RecentSenders::default(),
+            decoders: AgentDecoders::new(),
+            copy_queues: Vec::new(),
+            parser,
+            unknown,
+        };
+        reader.refresh();
+        reader
+    }
+
+    #[inline]
+    pub(super) fn frame_port(&self) -> u16 {
+        self.frame_port
+    }
+
+    /// Returns the index and format of the input for a destination. Checks for a newer table before returning `None`.
+    #[inline]
+    pub(super) fn find(&mut self, to: Destination<'_>) -> Option<(usize, InputFormat)> {
+        let port = to.port;
+        if let Some(multicast) = to.multicast {
+            return self.find_multicast(port, multicast);
+        }
+        let found = self.table.index_of(port);
+        if found.is_some() { found } else { self.find_in_newer(port) }
+    }
+
+    fn find_multicast(&mut self, port: u16, multicast: &Multicast) -> Option<(usize, InputFormat)> {
+        // A reload publishes its table before it steers a new group. Acquire: paired with the Release in `publish`.
+        if self.cell.version.load(Ordering::Acquire) != self.version {
+            self.housekeeping();
+        }
+        let table = &self.table;
+        // An input with no groups configured receives the groups in `xdp.multicast_groups`.
+        let has_no_groups = |(index, _): &(usize, InputFormat)| table.entries[*index].input.multicast_groups.is_empty();
+        table.channels.find(port, multicast).copied().or_else(|| table.index_of(port).filter(has_no_groups))
+    }
+
+    #[cold]
+    fn find_in_newer(&mut self, port: u16) -> Option<(usize, InputFormat)> {
+        self.housekeeping();
+        self.table.index_of(port)
+    }
+
+    /// Records a datagram that arrived on the native port but contains no valid frames.
+    pub(super) fn note_unknown(&mut self, peer: Peer, bytes: &[u8], now: Nanos) {
+        self.unknown.note(peer, bytes, now);
+    }
+
+    /// Counts a datagram of `length` bytes, and converts it to a frame by writing a header at the end of `headroom`.
+    ///
+    /// This only works for inputs that produce one event per datagram and assign no ids. Returns `None` for any other
+    /// input. Otherwise, returns the frame and the input's index.
+    #[inline(always)]
+    pub(super) fn single_event(
+        &mut self,
+        port: u16,
+        address: u128,
+        headroom: &mut [u8],
+        length: usize,
+    ) -> Option<(ParsedFrame, usize)> {
+        if length == 0 {
+            return None;
+        }
+        self.heads.write((port, address), headroom, length as u32, &mut self.sources, &self.parser)
+    }
+
+    pub(super) fn count(&mut self, index: usize) -> &mut InputCounts {
+        &mut self.counts[index]
+    }
+
+    #[inline]
+    pub(super) fn decodes(&self, index: usize) -> bool {
+        self.table.entries[index].decoder.is_some()
+    }
+
+    pub(super) fn has_decoders(&self) -> bool {
+        self.table.entries.iter().any(|entry| entry.decoder.is_some())
+    }
+
+    pub(super) fn traffic_of(&mut self, to: Destination<'_>) -> Traffic {
+        match self.find(to).map(|(index, _)| &self.table.entries[index]) {
+            Some(entry) if entry.only_aggregates() => Traffic::Aggregated,
+            // A message that only one copy of an A/B feed has would arrive far out of order after a longer wait.
+            // Copies would leave in bursts that overflow a receiver's buffer.
+            Some(entry) if !entry.head.has_ids() && entry.copies.is_none() => Traffic::Input,
+            _ => Traffic::Mixed,
+        }
+    }
+
+    pub(super) fn ring_traffic(&self) -> Traffic {
+        let mut udp = self.table.configured().iter().filter(|entry| entry.input.udp_port.is_some()).peekable();
+        if udp.peek().is_some() && udp.all(InputEntry::only_aggregates) { Traffic::Aggregated } else { Traffic::Mixed }
+    }
+
+    pub(super) fn note_progress(&self, now: Nanos, is_blocked: bool) {
+        self.decoders.note_progress(now, is_blocked);
+    }
+
+    /// Marks the open windows of the UDP inputs on `port`, or on any port, as partial.
+    pub(super) fn note_missed(&self, port: Option<u16>, now: Nanos) {
+        let is_affected = |entry: &&InputEntry| entry.input.udp_port.is_some_and(|own| port.unwrap_or(own) == own);
+        let decoders = self.table.entries.iter().filter(is_affected).filter_map(|entry| entry.decoder.as_ref());
+        decoders.for_each(|decoder| decoder.note_missed(self.cell.decoding.unix_ns(now)));
+    }
+
+    /// Returns an input's decoder, with its counts and the parser for its frames.
+    #[inline]
+    pub(super) fn decoder(&mut self, index: usize) -> Option<(&mut AgentDecoder, &mut InputCounts, &Parser)> {
+        let decoder = self.decoders.get(self.table.entries[index].decoder.as_ref()?)?;
+        Some((decoder, &mut self.counts[index], &self.parser))
+    }
+
+    /// See [`Head::write`].
+    #[inline]
+    pub(super) fn write_head(
+        &mut self,
+        index: usize,
+        peer: &Peer,
+        bytes: &mut [u8],
+        at: usize,
+        length: usize,
+    ) -> Option<usize> {
+        self.table.entries[index].head.write(&mut self.sources, peer, bytes, at, length)
+    }
+
+    pub(super) fn head_bytes_max(&mut self, index: usize, peer: &Peer) -> usize {
+        self.table.entries[index].head.bytes_max(&mut self.sources, peer)
+    }
+
+    #[inline]
+    pub(super) fn has_ids(&self, index: usize) -> bool {
+        self.table.entries[index].head.has_ids()
+    }
+
+    /// Publishes the counts, and switches to a newer table if there is one.
+    pub(super) fn housekeeping(&mut self) {
+        self.publish();
+        // Acquire: paired with the Release in `publish`.
+        if self.cell.version.load(Ordering::Acquire) != self.version {
+            off_data_path(|| self.refresh());
+        }
+    }
+
+    /// Publishes the counts, samples and summary tables. Indices into the table stay valid.
+    pub(super) fn publish(&mut self) {
+        self.publish_counts();
+        self.unknown.publish();
+        self.decoders.housekeeping();
+    }
+
+    fn publish_counts(&mut self) {
+        self.heads.move_counts(&mut self.counts);
+        self.copy_queues.iter_mut().flatten().for_each(CopyQueue::publish);
+        for (entry, counts) in self.table.entries.iter().zip(&mut self.counts) {
+            if counts.datagrams + counts.events > 0 {
+                entry.totals.add(std::mem::take(counts));
+            }
+        }
+    }
+
+    #[cold]
+    fn refresh(&mut self) {
+        self.publish_senders(Nanos::MAX);
+        self.publish_counts();
+        self.version = self.cell.version.load(Ordering::Acquire);
+        self.table = self.cell.load();
+        self.heads.reset(&self.table);
+        self.renew_copy_queues();
+        self.counts = vec![InputCounts::default(); self.table.entries.len()];
+    }
+}

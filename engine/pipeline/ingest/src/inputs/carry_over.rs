@@ -1,0 +1,150 @@
+//! Passes the state of inputs to the inputs that continue them after a reload, a takeover, or a stop and start.
+//!
+//! - **Thread**: the control thread. The `summaries` thread writes the file, once the ingest agents have drained.
+//! - **Invariant**: the file is used at most once, because stale sequence numbers would show as loss.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use eventstream_collect::decoding::{CarriedInput, InputIdentity};
+use eventstream_config::Input;
+use eventstream_storage::checked_line;
+use eventstream_storage::directory::DataDirectory;
+use eventstream_storage::inventory::{INPUT_STATE, expect_file, forget_file};
+use serde::{Deserialize, Serialize};
+
+use super::feed::{FeedSnapshot, is_same_feed};
+use super::{Feed, InputCell, InputEntry};
+
+const LOG_TARGET: &str = "eventstream::ingest::inputs::carry_over";
+
+const FORMAT: u32 = 1;
+
+/// The sequence numbers of one input.
+#[derive(Serialize, Deserialize)]
+pub struct CarriedFeed {
+    input: InputIdentity,
+    input_key: u64,
+    feed: FeedSnapshot,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StateFile {
+    format: u32,
+    decoders: BTreeMap<String, CarriedInput>,
+    feeds: Vec<CarriedFeed>,
+}
+
+/// Returns for each input the index of the entry in `known` that it continues.
+pub(super) fn predecessors(known: &[InputEntry], inputs: &[Input]) -> Vec<Option<usize>> {
+    let mut found = vec![None; inputs.len()];
+    // The ledger has different counters for each transport.
+    for is_udp in [true, false] {
+        let identify = |(index, input): (usize, &Input)| {
+            (input.udp_port.is_some() == is_udp).then(|| (index, InputIdentity::of(input)))
+        };
+        let (old_indices, old): (Vec<_>, Vec<_>) =
+            known.iter().map(|entry| &*entry.input).enumerate().filter_map(identify).unzip();
+        let (new_indices, new): (Vec<_>, Vec<_>) = inputs.iter().enumerate().filter_map(identify).unzip();
+        for (index, before) in new_indices.into_iter().zip(InputIdentity::predecessors(&old, &new)) {
+            found[index] = before.map(|before| old_indices[before]);
+        }
+    }
+    found
+}
+
+/// Returns the feed of each input. `before` is the result of [`predecessors`].
+pub(super) fn feeds(known: &[InputEntry], inputs: &[Input], before: &[Option<usize>]) -> Vec<Option<Arc<Feed>>> {
+    let mut feeds: Vec<Option<Arc<Feed>>> = Vec::new();
+    for input in inputs {
+        let peer = inputs.iter().zip(&feeds).find(|(other, _)| is_same_feed(other, input));
+        let feed = peer.and_then(|(_, feed)| feed.clone()).or_else(|| {
+            let new = Feed::new(input)?;
+            let members = inputs.iter().zip(before).filter(|(other, _)| is_same_feed(other, input));
+            let replaced = (0..known.len())
+                .rev()
+                .filter(|at| !before.contains(&Some(*at)) && is_same_feed(&known[*at].input, input));
+            let continued = members.filter_map(|(_, before)| *before).filter(|at| known[*at].feed().is_some());
+            let closest = continued.min_by_key(|at| !is_same_feed(&known[*at].input, input));
+            if let Some(old) = closest.into_iter().chain(replaced).find_map(|at| known[at].feed()) {
+                if old.is_like(&new) && !feeds.iter().flatten().any(|taken| Arc::ptr_eq(taken, old)) {
+                    return Some(old.clone());
+                }
+                new.restore(&old.snapshot());
+            }
+            Some(Arc::new(new))
+        });
+        feeds.push(feed);
+    }
+    feeds
+}
+
+impl super::InputTable {
+    pub fn carry_feeds_out(&self) -> Vec<CarriedFeed> {
+        let carry = |entry: &InputEntry| {
+            let (feed, input_key) = (entry.feed()?.snapshot(), entry.head.input_key.load(Relaxed));
+            Some(CarriedFeed { input: InputIdentity::of(&entry.input), input_key, feed })
+        };
+        self.configured().iter().filter_map(carry).collect()
+    }
+}
+
+impl InputCell {
+    /// Restores the state of the previous run. Call this before the ingest agents start.
+    pub fn carry_in(&self, decoders: BTreeMap<String, CarriedInput>, feeds: &[CarriedFeed]) {
+        self.decoding.carry_in(decoders);
+        let (table, mut restored) = (self.load(), Vec::new());
+        let old: Vec<_> = feeds.iter().map(|carried| carried.input.clone()).collect();
+        let new: Vec<_> = table.configured().iter().map(|entry| InputIdentity::of(&entry.input)).collect();
+        for (entry, before) in table.configured().iter().zip(InputIdentity::predecessors(&old, &new)) {
+            let Some((feed, before)) = entry.feed().zip(before) else { continue };
+            entry.head.input_key.store(feeds[before].input_key, Relaxed);
+            if !restored.contains(&Arc::as_ptr(feed)) {
+                restored.push(Arc::as_ptr(feed));
+                feed.restore(&feeds[before].feed);
+            }
+        }
+    }
+
+    /// Saves the gauges, the sequence numbers and the flow data that waits for a template, for a run that inherits
+    /// nothing from this one. Returns `false` if that fails.
+    pub fn save_state(&self, directory: &DataDirectory) -> bool {
+        let (mut decoders, feeds) = (self.decoding.carry_out(), self.load().carry_feeds_out());
+        decoders.retain(|_, input| input.decoder().is_some());
+        decoders.values_mut().for_each(CarriedInput::drop_templates);
+        if decoders.is_empty() && feeds.is_empty() {
+            return true;
+        }
+        let written =
+            directory.replace(INPUT_STATE, &checked_line::encode(&StateFile { format: FORMAT, decoders, feeds }));
+        match &written {
+            Ok(()) => expect_file(&directory.path().join(INPUT_STATE), 1),
+            Err(error) => tracing::warn!(
+                target: LOG_TARGET,
+                %error, "cannot save the inputs' gauges and sequence numbers; the next run starts without them"
+            ),
+        }
+        written.is_ok()
+    }
+
+    /// Removes the saved state, and restores it unless another run has handed over to this one.
+    pub fn restore_state(&self, directory: &DataDirectory, is_restart: bool) {
+        let path = directory.path().join(INPUT_STATE);
+        forget_file(&path);
+        let saved = std::fs::read(&path).and_then(|bytes| {
+            std::fs::remove_file(&path)?;
+            let saved = checked_line::decode::<StateFile>(bytes.trim_ascii_end());
+            saved.filter(|saved| saved.format == FORMAT).ok_or(ErrorKind::InvalidData.into())
+        });
+        match saved {
+            Ok(saved) if !is_restart => self.carry_in(saved.decoders, &saved.feeds),
+            Err(error) if error.kind() != ErrorKind::NotFound => tracing::warn!(
+                target: LOG_TARGET,
+                file = %path.display(), %error, "cannot read the inputs' gauges and sequence numbers; starting without them"
+            ),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,227 @@
+use std::collections::{BTreeSet, HashSet};
+use std::net::Ipv4Addr;
+
+use eventstream_config::Config;
+use eventstream_metrics::InputSequence;
+use proptest::prelude::*;
+
+use super::gaps::{GRACE_NS, Occurrence, SWEEP_NS};
+use super::*;
+
+const A: u64 = 1;
+const B: u64 = 2;
+
+/// A feed, together with a simulated deduplication table.
+struct Receiver {
+    feed: Feed,
+    bytes: usize,
+    ids: HashSet<u64>,
+}
+
+impl Receiver {
+    fn new(bytes: usize, options: &str) -> Self {
+        let text = format!("inputs: [{{udp_port: 1, format: datagram, topic: t, id: {{bytes: {bytes}, {options}}}}}]");
+        let config = Config::parse(&text, "test").unwrap_or_else(|errors| panic!("{errors}"));
+        Self { feed: Feed::new(&config.inputs[0]).unwrap(), bytes, ids: HashSet::new() }
+    }
+
+    fn observe(&self, input: u64, sender: u32, number: u64, payload: &str) -> Option<u64> {
+        let address = Ipv4Addr::from(sender).to_ipv6_mapped().octets();
+        self.feed.observe(input, &address, &number.to_be_bytes()[8 - self.bytes..], payload.as_bytes())
+    }
+
+    /// Sends sequence numbers over one path. Returns the number of messages that were not duplicates.
+    fn send(&mut self, input: u64, payload: &str, numbers: impl IntoIterator<Item = u64>) -> usize {
+        let ids: Vec<u64> =
+            numbers.into_iter().map(|number| self.observe(input, 1, number, payload).unwrap()).collect();
+        ids.into_iter().filter(|id| self.ids.insert(*id)).count()
+    }
+
+    /// Returns the counts of gaps, missing messages and resets.
+    fn finish(&self) -> [u64; 3] {
+        let InputSequence { gaps, missing, resets, untracked } = self.feed.review(0, true).counts;
+        assert_eq!(untracked, 0);
+        [gaps, missing, resets]
+    }
+}
+
+#[test]
+fn a_gap_is_reported_once_after_the_grace_period_excluding_late_messages() {
+    let mut receiver = Receiver::new(8, "");
+    let first = u64::MAX - 100;
+    receiver.send(A, "", [0, 1, 10, 11].map(|number| first + number));
+    assert_eq!(receiver.feed.review(0, false), Review::default());
+    receiver.send(A, "", [first + 2]);
+    receiver.send(B, "", [first + 5, first + 5]);
+    assert_eq!(receiver.feed.review(GRACE_NS - 1, false), Review::default());
+    let review = receiver.feed.review(GRACE_NS, false);
+    assert_eq!((review.counts.gaps, review.counts.missing), (2, 6));
+    assert_eq!(review.first_gap, Some(Occurrence { sender: Ipv4Addr::from(1).into(), number: first + 3 }));
+    assert_eq!(receiver.finish(), [0; 3]);
+}
+
+#[test]
+fn ids_that_are_not_sequential_report_nothing() {
+    let mut receiver = Receiver::new(8, "");
+    receiver.send(A, "", (0..1000_u64).map(|number| xxh3_64(&number.to_be_bytes())));
+    receiver.send(A, "", (0..1000).map(|number| number * 30));
+    receiver.send(A, "", (0..1000).map(u64::swap_bytes));
+    assert_eq!(receiver.finish(), [0; 3]);
+}
+
+#[test]
+fn numbers_are_read_in_their_format() {
+    let mut little = Receiver::new(8, "sequence: little_endian");
+    little.send(A, "", [254, 255, 258].map(u64::swap_bytes));
+    assert_eq!(little.finish(), [1, 2, 0]);
+    let decimal = Receiver::new(3, "sequence: decimal").feed;
+    let tracked =
+        ["997", "998", "  1", "002", "abc"].map(|field| decimal.observe(A, &[0; 16], field.as_bytes(), b"").is_some());
+    assert_eq!(tracked, [true, true, true, true, false]);
+    let review = decimal.review(0, true);
+    assert_eq!(review.counts, InputSequence { gaps: 1, missing: 2, resets: 0, untracked: 1 });
+    assert_eq!(review.first_gap.unwrap().number, 999);
+}
+
+#[test]
+fn a_wrap_around_is_neither_a_gap_nor_a_reset_and_reuses_no_id() {
+    for (bytes, first) in [(1, 0), (2, 65_000), (4, u64::from(u32::MAX) - 500), (8, u64::MAX - 500)] {
+        let mut receiver = Receiver::new(bytes, "reset: true");
+        for round in 0..50 {
+            let numbers = (0..20).map(|number| first.wrapping_add(20 * round + number));
+            assert_eq!((receiver.send(A, "", numbers.clone()), receiver.send(B, "", numbers)), (20, 0));
+        }
+        assert_eq!(receiver.finish(), [0; 3], "{bytes} bytes");
+    }
+}
+
+#[test]
+fn a_reset_is_detected_after_sessions_of_any_length() {
+    let sessions = [(1..3, "new"), (1..21, "new"), (1..101, "old"), (500..520, "old"), (1..5000, "old")];
+    for (numbers, payload) in sessions.into_iter().chain([(3_000_000_000..3_000_000_010, "old")]) {
+        let mut receiver = Receiver::new(4, "reset: true");
+        receiver.send(A, "old", numbers.clone());
+        assert_eq!(receiver.send(A, payload, 1..200), 199, "{numbers:?}");
+        assert_eq!(receiver.finish(), [0, 0, 1], "{numbers:?}");
+    }
+}
+
+#[test]
+fn duplicates_and_late_messages_are_not_a_reset() {
+    let mut receiver = Receiver::new(4, "reset: true");
+    assert_eq!(receiver.send(A, "", [2, 1, 4, 1, 2, 4]), 3);
+    assert_eq!(receiver.send(A, "", (5..1000).chain([3, 500]).chain(1000..5000)), 4996);
+    assert_eq!(receiver.send(B, "another header", 1..5000), 0);
+    assert_eq!(receiver.finish(), [0; 3]);
+}
+
+#[test]
+fn a_path_that_missed_the_reset_joins_the_new_session() {
+    for (stopped_at, resumed_at) in [(100, 3000), (4000, 3000), (2990, 3000)] {
+        let mut receiver = Receiver::new(4, "reset: true");
+        receiver.send(A, "old", 1..5000);
+        receiver.send(B, "old", 1..stopped_at);
+        receiver.send(A, "new", 1..resumed_at);
+        // A path that resumes near where it stopped appears to be lagging, until it passes the end of the old session.
+        let settled = if stopped_at == 2990 { 5100 } else { resumed_at };
+        let mut both = |number| receiver.send(A, "new", [number]) + receiver.send(B, "new", [number]);
+        assert!((resumed_at..6000).all(|number| both(number) == 1 || number < settled), "{stopped_at}");
+        assert_eq!(receiver.finish(), [0, 0, 1]);
+    }
+}
+
+#[test]
+fn stray_messages_cause_no_gaps() {
+    let mut receiver = Receiver::new(4, "reset: true");
+    receiver.send(A, "old", (1..5000).filter(|number| *number != 4998));
+    assert_eq!(receiver.send(A, "new", 1..3) + receiver.send(A, "old", [4998, 4999]), 3, "reordered around a reset");
+    assert_eq!(receiver.send(A, "new", 3..6000), 5997);
+    assert_eq!(receiver.finish(), [0, 0, 1]);
+    for (stray, numbers) in [(1_000_000, 6000..9000), (7, 9000..12_000)] {
+        assert_eq!(receiver.send(A, "stray", [stray]) + receiver.send(A, "new", numbers), 3001);
+        assert_eq!(receiver.finish()[..2], [0, 0], "{stray}");
+    }
+}
+
+#[test]
+fn senders_beyond_the_table_are_untracked_until_idle_ones_are_evicted() {
+    let receiver = Receiver::new(4, "scope: sender, reset: true");
+    let ids: Vec<_> = (0..2 * SENDERS_MAX as u32).map(|sender| receiver.observe(A, sender, 1, "")).collect();
+    let tracked: HashSet<_> = ids.iter().flatten().collect();
+    assert!(ids[..1000].iter().all(Option::is_some) && tracked.len() <= SENDERS_MAX);
+    assert_eq!(receiver.feed.review(0, false).counts.untracked as usize, ids.len() - tracked.len());
+    assert_eq!(receiver.observe(A, 0, 1, ""), ids[0]);
+    receiver.feed.review(SWEEP_NS, false);
+    assert_eq!(receiver.observe(A, 0, 1, ""), ids[0], "an active sender keeps its entry");
+    assert!(receiver.observe(A, 1, 1, "").is_some_and(|id| !tracked.contains(&id)));
+    assert!((10_000..11_000).all(|sender| receiver.observe(A, sender, 7, "").is_some()));
+    assert_eq!(receiver.finish(), [0; 3]);
+}
+
+#[test]
+fn a_full_queue_of_notes_reports_no_false_gaps() {
+    let mut receiver = Receiver::new(4, "sequence: big_endian");
+    let count = 3 * NOTES_MAX as u64 / 4;
+    receiver.send(A, "", (0..=count).map(|number| 2 * number));
+    receiver.send(B, "", (0..count).map(|number| 2 * number + 1));
+    let counts = receiver.feed.review(0, true).counts;
+    assert!(counts.missing == 0 && counts.untracked > 0, "{counts:?}");
+}
+
+#[test]
+fn paths_on_different_threads_agree_on_ids_and_gaps() {
+    const COUNT: u64 = 50_000;
+    let receiver = Receiver::new(4, "reset: true");
+    receiver.observe(A, 1, 0, "");
+    let path = |input, period: u64| {
+        let numbers = (1..=COUNT + 1).filter(|number| !number.is_multiple_of(period));
+        numbers.map(|number| receiver.observe(input, 1, number, "").unwrap()).collect::<Vec<_>>()
+    };
+    let ids: HashSet<u64> = std::thread::scope(|scope| {
+        let threads = [scope.spawn(|| path(A, 100)), scope.spawn(|| path(B, 250))];
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    });
+    assert_eq!((ids.len() as u64, receiver.finish()), (COUNT + 1 - COUNT / 500, [COUNT / 500, COUNT / 500, 0]));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    /// Simulates two lossy paths across resets, with arbitrary skew within each session.
+    #[test]
+    fn two_paths_deliver_each_message_once_and_miss_only_what_both_lost(
+        sessions in proptest::collection::vec(proptest::collection::vec((0..5_u8, 0..5_u8), 3..200), 1..4),
+        turns in proptest::collection::vec((any::<bool>(), 1..40_usize), 1..50),
+    ) {
+        let mut receiver = Receiver::new(4, "reset: true");
+        let (mut paths, mut delivered, mut missing) = ([Vec::new(), Vec::new()], BTreeSet::new(), 0);
+        for (session, messages) in sessions.iter().enumerate() {
+            for (number, (one, other)) in messages.iter().enumerate() {
+                // Losses at the start or end of a session are undetectable.
+                let is_end = number == 0 || number == messages.len() - 1;
+                for (path, _) in paths.iter_mut().zip([one, other]).filter(|(_, luck)| is_end || **luck > 0) {
+                    path.push((session, number as u64));
+                    delivered.insert((session, number as u64));
+                }
+                missing += u64::from(!is_end && (*one, *other) == (0, 0));
+            }
+        }
+        let (mut next, mut current, mut firsts) = ([0, 0], [0, 0], Vec::new());
+        for (is_b, count) in turns.into_iter().chain([(false, 600), (true, 600)].repeat(3)) {
+            let path = usize::from(is_b);
+            for &(session, number) in paths[path][next[path]..].iter().take(count) {
+                // A path leads by at most one reset, and not before the other has appeared.
+                if session > current[1 - path] + 1 || (session > 0 && next[1 - path] == 0) {
+                    break;
+                }
+                (next[path], current[path]) = (next[path] + 1, session);
+                if receiver.send([A, B][path], &session.to_string(), [number]) == 1 {
+                    firsts.push((session, number));
+                }
+            }
+        }
+        firsts.sort_unstable();
+        prop_assert_eq!(firsts, Vec::from_iter(delivered));
+        prop_assert_eq!(&receiver.finish()[1..], [missing, sessions.len() as u64 - 1]);
+    }
+}

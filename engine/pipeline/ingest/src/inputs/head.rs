@@ -1,0 +1,281 @@
+//! Turns an input's payload into a frame by writing a frame header directly in front of it.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::Write;
+use std::net::Ipv6Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use eventstream_config::{INPUT_TOPIC_BYTES_MAX, IdOptions, Input, InputId};
+use eventstream_core::frame::{FLAG_ID, HEADER_BYTES, LENGTH_BYTES};
+use eventstream_core::memory::Peer;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
+
+use super::Feed;
+
+const ID_BYTES: usize = 16;
+
+/// Maximum size of a frame header: the length, flags, topic length, id and topic.
+pub const HEAD_BYTES_MAX: usize = LENGTH_BYTES + HEADER_BYTES + ID_BYTES + INPUT_TOPIC_BYTES_MAX;
+
+/// The frame header template of one input.
+#[derive(Debug)]
+pub(crate) struct Head {
+    priority: u8,
+    /// The parts of the topic. The sender's address is inserted between them.
+    topic: Box<[Box<[u8]>]>,
+    id: Option<InputId>,
+    id_options: IdOptions,
+    /// Hash seed for ids. It depends only on the topic, so that a feed received on two ports gets the same ids.
+    seed: u64,
+    /// Tracks the ids, if they are sequence numbers.
+    pub feed: Option<Arc<Feed>>,
+    /// Identifies the input within its feed. It is constant once agents use the input.
+    pub input_key: AtomicU64,
+}
+
+impl Head {
+    pub fn new(input: &Input, feed: Option<Arc<Feed>>) -> Self {
+        let topic = input.topic.around_source(input.port(), &input.name);
+        Self {
+            priority: input.priority as u8,
+            topic: topic.into_iter().map(|part| part.into_bytes().into()).collect(),
+            id: input.id,
+            id_options: input.id_options,
+            seed: xxh3_64(input.topic.as_str().as_bytes()),
+            feed,
+            input_key: RandomState::new().hash_one(&input.name).into(),
+        }
+    }
+
+    /// Returns whether the input's events have ids. Such events are deduplicated regardless of their topic's class.
+    #[inline]
+    pub fn has_ids(&self) -> bool {
+        self.id.is_some()
+    }
+
+    /// Returns whether the topic contains the sender's address.
+    #[inline]
+    pub fn has_source(&self) -> bool {
+        self.topic.len() > 1
+    }
+
+    /// Returns a payload's id field, or `None` if the payload is too short to contain it.
+    fn id_field<'p>(&self, payload: &'p [u8]) -> Option<&'p [u8]> {
+        match self.id? {
+            InputId::Payload => Some(payload),
+            InputId::Field { at, bytes } => payload.get(usize::from(at)..)?.get(..usize::from(bytes)),
+        }
+    }
+
+    /// Returns the id of a payload, and records its sequence number.
+    fn id(&self, peer: &Peer, field: &[u8], payload: &[u8]) -> [u8; ID_BYTES] {
+        let mut seed = self.seed;
+        if self.id_options.is_per_sender() {
+            seed = xxh3_64_with_seed(&peer.address, seed);
+        }
+        let tracked = self
+            .feed
+            .as_ref()
+            .and_then(|feed| feed.observe(self.input_key.load(Ordering::Relaxed), &peer.address, field, payload));
+        seed ^= tracked.filter(|_| self.id_options.reset).unwrap_or(0);
+        xxh3_128_with_seed(field, seed).to_be_bytes()
+    }
+
+    /// Returns the sender's address as text, or an empty slice if the topic does not include it.
+    fn source<'s>(&self, sources: &'s mut Sources, peer: &Peer) -> &'s [u8] {
+        if self.has_source() { sources.text(&peer.address) } else { &[] }
+    }
+
+    /// Returns the maximum header size for this sender. The header is shorter if the payload is too short to have an
+    /// id.
+    pub fn bytes_max(&self, sources: &mut Sources, peer: &Peer) -> usize {
+        let source = self.source(sources, peer).len();
+        let id = if self.id.is_some() { ID_BYTES } else { 0 };
+        LENGTH_BYTES + HEADER_BYTES + id + self.topic_bytes(source)
+    }
+
+    fn topic_bytes(&self, source_bytes: usize) -> usize {
+        self.topic.iter().map(|part| part.len()).sum::<usize>() + (self.topic.len() - 1) * source_bytes
+    }
+
+    /// Writes the header in front of the payload at `at..at + length` in `bytes`. Returns the header's position, or
+    /// `None` if it does not fit.
+    ///
+    /// A successful call records the payload's sequence number, so call this only once per message.
+    #[inline]
+    pub fn write(
+        &self,
+        sources: &mut Sources,
+        peer: &Peer,
+        bytes: &mut [u8],
+        at: usize,
+        length: usize,
+    ) -> Option<usize> {
+        let source = self.source(sources, peer);
+        let payload = bytes.get(at..at + length)?;
+        let field = self.id_field(payload);
+        let topic_bytes = self.topic_bytes(source.len());
+        let body_bytes = HEADER_BYTES + field.map_or(0, |_| ID_BYTES) + topic_bytes + length;
+        let start = (at + length).checked_sub(LENGTH_BYTES + body_bytes)?;
+        let id = field.map(|field| self.id(peer, field, payload));
+        let flags = self.priority | if id.is_some() { FLAG_ID } else { 0 };
+        let mut head = &mut bytes[start..at];
+        let mut put = |part: &[u8]| {
+            let (buffer, rest) = std::mem::take(&mut head).split_at_mut(part.len());
+            buffer.copy_from_slice(part);
+            head = rest;
+        };
+        put(&(body_bytes as u32).to_be_bytes());
+        put(&[flags]);
+        put(&(topic_bytes as u16).to_be_bytes());
+        id.iter().for_each(|id| put(id));
+        for (index, part) in self.topic.iter().enumerate() {
+            if index > 0 {
+                put(source);
+            }
+            put(part);
+        }
+        Some(start)
+    }
+}
+
+/// A cache of sender addresses formatted as text. Formatting takes longer than writing the rest of a header, and most
+/// senders send repeatedly.
+pub(crate) struct Sources(Box<[Source; Sources::COUNT]>);
+
+#[derive(Clone, Copy)]
+struct Source {
+    address: [u8; 16],
+    length: u8,
+    text: [u8; 39],
+}
+
+impl Default for Sources {
+    fn default() -> Self {
+        Self(Box::new([Source { address: [0; 16], length: 0, text: [0; 39] }; Self::COUNT]))
+    }
+}
+
+impl Sources {
+    /// Number of cache entries (14 KiB). Senders that map to the same entry evict each other.
+    const COUNT: usize = 256;
+
+    /// Hashes an address, given as a little-endian integer. The last three bytes are mixed, because hosts on the same
+    /// network usually differ in those bytes.
+    #[inline]
+    pub fn hash(address: u128) -> usize {
+        let number = ((address >> 96) as u32).swap_bytes();
+        usize::from((number ^ (number >> 8) ^ (number >> 16)) as u16)
+    }
+
+    fn text(&mut self, address: &[u8; 16]) -> &[u8] {
+        let source = &mut self.0[Self::hash(u128::from_le_bytes(*address)) % Self::COUNT];
+        if source.length == 0 || source.address != *address {
+            source.remember(address);
+        }
+        &source.text[..usize::from(source.length)]
+    }
+}
+
+impl Source {
+    #[cold]
+    fn remember(&mut self, address: &[u8; 16]) {
+        let full = Ipv6Addr::from(*address);
+        let mut buffer = &mut self.text[..];
+        // The buffer fits the longest possible address.
+        let written = match full.to_ipv4_mapped() {
+            Some(v4) => write!(buffer, "{v4}"),
+            None => write!(buffer, "{full}"),
+        };
+        let left = buffer.len();
+        self.address = *address;
+        self.length = if written.is_ok() { (self.text.len() - left) as u8 } else { 0 };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use eventstream_config::Config;
+    use eventstream_core::frame::{FrameView, Limits, Parser, Priority, Transport};
+
+    use super::*;
+
+    fn head(input: &str) -> Head {
+        let config = Config::parse(&format!("inputs: [{{udp_port: 514, format: datagram, {input}}}]"), "test");
+        let input = &config.unwrap_or_else(|errors| panic!("{errors}")).inputs[0];
+        Head::new(input, Feed::new(input).map(Arc::new))
+    }
+
+    fn peer(address: &str) -> Peer {
+        Peer::from(std::net::SocketAddr::new(address.parse().unwrap(), 4000))
+    }
+
+    /// Adds a header to `payload`, and returns the topic, id and priority of the resulting frame.
+    fn frame(head: &Head, from: &str, payload: &[u8]) -> (String, Option<[u8; 16]>, Priority) {
+        let at = HEAD_BYTES_MAX + 3;
+        let mut bytes = [&vec![0xee; at][..], payload, b"next"].concat();
+        let mut sources = Sources::default();
+        let start = head.write(&mut sources, &peer(from), &mut bytes, at, payload.len()).unwrap();
+        assert!(at - start <= head.bytes_max(&mut sources, &peer(from)));
+        assert!(bytes[..start].iter().all(|byte| *byte == 0xee) && bytes.ends_with(b"next"));
+        let limits = Limits { frame_bytes: 1 << 20, topic_bytes: 255 };
+        let mut frames = Vec::new();
+        let frame = &bytes[start..at + payload.len()];
+        Parser::new(limits, Transport::Udp, Priority::Critical, 1).datagram(frame, &mut frames).unwrap();
+        let view = FrameView::new(&frame[4..], frames[0].shape);
+        assert_eq!((frames.len(), view.payload()), (1, payload));
+        let topic = String::from_utf8(view.topic_bytes().to_vec()).unwrap();
+        (topic, view.id(), frames[0].shape.priority())
+    }
+
+    #[test]
+    fn topic_includes_sender_port_and_input() {
+        let all = head("topic: 'a/{source}/{port}/{input}/{source}', priority: high");
+        assert_eq!(
+            frame(&all, "198.18.0.7", b"x"),
+            ("a/198.18.0.7/514/udp-514/198.18.0.7".into(), None, Priority::High)
+        );
+        assert_eq!(frame(&all, "fd00::7", b"").0, "a/fd00::7/514/udp-514/fd00::7");
+        let longest = "fd00:1111:2222:3333:4444:5555:6666:7777";
+        assert_eq!(frame(&head("topic: '{source}'"), longest, b"x").0, longest);
+    }
+
+    #[test]
+    fn the_longest_topic_fits_in_the_headroom() {
+        let topic = "t".repeat(INPUT_TOPIC_BYTES_MAX);
+        assert_eq!(frame(&head(&format!("topic: {topic}, id: payload")), "::1", b"x").0, topic);
+        let head = head("topic: syslog");
+        let mut bytes = [0; 64];
+        assert_eq!(head.write(&mut Sources::default(), &Peer::NONE, &mut bytes, 12, 4), None);
+        assert_eq!(head.write(&mut Sources::default(), &Peer::NONE, &mut bytes, 13, 4), Some(0));
+    }
+
+    #[test]
+    fn copies_of_a_message_have_one_id() {
+        let (field, all) = (head("topic: feed, id: {at: 2, bytes: 3}"), head("topic: feed, id: payload"));
+        let id = |head, payload| frame(head, "198.18.0.7", payload).1;
+        assert_eq!(id(&field, b"--123 a"), id(&field, b"++123 b"));
+        assert_ne!(id(&field, b"--123"), id(&field, b"--124"));
+        assert_eq!(id(&field, b"--12"), None, "too short for the field");
+        assert_ne!(id(&all, b"--123 a"), id(&all, b"--123 b"));
+        assert_ne!(
+            id(&head("topic: other, id: payload"), b"--123"),
+            id(&all, b"--123"),
+            "ids must differ between topics"
+        );
+        assert_eq!(frame(&field, "198.18.0.7", b"--123").1, frame(&field, "198.18.0.8", b"--123").1);
+    }
+
+    #[test]
+    fn address_cache_handles_collisions() {
+        let mut sources = Sources::default();
+        for round in 0..2 {
+            for host in 0..2000_u32 {
+                let address = std::net::Ipv4Addr::from(0x0a00_0000 + host * 3);
+                let text = sources.text(&address.to_ipv6_mapped().octets());
+                assert_eq!(text, address.to_string().as_bytes(), "round {round}");
+            }
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Turns the datagrams of a decoding input into events, one for each kept record.
+//!
+//! - **Overload**: as for [lines](super::payloads), the rest of a datagram waits for free slots, and the backend stops
+//!   receiving.
+//! - **Invariant**: a datagram counts as parsed unless it is empty. The decoder's own counts record its outcome.
+
+use eventstream_core::memory::Slot;
+use eventstream_decode::Step;
+use eventstream_metrics::{Counter, MalformedReason};
+
+use super::payloads::Split;
+use super::{Intake, input_number};
+use crate::coalescing::Traffic;
+use crate::framing::datagram::Next;
+use crate::inputs::Destination;
+
+impl Intake {
+    /// Returns the kind of the datagrams for `to`, which determines how long they may wait in their socket.
+    pub(crate) fn traffic_of(&mut self, to: Destination<'_>) -> Traffic {
+        self.inputs.as_mut().map_or(Traffic::Mixed, |inputs| inputs.traffic_of(to))
+    }
+
+    /// Returns the kind of the datagrams in an rx ring, which all UDP inputs share.
+    pub(crate) fn ring_traffic(&self) -> Traffic {
+        self.inputs.as_ref().map_or(Traffic::Mixed, |inputs| inputs.ring_traffic())
+    }
+
+    pub(crate) fn has_decoders(&self) -> bool {
+        self.inputs.as_ref().is_some_and(|inputs| inputs.has_decoders())
+    }
+
+    /// Fills one slot with decoded events. Returns their number, and the reason for stopping.
+    pub(super) fn decode_payloads(&mut self, split: &mut Split, mut target: Slot) -> (usize, Progress) {
+        let Split { slot, payloads, index, arrival, peer, is_parsed, message, .. } = split;
+        let jumbo_slot_bytes = self.jumbo_slot_bytes();
+        let Some((decoder, counts, _)) = self.inputs.as_mut().and_then(|inputs| inputs.decoder(*index)) else {
+            self.pool.give_back(target);
+            return (0, Progress::Done);
+        };
+        let source = slot.as_ref().map_or(&*self.scratch, |slot| self.pool.bytes(slot));
+        let buffer = self.pool.bytes_mut(&mut target);
+        let mut used = 0;
+        let progress = loop {
+            if let Some(range) = message.clone() {
+                let shedder = self.shedder.as_mut().filter(|shedder| shedder.is_accounting());
+                let accounted = shedder.map(|shedder| (shedder, *decoder.processor.counts()));
+                let (bytes, step) = decoder.fill(&source[range], &mut buffer[used..]);
+                if let Some((shedder, before)) = accounted {
+                    shedder.account(&before, decoder.processor.counts());
+                }
+                used += bytes;
+                match step {
+                    Step::Done(_) => *message = None,
+                    Step::Full if used > 0 => break Progress::SlotFull,
+                    Step::Full if decoder.processor.pending_bytes() <= jumbo_slot_bytes => {
+                        break Progress::NeedsJumboSlot;
+                    }
+                    Step::Full if decoder.divert() => counts.events += 1,
+                    Step::Full => break Progress::Blocked,
+                }
+                continue;
+            }
+            match payloads.next(source) {
+                Next::Event(range) => {
+                    decoder.start_datagram(*peer, arrival.consumed_ns);
+                    if let Some(shedder) = &mut self.shedder {
+                        shedder.start(decoder, (peer.address, input_number(*index)), range.len(), arrival.consumed_ns);
+                    }
+                    (*message, *is_parsed) = (Some(range), true);
+                }
+                Next::EndOfDatagram => {
+                    counts.datagrams += 1;
+                    if std::mem::take(is_parsed) {
+                        counts.parsed += 1;
+                        self.counters.add(Counter::DATAGRAMS_PARSED, 1);
+                    } else {
+                        counts.malformed += 1;
+                        decoder.count_empty(peer, arrival.consumed_ns);
+                        self.counters.add(Counter::datagram_malformed(MalformedReason::EmptyDatagram), 1);
+                    }
+                }
+                Next::End => break Progress::Done,
+            }
+        };
+        (self.accept_decoded(split, target, used), progress)
+    }
+
+    /// Publishes the record that caused [`Progress::NeedsJumboSlot`]. Returns `None` if no jumbo slot is free.
+    #[cold]
+    pub(super) fn accept_large_record(&mut self, split: &Split) -> Option<usize> {
+        self.in_jumbo_pool(|intake| {
+            let (decoder, ..) = intake.inputs.as_mut()?.decoder(split.index)?;
+            let mut target = intake.pool.acquire()?;
+            let used = decoder.processor.write_pending(intake.pool.bytes_mut(&mut target));
+            Some(intake.accept_decoded(split, target, used))
+        })?
+    }
+
+    /// Publishes the frames in the first `used` bytes of `slot`, and returns their number.
+    #[inline]
+    fn accept_decoded(&mut self, split: &Split, slot: Slot, used: usize) -> usize {
+        let Some(inputs) = self.inputs.as_mut().filter(|_| used > 0) else {
+            self.pool.give_back(slot);
+            return 0;
+        };
+        let frames = &self.pool.bytes(&slot)[..used];
+        let parsed = inputs.parser.datagram(frames, &mut self.frames);
+        debug_assert!(parsed.is_ok(), "{parsed:?}");
+        inputs.count(split.index).events += self.frames.len() as u64;
+        self.accept(slot, 0, split.arrival, (split.peer, input_number(split.index)))
+    }
+}
+
+/// The reason why decoding stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    Done,
+    SlotFull,
+    /// The next record exceeds a normal slot.
+    NeedsJumboSlot,
+    /// An oversized record is waiting for capacity in the outbox.
+    Blocked,
+}

@@ -1,0 +1,110 @@
+//! The fast path for packets that each produce exactly one event, which is typical of floods.
+//!
+//! The general path claims queue cells, publishes them and updates counters once per datagram. The fast path does this
+//! once per burst. It handles only valid datagrams. All others take the general path.
+
+use eventstream_core::frame::{FLAG_ACK, ParsedFrame, Parser};
+use eventstream_core::memory::{CACHE_LINE_BYTES, KernelPacket, PacketEvent, PacketSealer, Peer, Route};
+use eventstream_metrics::Counter;
+use eventstream_nic::{Descriptor, PREFETCHED_BYTES};
+
+use super::{Arrival, Intake, input_number, miscount};
+use crate::inputs::InputReader;
+
+/// The position of a UDP payload in its slot, with its destination port and sender.
+pub(crate) struct UnicastDatagram {
+    pub at: usize,
+    pub length: usize,
+    pub port: u16,
+    /// The sender's address as a little-endian integer. An array would be slower, because the compiler would copy it
+    /// byte by byte.
+    pub address: u128,
+    pub source_port: u16,
+}
+
+impl Intake {
+    /// Ingests at most `limit` packets, until one needs the general path. Returns the number of packets ingested. The
+    /// slots of the others stay with the kernel.
+    ///
+    /// `locate` gets each packet with its length, and returns the datagram in it. For each packet, the start of a
+    /// later one is prefetched from the positions in `upcoming`.
+    #[inline(always)]
+    pub(crate) fn single_events(
+        &mut self,
+        packets: impl Iterator<Item = Descriptor>,
+        mut upcoming: impl Iterator<Item = usize>,
+        limit: usize,
+        mut locate: impl FnMut(&KernelPacket<'_>, usize) -> Option<(UnicastDatagram, Arrival)>,
+    ) -> usize {
+        if self.realtime.is_sampling() {
+            return 0;
+        }
+        let Self { pool, counters, parser, inputs, queue, .. } = self;
+        let Some(claim) = queue.claim(limit) else { return 0 };
+        let (mut sealer, mut inputs, mut bytes) = (pool.packet_sealer(), inputs.as_deref_mut(), 0);
+        let events = packets.map_while(
+            #[inline(always)]
+            |Descriptor { address, length, .. }| {
+                if let Some(position) = upcoming.next() {
+                    sealer.prefetch(position);
+                    sealer.prefetch(position.wrapping_add(CACHE_LINE_BYTES));
+                }
+                prefetch_rest(&sealer, address as usize, length as usize);
+                sealer.seal(
+                    address,
+                    #[inline(always)]
+                    |packet| {
+                        let (datagram, arrival) = locate(&packet, length as usize)?;
+                        let event = parse(packet.bytes, &datagram, arrival, parser, inputs.as_deref_mut())?;
+                        bytes += datagram.length as u64;
+                        Some(event)
+                    },
+                )
+            },
+        );
+        let count = claim.fill_while(events);
+        if count > 0 {
+            counters.add(Counter::BYTES_RECEIVED, bytes);
+            counters.add(Counter::DATAGRAMS_CONSUMED, count as u64);
+            counters.add(Counter::DATAGRAMS_PARSED, count as u64);
+            counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
+        }
+        count
+    }
+}
+
+/// Prefetches the part of a packet that only the later stages read. Most messages need only one more cache line.
+#[inline(always)]
+fn prefetch_rest(sealer: &PacketSealer<'_>, position: usize, length: usize) {
+    sealer.prefetch(position + PREFETCHED_BYTES);
+    if length > PREFETCHED_BYTES + CACHE_LINE_BYTES {
+        sealer.prefetch_positions(position + PREFETCHED_BYTES + CACHE_LINE_BYTES..position + length);
+    }
+}
+
+/// Returns the only event of a datagram in `slot`, or `None` if the datagram needs the general path.
+#[inline(always)]
+fn parse(
+    slot: &mut [u8],
+    datagram: &UnicastDatagram,
+    Arrival { consumed_ns, waited_ns }: Arrival,
+    parser: &Parser,
+    inputs: Option<&mut InputReader>,
+) -> Option<PacketEvent> {
+    let UnicastDatagram { at, length, port, address, source_port } = *datagram;
+    let (headroom, rest) = slot.split_at_mut_checked(at)?;
+    let (ParsedFrame { offset, length, shape, topic_hash }, input) = match inputs {
+        Some(inputs) if inputs.frame_port() != port => {
+            let (frame, index) = inputs.single_event(port, address, headroom, length)?;
+            inputs.count_sender(index, address, consumed_ns);
+            (frame, input_number(index))
+        }
+        _ => parser
+            .single_frame(rest.get(..length)?)
+            .filter(|frame| !frame.shape.has(FLAG_ACK))
+            .map(|frame| (ParsedFrame { offset: at as u32 + frame.offset, ..frame }, 0))?,
+    };
+    let route = Route { shape, topic: topic_hash, connection: 0, arrival_delta_ns: waited_ns };
+    let peer = Peer { address: address.to_le_bytes(), port: source_port };
+    Some(PacketEvent { offset, length, route, arrival_ns: consumed_ns - u64::from(waited_ns), peer, input })
+}

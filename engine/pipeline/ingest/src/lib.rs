@@ -1,0 +1,201 @@
+//! Event ingestion: the [`Backend`] trait, the `xdp` and `udp` backends, and an in-memory backend for tests. The TCP
+//! server is also a backend.
+//!
+//! Each backend handles its own file descriptors and kernel interface. An [`IngestAgent`] drives the backend, and
+//! [`intake`] turns the received bytes into events in the dispatcher's queue.
+#![forbid(unsafe_code)]
+
+mod changes;
+mod coalescing;
+pub mod framing;
+pub mod inputs;
+pub mod intake;
+mod kernel_queue;
+pub mod memory;
+pub mod pktgen;
+mod readiness;
+pub mod senders;
+pub mod udp;
+pub mod xdp;
+
+use std::os::fd::BorrowedFd;
+
+pub use changes::Changes;
+pub use coalescing::LogWait;
+pub use eventstream_core::runtime::DrainStatus;
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::{State, StateCell};
+use eventstream_metrics::Spans;
+pub use intake::{Arrival, Intake, IntakeSpec};
+
+/// A source of received bytes, such as a NIC queue or a socket.
+pub trait Backend: Send {
+    /// Passes a bounded batch to `intake`, and returns the number of datagrams or reads. If [`Intake::is_blocked`]
+    /// reports a full queue, returns early and resumes on the next call.
+    ///
+    /// In a state that [does not accept events](State::takes_in), the AF_XDP backend keeps emptying its rx ring and
+    /// refilling its fill ring. No new packets arrive, because the XDP program has stopped steering. Socket backends
+    /// only read in the `Draining` state, and stop once their sockets are empty.
+    fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize;
+
+    /// Called once on the agent's thread before anything else.
+    fn start(&mut self, _intake: &mut Intake) {}
+
+    /// Called when the state changes, before the first `receive` in the new state.
+    fn state_changed(&mut self, _intake: &mut Intake, _state: State) {}
+
+    /// Returns whether [`receive`](Self::receive) can poll for input without a system call.
+    fn asks_memory(&self) -> bool {
+        false
+    }
+
+    /// Returns whether [`receive`](Self::receive) may find input. Only used if the backend [polls
+    /// memory](Self::asks_memory).
+    fn has_input(&self, _intake: &Intake) -> bool {
+        true
+    }
+
+    /// Returns whether the backend has nothing left to receive during a drain.
+    fn drained(&self) -> bool;
+
+    /// Copies kernel counters to `intake.counters` and does other infrequent work. Called about once per millisecond.
+    fn housekeeping(&mut self, _intake: &mut Intake, _now: Nanos) {}
+
+    /// Returns the backend's slots to the pool. Called once, at shutdown.
+    fn end(&mut self, _intake: &mut Intake) {}
+
+    /// Returns the latency histograms that this backend records.
+    fn spans(&self) -> Spans {
+        Spans::new()
+    }
+
+    fn blocking(&self) -> Blocking {
+        Blocking::Allowed
+    }
+
+    fn descriptors(&self) -> Vec<BorrowedFd<'_>>;
+
+    /// Returns whether the file descriptors have changed since the last call.
+    fn has_new_descriptors(&mut self) -> bool {
+        false
+    }
+
+    /// See [`Agent::woken`].
+    fn woken(&mut self, _now: Nanos, _ready: u32) {}
+}
+
+/// A backend whose agent is compiled in the backend's own crate, which is optimized, instead of the caller's.
+pub trait BoxedBackend: Backend + Sized {
+    /// Turns the agent into a trait object. An implementation must not be inlined.
+    fn boxed(agent: IngestAgent<Self>) -> Box<dyn Agent>;
+}
+
+/// The agent that drives a [`Backend`].
+pub struct IngestAgent<B> {
+    name: String,
+    backend: B,
+    intake: Intake,
+    state: StateCell,
+    last_state: State,
+    drain: DrainStatus,
+}
+
+impl<B: Backend> IngestAgent<B> {
+    pub fn new(name: String, backend: B, intake: Intake, state: StateCell) -> Self {
+        Self { name, backend, intake, state, last_state: State::Running, drain: DrainStatus::default() }
+    }
+
+    pub fn drain_status(&self) -> DrainStatus {
+        self.drain.clone()
+    }
+
+    pub fn spans(&self) -> Spans {
+        self.backend.spans()
+    }
+
+    pub fn intake(&self) -> &Intake {
+        &self.intake
+    }
+}
+
+impl<B: Backend> Agent for IngestAgent<B> {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn start(&mut self) {
+        self.intake.realtime.start();
+        self.backend.start(&mut self.intake);
+        self.intake.note_started();
+    }
+
+    fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
+        let state = self.state.get();
+        if state != self.last_state {
+            if state.takes_in() != self.last_state.takes_in() {
+                self.intake.note_accepting(state.takes_in());
+            }
+            self.last_state = state;
+            self.backend.state_changed(&mut self.intake, state);
+            self.drain.set(false);
+        }
+        self.intake.reuse_memory();
+        let pushed = self.intake.push_pending();
+        if self.intake.is_blocked() {
+            return pushed;
+        }
+        pushed + self.backend.receive(&mut self.intake, state, cycle)
+    }
+
+    fn is_source(&self) -> bool {
+        true
+    }
+
+    fn asks_memory(&self) -> bool {
+        self.backend.asks_memory()
+    }
+
+    fn has_input(&self) -> bool {
+        self.intake.is_blocked() || self.backend.has_input(&self.intake)
+    }
+
+    fn housekeeping(&mut self, now: Nanos) {
+        self.backend.housekeeping(&mut self.intake, now);
+        self.intake.pool.reclaim();
+        self.intake.publish_outbox(now);
+        self.intake.tick_shedding(now);
+        self.intake.pool.publish_gauges();
+        self.intake.note_progress(now);
+        self.intake.publish_senders(now);
+        self.intake.flush_counters();
+        let is_reading = self.last_state.takes_in() && !self.intake.is_blocked();
+        self.intake.pktgen.iter_mut().for_each(|recorder| recorder.housekeeping(now, is_reading));
+        if self.last_state == State::Draining {
+            self.drain.set(self.backend.drained() && !self.intake.is_blocked());
+        }
+    }
+
+    fn blocking(&self) -> Blocking {
+        if self.intake.is_blocked() { Blocking::Forbidden } else { self.backend.blocking() }
+    }
+
+    fn close(&mut self) {
+        self.backend.end(&mut self.intake);
+        self.intake.end();
+        self.intake.publish_senders(Nanos::MAX);
+        self.intake.pktgen.drain(..).for_each(|recorder| recorder.close());
+    }
+
+    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        self.backend.descriptors()
+    }
+
+    fn has_new_descriptors(&mut self) -> bool {
+        self.backend.has_new_descriptors()
+    }
+
+    fn woken(&mut self, now: Nanos, ready: u32) {
+        self.backend.woken(now, ready);
+    }
+}

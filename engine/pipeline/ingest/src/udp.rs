@@ -1,0 +1,468 @@
+//! The ingest backend for a kernel UDP socket.
+//!
+//! - **Thread**: the socket's ingest agent.
+//! - **In**: batches of datagrams, which the kernel writes directly into slots of the agent's pool. With `UDP_GRO`, a
+//!   slot may hold several coalesced datagrams. **Out**: events, through the [`Intake`].
+//! - **Overload**: reading stops when the dispatcher's queue is full or no slot is free. The socket buffer then fills
+//!   up, and the kernel drops datagrams (`datagrams_socket_dropped`). Datagrams that were already read wait here, in
+//!   order.
+//! - **Invariant**: a datagram is counted as received when it is passed to the parser, so `received = parsed +
+//!   malformed` holds between duty cycles. Truncated datagrams, broadcast copies and datagrams from refused senders
+//!   only appear in their own counters. A 64 KiB slot fits any UDP datagram or coalesced message.
+//!
+//! While the engine is paused or draining, a socket filter rejects all new datagrams, but those already buffered are
+//! still read. The kernel counts filtered datagrams as socket drops, so `datagrams_socket_dropped` includes them.
+//! `datagrams_socket_refused` counts that subset. Around a restart, a socket is *held* instead: it accepts datagrams
+//! and is not read.
+
+mod ports;
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::Ordering;
+
+use eventstream_core::memory::{Peer, Slot};
+use eventstream_core::runtime::State;
+use eventstream_core::runtime::agent::{Blocking, Cycle};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::Counter;
+use eventstream_nic::{Messages, UdpSocket};
+
+pub use self::ports::{GroupChange, UdpChange, UdpPorts, UdpRestartStep};
+use super::coalescing::{Coalescer, Traffic};
+use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
+use super::kernel_queue::KernelQueue;
+use super::readiness::Readiness;
+use super::senders::Gate;
+use super::{Backend, Intake};
+
+/// How long a filtered socket must stay empty to count as drained. A packet that arrived just before the filter was
+/// attached may still be in a softirq on another core.
+const DRAIN_PAUSE_NS: Nanos = 1_000_000;
+/// Polling interval while waiting for free slots, because no file descriptor signals their return.
+const SLOT_PAUSE_NS: Nanos = 1_000_000;
+/// Number of events after which a duty cycle stops early, so that the data is still in the L1 cache for later stages on
+/// this core.
+///
+/// The limit is needed because one coalesced message can contain thousands of small frames. The value corresponds to 64
+/// datagrams of 1.5 kB with 64-byte events.
+const BURST_EVENTS: usize = 2048;
+/// The same limit for an input. Its events are larger, and decoding writes them to slots of their own.
+const INPUT_BURST_EVENTS: usize = 128;
+/// Minimum batch size. Each message header and slot must be prepared even if no message arrives, so a read offers only
+/// as many as the previous one suggests.
+const BATCH_MIN: usize = 8;
+
+/// Space reserved for the frame header in front of an input's datagram. This limits datagrams to 65,248 bytes.
+const HEADROOM: usize = HEAD_BYTES_MAX.next_multiple_of(32);
+
+/// Read options for a [`UdpBackend`].
+#[derive(Clone, Debug)]
+pub struct UdpOptions {
+    /// Maximum number of messages per system call.
+    pub batch: usize,
+    /// Interval at which an empty socket is polled while other agents on the same runner are busy.
+    pub poll_interval_ns: Nanos,
+}
+
+impl Default for UdpOptions {
+    fn default() -> Self {
+        Self { batch: 64, poll_interval_ns: 50_000 }
+    }
+}
+
+/// A message that was read and not yet handed to the intake.
+struct Received {
+    slot: Slot,
+    bytes: usize,
+    segment_bytes: usize,
+    datagrams: usize,
+    peer: Peer,
+    hop_limit: u8,
+}
+
+/// Progress in draining a socket that rejects new datagrams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Drain {
+    /// The buffer was not empty at the last read, or the socket still accepts datagrams.
+    Open,
+    EmptySince(Nanos),
+    Over,
+}
+
+/// The last value read from a 32-bit kernel counter that wraps around.
+#[derive(Debug, Default)]
+struct Drops(u32);
+
+impl Drops {
+    /// Stores a new value and returns the increase since the last one.
+    fn advance(&mut self, now: u32) -> u64 {
+        let new = now.wrapping_sub(std::mem::replace(&mut self.0, now));
+        u64::from(new)
+    }
+}
+
+/// The ingest backend for one UDP socket.
+pub struct UdpBackend {
+    socket: UdpSocket,
+    options: UdpOptions,
+    messages: Messages,
+    /// Empty slots for the next read. Input and multicast sockets give their unused slots back after each read, because
+    /// many such sockets may share the pool.
+    slots: Vec<Slot>,
+    pending: VecDeque<Received>,
+    /// Earliest time at which a busy runner polls the socket again.
+    next_poll: Nanos,
+    now: Nanos,
+    /// Number of messages that the next read has space for.
+    next_batch: usize,
+    /// Whether the pool had no free slot at the last read.
+    starving: bool,
+    kernel_queue: KernelQueue,
+    /// Whether the engine's state requires the socket to reject new datagrams. `refuses` records whether the socket
+    /// filter that does so is attached.
+    should_refuse: bool,
+    refuses: bool,
+    /// Whether datagrams must stay in the socket, because another run is responsible for it.
+    is_held: bool,
+    drain: Drain,
+    drops: Drops,
+    readiness: Readiness,
+    /// Whether a new datagram should wake the runner.
+    needs_wakeups: bool,
+    coalescer: Coalescer,
+    /// Whether the port belongs to an input, so that its datagrams are plain payloads.
+    is_input: bool,
+    /// Whether the socket reports hop limits, which it does once its input has had `copy_to`.
+    has_hop_limits: bool,
+    /// Set if the socket receives a multicast channel.
+    multicast: Option<Multicast>,
+    gate: Gate,
+}
+
+impl UdpBackend {
+    /// Creates a backend for `socket`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the epoll instance cannot be created.
+    pub fn new(socket: UdpSocket, options: UdpOptions) -> io::Result<Self> {
+        let readiness = Readiness::new([socket.as_fd()])?;
+        let coalescer = Coalescer::for_socket(socket.receive_buffer_bytes());
+        let batch = options.batch.max(1);
+        Ok(Self {
+            drops: Drops(socket.counted_drops().load(Ordering::Relaxed)),
+            socket,
+            options,
+            messages: Messages::new(batch),
+            slots: Vec::with_capacity(batch),
+            pending: VecDeque::with_capacity(batch),
+            next_poll: 0,
+            now: 0,
+            next_batch: batch.min(BATCH_MIN),
+            starving: false,
+            kernel_queue: KernelQueue::default(),
+            should_refuse: false,
+            refuses: false,
+            is_held: false,
+            drain: Drain::Open,
+            readiness,
+            needs_wakeups: true,
+            coalescer,
+            is_input: false,
+            has_hop_limits: false,
+            multicast: None,
+            gate: Gate::default(),
+        })
+    }
+
+    /// Configures the backend to treat datagrams as an input's payloads.
+    fn for_input(self) -> Self {
+        Self { is_input: true, messages: self.messages.behind(HEADROOM), ..self }
+    }
+
+    /// Returns the key of the socket's input, or `None` for the native port.
+    fn input(&self) -> Option<Destination<'_>> {
+        self.is_input.then(|| Destination { port: self.socket.local_port(), multicast: self.multicast.as_ref() })
+    }
+
+    #[inline]
+    fn keeps_slots(&self) -> bool {
+        !self.is_input && self.multicast.is_none()
+    }
+
+    /// Applies the sender limits of `gate` to this socket.
+    fn with_gate(self, gate: Gate) -> Self {
+        if gate.has_rate() {
+            // If the kernel does not support receive timestamps, the time of the read is used instead.
+            let _ = self.socket.stamp_arrivals();
+        }
+        Self { gate, ..self }
+    }
+
+    /// Returns whether the backend has work to do even if no new datagram arrives.
+    fn has_pending_work(&self) -> bool {
+        // An unwatched socket raises no events until a cycle on an idle runner watches it again.
+        !self.pending.is_empty()
+            || !self.needs_wakeups
+            || !self.readiness.is_watching()
+            || self.starving
+            || (self.should_refuse && self.drain != Drain::Over)
+    }
+
+    pub fn socket(&self) -> &UdpSocket {
+        &self.socket
+    }
+
+    /// Reads one batch into `pending`, and returns the number of messages.
+    #[inline]
+    fn read(&mut self, intake: &mut Intake) -> usize {
+        // An input holds its slots until it has ingested the batch, so it leaves half of the free slots for other inputs.
+        while self.slots.len() < self.next_batch && (!self.is_input || self.slots.len() <= intake.pool.free()) {
+            let Some(slot) = intake.pool.acquire() else { break };
+            self.slots.push(slot);
+        }
+        self.starving = self.slots.is_empty();
+        if self.starving {
+            return 0;
+        }
+        let offered = self.slots.len().min(self.next_batch);
+        let received = self.messages.receive(&self.socket, &intake.pool, &mut self.slots[..offered]);
+        let expected = received.as_ref().map_or(0, |count| if *count < offered { 2 * count } else { usize::MAX });
+        self.next_batch = expected.max(BATCH_MIN).min(self.messages.capacity());
+        let received = match received {
+            Ok(received) => received,
+            Err(error) => {
+                self.found_empty(intake, &error);
+                if !self.keeps_slots() {
+                    self.return_slots(intake);
+                }
+                return 0;
+            }
+        };
+        // A partial batch means that the socket buffer is now empty.
+        self.next_poll = if received < offered { self.now + self.options.poll_interval_ns } else { 0 };
+        if self.is_input {
+            // The smallest batches often fill up under a light load, which is not worth a system call.
+            let is_busy = received == offered && (received > BATCH_MIN || received == self.messages.capacity());
+            let level = if is_busy { self.socket.fill_level().unwrap_or(0.0) } else { 0.0 };
+            intake.note_pressure(
+                self.kernel_queue.observe(level, self.now),
+                self.socket.local_port(),
+                received,
+                self.now,
+            );
+        }
+        let (mut truncated, mut copies) = (0, 0);
+        for (index, slot) in self.slots.drain(..received).enumerate() {
+            let message = self.messages.message(index);
+            if message.bytes == 0 && self.socket.leaves_copies() {
+                copies += 1;
+                intake.pool.give_back(slot);
+                continue;
+            }
+            let (mut bytes, segment_bytes, mut datagrams) = (message.bytes, message.segment_bytes, message.datagrams());
+            if !self.gate.is_open() {
+                let arrived_ns = self.messages.arrived_ns(index).unwrap_or(self.now);
+                let admitted = self.gate.admit(&message, arrived_ns, &mut intake.counters);
+                if admitted < datagrams {
+                    if self.is_input && self.gate.was_over_rate() {
+                        let to = Destination { port: self.socket.local_port(), multicast: self.multicast.as_ref() };
+                        intake.count_rate_limited(to, &message.peer, datagrams - admitted);
+                    }
+                    (bytes, datagrams) = (admitted * segment_bytes, admitted);
+                }
+            }
+            if message.truncated || datagrams == 0 {
+                truncated += datagrams as u64;
+                intake.pool.give_back(slot);
+                continue;
+            }
+            let hop_limit = if self.has_hop_limits { self.messages.hop_limit(index).unwrap_or(0) } else { 0 };
+            self.pending.push_back(Received { slot, bytes, segment_bytes, datagrams, peer: message.peer, hop_limit });
+        }
+        if !self.keeps_slots() {
+            self.return_slots(intake);
+        }
+        intake.counters.add(Counter::DATAGRAMS_TRUNCATED, truncated);
+        intake.counters.add(Counter::DATAGRAMS_SOCKET_COPIES, copies);
+        if copies < received as u64 {
+            self.drain = Drain::Open;
+        }
+        received
+    }
+
+    #[cold]
+    fn found_empty(&mut self, intake: &mut Intake, error: &io::Error) {
+        self.next_poll = self.now + self.options.poll_interval_ns;
+        if error.kind() != io::ErrorKind::WouldBlock {
+            return; // EINTR or a pending socket error does not mean that the buffer is empty
+        }
+        self.drain = match self.drain {
+            Drain::Open if self.should_refuse => Drain::EmptySince(self.now),
+            Drain::EmptySince(since) if self.now.saturating_sub(since) >= DRAIN_PAUSE_NS => Drain::Over,
+            other => other,
+        };
+        if self.drain == Drain::Over {
+            // The slots are not needed until the engine resumes.
+            self.return_slots(intake);
+        }
+    }
+
+    fn return_slots(&mut self, intake: &mut Intake) {
+        self.slots.drain(..).for_each(|slot| intake.pool.give_back(slot));
+    }
+
+    /// Returns whether the socket should be polled now.
+    #[inline]
+    fn is_due(&self, state: State, cycle: &Cycle) -> bool {
+        !self.is_suspended(state)
+            && !self.coalescer.holds_back(cycle.now)
+            && (!cycle.busy || cycle.now >= self.next_poll)
+    }
+
+    /// Returns whether all datagrams stay in the buffer. That includes a pause if the filter could not be attached.
+    #[inline]
+    fn is_suspended(&self, state: State) -> bool {
+        self.is_held || (state == State::Paused && !self.refuses)
+    }
+
+    /// Stops or starts reading the socket.
+    fn hold(&mut self, is_held: bool, intake: &mut Intake, state: State) {
+        self.count_drops(intake);
+        self.is_held = is_held;
+        self.needs_wakeups = !is_held;
+        self.state_changed(intake, state);
+    }
+
+    /// Attaches or detaches the reject filter to match the state. Housekeeping retries on failure.
+    fn apply_refusal(&mut self, intake: &mut Intake) {
+        if self.refuses == self.should_refuse {
+            return;
+        }
+        self.count_drops(intake);
+        if self.socket.refuse(self.should_refuse).is_ok() {
+            self.refuses = self.should_refuse;
+        }
+    }
+
+    /// Updates the drop counters. While the reject filter is attached, all drops are counted as refused, because the
+    /// kernel runs the filter before it checks for buffer space.
+    fn count_drops(&mut self, intake: &mut Intake) {
+        if self.is_held {
+            // These drops belong to the gap, which the run that reads next counts.
+            return;
+        }
+        // This fails only if the socket is gone. Keep the last value.
+        let Ok(drops) = self.socket.drops() else { return };
+        let new = self.drops.advance(drops);
+        // Relaxed: the final value is read after this thread has been joined.
+        self.socket.counted_drops().store(drops, Ordering::Relaxed);
+        intake.counters.add(Counter::DATAGRAMS_SOCKET_DROPPED, new);
+        if self.refuses {
+            intake.counters.add(Counter::DATAGRAMS_SOCKET_REFUSED, new);
+        } else if new > 0 && self.is_input {
+            self.kernel_queue.has_dropped = true;
+            intake.note_kernel_drops(Some(self.socket.local_port()), self.now);
+        }
+    }
+}
+
+impl Backend for UdpBackend {
+    fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
+        self.now = cycle.now;
+        let mut done = 0;
+        let reads = self.pending.is_empty() && self.is_due(state, cycle);
+        if reads {
+            self.coalescer.traffic = self.input().map_or(Traffic::Mixed, |to| intake.traffic_of(to));
+            if !self.has_hop_limits && self.input().is_some_and(|to| intake.copies_for(to)) {
+                self.has_hop_limits = self.socket.report_hop_limits().is_ok();
+            }
+            self.coalescer.before_read(&mut intake.realtime);
+            let read = self.read(intake);
+            done = read - self.pending.len(); // truncated datagrams and copies
+        }
+        let mut events = 0;
+        while let Some(message) = self.pending.pop_front() {
+            let Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit } = message;
+            intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, datagrams as u64);
+            events += if let Some(to) = self.input() {
+                let payload = HEADROOM..HEADROOM + bytes;
+                intake.hop_limit = hop_limit;
+                intake.payloads(to, slot, payload, segment_bytes, cycle.now, peer)
+            } else {
+                intake.segments(slot, bytes, segment_bytes, cycle.now, peer)
+            };
+            done += datagrams;
+            if intake.is_blocked() || events >= if self.is_input { INPUT_BURST_EVENTS } else { BURST_EVENTS } {
+                break;
+            }
+        }
+        if events > 0 {
+            intake.wake();
+        }
+        if reads && !self.should_refuse {
+            self.coalescer.after_read(&mut intake.realtime, cycle.now, done, self.next_poll != 0);
+        }
+        if self.pending.is_empty() && self.next_poll != 0 {
+            self.coalescer.after_burst(&intake.realtime, cycle.now);
+        }
+        let waits = self.starving || self.is_suspended(state);
+        self.needs_wakeups = !waits && self.coalescer.deadline().is_none();
+        if !cycle.busy {
+            // The runner may block after this cycle.
+            self.readiness.watch([self.socket.as_fd()], self.needs_wakeups);
+        }
+        done
+    }
+
+    fn state_changed(&mut self, intake: &mut Intake, state: State) {
+        self.should_refuse = !state.takes_in() && !self.is_held;
+        self.apply_refusal(intake);
+        self.drain = Drain::Open;
+        self.next_poll = 0;
+        self.coalescer.stop();
+    }
+
+    fn drained(&self) -> bool {
+        self.pending.is_empty() && (self.is_held || self.drain == Drain::Over)
+    }
+
+    fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
+        self.now = self.now.max(now);
+        self.apply_refusal(intake);
+        self.count_drops(intake);
+    }
+
+    fn end(&mut self, intake: &mut Intake) {
+        self.return_slots(intake);
+        self.pending.drain(..).for_each(|received| intake.pool.give_back(received.slot));
+    }
+
+    fn blocking(&self) -> Blocking {
+        if !self.pending.is_empty() || self.needs_wakeups != self.readiness.is_watching() {
+            return Blocking::Forbidden;
+        }
+        if self.starving {
+            return Blocking::Until(self.now + SLOT_PAUSE_NS);
+        }
+        match self.drain {
+            Drain::EmptySince(since) => Blocking::Until(since + DRAIN_PAUSE_NS),
+            _ => self.coalescer.deadline().map_or(Blocking::Allowed, Blocking::Until),
+        }
+    }
+
+    fn woken(&mut self, now: Nanos, ready: u32) {
+        // A drain makes progress through empty reads.
+        let is_empty = ready & 1 == 0 && self.readiness.is_watching() && !self.should_refuse;
+        self.next_poll = if is_empty { now + self.options.poll_interval_ns } else { 0 };
+    }
+
+    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        vec![self.readiness.as_fd()]
+    }
+}
+
+#[cfg(test)]
+mod tests;

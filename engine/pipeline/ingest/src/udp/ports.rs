@@ -1,0 +1,369 @@
+//! The sockets of one UDP agent: one for the native protocol, one per input port, and one per multicast channel.
+//!
+//! - **Thread**: the agent's. The control thread adds and removes sockets with [`UdpChange`] and [`GroupChange`].
+//! - **Overload**: the same as for a single socket. Inputs are read round-robin.
+//! - **Invariant**: a socket is drained before it is closed.
+//!
+//! A single epoll call finds the inputs that have datagrams, so idle inputs add no cost.
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+
+use eventstream_core::memory::off_data_path;
+use eventstream_core::runtime::State;
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_nic::UdpSocket;
+use rustix::event::{Timespec, epoll};
+
+use super::{UdpBackend, UdpOptions};
+use crate::inputs::Multicast;
+use crate::senders::SenderRules;
+use crate::{Backend, BoxedBackend, Changes, IngestAgent, Intake};
+
+const LOG_TARGET: &str = "eventstream::ingest::udp::ports";
+
+/// Maximum number of readable sockets returned by one poll. If more are readable, epoll returns them round-robin.
+const EVENTS_MAX: usize = 64;
+
+/// A change to an agent's input sockets, requested by the control thread.
+pub enum UdpChange {
+    /// Starts reading from this socket.
+    Add(UdpSocket),
+    /// Drains and closes the socket for this port.
+    Remove(u16),
+}
+
+/// A change to an agent's multicast sockets.
+pub enum GroupChange {
+    /// Starts reading this channel from the socket.
+    Add(UdpSocket, Multicast),
+    /// Drains and closes the socket for this port and channel.
+    Remove(u16, Multicast),
+}
+
+/// A request from the control thread during a restart.
+#[doc(hidden)]
+pub enum UdpRestartStep {
+    /// Stops or starts reading the sockets. Datagrams queue in the kernel in between.
+    Hold(bool),
+    /// Drains and closes an inherited socket that another socket on its port has replaced. A multicast socket is read
+    /// as the given channel.
+    Retire(UdpSocket, Option<Multicast>),
+}
+
+/// The socket of an input's port, or of a multicast channel on any port.
+struct InputSocket {
+    backend: UdpBackend,
+    is_closing: bool,
+    /// Whether this socket's index is in `UdpPorts::ready`.
+    is_ready: bool,
+}
+
+/// The backend that reads all UDP sockets of one agent.
+pub struct UdpPorts {
+    frames: UdpBackend,
+    options: UdpOptions,
+    inputs: Vec<Option<InputSocket>>,
+    count: usize,
+    watched: OwnedFd,
+    /// Round-robin queue of the indices of sockets that may have data or pending work. It has capacity for all sockets.
+    ready: VecDeque<usize>,
+    next_poll: Nanos,
+    changes: Changes<UdpChange>,
+    group_changes: Changes<GroupChange>,
+    restart_steps: Changes<UdpRestartStep>,
+    state: State,
+    /// Round-robin cursor for polling the sockets' drop counters.
+    counted: usize,
+    /// The sender limits, if any are set.
+    senders: Option<Arc<SenderRules>>,
+    senders_version: u64,
+}
+
+impl UdpPorts {
+    /// Creates the backend, with `socket` as the native protocol's socket.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if an epoll instance cannot be created.
+    pub fn new(socket: UdpSocket, options: UdpOptions) -> io::Result<Self> {
+        Ok(Self {
+            frames: UdpBackend::new(socket, options.clone())?,
+            options,
+            inputs: Vec::new(),
+            count: 0,
+            watched: epoll::create(epoll::CreateFlags::CLOEXEC)?,
+            ready: VecDeque::new(),
+            next_poll: 0,
+            changes: Changes::default(),
+            group_changes: Changes::default(),
+            restart_steps: Changes::default(),
+            state: State::Running,
+            counted: 0,
+            senders: None,
+            senders_version: 0,
+        })
+    }
+
+    /// Applies the sender limits to all sockets.
+    pub fn with_senders(self, senders: Arc<SenderRules>) -> Self {
+        let senders_version = senders.version();
+        Self { frames: self.frames.with_gate(senders.gate(None)), senders: Some(senders), senders_version, ..self }
+    }
+
+    /// Loads the sender limits that the control thread last published.
+    #[cold]
+    fn renew_senders(&mut self) {
+        let Some(senders) = &self.senders else { return };
+        self.senders_version = senders.version();
+        senders.renew(&mut self.frames.gate, None);
+        for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_closing) {
+            let mut gate = std::mem::take(&mut input.backend.gate);
+            senders.renew(&mut gate, input.backend.input());
+            input.backend.gate = gate;
+        }
+    }
+
+    /// Returns the socket for the native protocol.
+    pub fn socket(&self) -> &UdpSocket {
+        self.frames.socket()
+    }
+
+    pub fn changes(&self) -> Changes<UdpChange> {
+        self.changes.clone()
+    }
+
+    pub fn group_changes(&self) -> Changes<GroupChange> {
+        self.group_changes.clone()
+    }
+
+    pub fn restart_steps(&self) -> Changes<UdpRestartStep> {
+        self.restart_steps.clone()
+    }
+
+    #[inline]
+    fn mark_ready(&mut self, index: usize) {
+        if let Some(Some(input)) = self.inputs.get_mut(index)
+            && !std::mem::replace(&mut input.is_ready, true)
+        {
+            self.ready.push_back(index);
+        }
+    }
+
+    fn poll_sockets(&mut self, now: Nanos) {
+        self.next_poll = now + self.options.poll_interval_ns;
+        let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+        let none = epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) };
+        let mut events = [none; EVENTS_MAX];
+        let Ok(count) = epoll::wait(&self.watched, &mut events[..], Some(&at_once)) else { return };
+        for event in &events[..count] {
+            self.mark_ready(event.data.u64() as usize);
+        }
+    }
+
+    fn receive_inputs(&mut self, intake: &mut Intake, cycle: &Cycle) -> usize {
+        // A poll cannot add anything while all sockets are in the ready queue.
+        if self.ready.len() < self.count && (!cycle.busy || cycle.now >= self.next_poll) {
+            self.poll_sockets(cycle.now);
+        }
+        let mut done = 0;
+        for _ in 0..self.ready.len() {
+            if intake.is_blocked() {
+                break;
+            }
+            let Some(index) = self.ready.pop_front() else { break };
+            let state = self.state;
+            let Some(Some(input)) = self.inputs.get_mut(index) else { continue };
+            input.is_ready = false;
+            done += input.backend.receive(intake, if input.is_closing { State::Draining } else { state }, cycle);
+            if input.is_closing && input.backend.drained() {
+                off_data_path(|| self.close(index, intake));
+            } else if input.backend.has_pending_work() {
+                self.mark_ready(index);
+            }
+        }
+        done
+    }
+
+    fn close(&mut self, index: usize, intake: &mut Intake) {
+        if let Some(mut input) = self.inputs[index].take() {
+            input.backend.housekeeping(intake, 0);
+            input.backend.end(intake);
+            self.count -= 1;
+        }
+    }
+
+    fn take_changes(&mut self, intake: &mut Intake) {
+        for change in self.changes.take() {
+            match change {
+                UdpChange::Add(socket) => _ = self.add(socket, None, intake),
+                UdpChange::Remove(port) => self.remove(port, None, intake),
+            }
+        }
+        for change in self.group_changes.take() {
+            match change {
+                GroupChange::Add(socket, multicast) => _ = self.add(socket, Some(multicast), intake),
+                GroupChange::Remove(port, multicast) => self.remove(port, Some(multicast), intake),
+            }
+        }
+        for step in self.restart_steps.take() {
+            match step {
+                UdpRestartStep::Hold(is_held) => self.hold(is_held, intake),
+                UdpRestartStep::Retire(socket, multicast) => {
+                    self.add(socket, multicast, intake).into_iter().for_each(|index| self.start_closing(index, intake));
+                }
+            }
+        }
+    }
+
+    #[cold]
+    fn hold(&mut self, is_held: bool, intake: &mut Intake) {
+        self.frames.hold(is_held, intake, self.state);
+        for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_closing) {
+            input.backend.hold(is_held, intake, self.state);
+        }
+        (0..self.inputs.len()).for_each(|index| self.mark_ready(index));
+    }
+
+    fn start_closing(&mut self, index: usize, intake: &mut Intake) {
+        if let Some(input) = &mut self.inputs[index] {
+            input.is_closing = true;
+            input.backend.hold(false, intake, State::Draining);
+            self.mark_ready(index);
+        }
+    }
+
+    #[cold]
+    fn remove(&mut self, port: u16, multicast: Option<Multicast>, intake: &mut Intake) {
+        for index in 0..self.inputs.len() {
+            if let Some(InputSocket { backend, is_closing, .. }) = &self.inputs[index]
+                && (backend.socket.local_port(), backend.multicast, *is_closing) == (port, multicast, false)
+            {
+                self.start_closing(index, intake);
+            }
+        }
+    }
+
+    /// Starts reading from a socket, and returns its index.
+    #[cold]
+    fn add(&mut self, socket: UdpSocket, multicast: Option<Multicast>, intake: &mut Intake) -> Option<usize> {
+        let port = socket.local_port();
+        let index = self.inputs.iter().position(Option::is_none).unwrap_or_else(|| {
+            self.inputs.push(None);
+            self.ready.reserve(self.inputs.len());
+            self.inputs.len() - 1
+        });
+        let watch = |socket| {
+            let is_held = self.frames.is_held;
+            let backend = UdpBackend { multicast, is_held, ..UdpBackend::new(socket, self.options.clone())? };
+            let backend = if port == self.frames.socket.local_port() { backend } else { backend.for_input() };
+            let gate = self.senders.as_ref().map(|senders| senders.gate(backend.input())).unwrap_or_default();
+            epoll::add(
+                &self.watched,
+                backend.readiness.as_fd(),
+                epoll::EventData::new_u64(index as u64),
+                epoll::EventFlags::IN,
+            )?;
+            io::Result::Ok(backend.with_gate(gate))
+        };
+        match watch(socket) {
+            Ok(mut backend) => {
+                if !self.state.takes_in() {
+                    backend.state_changed(intake, self.state);
+                }
+                self.inputs[index] = Some(InputSocket { backend, is_closing: false, is_ready: false });
+                self.count += 1;
+                self.mark_ready(index);
+                Some(index)
+            }
+            Err(error) => {
+                tracing::error!(target: LOG_TARGET, port, %error, "cannot add an input's socket to epoll; the port will not receive datagrams");
+                None
+            }
+        }
+    }
+}
+
+impl BoxedBackend for UdpPorts {
+    #[inline(never)]
+    fn boxed(agent: IngestAgent<Self>) -> Box<dyn Agent> {
+        Box::new(agent)
+    }
+}
+
+impl Backend for UdpPorts {
+    fn start(&mut self, intake: &mut Intake) {
+        self.take_changes(intake);
+    }
+
+    fn receive(&mut self, intake: &mut Intake, state: State, cycle: &Cycle) -> usize {
+        let done = self.frames.receive(intake, state, cycle);
+        if self.count == 0 || intake.is_blocked() { done } else { done + self.receive_inputs(intake, cycle) }
+    }
+
+    fn state_changed(&mut self, intake: &mut Intake, state: State) {
+        self.state = state;
+        self.frames.state_changed(intake, state);
+        for input in self.inputs.iter_mut().flatten().filter(|input| !input.is_closing) {
+            input.backend.state_changed(intake, state);
+        }
+        (0..self.inputs.len()).for_each(|index| self.mark_ready(index));
+    }
+
+    fn drained(&self) -> bool {
+        self.frames.drained() && self.inputs.iter().flatten().all(|input| input.backend.drained())
+    }
+
+    fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
+        self.frames.housekeeping(intake, now);
+        if let Some(senders) = &self.senders {
+            senders.report_refused(&mut self.frames.gate);
+        }
+        off_data_path(|| self.take_changes(intake));
+        if self.senders.as_ref().is_some_and(|senders| senders.version() != self.senders_version) {
+            off_data_path(|| self.renew_senders());
+        }
+        if self.count == 0 {
+            return;
+        }
+        // Each socket costs a system call, so check one at a time. While paused or draining, check all, as this may be
+        // the last chance.
+        let all = !self.state.takes_in();
+        for _ in 0..self.inputs.len() {
+            self.counted = (self.counted + 1) % self.inputs.len();
+            if let Some(input) = &mut self.inputs[self.counted] {
+                input.backend.housekeeping(intake, now);
+                if let Some(senders) = &self.senders {
+                    senders.report_refused(&mut input.backend.gate);
+                }
+                if !all {
+                    break;
+                }
+            }
+        }
+    }
+
+    fn end(&mut self, intake: &mut Intake) {
+        self.frames.end(intake);
+        self.inputs.iter_mut().flatten().for_each(|input| input.backend.end(intake));
+    }
+
+    fn blocking(&self) -> Blocking {
+        let ready = self.ready.iter().filter_map(|index| self.inputs.get(*index)?.as_ref());
+        ready.fold(self.frames.blocking(), |strictest, input| strictest.min(input.backend.blocking()))
+    }
+
+    fn woken(&mut self, now: Nanos, ready: u32) {
+        self.frames.woken(now, ready);
+        self.next_poll = if ready & 2 == 0 { now + self.options.poll_interval_ns } else { 0 };
+    }
+
+    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        let mut all = self.frames.descriptors();
+        all.push(self.watched.as_fd());
+        all
+    }
+}

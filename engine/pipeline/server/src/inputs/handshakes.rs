@@ -1,0 +1,231 @@
+//! Reads the PROXY header and performs the TLS handshake for an input's connection, then returns the connection to the
+//! agent that accepted it.
+//!
+//! - **Thread**: `tcp-inputs`, which runs on the CPUs that the data threads do not use. It is started when the first
+//!   input needs it, and also decrypts the inputs' TLS connections.
+//! - **Overload**: TLS handshakes have the same limits as on the client port. There is no timeout for a PROXY header,
+//!   because only trusted proxies send one, and some of them wait for the sender's first bytes.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::thread::JoinHandle;
+
+use arc_swap::ArcSwap;
+use eventstream_config::{Config, Input};
+use eventstream_handover::connections::{Bytes, ConnectionState, PassedConnection};
+use eventstream_ingest::framing::stream::{Refusal, Relayed};
+use eventstream_ingest::inputs::InputEntry;
+use eventstream_metrics::{CounterBlock, Counters};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+use super::InputConnection;
+use super::inbox::Ticket;
+use super::proxy_header::{self, Header};
+use crate::Accepted;
+use crate::tls::{self, InputTls, Prepared, Refused, RelayHandle, Server};
+
+/// The TCP agents' handle to the handshake thread.
+#[derive(Clone, Default)]
+pub struct Handshakes(Arc<HandshakeState>);
+
+#[derive(Default)]
+struct HandshakeState {
+    runtime: OnceLock<Handle>,
+    tls_by_port: ArcSwap<HashMap<u16, Arc<InputTls>>>,
+}
+
+/// Owns the handshake thread on behalf of the control thread. Dropping it stops the handshake thread.
+pub struct HandshakeThread {
+    handshakes: Handshakes,
+    cpus: Vec<u32>,
+    counters: Arc<Mutex<Counters>>,
+    thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+}
+
+/// The certificates of all TLS inputs, by port.
+pub struct InputCertificates(Vec<(u16, Prepared)>);
+
+impl InputCertificates {
+    /// Loads the certificate files. The error names the configuration key and the file.
+    pub fn load(config: &Config) -> Result<Self, String> {
+        let load = |(index, input): (usize, &Input)| {
+            let loaded = Prepared::load(input.stream.tls.as_ref()?, &format!("inputs[{index}].tls"), &config.places);
+            Some(loaded.map(|settings| (input.port(), settings)))
+        };
+        config.inputs.iter().enumerate().filter_map(load).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl HandshakeThread {
+    pub fn new(handshakes: Handshakes, cpus: &[u32]) -> Self {
+        Self { handshakes, cpus: cpus.to_vec(), counters: Arc::default(), thread: None }
+    }
+
+    pub fn counters(&self) -> Arc<CounterBlock> {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner).block()
+    }
+
+    /// Reads the inputs' certificates, and starts the thread if an input needs it. Connections are not affected yet.
+    pub fn prepare(&mut self, config: &Config) -> Result<InputCertificates, String> {
+        let certificates = InputCertificates::load(config)?;
+        let is_needed = |input: &Input| input.stream.tls.is_some() || input.stream.proxies.is_some();
+        if self.thread.is_none() && config.inputs.iter().any(is_needed) {
+            let (stop, stopped) = oneshot::channel();
+            let (runtime, thread) = tls::spawn_thread("tcp-inputs", &self.cpus, async { _ = stopped.await })?;
+            self.handshakes.0.runtime.get_or_init(|| runtime);
+            self.thread = Some((stop, thread));
+        }
+        Ok(certificates)
+    }
+
+    /// Uses these certificates for new connections.
+    pub fn apply(&self, certificates: InputCertificates) {
+        let current = self.handshakes.0.tls_by_port.load_full();
+        let tls = |(port, settings)| match current.get(&port) {
+            Some(tls) => {
+                tls.reload(settings);
+                (port, tls.clone())
+            }
+            None => (port, Arc::new(InputTls::new(settings, self.counters.clone()))),
+        };
+        self.handshakes.0.tls_by_port.store(Arc::new(certificates.0.into_iter().map(tls).collect()));
+    }
+
+    /// Closes the remaining connections and joins the thread.
+    pub fn stop(&mut self) {
+        if let Some((stop, thread)) = self.thread.take() {
+            drop(stop);
+            // If the thread panicked, the panic hook has already logged it.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Drop for HandshakeThread {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Handshakes {
+    /// Starts the PROXY and TLS handshakes for a connection from `peer`.
+    pub(super) fn start(&self, socket: OwnedFd, peer: SocketAddr, header: Vec<u8>, entry: InputEntry, ticket: Ticket) {
+        let Some(runtime) = self.0.runtime.get() else {
+            return entry.refuse_connection(peer.into(), Refusal::TooManyConnections);
+        };
+        let tls = self.0.tls_by_port.load().get(&entry.input.port()).cloned();
+        runtime.spawn(handshake(socket, header, Sender { entry, address: peer, proxy: None, ticket }, tls));
+    }
+}
+
+async fn handshake(socket: OwnedFd, mut header_bytes: Vec<u8>, mut sender: Sender, tls: Option<Arc<InputTls>>) {
+    let Ok(mut socket) = TcpStream::from_std(socket.into()) else { return sender.refuse(Refusal::TooManyConnections) };
+    let input = sender.entry.input.clone();
+    if input.is_proxy(sender.address.ip()) {
+        let header = tokio::select! {
+            header = read_proxy_header(&mut socket, &mut header_bytes) => header,
+            () = sender.ticket.recalled(input.port()) => return sender.give_back(socket, header_bytes),
+        };
+        let Some(header) = header else { return };
+        let Header::Complete(source) = header else { return sender.refuse(Refusal::InvalidProxyHeader) };
+        sender.proxy = Some(sender.address);
+        sender.address = source.unwrap_or(sender.address);
+        if !input.allow.contains(sender.address.ip()) {
+            // The proxy's health checks send no data, and do not count as refusals.
+            if socket.peek(&mut [0]).await.is_ok_and(|count| count > 0) {
+                sender.refuse(Refusal::NotAllowed);
+            }
+            return;
+        }
+    }
+    match (&input.stream.tls, tls) {
+        (Some(_), Some(tls)) => tls.serve(socket, sender.address, |relay| TlsSender { sender, relay }).await,
+        // A reload has just removed the input's TLS settings.
+        (Some(_), None) => sender.count_refusal(),
+        (None, _) => {
+            if !socket
+                .into_std()
+                .is_ok_and(|socket| sender.deliver(Accepted { socket: socket.into(), origin: None }, None))
+            {
+                sender.count_refusal();
+            }
+        }
+    }
+}
+
+/// Reads the PROXY header. Returns `None` if the connection closes without sending anything, as a health check does.
+async fn read_proxy_header(socket: &mut TcpStream, bytes: &mut Vec<u8>) -> Option<Header> {
+    loop {
+        let header = proxy_header::parse(bytes);
+        let Header::Incomplete(missing) = header else { return Some(header) };
+        if (&mut *socket).take(missing as u64).read_buf(bytes).await.unwrap_or(0) == 0 {
+            return (!bytes.is_empty()).then_some(header);
+        }
+    }
+}
+
+/// A sender's connection whose handshakes are in progress.
+struct Sender {
+    entry: InputEntry,
+    address: SocketAddr,
+    proxy: Option<SocketAddr>,
+    ticket: Ticket,
+}
+
+impl Sender {
+    fn refuse(&self, refusal: Refusal) {
+        self.entry.refuse_connection(self.address.into(), refusal);
+    }
+
+    fn count_refusal(&self) {
+        self.entry.totals.stream.connections_refused.fetch_add(1, Relaxed);
+    }
+
+    /// Leaves the rest of the PROXY header to the next run.
+    fn give_back(&self, socket: TcpStream, header: Vec<u8>) {
+        let Ok(socket) = socket.into_std() else { return self.count_refusal() };
+        let state =
+            ConnectionState::Proxy { port: self.entry.input.port(), proxy: self.address, header: Bytes(header) };
+        self.ticket.give_back(PassedConnection { socket: socket.into(), state });
+    }
+
+    /// Returns the connection to its agent. Returns false if the agent has stopped.
+    fn deliver(&self, accepted: Accepted, relay: Option<Box<dyn Relayed>>) -> bool {
+        let Self { entry, address, proxy, ticket } = self;
+        ticket.deliver(InputConnection { accepted, entry: entry.clone(), sender: *address, proxy: *proxy, relay })
+    }
+}
+
+struct TlsSender {
+    sender: Sender,
+    relay: RelayHandle,
+}
+
+impl Server for TlsSender {
+    fn take(&self, accepted: Accepted) -> bool {
+        self.sender.deliver(accepted, Some(Box::new(self.relay.clone())))
+    }
+
+    fn tls_required() -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn note_refusal(&self, why: &Refused) -> bool {
+        // Load balancers and monitors check a port by connecting and closing.
+        let is_refusal = !matches!(why, Refused::NoData);
+        if is_refusal {
+            self.sender.count_refusal();
+        }
+        is_refusal
+    }
+
+    fn relay_handle(&self) -> Option<RelayHandle> {
+        Some(self.relay.clone())
+    }
+}

@@ -1,0 +1,99 @@
+//! Loads the TLS server settings of a configuration section. Runs at startup and on each reload, never per client.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use eventstream_config::{Places, Tls, TlsVersion};
+use eventstream_net::tls::{EXPIRES_SOON, FileError, Identity, authorities, client_verifier};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::{ProtocolVersion, ServerConfig};
+
+const LOG_TARGET: &str = "eventstream::tls::certificates";
+
+/// The settings for TLS handshakes on one port.
+pub struct Settings {
+    pub server: Arc<ServerConfig>,
+    pub handshake_timeout: Duration,
+    pub max_handshakes: usize,
+    /// The expiry time of the server certificate.
+    expires: SystemTime,
+    /// The verifier for client certificates, if they are required.
+    verifier: Option<Arc<dyn ClientCertVerifier>>,
+    min_version: TlsVersion,
+    /// Name of the configuration section that these settings came from.
+    pub section: String,
+}
+
+/// The negotiated TLS version and the client's certificate chain. They determine whether a connection is acceptable.
+#[derive(Debug)]
+pub struct Negotiated {
+    pub version: Option<ProtocolVersion>,
+    /// The client's certificate chain. Empty if it sent none.
+    pub chain: Vec<CertificateDer<'static>>,
+}
+
+impl Settings {
+    /// Returns whether these settings would accept a new handshake with the same negotiated parameters.
+    pub fn accepts(&self, Negotiated { version, chain }: &Negotiated) -> bool {
+        let is_trusted = |verifier: &Arc<dyn ClientCertVerifier>| {
+            chain
+                .split_first()
+                .is_some_and(|(own, rest)| verifier.verify_client_cert(own, rest, UnixTime::now()).is_ok())
+        };
+        (self.min_version == TlsVersion::V12 || *version == Some(ProtocolVersion::TLSv1_3))
+            && self.verifier.as_ref().is_none_or(is_trusted)
+    }
+
+    pub fn announce(&self) {
+        let left = self.expires.duration_since(SystemTime::now()).unwrap_or_default();
+        let days = left.as_secs() / 86_400;
+        let client_certificates = if self.verifier.is_some() { "required" } else { "not required" };
+        let section = self.section.as_str();
+        let clients = match section {
+            "tls" => "TCP clients".to_owned(),
+            "admin.tls" => "clients of the admin port".to_owned(),
+            _ => format!("senders to {}", section.trim_end_matches(".tls")),
+        };
+        tracing::info!(target: LOG_TARGET, expires_in_days = days, client_certificates, "TLS is required for {clients}");
+        if left < EXPIRES_SOON {
+            tracing::warn!(
+                target: LOG_TARGET,
+                days,
+                "the certificate in {section}.cert_file expires soon, and clients will reject it once it has \
+                 expired; replace the file, then run `eventstream reload`"
+            );
+        }
+    }
+}
+
+/// Loads the certificate files of a TLS section. The error names the configuration key and its location, the file, and
+/// the problem.
+pub fn load(tls: &Tls, section: &str, places: &Places) -> Result<Settings, String> {
+    let Tls { cert_file: Some(cert_file), key_file: Some(key_file), .. } = tls else {
+        return Err(format!("{section}.cert_file and {section}.key_file are not set"));
+    };
+    let file_error = |key: &str, path: &Path, why: &str| {
+        format!("{}: {}: {why}", places.of(&format!("{section}.{key}")), path.display())
+    };
+    let identity = Identity::load(cert_file, key_file).map_err(|error| match error {
+        FileError::Certificate(why) => file_error("cert_file", cert_file, &why),
+        FileError::Key(why) => file_error("key_file", key_file, &why),
+    })?;
+    let verifier = |path: &PathBuf| {
+        authorities(path).and_then(client_verifier).map_err(|why| file_error("client_ca_file", path, &why))
+    };
+    let verifier = tls.client_ca_file.as_ref().map(verifier).transpose()?;
+    let server = identity.server_config(verifier.clone(), tls.min_version == TlsVersion::V12);
+    let server = server.map_err(|error| file_error("cert_file", cert_file, &error.to_string()))?;
+    Ok(Settings {
+        server: Arc::new(server),
+        handshake_timeout: tls.handshake_timeout,
+        max_handshakes: tls.max_handshakes as usize,
+        expires: identity.expires,
+        verifier,
+        min_version: tls.min_version,
+        section: section.to_owned(),
+    })
+}

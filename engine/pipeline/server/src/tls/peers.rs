@@ -1,0 +1,45 @@
+//! Loads the TLS settings for connections between cluster nodes.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use eventstream_cluster::transport::PeerTls;
+use eventstream_config::{ClusterTls, Places};
+use eventstream_net::tls::{FileError, Identity, authorities, client_verifier};
+
+/// The contents of the cluster's certificate files.
+pub struct PeerCertificates {
+    pub tls: PeerTls,
+    pub expires: SystemTime,
+    /// The reason why other nodes would reject this node's certificate, if any. Assumes that they trust the same CAs.
+    pub rejection: Option<String>,
+}
+
+/// Loads the cluster's certificate files for the node at `address`. Returns `None` if TLS is not configured. The error
+/// names the configuration key and its location, the file, and the problem.
+pub fn load(tls: &ClusterTls, address: &str, places: &Places) -> Result<Option<PeerCertificates>, String> {
+    let ClusterTls { cert_file: Some(cert_file), key_file: Some(key_file), ca_file: Some(ca_file) } = tls else {
+        return Ok(None);
+    };
+    let file_error = |name: &str, path: &Path, why: String| {
+        format!("{}: {}: {why}", places.of(&format!("cluster.tls.{name}")), path.display())
+    };
+    let identity = Identity::load(cert_file, key_file).map_err(|error| match error {
+        FileError::Certificate(why) => file_error("cert_file", cert_file, why),
+        FileError::Key(why) => file_error("key_file", key_file, why),
+    })?;
+    let roots = authorities(ca_file).map_err(|why| file_error("ca_file", ca_file, why))?;
+    let verifier = client_verifier(roots.clone()).map_err(|why| file_error("ca_file", ca_file, why))?;
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let rejection = identity.verify_as_peer(host, &roots).err().map(|error| {
+        let why = format!(
+            "other nodes would reject this certificate ({error}). It must be signed by a CA in cluster.tls.ca_file, \
+             be valid for {host}, and allow both serverAuth and clientAuth"
+        );
+        file_error("cert_file", cert_file, why)
+    });
+    let unusable = |error: rustls::Error| file_error("key_file", key_file, error.to_string());
+    let server = identity.server_config(Some(verifier), false).map_err(unusable)?;
+    let tls = PeerTls::new(server, identity.peer_config(roots).map_err(unusable)?);
+    Ok(Some(PeerCertificates { tls, expires: identity.expires, rejection }))
+}

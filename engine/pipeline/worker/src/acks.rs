@@ -1,0 +1,153 @@
+//! Sends a worker's acknowledgements, and queues duplicates that cannot be acknowledged yet.
+//!
+//! A duplicate is acknowledged after the original event has completed, possibly on another worker. The queue's capacity
+//! equals the maximum number of outstanding acks, so no ack is ever dropped.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use eventstream_core::acks::{AckRequest, AckSender, AckStatus};
+use eventstream_core::dedup::{Claim, DedupTable, PendingClaim, Settled};
+use eventstream_core::memory::{Event, Frames};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::LostReason;
+use eventstream_storage::{SpoolControl, StreamAnswers};
+
+/// Maximum number of waiting duplicates to check per duty cycle.
+const POLL_BATCH: usize = 64;
+/// Polling interval for duplicates that are waiting for their original event. Polling is needed because a worker is not
+/// woken when another worker completes the original.
+const RETRY_NS: Nanos = 1_000_000;
+
+/// The state of the original event that a duplicate matched.
+#[derive(Clone, Copy)]
+pub(super) enum Original {
+    Processed,
+    DeadLettered,
+    InFlight(PendingClaim),
+}
+
+impl Original {
+    /// Converts the result of claiming an event's id. Returns `None` if the claim succeeded, which means that the event
+    /// is not a duplicate.
+    pub(super) fn of(claim: &Claim) -> Option<Self> {
+        match claim {
+            Claim::Won(_) => None,
+            Claim::Pending(claim) => Some(Self::InFlight(*claim)),
+            Claim::Done => Some(Self::Processed),
+            Claim::DeadLettered => Some(Self::DeadLettered),
+        }
+    }
+
+    /// Returns the duplicate's ack status, or `None` while the original is still in flight.
+    fn status(self, table: &DedupTable, done: AckStatus) -> Option<AckStatus> {
+        match self {
+            Self::Processed => Some(done.of_duplicate()),
+            Self::DeadLettered => Some(AckStatus::FIRST_DEAD_LETTERED),
+            Self::InFlight(claim) => table.settled(claim).map(|settled| match settled {
+                Settled::Done => done.of_duplicate(),
+                Settled::DeadLettered => AckStatus::FIRST_DEAD_LETTERED,
+                Settled::Released => AckStatus::FIRST_LOST,
+                Settled::Forgotten => AckStatus::FIRST_FORGOTTEN,
+            }),
+        }
+    }
+}
+
+pub(super) struct Acks {
+    sender: AckSender,
+    /// Waiting duplicates, each with the status to use if the original succeeds.
+    waiting: VecDeque<(Original, AckRequest, AckStatus)>,
+    /// The ack status for a successful event. If this differs between streams, the status with the weakest guarantee is
+    /// used.
+    done: AckStatus,
+    /// Per-topic success statuses, if they differ between streams.
+    answers: Option<StreamAnswers>,
+    /// Present if the worker's events are logged.
+    spools: Option<Arc<SpoolControl>>,
+    now: Nanos,
+}
+
+impl Acks {
+    /// Creates the ack state. Set `deduplicates` if the worker can see duplicates.
+    pub(super) fn new(sender: AckSender, deduplicates: bool, done: AckStatus) -> Self {
+        let waiting = VecDeque::with_capacity(if deduplicates { sender.bound() } else { 0 });
+        Self { sender, waiting, done, answers: None, spools: None, now: 0 }
+    }
+
+    /// Returns whether any event in the current batch may request an ack.
+    #[inline]
+    pub(super) fn are_wanted(&self) -> bool {
+        self.sender.are_wanted()
+    }
+
+    #[inline]
+    pub(super) fn request(&self, event: &Event, frames: &Frames) -> Option<AckRequest> {
+        self.sender.request(event, frames)
+    }
+
+    pub(super) fn acknowledge(&mut self, request: AckRequest, status: AckStatus) {
+        self.sender.acknowledge(request, status);
+    }
+
+    pub(super) fn set_answers(&mut self, answers: StreamAnswers) {
+        self.answers = Some(answers);
+    }
+
+    pub(super) fn set_spools(&mut self, spools: Option<Arc<SpoolControl>>) {
+        self.spools = spools;
+    }
+
+    /// Like [`Original::status`], but reports no success while the original may be only in a restart's spool.
+    fn status(&self, first: Original, request: &AckRequest, table: &DedupTable, done: AckStatus) -> Option<AckStatus> {
+        let status = first.status(table, done)?;
+        let Some(spools) = self.spools.as_ref().filter(|_| status == done.of_duplicate()) else { return Some(status) };
+        if spools.are_originals_stored()? {
+            return Some(status);
+        }
+        // A publisher sends the event to the next run, and a replayed dead letter stays in its queue.
+        Some(request.replayed().map_or(AckStatus::RETURNED, |_| AckStatus::lost(LostReason::LogDisk)))
+    }
+
+    /// Acknowledges a duplicate with the original's status, either now or when the original completes.
+    pub(super) fn duplicate(&mut self, request: AckRequest, first: Original, topic: &[u8], table: &DedupTable) {
+        let done = self.answers.as_ref().map_or(self.done, |answers| answers.of_topic(topic));
+        match self.status(first, &request, table, done) {
+            Some(status) => self.sender.acknowledge(request, status),
+            None => self.waiting.push_back((first, request, done)),
+        }
+    }
+
+    /// Acknowledges the duplicates whose originals have completed, and returns how many there were.
+    #[inline]
+    pub(super) fn poll(&mut self, table: Option<&DedupTable>, now: Nanos) -> usize {
+        self.now = now;
+        if self.waiting.is_empty() { 0 } else { table.map_or(0, |table| self.poll_waiting(table)) }
+    }
+
+    #[cold]
+    fn poll_waiting(&mut self, table: &DedupTable) -> usize {
+        let mut ended = 0;
+        for _ in 0..self.waiting.len().min(POLL_BATCH) {
+            let Some((first, request, done)) = self.waiting.pop_front() else { break };
+            match self.status(first, &request, table, done) {
+                Some(status) => {
+                    self.sender.acknowledge(request, status);
+                    ended += 1;
+                }
+                None => self.waiting.push_back((first, request, done)),
+            }
+        }
+        ended
+    }
+
+    #[inline]
+    pub(super) fn publish(&mut self) {
+        self.sender.publish();
+    }
+
+    /// Returns the time of the next poll, if any duplicates are waiting.
+    pub(super) fn due_ns(&self) -> Option<Nanos> {
+        (!self.waiting.is_empty()).then_some(self.now + RETRY_NS)
+    }
+}

@@ -1,0 +1,242 @@
+//! Event completion for logged classes. A handled event completes when the log writer reports its outcome.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use eventstream_core::acks::{AckRequest, AckStatus};
+use eventstream_core::dedup::ClaimToken;
+use eventstream_core::memory::Event;
+use eventstream_core::queue::spsc;
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::{Counter, LostReason};
+use eventstream_storage::{FeedProgress, LogOutcome, LogProducer, OUTSTANDING_MAX};
+
+use super::Worker;
+use crate::burst::{BURST, Verdict};
+use crate::handler::Handler;
+
+/// A group of consecutive events that are waiting for the log writer. An event with a deduplication claim or an ack
+/// request is always in a group of its own.
+struct Unsettled {
+    count: u32,
+    token: Option<ClaimToken>,
+    request: Option<AckRequest>,
+}
+
+impl Unsettled {
+    const fn is_bare(&self) -> bool {
+        self.token.is_none() && self.request.is_none()
+    }
+}
+
+pub(super) struct Logged {
+    producer: LogProducer,
+    progress: Arc<FeedProgress>,
+    /// Events waiting for the log writer, in the order in which they were appended.
+    unsettled: VecDeque<Unsettled>,
+    /// Total number of events in `unsettled`.
+    count: usize,
+    /// Number of events in `unsettled` that requested an ack.
+    awaited: usize,
+    /// Start time of the last duty cycle.
+    now: Nanos,
+    /// The ring that reports the ack ordinal of each appended record. Only the replication worker has one, and all of
+    /// its events request an ack.
+    pub(super) ordinals: Option<spsc::Producer<u32>>,
+}
+
+impl Logged {
+    pub(super) fn new(producer: LogProducer) -> Self {
+        let unsettled = VecDeque::with_capacity(OUTSTANDING_MAX + BURST);
+        Self { progress: producer.progress(), producer, unsettled, count: 0, awaited: 0, now: 0, ordinals: None }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Returns how many of these events the log producer has capacity for.
+    pub(super) fn fits<'a>(&mut self, events: impl Iterator<Item = &'a Event>) -> usize {
+        self.producer.fits(events.map(Event::length))
+    }
+
+    pub(super) fn has_room(&mut self) -> bool {
+        self.producer.has_room()
+    }
+
+    /// Tells the dispatchers that the worker is waiting for the log, unless an event of any size fits.
+    pub(super) fn report_if_full(&mut self) {
+        if !self.has_room() {
+            self.producer.fits(std::iter::once(u32::MAX));
+        }
+    }
+
+    pub(super) fn append(&mut self, body: &[u8], token: Option<ClaimToken>, request: Option<AckRequest>) {
+        if request.is_some() {
+            self.awaited += 1;
+            self.progress.set_awaited(self.progress.appended(), true);
+        }
+        self.producer.append(body, request.as_ref().and_then(AckRequest::replayed));
+        if let (Some(ordinals), Some(request)) = (&mut self.ordinals, &request) {
+            let pushed = ordinals.push(request.ordinal());
+            debug_assert!(pushed.is_ok(), "the ring can hold all events in flight");
+            ordinals.publish();
+        }
+        self.push(Unsettled { count: 1, token, request });
+    }
+
+    /// Appends events that have neither a deduplication claim nor an ack request.
+    #[inline(never)]
+    fn append_bare<'a>(&mut self, bodies: impl Iterator<Item = &'a [u8]>) {
+        let mut count = 0;
+        for body in bodies {
+            self.producer.append(body, None);
+            count += 1;
+        }
+        self.push(Unsettled { count, token: None, request: None });
+    }
+
+    #[inline]
+    fn push(&mut self, new: Unsettled) {
+        self.count += new.count as usize;
+        match self.unsettled.back_mut() {
+            Some(last) if last.is_bare() && new.is_bare() => last.count += new.count,
+            _ => self.unsettled.push_back(new),
+        }
+    }
+
+    /// Computes the checksums of the appended events. Call this after each burst.
+    pub(super) fn checksum_bodies(&mut self) {
+        self.producer.checksum_bodies();
+    }
+
+    pub(super) fn publish(&mut self, now: Nanos) {
+        self.now = now;
+        self.producer.publish_when_due(now, self.awaited > 0);
+    }
+
+    /// Returns the time by which the worker must run again.
+    pub(super) fn due_ns(&self) -> Option<Nanos> {
+        self.producer.due_ns(self.now)
+    }
+
+    /// Removes up to `count` events from the oldest entry.
+    fn take(&mut self, count: u32) -> Option<Unsettled> {
+        let next = self.unsettled.front_mut()?;
+        let taken = next.count.min(count);
+        self.count -= taken as usize;
+        if taken == next.count {
+            if next.request.is_some() {
+                self.awaited -= 1;
+                self.progress.set_awaited(self.progress.appended() - self.count as u64 - 1, false);
+            }
+            return self.unsettled.pop_front();
+        }
+        next.count -= taken;
+        Some(Unsettled { count: taken, token: None, request: None })
+    }
+}
+
+impl<H: Handler> Worker<H> {
+    /// Completes the events whose outcome the log writer has reported, and returns how many there were.
+    pub(super) fn settle_logged(&mut self) -> usize {
+        let mut count = 0;
+        while let Some(settled) = self.logged.as_mut().and_then(|logged| logged.producer.take_settled()) {
+            let mut left = settled.count;
+            while let Some(next) = self.logged.as_mut().filter(|_| left > 0).and_then(|logged| logged.take(left)) {
+                left -= next.count;
+                match settled.kept {
+                    LogOutcome::Durable if self.is_replicated => {
+                        self.record_success(next.count, next.token, next.request, AckStatus::REPLICATED);
+                    }
+                    LogOutcome::GivenUp if self.is_replicated => self.returned(next),
+                    LogOutcome::Durable => {
+                        self.record_success(next.count, next.token, next.request, AckStatus::DURABLE)
+                    }
+                    LogOutcome::Written => {
+                        self.record_success(next.count, next.token, next.request, AckStatus::WRITTEN)
+                    }
+                    LogOutcome::Refused => self.lost(next, LostReason::LogRefused),
+                    LogOutcome::GivenUp => self.given_up(next),
+                }
+            }
+            count += settled.count as usize;
+            if let Some(probe) = &mut self.probe {
+                self.counters.add(Counter::TRACES_LOST, probe.settle(settled.count, settled.kept));
+            }
+        }
+        if count > 0
+            && let Some(logged) = &mut self.logged
+        {
+            logged.producer.release();
+        }
+        count
+    }
+
+    /// Sends events that this node could not log back to the nodes that forwarded them. Those nodes resend the events
+    /// to the next leader.
+    #[cold]
+    fn returned(&mut self, ended: Unsettled) {
+        self.counters.add(Counter::EVENTS_RETURNED, ended.count.into());
+        if let Some(request) = ended.request {
+            self.acks.acknowledge(request, AckStatus::RETURNED);
+        }
+    }
+
+    /// Completes events that the log writer could not write before a shutdown or a restart.
+    #[cold]
+    fn given_up(&mut self, ended: Unsettled) {
+        if !self.logged.as_ref().is_some_and(|logged| logged.progress.is_spooled()) {
+            return self.lost(ended, LostReason::LogDisk);
+        }
+        let Some(request) = ended.request else {
+            self.counters.add(Counter::EVENTS_HANDED_OVER, ended.count.into());
+            return self.settle(ended.token, true);
+        };
+        // A publisher sends the event to the next run, and a replayed dead letter stays in its queue.
+        self.counters.add(Counter::EVENTS_RETURNED, ended.count.into());
+        if let (Some(token), Some(claimer)) = (ended.token, &self.spec.claimer) {
+            claimer.release(token);
+        }
+        let status = request.replayed().map_or(AckStatus::RETURNED, |_| AckStatus::lost(LostReason::LogDisk));
+        self.acks.acknowledge(request, status);
+    }
+
+    #[cold]
+    fn lost(&mut self, ended: Unsettled, reason: LostReason) {
+        self.counters.add(Counter::lost(reason), ended.count.into());
+        if let (Some(token), Some(claimer)) = (ended.token, &self.spec.claimer) {
+            claimer.release(token); // a resend is treated as new
+        }
+        if let Some(request) = ended.request {
+            self.acks.acknowledge(request, AckStatus::lost(reason));
+        }
+    }
+
+    /// Finishes a burst in which every event succeeded or was a duplicate, by passing the handled events to the log
+    /// writer.
+    pub(super) fn finish_logged(&mut self, ring: usize, count: usize, started: Nanos) {
+        if self.burst.may_request_ack && self.burst.duplicates > 0 {
+            self.acknowledge_burst(ring, count, false);
+        }
+        let Self { spec, burst, acks, logged, waits, .. } = self;
+        let Some(logged) = logged else { return };
+        burst.tokens.sort_unstable_by_key(|(index, _)| *index);
+        let events = spec.rings[ring].peek(0..count);
+        if burst.tokens.is_empty() && !burst.may_request_ack && burst.duplicates == 0 {
+            logged.append_bare(events.map(|event| spec.frames.bytes(event)));
+        } else {
+            let mut tokens = burst.tokens.drain(..).peekable();
+            for (index, event) in
+                events.enumerate().filter(|(index, _)| matches!(burst.verdicts[*index], Verdict::Done))
+            {
+                let token = tokens.next_if(|(of, _)| *of as usize == index).map(|(_, token)| token);
+                let request = if burst.may_request_ack { acks.request(event, &spec.frames) } else { None };
+                logged.append(spec.frames.bytes(event), token, request);
+            }
+        }
+        logged.checksum_bodies();
+        super::release(&mut spec.rings[ring], count, &spec.frames, waits, started);
+        self.counters.add(Counter::DUPLICATE, self.burst.duplicates);
+    }
+}

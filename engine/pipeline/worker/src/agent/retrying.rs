@@ -1,0 +1,101 @@
+//! Schedules and runs a worker's retries, and holds back the events that are ordered after them.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use eventstream_core::dedup::ClaimToken;
+use eventstream_core::memory::Event;
+use eventstream_core::runtime::State;
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::{Counter, DeadLetterReason};
+
+use super::{Worker, verdict_of};
+use crate::backlog::BacklogSlot;
+use crate::burst::{BURST, Verdict};
+use crate::handler::{EventView, Handler, Outcome};
+use crate::retry::RetryEntry;
+
+impl<H: Handler> Worker<H> {
+    #[cold]
+    pub(super) fn retry(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
+        self.counters.add(Counter::HANDLER_RETRIES, 1);
+        let Some(retries) = &mut self.spec.retries else {
+            return self.dead_letter(event, token, DeadLetterReason::RetriesExhausted, now);
+        };
+        if retries.policy().max_attempts <= 1 {
+            return self.dead_letter(event, token, DeadLetterReason::RetriesExhausted, now);
+        }
+        match retries.admit(&event, token, now, &self.spec.frames) {
+            Ok(()) => {
+                self.counters.add(Counter::COPIED_OUT, 1);
+                self.releaser.release(event);
+            }
+            Err(token) => self.dead_letter(event, token, DeadLetterReason::RetryOverflow, now),
+        }
+    }
+
+    /// Queues an event behind its topic's pending retry, or handles it now if that retry has already completed.
+    #[cold]
+    pub(super) fn hold(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
+        match &mut self.spec.retries {
+            Some(retries) if retries.holds_back_topic(event.topic()) => {
+                match retries.hold(&event, token, &self.spec.frames) {
+                    Ok(()) => {
+                        self.counters.add(Counter::COPIED_OUT, 1);
+                        self.counters.add(Counter::EVENTS_HELD_BACK, 1);
+                        self.releaser.release(event);
+                    }
+                    Err(token) => self.dead_letter(event, token, DeadLetterReason::RetryOverflow, now),
+                }
+            }
+            _ => match self.call(&event, 1) {
+                Verdict::Retry => self.retry(event, token, now),
+                verdict => self.end(event, token, verdict, now),
+            },
+        }
+    }
+
+    /// Runs the retries that are due. While draining, all remaining attempts run without backoff.
+    pub(super) fn run_retries(&mut self, now: Nanos) -> usize {
+        let draining = self.spec.state.get() == State::Draining;
+        let mut count = 0;
+        while count < BURST && self.can_end() {
+            let Some(retries) = &mut self.spec.retries else { break };
+            let due = if draining { retries.take_next() } else { retries.take_due(now) };
+            let Some((place, waiting)) = due else { break };
+            self.attempt(place, waiting, now);
+            count += 1;
+        }
+        count
+    }
+
+    fn attempt(&mut self, place: BacklogSlot, mut waiting: RetryEntry, now: Nanos) {
+        waiting.attempts += 1;
+        let mut verdict = self.call(&waiting.event, waiting.attempts);
+        let Some(retries) = &mut self.spec.retries else { return };
+        if let Verdict::Retry = verdict {
+            self.counters.add(Counter::HANDLER_RETRIES, 1);
+            if waiting.attempts < retries.policy().max_attempts {
+                return retries.put_back(place, waiting, now);
+            }
+            verdict = Verdict::Dead(DeadLetterReason::RetriesExhausted);
+        }
+        retries.end(place, now);
+        self.end(waiting.event, waiting.token, verdict, now);
+    }
+
+    /// Calls the handler with a single event.
+    fn call(&mut self, event: &Event, attempt: u32) -> Verdict {
+        let spec = &mut self.spec;
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            spec.handler.handle(&EventView::new(&spec.frames, event, spec.class, attempt), true)
+        }));
+        match outcome {
+            Ok(Outcome::Reject(text)) => self.rejected(text),
+            Ok(outcome) => verdict_of(outcome, self.spec.retries.is_some()),
+            Err(_) => {
+                self.counters.add(Counter::HANDLER_PANICS, 1);
+                Verdict::Dead(DeadLetterReason::HandlerPanic)
+            }
+        }
+    }
+}

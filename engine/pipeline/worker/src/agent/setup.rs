@@ -1,0 +1,134 @@
+//! Builds a worker, and hands out its gauges. None of this depends on the handler, which can be added last.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use eventstream_core::acks::AckSender;
+use eventstream_core::frame::Class;
+use eventstream_core::memory::Releaser;
+use eventstream_core::queue::spsc;
+use eventstream_dispatch::trace::Probe;
+use eventstream_metrics::{Counters, Spans};
+use eventstream_storage::StreamAnswers;
+use eventstream_subscribe::LiveProducer;
+
+use super::{Acks, Burst, Logged, Pace, RetryQueue, Waits, Worker, WorkerSpec};
+
+impl<H> Worker<H> {
+    pub fn new(mut spec: WorkerSpec<H>) -> Self {
+        let acks = std::mem::replace(&mut spec.acks, AckSender::none());
+        Self {
+            counters: Counters::default(),
+            waits: Waits::new(&spec.clock),
+            releaser: Releaser::new(spec.frames.clone()),
+            burst: Burst::new(),
+            pace: Pace::new(),
+            acks: Acks::new(acks, spec.claimer.is_some(), spec.done),
+            logged: spec.log.take().map(Logged::new),
+            outlet: None,
+            probe: None,
+            is_replicated: false,
+            held: Arc::default(),
+            lag_ns: Arc::default(),
+            busy_ns: Arc::default(),
+            spec,
+        }
+    }
+
+    /// Sets per-stream ack statuses, so that duplicates are acknowledged according to their stream's policy.
+    pub fn with_answers(mut self, answers: Option<StreamAnswers>) -> Self {
+        answers.into_iter().for_each(|answers| self.acks.set_answers(answers));
+        self
+    }
+
+    /// Delays the acks of duplicates while their originals may be in a restart's spool.
+    pub fn with_spools(mut self, spools: Option<Arc<eventstream_storage::SpoolControl>>) -> Self {
+        self.acks.set_spools(spools);
+        self
+    }
+
+    /// Sets the outlet that offers successful events to live subscribers.
+    pub fn with_outlet(self, outlet: Option<LiveProducer>) -> Self {
+        Self { outlet, ..self }
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    /// Returns the histograms of how long events waited before their burst started.
+    pub fn spans(&self) -> Spans {
+        self.waits.spans()
+    }
+
+    /// Returns the gauge that counts the events held by this worker. These are events in a window, and events waiting
+    /// for a retry, for an earlier event's retry, or for the event log.
+    pub fn held_gauge(&self) -> Arc<AtomicU64> {
+        self.held.clone()
+    }
+
+    /// Returns the gauge of the most recent burst's queueing delay, which the control plane monitors.
+    pub fn lag_gauge(&self) -> Arc<AtomicU64> {
+        self.lag_ns.clone()
+    }
+
+    /// Returns the gauge of total processing time, including time in the handler.
+    pub fn busy_gauge(&self) -> Arc<AtomicU64> {
+        self.busy_ns.clone()
+    }
+
+    pub fn retry_pool(&self) -> Option<&eventstream_core::memory::FramePool> {
+        self.spec.retries.as_ref().map(RetryQueue::pool)
+    }
+
+    /// Marks this worker as writing to the cluster's replicated log.
+    /// `ordinals` receives the ack ordinal of each record.
+    pub fn replicated(mut self, ordinals: spsc::Producer<u32>) -> Self {
+        if let Some(logged) = &mut self.logged {
+            logged.ordinals = Some(ordinals);
+        }
+        Self { is_replicated: true, ..self }
+    }
+
+    /// Sets the probe that traces the events marked by dispatchers.
+    pub fn with_probe(self, probe: Option<Probe>) -> Self {
+        Self { probe: probe.map(Box::new), ..self }
+    }
+}
+
+impl Worker<()> {
+    pub(crate) fn with_handler<H>(self, make: impl FnOnce(Class) -> H) -> Worker<H> {
+        let spec = self.spec;
+        Worker {
+            spec: WorkerSpec {
+                handler: make(spec.class),
+                name: spec.name,
+                class: spec.class,
+                rings: spec.rings,
+                frames: spec.frames,
+                dead_letters: spec.dead_letters,
+                acks: spec.acks,
+                claimer: spec.claimer,
+                retries: spec.retries,
+                windows: spec.windows,
+                log: spec.log,
+                done: spec.done,
+                clock: spec.clock,
+                state: spec.state,
+            },
+            counters: self.counters,
+            waits: self.waits,
+            releaser: self.releaser,
+            burst: self.burst,
+            pace: self.pace,
+            acks: self.acks,
+            logged: self.logged,
+            outlet: self.outlet,
+            probe: self.probe,
+            is_replicated: self.is_replicated,
+            held: self.held,
+            lag_ns: self.lag_ns,
+            busy_ns: self.busy_ns,
+        }
+    }
+}

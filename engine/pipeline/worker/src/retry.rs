@@ -1,0 +1,167 @@
+//! The retry queue. Holds copies of events that are waiting for another attempt, and of later events on strictly
+//! ordered topics.
+
+use eventstream_core::dedup::ClaimToken;
+use eventstream_core::memory::{Event, Frames};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_dispatch::{SpillPool, topic_word};
+
+use super::backlog::{Backlog, BacklogSlot};
+
+/// The attempt limit and exponential backoff for retries.
+#[derive(Clone, Copy, Debug)]
+pub struct RetryPolicy {
+    /// Maximum number of handler calls per event, including the first.
+    pub max_attempts: u32,
+    pub backoff_initial_ns: Nanos,
+    pub backoff_max_ns: Nanos,
+}
+
+impl RetryPolicy {
+    /// Returns when the attempt after `attempt` is due. The backoff doubles after each attempt, up to the maximum.
+    pub(super) fn due_ns(&self, attempt: u32, now: Nanos) -> Nanos {
+        now.saturating_add(self.backoff_ns(attempt))
+    }
+
+    fn backoff_ns(&self, attempt: u32) -> Nanos {
+        let factor = 1u64.checked_shl(attempt.saturating_sub(1)).unwrap_or(Nanos::MAX);
+        self.backoff_initial_ns.saturating_mul(factor).min(self.backoff_max_ns)
+    }
+}
+
+/// An event in the retry queue.
+pub(super) struct RetryEntry {
+    pub event: Event,
+    pub token: Option<ClaimToken>,
+    /// Number of attempts made so far.
+    pub attempts: u32,
+}
+
+/// A bounded retry queue, owned by one worker.
+pub struct RetryQueue {
+    policy: RetryPolicy,
+    waiting: Backlog<RetryEntry>,
+    spill: SpillPool,
+}
+
+impl RetryQueue {
+    /// Creates a queue for up to `depth` events, which are copied into `spill`.
+    pub fn new(policy: RetryPolicy, depth: usize, spill: SpillPool) -> Self {
+        Self { policy, waiting: Backlog::new(depth), spill }
+    }
+
+    pub fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub fn policy(&self) -> &RetryPolicy {
+        &self.policy
+    }
+
+    /// Returns when the next retry is due, or [`Nanos::MAX`] if the queue is empty.
+    pub fn next_due_ns(&self) -> Nanos {
+        self.waiting.next_due_ns()
+    }
+
+    /// Returns whether any strictly ordered topic is blocked by a retry.
+    #[inline]
+    pub(super) fn holds_back(&self) -> bool {
+        self.waiting.has_keys()
+    }
+
+    /// Returns whether this topic is blocked by a retry.
+    pub(super) fn holds_back_topic(&self, topic: u32) -> bool {
+        topic_word::strict_key(topic).is_some_and(|key| self.waiting.has_key(key))
+    }
+
+    /// Queues a copy of an event whose first attempt failed. If the queue is full, gives the deduplication token back
+    /// as the error. The caller always keeps the original event.
+    pub(super) fn admit(
+        &mut self,
+        event: &Event,
+        token: Option<ClaimToken>,
+        now: Nanos,
+        frames: &Frames,
+    ) -> Result<(), Option<ClaimToken>> {
+        let due_ns = self.policy.due_ns(1, now);
+        self.copy_in(event, token, 1, due_ns, frames)
+    }
+
+    /// Like [`admit`](Self::admit), but for an event that has not been handled yet because an earlier event on its
+    /// topic is waiting for a retry.
+    pub(super) fn hold(
+        &mut self,
+        event: &Event,
+        token: Option<ClaimToken>,
+        frames: &Frames,
+    ) -> Result<(), Option<ClaimToken>> {
+        self.copy_in(event, token, 0, Nanos::MAX, frames)
+    }
+
+    fn copy_in(
+        &mut self,
+        event: &Event,
+        token: Option<ClaimToken>,
+        attempts: u32,
+        due_ns: Nanos,
+        frames: &Frames,
+    ) -> Result<(), Option<ClaimToken>> {
+        if self.waiting.is_full() {
+            return Err(token);
+        }
+        let Some(copy) = self.spill.copy(event, frames) else { return Err(token) };
+        let waiting = RetryEntry { event: copy, token, attempts };
+        let pushed = self.waiting.push(topic_word::strict_key(event.topic()), waiting, due_ns);
+        debug_assert!(pushed.is_ok(), "the queue was checked for capacity");
+        Ok(())
+    }
+
+    /// Schedules another attempt for an event.
+    pub(super) fn put_back(&mut self, place: BacklogSlot, waiting: RetryEntry, now: Nanos) {
+        let due_ns = self.policy.due_ns(waiting.attempts, now);
+        self.waiting.put_back(place, waiting, due_ns);
+    }
+
+    /// Takes the next event that is due.
+    #[inline]
+    pub(super) fn take_due(&mut self, now: Nanos) -> Option<(BacklogSlot, RetryEntry)> {
+        self.waiting.take_due(now)
+    }
+
+    /// Takes the next event even if it is not due yet. Used while draining.
+    pub(super) fn take_next(&mut self) -> Option<(BacklogSlot, RetryEntry)> {
+        self.waiting.take_next()
+    }
+
+    /// Removes a completed event, and makes the next event on its topic due.
+    pub(super) fn end(&mut self, place: BacklogSlot, now: Nanos) {
+        self.waiting.end(place, now);
+    }
+
+    pub fn housekeeping(&mut self) {
+        self.spill.housekeeping();
+    }
+
+    pub fn pool(&self) -> &eventstream_core::memory::FramePool {
+        self.spill.pool()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_doubles_up_to_its_maximum() {
+        let (backoff_initial_ns, backoff_max_ns) = (10_000_000, 1_000_000_000);
+        let policy = RetryPolicy { max_attempts: 100, backoff_initial_ns, backoff_max_ns };
+        let pauses: Vec<_> = (1..=100).map(|attempt| policy.due_ns(attempt, 7) - 7).collect();
+        assert_eq!(pauses[..4], [10_000_000, 20_000_000, 40_000_000, 80_000_000]);
+        assert!(pauses[7..].iter().all(|pause| *pause == backoff_max_ns), "{pauses:?}");
+        assert_eq!(policy.due_ns(1, Nanos::MAX), Nanos::MAX);
+    }
+}

@@ -1,4 +1,0 @@
-//! Splits the data that an input receives into messages.
-
-pub(crate) mod datagram;
-pub(crate) mod stream;

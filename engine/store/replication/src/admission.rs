@@ -1,0 +1,450 @@
+//! The admission agent. On the leader, it receives the events that nodes forward, drops duplicates, and passes the rest
+//! to the replication worker. Duplicates are detected by *claiming* each event's ID in the deduplication table.
+//! Events without an ID are looked up in the log's receipts, if their batch is [`resent`].
+//!
+//! - **Thread**: the replication runner.
+//! - **Input**: batches from every node, including this one; responses to claims; acks from the worker.
+//! - **Output**: events for the worker, and one response per batch.
+//! - **Overload**: the number of batches in progress is bounded. Further batches wait on the nodes that sent them.
+//! - **Invariants**: the events from each node reach the worker in order. All events in flight between this agent and
+//!   raft were claimed in the same raft term. If a batch cannot be logged, the whole batch is returned to its sender,
+//!   which resends it to the next leader.
+
+mod resent;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::Receiver;
+
+use eventstream_cluster::admission::{BatchProgress, Stage, Verdict};
+use eventstream_cluster::driver::Request;
+use eventstream_cluster::format::Sequence;
+use eventstream_cluster::transport::{Forwarded, ForwardedEvents};
+use eventstream_cluster::{Claim, EventId, Role};
+use eventstream_core::acks::{Ack, AckStatus, Ended, FORWARDED};
+use eventstream_core::frame::{FLAG_ACK, FLAG_ID, FrameView, LENGTH_BYTES, ParsedFrame, Parser, Shape, UNNAMED_TOPICS};
+use eventstream_core::memory::{Event, FramePool, Peer, Route, off_data_path};
+use eventstream_core::queue::spsc;
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::waker::Waker;
+use eventstream_metrics::{Counter, Counters};
+
+use self::resent::ReceiptCheck;
+use super::batch::{EXPIRED, Statuses};
+use super::id_scope::IdScope;
+use super::link::{NodeLink, PipelineState};
+use super::promise::Answers;
+
+const LOG_TARGET: &str = "eventstream::cluster::admission";
+
+/// Maximum number of batches in progress. This leaves room for two of the largest batches, which occupy a slot each,
+/// and for several more that are waiting for their duplicate check.
+const OPEN_MAX: usize = 32;
+/// Delay before an event is retried. A retry is needed if there was no capacity, or if an earlier event with the same
+/// ID is still in flight.
+const RETRY_NS: Nanos = 1_000_000;
+
+/// The parameters for creating an [`Admission`] agent.
+pub struct AdmissionSpec {
+    pub node: NodeLink,
+    /// Delivers the queue of forwarded batches once the cluster node has started.
+    pub forwarded: Receiver<ForwardedEvents>,
+    pub pool: FramePool,
+    pub parser: Parser,
+    pub scope: IdScope,
+    /// The ring to the replication worker.
+    pub ring: spsc::Producer<Event>,
+    /// The ack rings from the worker and from the dead letter agent.
+    pub acks: Vec<spsc::Consumer<Ack>>,
+    /// Maximum number of events in flight at the worker. Each ack ring must have at least this capacity.
+    pub places: u32,
+    pub pipeline: PipelineState,
+    /// The waker of this agent's runner.
+    pub waker: Waker,
+}
+
+/// A batch whose response has not been sent yet.
+struct OpenBatch {
+    /// The forwarded request, or `None` once the batch has been returned to its node.
+    forwarded: Option<Forwarded>,
+    frames: Vec<ParsedFrame>,
+    /// The numbers of the events without IDs.
+    sequence: Option<Sequence>,
+    receipt_check: ReceiptCheck,
+    progress: BatchProgress,
+    statuses: Statuses,
+    /// Number of events that have not completed.
+    left: usize,
+    is_claiming: bool,
+    /// The time at which to repeat the duplicate check for events that are waiting on an earlier event with the same
+    /// ID.
+    claim_at: Nanos,
+}
+
+impl OpenBatch {
+    fn id(&self, event: usize, scope: &IdScope) -> Option<EventId> {
+        let (frame, events) = (self.frames.get(event)?, &self.forwarded.as_ref()?.events);
+        let body = events.get(frame.offset as usize..(frame.offset + frame.length) as usize)?;
+        let view = FrameView::new(body, frame.shape);
+        Some(scope.key(view.id()?, view.topic_bytes()))
+    }
+
+    /// Returns the indexes of the events without IDs.
+    fn without_ids(&self) -> Vec<usize> {
+        (0..self.frames.len()).filter(|event| !self.frames[*event].shape.has(FLAG_ID)).collect()
+    }
+
+    fn end(&mut self, event: usize, status: AckStatus) {
+        self.progress.set(event, Stage::Ended);
+        self.statuses.set(event, status);
+        self.left -= 1;
+    }
+}
+
+/// A pending request to claim event IDs. Contains the IDs, their batch, and the index of each event in that batch.
+struct ClaimRequest {
+    batch: u64,
+    events: Vec<u32>,
+    ids: Vec<EventId>,
+}
+
+/// The agent that admits forwarded events on the leader.
+pub struct Admission {
+    spec: AdmissionSpec,
+    forwarded: Option<ForwardedEvents>,
+    /// The open batches, in order. The front batch has the number `first`.
+    open: VecDeque<OpenBatch>,
+    first: u64,
+    /// The batch number and event index of each event that the worker is processing, indexed by ordinal.
+    places: Vec<(u64, u32)>,
+    free: Vec<u32>,
+    claims: Answers<ClaimRequest, Vec<Claim>>,
+    receipts: Answers<u64, Option<Vec<bool>>>,
+    /// The event IDs whose claims have yet to be released, grouped by the raft term in which they were claimed.
+    releases: Vec<(u64, Vec<EventId>)>,
+    waiting_events: u64,
+    waiting: Arc<AtomicU64>,
+    counters: Counters,
+    now: Nanos,
+}
+
+impl Admission {
+    pub fn new(spec: AdmissionSpec) -> Self {
+        let places = spec.places;
+        Self {
+            claims: Answers::new(spec.waker.clone()),
+            receipts: Answers::new(spec.waker.clone()),
+            releases: Vec::new(),
+            waiting_events: 0,
+            forwarded: None,
+            open: VecDeque::new(),
+            first: 0,
+            places: vec![(0, 0); places as usize],
+            free: (0..places).rev().collect(),
+            waiting: Arc::default(),
+            counters: Counters::default(),
+            now: 0,
+            spec,
+        }
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    /// Returns the gauge of events that have not reached the worker yet.
+    pub fn waiting_gauge(&self) -> Arc<AtomicU64> {
+        self.waiting.clone()
+    }
+
+    /// Starts processing newly arrived batches. Returns the number of events in them.
+    fn receive_batches(&mut self) -> usize {
+        self.forwarded = self.forwarded.take().or_else(|| self.spec.forwarded.try_recv().ok());
+        let mut count = 0;
+        while self.open.len() < OPEN_MAX
+            && !self.spec.pipeline.is_closed()
+            && let Some(forwarded) = self.forwarded.as_mut().and_then(ForwardedEvents::try_recv)
+        {
+            let mut frames = Vec::new();
+            let fits = forwarded.events.len() <= self.spec.pool.slot_bytes();
+            if !fits || self.spec.parser.datagram(&forwarded.events, &mut frames).is_err() {
+                let bytes = forwarded.events.len();
+                tracing::error!(
+                    target: LOG_TARGET,
+                    bytes,
+                    "cannot parse the events that another node forwarded; these events are lost. This is a bug, \
+                     please report it"
+                );
+                forwarded.answer(Vec::new().into());
+                continue;
+            }
+            let events = frames.len();
+            self.counters.add(Counter::EVENTS_FROM_NODES, events as u64);
+            count += events;
+            self.waiting_events += events as u64;
+            let status = self.spec.node.get().map(|handle| handle.status());
+            let term = status.filter(|status| status.role == Role::Leader).map(|status| status.term);
+            let have_ids = frames.iter().map(|frame| frame.shape.has(FLAG_ID));
+            let without_id = have_ids.clone().filter(|has_id| !has_id).count();
+            let sequence = forwarded.sequence.filter(|sequence| sequence.count as usize == without_id);
+            let receipt_check = sequence.filter(|_| forwarded.is_resent).map_or(ReceiptCheck::Done, ReceiptCheck::Due);
+            let progress = BatchProgress::new(have_ids, term.unwrap_or_default());
+            self.open.push_back(OpenBatch {
+                forwarded: Some(forwarded),
+                frames,
+                sequence,
+                receipt_check,
+                progress,
+                statuses: Statuses::new(events),
+                left: events,
+                is_claiming: false,
+                claim_at: 0,
+            });
+            if term.is_some() { self.claim(self.open.len() - 1) } else { self.return_batch(self.open.len() - 1) }
+        }
+        count
+    }
+
+    /// Claims the IDs of a batch's events in order to detect duplicates. Events without an ID are not checked.
+    fn claim(&mut self, at: usize) {
+        let (Some(batch), Some(handle)) = (self.open.get_mut(at), self.spec.node.get()) else { return };
+        let mut claiming = ClaimRequest { batch: self.first + at as u64, events: Vec::new(), ids: Vec::new() };
+        for (event, id) in
+            batch.progress.at(Stage::Unclaimed).filter_map(|event| Some((event, batch.id(event, &self.spec.scope)?)))
+        {
+            claiming.events.push(event as u32);
+            claiming.ids.push(id);
+        }
+        if claiming.ids.is_empty() {
+            return;
+        }
+        let arrival = batch.forwarded.as_ref().and_then(|forwarded| forwarded.arrival);
+        batch.is_claiming = true;
+        let ids = claiming.ids.clone();
+        let promise = self.claims.promise(claiming);
+        // If the node's queue is full, the promise is dropped and yields `None`.
+        let _ = handle.ask(Request::Claim { ids, arrival, answer: Box::new(move |claims| promise.keep(claims)) });
+    }
+
+    /// Processes the responses to claim requests.
+    fn process_claims(&mut self) -> usize {
+        let mut count = 0;
+        while let Ok((ClaimRequest { batch: number, events, ids }, claims)) = self.claims.receiver.try_recv() {
+            let at = number.checked_sub(self.first).map_or(usize::MAX, |at| at as usize);
+            let batch = self.open.get_mut(at).filter(|batch| batch.forwarded.is_some());
+            let Some(batch) = batch else {
+                // The batch was returned in the meantime, so release its new claims.
+                for (claim, id) in claims.into_iter().flatten().zip(ids) {
+                    if let Claim::New { term } = claim {
+                        self.releases.push((term, vec![id]));
+                    }
+                }
+                continue;
+            };
+            batch.is_claiming = false;
+            batch.claim_at = self.now + RETRY_NS;
+            let (mut duplicates, mut expired, mut is_leading) = (0, 0, true);
+            for ((event, id), claim) in events.into_iter().zip(ids).zip(claims.into_iter().flatten()) {
+                match batch.progress.claimed(event as usize, claim) {
+                    Verdict::Continue => {}
+                    Verdict::Duplicate => {
+                        batch.end(event as usize, AckStatus::REPLICATED.of_duplicate());
+                        duplicates += 1;
+                    }
+                    Verdict::Expired => {
+                        batch.end(event as usize, EXPIRED);
+                        expired += 1;
+                    }
+                    Verdict::Return { release } => {
+                        self.releases.extend(release.map(|term| (term, vec![id])));
+                        is_leading = false;
+                    }
+                }
+                count += 1;
+            }
+            self.waiting_events -= duplicates + expired;
+            self.counters.add(Counter::DUPLICATE, duplicates);
+            self.counters.add(Counter::EVENTS_RETURNED, expired);
+            self.counters.add(Counter::NODE_EVENTS_ENDED, duplicates + expired);
+            if !is_leading {
+                self.return_batch(at);
+            }
+        }
+        count
+    }
+
+    /// Returns a batch to the node that sent it. Events that have already reached the worker are still processed.
+    fn return_batch(&mut self, at: usize) {
+        let Some(batch) = self.open.get_mut(at) else { return };
+        let claimed =
+            batch.progress.at(Stage::Admitted).filter_map(|event| batch.id(event, &self.spec.scope)).collect();
+        self.releases.push((batch.progress.term(), claimed));
+        let waiting: Vec<usize> =
+            batch.progress.at(Stage::Unclaimed).chain(batch.progress.at(Stage::Admitted)).collect();
+        waiting.iter().for_each(|event| batch.end(*event, AckStatus::RETURNED));
+        batch.forwarded = None;
+        self.waiting_events -= waiting.len() as u64;
+        self.counters.add(Counter::EVENTS_RETURNED, waiting.len() as u64);
+        self.counters.add(Counter::NODE_EVENTS_ENDED, waiting.len() as u64);
+    }
+
+    /// Passes admitted events to the worker, one batch at a time.
+    fn push(&mut self) -> usize {
+        let mut count = 0;
+        for at in 0..self.open.len() {
+            let batch = &self.open[at];
+            let Some(forwarded) = &batch.forwarded else { continue };
+            if !forwarded.is_wanted() {
+                self.return_batch(at);
+                continue;
+            }
+            let admitted: Vec<usize> = batch.progress.at(Stage::Admitted).collect();
+            // Later batches from the same node must not overtake a batch that is still being checked.
+            if batch.is_claiming || batch.receipt_check != ReceiptCheck::Done {
+                break;
+            }
+            if !admitted.is_empty() {
+                if !self.push_events(at, &admitted) {
+                    break;
+                }
+                count += admitted.len();
+            }
+        }
+        count
+    }
+
+    /// Passes the given events of one batch to the worker. Returns `false` if there is no capacity for them yet.
+    fn push_events(&mut self, at: usize, admitted: &[usize]) -> bool {
+        let Self { spec, open, places, free, first, .. } = self;
+        let (batch, count) = (&mut open[at], admitted.len());
+        let is_other_term = spec.pipeline.term() != batch.progress.term() && free.len() < places.len();
+        if is_other_term || free.len() < count || spec.ring.room(count) < count {
+            return false;
+        }
+        let (Some(forwarded), Some(mut slot)) = (&batch.forwarded, spec.pool.acquire()) else { return false };
+        spec.pipeline.set_term(batch.progress.term());
+        let bytes = spec.pool.bytes_mut(&mut slot);
+        bytes[..forwarded.events.len()].copy_from_slice(&forwarded.events);
+        let ordinals = free.split_off(free.len() - count);
+        let (without_ids, mut sequences) = (batch.without_ids(), spec.pipeline.sequences());
+        // The lowest ordinals are used first, so the table grows only with the number of events in flight.
+        let length = sequences.len().max(places.len() - free.len());
+        sequences.resize(length, None);
+        for (event, ordinal) in admitted.iter().zip(&ordinals) {
+            let numbered = batch.sequence.zip(without_ids.binary_search(event).ok());
+            sequences[*ordinal as usize] = numbered.map(|(sequence, index)| sequence.event(index as u32));
+            places[*ordinal as usize] = (*first + at as u64, *event as u32);
+            let length_at = batch.frames[*event].offset as usize - LENGTH_BYTES;
+            bytes[length_at..length_at + LENGTH_BYTES].copy_from_slice(&ordinal.to_be_bytes());
+            batch.progress.set(*event, Stage::AtWorker);
+        }
+        let mut maker = spec.pool.seal(slot, count as u32, self.now, Peer::NONE);
+        for event in admitted {
+            let frame = &batch.frames[*event];
+            let shape = Shape::new(frame.shape.head() | FLAG_ACK, frame.shape.topic_length());
+            let topic = frame.topic_hash & (UNNAMED_TOPICS - 1);
+            let route = Route { shape, topic, connection: FORWARDED, arrival_delta_ns: 0 };
+            let pushed = spec.ring.push(maker.make(frame.offset, frame.length, route));
+            debug_assert!(pushed.is_ok(), "capacity was checked for all events");
+        }
+        drop(maker);
+        spec.ring.publish();
+        self.waiting_events -= count as u64;
+        self.counters.add(Counter::NODE_EVENTS_ADMITTED, count as u64);
+        true
+    }
+
+    /// Processes the acks from the worker and the dead letter agent.
+    fn process_acks(&mut self) -> usize {
+        let mut count = 0;
+        for link in 0..self.spec.acks.len() {
+            while let Some(Ack { ordinal, id, told, .. }) = self.spec.acks[link].take() {
+                count += 1;
+                self.free.push(ordinal);
+                let (number, event) = self.places[ordinal as usize];
+                let at = (number - self.first) as usize;
+                let Some(batch) = self.open.get_mut(at) else { continue };
+                batch.end(event as usize, told);
+                if told.ended() != Ended::Well || told == AckStatus::RETURNED {
+                    // Release the claim, so that a retransmission is treated as a new event.
+                    self.releases.push((batch.progress.term(), vec![id]));
+                }
+                if told == AckStatus::RETURNED {
+                    self.return_batch(at);
+                }
+            }
+            self.spec.acks[link].release();
+        }
+        count
+    }
+
+    /// Responds to the batches whose events have all completed.
+    fn answer(&mut self) {
+        for batch in self.open.iter_mut().filter(|batch| batch.left == 0) {
+            if let Some(forwarded) = batch.forwarded.take() {
+                forwarded.answer(std::mem::take(&mut batch.statuses).into_bytes().into());
+            }
+        }
+        while self.open.pop_front_if(|batch| batch.left == 0).is_some() {
+            self.first += 1;
+        }
+    }
+
+    /// Releases the claims of events that will not be logged.
+    fn release(&mut self) {
+        let Some(handle) = self.spec.node.get() else { return };
+        while let Some((term, ids)) = self.releases.pop() {
+            if let Err(Request::Release { term, ids }) = handle.ask(Request::Release { term, ids }) {
+                self.releases.push((term, ids));
+                return;
+            }
+        }
+    }
+
+    fn claim_again(&mut self) {
+        for at in 0..self.open.len() {
+            let batch = &self.open[at];
+            let is_due = batch.forwarded.is_some() && !batch.is_claiming && batch.claim_at <= self.now;
+            if is_due && batch.progress.at(Stage::Unclaimed).next().is_some() {
+                self.claim(at);
+            }
+        }
+    }
+}
+
+impl Agent for Admission {
+    fn name(&self) -> &str {
+        "admission"
+    }
+
+    fn is_source(&self) -> bool {
+        true
+    }
+
+    fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
+        self.now = cycle.now;
+        off_data_path(|| {
+            let mut work = self.process_acks() + self.process_claims();
+            self.claim_again();
+            work += self.receive_batches() + self.process_receipts() + self.push();
+            self.request_receipts();
+            self.answer();
+            self.release();
+            work
+        })
+    }
+
+    fn housekeeping(&mut self, _now: Nanos) {
+        self.spec.pool.reclaim();
+        self.spec.pool.publish_gauges();
+        self.waiting.store(self.waiting_events, Ordering::Release);
+        self.counters.flush();
+    }
+
+    fn blocking(&self) -> Blocking {
+        let waits = self.waiting_events > 0 || !self.releases.is_empty();
+        if waits { Blocking::Until(self.now + RETRY_NS) } else { Blocking::Allowed }
+    }
+}

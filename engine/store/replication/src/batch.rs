@@ -1,0 +1,62 @@
+//! The format of forwarded batches. A request is a sequence of frames in wire format, and the response has a two-byte
+//! status per frame.
+
+use eventstream_core::acks::AckStatus;
+use eventstream_core::frame::LENGTH_BYTES;
+
+/// Maximum size of a batch. A larger frame is sent in a batch by itself.
+pub const BATCH_BYTES: usize = 128 << 10;
+
+/// The status of an event that waited so long that it can no longer be checked for duplicates. The forwarding node
+/// dead-letters the event.
+///
+/// The leader sends this status only to nodes that report the age of their events. Clients never receive it.
+pub const EXPIRED: AckStatus = AckStatus { status: 0, reason: 1 };
+
+/// Appends a frame. The argument excludes the frame's length field.
+pub fn push_frame(batch: &mut Vec<u8>, body: &[u8]) {
+    batch.extend_from_slice(&(body.len() as u32).to_be_bytes());
+    batch.extend_from_slice(body);
+}
+
+/// Splits a batch into its frames, each with its length field.
+pub fn frames_of(mut batch: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (frame, rest) = batch.split_at_checked(frame_bytes(u32::from_be_bytes(*batch.first_chunk()?) as usize))?;
+        batch = rest;
+        Some(frame)
+    })
+}
+
+pub const fn frame_bytes(body: usize) -> usize {
+    LENGTH_BYTES + body
+}
+
+/// The statuses of a batch's events, in batch order.
+#[derive(Debug, Default)]
+pub struct Statuses(Vec<u8>);
+
+impl Statuses {
+    /// Creates a response for `events` events, with all statuses unset.
+    pub fn new(events: usize) -> Self {
+        Self(vec![0; 2 * events])
+    }
+
+    pub fn set(&mut self, event: usize, status: AckStatus) {
+        if let Some(place) = self.0.get_mut(2 * event..2 * event + 2) {
+            place.copy_from_slice(&[status.status, status.reason]);
+        }
+    }
+
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.0
+    }
+
+    /// Returns the status of one event in a response. A missing status means that the leader could not parse the event.
+    pub fn of(answer: &[u8], event: usize) -> AckStatus {
+        match answer.get(2 * event..2 * event + 2) {
+            Some([status, reason]) if (*status, *reason) != (0, 0) => AckStatus { status: *status, reason: *reason },
+            _ => AckStatus::lost(eventstream_metrics::LostReason::LogRefused),
+        }
+    }
+}

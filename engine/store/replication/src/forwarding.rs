@@ -1,0 +1,396 @@
+//! The forwarding agent. It sends the events of replicated topics to the cluster's leader, and acknowledges them to
+//! publishers when the leader responds.
+//!
+//! - **Thread**: the replication runner.
+//! - **Input**: one ring from each dispatcher, and the leader's responses.
+//! - **Output**: batches for the leader, and acks.
+//! - **Overload**: stops reading the rings while the unacknowledged events exceed `cluster.buffer_bytes`.
+//! - **Invariant**: every event that is read either gets a response from a leader or is dead-lettered locally. An event
+//!   is dead-lettered if no leader responds during shutdown, or if it waited too long for the leader to check its id.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use eventstream_cluster::driver::Request;
+use eventstream_cluster::transport::Arrival;
+use eventstream_core::acks::{AckRequest, AckSender, AckStatus};
+use eventstream_core::frame::{Class, FLAG_ACK, FLAG_ID, LENGTH_BYTES, ParsedFrame, Parser, Shape};
+use eventstream_core::memory::{Event, FramePool, Frames, Peer, Releaser, Route, off_data_path};
+use eventstream_core::queue::spsc;
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::waker::Waker;
+use eventstream_core::runtime::{State, StateCell};
+use eventstream_metrics::{Counter, Counters, DeadLetterReason};
+use eventstream_storage::{DeadLetterSender, Sent};
+
+use super::batch::{BATCH_BYTES, EXPIRED, Statuses, frame_bytes, frames_of, push_frame};
+use super::input_clock::{Date, InputClock};
+use super::link::{NodeLink, PipelineState};
+use super::promise::Answers;
+
+/// Maximum number of events read from one ring per duty cycle.
+const BURST: usize = 1024;
+/// Limit on outstanding batches for sending a batch early. Once this many batches are outstanding, a batch is sent only
+/// when it is full.
+const SMALL_BATCHES: usize = 8;
+/// Delay before resubmitting a batch when the node's queue was full or the node had not started.
+const RETRY_NS: Nanos = 1_000_000;
+/// Maximum age difference between the events in a batch. Every event in a batch is assigned the arrival time of the
+/// first event.
+const BATCH_SPAN_NS: Nanos = 100_000_000;
+/// The explanation stored in the dead letter of an expired event.
+const EXPIRED_TEXT: &str =
+    "timed out waiting for the cluster's leader to check the event's id; the event may already be in the stream";
+
+/// The parameters for creating a [`Forwarding`] agent.
+pub struct ForwardingSpec {
+    /// The input rings, one per dispatcher.
+    pub rings: Vec<spsc::Consumer<Event>>,
+    pub frames: Frames,
+    pub node: NodeLink,
+    pub pipeline: PipelineState,
+    pub acks: AckSender,
+    pub dead_letters: DeadLetterSender,
+    /// The frame pool for events that are dead-lettered.
+    pub pool: FramePool,
+    pub parser: Parser,
+    /// Set while the agent has stopped reading the rings because its buffer is full.
+    pub waits: Arc<AtomicBool>,
+    pub buffer_bytes: usize,
+    pub state: StateCell,
+    /// How long to wait for the leader's responses during a drain.
+    pub drain_wait_ns: Nanos,
+    /// The waker of this agent's runner.
+    pub waker: Waker,
+}
+
+/// A batch of events that is being filled.
+#[derive(Default)]
+struct Batch {
+    frames: Vec<u8>,
+    /// The ack request of each event, if it has one.
+    requests: Vec<Option<AckRequest>>,
+    /// Number of events that have no id.
+    without_id: u32,
+    /// The arrival time of the batch's first event.
+    date: Date,
+}
+
+impl Batch {
+    fn close(self) -> ClosedBatch {
+        let Self { frames, requests, without_id, date } = self;
+        ClosedBatch { frames: frames.into(), requests, without_id, date, is_expired: false }
+    }
+}
+
+/// A closed batch that is queued for the node or awaiting a response.
+struct ClosedBatch {
+    frames: Bytes,
+    requests: Vec<Option<AckRequest>>,
+    without_id: u32,
+    date: Date,
+    /// Whether the leader rejected these events as too old.
+    is_expired: bool,
+}
+
+/// The agent that forwards replicated events to the leader.
+pub struct Forwarding {
+    spec: ForwardingSpec,
+    releaser: Releaser,
+    filling: Batch,
+    /// Batches that the node has not accepted yet, oldest first.
+    queued: VecDeque<ClosedBatch>,
+    input_clock: InputClock,
+    log_time_ns: u64,
+    /// The sent batches, in order. The front batch has the number `first`. An entry becomes `None` when its response
+    /// arrives.
+    sent: VecDeque<Option<ClosedBatch>>,
+    first: u64,
+    /// Number of batches in `sent` that are awaiting a response.
+    unanswered: usize,
+    /// Batches to dead-letter, each with the index of the next event to process.
+    abandoned: VecDeque<(ClosedBatch, usize)>,
+    answers: Answers<u64, Bytes>,
+    /// Total size of all events that this agent holds.
+    held_bytes: usize,
+    held_events: u64,
+    held: Arc<AtomicU64>,
+    give_up_at: Option<Nanos>,
+    counters: Counters,
+    now: Nanos,
+}
+
+impl Forwarding {
+    pub fn new(spec: ForwardingSpec) -> Self {
+        Self {
+            releaser: Releaser::new(spec.frames.clone()),
+            answers: Answers::new(spec.waker.clone()),
+            spec,
+            filling: Batch::default(),
+            queued: VecDeque::new(),
+            input_clock: InputClock::default(),
+            log_time_ns: 0,
+            sent: VecDeque::new(),
+            first: 0,
+            unanswered: 0,
+            abandoned: VecDeque::new(),
+            held_bytes: 0,
+            held_events: 0,
+            held: Arc::default(),
+            give_up_at: None,
+            counters: Counters::default(),
+            now: 0,
+        }
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    /// Returns the gauge that counts the events awaiting a response from the leader.
+    pub fn held_gauge(&self) -> Arc<AtomicU64> {
+        self.held.clone()
+    }
+
+    /// Copies events from the rings into batches until the buffer is full. Their slots are released immediately.
+    fn read_rings(&mut self, date: Date) -> usize {
+        let mut count = 0;
+        for ring in 0..self.spec.rings.len() {
+            for _ in 0..self.spec.rings[ring].available(BURST) {
+                if self.held_bytes >= self.spec.buffer_bytes {
+                    break;
+                }
+                let Some(event) = self.spec.rings[ring].take() else { break };
+                let bytes = frame_bytes(event.length() as usize);
+                let date = date.no_later_than(self.spec.frames.arrival_ns(&event) + BATCH_SPAN_NS);
+                let is_over = self.filling.frames.len() + bytes > BATCH_BYTES
+                    || date.clock_ns.abs_diff(self.filling.date.clock_ns) > BATCH_SPAN_NS;
+                if is_over {
+                    self.close_batch();
+                }
+                if self.filling.requests.is_empty() {
+                    self.filling.date = date;
+                }
+                self.filling.requests.push(self.spec.acks.request(&event, &self.spec.frames));
+                self.filling.without_id += u32::from(!event.shape().has(FLAG_ID));
+                push_frame(&mut self.filling.frames, self.spec.frames.bytes(&event));
+                self.releaser.release(event);
+                (self.held_bytes, self.held_events, count) = (self.held_bytes + bytes, self.held_events + 1, count + 1);
+            }
+            self.releaser.flush();
+            self.spec.rings[ring].release();
+        }
+        self.counters.add(Counter::taken(Class::Transactional), count as u64);
+        self.spec.waits.store(self.held_bytes >= self.spec.buffer_bytes, Ordering::Relaxed);
+        count
+    }
+
+    fn close_batch(&mut self) {
+        if !self.filling.requests.is_empty() {
+            self.queued.push_back(std::mem::take(&mut self.filling).close());
+        }
+    }
+
+    /// Submits queued batches to the node until its queue is full.
+    fn submit(&mut self) {
+        while let Some(handle) = self.spec.node.get()
+            && let Some(batch) = self.queued.pop_front()
+        {
+            let promise = self.answers.promise(self.first + self.sent.len() as u64);
+            let (now, waited) = (Instant::now(), Duration::from_nanos(self.now.saturating_sub(batch.date.clock_ns)));
+            let arrival = Arrival { at: now.checked_sub(waited).unwrap_or(now), log_time_ns: batch.date.log_time_ns };
+            let answer = Box::new(move |answer| promise.keep(answer));
+            if handle.forward(batch.frames.clone(), batch.without_id, arrival, answer).is_err() {
+                return self.queued.push_front(batch);
+            }
+            self.sent.push_back(Some(batch));
+            self.unanswered += 1;
+        }
+    }
+
+    /// Processes the leader's responses. Returns the number of events that completed.
+    fn process_responses(&mut self) -> usize {
+        let mut count = 0;
+        while let Ok((number, answer)) = self.answers.receiver.try_recv() {
+            // A batch that the node refused has no entry in `sent`, so its dropped promise is ignored here before the
+            // batch is resubmitted.
+            let place = number.checked_sub(self.first).and_then(|at| self.sent.get_mut(at as usize));
+            let Some(batch) = place.and_then(Option::take) else { continue };
+            self.unanswered -= 1;
+            match answer {
+                Some(answer) => count += self.end(batch, &answer),
+                None => self.abandoned.push_back((batch, 0)),
+            }
+        }
+        while self.sent.pop_front_if(|sent| sent.is_none()).is_some() {
+            self.first += 1;
+        }
+        count
+    }
+
+    fn end(&mut self, batch: ClosedBatch, answer: &[u8]) -> usize {
+        let events = batch.requests.len();
+        let mut expired = Batch::default();
+        for (event, (request, frame)) in batch.requests.into_iter().zip(frames_of(&batch.frames)).enumerate() {
+            let status = Statuses::of(answer, event);
+            if status == EXPIRED {
+                expired.frames.extend_from_slice(frame);
+                expired.requests.push(request);
+            } else if let Some(request) = request {
+                self.spec.acks.acknowledge(request, status);
+            }
+        }
+        let forwarded = events - expired.requests.len();
+        self.counters.add(Counter::EVENTS_FORWARDED, forwarded as u64);
+        self.forget(batch.frames.len() - expired.frames.len(), forwarded);
+        if forwarded < events {
+            self.abandoned.push_back((ClosedBatch { is_expired: true, ..expired.close() }, 0));
+        }
+        events
+    }
+
+    fn forget(&mut self, bytes: usize, events: usize) {
+        self.held_bytes -= bytes;
+        self.held_events -= events as u64;
+    }
+
+    /// During a drain, requests a leadership transfer. Events that have no response after `drain_wait_ns` are
+    /// abandoned.
+    fn drain(&mut self) {
+        if self.spec.state.get() != State::Draining {
+            return;
+        }
+        self.spec.pipeline.set_closed(self.held_events == 0);
+        let give_up_at = match self.give_up_at {
+            Some(at) => at,
+            None => {
+                if let Some(handle) = self.spec.node.get() {
+                    // If the node's queue is full, it transfers leadership when it stops instead.
+                    let _ = handle.ask(Request::HandOver);
+                }
+                *self.give_up_at.insert(self.now + self.spec.drain_wait_ns)
+            }
+        };
+        if self.now >= give_up_at || self.spec.node.is_cut_off() {
+            self.close_batch();
+            let sent = self.sent.iter_mut().filter_map(Option::take);
+            self.abandoned.extend(sent.chain(self.queued.drain(..)).map(|batch| (batch, 0)));
+            self.unanswered = 0;
+        }
+    }
+
+    /// Dead-letters the events for which no response from a leader is expected any more.
+    fn dead_letter_abandoned(&mut self) -> usize {
+        let mut count = 0;
+        while let Some((mut batch, from)) = self.abandoned.pop_front() {
+            let dead_lettered_count = self.dead_letter_from(&mut batch, from);
+            count += dead_lettered_count;
+            if from + dead_lettered_count < batch.requests.len() {
+                self.abandoned.push_front((batch, from + dead_lettered_count));
+                break;
+            }
+            self.forget(batch.frames.len(), 0);
+        }
+        self.spec.dead_letters.publish();
+        count
+    }
+
+    /// Dead-letters as many events from `batch` as fit, starting at index `from`. Returns the number of events
+    /// dead-lettered.
+    fn dead_letter_from(&mut self, batch: &mut ClosedBatch, from: usize) -> usize {
+        let count = self.spec.dead_letters.fits(batch.requests.len() - from, self.now);
+        let slot = if count > 0 { self.spec.pool.acquire() } else { None };
+        let Some(mut slot) = slot else { return 0 };
+        let (mut frames, requests) = (Vec::new(), &mut batch.requests[from..from + count]);
+        // This cannot fail, because the frames were already parsed at ingest.
+        let _ = self.spec.parser.datagram(&batch.frames, &mut frames);
+        let frames = &frames[from..from + count];
+        let bytes = self.spec.pool.bytes_mut(&mut slot);
+        bytes[..batch.frames.len()].copy_from_slice(&batch.frames);
+        for (frame, request) in frames.iter().zip(&*requests) {
+            // Store the ordinal in the length field, as the TCP agents do.
+            let ordinal = request.as_ref().map_or(0, AckRequest::ordinal);
+            let at = frame.offset as usize - LENGTH_BYTES;
+            bytes[at..at + LENGTH_BYTES].copy_from_slice(&ordinal.to_be_bytes());
+        }
+        let mut maker = self.spec.pool.seal(slot, count as u32, self.now, Peer::NONE);
+        let make = |(frame, request): (&ParsedFrame, &Option<AckRequest>)| {
+            let flag = if request.is_some() { FLAG_ACK } else { 0 };
+            let shape = Shape::new(frame.shape.head() & !FLAG_ACK | flag, frame.shape.topic_length());
+            let connection = request.as_ref().map_or(0, AckRequest::connection);
+            let route = Route { shape, topic: frame.topic_hash, connection, arrival_delta_ns: 0 };
+            maker.make(frame.offset, frame.length, route)
+        };
+        let events: Vec<Event> = frames.iter().zip(&*requests).map(make).collect();
+        drop(maker);
+        for (event, request) in events.into_iter().zip(requests) {
+            let Self { spec, counters, releaser, .. } = self;
+            let reason = if batch.is_expired {
+                spec.dead_letters.explain(EXPIRED_TEXT);
+                DeadLetterReason::Rejected
+            } else {
+                spec.dead_letters.explain_no_quorum();
+                DeadLetterReason::LinkFull
+            };
+            let letter = (Class::Transactional, reason, None);
+            let status = match spec.dead_letters.send(event, letter, self.now, counters, releaser) {
+                // The dead letter agent acknowledges the event after writing it.
+                Sent::Later => continue,
+                Sent::Kept(_) if batch.is_expired => AckStatus::dead_lettered(reason),
+                Sent::Kept(_) => AckStatus::NO_QUORUM,
+                Sent::Lost(reason, _) => AckStatus::lost(reason),
+            };
+            if let Some(request) = request.take() {
+                spec.acks.acknowledge(request, status);
+            }
+        }
+        self.releaser.flush();
+        self.forget(0, count);
+        count
+    }
+}
+
+impl Agent for Forwarding {
+    fn name(&self) -> &str {
+        "forwarding"
+    }
+
+    fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
+        self.now = cycle.now;
+        off_data_path(|| {
+            let mut work = self.process_responses();
+            let now = Date { clock_ns: self.now, log_time_ns: self.log_time_ns };
+            let date = self.input_clock.cycle(now, self.spec.waits.load(Ordering::Relaxed), work > 0);
+            work += self.read_rings(date);
+            if self.unanswered + self.queued.len() < SMALL_BATCHES {
+                self.close_batch();
+            }
+            self.submit();
+            self.drain();
+            work += self.dead_letter_abandoned();
+            self.spec.acks.publish();
+            work
+        })
+    }
+
+    fn housekeeping(&mut self, _now: Nanos) {
+        self.spec.node.look();
+        self.spec.node.set_unconfirmed(self.held_events > 0);
+        self.log_time_ns = self.spec.node.get().map_or(0, |handle| handle.status().applied.time_ns);
+        self.spec.pool.reclaim();
+        self.spec.pool.publish_gauges();
+        self.held.store(self.held_events, Ordering::Release);
+        self.counters.flush();
+    }
+
+    fn blocking(&self) -> Blocking {
+        let waits = !self.queued.is_empty() || !self.abandoned.is_empty();
+        let retry = waits.then_some(self.now + RETRY_NS);
+        let give_up = self.give_up_at.filter(|at| self.held_events > 0 && *at > self.now);
+        retry.into_iter().chain(give_up).min().map_or(Blocking::Allowed, Blocking::Until)
+    }
+}

@@ -1,0 +1,94 @@
+//! Applies `dedup.scope` to replicated events.
+//!
+//! The admission agent and the raft thread must derive the same deduplication key from an event. A record does not show
+//! whether it came from a client or from an input, so the scope is derived from the topic. If an input assigns IDs, all
+//! of its topics share one scope. Every other topic has its own scope.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use eventstream_cluster::{EventId, Records};
+use eventstream_config::{Config, TopicPattern};
+use eventstream_core::dedup::Scope;
+use eventstream_storage::EventRecords;
+
+/// Derives the deduplication keys of replicated events.
+#[derive(Clone)]
+pub struct IdScope {
+    scope: Scope,
+    /// The topic patterns of the inputs that assign IDs, as configured at startup. Each pattern is paired with its
+    /// literal parts, split at the placeholder for the sender's address.
+    inputs: Arc<[(TopicPattern, Vec<String>)]>,
+}
+
+impl IdScope {
+    pub fn new(config: &Config) -> Self {
+        let inputs = config.inputs.iter().filter(|input| input.id.is_some());
+        let inputs = inputs.map(|input| (input.topic.clone(), input.topic.around_source(input.port(), &input.name)));
+        Self { scope: config.dedup.id_scope(), inputs: inputs.collect() }
+    }
+
+    pub fn key(&self, id: [u8; 16], topic: &[u8]) -> EventId {
+        let shared_topic = || {
+            let input = self.inputs.iter().find(|(_, parts)| expands_to(parts, topic));
+            input.map_or(topic, |(pattern, _)| pattern.as_str().as_bytes())
+        };
+        self.scope.key(id, shared_topic).0
+    }
+}
+
+/// Returns whether `topic` is the result of joining `parts` with an IP address as the separator.
+fn expands_to(parts: &[String], topic: &[u8]) -> bool {
+    let Some((first, others)) = parts.split_first() else { return false };
+    let Some(rest) = topic.strip_prefix(first.as_bytes()) else { return false };
+    let spare_bytes = rest.len().saturating_sub(others.iter().map(String::len).sum());
+    let Some(source_bytes) = spare_bytes.checked_div(others.len()) else { return rest.is_empty() };
+    let source = &rest[..source_bytes];
+    let end = others.iter().try_fold(rest, |rest, part| rest.strip_prefix(source)?.strip_prefix(part.as_bytes()));
+    end.is_some_and(<[u8]>::is_empty) && str::from_utf8(source).is_ok_and(|source| source.parse::<IpAddr>().is_ok())
+}
+
+/// Wraps [`EventRecords`] so that the node sees scoped deduplication keys instead of raw ids.
+#[derive(Clone)]
+pub struct ScopedRecords {
+    pub records: EventRecords,
+    pub scope: IdScope,
+}
+
+impl Records for ScopedRecords {
+    fn place(&self, records: &mut [u8], first: u64, time_ns: u64) {
+        self.records.place(records, first, time_ns);
+    }
+
+    fn for_each_id(&self, records: &[u8], each: &mut dyn FnMut(&EventId, &[u8])) {
+        self.records.for_each_id(records, each);
+    }
+
+    fn key(&self, id: &EventId, topic: &[u8]) -> EventId {
+        self.scope.key(*id, topic)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_topics_of_an_input_share_a_scope() {
+        let scope = |name: &str| {
+            let inputs = "[{udp_port: 7, format: datagram, topic: 'feed/{source}', id: payload}]";
+            IdScope::new(&Config::parse(&format!("dedup: {{scope: {name}}}\ninputs: {inputs}"), "").unwrap())
+        };
+        let (global, by_topic) = (scope("global"), scope("topic"));
+        for (one, other, is_shared) in [
+            ("a", "a", true),
+            ("a", "b", false),
+            ("feed/10.0.0.1", "feed/fd00::1", true),
+            ("feed/10.0.0.1", "feed/mine", false),
+            ("feed/", "feed/10.0.0.1", false),
+        ] {
+            let is_same = |scope: &IdScope| scope.key([1; 16], one.as_bytes()) == scope.key([1; 16], other.as_bytes());
+            assert_eq!((is_same(&global), is_same(&by_topic)), (true, is_shared), "{one}, {other}");
+        }
+    }
+}

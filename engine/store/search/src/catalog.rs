@@ -1,0 +1,181 @@
+//! The streams to search, and the events that are known not to be in them.
+
+use std::sync::Arc;
+
+use eventstream_client::Omission;
+use eventstream_config::Config;
+use eventstream_core::runtime::clock::unix_now;
+use eventstream_decode::Keep;
+use eventstream_storage::log::{Item, Start, View};
+use eventstream_storage::{TopicFilter, is_logged};
+use eventstream_text::yaml::shown;
+
+use super::sources::{Source, filter_of, sources};
+
+/// The reason why a topic is not stored.
+#[derive(Clone, Copy)]
+enum Unstored {
+    Realtime,
+    KeepsNone,
+}
+
+/// Returns the time until which an earlier configuration stored matching topics in the named stream, if any did.
+pub type StoredUntil = Arc<dyn Fn(&str, &TopicFilter) -> Option<u64> + Send + Sync>;
+
+/// One stream of the log.
+#[derive(Clone)]
+pub struct Stream {
+    pub view: Arc<View>,
+    /// The topics that are stored in this stream. Empty for the default stream, and if they are unknown.
+    pub topics: Vec<TopicFilter>,
+    /// For the replicated stream of a running engine, returns whether this node is up to date.
+    pub is_current: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+    /// Offset from which records are not known to be committed. Only the directory of a cluster node has such records.
+    pub committed_offset: u64,
+    /// Whether records after the end of the view are corrupt or missing.
+    pub has_lost_tail: bool,
+}
+
+impl Stream {
+    pub fn new(view: Arc<View>) -> Self {
+        Self { view, topics: Vec::new(), is_current: None, committed_offset: u64::MAX, has_lost_tail: false }
+    }
+}
+
+/// The streams to search, and the topics that are not stored.
+#[derive(Clone, Default)]
+pub struct Catalog {
+    /// The configured streams in the order in which their topics are tried, followed by former streams.
+    pub(super) streams: Vec<Stream>,
+    unstored: Vec<(TopicFilter, &'static str)>,
+    pub(super) stored_until: Option<StoredUntil>,
+    pub(super) sources: Vec<Source>,
+    /// Describes a loss that the streams themselves do not show.
+    loss: Option<String>,
+}
+
+pub(super) fn omission(reason: &str, message: String) -> Omission {
+    Omission { reason: reason.to_owned(), message }
+}
+
+fn overlaps(filter: &TopicFilter, others: &[TopicFilter]) -> bool {
+    others.iter().any(|other| filter.intersection(other).is_some())
+}
+
+impl Catalog {
+    /// Creates a catalog of streams whose configuration is unknown.
+    pub fn of_views(views: Vec<Arc<View>>) -> Self {
+        Self::of_streams(views.into_iter().map(Stream::new).collect())
+    }
+
+    pub fn of_streams(streams: Vec<Stream>) -> Self {
+        Self { streams, ..Self::default() }
+    }
+
+    pub(crate) fn new(streams: Vec<Stream>, config: &Config) -> Self {
+        Self { streams, unstored: unstored_topics(config), sources: sources(config), stored_until: None, loss: None }
+    }
+
+    pub fn with_loss(self, loss: Option<String>) -> Self {
+        Self { loss, ..self }
+    }
+
+    /// Returns whether the configuration stores any of `topics` in the stream with this index. Former streams count
+    /// like the default stream.
+    fn stores(&self, index: usize, topics: &[TopicFilter]) -> bool {
+        let earlier = || self.streams[..index].iter().flat_map(|stream| &stream.topics);
+        let own = &self.streams[index].topics;
+        let mut remaining = topics.iter().filter(|filter| !earlier().any(|earlier| earlier.covers(filter)));
+        remaining.any(|filter| own.is_empty() || overlaps(filter, own))
+    }
+
+    /// Returns the time until which the stream with this index has stored any of `topics`, or `None` if it never has.
+    fn stored_until_ns(&self, index: usize, topics: &[TopicFilter]) -> Option<u64> {
+        if self.stores(index, topics) {
+            return Some(u64::MAX);
+        }
+        let stored_until = self.stored_until.as_ref()?;
+        topics.iter().filter_map(|filter| stored_until(&self.streams[index].view.stream, filter)).max()
+    }
+
+    /// Returns the omissions for `topics` that apply regardless of the time range.
+    pub(super) fn omissions(&self, topics: &[TopicFilter]) -> Vec<Omission> {
+        let mut omissions = Vec::new();
+        let mut unstored = self.unstored.iter().filter(|(filter, _)| overlaps(filter, topics));
+        if let Some((filter, cause)) = unstored.next() {
+            let others = if unstored.next().is_some() { "; other topics are missing too" } else { "" };
+            let message = format!("the events of `{}` are not stored, because {cause}{others}", shown(filter.as_str()));
+            omissions.push(omission("not_stored", message));
+        }
+        let is_behind = |(index, stream): (usize, &Stream)| {
+            stream.is_current.as_ref().is_some_and(|is_current| !is_current()) && self.stores(index, topics)
+        };
+        if self.streams.iter().enumerate().any(is_behind) {
+            let message = "this node has no leader or is catching up, so it may lack the newest replicated events; try \
+                           another node";
+            omissions.push(omission("node_behind", message.to_owned()));
+        }
+        for Stream { view, .. } in self.streams.iter().filter(|stream| stream.has_lost_tail) {
+            let (stream, end) = (&view.stream, view.end_offset());
+            let message = format!("the last records of stream {stream}, from offset {end}, are corrupt or missing");
+            omissions.push(omission("corruption", message));
+        }
+        omissions.extend(self.loss.clone().map(|message| omission("corruption", message)));
+        omissions
+    }
+
+    /// Returns the streams from which retention may have deleted events of `topics` since `since_ns`, each with the
+    /// time from which it is complete.
+    pub(super) fn expired(&self, topics: &[TopicFilter], since_ns: u64) -> Vec<(&str, u64)> {
+        let expired = self.streams.iter().enumerate().filter_map(|(index, Stream { view, .. })| {
+            let created_ns = view.segments().first()?.header.created_ns;
+            // If the clock was set back, deleted events can be newer than the oldest segment. A future time is ignored,
+            // because it would make every search incomplete until then.
+            let known_ns = view.last_deleted_ns().filter(|time_ns| *time_ns < unix_now());
+            let latest_ns =
+                known_ns.map_or(created_ns, |time_ns| time_ns + 1).min(self.stored_until_ns(index, topics)?);
+            if view.start_offset().unwrap_or_else(|| view.earliest().offset) == 0 || latest_ns <= since_ns {
+                return None;
+            }
+            if let Some(deleted_ns) = view.last_deleted_ns() {
+                return Some((view.stream.as_str(), latest_ns.min(deleted_ns.saturating_add(1))));
+            }
+            // Imported records can be older than their segment.
+            let mut reader = view.reader(Start::Earliest, None).ok()?;
+            let first_ns = if let Ok(Some(Item::Record(first))) = reader.read() { first.time_ns } else { u64::MAX };
+            Some((view.stream.as_str(), latest_ns.min(first_ns)))
+        });
+        expired.collect()
+    }
+}
+
+/// Returns filters for the topics that the configuration keeps out of the log, each with the cause.
+fn unstored_topics(config: &Config) -> Vec<(TopicFilter, &'static str)> {
+    let realtime = config.topics.iter().filter(|topic| !is_logged(topic.class));
+    let mut patterns: Vec<_> = realtime.map(|topic| (topic.name.to_string(), Unstored::Realtime)).collect();
+    for input in &config.inputs {
+        let expand = |template: &str| filter_of(input, template);
+        let decoding = input.decoding.as_ref();
+        let keeps_none = decoding.is_some_and(|decoding| decoding.keep == Keep::None);
+        // `{input}` is the default topic with `keep: none`, so the operator does not expect events on it.
+        if keeps_none && input.topic.as_str() != "{input}" {
+            patterns.push((expand(input.topic.as_str()), Unstored::KeepsNone));
+        }
+        if !is_logged(input.priority.class()) {
+            let summaries = decoding.into_iter().flat_map(|decoding| &decoding.summaries);
+            let topics = summaries.map(|summary| &*summary.topic).chain((!keeps_none).then(|| input.topic.as_str()));
+            // An entry in `topics` overrides the input's priority.
+            let is_listed = |pattern: &String| config.topics.iter().any(|topic| *topic.name == **pattern);
+            patterns.extend(
+                topics.map(expand).filter(|pattern| !is_listed(pattern)).map(|pattern| (pattern, Unstored::Realtime)),
+            );
+        }
+    }
+    let filters = patterns.into_iter().filter_map(|(pattern, cause)| Some((TopicFilter::parse(&pattern).ok()?, cause)));
+    let is_replicated = |filter: &TopicFilter| config.cluster.topics.iter().any(|topics| topics.covers(filter));
+    let described = filters.filter_map(|(filter, cause)| match cause {
+        Unstored::Realtime => (!is_replicated(&filter)).then_some((filter, "their class is realtime")),
+        Unstored::KeepsNone => Some((filter, "their input has `keep: none`")),
+    });
+    described.collect()
+}

@@ -1,0 +1,201 @@
+//! Validates and compiles a search.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use eventstream_client::{Search, SearchError, SearchStart};
+use eventstream_record::{PayloadQuery, SummarySpec, TextFilter, Timeline};
+use eventstream_storage::TopicFilter;
+use eventstream_text::units;
+
+use super::paging::Boundary;
+use crate::time;
+
+/// Maximum number of rows per interval. They are all in memory when they are ranked.
+pub(super) const ROWS_MAX: u64 = 100_000;
+const PAGE_EVENTS_MAX: u64 = 10_000;
+const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(366 * 86_400);
+
+/// The limits of one search.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Memory for the keys of an aggregate, or for the events of `last`.
+    pub memory_bytes: usize,
+    /// Maximum number of events or rows.
+    pub max_results: u64,
+}
+
+/// The kind of result.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Output {
+    Events,
+    /// The newest events, up to the given number.
+    Last(u64),
+    Rows {
+        every: Option<Duration>,
+        has_top: bool,
+    },
+}
+
+/// The form in which a client wants the result.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub enum Form {
+    /// Events or rows.
+    Plain,
+    Chart,
+    /// The events next to a boundary.
+    Page(Boundary),
+}
+
+/// A search that is ready to [run](Self::run).
+pub struct Plan {
+    /// An event's topic must match one of these filters.
+    pub(super) topics: Vec<TopicFilter>,
+    pub(super) since_ns: Option<u64>,
+    pub(super) until_ns: Option<u64>,
+    /// The time after `until_ns` in which flows from the range may still have been stored.
+    pub(super) spread: Option<Duration>,
+    /// Bytes that every matching payload contains.
+    pub(super) literal: Vec<u8>,
+    pub(super) query: PayloadQuery,
+    pub(super) output: Output,
+    pub(super) limit: Option<u64>,
+    pub(super) limits: Limits,
+    /// Whether messages may contain the server's paths.
+    pub(super) shows_paths: bool,
+    /// Takes the matches in place of the query's summary, if the result is a chart.
+    pub(super) timeline: Option<Timeline>,
+    pub(super) boundary: Option<Boundary>,
+}
+
+pub(super) fn invalid(key: &str, message: impl std::fmt::Display) -> SearchError {
+    SearchError::refused("bad_request", format!("{key}: {message}"))
+}
+
+/// Parses the topic filter of a search.
+pub fn parse_filter(search: &Search) -> Result<TopicFilter, SearchError> {
+    TopicFilter::parse(&search.filter)
+        .map_err(|rule| SearchError::refused("bad_filter", format!("topic filter: {rule}")))
+}
+
+impl Plan {
+    /// Compiles a search. This can take milliseconds, because of regular expressions.
+    pub fn new(search: &Search, limits: Limits) -> Result<Self, SearchError> {
+        let topics = vec![parse_filter(search)?];
+        let parse_time = |key, text: &Option<String>| {
+            text.as_deref().map(time::parse).transpose().map_err(|error| invalid(key, error))
+        };
+        let (since_ns, until_ns) = (parse_time("since", &search.since)?, parse_time("until", &search.until)?);
+        if let Some((since_ns, until_ns)) = since_ns.zip(until_ns).filter(|(since, until)| since >= until) {
+            let (since, until) = (time::shown(since_ns), time::shown(until_ns));
+            return Err(invalid("until", format!("{until} is exclusive, and must be later than since, {since}")));
+        }
+        for (key, count, most) in
+            [("last", search.last, u64::MAX), ("limit", search.limit, u64::MAX), ("top", search.top, ROWS_MAX)]
+        {
+            match count {
+                Some(0) => return Err(invalid(key, "must be at least 1")),
+                Some(count) if count > most => return Err(invalid(key, format!("must be at most {most}"))),
+                _ => {}
+            }
+        }
+        let output = output(search)?;
+        let spread =
+            search.spread.as_deref().map(units::duration).transpose().map_err(|error| invalid("spread", error))?;
+        let summary = match output {
+            Output::Rows { every: Some(every), .. } => Some(SummarySpec { every, spread, ..summary(search) }),
+            _ if spread.is_some() => {
+                return Err(invalid("spread", "divides flows among intervals, so it needs `every`"));
+            }
+            Output::Rows { .. } => Some(summary(search)),
+            _ => None,
+        };
+        let mut query = PayloadQuery::new(search.condition.as_deref(), summary.as_ref(), limits.memory_bytes)
+            .map_err(|error| invalid(error.key, error.message))?;
+        query.set_range(since_ns.map_or(i64::MIN, signed)..until_ns.map_or(i64::MAX, signed));
+        if search.ignore_case && search.text.is_none() {
+            return Err(invalid("ignore_case", "applies only to `text`; in a filter, use `matches` with `(?i)`"));
+        }
+        let text = search.text.as_deref().map(|text| TextFilter::new(text, search.ignore_case));
+        let literal = text.as_ref().map(|text| text.literal().to_vec()).unwrap_or_default();
+        text.into_iter().for_each(|text| query.set_text(text));
+        Ok(Self {
+            topics,
+            since_ns,
+            until_ns,
+            spread,
+            literal,
+            query,
+            output,
+            limit: search.limit,
+            limits,
+            shows_paths: true,
+            timeline: None,
+            boundary: None,
+        })
+    }
+
+    pub(super) fn in_form(self, form: Form, search: &Search) -> Result<Self, SearchError> {
+        match (form, self.output) {
+            (Form::Plain, _) => Ok(self),
+            (Form::Chart, _) => Ok(Self { timeline: Some(self.new_timeline(search)?), ..self }),
+            (Form::Page(_), Output::Rows { .. }) => Err(invalid("page", "cannot be combined with an aggregate")),
+            (Form::Page(_), _) if search.last.or(search.limit).is_none_or(|count| count > PAGE_EVENTS_MAX) => {
+                Err(invalid("page", format!("needs `last` or `limit`, of at most {PAGE_EVENTS_MAX}")))
+            }
+            (Form::Page(boundary), _) => Ok(Self { boundary: Some(boundary), ..self }),
+        }
+    }
+
+    /// Returns the first item of the result.
+    pub fn start(&self) -> SearchStart {
+        let columns = self.query.columns().iter().map(|column| column.name.clone()).collect();
+        SearchStart { columns, since_ns: self.since_ns, until_ns: self.until_ns }
+    }
+
+    /// Returns whether an event passes `text` and `where`, and if so, adds it to the aggregate.
+    pub fn process(&mut self, topic: &[u8], payload: &[u8], time_ns: u64) -> bool {
+        self.query.process(topic, payload, signed(time_ns))
+    }
+
+    /// Returns the new warnings about the events that have been processed.
+    pub fn take_warnings(&mut self) -> Vec<String> {
+        self.query.take_warnings()
+    }
+}
+
+pub(super) fn signed(time_ns: u64) -> i64 {
+    i64::try_from(time_ns).unwrap_or(i64::MAX)
+}
+
+fn output(search: &Search) -> Result<Output, SearchError> {
+    let Search { by, sum, min, max, distinct, .. } = search;
+    let has_fields = [by, sum, min, max, distinct].iter().any(|fields| !fields.is_empty());
+    let is_aggregate = has_fields || search.count || search.every.is_some();
+    let interval = |text: &str| match units::duration(text) {
+        Ok(every) if INTERVALS.contains(&every) => Ok(every),
+        Ok(_) => Err(invalid("every", "must be between 1ms and 366d")),
+        Err(error) => Err(invalid("every", error)),
+    };
+    match search.last {
+        _ if search.top.is_some() && by.is_empty() => Err(invalid("top", "ranks groups, so it needs `by`")),
+        Some(_) if is_aggregate => Err(invalid("last", "selects events, and cannot be combined with an aggregate")),
+        Some(_) if search.limit.is_some() => Err(invalid("last", "cannot be combined with `limit`")),
+        Some(count) => Ok(Output::Last(count)),
+        None if is_aggregate => {
+            let every = search.every.as_deref().map(interval).transpose()?;
+            Ok(Output::Rows { every, has_top: search.top.is_some() })
+        }
+        None => Ok(Output::Events),
+    }
+}
+
+fn summary(search: &Search) -> SummarySpec {
+    let Search { by, sum, min, max, distinct, top, .. } = search;
+    let [by, sum, min, max, distinct] =
+        [by, sum, min, max, distinct].map(|names| names.iter().map(|name| name.trim().to_owned()).collect());
+    let top = Some(top.unwrap_or(ROWS_MAX) as usize);
+    // A search publishes no rows, so the topic does not matter. Only `spread` uses the interval.
+    SummarySpec { by, sum, min, max, distinct, top, ..SummarySpec::new("search", Duration::from_secs(1)) }
+}

@@ -1,0 +1,60 @@
+//! Describes where each input stores its records, so that the web page can suggest searches.
+
+use eventstream_config::{Config, Decoder, Input};
+use eventstream_decode::Keep;
+use serde::Serialize;
+
+/// The events of one input.
+#[derive(Clone, Serialize)]
+pub struct Source {
+    input: String,
+    /// `flow`, `syslog` or `other`.
+    kind: &'static str,
+    /// A topic filter for its records. `None` if it keeps none.
+    pub topic: Option<String>,
+    pub summaries: Vec<SummarySource>,
+}
+
+#[derive(Clone, Serialize)]
+pub struct SummarySource {
+    index: usize,
+    /// A topic filter for its rows.
+    pub topic: String,
+    #[serde(rename = "where")]
+    condition: Option<String>,
+    by: Vec<String>,
+    sum: Vec<String>,
+}
+
+/// Returns a filter for the topics that a template of `input` can produce.
+pub(super) fn filter_of(input: &Input, template: &str) -> String {
+    let port = input.udp_port.or(input.tcp_port).unwrap_or_default().to_string();
+    let template = template.replace("{port}", &port).replace("{input}", &input.name);
+    Vec::from_iter(template.split('/').map(|level| if level.contains('{') { "+" } else { level })).join("/")
+}
+
+pub(super) fn sources(config: &Config) -> Vec<Source> {
+    let source = |input: &Input| {
+        let decoding = input.decoding.as_ref();
+        let summaries = decoding.into_iter().flat_map(|decoding| &decoding.summaries).enumerate();
+        let summaries = summaries.map(|(index, summary)| SummarySource {
+            index,
+            topic: filter_of(input, &summary.topic),
+            condition: summary.filter.clone(),
+            by: summary.by.clone(),
+            sum: summary.sum.clone(),
+        });
+        let keeps_records = decoding.is_none_or(|decoding| decoding.keep != Keep::None);
+        Source {
+            input: input.name.to_string(),
+            kind: match decoding.map(|decoding| decoding.decode) {
+                Some(Decoder::Flow) => "flow",
+                Some(Decoder::Syslog) => "syslog",
+                _ => "other",
+            },
+            topic: keeps_records.then(|| filter_of(input, input.topic.as_str())),
+            summaries: summaries.collect(),
+        }
+    };
+    config.inputs.iter().map(source).collect()
+}

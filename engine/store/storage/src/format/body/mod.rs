@@ -1,0 +1,100 @@
+//! The body of a block: six lists that are each compressed as one zstd frame, and then the columns of its JSON payloads.
+//!
+//! ```text
+//!   templates   for each distinct combination: class, kind, reason, flags, the frame's header, and the topic
+//!   keys        for each record: the index of its template
+//!   lengths     for each payload that is not in the columns: its size
+//!   times       for each record: the difference from the previous record's time
+//!   extras      for each record that has them: the size and bytes of the record's optional fields, the event id, and
+//!               the difference from the previous sent time
+//!   payloads    the payloads that are not in the columns, concatenated
+//!   columns     see `eventstream_record::columns`; absent if no payload is a flat JSON object
+//!   padding     zeros up to a multiple of 8 bytes
+//! ```
+//!
+//! Version 3 has neither columns nor padding. Numbers are LEB128, and differences are zigzag-encoded. Offsets are
+//! implicit. Records have no checksums of their own, because the block header has one for the whole body.
+
+mod decoder;
+mod encoder;
+
+use std::ops::Range;
+
+pub(crate) use self::decoder::BlockDecoder;
+pub(crate) use self::encoder::BlockEncoder;
+use super::record::{CLASS_AT, PREFIX_BYTES, RECORD_BYTES_MAX, RECORD_BYTES_MIN, RecordView};
+
+/// Total record size at which a block is full. Larger blocks compress slightly better, but need more memory in each
+/// reader, make seeks slower, and lose more records to corruption.
+pub(crate) const BLOCK_RECORD_BYTES: usize = 1 << 20;
+/// Maximum total size of a block's records, and thus of each of its lists.
+const DECODED_BYTES_MAX: usize = BLOCK_RECORD_BYTES + RECORD_BYTES_MAX;
+/// Maximum size of a body. It allows for data that grows when it is encoded.
+pub(crate) const BODY_BYTES_MAX: u64 = 2 * DECODED_BYTES_MAX as u64;
+/// Maximum number of records in a block.
+pub(crate) const BLOCK_RECORDS_MAX: u64 = (BLOCK_RECORD_BYTES / RECORD_BYTES_MIN) as u64;
+const _: () = assert!(BLOCK_RECORDS_MAX <= eventstream_record::columns::ROWS_MAX as u64);
+
+const ID_BYTES: usize = 16;
+/// Size of the class, kind, reason and flags at the start of a template.
+const CODES_BYTES: usize = RECORD_BYTES_MIN - CLASS_AT;
+
+/// The uncompressed lists of one block.
+#[derive(Default)]
+struct Lists {
+    templates: Vec<u8>,
+    keys: Vec<u8>,
+    lengths: Vec<u8>,
+    times: Vec<u8>,
+    extras: Vec<u8>,
+    payloads: Vec<u8>,
+}
+
+impl Lists {
+    const COUNT: usize = 6;
+    const TEMPLATES: usize = 0;
+    const KEYS: usize = 1;
+    const LENGTHS: usize = 2;
+    const TIMES: usize = 3;
+    const EXTRAS: usize = 4;
+    const PAYLOADS: usize = 5;
+
+    /// Returns the lists in the order in which they are stored.
+    fn all(&mut self) -> [&mut Vec<u8>; Self::COUNT] {
+        [&mut self.templates, &mut self.keys, &mut self.lengths, &mut self.times, &mut self.extras, &mut self.payloads]
+    }
+}
+
+/// A list of encoded records that have already been verified. Their checksums are zero.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Records {
+    pub bytes: Vec<u8>,
+    pub ranges: Vec<Range<usize>>,
+}
+
+impl Records {
+    pub fn clear(&mut self) {
+        self.bytes.clear();
+        self.ranges.clear();
+    }
+
+    pub fn push(&mut self, record: &[u8]) {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(record);
+        self.bytes[start + 4..start + PREFIX_BYTES].fill(0);
+        self.ranges.push(start..self.bytes.len());
+    }
+
+    #[inline]
+    pub fn get(&self, index: usize) -> Option<RecordView<'_>> {
+        RecordView::parse(&self.bytes[self.ranges.get(index)?.clone()])
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        self.ranges.iter().map(|range| &self.bytes[range.clone()])
+    }
+
+    pub fn buffer_bytes(&self) -> usize {
+        self.bytes.capacity() + size_of::<Range<usize>>() * self.ranges.capacity()
+    }
+}

@@ -1,0 +1,298 @@
+//! The delivery agent, which reads events from the workers and the log and writes them to subscribers.
+//!
+//! - **Thread**: a dedicated runner, separate from the data threads, because it may block on the disk and because
+//!   sending costs more than all earlier stages together. It never blocks on a subscriber.
+//! - **Input**: batches of live events from the workers of classes that are not logged, log records, and client
+//!   requests.
+//! - **Output**: frames on the subscribers' sockets.
+//! - **Overload**: data that a socket does not accept waits in a bounded buffer. When that is full, live events are
+//!   dropped and counted, or the subscriber is disconnected, depending on the subscription's setting. Logged events are
+//!   reread from the log later.
+//! - **Invariant**: `matched = delivered + dropped + waiting`. Within a subscription, events are delivered in the order
+//!   in which they completed or were appended.
+
+mod compiling;
+mod memory;
+mod permissions;
+mod requests;
+mod searches;
+mod sending;
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use eventstream_core::memory::off_data_path;
+use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
+use eventstream_core::runtime::clock::{Clock, Nanos};
+use eventstream_metrics::{Counter, Counters};
+use eventstream_storage::LogReaders;
+use rustix::event::{Timespec, epoll};
+
+use self::compiling::Compiler;
+use self::memory::MemoryUse;
+use super::client::Client;
+use super::durable::{DurableConsumers, DurableSpec};
+use super::fan_out::{FanOuts, Rendered};
+use super::filter::{FilterBudget, PAUSE};
+use super::interest::Interest;
+use super::link::{ConnectionKey, Message};
+use super::live::LiveConsumer;
+use super::reading::{Cursor, Streams};
+
+/// Time allowed for subscribers to read the last events at shutdown.
+const CLOSE_TIMEOUT_NS: Nanos = 250_000_000;
+const POLL_EVENTS_MAX: usize = 128;
+/// Delay before retrying a write while the TCP agent holds the write lock.
+const WRITE_LOCK_RETRY_NS: Nanos = 100_000;
+/// Delay before retrying after a disk error.
+const DISK_RETRY_NS: Nanos = 100_000_000;
+
+/// The per-connection limits of the delivery agent.
+#[derive(Clone, Copy, Debug)]
+pub struct DeliveryLimits {
+    pub subs_per_connection: usize,
+    /// Maximum number of bytes buffered for one socket.
+    pub backlog_bytes: usize,
+    /// Maximum number of bytes buffered for all sockets together.
+    pub all_backlogs_bytes: Option<usize>,
+}
+
+impl DeliveryLimits {
+    /// Returns the maximum backlog for each of `client_count` sockets.
+    fn backlog_bytes_of(&self, client_count: usize) -> usize {
+        const BACKLOG_BYTES_MIN: usize = 64 << 10;
+        let share_bytes = self.all_backlogs_bytes.map_or(usize::MAX, |all| all / client_count.max(1));
+        self.backlog_bytes.min(share_bytes.max(BACKLOG_BYTES_MIN))
+    }
+}
+
+/// The parameters for creating a [`DeliveryAgent`].
+pub struct DeliverySpec {
+    pub name: String,
+    pub requests: Receiver<Message>,
+    pub outlets: Vec<LiveConsumer>,
+    pub streams: Streams,
+    /// Whether each class is written to the event log.
+    pub logged: [bool; 3],
+    pub interest: Arc<Interest>,
+    pub limits: DeliveryLimits,
+    pub kept: DurableSpec,
+    /// The handle that signals to the log writer whether the log has any readers.
+    pub readers: Option<LogReaders>,
+    pub clock: Clock,
+}
+
+pub struct DeliveryAgent {
+    spec: DeliverySpec,
+    epoll: OwnedFd,
+    clients: HashMap<ConnectionKey, Client>,
+    fan_outs: FanOuts,
+    cursors: HashMap<(ConnectionKey, u32), Cursor>,
+    durable: DurableConsumers,
+    compiler: Compiler,
+    filter_budget: FilterBudget,
+    /// Whether a log reader is waiting because its filter has used up its time budget.
+    has_paused_reader: bool,
+    searches: searches::ClientSearches,
+    /// The connections that have output to write.
+    listed: Vec<ConnectionKey>,
+    /// Whether a write was deferred because the TCP agent held the write lock.
+    waits_for_write_lock: bool,
+    /// The earliest time at which to read from the disk again after an error.
+    disk_retry_at: Nanos,
+    /// Whether a disk error has been logged and reads have not succeeded since.
+    disk_fails: bool,
+    overflowed: u64,
+    /// The serial number of the most recently created subscription.
+    serial: u64,
+    counters: Counters,
+    waiting: Arc<AtomicU64>,
+    now: Nanos,
+    /// Whether any cursor has more records to read and buffer space for them.
+    has_more: bool,
+    scratch: Rendered,
+    memory: MemoryUse,
+    /// Replaces [`CLOSE_TIMEOUT_NS`] once it is set.
+    close_timeout: Arc<OnceLock<Duration>>,
+}
+
+impl DeliveryAgent {
+    pub fn new(mut spec: DeliverySpec) -> Result<Self, String> {
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)
+            .map_err(|error| format!("cannot poll subscribers' sockets: {error}"))?;
+        let durable = DurableConsumers::new(std::mem::take(&mut spec.kept), &spec.streams, spec.clock.now());
+        Ok(Self {
+            durable,
+            fan_outs: FanOuts::with_round_bytes(spec.limits.round_bytes()),
+            spec,
+            epoll,
+            clients: HashMap::new(),
+            cursors: HashMap::new(),
+            compiler: Compiler::default(),
+            filter_budget: FilterBudget::new(),
+            has_paused_reader: false,
+            searches: searches::ClientSearches::default(),
+            listed: Vec::new(),
+            waits_for_write_lock: false,
+            disk_retry_at: 0,
+            disk_fails: false,
+            overflowed: 0,
+            serial: 0,
+            counters: Counters::default(),
+            waiting: Arc::default(),
+            now: 0,
+            has_more: false,
+            scratch: Rendered::default(),
+            memory: MemoryUse::default(),
+            close_timeout: Arc::default(),
+        })
+    }
+
+    /// Lets `link` change the time that subscribers have at shutdown.
+    pub fn with_close_timeout_of(mut self, link: Option<&super::SubscriptionLink>) -> Self {
+        self.close_timeout = link.map(|link| link.close_timeout.clone()).unwrap_or_default();
+        self
+    }
+
+    pub fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    /// Returns the ledger's gauge of frames that are buffered for sockets.
+    pub fn waiting_gauge(&self) -> Arc<AtomicU64> {
+        self.waiting.clone()
+    }
+
+    fn close(&mut self, connection: ConnectionKey) {
+        self.compiler.cancel(connection);
+        self.searches.cancel(connection);
+        let Some(client) = self.clients.get(&connection) else { return };
+        let subs: Vec<u32> = client.subs.keys().copied().collect();
+        for sub in subs {
+            self.remove(connection, sub);
+        }
+        if let Some(mut client) = self.clients.remove(&connection) {
+            self.counters.add(Counter::SUBSCRIPTION_DELIVERED, client.take_delivered());
+            self.counters.add(Counter::SUBSCRIPTION_DROPPED_GONE, client.give_up());
+            // Remove the socket explicitly, because the TCP agent's duplicate would keep it in the epoll set.
+            let _ = epoll::delete(&self.epoll, &client.socket);
+        }
+    }
+
+    fn list(&mut self, connection: ConnectionKey) {
+        if let Some(client) = self.clients.get_mut(&connection).filter(|client| !client.is_listed) {
+            client.is_listed = true;
+            self.listed.push(connection);
+        }
+    }
+
+    /// Collects readiness events from epoll.
+    fn poll_readiness(&mut self) {
+        let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+        let none = epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) };
+        let mut events = [none; POLL_EVENTS_MAX];
+        let Ok(count) = epoll::wait(&self.epoll, &mut events[..], Some(&at_once)) else { return };
+        for event in events.iter().take(count) {
+            self.list(event.data.u64());
+        }
+    }
+
+    fn publish_waiting(&self) {
+        let waiting = self.clients.values().map(Client::waiting_frames).sum();
+        self.waiting.store(waiting, Ordering::Release);
+    }
+}
+
+impl Agent for DeliveryAgent {
+    fn name(&self) -> &str {
+        &self.spec.name
+    }
+
+    fn opens_files(&self) -> bool {
+        true
+    }
+
+    fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
+        self.now = cycle.now;
+        // The delivery agent is not on the data path, so it may allocate.
+        off_data_path(|| {
+            self.limit_memory();
+            let mut work = self.take_requests() + self.take_compiled();
+            self.has_paused_reader = false;
+            if let Some(readers) = &self.spec.readers {
+                readers.set(!self.clients.is_empty());
+            }
+            if self.clients.is_empty() {
+                work += self.step_durable();
+                // Discard the live events that were queued for subscribers that have since disconnected.
+                return work + self.take_live();
+            }
+            work += self.take_live();
+            let mut read = self.read_tails();
+            self.send_fan_outs();
+            read += self.step_cursors();
+            read += self.step_durable();
+            self.has_paused_reader = self.filter_budget.take_paused();
+            if self.disk_fails && read > 0 && self.disk_retry_at <= self.now {
+                self.disk_works();
+            }
+            work + read + self.step_searches() + self.flush_clients()
+        })
+    }
+
+    fn housekeeping(&mut self, _now: Nanos) {
+        let overflowed = self.spec.outlets.iter().map(LiveConsumer::overflowed).sum();
+        self.counters.add(Counter::SUBSCRIPTION_OVERFLOWED, overflowed - self.overflowed);
+        self.overflowed = overflowed;
+        self.publish_waiting();
+        self.counters.flush();
+    }
+
+    fn blocking(&self) -> Blocking {
+        let is_failing = self.disk_retry_at > self.now;
+        if self.has_more || (self.durable.has_more() && !is_failing) {
+            return Blocking::Forbidden;
+        }
+        let turn = self.waits_for_write_lock.then_some(self.now + WRITE_LOCK_RETRY_NS);
+        let disk = is_failing.then_some(self.disk_retry_at);
+        let kept = self.durable.due().map(|due| if is_failing { due.max(self.disk_retry_at) } else { due });
+        let filters = (self.has_paused_reader || self.compiler.is_busy()).then(|| self.now + PAUSE.as_nanos() as Nanos);
+        match turn.into_iter().chain(disk).chain(kept).chain(filters).min() {
+            Some(due) => Blocking::Until(due),
+            None => Blocking::Allowed,
+        }
+    }
+
+    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        vec![self.epoll.as_fd()]
+    }
+
+    fn close(&mut self) {
+        // Deliver the remaining completed events, as far as the sockets accept them.
+        let timeout_ns = self.close_timeout.get().map_or(CLOSE_TIMEOUT_NS, |timeout| timeout.as_nanos() as Nanos);
+        let deadline = self.spec.clock.now() + timeout_ns;
+        loop {
+            let now = self.spec.clock.now();
+            let work = self.duty_cycle(&Cycle { now, busy: true });
+            let waits = self.has_more
+                || self.has_paused_reader
+                || self.clients.values().any(|client| client.waiting_bytes() > 0);
+            if now >= deadline || (work == 0 && !waits) {
+                break;
+            }
+            if work == 0 {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+        self.poll_readiness();
+        let connections: Vec<ConnectionKey> = self.clients.keys().copied().collect();
+        connections.into_iter().for_each(|connection| self.close(connection));
+        self.durable.close();
+        self.publish_waiting();
+        self.counters.flush();
+    }
+}

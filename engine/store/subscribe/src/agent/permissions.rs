@@ -1,0 +1,88 @@
+//! Enforces the read permissions of subscribers, if access control is enabled.
+//!
+//! A subscription is accepted only if its user may read every topic that its filter can match. Individual events
+//! therefore need no permission check.
+
+use std::sync::Arc;
+
+use eventstream_metrics::Counter;
+use eventstream_storage::TopicFilter;
+
+use super::super::client::Client;
+use super::super::frames::{self, Refusal};
+use super::super::link::ConnectionKey;
+use super::DeliveryAgent;
+use crate::Permissions;
+
+/// The error code for a filter that matches topics that the client may not read.
+const NOT_ALLOWED: &str = "not_allowed";
+/// The error code sent when the subscriptions of a removed user are closed.
+const AUTH_REQUIRED: &str = "auth_required";
+
+/// Checks that the client may use `filter` and, for a durable subscription or group, `name`.
+pub(super) fn check_permissions(client: &Client, filter: &TopicFilter, name: Option<&str>) -> Result<(), Refusal> {
+    let Some(identity) = &client.identity else { return Ok(()) };
+    if identity.is_removed() {
+        return Err(Refusal::new(AUTH_REQUIRED, "authentication failed: this client's user account has been removed"));
+    }
+    let user = identity.name();
+    if !identity.may_subscribe(filter) {
+        let message = format!("user `{user}` may subscribe to {}, not to all of `{filter}`", identity.readable());
+        return Err(Refusal::new(NOT_ALLOWED, message));
+    }
+    if let Some(name) = name.filter(|name| !identity.may_use_name(name)) {
+        let message = format!(
+            "the name `{name}` is reserved for other users; choose another, or add it to the durable_names list \
+             of user `{user}`"
+        );
+        return Err(Refusal::new(NOT_ALLOWED, message));
+    }
+    Ok(())
+}
+
+impl DeliveryAgent {
+    /// Updates a client's permissions. Disconnects the client if one of its subscriptions is no longer allowed. The
+    /// client receives the reason when it tries to subscribe again.
+    pub(super) fn identify(&mut self, connection: ConnectionKey, identity: Arc<dyn Permissions>) {
+        let Some(client) = self.clients.get_mut(&connection) else { return };
+        client.identity = Some(identity);
+        let Some(client) = self.clients.get(&connection) else { return };
+        let refused = client.subs.iter().find_map(|(sub, of)| {
+            let of_fan_out = self.fan_outs.get(of.fan_out).map(|fan_out| &fan_out.kind.filter);
+            let filter = of_fan_out.or_else(|| self.durable.filter_of((connection, *sub)))?;
+            Some((*sub, check_permissions(client, filter, self.durable.joined_name((connection, *sub))).err()?))
+        });
+        let Some((sub, refusal)) = refused.or_else(|| self.searches.refusal(connection, client)) else { return };
+        let subs: Vec<u32> = client.subs.keys().copied().collect();
+        if let Some(client) = self.clients.get_mut(&connection) {
+            let is_mid_frame = client.waiting_bytes() > 0;
+            // Discard the buffered output, because it was selected under the old permissions.
+            let waiting = client.give_up();
+            self.counters.add(Counter::SUBSCRIPTION_DROPPED_GONE, waiting);
+            if !is_mid_frame {
+                client.push_control(|out| frames::error(out, Some(sub), &refusal, 0, true));
+                let _ = client.flush();
+            }
+            client.disconnect();
+        }
+        subs.into_iter().for_each(|sub| _ = self.remove(connection, sub));
+        self.list(connection);
+    }
+
+    /// Removes details from a mismatch error, so that a restricted user cannot see the filter of another client's
+    /// durable subscription or group.
+    pub(super) fn redact(&self, connection: ConnectionKey, refusal: Refusal) -> Refusal {
+        let is_limited = self
+            .clients
+            .get(&connection)
+            .and_then(|client| client.identity.as_ref())
+            .is_some_and(|of| !of.is_unlimited());
+        if is_limited && matches!(refusal.code, "group_mismatch" | "durable_mismatch") {
+            return Refusal::new(
+                refusal.code,
+                "the name is already in use with a different filter, `where`, key, stream or set of classes",
+            );
+        }
+        refusal
+    }
+}

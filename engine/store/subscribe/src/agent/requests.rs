@@ -1,0 +1,449 @@
+//! Handles client requests, which create, query and remove subscriptions.
+
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use eventstream_metrics::Counter;
+use eventstream_nic::since_last_ack;
+use eventstream_record::PayloadFilter;
+use rustix::event::epoll;
+use rustix::net::sockopt;
+
+use super::super::client::{Client, LogFeed, Sub};
+use super::super::client_request::ClientRequest;
+use super::super::durable::{IN_USE, Joined, Joining, Key, NOT_LEADER};
+use super::super::fan_out::{Kind, wants_logged};
+use super::super::filter::MeteredFilter;
+use super::super::frames::{self, Count, Refusal};
+use super::super::link::{ConnectionKey, Message, NameCommand};
+use super::super::matcher::Place;
+use super::super::request::{Refused, Request, StartFrom, Subscribe};
+use super::super::resume::{self, ResumePositions};
+use super::DeliveryAgent;
+use super::permissions::check_permissions;
+
+const LOG_TARGET: &str = "eventstream::subscribe::agent::requests";
+
+/// The fan-out index of a subscription that is not part of any fan-out.
+const NO_FAN_OUT: Place = Place::MAX;
+/// A client is disconnected when its buffered responses exceed this multiple of the backlog limit.
+const RESPONSE_BACKLOG_FACTOR: usize = 2;
+/// Time without a TCP ACK after which a client is considered dead. This is checked when another client requests the
+/// same durable subscription.
+const DEAD_AFTER: Duration = Duration::from_secs(45);
+/// Interval between keepalive probes. They make an idle client send ACKs, so that silence indicates a dead client.
+const PROBE_EVERY: Duration = Duration::from_secs(15);
+/// Number of unanswered keepalive probes after which the connection closes. This takes 15 minutes, like the timeout for
+/// unacknowledged data.
+const PROBES_MAX: u32 = 60;
+/// Maximum number of subscriptions with a `where` filter on one connection.
+const FILTERS_MAX: usize = 32;
+/// Maximum number of requests handled per duty cycle.
+const CYCLE_REQUESTS: usize = 256;
+
+impl DeliveryAgent {
+    /// Handles the pending requests, and returns the number of requests handled.
+    pub(super) fn take_requests(&mut self) -> usize {
+        let mut count = 0;
+        while count < CYCLE_REQUESTS {
+            let Ok(message) = self.spec.requests.try_recv() else { break };
+            count += 1;
+            match message {
+                Message::Opened { connection, socket, turn } => {
+                    let flags = epoll::EventFlags::OUT | epoll::EventFlags::ET;
+                    // If this fails, the socket is still retried whenever the agent wakes up for another reason.
+                    let _ = epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(connection), flags);
+                    let mut client = Client::new(socket, turn);
+                    if self.spec.limits.all_backlogs_bytes.is_some() {
+                        client.limit_memory(self.now);
+                    }
+                    keep_alive(client.tcp());
+                    self.clients.insert(connection, client);
+                }
+                Message::Asked { connection, at_byte, asked } => {
+                    self.receive(connection, at_byte, asked.map(ClientRequest::Released));
+                }
+                Message::Requested { connection, at_byte, request } => self.receive(connection, at_byte, request),
+                Message::Announced { connection, notices } => {
+                    if let Some(client) = self.clients.get_mut(&connection) {
+                        client.notices = notices;
+                    }
+                }
+                Message::Identified { connection, identity } => self.identify(connection, identity),
+                Message::Names(command) => self.run_command(command),
+                Message::Closed { stays: true, .. } => {}
+                Message::Closed { connection, .. } => self.close(connection),
+            }
+        }
+        count
+    }
+
+    /// Handles a request. `filter` is its compiled `where`, if it has one.
+    pub(super) fn answer(
+        &mut self,
+        connection: ConnectionKey,
+        at_byte: u64,
+        asked: Result<ClientRequest, Refused>,
+        filter: Option<PayloadFilter>,
+    ) {
+        if !self.clients.contains_key(&connection) {
+            return;
+        }
+        let about = match &asked {
+            Ok(request) => Some(request.sub()),
+            Err((sub, _)) => *sub,
+        };
+        let answered = match asked {
+            Ok(ClientRequest::Released(Request::Subscribe(subscribe))) => {
+                self.subscribe(connection, &subscribe, filter, false, None)
+            }
+            Ok(ClientRequest::TakeOver(subscribe)) => self.subscribe(connection, &subscribe, filter, true, None),
+            Ok(ClientRequest::Resume(subscribe, positions)) => {
+                self.subscribe(connection, &subscribe, filter, false, Some(&positions))
+            }
+            Ok(ClientRequest::Released(Request::Unsubscribe(sub))) => self.unsubscribe(connection, sub),
+            Ok(ClientRequest::Released(Request::Count(sub))) => self.count(connection, sub),
+            Ok(ClientRequest::Released(Request::Done { sub, offsets })) => {
+                let is_durable = self.durable.done((connection, sub), &offsets, self.now);
+                self.consumer_result(connection, sub, is_durable)
+            }
+            Ok(ClientRequest::Reject { sub, offset, reason }) => {
+                let is_durable = self.durable.reject((connection, sub), offset, reason, self.now);
+                self.consumer_result(connection, sub, is_durable)
+            }
+            Ok(ClientRequest::Working { sub, offset }) => {
+                let is_durable = self.durable.working((connection, sub), offset, self.now);
+                self.consumer_result(connection, sub, is_durable)
+            }
+            Ok(ClientRequest::Search(request)) => self.start_search(connection, &request),
+            Err((_, refusal)) => Err(refusal),
+        };
+        if let Err(refusal) = answered
+            && let Some(client) = self.clients.get_mut(&connection)
+        {
+            client.push_control(|out| frames::error(out, about, &refusal, at_byte, false));
+            self.counters.add(Counter::SUBSCRIPTION_REQUESTS_REFUSED, 1);
+        }
+        // Disconnect a client that keeps sending requests without reading the responses, so that it cannot exhaust
+        // memory.
+        if let Some(client) = self.clients.get_mut(&connection)
+            && client.waiting_control_bytes()
+                > RESPONSE_BACKLOG_FACTOR * self.spec.limits.backlog_bytes + client.runs_bytes
+        {
+            self.counters.add(Counter::SUBSCRIBERS_DISCONNECTED, u64::from(!client.is_gone()));
+            client.disconnect();
+        }
+        self.list(connection);
+    }
+
+    fn subscribe(
+        &mut self,
+        connection: ConnectionKey,
+        asked: &Subscribe,
+        filter: Option<PayloadFilter>,
+        takes_over: bool,
+        positions: Option<&ResumePositions>,
+    ) -> Result<(), Refusal> {
+        let has_memory = self.check_memory();
+        let Some(client) = self.clients.get_mut(&connection) else { return Ok(()) };
+        check_permissions(client, &asked.filter, asked.kept.as_ref().map(|options| options.name.as_str()))?;
+        has_memory?;
+        let sub = asked.sub;
+        if client.subs.contains_key(&sub) {
+            return Err(Refusal::new(
+                "sub_in_use",
+                format!(
+                    "this connection already has a subscription with number {sub}; use another subscription number"
+                ),
+            ));
+        }
+        let limit = self.spec.limits.subs_per_connection;
+        if client.subs.len() >= limit {
+            let message = format!(
+                "the limit of {limit} subscriptions on this connection (subscriptions.per_connection) has been \
+                 reached"
+            );
+            return Err(Refusal::new("too_many_subscriptions", message));
+        }
+        if filter.is_some() && client.subs.values().filter(|sub| sub.is_filtered).count() >= FILTERS_MAX {
+            let message =
+                format!("the limit of {FILTERS_MAX} subscriptions with `where` on this connection has been reached");
+            return Err(Refusal::new("too_many_subscriptions", message));
+        }
+        let filter = filter.map(|filter| {
+            let share = client.filter_share.upgrade().unwrap_or_else(|| self.filter_budget.share());
+            client.filter_share = Arc::downgrade(&share);
+            MeteredFilter::new(filter, share)
+        });
+        if asked.kept.is_some() {
+            return self.subscribe_durable(connection, asked, filter.as_ref(), takes_over);
+        }
+        let is_live = asked.from == StartFrom::Live && asked.stream.is_none();
+        let default = if is_live { [true; 3] } else { self.spec.logged };
+        let classes = asked.classes.unwrap_or(default);
+        let has_log = !self.spec.streams.is_empty();
+        if !is_live && !has_log {
+            let message = "this engine has no event log (storage.directory is not set), so subscriptions \
+                can only receive live events and cannot specify a stream";
+            return Err(Refusal::new("no_log", message));
+        }
+        let follows = has_log && wants_logged(classes);
+        let (payload_filter, tags_streams) = (asked.payload_filter.clone(), positions.is_some());
+        let kind = Kind { sub, filter: asked.filter.clone(), payload_filter, classes, tags_streams };
+        let open = || resume::open_cursor(&self.spec.streams, asked, &kind, positions, &self.durable);
+        let has_cursor = !is_live || (follows && filter.is_some());
+        let (mut cursor, starts) = has_cursor.then(open).transpose()?.unzip();
+        if let Some(stream) = resume::only_stream(asked)
+            && self.durable.report_if_moved(asked, stream, &self.spec.streams)
+        {
+            self.counters.add(Counter::SUBSCRIPTIONS_MISSING_MOVED_TOPICS, 1);
+        }
+        let fan_out = self.fan_outs.add(kind, filter.as_ref(), connection);
+        if let Some(cursor) = &mut cursor {
+            cursor.filter = filter;
+        }
+        self.spec.interest.add(&asked.filter, self.live_classes(classes));
+        let feed = match (follows, &cursor) {
+            (false, _) => LogFeed::None,
+            (true, None) => LogFeed::Tail,
+            (true, Some(_)) => LogFeed::Cursor,
+        };
+        if feed == LogFeed::Tail {
+            self.join_tail(fan_out, connection);
+        }
+        self.cursors.extend(cursor.map(|cursor| ((connection, sub), cursor)));
+        self.opened(connection, asked, fan_out, feed);
+        if let Some(client) = self.clients.get_mut(&connection) {
+            let replicated = resume::is_replicated(&self.spec.streams, asked);
+            let only = resume::only_stream(asked).map(|name| self.durable.describe(&self.spec.streams, name, asked));
+            client.push_control(|out| {
+                frames::subscribed(out, sub, replicated, &starts.unwrap_or_default(), only.as_ref())
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn opened(&mut self, connection: ConnectionKey, asked: &Subscribe, fan_out: Place, feed: LogFeed) {
+        if let Some(client) = self.clients.get_mut(&connection) {
+            self.serial += 1;
+            let (serial, sub, slow, is_filtered) = (self.serial, asked.sub, asked.slow, asked.payload_filter.is_some());
+            let (delivered, dropped, waiting, unreported, unreported_unknown) = (0, 0, 0, 0, 0);
+            let new = Sub {
+                serial,
+                fan_out,
+                feed,
+                slow,
+                is_filtered,
+                delivered,
+                dropped,
+                waiting,
+                unreported,
+                unreported_unknown,
+            };
+            client.subs.insert(sub, new);
+        }
+        self.counters.add(Counter::SUBSCRIPTIONS_OPENED, 1);
+    }
+
+    /// Joins a durable subscription or consumer group. These have their own reader instead of following the log's tail.
+    fn subscribe_durable(
+        &mut self,
+        connection: ConnectionKey,
+        asked: &Subscribe,
+        filter: Option<&MeteredFilter>,
+        takes_over: bool,
+    ) -> Result<(), Refusal> {
+        let Some(options) = &asked.kept else { return Ok(()) };
+        let classes = asked.classes.unwrap_or(self.spec.logged);
+        let key = (connection, asked.sub);
+        let identity = self.clients.get(&connection).and_then(|client| client.identity.clone());
+        let user = identity.as_deref().filter(|identity| !identity.is_unlimited());
+        let joining = Joining { asked, filter, options, classes, streams: &self.spec.streams, user };
+        let mut joined = self.durable.join(key, &joining, self.now, &mut self.counters);
+        if joined.as_ref().is_err_and(|refusal| refusal.code == IN_USE) {
+            let holder = self.durable.holder(&joining).filter(|(holder, _)| *holder != connection);
+            if self.evict_holder(holder, &options.name, takes_over) {
+                let joining = Joining { asked, filter, options, classes, streams: &self.spec.streams, user };
+                joined = self.durable.join(key, &joining, self.now, &mut self.counters);
+            }
+        }
+        let joined: Joined = joined.map_err(|refusal| self.redact(connection, refusal))?;
+        self.opened(connection, asked, NO_FAN_OUT, LogFeed::Durable);
+        self.send_runs();
+        if let Some(client) = self.clients.get_mut(&connection) {
+            client.push_control(|out| frames::joined(out, asked.sub, &joined));
+        }
+        Ok(())
+    }
+
+    /// Sends `$esc/runs` to the members whose log ids are new or have changed.
+    pub(super) fn send_runs(&mut self) {
+        for key @ (connection, sub) in self.durable.take_outdated_members() {
+            let Some((client, ids)) = self.clients.get_mut(&connection).zip(self.durable.log_ids(key)) else {
+                continue;
+            };
+            let before_bytes = client.waiting_control_bytes();
+            client.push_control(|out| frames::runs(out, sub, &ids));
+            client.runs_bytes = client.runs_bytes.max(client.waiting_control_bytes().saturating_sub(before_bytes));
+            self.list(connection);
+        }
+    }
+
+    /// Closes the connection that holds a durable subscription, if a takeover was requested or its client is dead.
+    /// Returns whether it was closed.
+    fn evict_holder(&mut self, holder: Option<Key>, name: &str, takes_over: bool) -> bool {
+        let Some((connection, sub)) = holder else { return false };
+        let Some(client) = self.clients.get_mut(&connection) else { return false };
+        let silent = since_last_ack(&client.tcp()).filter(|silent| *silent >= DEAD_AFTER);
+        if !takes_over && silent.is_none() {
+            return false;
+        }
+        if takes_over {
+            tracing::info!(
+                target: LOG_TARGET,
+                name,
+                "another client is taking over a durable subscription; closing the previous connection"
+            );
+        } else {
+            let seconds = silent.map_or(0, |silent| silent.as_secs());
+            tracing::warn!(
+                target: LOG_TARGET,
+                name,
+                seconds,
+                "the client of a durable subscription is not acknowledging TCP packets; closing its connection so \
+                 that another client can subscribe"
+            );
+        }
+        if client.notices.taken_over {
+            client.push_control(|out| frames::taken_over(out, sub, name));
+            let _ = client.flush();
+        }
+        client.disconnect();
+        self.remove(connection, sub);
+        self.list(connection);
+        true
+    }
+
+    /// Serves the replicated stream's durable subscriptions while this node is the leader. When it loses leadership,
+    /// disconnects their clients so that they move to the new leader.
+    pub(super) fn follow_cluster(&mut self) {
+        const DEPOSED: &str = "this node is no longer the leader of the cluster; reconnect to the new leader, which serves this subscription";
+        const MOVED: &str = "the topics of this subscription are now replicated; reconnect to continue";
+        let deposed = self.durable.follow_cluster(&self.spec.streams, self.now).into_iter().map(|key| (key, DEPOSED));
+        let moved = self.durable.hand_off(&self.spec.streams, self.now).into_iter().map(|key| (key, MOVED));
+        for ((connection, sub), message) in deposed.chain(moved) {
+            if let Some(client) = self.clients.get_mut(&connection) {
+                client.push_control(|out| {
+                    frames::error(out, Some(sub), &Refusal::new(NOT_LEADER, message.to_owned()), 0, true)
+                });
+                let _ = client.flush();
+                client.disconnect();
+            }
+            self.remove(connection, sub);
+            self.list(connection);
+        }
+    }
+
+    /// Returns the result of a `done`, `reject` or `working` request. These requests are valid only for durable
+    /// subscriptions and consumer groups.
+    fn consumer_result(&self, connection: ConnectionKey, sub: u32, is_durable: bool) -> Result<(), Refusal> {
+        let is_known = || self.clients.get(&connection).is_some_and(|client| client.subs.contains_key(&sub));
+        match is_durable {
+            true => Ok(()),
+            false if is_known() => Err(no_position(sub)),
+            false => Err(no_such_sub(sub)),
+        }
+    }
+
+    pub(super) fn run_command(&mut self, command: NameCommand) {
+        // Refresh the cluster state first, because the operator may have seen a leader change that this agent has not.
+        self.durable.force_leader_check();
+        self.follow_cluster();
+        // Ignore send errors, because the operator may have stopped waiting for the reply.
+        match command {
+            NameCommand::List(answer) => _ = answer.send(self.durable.list(&self.spec.streams)),
+            NameCommand::Delete { kind, name, answer } => _ = answer.send(self.durable.delete(kind, &name)),
+        }
+    }
+
+    /// Returns the subset of `classes` that is not logged. Events of these classes come directly from the workers.
+    pub(super) fn live_classes(
+        &self,
+        classes: [bool; 3],
+    ) -> impl Iterator<Item = eventstream_core::frame::Class> + use<> {
+        let has_log = !self.spec.streams.is_empty();
+        let logged = self.spec.logged;
+        eventstream_core::frame::Class::ALL
+            .into_iter()
+            .filter(move |class| classes[*class as usize] && !(has_log && logged[*class as usize]))
+    }
+
+    pub(super) fn join_tail(&mut self, fan_out: u32, connection: ConnectionKey) {
+        self.spec.streams.follow();
+        self.fan_outs.set_at_tail(fan_out, connection, true);
+    }
+
+    pub(super) fn unsubscribe(&mut self, connection: ConnectionKey, sub: u32) -> Result<(), Refusal> {
+        if !self.remove(connection, sub) {
+            return Err(no_such_sub(sub));
+        }
+        if let Some(client) = self.clients.get_mut(&connection) {
+            client.push_control(|out| frames::ok(out, sub));
+        }
+        Ok(())
+    }
+
+    /// Removes a subscription, and returns whether it existed. Output that is already buffered is still sent.
+    pub(super) fn remove(&mut self, connection: ConnectionKey, sub: u32) -> bool {
+        let Some(gone) = self.clients.get_mut(&connection).and_then(|client| client.subs.remove(&sub)) else {
+            return false;
+        };
+        self.cursors.remove(&(connection, sub));
+        self.durable.leave((connection, sub), self.now);
+        if let Some(fan_out) = self.fan_outs.get_mut(gone.fan_out) {
+            let (filter, classes) = (fan_out.kind.filter.clone(), fan_out.kind.classes);
+            self.spec.interest.remove(&filter, self.live_classes(classes));
+        }
+        self.fan_outs.remove(gone.fan_out, connection);
+        if self.fan_outs.at_tail() == 0 {
+            self.spec.streams.leave();
+        }
+        self.counters.add(Counter::SUBSCRIPTIONS_CLOSED, 1);
+        true
+    }
+
+    pub(super) fn count(&mut self, connection: ConnectionKey, sub: u32) -> Result<(), Refusal> {
+        let client = self.clients.get_mut(&connection);
+        let count = client.as_ref().and_then(|client| client.subs.get(&sub)).map(|of| Count {
+            sub,
+            delivered: of.delivered,
+            dropped: of.dropped,
+            waiting: of.waiting,
+        });
+        match (client, count) {
+            (Some(client), Some(count)) => client.push_control(|out| frames::count(out, &count)),
+            _ => return Err(no_such_sub(sub)),
+        }
+        Ok(())
+    }
+}
+
+/// Enables TCP keepalive. This fails harmlessly for the socket pairs of in-process subscribers, which do not need it.
+fn keep_alive(socket: BorrowedFd<'_>) {
+    let _ = sockopt::set_socket_keepalive(socket, true)
+        .and_then(|()| sockopt::set_tcp_keepidle(socket, PROBE_EVERY))
+        .and_then(|()| sockopt::set_tcp_keepintvl(socket, PROBE_EVERY))
+        .and_then(|()| sockopt::set_tcp_keepcnt(socket, PROBES_MAX));
+}
+
+fn no_such_sub(sub: u32) -> Refusal {
+    Refusal::new("no_such_sub", format!("this connection has no subscription {sub}"))
+}
+
+fn no_position(sub: u32) -> Refusal {
+    Refusal::new(
+        "bad_request",
+        format!("subscription {sub} is neither durable nor part of a group, so its events cannot be acknowledged"),
+    )
+}

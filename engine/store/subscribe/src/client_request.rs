@@ -1,0 +1,181 @@
+//! Parses all subscription requests. This covers the [base protocol](super::request) and the extensions that the engine
+//! advertises in `features`.
+
+use eventstream_protocol::control;
+use eventstream_storage::format::rejection_text;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::request::{self, Extensions, Refused, Request, SUBSCRIBE, Subscribe, sub_of};
+use super::resume::ResumePositions;
+
+pub const REJECT: &[u8] = control::REJECT.as_bytes();
+pub const WORKING: &[u8] = control::WORKING.as_bytes();
+pub const SEARCH: &[u8] = control::SEARCH.as_bytes();
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClientRequest {
+    Released(Request),
+    /// Subscribes to a durable subscription, taking it over from the connection that currently holds it.
+    TakeOver(Box<Subscribe>),
+    /// Subscribes from positions that the client has stored, one per stream.
+    Resume(Box<Subscribe>, ResumePositions),
+    /// Dead-letters a single record.
+    Reject {
+        sub: u32,
+        offset: u64,
+        reason: String,
+    },
+    /// Restarts the ack timeout of a record.
+    Working {
+        sub: u32,
+        offset: u64,
+    },
+    /// Searches the event log. The payload is parsed later, off the data threads.
+    Search(Box<[u8]>),
+}
+
+impl ClientRequest {
+    /// Returns the subscription that the request opens, if any.
+    pub fn subscription(&self) -> Option<&Subscribe> {
+        match self {
+            Self::Released(Request::Subscribe(subscribe)) | Self::TakeOver(subscribe) | Self::Resume(subscribe, _) => {
+                Some(subscribe)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the number of the subscription that the request refers to.
+    pub fn sub(&self) -> u32 {
+        match self {
+            Self::Released(Request::Subscribe(subscribe)) | Self::TakeOver(subscribe) | Self::Resume(subscribe, _) => {
+                subscribe.sub
+            }
+            Self::Released(Request::Unsubscribe(sub) | Request::Count(sub) | Request::Done { sub, .. })
+            | Self::Reject { sub, .. }
+            | Self::Working { sub, .. } => *sub,
+            Self::Search(_) => control::SEARCH_SUB,
+        }
+    }
+}
+
+/// The optional notices that a client has announced support for. The first release had none of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Notices {
+    /// Whether the client accepts `$esc/taken_over`, which is sent before another client takes over its subscription.
+    pub taken_over: bool,
+    /// Whether the client accepts `$esc/heartbeat`, which is sent once per second.
+    pub heartbeat: bool,
+}
+
+impl Notices {
+    /// Parses the `features` list of a `$esc/hello`. Ignores unknown names, which newer clients may send.
+    pub fn of<'n>(features: impl IntoIterator<Item = &'n str>) -> Self {
+        let mut notices = Self::default();
+        for name in features {
+            notices.taken_over |= name == "taken_over";
+            notices.heartbeat |= name == "heartbeat";
+        }
+        notices
+    }
+
+    pub fn is_empty(self) -> bool {
+        self == Self::default()
+    }
+}
+
+/// Parses a subscription request. Returns `None` if `topic` is not a subscription topic.
+pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<ClientRequest, Refused>> {
+    Some(match topic {
+        SUBSCRIBE => request::subscribe(payload).map(|(subscribe, extensions)| match extensions {
+            Extensions { take_over: true, .. } => ClientRequest::TakeOver(Box::new(subscribe)),
+            Extensions { resume: Some(positions), .. } => ClientRequest::Resume(Box::new(subscribe), positions),
+            _ => ClientRequest::Released(Request::Subscribe(Box::new(subscribe))),
+        }),
+        REJECT => parse(topic, payload).map(|Reject { sub, offset, reason }| ClientRequest::Reject {
+            sub,
+            offset,
+            reason: rejection_text(&reason),
+        }),
+        WORKING => parse(topic, payload).map(|Working { sub, offset }| ClientRequest::Working { sub, offset }),
+        SEARCH => Ok(ClientRequest::Search(payload.into())),
+        _ => return request::read(topic, payload).map(|read| read.map(ClientRequest::Released)),
+    })
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Reject {
+    sub: u32,
+    offset: u64,
+    #[serde(default)]
+    reason: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Working {
+    sub: u32,
+    offset: u64,
+}
+
+fn parse<T: DeserializeOwned>(topic: &[u8], payload: &[u8]) -> Result<T, Refused> {
+    let bad = |error| request::bad(sub_of(payload), format!("{}: {error}", String::from_utf8_lossy(topic)));
+    serde_json::from_slice(payload).map_err(bad)
+}
+
+#[cfg(test)]
+mod tests {
+    use eventstream_storage::format::REJECTION_BYTES_MAX as REASON_BYTES_MAX;
+
+    use super::*;
+
+    fn ask(topic: &[u8], payload: &str) -> Result<ClientRequest, Refused> {
+        read(topic, payload.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn a_reason_is_truncated_to_one_line() {
+        let reject = |reason: &str| ask(REJECT, &format!(r#"{{"sub":7,"offset":9,"reason":"{reason}"}}"#)).unwrap();
+        let reason = "no\u{20}such card".to_owned();
+        assert_eq!(reject(r"no\nsuch card"), ClientRequest::Reject { sub: 7, offset: 9, reason });
+        let ClientRequest::Reject { reason, .. } = reject(&"ä".repeat(300)) else {
+            panic!("expected a reject request")
+        };
+        assert!(reason.len() <= REASON_BYTES_MAX && reason.len() > REASON_BYTES_MAX - 2);
+        assert_eq!(ask(REJECT, r#"{"sub":7,"offset":9}"#).unwrap().sub(), 7);
+        assert_eq!(ask(WORKING, r#"{"sub":7,"offset":9}"#), Ok(ClientRequest::Working { sub: 7, offset: 9 }));
+        for bad in [r#"{"sub":7}"#, r#"{"sub":7,"offset":-1}"#, r#"{"sub":7,"offset":1,"reasons":""}"#] {
+            assert_eq!(ask(REJECT, bad).unwrap_err().0, Some(7), "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_a_durable_name_can_be_taken_over() {
+        let taken = ask(SUBSCRIBE, r#"{"sub":1,"filter":"a","durable":"d","take_over":true}"#);
+        assert!(matches!(taken, Ok(ClientRequest::TakeOver(_))), "{taken:?}");
+        let joined = ask(SUBSCRIBE, r#"{"sub":1,"filter":"a","durable":"d","take_over":false}"#);
+        assert!(matches!(joined, Ok(ClientRequest::Released(Request::Subscribe(_)))), "{joined:?}");
+        for name in ["", r#","group":"g""#] {
+            let (sub, refusal) =
+                ask(SUBSCRIBE, &format!(r#"{{"sub":1,"filter":"a","take_over":true{name}}}"#)).unwrap_err();
+            assert_eq!((sub, refusal.code), (Some(1), "bad_request"));
+        }
+    }
+
+    #[test]
+    fn only_a_client_that_keeps_its_position_can_resume() {
+        let resume = |keys: &str| ask(SUBSCRIBE, &format!(r#"{{"sub":1,"filter":"a","resume":{{"s":[1,2]}}{keys}}}"#));
+        assert!(matches!(resume(r#","start":"earliest""#), Ok(ClientRequest::Resume(..))));
+        for keys in ["", r#","start":"earliest","group":"g""#] {
+            assert!(resume(keys).unwrap_err().1.message.starts_with("`resume` "), "{keys}");
+        }
+    }
+
+    #[test]
+    fn unknown_features_are_ignored() {
+        assert!(Notices::of(["news", ""]).is_empty());
+        assert_eq!(Notices::of(["news", "taken_over"]), Notices { taken_over: true, heartbeat: false });
+    }
+}

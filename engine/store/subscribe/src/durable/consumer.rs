@@ -1,0 +1,217 @@
+//! The state of one durable subscription or consumer group, and the functions that create, restore, save and list it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_storage::TopicFilter;
+use eventstream_storage::log::{Gap, Item, Position, Reader, Start, Truncated, View};
+
+use super::joining::Joining;
+use super::pending::PendingDeliveries;
+use super::store::{NameKind, Saved};
+use super::{Listed, truncated, unreadable};
+use crate::filter::MeteredFilter;
+use crate::frames::Refusal;
+use crate::reader_budget::Lease;
+use crate::reading::Streams;
+use crate::request::StartFrom;
+use crate::routing::{MovedTopics, StreamTag};
+
+/// A durable subscription or a consumer group.
+pub(super) struct Consumer {
+    pub kind: NameKind,
+    pub name: Arc<str>,
+    /// The user that created the consumer, if that user is subject to a quota.
+    pub owner: Option<String>,
+    pub filter: TopicFilter,
+    /// The text of the `where` filter.
+    pub payload_filter: Option<String>,
+    /// The compiled `where` filter, which the first member supplies. `None` while there are no members.
+    pub compiled_filter: Option<MeteredFilter>,
+    pub classes: [bool; 3],
+    pub stream: String,
+    pub by_topic: bool,
+    /// Whether the position is stored in the cluster's log instead of on this host.
+    pub is_shared: bool,
+    /// The most recently seen epoch of the stream.
+    pub epoch: u32,
+    pub pending: PendingDeliveries,
+    /// The reader for new records. `None` while the consumer has no members or uses a shared reader.
+    pub reader: Option<Reader>,
+    /// The ID of the shared reader that the consumer is attached to, if any.
+    pub shared_reader: Option<u64>,
+    /// Whether the consumer is on the schedule's awake list.
+    pub is_awake: bool,
+    /// The time at which the schedule wakes the consumer.
+    pub alarm: Option<Nanos>,
+    /// The reader for redeliveries.
+    pub again: Option<Reader>,
+    /// The memory of both readers.
+    pub lease: Lease,
+    /// The offsets that log recovery truncated, with the epoch that they belonged to. Cleared once a member has been
+    /// notified.
+    pub cut: Option<(u32, Gap)>,
+    /// The rejection reasons of records that are waiting to be dead-lettered, keyed by offset.
+    pub rejections: HashMap<u64, String>,
+    /// The consumer's encoded line in the positions file.
+    pub line: Vec<u8>,
+    pub is_dirty: bool,
+    /// Set if the consumer is one part of a [follower](super::following).
+    pub moved: Option<MovedTopics>,
+    /// The offset at which the consumer started, if a member created it in this run.
+    pub created_at: Option<u64>,
+}
+
+impl Consumer {
+    pub fn tag(&self) -> StreamTag {
+        self.moved.as_ref().map_or(StreamTag(0), |moved| moved.tag)
+    }
+
+    /// Returns whether this part reads all topics in `stream` that match its filter.
+    pub fn reads_all_of(&self, stream: &str, streams: &Streams) -> bool {
+        let stored = streams.routing().selection(stream, &self.filter).filter(|_| self.stream == stream);
+        stored.zip(self.moved.as_ref()).is_some_and(|(stored, moved)| moved.selection.covers(&stored, &self.filter))
+    }
+
+    /// Returns whether this reads the stream in which the consumer was created.
+    pub fn is_first_part(&self) -> bool {
+        self.tag() == StreamTag(0)
+    }
+}
+
+/// Returns the offset at which a new consumer starts.
+pub(super) fn start(joining: &Joining<'_>, index: usize, view: &Arc<View>) -> Result<u64, Refusal> {
+    let Joining { asked, classes, streams, .. } = joining;
+    let at = |start| view.reader(start, None).map(|reader| reader.offset()).map_err(truncated);
+    match &asked.from {
+        StartFrom::Live => Ok(view.end_offset()),
+        StartFrom::Earliest => at(Start::Earliest),
+        StartFrom::Latest => {
+            let last = streams.last_that_matches(index, &asked.filter, *classes).map_err(|error| unreadable(&error))?;
+            Ok(last.map_or_else(|| view.end_offset(), |position| position.offset))
+        }
+        StartFrom::At { position, .. } => at(Start::At(*position)),
+        StartFrom::Time(time_ns) => {
+            let mut reader = view.reader(Start::Time(*time_ns), None).map_err(truncated)?;
+            let first = reader.read_before(view.end_offset()).map_err(|error| unreadable(&error))?;
+            Ok(match first {
+                Some(Item::Record(record)) => record.offset,
+                Some(Item::Gap(gap)) => gap.from,
+                None => reader.offset(),
+            })
+        }
+    }
+}
+
+/// Creates a new consumer that starts at offset `next`.
+pub(super) fn made(kind: NameKind, joining: &Joining<'_>, view: &View, next: u64) -> Consumer {
+    let Joining { asked, options, classes, streams, user, .. } = joining;
+    let is_shared = streams.find(&view.stream).is_some_and(|index| streams.is_replicated(index));
+    Consumer {
+        kind,
+        name: options.name.as_str().into(),
+        owner: user.map(|user| user.name().to_owned()),
+        filter: asked.filter.clone(),
+        payload_filter: asked.payload_filter.as_deref().map(str::to_owned),
+        compiled_filter: None,
+        classes: *classes,
+        stream: view.stream.clone(),
+        by_topic: options.by_topic,
+        is_shared,
+        epoch: view.last_epoch(),
+        pending: PendingDeliveries::new(options.by_topic, next, []),
+        reader: None,
+        shared_reader: None,
+        is_awake: false,
+        alarm: None,
+        again: None,
+        lease: Lease::default(),
+        cut: None,
+        rejections: HashMap::new(),
+        line: Vec::new(),
+        moved: None,
+        created_at: Some(next),
+        is_dirty: true,
+    }
+}
+
+/// Restores a consumer from its saved state. If the saved filter is invalid, returns the consumer's name as the error.
+pub(super) fn restored(saved: Saved, streams: &Streams) -> Result<Consumer, String> {
+    let Ok(filter) = TopicFilter::parse(&saved.filter) else { return Err(saved.name) };
+    let Saved { kind, name, payload_filter, classes, stream, by_topic, mut epoch, mut next, mut undone, .. } = saved;
+    let mut cut = None;
+    if let Some(view) = streams.find(&stream).and_then(|index| streams.view(index)) {
+        if let Err(Truncated { first_valid }) = view.reader(Start::At(Position { epoch, offset: next }), None) {
+            cut = Some((epoch, Gap { from: first_valid.offset, until: next.max(first_valid.offset) }));
+            next = first_valid.offset;
+            undone.retain(|(offset, _)| *offset < next);
+        }
+        epoch = view.last_epoch();
+    }
+    let (pending, name) = (PendingDeliveries::new(by_topic, next, undone), name.into());
+    let (reader, again, line) = (None, None, Vec::new());
+    Ok(Consumer {
+        kind,
+        name,
+        owner: None,
+        filter,
+        payload_filter,
+        compiled_filter: None,
+        classes,
+        stream,
+        by_topic,
+        is_shared: false,
+        epoch,
+        pending,
+        reader,
+        shared_reader: None,
+        is_awake: false,
+        alarm: None,
+        again,
+        lease: Lease::default(),
+        cut,
+        rejections: HashMap::new(),
+        line,
+        moved: None,
+        created_at: None,
+        is_dirty: true,
+    })
+}
+
+pub(super) fn saved(consumer: &Consumer) -> Saved {
+    Saved {
+        kind: consumer.kind,
+        name: consumer.name.to_string(),
+        filter: consumer.filter.to_string(),
+        payload_filter: consumer.payload_filter.clone(),
+        classes: consumer.classes,
+        stream: consumer.stream.clone(),
+        by_topic: consumer.by_topic,
+        epoch: consumer.epoch,
+        next: consumer.pending.next(),
+        undone: consumer.pending.undone().collect(),
+    }
+}
+
+/// Describes a consumer for operators. `next` is the offset that it reads next.
+pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Listed {
+    let offset = Some(consumer.pending.position()).filter(|open| *open < consumer.pending.next()).unwrap_or(next);
+    let view = streams.find(&consumer.stream).and_then(|index| streams.view(index));
+    let classes = eventstream_core::frame::Class::ALL.into_iter().filter(|class| consumer.classes[*class as usize]);
+    Listed {
+        kind: consumer.kind,
+        name: consumer.name.to_string(),
+        filter: consumer.filter.to_string(),
+        payload_filter: consumer.payload_filter.clone(),
+        classes: classes.map(|class| class.to_string()).collect(),
+        stream: consumer.stream.clone(),
+        by_topic: consumer.by_topic,
+        position: Position { epoch: consumer.epoch, offset },
+        lag: view.map(|view| view.end_offset().saturating_sub(offset)),
+        members: consumer.pending.members().len(),
+        in_flight: consumer.pending.in_flight(),
+        late_members: consumer.pending.late_members(),
+        unread_streams: Vec::new(),
+    }
+}

@@ -1,0 +1,214 @@
+//! Lets consumers follow their topics to other streams.
+//!
+//! A consumer's topics are those that match its filter and were stored in its stream when it was created. Once any of
+//! them move, it becomes a [`Follower`], with one *part* for each stream. A part is a [`Consumer`] with its own
+//! position. The first part keeps the name, and stays in the positions file, where older versions find it.
+//!
+//! ```text
+//!   moves       detects moves at startup, and saves the followers
+//!   serving     delivers the parts' records in the order of the moves
+//!   replicated  hands consumers to the cluster's leader
+//!   take_back   takes them back when their topics are no longer replicated
+//! ```
+//!
+//! - **Thread**: the delivery agent's runner.
+//! - **Invariant**: a record that was logged before a move is delivered before any that was logged after it.
+
+mod moves;
+mod replicated;
+mod serving;
+mod take_back;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use self::moves::Layout;
+use self::replicated::Handoffs;
+use super::consumer::{Consumer, listed};
+use super::{DurableConsumers, Key, Listed};
+use crate::reading::Streams;
+use crate::request::{StartFrom, Subscribe};
+use crate::routing::{MovedTopics, Selection, StreamTag};
+
+const LOG_TARGET: &str = "eventstream::subscribe::durable::following";
+
+/// The followers, and the history of the streams.
+#[derive(Default)]
+pub(super) struct Following {
+    /// The followers, by the ID of their first part.
+    followers: BTreeMap<u32, Follower>,
+    /// The followed streams. A stream's tag is its index plus one.
+    tags: Vec<String>,
+    /// The earlier layouts, oldest first.
+    history: Vec<Layout>,
+    layout: Layout,
+    views: Vec<Arc<eventstream_storage::log::View>>,
+    is_dirty: bool,
+    handoffs: Handoffs,
+    /// The streams whose plain subscribers have been reported in the log.
+    reported: BTreeSet<String>,
+}
+
+/// A consumer whose topics have moved.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Follower {
+    selection: Selection,
+    /// The end offset of each stream at every move that still has unacknowledged records before it, oldest first.
+    barriers: VecDeque<BTreeMap<String, u64>>,
+    /// For each stream that no longer stores any of the topics, the offset at which they left it.
+    left_at: BTreeMap<String, u64>,
+    /// Whether the latest member requested only the first stream.
+    is_pinned: bool,
+    /// Whether the cluster's leader has stored the position in the replicated stream.
+    is_adopted: bool,
+    /// Whether the leader may still have that position, although the topics are no longer all replicated.
+    #[serde(default)]
+    awaits_take_back: bool,
+    /// The ID of the replicated part, if all topics are replicated. The leader serves that part.
+    #[serde(skip)]
+    leader_part: Option<u32>,
+    #[serde(skip)]
+    parts: Vec<u32>,
+    /// The index of the part that is served first.
+    #[serde(skip)]
+    turn: usize,
+}
+
+impl Follower {
+    /// Returns the parts that this node delivers.
+    fn local_parts(&self) -> impl Iterator<Item = u32> {
+        self.parts.iter().copied().filter(|id| Some(*id) != self.leader_part)
+    }
+
+    /// Returns the offset after the last record that may belong to a part.
+    fn end(&self, part: &Consumer, streams: &Streams) -> u64 {
+        let end = streams.named(&part.stream).map_or(0, |view| view.end_offset());
+        self.left_at.get(&part.stream).map_or(end, |left_at| end.min(*left_at))
+    }
+
+    fn lag(&self, part: &Consumer, streams: &Streams) -> u64 {
+        self.end(part, streams).saturating_sub(part.pending.position())
+    }
+}
+
+impl DurableConsumers {
+    /// Returns the IDs of a consumer's parts, starting with its own.
+    pub(super) fn parts(&self, id: u32) -> Vec<u32> {
+        self.following.followers.get(&id).map_or_else(|| vec![id], |follower| follower.parts.clone())
+    }
+
+    /// Like [`parts`](Self::parts), without the part that the cluster's leader serves.
+    pub(super) fn local_parts(&self, id: u32) -> Vec<u32> {
+        self.following.followers.get(&id).map_or_else(|| vec![id], |follower| follower.local_parts().collect())
+    }
+
+    /// Returns the part that delivered `offset` to a member, and the record's offset in its stream.
+    pub(super) fn locate(&self, id: u32, offset: u64) -> (u32, u64) {
+        let (tag, untagged) = StreamTag::split_offset(offset);
+        let mut parts = self.following.followers.get(&id).into_iter().flat_map(|follower| &follower.parts);
+        parts.find(|part| self.consumers[part].tag() == tag).map_or((id, offset), |part| (*part, untagged))
+    }
+
+    /// Returns the parts that a new member reads. A request for the first stream is limited to that stream, for as long
+    /// as it is configured.
+    pub(super) fn parts_to_join(&mut self, id: u32, asked: &Subscribe, streams: &Streams) -> Vec<u32> {
+        let Some(follower) = self.following.followers.get_mut(&id) else { return vec![id] };
+        let Consumer { name, stream, .. } = &self.consumers[&id];
+        let is_pinned = asked.stream.as_ref() == Some(stream) && streams.routing().has(stream);
+        if is_pinned && !follower.is_pinned {
+            tracing::warn!(
+                target: LOG_TARGET,
+                %name, %stream,
+                "topics of a subscription have moved, but its client requests only their old stream; remove `stream` \
+                 from the subscription to receive them"
+            );
+        }
+        self.following.is_dirty |= std::mem::replace(&mut follower.is_pinned, is_pinned) != is_pinned;
+        if is_pinned { vec![id] } else { follower.local_parts().collect() }
+    }
+
+    /// Removes the further parts of a deleted consumer.
+    pub(super) fn remove_follower(&mut self, id: u32) {
+        if let Some(follower) = self.following.followers.remove(&id) {
+            follower.parts.iter().for_each(|part| _ = self.consumers.remove(part));
+            (self.following.is_dirty, self.save_due) = (true, Some(0));
+        }
+    }
+
+    fn member_keys(&self, id: u32) -> Vec<Key> {
+        self.consumers[&id].pending.members().iter().map(|member| member.key).collect()
+    }
+
+    /// Describes a consumer with all its parts. The stream and position are those of the part that is next in line.
+    pub(super) fn list_one(&self, id: u32, streams: &Streams) -> Listed {
+        let list = |part: &Consumer| listed(part, self.shared_readers.next_of(part), streams);
+        let mut all = list(&self.consumers[&id]);
+        let Some(follower) = self.following.followers.get(&id) else {
+            for (stream, start) in self.unreplicated_starts(&self.consumers[&id], streams) {
+                let unread = streams.named(&stream).map_or(0, |view| view.end_offset().saturating_sub(start));
+                all.lag = all.lag.map(|lag| lag + unread);
+                all.unread_streams.push(stream);
+            }
+            return all;
+        };
+        let is_listed = |part: &&u32| Some(**part) != follower.leader_part || !self.is_handed_off(id, streams);
+        let parts: Vec<_> = follower.parts.iter().filter(is_listed).map(|part| &self.consumers[part]).collect();
+        let is_open =
+            |part: &&&Consumer| !follower.left_at.contains_key(&part.stream) || follower.lag(part, streams) > 0;
+        let urgency = |part: &&&Consumer| (part.pending.in_flight() == 0, follower.lag(part, streams) == 0);
+        if let Some(next) = parts.iter().filter(is_open).min_by_key(urgency).map(|part| list(part)) {
+            (all.stream, all.position) = (next.stream, next.position);
+        }
+        all.lag = Some(parts.iter().map(|part| follower.lag(part, streams)).sum());
+        all.in_flight = parts.iter().map(|part| part.pending.in_flight()).sum();
+        all.late_members = parts.iter().map(|part| part.pending.late_members()).max().unwrap_or(0);
+        if follower.is_pinned {
+            all.unread_streams = parts[1..].iter().filter(is_open).map(|part| part.stream.clone()).collect();
+        }
+        all
+    }
+
+    /// If a plain subscription starts at a tagged position of a follower, returns the stream that it refers to.
+    pub(crate) fn followed_stream(&self, asked: &Subscribe) -> Option<(&str, MovedTopics)> {
+        let StartFrom::At { stream, position } = &asked.from else { return None };
+        self.following.followers.keys().find_map(|id| {
+            let (first, part) = (&self.consumers[id], &self.consumers[&self.locate(*id, position.offset).0]);
+            let is_match = first.stream == **stream && first.filter == asked.filter && !part.is_first_part();
+            Some((&*part.stream, part.moved.clone().filter(|_| is_match)?))
+        })
+    }
+
+    /// Returns whether a plain subscription to `stream` misses topics that have moved. Logs that once per stream.
+    pub(crate) fn report_if_moved(&mut self, asked: &Subscribe, stream: &str, streams: &Streams) -> bool {
+        // A gateway reads ahead of its own consumer, which does follow.
+        let is_reading_ahead = || {
+            self.ids.values().any(|id| {
+                let is_busy = || self.parts(*id).iter().any(|part| self.consumers[part].pending.in_flight() > 0);
+                self.consumers[id].stream == stream && self.consumers[id].filter == asked.filter && is_busy()
+            })
+        };
+        let history = &self.following.history;
+        let selections = history.iter().filter_map(|layout| layout.routing.selection(stream, &asked.filter));
+        let mut targets = selections.flat_map(|selection| streams.routing().streams_of(&asked.filter, &selection));
+        let Some(moved_to) = targets.find(|target| *target != stream).filter(|_| !is_reading_ahead()) else {
+            return false;
+        };
+        if self.following.reported.insert(stream.to_owned()) {
+            tracing::warn!(
+                target: LOG_TARGET,
+                filter = %asked.filter, stream, moved_to,
+                "a subscription reads only one stream, but topics of its filter have moved to another; subscribe \
+                 without a stream or start position, or use a durable subscription"
+            );
+        }
+        true
+    }
+
+    /// Returns whether `stream` was added after a client last read `known` at `offset`.
+    pub(crate) fn is_added_since(&self, stream: &str, known: &str, offset: u64) -> bool {
+        let mut without = self.following.history.iter().filter(|layout| !layout.routing.has(stream));
+        without.any(|layout| layout.moved_at.get(known).is_some_and(|end| offset <= *end))
+    }
+}

@@ -1,0 +1,272 @@
+//! Detects at startup which topics have moved, by comparing the streams with the saved ones.
+//!
+//! - **Invariant**: the layout and the followers are saved in one write. If a run fails to save them, the next one
+//!   detects the same moves again, and starts at the same offsets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use eventstream_core::runtime::clock::unix_now;
+use eventstream_search::StoredUntil;
+use eventstream_storage::{StorageError, TopicFilter};
+use serde::{Deserialize, Serialize};
+
+use super::super::consumer::{Consumer, restored, saved};
+use super::super::{DurableConsumers, Saved};
+use super::{Follower, Following};
+use crate::reading::Streams;
+use crate::routing::{MovedTopics, Routing, Selection, StreamTag};
+
+const LOG_TARGET: &str = "eventstream::subscribe::durable::following::moves";
+
+const FORMAT: u32 = 1;
+/// Number of earlier layouts that are kept. Followers do not depend on them.
+const HISTORY_MAX: usize = 16;
+
+/// The streams under one configuration.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Layout {
+    pub routing: Routing,
+    /// The last saved end of each stream. No record of a later layout comes before it.
+    pub ends: BTreeMap<String, u64>,
+    /// The end of each stream when the next layout was detected. No record of this layout comes after it.
+    pub moved_at: BTreeMap<String, u64>,
+    /// The UNIX time at which the next layout was detected.
+    #[serde(default)]
+    pub moved_ns: u64,
+}
+
+impl Layout {
+    /// Returns the offset from which a stream may have records of a later layout.
+    pub fn next_offset(&self, stream: &str, streams: &Streams) -> u64 {
+        let end = self.ends.get(stream).copied().unwrap_or(0);
+        match streams.named(stream).filter(|_| streams.replicated_name() != Some(stream)) {
+            Some(view) => end.max(view.earliest().offset).min(streams.end_at_startup(stream)),
+            None => end,
+        }
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct MovesFile {
+    format: u32,
+    layout: Layout,
+    history: Vec<Layout>,
+    tags: Vec<String>,
+    /// Each follower with its parts. The first part only identifies the consumer.
+    followers: Vec<(Follower, Vec<Saved>)>,
+}
+
+impl DurableConsumers {
+    /// Restores the followers, and extends all consumers to the streams that now store their topics.
+    pub(in super::super) fn follow_moves(&mut self, streams: &Streams) {
+        let Some(store) = &self.store else { return };
+        let file = store.read_moves(|file: &MovesFile| file.format == FORMAT).unwrap_or_else(|error| {
+            tracing::error!(target: LOG_TARGET, %error, "cannot read the positions of moved topics; subscriptions whose topics have all \
+                moved receive them again, and the others read only their first stream");
+            None
+        });
+        let is_guessed = file.is_none();
+        let MovesFile { layout: mut previous, mut history, tags, followers, .. } =
+            file.unwrap_or_else(|| MovesFile { layout: self.guess_layout(streams), ..MovesFile::default() });
+        let views: Vec<_> = (0..).map_while(|index| streams.view(index).cloned()).collect();
+        previous.moved_at =
+            views.iter().map(|view| (view.stream.clone(), streams.end_at_startup(&view.stream))).collect();
+        previous.moved_ns = unix_now();
+        // A run that could not save its layout may have stored any topic in any stream that has grown.
+        let has_grown = |(stream, end): &(&String, &u64)| **end > previous.next_offset(stream, streams);
+        let grown = previous.moved_at.iter().filter(|_| store.are_moves_unsaved()).filter(has_grown);
+        let uncertain: Vec<&str> = grown
+            .map(|(stream, _)| stream.as_str())
+            .filter(|stream| streams.replicated_name() != Some(stream))
+            .collect();
+        let has_moved = previous.routing != *streams.routing() || !uncertain.is_empty();
+        history.extend(has_moved.then(|| previous.clone()));
+        history.drain(..history.len().saturating_sub(HISTORY_MAX));
+        let ends =
+            views.iter().map(|view| (view.stream.clone(), previous.next_offset(&view.stream, streams))).collect();
+        let layout = Layout { routing: streams.routing().clone(), ends, ..Layout::default() };
+        if has_moved || (is_guessed && views.len() > 1) {
+            self.save_due = Some(0);
+        }
+        let is_dirty = has_moved || is_guessed || !followers.is_empty();
+        self.following = Following { tags, history, layout, views, is_dirty, ..Following::default() };
+        followers.into_iter().for_each(|(follower, parts)| self.restore_follower(follower, parts, streams));
+        let mut ids: Vec<u32> = self.ids.values().copied().collect();
+        ids.sort_unstable();
+        for id in ids {
+            let Consumer { stream, filter, .. } = &self.consumers[&id];
+            let selection = previous.routing.selection(stream, filter).or_else(|| is_guessed.then(Selection::default));
+            let is_uncertain = uncertain.iter().any(|other| other != stream);
+            if let Some(selection) =
+                selection.filter(|topics| is_uncertain || streams.routing().streams_of(filter, topics) != [stream])
+            {
+                self.make_follower(id, Follower { selection, ..Follower::default() });
+            }
+            self.extend_follower(id, &previous, &uncertain, streams);
+        }
+        if has_moved
+            && self.save_moves().is_err()
+            && let Some(Err(error)) = self.store.as_ref().map(|store| store.mark_moves_unsaved())
+        {
+            tracing::error!(target: LOG_TARGET, %error, "cannot record that topics have moved; fix the disk before you move them again");
+        }
+    }
+
+    /// Describes the earlier layouts for searches, because retention in a topic's old stream affects them too.
+    pub(crate) fn stored_until(&self, streams: &Streams) -> StoredUntil {
+        let (history, replicated) = (self.following.history.clone(), streams.replicated_name().map(str::to_owned));
+        Arc::new(move |stream: &str, filter: &TopicFilter| {
+            let matching = history.iter().filter(|layout| {
+                // The replicated stream's end may be unknown at startup.
+                let had_records =
+                    replicated.as_deref() == Some(stream) || layout.moved_at.get(stream).is_some_and(|end| *end > 0);
+                had_records && layout.routing.selection(stream, filter).is_some()
+            });
+            matching.map(|layout| layout.moved_ns).max()
+        })
+    }
+
+    /// Returns the likely layout of a run that saved none: the current streams without those that are still unused.
+    fn guess_layout(&self, streams: &Streams) -> Layout {
+        let mut routing = streams.routing().clone();
+        routing.0.retain(|(name, filters)| {
+            filters.is_empty()
+                || streams.end_at_startup(name) > 0
+                || streams.replicated_name() == Some(name)
+                || self.consumers.values().any(|consumer| consumer.stream == *name)
+        });
+        Layout { routing, ..Layout::default() }
+    }
+
+    fn restore_follower(&mut self, follower: Follower, parts: Vec<Saved>, streams: &Streams) {
+        let mut parts = parts.into_iter();
+        let Some(first) = parts.next() else { return };
+        let Some(&id) = self.ids.get(&(first.kind, false, first.name.into())) else { return };
+        // An older version may have deleted the consumer, and reused its name.
+        if self.consumers[&id].stream == first.stream && self.consumers[&id].filter.to_string() == first.filter {
+            self.make_follower(id, follower);
+            parts.for_each(|part| self.set_part(id, part, streams));
+        }
+    }
+
+    /// Turns a consumer into a follower, unless it already is one.
+    pub(super) fn make_follower(&mut self, id: u32, follower: Follower) {
+        let Some(first) = self.consumers.get_mut(&id).filter(|first| first.moved.is_none()) else { return };
+        self.shared_readers.detach(id, first);
+        first.moved = Some(MovedTopics { tag: StreamTag::default(), selection: Arc::new(follower.selection.clone()) });
+        self.following.followers.insert(id, Follower { parts: vec![id], ..follower });
+    }
+
+    pub(in super::super) fn part_in(&self, id: u32, stream: &str) -> Option<u32> {
+        self.parts(id).into_iter().find(|part| self.consumers[part].stream == stream)
+    }
+
+    /// Adds a further part to a follower, or replaces the one in the same stream.
+    pub(super) fn set_part(&mut self, id: u32, part: Saved, streams: &Streams) {
+        let known = self.part_in(id, &part.stream);
+        let Following { followers, tags, is_dirty, .. } = &mut self.following;
+        let index = tags.iter().position(|stream| *stream == part.stream).unwrap_or(tags.len());
+        let Ok(tag) = u8::try_from(index + 1).map(StreamTag) else {
+            tracing::error!(
+                target: LOG_TARGET,
+                name = part.name,
+                stream = part.stream,
+                "a subscription cannot follow its topics, because \
+                255 streams have been followed; create it again"
+            );
+            return;
+        };
+        tags.extend((index == tags.len()).then(|| part.stream.clone()));
+        // The replicated stream is never truncated, but this node may not know yet how much of it is committed.
+        let is_replicated = streams.replicated_name() == Some(&part.stream);
+        let part = if is_replicated { restored(part, &Streams::default()) } else { restored(part, streams) };
+        let (Ok(mut part), Some(follower)) = (part, followers.get_mut(&id)) else { return };
+        part.payload_filter.clone_from(&self.consumers[&id].payload_filter);
+        part.moved = self.consumers[&id].moved.clone().map(|moved| MovedTopics { tag, ..moved });
+        follower.parts.extend(known.is_none().then_some(self.next_id));
+        self.consumers.insert(known.unwrap_or(self.next_id), part);
+        (self.next_id, *is_dirty) = (self.next_id + 1, true);
+    }
+
+    /// Returns the saved form of a consumer like `id` that starts at `next` in `stream`.
+    pub(super) fn starting_at(&self, id: u32, stream: &str, next: u64, streams: &Streams) -> Saved {
+        let epoch = streams.named(stream).map_or(0, |view| view.last_epoch());
+        Saved { stream: stream.to_owned(), epoch, next, undone: Vec::new(), ..saved(&self.consumers[&id]) }
+    }
+
+    fn extend_follower(&mut self, id: u32, previous: &Layout, uncertain: &[&str], streams: &Streams) {
+        let Some(follower) = self.following.followers.get(&id) else { return };
+        let (filter, replicated) = (&self.consumers[&id].filter, streams.replicated_name());
+        let current = streams.routing().streams_of(filter, &follower.selection);
+        let all_replicated = replicated.filter(|name| streams.of_filter(filter) == [*name]);
+        let has_moved = previous.routing != *streams.routing() || follower.parts.len() == 1;
+        // The leader has delivered the replicated records since it adopted the consumer.
+        let outdated = replicated.filter(|_| follower.is_adopted && all_replicated.is_none());
+        for stream in current.iter().chain(uncertain).copied().chain(outdated) {
+            if self.part_in(id, stream).is_none() || outdated == Some(stream) {
+                tracing::info!(target: LOG_TARGET, name = %self.consumers[&id].name, stream, "a subscription follows its topics to a stream");
+                self.set_part(
+                    id,
+                    self.starting_at(id, stream, previous.next_offset(stream, streams), streams),
+                    streams,
+                );
+            }
+        }
+        if has_moved && all_replicated.is_none() && replicated.is_some_and(|name| current.contains(&name)) {
+            tracing::warn!(
+                target: LOG_TARGET,
+                name = %self.consumers[&id].name,
+                "only some topics of a subscription are replicated, so it stays on this node; a subscription with the \
+                 same name on another node receives the replicated events too"
+            );
+        }
+        let leader_part = all_replicated.and_then(|stream| self.part_in(id, stream));
+        let Some(follower) = self.following.followers.get_mut(&id) else { return };
+        follower.leader_part = leader_part;
+        follower.awaits_take_back |= outdated.is_some();
+        follower.is_adopted &= leader_part.is_some();
+        follower.barriers.extend(has_moved.then(|| previous.moved_at.clone()));
+        for part in &follower.parts {
+            let Some(part) = self.consumers.get_mut(part) else { continue };
+            let (known_end, end) = (previous.next_offset(&part.stream, streams), streams.end_at_startup(&part.stream));
+            let left_at = follower.left_at.remove(&part.stream);
+            if streams.named(&part.stream).is_none() && part.pending.position() < left_at.unwrap_or(known_end) {
+                tracing::warn!(target: LOG_TARGET, name = %part.name, stream = part.stream, "a stream was deleted before a subscription had read all of it");
+            }
+            if left_at.is_some_and(|left_at| part.pending.next() >= left_at) {
+                part.pass_to(known_end);
+            }
+            if !current.contains(&&*part.stream) && replicated != Some(&part.stream) {
+                // An older version with other streams may have written the records after the known end.
+                follower.left_at.insert(part.stream.clone(), left_at.filter(|_| known_end == end).unwrap_or(end));
+            }
+        }
+    }
+
+    /// Saves the layout and the followers if they have changed.
+    pub(in super::super) fn save_moves(&mut self) -> Result<(), StorageError> {
+        let Following { followers, tags, history, layout, views, is_dirty, .. } = &mut self.following;
+        for id in followers.values().flat_map(|follower| &follower.parts[1..]) {
+            *is_dirty |= self.consumers.get_mut(id).is_some_and(|part| std::mem::take(&mut part.is_dirty));
+        }
+        let Some(store) = self.store.as_ref().filter(|_| *is_dirty) else { return Ok(()) };
+        for view in views {
+            layout.ends.entry(view.stream.clone()).and_modify(|end| *end = view.end_offset().max(*end));
+        }
+        let parts = |follower: &Follower| follower.parts.iter().map(|id| saved(&self.consumers[id])).collect();
+        let followers = followers.values().map(|follower| (follower.clone(), parts(follower))).collect();
+        let (layout, history, tags) = (layout.clone(), history.clone(), tags.clone());
+        store.write_moves(&MovesFile { format: FORMAT, layout, history, tags, followers })?;
+        *is_dirty = false;
+        Ok(())
+    }
+
+    /// Makes the last save include the streams' ends, so that a consumer that follows its topics to one of them does
+    /// not count its older records as lag.
+    pub(in super::super) fn note_stream_ends(&mut self) {
+        if self.following.views.len() > 1 && (!self.ids.is_empty() || self.cluster.is_some()) {
+            (self.following.is_dirty, self.save_due) = (true, Some(0));
+        }
+    }
+}

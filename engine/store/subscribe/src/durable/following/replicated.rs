@@ -1,0 +1,215 @@
+//! Hands a consumer to the cluster's leader once all its topics are replicated.
+//!
+//! The node that has the consumer requests the leader to *adopt* it, at the offset where the topics became replicated.
+//! The node delivers its own backlog, and then disconnects the members, which reconnect to the leader.
+//!
+//! - **Thread**: the delivery agent's runner, which polls for the leader's response.
+//! - **Invariant**: members are sent to the leader only after a majority has stored the consumer.
+
+use std::collections::HashMap;
+use std::sync::mpsc::{Receiver, TryRecvError};
+
+use eventstream_core::runtime::clock::Nanos;
+use serde::{Deserialize, Serialize};
+
+use super::super::consumer::{Consumer, restored, saved};
+use super::super::{DurableConsumers, Key, NOT_LEADER, Saved};
+use super::Follower;
+use crate::frames::Refusal;
+use crate::reading::Streams;
+
+const LOG_TARGET: &str = "eventstream::subscribe::durable::following::replicated";
+
+const REQUEST_INTERVAL_NS: Nanos = 100_000_000;
+/// Maximum number of consumers in one request.
+const REQUEST_CONSUMERS_MAX: usize = 64;
+/// Time after which the leader disregards a node's report of a backlog.
+const REPORT_LIFETIME_NS: Nanos = 1_000_000_000;
+/// Time that the leader refuses members, so that they find the node with the backlog. Clients try two nodes a second.
+const REDIRECT_NS: Nanos = 4_000_000_000;
+/// Time without an adoption after which the node logs a warning.
+const WARN_AFTER_NS: Nanos = 10_000_000_000;
+
+#[derive(Serialize, Deserialize)]
+struct Adoption {
+    consumer: Saved,
+    payload_filter: Option<String>,
+    owner: Option<String>,
+    /// Whether the leader has confirmed the adoption, so that the request only reports the backlog.
+    is_confirmed: bool,
+    has_backlog: bool,
+    has_members: bool,
+}
+
+/// The leader's knowledge of a consumer's backlog on other nodes.
+#[derive(Default)]
+struct RemoteBacklog {
+    reported_at: Nanos,
+    /// The first refusal of a member since the backlog was last being read.
+    refused_at: Option<Nanos>,
+}
+
+struct Call {
+    ids: Vec<u32>,
+    response: Receiver<Result<Vec<u8>, String>>,
+}
+
+#[derive(Default)]
+pub(super) struct Handoffs {
+    call: Option<Call>,
+    next_request: Nanos,
+    warn_at: Option<Nanos>,
+    backlogs: HashMap<u32, RemoteBacklog>,
+    /// The members that must reconnect.
+    evicted: Vec<Key>,
+}
+
+impl DurableConsumers {
+    fn has_backlog(&self, follower: &Follower, streams: &Streams) -> bool {
+        follower.local_parts().any(|part| follower.lag(&self.consumers[&part], streams) > 0)
+    }
+
+    /// Returns whether only the leader has records for a local consumer.
+    pub(in super::super) fn is_handed_off(&self, id: u32, streams: &Streams) -> bool {
+        let follower = self.following.followers.get(&id);
+        follower
+            .is_some_and(|follower| follower.is_adopted && !follower.is_pinned && !self.has_backlog(follower, streams))
+    }
+
+    /// Returns the local and the replicated ID of each consumer that this node has both handed off and adopted.
+    pub(in super::super) fn adopted_twins(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.following.followers.iter().filter(|(_, follower)| follower.is_adopted).filter_map(|(id, _)| {
+            let Consumer { kind, name, .. } = &self.consumers[id];
+            Some((*id, *self.ids.get(&(*kind, true, name.clone()))?))
+        })
+    }
+
+    /// Advances the handoffs. Returns the members that must be disconnected.
+    pub(crate) fn hand_off(&mut self, streams: &Streams, now: Nanos) -> Vec<Key> {
+        if self.cluster.is_some() && now >= self.following.handoffs.next_request {
+            self.following.handoffs.next_request = now + REQUEST_INTERVAL_NS;
+            self.request_adoptions(streams, now);
+            let finished = self.following.followers.keys().filter(|id| self.is_handed_off(**id, streams));
+            let members: Vec<Key> = finished.flat_map(|id| self.member_keys(*id)).collect();
+            self.following.handoffs.evicted.extend(members);
+        }
+        std::mem::take(&mut self.following.handoffs.evicted)
+    }
+
+    fn request_adoptions(&mut self, streams: &Streams, now: Nanos) {
+        if let Some(call) = self.following.handoffs.call.take() {
+            match call.response.try_recv() {
+                Err(TryRecvError::Empty) => {
+                    self.following.handoffs.call = Some(call);
+                    return;
+                }
+                response => self.confirm(&call.ids, response.unwrap_or(Err("there is no leader".to_owned())), now),
+            }
+        }
+        let adoption = |(id, follower): (&u32, &Follower)| {
+            let first = &self.consumers[id];
+            let adoption = Adoption {
+                consumer: saved(&self.consumers[&follower.leader_part?]),
+                payload_filter: first.payload_filter.clone(),
+                owner: first.owner.clone(),
+                is_confirmed: follower.is_adopted,
+                has_backlog: !follower.is_pinned && !self.is_leader() && self.has_backlog(follower, streams),
+                has_members: !first.pending.members().is_empty(),
+            };
+            (!adoption.is_confirmed || adoption.has_backlog).then_some((*id, adoption))
+        };
+        let mut due: Vec<_> = self.following.followers.iter().filter_map(adoption).collect();
+        due.sort_by_key(|(_, adoption)| adoption.is_confirmed);
+        let (ids, adoptions): (Vec<_>, Vec<_>) = due.into_iter().take(REQUEST_CONSUMERS_MAX).unzip();
+        let Some(cluster) = self.cluster.as_ref().filter(|_| !ids.is_empty()) else { return };
+        if self.is_leader() {
+            let response = self.adopt_all(adoptions, streams, now);
+            self.confirm(&ids, response, now);
+        } else {
+            let response = cluster.positions.call_leader(serde_json::to_vec(&adoptions).unwrap_or_default());
+            self.following.handoffs.call = Some(Call { ids, response });
+        }
+    }
+
+    fn confirm(&mut self, ids: &[u32], response: Result<Vec<u8>, String>, now: Nanos) {
+        let warn_at = &mut self.following.handoffs.warn_at;
+        if let Err(error) = response {
+            if now >= *warn_at.get_or_insert(now + WARN_AFTER_NS) {
+                *warn_at = Some(Nanos::MAX);
+                tracing::warn!(target: LOG_TARGET, %error, "cannot hand subscriptions whose topics are now replicated to the leader; \
+                    retrying. They receive no new events until a node with this version leads");
+            }
+            return;
+        }
+        *warn_at = None;
+        for id in ids {
+            if let Some(follower) = self.following.followers.get_mut(id).filter(|follower| !follower.is_adopted) {
+                (follower.is_adopted, self.following.is_dirty, self.save_due) = (true, true, Some(now));
+            }
+        }
+    }
+
+    /// Handles another node's request. Returns `None` if it is not about adoptions.
+    pub(in super::super) fn serve_adoptions(
+        &mut self,
+        request: &[u8],
+        streams: &Streams,
+        now: Nanos,
+    ) -> Option<Result<Vec<u8>, String>> {
+        let adoptions = serde_json::from_slice(request).ok().filter(|_| self.is_leader())?;
+        Some(self.adopt_all(adoptions, streams, now))
+    }
+
+    fn adopt_all(&mut self, adoptions: Vec<Adoption>, streams: &Streams, now: Nanos) -> Result<Vec<u8>, String> {
+        let has_new = adoptions.iter().any(|adoption| !adoption.is_confirmed);
+        adoptions.into_iter().for_each(|adoption| self.adopt(adoption, streams, now));
+        if has_new {
+            self.save_shared().map_err(|error| error.to_string())?;
+        }
+        Ok(Vec::new())
+    }
+
+    fn adopt(&mut self, adoption: Adoption, streams: &Streams, now: Nanos) {
+        let Adoption { consumer, payload_filter, owner, is_confirmed, has_backlog, has_members } = adoption;
+        let epoch = streams.named(&consumer.stream).map_or(0, |view| view.last_epoch());
+        let Ok(new) = restored(Saved { epoch, payload_filter, ..consumer }, streams) else { return };
+        let name = (new.kind, true, new.name.clone());
+        if !is_confirmed {
+            // A member that reached the leader first has created the consumer at its `start`, which may skip records.
+            let is_late = |old: &Consumer| old.filter == new.filter && old.created_at > Some(new.pending.next());
+            if let Some(id) = self.ids.get(&name).copied().filter(|id| is_late(&self.consumers[id])) {
+                self.evict(id, now);
+                self.remove(id);
+            }
+            if !self.ids.contains_key(&name) {
+                self.insert(Consumer { is_shared: true, owner, ..new }, now);
+            }
+        }
+        let Some(&id) = self.ids.get(&name).filter(|_| has_backlog) else { return };
+        if !self.following.handoffs.backlogs.contains_key(&id) {
+            self.evict(id, now);
+        }
+        let backlog = self.following.handoffs.backlogs.entry(id).or_default();
+        *backlog = RemoteBacklog { reported_at: now, refused_at: backlog.refused_at.filter(|_| !has_members) };
+    }
+
+    fn evict(&mut self, id: u32, now: Nanos) {
+        for key in self.member_keys(id) {
+            self.leave(key, now);
+            self.following.handoffs.evicted.push(key);
+        }
+    }
+
+    /// Refuses a member while another node has older records for it, unless no member finds that node.
+    pub(in super::super) fn check_remote_backlog(&mut self, id: u32, now: Nanos) -> Result<(), Refusal> {
+        if let Some(backlog) = self.following.handoffs.backlogs.get_mut(&id)
+            && now < backlog.reported_at + REPORT_LIFETIME_NS
+            && now < *backlog.refused_at.get_or_insert(now) + REDIRECT_NS
+        {
+            let message = "another node has events for this subscription from before its topics were replicated: \
+                           configure the client with the addresses of all nodes";
+            return Err(Refusal::new(NOT_LEADER, message));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,209 @@
+//! Adds a member to a durable subscription or consumer group, creating it if the name is new.
+
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::{Counter, Counters};
+use eventstream_storage::log::Start;
+
+use super::consumer::{Consumer, made, start};
+use super::pending::{Key, Member};
+use super::shared::{Cluster, not_leader};
+use super::store::NameKind;
+use super::{DurableConsumers, truncated};
+use crate::Permissions;
+use crate::filter::MeteredFilter;
+use crate::frames::Refusal;
+use crate::reading::Streams;
+use crate::request::{ConsumerOptions, StartFrom, Subscribe};
+
+/// A request to join a durable subscription or consumer group.
+pub struct Joining<'a> {
+    pub asked: &'a Subscribe,
+    /// The request's compiled `where` filter.
+    pub filter: Option<&'a MeteredFilter>,
+    pub options: &'a ConsumerOptions,
+    pub classes: [bool; 3],
+    pub streams: &'a Streams,
+    /// The user whose quota a new consumer counts against, or `None` if the client has no limits.
+    pub user: Option<&'a dyn Permissions>,
+}
+
+/// The result of a successful join.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Joined {
+    /// The name of the stream that the consumer reads.
+    pub stream: String,
+    /// Other streams that also store topics matching the filter. The consumer does not read them.
+    pub left_out: Vec<String>,
+    /// The ID of the cluster's log, if the stream is replicated.
+    pub log: Option<String>,
+}
+
+impl Joining<'_> {
+    pub(super) const fn kind(&self) -> NameKind {
+        if self.options.is_group { NameKind::Group } else { NameKind::Durable }
+    }
+
+    /// Returns the stream for a new consumer that does not specify one. If the request has a start position, this is
+    /// that position's stream. Otherwise, the stream is chosen from the topic filter.
+    fn stream_of_filter(&self) -> &str {
+        match &self.asked.from {
+            StartFrom::At { stream, .. } => stream,
+            _ => self.streams.main_stream(&self.asked.filter),
+        }
+    }
+
+    /// Checks that the request is compatible with an existing consumer. `has_stream` is whether the consumer reads
+    /// the requested stream.
+    pub(super) fn check(&self, consumer: &Consumer, has_stream: bool) -> Result<(), Refusal> {
+        let Self { asked, options, classes, .. } = self;
+        let is_same = consumer.filter == asked.filter
+            && consumer.classes == *classes
+            && has_stream
+            && consumer.by_topic == options.by_topic;
+        let code = if options.is_group { "group_mismatch" } else { "durable_mismatch" };
+        if !is_same {
+            let message = format!(
+                "{} `{}` already exists with a different filter, key, stream or set of classes: its filter is \
+                 `{}` and its stream is `{}`",
+                consumer.kind.as_str(),
+                consumer.name,
+                consumer.filter,
+                consumer.stream
+            );
+            return Err(Refusal::new(code, message));
+        }
+        if consumer.payload_filter.as_deref() != asked.payload_filter.as_deref() {
+            let stored = consumer.payload_filter.as_ref().map_or("none".to_owned(), |text| format!("{text:?}"));
+            let message = format!(
+                "{} `{}` already exists with a different `where` ({stored}); use the same text, or another name",
+                consumer.kind.as_str(),
+                consumer.name
+            );
+            return Err(Refusal::new(code, message));
+        }
+        if !options.is_group && !consumer.pending.members().is_empty() {
+            let message = format!("the durable subscription `{}` is in use by another connection", consumer.name);
+            return Err(Refusal::new(IN_USE, message));
+        }
+        Ok(())
+    }
+}
+
+/// The error code for a durable subscription that another connection holds.
+pub const IN_USE: &str = "durable_in_use";
+
+impl DurableConsumers {
+    /// Returns the member that currently holds the requested durable subscription.
+    pub fn holder(&self, joining: &Joining<'_>) -> Option<Key> {
+        let id = self.known(joining)?;
+        self.consumers.get(&id)?.pending.members().first().map(|member| member.key)
+    }
+
+    /// Describes a subscription that reads only `stream`.
+    pub fn describe(&self, streams: &Streams, stream: &str, asked: &Subscribe) -> Joined {
+        let others = streams.of_filter(&asked.filter).into_iter().filter(|other| *other != stream);
+        let is_replicated = streams.find(stream).is_some_and(|index| streams.is_replicated(index));
+        let log = self.cluster.as_ref().filter(|_| is_replicated).and_then(Cluster::identity);
+        Joined { stream: stream.to_owned(), left_out: others.map(str::to_owned).collect(), log }
+    }
+
+    /// Returns the ID of the requested consumer, if it exists.
+    fn known(&self, joining: &Joining<'_>) -> Option<u32> {
+        let Joining { asked, options, streams, .. } = joining;
+        let index = asked.stream.as_ref().and_then(|stream| streams.find(stream));
+        let wanted = index.map(|index| streams.is_replicated(index));
+        let homes = [false, true].into_iter().filter(|is_shared| wanted.is_none_or(|wanted| wanted == *is_shared));
+        let name: std::sync::Arc<str> = options.name.as_str().into();
+        let mut ids = homes.filter_map(|is_shared| self.ids.get(&(joining.kind(), is_shared, name.clone())).copied());
+        ids.find(|id| wanted.is_some() || !self.is_handed_off(*id, streams))
+    }
+
+    /// Adds a subscription as a member of the named consumer. If the consumer is new, it is created and saved before
+    /// this returns.
+    pub fn join(
+        &mut self,
+        key: Key,
+        joining: &Joining<'_>,
+        now: Nanos,
+        counters: &mut Counters,
+    ) -> Result<Joined, Refusal> {
+        if self.store.is_none() {
+            let message = "this engine has no event log (storage.directory is not set), so it cannot store subscription \
+             positions";
+            return Err(Refusal::new("no_log", message));
+        }
+        let Joining { asked, streams, .. } = joining;
+        self.take_back(joining, now)?;
+        let known = self.known(joining);
+        let consumer = known.and_then(|id| self.consumers.get(&id));
+        let stream = match (&asked.stream, consumer) {
+            (Some(stream), _) => stream,
+            (None, Some(consumer)) => &*consumer.stream,
+            (None, None) => joining.stream_of_filter(),
+        };
+        let found = streams.find(stream).zip(streams.named(stream));
+        let missing = Refusal::new("no_such_stream", format!("the event log has no stream `{stream}`"));
+        // A follower outlives its first stream.
+        if found.is_none() && consumer.is_none_or(|consumer| consumer.moved.is_none()) {
+            return Err(missing);
+        }
+        if streams.replicated_name() == Some(stream) && !self.is_leader() {
+            return Err(not_leader(stream));
+        }
+        let id = match known.zip(consumer) {
+            Some((id, consumer)) => {
+                joining.check(consumer, self.part_in(id, stream).is_some())?;
+                self.check_remote_backlog(id, now)?;
+                id
+            }
+            None => {
+                if self.ids.len() >= self.names_max {
+                    counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1);
+                    let most = self.names_max;
+                    let message = format!(
+                        "the limit of {most} durable subscriptions and groups (subscriptions.names) has been \
+                         reached; delete an unused one"
+                    );
+                    return Err(Refusal::new("too_many_names", message));
+                }
+                self.check_quota(joining.user).inspect_err(|_| counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1))?;
+                let (index, view) = found.ok_or(missing)?;
+                let next = start(joining, index, view)?;
+                self.create(made(joining.kind(), joining, view, next), now)?
+            }
+        };
+        let mut joined = self.describe(streams, &self.consumers[&id].stream, asked);
+        for part in self.parts_to_join(id, asked, streams) {
+            self.join_part(part, key, joining)?;
+            joined.left_out.retain(|stream| !self.consumers[&part].reads_all_of(stream, streams));
+        }
+        // The leader delivers the replicated part after the backlog.
+        let local = self.local_parts(id);
+        for part in self.parts(id).into_iter().filter(|part| asked.stream.is_none() && !local.contains(part)) {
+            joined.left_out.retain(|stream| *stream != self.consumers[&part].stream);
+        }
+        self.members.insert(key, id);
+        Ok(joined)
+    }
+
+    fn join_part(&mut self, id: u32, key: Key, joining: &Joining<'_>) -> Result<(), Refusal> {
+        let Joining { options, streams, .. } = joining;
+        let Some(consumer) = self.consumers.get_mut(&id) else { return Ok(()) };
+        if consumer.pending.members().is_empty() {
+            if let Some(view) = streams.named(&consumer.stream).filter(|_| consumer.moved.is_none()) {
+                let start = Start::At(view.position(consumer.pending.next()));
+                consumer.reader = Some(view.reader(start, Some(consumer.filter.clone())).map_err(truncated)?);
+            }
+            consumer.compiled_filter = joining.filter.cloned();
+            self.shared_readers.matcher.add(&consumer.filter, id);
+        }
+        let ack_wait = options.is_group.then_some(options.ack_wait.as_nanos() as Nanos);
+        let max_deliveries = options.is_group.then_some(options.max_deliveries).filter(|most| *most > 0);
+        let mut member = Member::new(key, options.max_in_flight, ack_wait, max_deliveries);
+        member.tag = consumer.tag();
+        consumer.pending.join(member);
+        self.schedule.wake(id, consumer);
+        self.add_member_keys(key, id, options.wants_runs);
+        Ok(())
+    }
+}

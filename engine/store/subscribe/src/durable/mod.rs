@@ -1,0 +1,476 @@
+//! Durable subscriptions and consumer groups, whose positions the engine stores by name. This module calls both
+//! *consumers*.
+//!
+//! ```text
+//!   joining        adds members to a consumer, and selects its stream
+//!   consumer       creates, restores and saves one consumer
+//!   keys           provides the log ids by which members key their events
+//!   owners         records which user created each consumer, for quotas
+//!   pending        tracks unacknowledged records and assigns them to members; uses no clock or disk
+//!   schedule       tracks which consumers have work to do
+//!   cycle          serves those consumers once per duty cycle
+//!   delivery       reads the log and delivers records to members
+//!   shared_reader  reads the log once for all consumers at the same offset
+//!   following      extends consumers to the streams that their topics have moved to
+//!   returning      replays dead letters to their groups
+//!   to_leader      forwards such replays if another node serves the group
+//!   store          stores positions on disk
+//!   shared         stores positions in the cluster's log
+//! ```
+//!
+//! - **Thread**: the delivery agent's runner, which may block on the disk.
+//! - **Input**: members joining and leaving, their acks, and the log's records.
+//! - **Output**: frames for the members.
+//! - **Overload**: a member has a bounded number of records in flight, and receives none while its socket is full. The
+//!   rest wait in the log.
+//! - **Invariant**: every record that matches a consumer is acknowledged, in flight, due for delivery, or reported in a
+//!   gap notice. This also holds after a crash.
+
+mod consumer;
+mod cycle;
+mod delivery;
+mod following;
+mod joining;
+mod keys;
+mod owners;
+mod pending;
+mod returning;
+mod schedule;
+mod shared;
+mod shared_reader;
+mod store;
+mod to_leader;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use consumer::{Consumer, restored, saved};
+pub(super) use delivery::DeliveryContext;
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_storage::log::{Position, Truncated};
+use eventstream_storage::{ConsumerLetters, StorageError, TopicFilter};
+use following::Following;
+pub(super) use joining::{IN_USE, Joined, Joining};
+use keys::EventKeys;
+pub use pending::Key;
+use schedule::Schedule;
+use shared::Cluster;
+pub use shared::{LeaderCall, NOT_LEADER, Positions, Saving, SharedPositions};
+use shared_reader::SharedReaders;
+pub use store::{NameKind, Saved, Store};
+use to_leader::ToLeader;
+
+use super::frames::Refusal;
+use super::reading::Streams;
+use super::routing::StreamTag;
+
+const LOG_TARGET: &str = "eventstream::subscribe::durable";
+
+/// Delay before changed positions are saved. Records acknowledged within this time are redelivered after a crash.
+const SAVE_AFTER_NS: Nanos = 500_000_000;
+/// Delay before retrying a failed save.
+const SAVE_RETRY_NS: Nanos = 1_000_000_000;
+
+/// The parameters for creating [`DurableConsumers`].
+#[derive(Default)]
+pub struct DurableSpec {
+    /// The on-disk position store. `None` if there is no data directory, in which case no consumers can be created.
+    pub store: Option<Store>,
+    pub saved: Vec<Saved>,
+    /// The channel to the dead letter queue, for records that a group fails to process.
+    pub letters: Option<ConsumerLetters>,
+    pub names_max: usize,
+    /// The cluster's position store, if any topics are replicated.
+    pub cluster: Option<Box<dyn SharedPositions>>,
+}
+
+/// All durable subscriptions and consumer groups.
+pub struct DurableConsumers {
+    store: Option<Store>,
+    letters: Option<ConsumerLetters>,
+    cluster: Option<Cluster>,
+    names_max: usize,
+    consumers: HashMap<u32, Consumer>,
+    ids: HashMap<Name, u32>,
+    members: HashMap<Key, u32>,
+    keys: EventKeys,
+    schedule: Schedule,
+    shared_readers: SharedReaders,
+    next_id: u32,
+    save_due: Option<Nanos>,
+    /// Whether the positions file may still contain a consumer that was deleted or could not be created.
+    is_stale: bool,
+    have_owners_changed: bool,
+    /// The replay numbers of the dead letters whose records have been queued for redelivery. These replays are
+    /// confirmed after the next save.
+    returned: Vec<u32>,
+    to_leader: ToLeader,
+    following: Following,
+    /// Whether a failed save has been logged and saving has not succeeded since.
+    is_failing: bool,
+    has_more: bool,
+}
+
+/// The key of a consumer, which consists of its kind, whether it is replicated, and its name. A local and a replicated
+/// consumer can have the same name if the local one was created before replication was enabled for its topics.
+type Name = (NameKind, bool, Arc<str>);
+
+fn name_of(consumer: &Consumer) -> Name {
+    (consumer.kind, consumer.is_shared, consumer.name.clone())
+}
+
+/// A durable subscription or consumer group, as listed for operators.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Listed {
+    pub kind: NameKind,
+    pub name: String,
+    pub filter: String,
+    /// The text of the `where` filter.
+    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+    pub payload_filter: Option<String>,
+    pub classes: Vec<String>,
+    pub stream: String,
+    pub by_topic: bool,
+    /// The position of the first unacknowledged record.
+    pub position: Position,
+    /// Number of records from `position` to the end of the stream, whether or not they match the filter. It includes
+    /// the streams that the topics have moved to. `None` if the stream no longer exists.
+    pub lag: Option<u64>,
+    pub members: usize,
+    /// Number of records that were delivered but not yet acknowledged.
+    pub in_flight: u64,
+    /// Number of members that have timed out and acknowledged nothing since. They receive no new records while other
+    /// members are healthy.
+    #[serde(default)]
+    pub late_members: usize,
+    /// The streams that some of the topics have moved to, but that the members do not read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unread_streams: Vec<String>,
+}
+
+pub(super) fn truncated(Truncated { first_valid }: Truncated) -> Refusal {
+    let Position { epoch, offset } = first_valid;
+    let message = format!(
+        "this position is no longer in the event log; the first valid position is epoch {epoch}, offset {offset}"
+    );
+    Refusal { code: "truncated", message, first_valid: Some(first_valid) }
+}
+
+pub(super) fn unreadable(error: &StorageError) -> Refusal {
+    Refusal::new("log_unreadable", error.to_string())
+}
+
+impl DurableConsumers {
+    /// Restores the consumers saved by an earlier run. If log recovery removed the records at a consumer's position,
+    /// the consumer resumes at the first valid position.
+    pub fn new(spec: DurableSpec, streams: &Streams, now: Nanos) -> Self {
+        let DurableSpec { store, saved, letters, names_max, cluster } = spec;
+        let mut this = Self {
+            store,
+            letters,
+            cluster: cluster.map(Cluster::new),
+            names_max,
+            consumers: HashMap::new(),
+            ids: HashMap::new(),
+            members: HashMap::new(),
+            keys: EventKeys::default(),
+            schedule: Schedule::default(),
+            shared_readers: SharedReaders::default(),
+            next_id: 0,
+            save_due: None,
+            is_stale: false,
+            have_owners_changed: false,
+            returned: Vec::new(),
+            to_leader: ToLeader::default(),
+            following: Following::default(),
+            is_failing: false,
+            has_more: false,
+        };
+        for saved in saved {
+            match restored(saved, streams) {
+                Ok(consumer) => _ = this.insert(consumer, now),
+                Err(name) => {
+                    tracing::error!(target: LOG_TARGET, %name, "a saved subscription has no valid filter; discarding its position, so \
+                        the subscription will start over")
+                }
+            }
+        }
+        this.load_owners();
+        this.follow_moves(streams);
+        this.load_keys();
+        this
+    }
+
+    fn insert(&mut self, consumer: Consumer, now: Nanos) -> u32 {
+        let id = self.next_id;
+        self.next_id += 1;
+        self.ids.insert(name_of(&consumer), id);
+        self.consumers.insert(id, consumer);
+        self.save_due.get_or_insert(now + SAVE_AFTER_NS);
+        id
+    }
+
+    fn remove(&mut self, id: u32) {
+        if let Some(consumer) = self.consumers.remove(&id) {
+            self.ids.remove(&name_of(&consumer));
+        }
+    }
+
+    /// Creates a consumer and saves it immediately. Otherwise, a crash could cause it to be recreated at a later
+    /// position and miss records.
+    fn create(&mut self, consumer: Consumer, now: Nanos) -> Result<u32, Refusal> {
+        let (is_shared, new) = (consumer.is_shared, saved(&consumer));
+        self.have_owners_changed |= !is_shared && consumer.owner.is_some();
+        let id = self.insert(consumer, now);
+        let store = self.store.as_mut().filter(|_| !is_shared);
+        let filter = store.map_or(Ok(()), |store| store.set_filter(new.kind, &new.name, new.payload_filter.as_deref()));
+        // The saved streams determine which topics the consumer follows later.
+        let kept =
+            filter.and_then(|()| if is_shared { Ok(()) } else { self.save_moves() }).and_then(|()| match &self.store {
+                Some(store) if !is_shared && !self.is_stale => store.add(&new),
+                _ => self.save_of(is_shared),
+            });
+        if let Err(error) = kept {
+            self.remove(id);
+            self.is_stale |= !is_shared;
+            // Unless it has reached its consumer limit, the cluster fails only during a leader change. Clients retry on
+            // `not_leader`.
+            let is_transient = is_shared && error.error.kind() != std::io::ErrorKind::QuotaExceeded;
+            let code = if is_transient { NOT_LEADER } else { "not_kept" };
+            return Err(Refusal::new(code, format!("cannot save the subscription's position: {error}")));
+        }
+        Ok(id)
+    }
+
+    /// Removes a member. Its unacknowledged records are redelivered.
+    pub fn leave(&mut self, key: Key, now: Nanos) {
+        let Some(id) = self.members.remove(&key) else { return };
+        self.parts(id).into_iter().for_each(|part| self.leave_part(part, key, now));
+        self.keys.members.remove(&key);
+    }
+
+    fn leave_part(&mut self, id: u32, key: Key, now: Nanos) {
+        let Some(consumer) = self.consumers.get_mut(&id).filter(|one| !one.pending.members().is_empty()) else {
+            return;
+        };
+        self.shared_readers.detach(id, consumer);
+        self.schedule.wake(id, consumer);
+        consumer.pending.leave(key);
+        consumer.is_dirty = true;
+        if consumer.pending.members().is_empty() {
+            (consumer.reader, consumer.again, consumer.compiled_filter) = (None, None, None);
+            self.shared_readers.matcher.remove(&consumer.filter, id);
+        }
+        self.remove_member_keys(key, id);
+        self.save_due.get_or_insert(now + SAVE_AFTER_NS);
+        self.has_more = true;
+    }
+
+    /// Returns the part of a member's consumer that delivered `offset`, and the tag's share of the offset. Wakes the part.
+    fn part_of(&mut self, key: Key, offset: u64) -> Option<(&mut Consumer, u64)> {
+        let (id, untagged) = self.locate(*self.members.get(&key)?, offset);
+        let consumer = self.consumers.get_mut(&id)?;
+        self.schedule.wake(id, consumer);
+        Some((consumer, offset - untagged))
+    }
+
+    /// Returns the filter of a member's consumer.
+    pub fn filter_of(&self, key: Key) -> Option<&TopicFilter> {
+        self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &consumer.filter)
+    }
+
+    /// Returns the name of a member's consumer.
+    pub fn joined_name(&self, key: Key) -> Option<&str> {
+        self.members.get(&key).and_then(|id| self.consumers.get(id)).map(|consumer| &*consumer.name)
+    }
+
+    /// Acknowledges the records at `offsets`. Returns `false` if the subscription is not a member of any consumer.
+    pub fn done(&mut self, key: Key, offsets: &[u64], now: Nanos) -> bool {
+        for alike in offsets.chunk_by(|one, other| StreamTag::split_offset(*one).0 == StreamTag::split_offset(*other).0)
+        {
+            let Some((consumer, base)) = self.part_of(key, alike[0]) else { return false };
+            for offset in alike {
+                consumer.is_dirty |= consumer.pending.done(key, offset.wrapping_sub(base));
+            }
+        }
+        self.answered(key, now);
+        self.members.contains_key(&key)
+    }
+
+    /// Rejects a record, so that it is dead-lettered with `reason`. Returns `false` if the subscription is not a member
+    /// of any consumer.
+    pub fn reject(&mut self, key: Key, offset: u64, reason: String, now: Nanos) -> bool {
+        let Some((consumer, base)) = self.part_of(key, offset) else { return false };
+        let offset = offset - base;
+        if consumer.pending.reject(key, offset) {
+            consumer.rejections.insert(offset, reason);
+            consumer.is_dirty = true;
+        }
+        self.answered(key, now);
+        true
+    }
+
+    /// Restarts a record's ack timeout. Returns `false` if the subscription is not a member of any consumer.
+    pub fn working(&mut self, key: Key, offset: u64, now: Nanos) -> bool {
+        self.part_of(key, offset).map(|(consumer, base)| consumer.pending.working(key, offset - base, now)).is_some()
+    }
+
+    /// Marks a member as responsive, so that it can receive records again. Schedules a save if the consumer has
+    /// changed.
+    fn answered(&mut self, key: Key, now: Nanos) {
+        for id in self.members.get(&key).map(|id| self.parts(*id)).unwrap_or_default() {
+            let Some(consumer) = self.consumers.get_mut(&id) else { continue };
+            self.schedule.wake(id, consumer);
+            consumer.pending.acknowledged(key, now);
+            if consumer.is_dirty {
+                self.save_due.get_or_insert(now + SAVE_AFTER_NS);
+            }
+        }
+    }
+
+    /// Saves the changed positions if a save is due.
+    pub fn save_if_due(&mut self, now: Nanos) {
+        if self.save_due.is_none_or(|due| now < due) {
+            return;
+        }
+        self.shared_readers.note_positions(&mut self.consumers);
+        let was_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
+        // Save synchronously if there are replayed dead letters, because they leave their queue only once the position
+        // is durable.
+        let shared = if self.returned.is_empty() { self.begin_save_shared() } else { self.save_shared() };
+        match self.save_moves().and(self.save_own()).and(shared) {
+            Ok(()) => {
+                let is_saving = self.cluster.as_ref().is_some_and(Cluster::is_saving);
+                self.save_due = is_saving.then_some(now + SAVE_AFTER_NS);
+                self.confirm_returned();
+                if (was_saving || !is_saving) && std::mem::take(&mut self.is_failing) {
+                    tracing::info!(target: LOG_TARGET, "subscription position writes have recovered");
+                }
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut self.is_failing, true) {
+                    tracing::error!(target: LOG_TARGET, %error, "subscription position writes are failing; retrying. Until writes recover, a crash will cause \
+                     more events to be redelivered");
+                }
+                self.save_due = Some(now + SAVE_RETRY_NS);
+            }
+        }
+    }
+
+    fn save_of(&mut self, is_shared: bool) -> Result<(), StorageError> {
+        if is_shared { self.save_shared() } else { self.save_own() }
+    }
+
+    /// Saves the consumers that are stored on this host.
+    fn save_own(&mut self) -> Result<(), StorageError> {
+        self.save_owners()?;
+        let Some(store) = &self.store else { return Ok(()) };
+        let mut own: Vec<&mut Consumer> =
+            self.consumers.values_mut().filter(|one| !one.is_shared && one.is_first_part()).collect();
+        if !self.is_stale && !own.iter().any(|consumer| consumer.is_dirty) {
+            return Ok(());
+        }
+        for consumer in own.iter_mut().filter(|consumer| consumer.is_dirty) {
+            let saved = saved(consumer);
+            consumer.line.clear();
+            store::encode(&mut consumer.line, &saved);
+        }
+        store.write(own.len(), own.iter().map(|consumer| &consumer.line[..]))?;
+        own.into_iter().for_each(|consumer| consumer.is_dirty = false);
+        self.is_stale = false;
+        Ok(())
+    }
+
+    /// Saves any changed positions at shutdown.
+    pub fn close(&mut self) {
+        self.note_stream_ends();
+        self.shared_readers.note_positions(&mut self.consumers);
+        if self.save_due.is_some()
+            && let Err(error) = self.save_moves().and(self.save_own()).and(self.save_shared())
+        {
+            tracing::error!(target: LOG_TARGET, %error, "cannot write subscription positions; the most recently acknowledged events will be redelivered");
+        }
+    }
+
+    /// Returns whether there is pending work that will not trigger a wakeup.
+    pub fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// Returns the time of the next timer.
+    pub fn due(&self) -> Option<Nanos> {
+        [self.schedule.due(), self.save_due, self.cluster.as_ref().map(Cluster::due)].into_iter().flatten().min()
+    }
+
+    /// Lists all consumers, sorted by kind and name.
+    pub fn list(&self, streams: &Streams) -> Vec<Listed> {
+        let idle_twin = |(local, shared)| if self.is_handed_off(local, streams) { local } else { shared };
+        let hidden: Vec<u32> = self.adopted_twins().map(idle_twin).collect();
+        let ids = self.ids.values().filter(|id| !hidden.contains(id));
+        let mut all: Vec<Listed> = ids.map(|id| self.list_one(*id, streams)).collect();
+        all.sort_by(|one, other| (one.kind, &one.name).cmp(&(other.kind, &other.name)));
+        all
+    }
+
+    /// Deletes a consumer that has no members. `kind` is required if a durable subscription and a group have the same
+    /// name.
+    pub fn delete(&mut self, kind: Option<NameKind>, name: &str) -> Result<NameKind, String> {
+        let find = |kind| [false, true].into_iter().find_map(|is_shared| self.ids.get(&(kind, is_shared, name.into())));
+        let is_it = |kind: &NameKind| find(*kind).is_some();
+        let kinds = [NameKind::Durable, NameKind::Group].into_iter();
+        let found: Vec<NameKind> = kinds.filter(|found| kind.is_none_or(|kind| kind == *found)).filter(is_it).collect();
+        let kind = match found[..] {
+            [] if self.cluster.as_ref().is_some_and(|cluster| !cluster.serves()) => {
+                return Err(format!(
+                    "this node has no durable subscription or group named {name}, and is not the cluster's \
+                     leader: subscriptions to replicated topics must be deleted on the leader"
+                ));
+            }
+            [] => return Err(format!("there is no durable subscription or group named {name}")),
+            [kind] => kind,
+            _ => {
+                return Err(format!(
+                    "both a durable subscription and a group are named {name}; choose one with --kind"
+                ));
+            }
+        };
+        let id = find(kind).copied().ok_or_else(|| format!("{name} has already been deleted"))?;
+        let twin = self.adopted_twins().find(|(local, _)| *local == id).map(|(_, shared)| shared);
+        let ids = [Some(id), twin].into_iter().flatten();
+        let members: usize = ids.clone().map(|id| self.consumers[&id].pending.members().len()).sum();
+        if members > 0 {
+            return Err(format!("{name} is in use by {members} connections; disconnect them first"));
+        }
+        ids.rev().try_for_each(|id| self.delete_by_id(id)).map(|()| kind)
+    }
+
+    fn delete_by_id(&mut self, id: u32) -> Result<(), String> {
+        let Some(consumer) = self.consumers.remove(&id) else { return Ok(()) };
+        let (kind, name) = (consumer.kind, &*consumer.name.clone());
+        self.have_owners_changed |= !consumer.is_shared && consumer.owner.is_some();
+        match self.cluster.as_mut().filter(|_| consumer.is_shared) {
+            Some(cluster) => cluster.delete(kind, name),
+            None => self.is_stale = true,
+        }
+        if let Err(error) = self.save_of(consumer.is_shared) {
+            if let Some(cluster) = self.cluster.as_mut().filter(|_| consumer.is_shared) {
+                cluster.keep(kind, name);
+            }
+            // The failed write may still have removed the consumer from the disk, so save it again immediately.
+            self.have_owners_changed |= !consumer.is_shared && consumer.owner.is_some();
+            self.consumers.insert(id, Consumer { is_dirty: true, ..consumer });
+            self.save_due = Some(0);
+            return Err(format!("cannot write subscription positions: {error}"));
+        }
+        if let Some(store) = self.store.as_mut().filter(|_| !consumer.is_shared) {
+            // A leftover filter is harmless, because creating a consumer with the same name replaces it.
+            let _ = store.set_filter(kind, name, None);
+        }
+        self.ids.remove(&name_of(&consumer));
+        self.remove_follower(id);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,223 @@
+//! Tests each delivery rule separately.
+
+use super::super::*;
+use crate::link::ConnectionKey;
+
+fn key(number: ConnectionKey) -> Key {
+    (number, 1)
+}
+
+fn member(number: ConnectionKey, most: u32) -> Member {
+    Member::new(key(number), most, Some(100), Some(3))
+}
+
+fn group(members: ConnectionKey, most: u32) -> PendingDeliveries {
+    let mut pending = PendingDeliveries::new(false, 0, []);
+    (0..members).for_each(|number| pending.join(member(number, most)));
+    pending
+}
+
+/// Delivers the first `count` records, all at time 0.
+fn add_record(pending: &mut PendingDeliveries, count: u64) {
+    (0..count).for_each(|offset| assert!(pending.add_record(offset, offset, 0).is_some()));
+}
+
+/// Acknowledges `offsets` on behalf of a member.
+fn done(pending: &mut PendingDeliveries, number: ConnectionKey, offsets: &[u64], now: Nanos) {
+    offsets.iter().for_each(|offset| _ = pending.done(key(number), *offset));
+    pending.acknowledged(key(number), now);
+}
+
+/// Delivers all waiting records. Returns the offset, member index and delivery count of each.
+fn give(pending: &mut PendingDeliveries, now: Nanos) -> Vec<(u64, usize, u8)> {
+    let (mut given, mut from) = (Vec::new(), 0);
+    while let Some(offset) = pending.next_ready(from) {
+        from = offset + 1;
+        given.extend(pending.give(offset, offset, now).map(|to| (offset, to.member, to.delivery)));
+    }
+    given
+}
+
+fn attempts(pending: &PendingDeliveries) -> Vec<(u64, u8)> {
+    pending.undone().collect()
+}
+
+#[test]
+fn delivery_is_round_robin_and_redelivery_prefers_another_member() {
+    let mut pending = group(3, 2);
+    let to: Vec<usize> = (0..6).map(|offset| pending.add_record(offset, offset, 0).unwrap().member).collect();
+    assert_eq!(to, [0, 1, 2, 0, 1, 2]);
+    assert!(!pending.may_read(), "no member has capacity");
+    (0..3).for_each(|offset| assert!(pending.done(key(offset), offset)));
+    assert!(pending.expire(100));
+    // Records 3, 4 and 5 were held by members 0, 1 and 2.
+    let given = give(&mut pending, 100);
+    assert!(given.iter().all(|(offset, member, delivery)| *member as u64 != offset - 3 && *delivery == 2), "{given:?}");
+}
+
+#[test]
+fn a_lone_member_gets_redeliveries_until_the_limit() {
+    let mut pending = PendingDeliveries::new(false, 5, [(3, 1)]);
+    pending.join(member(1, 4));
+    assert_eq!((pending.next_ready(0), pending.position(), pending.may_read()), (Some(3), 3, false));
+    assert_eq!(pending.give(3, 0, 0), Some(Given { member: 0, delivery: 2 }));
+    pending.expire(100);
+    assert_eq!(pending.give(3, 0, 100), Some(Given { member: 0, delivery: 3 }));
+    pending.expire(200);
+    assert_eq!((pending.next_ready(0), pending.next_to_dead_letter()), (None, Some(3)));
+    // A late ack still completes the record.
+    assert!(pending.done(key(1), 3));
+    assert_eq!((pending.next_to_dead_letter(), pending.position()), (None, 5));
+}
+
+#[test]
+fn a_timeout_counts_for_the_oldest_record_and_reassigns_the_rest() {
+    let mut pending = group(2, 10);
+    (0..8).for_each(|offset| assert!(pending.add_record(offset, offset, offset).is_some()));
+    done(&mut pending, 1, &[1, 3, 5, 7], 10);
+    assert_eq!(attempts(&pending), [(0, 1), (2, 1), (4, 1), (6, 1)]);
+    // Member 0 hangs. Record 6 would not time out until 106.
+    pending.expire(100);
+    assert_eq!(give(&mut pending, 100), [(0, 1, 2), (2, 1, 2), (4, 1, 2), (6, 1, 2)]);
+    assert_eq!(attempts(&pending), [(0, 2), (2, 1), (4, 1), (6, 1)]);
+}
+
+#[test]
+fn a_member_that_timed_out_gets_nothing_new_until_it_acknowledges() {
+    let mut pending = group(2, 10);
+    add_record(&mut pending, 4);
+    done(&mut pending, 1, &[1, 3], 10);
+    pending.expire(100);
+    assert_eq!((pending.late_members(), give(&mut pending, 100).len()), (1, 2));
+    (4..8).for_each(|offset| assert_eq!(pending.add_record(offset, offset, 100).unwrap().member, 1));
+    // The records have been reassigned, but the late ack still shows that member 0 is healthy.
+    done(&mut pending, 0, &[0], 110);
+    assert_eq!(pending.late_members(), 0);
+    let to: Vec<usize> = (8..12).map(|offset| pending.add_record(offset, offset, 110).unwrap().member).collect();
+    assert_eq!(to, [0, 1, 0, 1]);
+}
+
+#[test]
+fn without_a_member_that_acknowledges_each_record_has_its_own_timeouts() {
+    let mut pending = group(2, 10);
+    (0..4).for_each(|offset| assert!(pending.add_record(offset, offset, offset).is_some()));
+    for round in 1..=3 {
+        pending.expire(round * 100 + 2);
+        let again = give(&mut pending, round * 100 + 2);
+        assert_eq!(again.len(), if round == 3 { 0 } else { 3 }, "round {round}: {again:?}");
+        pending.expire(round * 100 + 3);
+        give(&mut pending, round * 100 + 3);
+    }
+    assert_eq!(pending.to_dead_letter.len(), 4);
+}
+
+#[test]
+fn the_first_ack_reassigns_the_records_of_hung_members() {
+    let mut pending = group(1, 10);
+    add_record(&mut pending, 4);
+    done(&mut pending, 0, &[0], 10);
+    pending.join(member(1, 10));
+    // The new member has not acknowledged anything yet, so only the first record is reassigned.
+    pending.expire(100);
+    assert_eq!(give(&mut pending, 100), [(1, 1, 2)]);
+    done(&mut pending, 1, &[1], 101);
+    assert_eq!(give(&mut pending, 101), [(2, 1, 2), (3, 1, 2)]);
+    assert_eq!(attempts(&pending), [(2, 1), (3, 1)]);
+}
+
+#[test]
+fn a_skipped_record_times_out_alone() {
+    let mut pending = group(2, 10);
+    add_record(&mut pending, 8);
+    done(&mut pending, 1, &[1, 3, 5, 7], 10);
+    done(&mut pending, 0, &[0, 4, 6], 10);
+    assert!(pending.add_record(8, 8, 90).is_some_and(|to| to.member == 0));
+    pending.expire(100);
+    assert_eq!((pending.late_members(), give(&mut pending, 100)), (0, vec![(2, 1, 2)]));
+    assert_eq!(attempts(&pending), [(2, 2), (8, 1)]);
+}
+
+#[test]
+fn working_extends_one_record_and_later_ones_are_reassigned() {
+    let mut pending = group(2, 10);
+    add_record(&mut pending, 6);
+    done(&mut pending, 1, &[1, 3, 5], 10);
+    assert!(pending.working(key(0), 0, 90) && !pending.working(key(1), 0, 90) && !pending.working(key(0), 1, 90));
+    pending.expire(100);
+    assert_eq!(give(&mut pending, 100), [(2, 1, 2), (4, 1, 2)]);
+    assert_eq!((attempts(&pending), pending.late_members()), (vec![(0, 1), (2, 1), (4, 1)], 1));
+    pending.expire(189);
+    assert_eq!(give(&mut pending, 189), []);
+    pending.expire(190);
+    assert_eq!(give(&mut pending, 190), [(0, 1, 2)]);
+}
+
+#[test]
+fn reject_immediately_dead_letters_only_that_record() {
+    let mut pending = group(2, 10);
+    add_record(&mut pending, 4);
+    assert!(!pending.reject(key(1), 0), "another member holds the record");
+    assert!(pending.reject(key(0), 0) && !pending.reject(key(0), 0) && !pending.reject(key(0), 9));
+    assert_eq!((pending.next_to_dead_letter(), pending.in_flight(), pending.next_ready(0)), (Some(0), 3, None));
+    pending.mark_dead_lettering(0);
+    assert!(pending.end(0));
+    // A replayed dead letter starts with a fresh attempt count.
+    pending.reopen(0);
+    pending.reopen(0);
+    assert_eq!(pending.position(), 0);
+    assert_eq!(give(&mut pending, 5), [(0, 0, 2)]);
+    assert_eq!(attempts(&pending)[0], (0, 1));
+}
+
+#[test]
+fn leaving_counts_an_attempt_only_for_the_current_record() {
+    let mut pending = group(2, 10);
+    add_record(&mut pending, 6);
+    done(&mut pending, 1, &[1], 10);
+    pending.leave(key(0));
+    assert_eq!(give(&mut pending, 20), [(0, 0, 2), (2, 0, 2), (4, 0, 2)]);
+    assert_eq!(attempts(&pending), [(0, 2), (2, 1), (3, 1), (4, 1), (5, 1)]);
+}
+
+#[test]
+fn a_record_waits_for_those_of_its_own_topic_only() {
+    let mut pending = PendingDeliveries::new(true, 0, []);
+    pending.join(member(1, 8));
+    assert!(pending.add_record(0, 7, 0).is_some());
+    assert!(pending.add_record(1, 7, 0).is_none());
+    assert!(pending.add_record(2, 8, 0).is_some());
+    assert_eq!(pending.next_ready(0), None);
+    pending.done(key(1), 2);
+    assert_eq!(pending.next_ready(0), None);
+    pending.done(key(1), 0);
+    assert_eq!(pending.next_ready(0), Some(1));
+}
+
+#[test]
+fn topics_move_from_a_member_that_timed_out() {
+    // Use enough topics that both members own some, whatever the hash seed.
+    const TOPICS: u64 = 64;
+    let mut pending = PendingDeliveries::new(true, 0, []);
+    (0..2).for_each(|number| pending.join(member(number, 1_000)));
+    let owners: Vec<usize> = (0..TOPICS).map(|topic| pending.add_record(topic, topic, 0).unwrap().member).collect();
+    let (works, hangs) = (owners[0], 1 - owners[0]);
+    let stuck = owners.iter().filter(|owner| **owner == hangs).count();
+    done(&mut pending, works as u64, &[0], 10);
+    (1..TOPICS)
+        .filter(|topic| owners[*topic as usize] == works)
+        .for_each(|topic| _ = pending.done(key(works as u64), topic));
+    pending.expire(100);
+    let moved = give(&mut pending, 100);
+    assert!(stuck > 0 && moved.len() == stuck && moved.iter().all(|(_, member, _)| *member == works), "{moved:?}");
+    let is_moved = |offset: u64| pending.add_record(offset, offset, 100).is_some_and(|to| to.member == works);
+    assert!((TOPICS..2 * TOPICS).all(is_moved));
+}
+
+#[test]
+fn records_in_a_gap_are_closed() {
+    let mut pending = PendingDeliveries::new(true, 0, []);
+    pending.join(member(1, 8));
+    (0..6).for_each(|offset| _ = pending.add_record(offset, offset % 2, 0));
+    pending.lose(0, 4);
+    assert_eq!((pending.position(), pending.in_flight(), pending.next_ready(0)), (4, 0, Some(4)));
+}

@@ -1,0 +1,271 @@
+//! Consumers of the replicated stream. The cluster's leader serves them, and stores their positions in the cluster's
+//! log.
+//!
+//! - **Invariant**: a node serves these consumers only after it has loaded the positions that all earlier leaders
+//!   saved. A node that loses leadership disconnects the members and saves nothing more.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::Path;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use eventstream_cluster::recovery::{FORMER_IDS_KEY, log_ids};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_storage::StorageError;
+
+use super::consumer::{Consumer, restored, saved};
+use super::owners::{filter_key, owner_key, split_owners};
+use super::pending::Key;
+use super::store::{self, Saved};
+use super::{DurableConsumers, NameKind};
+use crate::frames::Refusal;
+use crate::reading::Streams;
+
+const LOG_TARGET: &str = "eventstream::subscribe::durable::shared";
+
+/// Interval between checks of whether this node is the leader.
+const LEADER_CHECK_NS: Nanos = 100_000_000;
+/// Maximum number of unacknowledged records that are saved individually. Above this limit, only the lowest offset is
+/// saved, and a new leader redelivers all records from that offset.
+const UNDONE_MAX: usize = 100;
+/// The error code for a member that is connected to a node that is not the leader.
+pub const NOT_LEADER: &str = "not_leader";
+
+/// Encoded positions, each with its consumer's key.
+pub type Positions = Vec<(String, Vec<u8>)>;
+
+/// A pending save. Calling the closure waits for the result, up to the given timeout.
+pub type Saving = Box<dyn FnOnce(Duration) -> io::Result<()> + Send>;
+
+/// A request from another node's delivery agent, and the function that sends the response.
+pub type LeaderCall = (Vec<u8>, Box<dyn FnOnce(Result<Vec<u8>, String>)>);
+
+/// A position store that several nodes share.
+pub trait SharedPositions: Send {
+    /// Returns the ID of the cluster's log, which is the same on all nodes.
+    fn identity(&self) -> Option<String>;
+    /// Returns the current term if this node is the leader.
+    fn term(&self) -> Option<u64>;
+    /// Returns all positions, and the term in which they may be changed. Returns `None` if this node is not a confirmed
+    /// leader.
+    fn load(&self) -> Option<(u64, Positions)>;
+    /// Saves positions, and returns once they are replicated and would survive the loss of this node. An empty position
+    /// deletes the consumer.
+    fn save(&self, term: u64, changed: Positions) -> io::Result<()>;
+    /// Starts saving positions, without waiting for other nodes.
+    fn begin_save(&self, term: u64, changed: Positions) -> io::Result<Saving> {
+        self.save(term, changed)?;
+        Ok(Box::new(|_| Ok(())))
+    }
+    /// Sends a request to the leader's delivery agent, without waiting for the response.
+    fn call_leader(&self, _request: Vec<u8>) -> Receiver<Result<Vec<u8>, String>> {
+        channel().1
+    }
+    /// Returns the next request that another node's delivery agent has sent to this node.
+    fn take_call(&self) -> Option<LeaderCall> {
+        None
+    }
+}
+
+/// The delivery agent's view of the cluster.
+pub(super) struct Cluster {
+    pub positions: Box<dyn SharedPositions>,
+    /// The term in which this node serves the replicated consumers, if it does.
+    term: Option<u64>,
+    next_check: Nanos,
+    /// The keys of deleted consumers whose deletion has not been saved yet.
+    deleted: Vec<String>,
+    /// The owners and `where` filters that may be in the log, by key. They can outlive their consumers.
+    attributes: HashMap<String, String>,
+    /// The pending periodic save. Cleared once its result has been checked.
+    saving: Option<Saving>,
+}
+
+impl Cluster {
+    pub fn new(positions: Box<dyn SharedPositions>) -> Self {
+        Self { positions, term: None, next_check: 0, deleted: Vec::new(), attributes: HashMap::new(), saving: None }
+    }
+
+    pub const fn serves(&self) -> bool {
+        self.term.is_some()
+    }
+
+    /// Returns whether this node serves the replicated consumers and has not lost leadership since the last check.
+    pub fn still_leads(&self) -> bool {
+        self.serves() && self.positions.term() == self.term
+    }
+
+    pub const fn is_saving(&self) -> bool {
+        self.saving.is_some()
+    }
+
+    pub fn identity(&self) -> Option<String> {
+        self.positions.identity()
+    }
+
+    /// Returns the first offset and the log id of each range of the replicated stream.
+    pub fn log_ids(&self) -> Option<Vec<(u64, String)>> {
+        Some(log_ids(self.attributes.get(FORMER_IDS_KEY).map_or("", String::as_str), self.identity()?))
+    }
+
+    pub const fn due(&self) -> Nanos {
+        self.next_check
+    }
+
+    pub fn delete(&mut self, kind: NameKind, name: &str) {
+        self.deleted.extend([key(kind, name), owner_key(kind, name), filter_key(kind, name)]);
+    }
+
+    /// Cancels a pending deletion, because it could not be saved.
+    pub fn keep(&mut self, kind: NameKind, name: &str) {
+        let kept = [key(kind, name), owner_key(kind, name), filter_key(kind, name)];
+        self.deleted.retain(|deleted| !kept.contains(deleted));
+    }
+}
+
+/// Returns the error for a subscription that only the leader can serve.
+pub(super) fn not_leader(stream: &str) -> Refusal {
+    let message = format!(
+        "this node is not the cluster's leader, and only the leader serves the durable subscriptions and groups \
+         of stream `{stream}`: configure the client with the addresses of all nodes"
+    );
+    Refusal::new(NOT_LEADER, message)
+}
+
+fn key(kind: NameKind, name: &str) -> String {
+    format!("{} {name}", kind.as_str())
+}
+
+fn kept(consumer: &Consumer) -> Vec<u8> {
+    let mut saved = saved(consumer);
+    if saved.undone.len() > UNDONE_MAX {
+        saved.next = saved.undone.iter().map(|(offset, _)| *offset).min().unwrap_or(saved.next);
+        saved.undone.clear();
+    }
+    let mut line = Vec::new();
+    store::encode(&mut line, &saved);
+    line
+}
+
+impl DurableConsumers {
+    /// Returns whether this node is the cluster's leader and has applied everything that earlier leaders committed.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.cluster.as_ref().is_some_and(Cluster::still_leads)
+    }
+
+    /// Forces the next [`follow_cluster`](Self::follow_cluster) to check the leadership, regardless of the interval.
+    pub(crate) fn force_leader_check(&mut self) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.next_check = 0;
+        }
+    }
+
+    /// Starts or stops serving the replicated consumers when this node gains or loses leadership. Returns the members
+    /// that must be disconnected.
+    pub(crate) fn follow_cluster(&mut self, streams: &Streams, now: Nanos) -> Vec<Key> {
+        let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.next_check <= now) else {
+            return Vec::new();
+        };
+        cluster.next_check = now + LEADER_CHECK_NS;
+        if cluster.positions.term() == cluster.term {
+            return Vec::new();
+        }
+        (cluster.term, cluster.saving) = (None, None);
+        cluster.deleted.clear();
+        let loaded = cluster.positions.term().and_then(|_| cluster.positions.load());
+        let gone = self.drop_shared(now);
+        self.keep_returned();
+        if let Some((term, positions)) = loaded {
+            let (owners, positions) = split_owners(positions);
+            let attributes: HashMap<_, _> = owners.iter().cloned().collect();
+            for (name, line) in positions {
+                let saved: Option<Saved> = line.strip_suffix(b"\n").and_then(store::decode);
+                match saved.ok_or(name).and_then(|saved| restored(saved, streams)) {
+                    Ok(consumer) => {
+                        let payload_filter = attributes.get(&filter_key(consumer.kind, &consumer.name)).cloned();
+                        self.insert(Consumer { is_shared: true, is_dirty: false, payload_filter, ..consumer }, now);
+                    }
+                    Err(name) => {
+                        tracing::error!(target: LOG_TARGET, %name, "the cluster has a subscription position that this engine version cannot read; that \
+                         subscription will start over")
+                    }
+                }
+            }
+            self.restore_owners(owners, true);
+            if let Some(cluster) = &mut self.cluster {
+                (cluster.term, cluster.attributes) = (Some(term), attributes);
+            }
+        }
+        gone
+    }
+
+    fn drop_shared(&mut self, now: Nanos) -> Vec<Key> {
+        let shared: Vec<u32> = self.consumers.iter().filter(|(_, one)| one.is_shared).map(|(id, _)| *id).collect();
+        let members = |id: &u32| self.consumers.get(id).into_iter().flat_map(|one| one.pending.members());
+        let gone: Vec<Key> = shared.iter().flat_map(members).map(|member| member.key).collect();
+        gone.iter().for_each(|key| self.leave(*key, now));
+        shared.into_iter().for_each(|id| self.remove(id));
+        gone
+    }
+
+    /// Saves the changed positions of replicated consumers, and waits until a majority has them.
+    pub(super) fn save_shared(&mut self) -> Result<(), StorageError> {
+        // If the last save failed, its positions are marked dirty and saved again below.
+        let _ = self.check_last_save();
+        self.hand_over_changes(|cluster, term, changed| cluster.positions.save(term, changed))
+    }
+
+    /// Starts saving the changed positions of replicated consumers. The next call reports the result. This must not
+    /// block, because the thread also serves subscribers of local topics, even while the leader has no quorum.
+    pub(super) fn begin_save_shared(&mut self) -> Result<(), StorageError> {
+        self.check_last_save()?;
+        self.hand_over_changes(|cluster, term, changed| {
+            cluster.saving = Some(cluster.positions.begin_save(term, changed)?);
+            Ok(())
+        })
+    }
+
+    fn check_last_save(&mut self) -> Result<(), StorageError> {
+        let Some(saving) = self.cluster.as_mut().and_then(|cluster| cluster.saving.take()) else { return Ok(()) };
+        saving(Duration::ZERO).map_err(not_logged).inspect_err(|_| self.mark_shared(true))
+    }
+
+    fn hand_over_changes(
+        &mut self,
+        save: impl FnOnce(&mut Cluster, u64, Positions) -> io::Result<()>,
+    ) -> Result<(), StorageError> {
+        let Some(cluster) = &mut self.cluster else { return Ok(()) };
+        let Some(term) = cluster.term else { return Ok(()) };
+        let dirty = || self.consumers.values().filter(|consumer| consumer.is_shared && consumer.is_dirty);
+        // Filters come first, so that no position exists without its filter. An empty one removes a leftover filter.
+        let mut changed = Positions::new();
+        for one in dirty() {
+            let (key, text) = (filter_key(one.kind, &one.name), one.payload_filter.clone().unwrap_or_default());
+            if !text.is_empty() || cluster.attributes.contains_key(&key) {
+                cluster.attributes.insert(key.clone(), text.clone());
+                changed.push((key, text.into()));
+            }
+        }
+        changed.extend(dirty().map(|one| (key(one.kind, &one.name), kept(one))));
+        // Owners can be included every time, because the cluster does not log unchanged entries again.
+        changed.extend(dirty().filter_map(|one| Some((owner_key(one.kind, &one.name), one.owner.clone()?.into()))));
+        changed.extend(cluster.deleted.iter().map(|name| (name.clone(), Vec::new())));
+        if changed.is_empty() {
+            return Ok(());
+        }
+        save(cluster, term, changed).map_err(not_logged)?;
+        cluster.deleted.drain(..).for_each(|key| _ = cluster.attributes.remove(&key));
+        self.mark_shared(false);
+        Ok(())
+    }
+
+    fn mark_shared(&mut self, is_dirty: bool) {
+        let shared = self.consumers.values_mut().filter(|consumer| consumer.is_shared);
+        shared.for_each(|consumer| consumer.is_dirty = is_dirty);
+    }
+}
+
+fn not_logged(error: io::Error) -> StorageError {
+    StorageError::new(Path::new("the cluster's log"), "append to", error)
+}

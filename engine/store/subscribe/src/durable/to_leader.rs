@@ -1,0 +1,147 @@
+//! Replays a group's dead letters when another node serves the group.
+//!
+//! A dead letter stays on the node that was the leader when the event failed. That node finds the record in its copy of
+//! the replicated stream. It then asks the current leader to redeliver the record to the group.
+//!
+//! - **Thread**: the delivery agent's runner, which polls for requests and responses and never blocks on another node.
+//! - **Invariant**: a dead letter is removed from its queue only after a majority of nodes has stored the record as
+//!   unacknowledged.
+
+use std::sync::mpsc::{Receiver, TryRecvError};
+
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_storage::{Returned, ReturnedLetter};
+use serde::{Deserialize, Serialize};
+
+use super::{DurableConsumers, NameKind};
+use crate::reading::Streams;
+
+const LOG_TARGET: &str = "eventstream::subscribe::durable::to_leader";
+
+/// How long to keep trying to reach a leader before the dead letters are left in the queue.
+const TIMEOUT_NS: Nanos = 10_000_000_000;
+const RETRY_NS: Nanos = 100_000_000;
+/// Maximum number of offsets per request. This keeps a request far below the size limit for messages between nodes.
+const REQUEST_OFFSETS_MAX: usize = 16_384;
+
+/// A request for the leader to redeliver a record to a group. If several records are identical, only one is
+/// redelivered.
+#[derive(Serialize, Deserialize)]
+struct Reopen {
+    group: String,
+    offsets: Vec<u64>,
+}
+
+/// The replayed dead letters that are waiting for the leader.
+#[derive(Default)]
+pub(super) struct ToLeader {
+    /// The replay number and request of each dead letter, oldest first.
+    waiting: Vec<(u32, Reopen)>,
+    call: Option<Call>,
+    retry_at: Nanos,
+    deadline: Nanos,
+}
+
+/// An outstanding request for the first `count` waiting dead letters.
+struct Call {
+    count: usize,
+    response: Receiver<Result<Vec<u8>, String>>,
+}
+
+impl ToLeader {
+    pub fn push(&mut self, letter: ReturnedLetter, mut offsets: Vec<u64>, now: Nanos) {
+        if self.waiting.is_empty() {
+            self.deadline = now + TIMEOUT_NS;
+        }
+        offsets.truncate(REQUEST_OFFSETS_MAX);
+        self.waiting.push((letter.number, Reopen { group: letter.group, offsets }));
+    }
+
+    /// Returns the number of dead letters in the next request, and its payload.
+    fn request(&self) -> (usize, Vec<u8>) {
+        let mut offsets = 0;
+        let fits = |reopen: &&Reopen| {
+            offsets += reopen.offsets.len();
+            offsets <= REQUEST_OFFSETS_MAX
+        };
+        let batch: Vec<&Reopen> = self.waiting.iter().map(|(_, reopen)| reopen).take_while(fits).collect();
+        (batch.len(), serde_json::to_vec(&batch).unwrap_or_default())
+    }
+}
+
+impl DurableConsumers {
+    /// Sends waiting dead letters to the leader, and handles its response.
+    pub(super) fn return_to_leader(&mut self, now: Nanos) {
+        let (Some(cluster), Some(letters), state) = (&self.cluster, &self.letters, &mut self.to_leader) else { return };
+        let Some(Call { count, response }) = &state.call else {
+            if !state.waiting.is_empty() && now >= state.retry_at {
+                let (count, request) = state.request();
+                state.call = Some(Call { count, response: cluster.positions.call_leader(request) });
+            }
+            return;
+        };
+        let (count, response) = match response.try_recv() {
+            Err(TryRecvError::Empty) => return,
+            response => (*count, response.unwrap_or_else(|_| Err("there is no leader".to_owned()))),
+        };
+        state.call = None;
+        let decode = |bytes: Vec<u8>| {
+            let outcomes = serde_json::from_slice::<Vec<bool>>(&bytes).ok().filter(|outcomes| outcomes.len() == count);
+            outcomes.ok_or_else(|| "the leader runs an older version".to_owned())
+        };
+        match response.and_then(decode) {
+            Ok(outcomes) => {
+                state.deadline = now + TIMEOUT_NS;
+                for ((number, Reopen { group, .. }), is_open) in state.waiting.drain(..count).zip(outcomes) {
+                    if is_open {
+                        letters.answer(Returned::Taken(number));
+                    } else {
+                        tracing::warn!(target: LOG_TARGET, %group, "cannot replay a dead letter because its group or its log record no longer exists; the \
+                         dead letter stays in the queue");
+                        letters.keep(number);
+                    }
+                }
+            }
+            Err(_) if now < state.deadline => state.retry_at = now + RETRY_NS,
+            Err(error) => {
+                tracing::warn!(target: LOG_TARGET, %error, "cannot replay dead letters to their groups through the cluster's leader; the dead letters stay \
+                 in the queue");
+                state.waiting.drain(..).for_each(|(number, _)| letters.keep(number));
+            }
+        }
+    }
+
+    /// Handles the next request from a node that is replaying dead letters or handing off consumers.
+    pub(super) fn serve_other_nodes(&mut self, streams: &Streams, now: Nanos) {
+        if let Some((request, respond)) = self.cluster.as_ref().and_then(|cluster| cluster.positions.take_call()) {
+            let response = self.serve_adoptions(&request, streams, now).or_else(|| self.serve_take_back(&request));
+            respond(response.unwrap_or_else(|| self.reopen_all(&request)));
+        }
+    }
+
+    fn reopen_all(&mut self, request: &[u8]) -> Result<Vec<u8>, String> {
+        if !self.is_leader() {
+            return Err("the node is not the leader".to_owned());
+        }
+        let request: Vec<Reopen> = serde_json::from_slice(request).map_err(|error| error.to_string())?;
+        let outcomes: Vec<bool> = request.iter().map(|reopen| self.reopen_shared(reopen)).collect();
+        self.shared_readers.note_positions(&mut self.consumers);
+        self.save_shared().map_err(|error| error.to_string())?;
+        serde_json::to_vec(&outcomes).map_err(|error| error.to_string())
+    }
+
+    /// Queues a record for redelivery to a replicated group. Returns whether the group will receive it. The record may
+    /// already be queued if the response to an earlier request was lost.
+    fn reopen_shared(&mut self, Reopen { group, offsets }: &Reopen) -> bool {
+        let name = |kind| self.ids.get(&(kind, true, group.as_str().into())).copied();
+        let Some(id) = name(NameKind::Group).or_else(|| name(NameKind::Durable)) else { return false };
+        let Some(consumer) = self.consumers.get_mut(&id) else { return false };
+        self.shared_readers.detach(id, consumer);
+        if let Some(offset) = offsets.iter().find(|offset| !consumer.pending.is_open(**offset)) {
+            consumer.pending.reopen(*offset);
+            consumer.is_dirty = true;
+        }
+        self.schedule.wake(id, consumer);
+        !offsets.is_empty()
+    }
+}

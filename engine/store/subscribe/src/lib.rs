@@ -1,0 +1,72 @@
+//! Delivers events to subscribers, either live or from the event log.
+//!
+//! ```text
+//!  worker ─ interest? ─► live link ──┐
+//!                                    ├─► delivery agent ─► matcher ─► fan-outs encode ─► sockets
+//!  event log ─────────► readers ─────┘          ▲
+//!  positions on disk ◄─► durable consumers ─────┤
+//!  TCP reader ─ requests ─ link ────────────────┘
+//! ```
+//!
+//! - **Threads**: one delivery agent, separate from the data threads. Without subscribers, a worker checks one flag per
+//!   burst. With subscribers, it queries [`interest`] and copies the events that may match.
+//! - **Live events**: events of classes that are not logged come directly from the workers that completed them.
+//! - **Logged events**: these are read from the log once they are durable, in offset order.
+//! - **Filters**: the delivery agent evaluates `where`, within a time budget; see [`filter`].
+//! - **Overload**: the engine never blocks on a subscriber; see [`agent`].
+#![forbid(unsafe_code)]
+
+mod agent;
+mod client;
+#[doc(hidden)]
+pub mod client_request;
+#[doc(hidden)]
+pub mod durable;
+mod fan_out;
+mod filter;
+#[doc(hidden)]
+pub mod frames;
+mod interest;
+mod link;
+mod live;
+#[deny(missing_docs)]
+mod local;
+mod matcher;
+mod missed;
+mod permissions;
+mod reader_budget;
+mod reading;
+mod released;
+#[doc(hidden)]
+pub mod request;
+mod resume;
+mod routing;
+mod write_lock;
+
+#[doc(hidden)]
+pub use agent::{DeliveryAgent, DeliveryLimits, DeliverySpec};
+#[doc(hidden)]
+pub use durable::{DurableSpec, LeaderCall, Listed, NameKind, Positions, Saving, SharedPositions, Store};
+pub use eventstream_storage::{Position, TopicFilter};
+#[doc(hidden)]
+pub use frames::Refusal;
+#[doc(hidden)]
+pub use interest::Interest;
+#[doc(hidden)]
+pub use link::NotSent;
+#[doc(hidden)]
+pub use link::{Message, NameCommand, NameControl, SubscriptionLink, link};
+#[doc(hidden)]
+pub use live::{LiveConsumer, LiveProducer, live_link, live_link_bytes};
+#[doc(hidden)]
+pub use local::subscribe;
+pub use local::{Delivered, Events, EventsHandle, Item, SubscribeError, Subscription};
+#[doc(hidden)]
+pub use permissions::Permissions;
+#[doc(hidden)]
+pub use reading::Streams;
+#[allow(deprecated)]
+#[doc(hidden)]
+pub use released::*;
+#[doc(hidden)]
+pub use write_lock::{WriteLock, Writer};

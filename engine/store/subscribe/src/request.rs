@@ -1,0 +1,405 @@
+//! Strictly parses and validates the subscription requests of clients.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use eventstream_core::frame::Class;
+use eventstream_protocol::control;
+use eventstream_storage::{Position, TopicFilter};
+use serde::Deserialize;
+
+use super::frames::Refusal;
+use super::resume::ResumePositions;
+
+/// Maximum length of the name of a durable subscription or group. These names must be valid file names.
+const NAME_BYTES_MAX: usize = 64;
+
+pub const SUBSCRIBE: &[u8] = control::SUBSCRIBE.as_bytes();
+pub const UNSUBSCRIBE: &[u8] = control::UNSUBSCRIBE.as_bytes();
+pub const COUNT: &[u8] = control::COUNT.as_bytes();
+pub const DONE: &[u8] = control::DONE.as_bytes();
+
+/// The position at which a subscription starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StartFrom {
+    Live,
+    Earliest,
+    /// The last record that matches the subscription.
+    Latest,
+    At {
+        stream: String,
+        position: Position,
+    },
+    Time(u64),
+}
+
+/// The policy for a subscriber that does not read fast enough.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Slow {
+    #[default]
+    Drop,
+    Disconnect,
+}
+
+/// The former name of [`StartFrom`].
+#[deprecated(note = "use `StartFrom`")]
+pub type From = StartFrom;
+
+/// The former name of [`ConsumerOptions`].
+#[deprecated(note = "use `ConsumerOptions`")]
+pub type Kept = ConsumerOptions;
+
+/// The options of a durable subscription or group member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsumerOptions {
+    pub name: String,
+    /// Whether this is a consumer group, which can have any number of members.
+    pub is_group: bool,
+    pub by_topic: bool,
+    pub max_in_flight: u32,
+    pub ack_wait: Duration,
+    /// Number of failed deliveries after which a record is dead-lettered. 0 means no limit.
+    pub max_deliveries: u8,
+    /// Whether the member keys events by the ids in `$esc/runs`.
+    pub wants_runs: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Subscribe {
+    pub sub: u32,
+    pub filter: TopicFilter,
+    /// The text of the `where` filter. It is compiled later, because requests are parsed on a data thread.
+    pub payload_filter: Option<Arc<str>>,
+    /// The requested classes, or `None` if the request did not specify any.
+    pub classes: Option<[bool; 3]>,
+    pub from: StartFrom,
+    /// Limits the subscription to this stream of the log.
+    pub stream: Option<String>,
+    pub kept: Option<ConsumerOptions>,
+    pub slow: Slow,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    Subscribe(Box<Subscribe>),
+    Unsubscribe(u32),
+    Count(u32),
+    Done { sub: u32, offsets: Vec<u64> },
+}
+
+/// The error for an invalid request, with its subscription number if that could be parsed.
+pub type Refused = (Option<u32>, Refusal);
+
+/// Parses a subscription request. Returns `None` if `topic` is not a subscription topic.
+pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<Request, Refused>> {
+    Some(match topic {
+        SUBSCRIBE => subscribe(payload).map(|(subscribe, _)| Request::Subscribe(Box::new(subscribe))),
+        UNSUBSCRIBE => named("$esc/unsubscribe", payload).map(Request::Unsubscribe),
+        COUNT => named("$esc/count", payload).map(Request::Count),
+        DONE => done(payload),
+        _ => return None,
+    })
+}
+
+pub(super) fn bad(sub: Option<u32>, message: impl Into<String>) -> Refused {
+    (sub, Refusal::new("bad_request", message))
+}
+
+/// Extracts the subscription number from a request that is otherwise invalid.
+pub(super) fn sub_of(payload: &[u8]) -> Option<u32> {
+    #[derive(Deserialize)]
+    struct Sub {
+        sub: u32,
+    }
+    serde_json::from_slice::<Sub>(payload).ok().map(|Sub { sub }| sub)
+}
+
+fn named(topic: &str, payload: &[u8]) -> Result<u32, Refused> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Sub {
+        sub: u32,
+    }
+    serde_json::from_slice::<Sub>(payload)
+        .map(|Sub { sub }| sub)
+        .map_err(|error| bad(sub_of(payload), format!("{topic}: {error}")))
+}
+
+fn done(payload: &[u8]) -> Result<Request, Refused> {
+    let (sub, offsets) = payload
+        .split_first_chunk()
+        .map(|(sub, rest)| (u32::from_be_bytes(*sub), rest))
+        .ok_or_else(|| bad(None, "$esc/done: the payload must start with a 4-byte subscription number"))?;
+    let (offsets, rest) = offsets.as_chunks::<8>();
+    if offsets.is_empty() || !rest.is_empty() {
+        return Err(bad(
+            Some(sub),
+            "$esc/done: the subscription number must be followed by one or more 8-byte offsets",
+        ));
+    }
+    Ok(Request::Done { sub, offsets: offsets.iter().map(|offset| u64::from_be_bytes(*offset)).collect() })
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Wire {
+    sub: u32,
+    filter: String,
+    #[serde(rename = "where")]
+    payload_filter: Option<String>,
+    classes: Option<Vec<ClassName>>,
+    start: Option<Start>,
+    stream: Option<String>,
+    durable: Option<String>,
+    group: Option<String>,
+    key: Option<KeyName>,
+    max_in_flight: Option<u32>,
+    ack_wait_ms: Option<u32>,
+    max_deliveries: Option<u8>,
+    slow: Option<Slow>,
+    #[serde(default)]
+    runs: bool,
+    #[serde(default)]
+    take_over: bool,
+    resume: Option<ResumePositions>,
+}
+
+/// The optional keys of `$esc/subscribe` that the engine advertises as features.
+#[doc(hidden)]
+pub struct Extensions {
+    pub take_over: bool,
+    pub resume: Option<ResumePositions>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum ClassName {
+    Realtime,
+    Transactional,
+    Batch,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum KeyName {
+    Topic,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Start {
+    Word(Word),
+    At(At),
+    Time(Time),
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Word {
+    Live,
+    Earliest,
+    Latest,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct At {
+    epoch: u32,
+    offset: u64,
+    #[serde(default)]
+    stream: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Time {
+    time_ns: u64,
+}
+
+/// Parses the payload of `$esc/subscribe`.
+pub fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refused> {
+    let wire: Wire =
+        serde_json::from_slice(payload).map_err(|error| bad(sub_of(payload), format!("$esc/subscribe: {error}")))?;
+    let sub = wire.sub;
+    let refuse = |message: String| bad(Some(sub), message);
+    let filter = TopicFilter::parse(&wire.filter)
+        .map_err(|error| (Some(sub), Refusal::new("bad_filter", format!("filter `{}`: {error}", wire.filter))))?;
+    let classes = wire.classes.as_ref().map(|named| {
+        let mut classes = [false; 3];
+        for class in named {
+            let class = match class {
+                ClassName::Realtime => Class::Realtime,
+                ClassName::Transactional => Class::Transactional,
+                ClassName::Batch => Class::Batch,
+            };
+            classes[class as usize] = true;
+        }
+        classes
+    });
+    if classes == Some([false; 3]) {
+        return Err(refuse("classes: must list at least one class".into()));
+    }
+    let from = match &wire.start {
+        None | Some(Start::Word(Word::Live)) => StartFrom::Live,
+        Some(Start::Word(Word::Earliest)) => StartFrom::Earliest,
+        Some(Start::Word(Word::Latest)) => StartFrom::Latest,
+        Some(Start::At(At { epoch, offset, stream })) => {
+            let stream = stream.as_ref().or(wire.stream.as_ref());
+            let stream = stream.cloned().unwrap_or_else(|| eventstream_storage::DEFAULT_STREAM.to_owned());
+            StartFrom::At { stream, position: Position { epoch: *epoch, offset: *offset } }
+        }
+        Some(Start::Time(Time { time_ns })) => StartFrom::Time(*time_ns),
+    };
+    let kept = kept(&wire).map_err(refuse)?;
+    let only = wire.stream.as_deref().or(kept.as_ref().map(|_| eventstream_storage::DEFAULT_STREAM));
+    if let StartFrom::At { stream, .. } = &from
+        && only.is_some_and(|only| only != stream)
+    {
+        return Err(refuse("start: the position's stream differs from the subscription's stream".into()));
+    }
+    let asks_realtime = classes.is_some_and(|classes| classes[Class::Realtime as usize]);
+    if asks_realtime && (kept.is_some() || from != StartFrom::Live || wire.stream.is_some()) {
+        let message = "realtime events are not logged, so they can only be received live; do not set a stream, a start \
+         position, `durable` or `group`";
+        return Err((Some(sub), Refusal::new("realtime_not_logged", message)));
+    }
+    if wire.take_over && wire.durable.is_none() {
+        return Err(refuse("take_over requires a durable subscription: set `durable`".into()));
+    }
+    if wire.resume.is_some() && (kept.is_some() || (from == StartFrom::Live && wire.stream.is_none())) {
+        return Err(refuse(
+            "`resume` requires `start` or `stream`, and cannot be combined with `durable` or `group`".into(),
+        ));
+    }
+    let extensions = Extensions { take_over: wire.take_over, resume: wire.resume };
+    let (stream, slow) = (wire.stream, wire.slow.unwrap_or_default());
+    let payload_filter = wire.payload_filter.map(Arc::from);
+    Ok((Subscribe { sub, filter, payload_filter, classes, from, stream, kept, slow }, extensions))
+}
+
+/// Validates and returns the options of a durable subscription or group, if the request specifies one.
+fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
+    let (name, is_group) = match (&wire.durable, &wire.group) {
+        (Some(_), Some(_)) => return Err("`durable` and `group` cannot be combined".into()),
+        (Some(name), None) => (name, false),
+        (None, Some(name)) => (name, true),
+        (None, None) if wire.runs => return Err("`runs` requires a durable subscription or a group".into()),
+        (None, None) => {
+            let alone = wire.max_in_flight.is_some() || wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some();
+            return match wire.key.is_some() || alone {
+                true => {
+                    Err("`max_in_flight`, `ack_wait_ms`, `max_deliveries` and `key` require a durable subscription or \
+                     a group"
+                        .into())
+                }
+                false => Ok(None),
+            };
+        }
+    };
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) || name.starts_with('.') {
+        return Err(format!(
+            "a name must consist of 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` or `-`, and must not start \
+             with a dot"
+        ));
+    }
+    if !is_group && (wire.ack_wait_ms.is_some() || wire.max_deliveries.is_some() || wire.key.is_some()) {
+        return Err("`ack_wait_ms`, `max_deliveries` and `key` apply only to groups".into());
+    }
+    let within = |key: &str, value: Option<u32>, default: u32, range: std::ops::RangeInclusive<u32>| match value {
+        None => Ok(default),
+        Some(value) if range.contains(&value) => Ok(value),
+        Some(value) => Err(format!("{key}: {value} is not between {} and {}", range.start(), range.end())),
+    };
+    let max_deliveries = wire.max_deliveries.map(u32::from);
+    Ok(Some(ConsumerOptions {
+        name: name.clone(),
+        is_group,
+        by_topic: wire.key.is_some(),
+        max_in_flight: within("max_in_flight", wire.max_in_flight, 1_024, 1..=65_536)?,
+        ack_wait: Duration::from_millis(within("ack_wait_ms", wire.ack_wait_ms, 30_000, 100..=86_400_000)?.into()),
+        max_deliveries: within("max_deliveries", max_deliveries, 5, 0..=255)? as u8,
+        wants_runs: wire.runs,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ask(payload: &str) -> Result<Request, Refused> {
+        read(SUBSCRIBE, payload.as_bytes()).unwrap()
+    }
+
+    fn code(payload: &str) -> (Option<u32>, &'static str) {
+        let (sub, refusal) = ask(payload).unwrap_err();
+        (sub, refusal.code)
+    }
+
+    #[test]
+    fn missing_keys_have_their_defaults() {
+        let Ok(Request::Subscribe(subscribe)) = ask(r#"{"sub":7,"filter":"a/+"}"#) else { panic!("refused") };
+        let filter = TopicFilter::parse("a/+").unwrap();
+        let (from, stream, kept, slow) = (StartFrom::Live, None, None, Slow::Drop);
+        let wanted = Subscribe { sub: 7, filter, payload_filter: None, classes: None, from, stream, kept, slow };
+        assert_eq!(*subscribe, wanted);
+        let Ok(Request::Subscribe(subscribe)) = ask(r#"{"sub":7,"filter":"a","group":"g"}"#) else { panic!("refused") };
+        let kept = subscribe.kept.unwrap();
+        assert_eq!((kept.max_in_flight, kept.ack_wait.as_secs(), kept.max_deliveries), (1024, 30, 5));
+    }
+
+    #[test]
+    fn starts_are_words_positions_or_times() {
+        let from = |start: &str| match ask(&format!(r#"{{"sub":1,"filter":"a","start":{start}}}"#)) {
+            Ok(Request::Subscribe(subscribe)) => Ok(subscribe.from),
+            Ok(other) => panic!("{other:?}"),
+            Err((_, refusal)) => Err(refusal.code),
+        };
+        let position = Position { epoch: 2, offset: 3 };
+        assert_eq!(from("\"earliest\""), Ok(StartFrom::Earliest));
+        assert_eq!(from(r#"{"epoch":2,"offset":3}"#), Ok(StartFrom::At { stream: "default".into(), position }));
+        assert_eq!(from(r#"{"epoch":2,"offset":3,"stream":"s"}"#), Ok(StartFrom::At { stream: "s".into(), position }));
+        assert_eq!(from(r#"{"epoch":2,"offset":3},"stream":"s""#), Ok(StartFrom::At { stream: "s".into(), position }));
+        assert_eq!(from(r#"{"time_ns":5}"#), Ok(StartFrom::Time(5)));
+        for start in ["\"first\"", "5", r#"{"epoch":2}"#, r#"{"epoch":2,"offset":3,"more":1}"#, "-1"] {
+            assert_eq!(from(start), Err("bad_request"), "{start}");
+        }
+    }
+
+    #[test]
+    fn invalid_requests_are_refused_with_the_key() {
+        for (payload, wanted) in [
+            ("{", (None, "bad_request")),
+            (r#"{"sub":7,"filter":"a","more":1}"#, (Some(7), "bad_request")),
+            (r#"{"sub":7,"filter":"a/#/b"}"#, (Some(7), "bad_filter")),
+            (r#"{"sub":7,"filter":"a","classes":[]}"#, (Some(7), "bad_request")),
+            (r#"{"sub":7,"filter":"a","classes":["realtime"],"start":"earliest"}"#, (Some(7), "realtime_not_logged")),
+            (r#"{"sub":7,"filter":"a","classes":["realtime"],"durable":"d"}"#, (Some(7), "realtime_not_logged")),
+            (r#"{"sub":7,"filter":"a","durable":"d","group":"g"}"#, (Some(7), "bad_request")),
+            (r#"{"sub":7,"filter":"a","durable":"../d"}"#, (Some(7), "bad_request")),
+            (r#"{"sub":7,"filter":"a","durable":".d"}"#, (Some(7), "bad_request")),
+            (r#"{"sub":7,"filter":"a","max_in_flight":1}"#, (Some(7), "bad_request")),
+            (r#"{"sub":7,"filter":"a","durable":"d","key":"topic"}"#, (Some(7), "bad_request")),
+            (r#"{"sub":7,"filter":"a","durable":"d","max_in_flight":0}"#, (Some(7), "bad_request")),
+            (r#"{"sub":7,"filter":"a","group":"d","ack_wait_ms":1}"#, (Some(7), "bad_request")),
+            (
+                r#"{"sub":7,"filter":"a","durable":"d","start":{"epoch":1,"offset":2,"stream":"s"}}"#,
+                (Some(7), "bad_request"),
+            ),
+            (r#"{"sub":7,"filter":"a","classes":["realtime"],"stream":"s"}"#, (Some(7), "realtime_not_logged")),
+        ] {
+            assert_eq!(code(payload), wanted, "{payload}");
+        }
+    }
+
+    #[test]
+    fn done_has_a_binary_payload() {
+        let ask = |payload: &[u8]| read(DONE, payload).unwrap();
+        assert_eq!(ask(&[0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9]), Ok(Request::Done { sub: 7, offsets: vec![9] }));
+        for bad in [&[][..], &[0, 0, 0, 7], &[0, 0, 0, 7, 1], &[0; 13]] {
+            assert!(ask(bad).is_err(), "{bad:?}");
+        }
+        assert!(read(b"$esc/hello", b"").is_none());
+    }
+}

@@ -1,0 +1,239 @@
+//! Records where each event's line is about to be written, so that a restarted gateway can tell which of the
+//! redelivered events are already in their files, and can remove a partial line.
+//!
+//! The journal is not synced. It survives a killed process, but not always a power failure.
+//!
+//! **Invariant**: an event is skipped only if its file has its line, with the recorded hash, at the recorded position.
+//! The path and the line must be the ones that the event gets now, because the configuration may have changed.
+//! A lost, stale or corrupt journal can therefore double lines, but never lose one.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use foldhash::{HashMap, HashSet};
+use rustix::fs::OFlags;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::config::IN_FLIGHT_MAX;
+use crate::item::Item;
+use crate::positions::LogPosition;
+
+const LOG_TARGET: &str = "eventstream_gateway::target::file::journal";
+
+/// The position of a line that belongs to no event, such as a CSV header.
+const NO_EVENT: LogPosition = (u32::MAX, u64::MAX);
+/// How long after the first batch the lines that were found at startup are trusted to be still there. Events that come
+/// again much later are a deliberate replay.
+const HISTORY_LIFETIME: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Line {
+    position: LogPosition,
+    bytes: u32,
+    hash: u32,
+}
+
+impl Line {
+    pub fn new(position: Option<LogPosition>, text: &[u8]) -> Self {
+        Self { position: position.unwrap_or(NO_EVENT), bytes: text.len() as u32, hash: xxh3_64(text) as u32 }
+    }
+}
+
+/// One write to one file. It is stored as its length, its hash and these fields, with numbers in little-endian order.
+struct Entry<'a> {
+    log: &'a str,
+    path: &'a str,
+    start: u64,
+    lines: Vec<Line>,
+}
+
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    bytes.split_off(..N)?.try_into().ok()
+}
+
+fn take_text<'a>(bytes: &mut &'a [u8]) -> Option<&'a str> {
+    let length = u32::from_le_bytes(take(bytes)?) as usize;
+    str::from_utf8(bytes.split_off(..length)?).ok()
+}
+
+impl<'a> Entry<'a> {
+    /// Removes an entry from `journal`, unless it is incomplete.
+    fn read(journal: &mut &'a [u8]) -> Option<Self> {
+        let mut rest = *journal;
+        let (length, hash) = (u32::from_le_bytes(take(&mut rest)?) as usize, u64::from_le_bytes(take(&mut rest)?));
+        let body = &mut rest.split_off(..length).filter(|body| xxh3_64(body) == hash)?;
+        let (log, path, start) = (take_text(body)?, take_text(body)?, u64::from_le_bytes(take(body)?));
+        let line = || {
+            let position = (u32::from_le_bytes(take(body)?), u64::from_le_bytes(take(body)?));
+            Some(Line { position, bytes: u32::from_le_bytes(take(body)?), hash: u32::from_le_bytes(take(body)?) })
+        };
+        *journal = rest;
+        Some(Self { log, path, start, lines: std::iter::from_fn(line).collect() })
+    }
+
+    /// Returns the number of leading lines that are in the file before the position `end`. If the file ends within the
+    /// next line, and `end` is unlimited because nothing was written later, that part is removed.
+    fn verify(&self, end: u64) -> io::Result<usize> {
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
+        let file = File::options().read(true).write(end == u64::MAX).custom_flags(flags).open(self.path)?;
+        let (size, wanted) = (file.metadata()?.len(), self.lines.iter().map(|line| u64::from(line.bytes)).sum::<u64>());
+        let mut text = vec![0; size.min(end).saturating_sub(self.start).min(wanted) as usize];
+        file.read_exact_at(&mut text, self.start)?;
+        let mut rest = &text[..];
+        for (index, line) in self.lines.iter().enumerate() {
+            match rest.split_off(..line.bytes as usize) {
+                Some(found) if Line::new(None, found).hash == line.hash => continue,
+                None if end == u64::MAX && rest.last().is_some_and(|last| *last != b'\n') => {
+                    file.set_len(size - rest.len() as u64)?;
+                    tracing::info!(target: LOG_TARGET, path = self.path, "removed a partial line; its event will be written again");
+                }
+                _ => {}
+            }
+            return Ok(index);
+        }
+        Ok(self.lines.len())
+    }
+}
+
+/// The events of one log that earlier runs of the gateway have written.
+#[derive(Default)]
+pub struct History {
+    /// Each line with the hash of its path.
+    written: HashSet<(Line, u64)>,
+    /// The highest position in the journal.
+    newest: Option<LogPosition>,
+}
+
+impl History {
+    pub fn is_written(&self, item: &Item) -> bool {
+        let line = || Line::new(Some(item.position()), &item.event.payload);
+        self.newest >= Some(item.position()) && self.written.contains(&(line(), xxh3_64(item.route().key.as_bytes())))
+    }
+
+    /// Returns whether an event whose line was not found may be in a rotated file, or be older than the journal.
+    pub fn may_be_written(&self, item: &Item) -> bool {
+        self.newest.map_or(item.event.delivery_count > 1, |newest| newest >= item.position())
+    }
+}
+
+pub struct Journal {
+    /// An empty file whose lock keeps other gateways out.
+    lock: File,
+    /// The paths of the previous and the current part. Each full part covers all events that can be unacknowledged.
+    paths: [PathBuf; 2],
+    file: File,
+    /// The size of the complete entries. A failed write can leave other bytes after them.
+    bytes: u64,
+    line_count: usize,
+    histories: HashMap<String, History>,
+    first_batch_at: Option<Instant>,
+    buffer: Vec<u8>,
+}
+
+fn open_private(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).truncate(false).mode(0o600).open(path)
+}
+
+impl Journal {
+    /// Opens the journal of a consumer group, and compares it with the files.
+    pub fn open(directory: &Path, group: &str) -> io::Result<Self> {
+        let [lock, previous, current] =
+            ["lock", "journal.old", "journal"].map(|extension| directory.join(format!("{group}.{extension}")));
+        let lock = open_private(&lock)?;
+        if let Err(TryLockError::WouldBlock) = lock.try_lock() {
+            return Err(io::Error::other(format!("another gateway is writing the files of the group `{group}`")));
+        }
+        let read = |path| match fs::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            content => content,
+        };
+        let (older, newer) = (read(&previous)?, read(&current)?);
+        let (mut older_rest, mut rest) = (&older[..], &newer[..]);
+        let older_entries: Vec<_> = std::iter::from_fn(|| Entry::read(&mut older_rest)).collect();
+        let entries: Vec<_> = std::iter::from_fn(|| Entry::read(&mut rest)).collect();
+        Ok(Self {
+            lock,
+            file: open_private(&current)?,
+            paths: [previous, current],
+            bytes: (newer.len() - rest.len()) as u64,
+            line_count: entries.iter().map(|entry| entry.lines.len()).sum(),
+            histories: recover(older_entries.iter().chain(&entries).rev()),
+            first_batch_at: None,
+            buffer: Vec::new(),
+        })
+    }
+
+    /// Returns `false` if the journal has been deleted.
+    pub fn exists(&self) -> bool {
+        [&self.lock, &self.file].iter().all(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() > 0))
+    }
+
+    pub fn history(&mut self, log: &str) -> &History {
+        let is_expired = self.first_batch_at.get_or_insert_with(Instant::now).elapsed() > HISTORY_LIFETIME;
+        let history = self.histories.entry(log.to_owned()).or_default();
+        if is_expired {
+            history.written = HashSet::default();
+        }
+        history
+    }
+
+    /// Records that `lines` are about to be appended to a file whose size is `start`.
+    pub fn record(&mut self, log: &str, path: &str, start: u64, lines: &[Line]) -> io::Result<()> {
+        const HEADER_BYTES: usize = 12;
+        let entry = &mut self.buffer;
+        entry.clear();
+        entry.resize(HEADER_BYTES, 0);
+        for text in [log, path] {
+            entry.extend_from_slice(&(text.len() as u32).to_le_bytes());
+            entry.extend_from_slice(text.as_bytes());
+        }
+        entry.extend_from_slice(&start.to_le_bytes());
+        for Line { position: (epoch, offset), bytes, hash } in lines {
+            entry.extend_from_slice(&epoch.to_le_bytes());
+            entry.extend_from_slice(&offset.to_le_bytes());
+            entry.extend_from_slice(&bytes.to_le_bytes());
+            entry.extend_from_slice(&hash.to_le_bytes());
+        }
+        let (header, body) = entry.split_at_mut(HEADER_BYTES);
+        header[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());
+        header[4..].copy_from_slice(&xxh3_64(body).to_le_bytes());
+        self.append(lines.len())
+            .map_err(|error| io::Error::other(format!("its journal {}: {error}", self.paths[1].display())))
+    }
+
+    fn append(&mut self, line_count: usize) -> io::Result<()> {
+        if self.line_count >= IN_FLIGHT_MAX {
+            match fs::rename(&self.paths[1], &self.paths[0]) {
+                // An earlier attempt renamed it, but could not create the new part.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                renamed => renamed?,
+            }
+            (self.file, self.bytes, self.line_count) = (open_private(&self.paths[1])?, 0, 0);
+        }
+        self.file.write_all_at(&self.buffer, self.bytes)?;
+        self.bytes += self.buffer.len() as u64;
+        self.line_count += line_count;
+        Ok(())
+    }
+}
+
+fn recover<'a>(newest_first: impl Iterator<Item = &'a Entry<'a>>) -> HashMap<String, History> {
+    let (mut histories, mut ends) = (HashMap::<String, History>::default(), HashMap::default());
+    for entry in newest_first {
+        // The bytes from a later entry's start on belong to that entry, even if their text is the same.
+        let end = ends.entry(entry.path).or_insert(u64::MAX);
+        let found_count = entry.verify(*end).unwrap_or(0);
+        *end = entry.start.min(*end);
+        let history = histories.entry(entry.log.to_owned()).or_default();
+        for (index, line) in entry.lines.iter().enumerate().filter(|(_, line)| line.position != NO_EVENT) {
+            history.newest = history.newest.max(Some(line.position));
+            if index < found_count {
+                history.written.insert((*line, xxh3_64(entry.path.as_bytes())));
+            }
+        }
+    }
+    histories
+}

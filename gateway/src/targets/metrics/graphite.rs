@@ -1,0 +1,63 @@
+//! The Graphite target. Its plain text protocol has no acknowledgements, so points are kept until they have settled.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::paths::Paths;
+use crate::config::{GraphiteTarget, Shape};
+use crate::item::{Item, count_in_first_log};
+use crate::targets::stream::Unconfirmed;
+use crate::targets::{Failure, Fault, Receipt, Response, Target};
+
+pub struct Graphite {
+    address: String,
+    paths: Paths,
+    unconfirmed: Unconfirmed,
+}
+
+impl Graphite {
+    pub fn new(config: &Arc<GraphiteTarget>, shape: &Shape) -> Self {
+        Self {
+            address: config.address.clone(),
+            paths: Paths::new(config, shape),
+            unconfirmed: Unconfirmed::new(config.link()),
+        }
+    }
+}
+
+impl Target for Graphite {
+    fn send(&mut self, items: &[Arc<Item>]) -> Response {
+        let (mut lines, mut positions, mut failures) = (String::new(), Vec::new(), Vec::new());
+        for (index, item) in items.iter().enumerate() {
+            match self.paths.append(item, &mut lines) {
+                Ok(()) => positions.push(item.position()),
+                Err(reason) => failures.push((index, Fault::Event.because(reason))),
+            }
+        }
+        if !positions.is_empty() {
+            self.unconfirmed.push(items[0].log.clone(), positions, lines.into_bytes());
+        }
+        Response::stored_except(items.len(), failures)
+    }
+
+    /// A receipt names only one log.
+    fn fitting(&self, items: &[Arc<Item>]) -> usize {
+        count_in_first_log(items)
+    }
+
+    fn take_incomplete_count(&mut self) -> u64 {
+        std::mem::take(&mut self.paths.windows.incomplete_count)
+    }
+
+    fn flush_at(&self) -> Option<Instant> {
+        self.unconfirmed.due_at()
+    }
+
+    fn flush(&mut self) -> Result<Option<Receipt>, Failure> {
+        self.unconfirmed.advance().map_err(|reason| Fault::UNAVAILABLE.because(format!("{}: {reason}", self.address)))
+    }
+
+    fn outage(&self) -> Option<String> {
+        self.unconfirmed.outage().map(|reason| format!("{}: {reason}", self.address))
+    }
+}

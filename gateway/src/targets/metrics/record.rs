@@ -1,0 +1,122 @@
+//! The fields of a JSON payload. Numbers keep their text, so that no digit changes.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use eventstream_record::parse_time;
+use serde_json::value::RawValue;
+
+use crate::item::{Item, without_trailing_nuls};
+
+/// Number of levels of nested objects whose members become fields such as `http.status`.
+const DEPTH_MAX: usize = 8;
+const WHOLE: &str = "whole.";
+pub const SECOND_NS: i64 = 1_000_000_000;
+
+pub enum Value<'a> {
+    /// The text of a finite number, or `true` or `false`.
+    Literal(&'a str),
+    /// A string, or the JSON of an array.
+    Text(Cow<'a, str>),
+}
+
+impl Value<'_> {
+    pub fn text(&self) -> &str {
+        match self {
+            Self::Literal(text) => text,
+            Self::Text(text) => text,
+        }
+    }
+
+    pub fn number(&self) -> Option<f64> {
+        if let Self::Literal(text) = self { text.parse().ok() } else { None }
+    }
+}
+
+#[derive(Default)]
+pub struct Record<'a>(pub BTreeMap<String, Value<'a>>);
+
+/// The fields that identify a statsd row.
+pub struct StatsdRow<'r> {
+    pub name: &'r str,
+    pub tags: &'r str,
+    /// `counter`, `gauge`, `timer` or `set`.
+    pub kind: &'r str,
+    /// The value, or the count of a timer.
+    pub value: f64,
+    pub start_ns: i64,
+    pub end_ns: i64,
+}
+
+impl<'a> Record<'a> {
+    /// Returns `None` if the payload is not a JSON object.
+    pub fn parse(item: &'a Item) -> Option<Self> {
+        let mut record = Self::default();
+        record.add(str::from_utf8(without_trailing_nuls(&item.event.payload)).ok()?, "", 1).map(|()| record)
+    }
+
+    fn add(&mut self, object: &'a str, prefix: &str, depth: usize) -> Option<()> {
+        for (key, value) in serde_json::from_str::<BTreeMap<String, &RawValue>>(object).ok()? {
+            let (key, text) = (if depth == 1 { key } else { format!("{prefix}.{key}") }, value.get());
+            let value = match text.as_bytes().first()? {
+                b'n' => continue,
+                b'{' if depth < DEPTH_MAX => {
+                    self.add(text, &key, depth + 1)?;
+                    continue;
+                }
+                b'"' if text.contains('\\') => Value::Text(serde_json::from_str::<String>(text).ok()?.into()),
+                b'"' => Value::Text(text[1..text.len() - 1].into()),
+                b't' | b'f' => Value::Literal(text),
+                _ if text.parse().is_ok_and(f64::is_finite) => Value::Literal(text),
+                _ => Value::Text(text.into()),
+            };
+            self.0.insert(key, value);
+        }
+        Some(())
+    }
+
+    pub fn text(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(Value::text)
+    }
+
+    pub fn number(&self, name: &str) -> Option<f64> {
+        self.0.get(name)?.number()
+    }
+
+    pub fn time_ns(&self, name: &str) -> Option<i64> {
+        parse_time(self.text(name)?.as_bytes())
+    }
+
+    /// Returns the time that the bridge's `shape` has chosen, or else that of the field `time` or `end`.
+    pub fn own_time_ns(&self, item: &Item) -> Option<i64> {
+        item.shaped.time_ns.map(u64::cast_signed).or_else(|| self.time_ns("time")).or_else(|| self.time_ns("end"))
+    }
+
+    /// Returns whether a field holds the time of the record or of its window, which is not a value.
+    pub fn is_time(&self, name: &str) -> bool {
+        ["time", "start", "end", "whole_start", "whole_end"].contains(&name) && self.time_ns(name).is_some()
+    }
+
+    /// Replaces the statistics of a statsd row with those of its whole flush, if it continues an earlier row.
+    pub fn use_whole_flush(&mut self) {
+        let whole = Vec::from_iter(self.0.extract_if(.., |key, _| key.starts_with(WHOLE)));
+        self.0.extend(whole.into_iter().map(|(key, value)| (key[WHOLE.len()..].to_owned(), value)));
+    }
+
+    pub fn statsd(&self) -> Option<StatsdRow<'_>> {
+        let kind = self.text("type").filter(|kind| ["counter", "gauge", "timer", "set"].contains(kind))?;
+        Some(StatsdRow {
+            name: self.text("name")?,
+            tags: self.text("tags").unwrap_or_default(),
+            kind,
+            value: self.number(if kind == "timer" { "count" } else { "value" })?,
+            start_ns: self.time_ns("start")?,
+            end_ns: self.time_ns("end")?,
+        })
+    }
+}
+
+/// Returns the `99_9` of a timer's field `p99_9`.
+pub fn percentile_of(field: &str) -> Option<&str> {
+    field.strip_prefix('p').filter(|rest| rest.starts_with(|first: char| first.is_ascii_digit()))
+}

@@ -1,0 +1,218 @@
+//! RELP, in which the receiver acknowledges each message (<https://www.rsyslog.com/doc/relp.html>).
+//!
+//! A frame is `NUMBER COMMAND LENGTH[ DATA]` and a line feed. The receiver responds to each command with an `rsp` frame
+//! that has the same number, and whose data starts with a status code. A whole batch is sent without waiting.
+//!
+//! If the receiver keeps closing the session at the same message, as rsyslog does with `oversizeMode="abort"`, that
+//! message is rejected, provided that it is larger than 480 bytes and than any that the receiver has accepted.
+
+use std::io::ErrorKind::{InvalidData, TimedOut};
+use std::io::{self, Write as _};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::is_redelivered;
+use crate::config::Link;
+use crate::item::Item;
+use crate::positions::PositionSet;
+use crate::targets::stream::{PROBATION, Stream};
+use crate::targets::{Failure, Fault};
+
+/// The highest transaction number.
+const NUMBER_MAX: usize = 999_999_999;
+const OFFERS: &[u8] = b"relp_version=0\nrelp_software=eventstream-gateway\ncommands=syslog";
+const HEADER_BYTES_MAX: usize = 64;
+/// The protocol's limit on the data in a frame.
+const DATA_BYTES_MAX: usize = 128 << 10;
+/// The message size that every receiver must accept (RFC 5424, section 6.1).
+const ALWAYS_ACCEPTED_BYTES: usize = 480;
+
+/// The receiver's response to a command: `Err` with its text unless the status is 200.
+type Reply = Result<(), String>;
+
+pub struct Relp {
+    config: Arc<Link>,
+    session: Option<Session>,
+    /// The messages that were sent without a response.
+    unanswered: PositionSet,
+    /// The largest message size that the receiver is known to accept.
+    accepted_bytes: usize,
+    pub resent_count: u64,
+}
+
+impl Relp {
+    pub fn new(config: Arc<Link>) -> Self {
+        let (unanswered, accepted_bytes) = (PositionSet::default(), ALWAYS_ACCEPTED_BYTES);
+        Self { config, session: None, unanswered, accepted_bytes, resent_count: 0 }
+    }
+
+    /// Sends the message of each item, and returns the outcomes.
+    pub fn send(&mut self, items: &[&Item], messages: &[&[u8]]) -> Vec<Result<(), Failure>> {
+        let open = self.session.take().and_then(|mut session| session.is_usable(messages.len()).then_some(session));
+        let mut session = match open.map_or_else(|| Session::open(&self.config), Ok) {
+            Ok(session) => session,
+            Err(reason) => return vec![Err(Fault::UNAVAILABLE.because(reason)); messages.len()],
+        };
+        let mut replies = vec![None; messages.len()];
+        let error = session.request("syslog", messages, &mut replies).err();
+        self.session = error.is_none().then_some(session);
+
+        // A receiver closes the session at a message above its size limit. Its last responses can be lost with the
+        // connection, so the policy must find that message by bisection.
+        let is_closed = error.as_ref().is_some_and(|error| ![TimedOut, InvalidData].contains(&error.kind()));
+        let stopped_at = replies.iter().position(Option::is_none).map(|index| items[index].position());
+        let sizes = || messages.iter().map(|message| message.len()).zip(&replies);
+        let accepted = sizes().filter(|(_, reply)| matches!(reply, Some(Ok(())))).map(|(size, _)| size);
+        self.accepted_bytes = accepted.fold(self.accepted_bytes, usize::max);
+        let may_be_too_large = sizes().any(|(size, reply)| reply.is_none() && size > self.accepted_bytes);
+        let is_stuck =
+            is_closed && may_be_too_large && stopped_at.is_some_and(|position| self.unanswered.contains(position));
+        let reason = error.map(|error| error.to_string()).unwrap_or_default();
+        let outcome = |((item, message), reply): ((&&Item, &&[u8]), Option<Reply>)| {
+            self.resent_count += u64::from(self.unanswered.remove(item.position()) || is_redelivered(item));
+            let Some(reply) = reply else {
+                self.unanswered.insert(item.position());
+                return Err(if is_stuck { closes_at(message) } else { Fault::UNAVAILABLE.because(&*reason) });
+            };
+            // RELP has one status for all errors, which may or may not be the message's fault.
+            reply.map_err(|text| Fault::Unclear.because(format!("the receiver responded with {text:?}")))
+        };
+        items.iter().zip(messages).zip(replies).map(outcome).collect()
+    }
+}
+
+fn closes_at(message: &[u8]) -> Failure {
+    Fault::Content.because(format!(
+        "the receiver keeps closing the session at this message of {} bytes; if that exceeds the receiver's limit, \
+         raise the limit, or set `max_message_bytes` to it",
+        message.len()
+    ))
+}
+
+impl Drop for Relp {
+    /// Ends the session. The receiver would otherwise log an error.
+    fn drop(&mut self) {
+        if let Some(session) = &mut self.session {
+            session.timeout = PROBATION;
+            let _ = session.request("close", &[b""], &mut [None]);
+        }
+    }
+}
+
+struct Session {
+    stream: Stream,
+    next_number: usize,
+    timeout: Duration,
+}
+
+impl Session {
+    fn open(config: &Arc<Link>) -> Result<Self, String> {
+        let timeout = Duration::from_millis(config.timeout_ms);
+        let (mut session, mut reply) =
+            (Self { stream: Stream::connect(config, false)?, next_number: 1, timeout }, [None]);
+        let result = session.request("open", &[OFFERS], &mut reply).map_err(|error| error.to_string());
+        let [reply] = reply;
+        reply.unwrap_or(result).map(|()| session).map_err(|reason| {
+            format!("cannot open a RELP session: {reason}; check that the port is for RELP, and whether it needs `tls`")
+        })
+    }
+
+    /// Returns whether the session can take `count` more commands. An idle receiver only sends `serverclose`.
+    fn is_usable(&mut self, count: usize) -> bool {
+        self.stream.is_open() && self.stream.input.is_empty() && self.next_number + count < NUMBER_MAX
+    }
+
+    /// Sends a command for each element of `data`, and waits for all replies. After an error, `replies` has those that
+    /// arrived.
+    fn request(&mut self, command: &str, data: &[&[u8]], replies: &mut [Option<Reply>]) -> io::Result<()> {
+        let (first_number, mut frames) = (self.next_number, Vec::new());
+        for (number, data) in (first_number..).zip(data) {
+            write!(frames, "{number} {command} {}{}", data.len(), if data.is_empty() { "" } else { " " })?;
+            frames.extend_from_slice(data);
+            frames.push(b'\n');
+        }
+        self.next_number += data.len();
+        self.stream.queue(&frames)?;
+        let (mut missing_count, mut deadline) = (data.len(), Instant::now() + self.timeout);
+        while missing_count > 0 {
+            if Instant::now() >= deadline {
+                return Err(io::Error::new(TimedOut, "the receiver does not respond"));
+            }
+            let exchanged = self.stream.exchange(deadline);
+            let mut rest = &self.stream.input[..];
+            while let Some(frame) = Frame::take(&mut rest)? {
+                if frame.command == b"serverclose" {
+                    return Err(io::Error::other("the receiver closed the session"));
+                }
+                let slot = frame.number.checked_sub(first_number).and_then(|index| replies.get_mut(index));
+                let slot = slot.filter(|slot| slot.is_none() && frame.command == b"rsp").ok_or_else(not_relp)?;
+                let is_ok = frame.data.split(u8::is_ascii_whitespace).next() == Some(b"200");
+                *slot = Some(if is_ok { Ok(()) } else { Err(String::from_utf8_lossy(frame.data).into_owned()) });
+                (missing_count, deadline) = (missing_count - 1, Instant::now() + self.timeout);
+            }
+            let used_bytes = self.stream.input.len() - rest.len();
+            self.stream.input.drain(..used_bytes);
+            exchanged?;
+        }
+        Ok(())
+    }
+}
+
+fn not_relp() -> io::Error {
+    io::Error::new(InvalidData, "the receiver's response is not valid RELP")
+}
+
+#[derive(Debug, PartialEq)]
+struct Frame<'a> {
+    number: usize,
+    command: &'a [u8],
+    data: &'a [u8],
+}
+
+impl<'a> Frame<'a> {
+    /// Removes the first frame from `input`. Returns `None` if it is incomplete.
+    fn take(input: &mut &'a [u8]) -> io::Result<Option<Self>> {
+        let mut words = input.splitn(4, |byte| b" \n".contains(byte));
+        let (Some(number), Some(command), Some(length), Some(rest)) =
+            (words.next(), words.next(), words.next(), words.next())
+        else {
+            return if input.len() > HEADER_BYTES_MAX { Err(not_relp()) } else { Ok(None) };
+        };
+        let parse = |digits| str::from_utf8(digits).ok()?.parse::<usize>().ok();
+        let (number, length) =
+            parse(number).zip(parse(length).filter(|length| *length <= DATA_BYTES_MAX)).ok_or_else(not_relp)?;
+        // Without data, the line feed directly follows the length. Some receivers put a space between them.
+        let is_complete = length == 0 && input[input.len() - rest.len() - 1] == b'\n';
+        let (data, rest) = match rest.split_at_checked(length) {
+            Some((data, rest)) if is_complete => (data, rest),
+            Some((data, [b'\n', rest @ ..])) => (data, rest),
+            Some((_, [_, ..])) => return Err(not_relp()),
+            _ => return Ok(None),
+        };
+        *input = rest;
+        Ok(Some(Self { number, command, data }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frame_is_taken_only_when_it_is_complete() {
+        for (text, number, data) in
+            [("7 rsp 8 200 OK\na\n", 7, "200 OK\na"), ("0 rsp 0\n", 0, ""), ("1 rsp 0 \n", 1, "")]
+        {
+            for length in 0..text.len() {
+                assert_eq!(Frame::take(&mut &text.as_bytes()[..length]).unwrap(), None, "{text:?} at {length}");
+            }
+            let text = format!("{text}8 r");
+            let mut input = text.as_bytes();
+            let frame = Frame::take(&mut input).unwrap();
+            assert_eq!((frame, input), (Some(Frame { number, command: b"rsp", data: data.as_bytes() }), &b"8 r"[..]));
+        }
+        for text in ["HTTP/1.1 400 Bad Request\r\n", "1 rsp 2 200 OK\n", "1 rsp 999999999 ", &"x".repeat(65)] {
+            assert!(Frame::take(&mut text.as_bytes()).is_err(), "{text}");
+        }
+    }
+}

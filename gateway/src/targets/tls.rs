@@ -1,0 +1,22 @@
+//! Selects the TLS settings for a target's `tls` section.
+
+use eventstream_net::tls::ClientFiles;
+pub use eventstream_net::tls::unverified;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+
+use crate::config::TlsFiles;
+
+pub fn client_files(files: &TlsFiles) -> ClientFiles<'_> {
+    ClientFiles::new(files.ca_file.as_deref(), files.certificate_file.as_deref().zip(files.key_file.as_deref()))
+}
+
+/// Returns a configuration that verifies the server's certificate chain. If `verifies_name` is set, the certificate
+/// must also match `server_name`, or the host by default.
+pub fn verified(files: &TlsFiles, verifies_name: bool) -> Result<ClientConfig, String> {
+    let name = files.server_name.clone().map(ServerName::try_from).transpose();
+    match name.map_err(|error| format!("tls.server_name: {error}"))? {
+        None if verifies_name => client_files(files).config(),
+        name => client_files(files).config_for_name(name),
+    }
+}

@@ -1,0 +1,175 @@
+//! The HTTP client of the HTTP, ClickHouse and S3 targets.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use eventstream_text::http::retry_after;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use ureq::http::header::{HOST, RETRY_AFTER};
+use ureq::http::request::Builder;
+use ureq::http::{Method, Response, Uri};
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
+use ureq::{Agent, Proxy, ProxyProtocol};
+
+use super::{Failure, Fault, tls};
+use crate::config::TlsFiles;
+
+/// Maximum body size that is sent in a single write. If the server responds early to such a request and closes the
+/// connection, the response can still be read.
+const SINGLE_WRITE_BYTES: usize = 16 << 10;
+
+/// The reason why a response's body is missing. It is stored in the response's extensions.
+#[derive(Clone, Copy)]
+pub enum LostBody {
+    CutOff,
+    TooLong,
+}
+
+pub struct Client {
+    agent: Agent,
+    uri: Uri,
+    /// The host and port of the configured address.
+    host: String,
+    /// Whether `uri` has the certificate's name instead of `host`.
+    is_renamed: bool,
+}
+
+impl Client {
+    pub fn new(address: &Uri, files: &TlsFiles, timeout_ms: u64) -> Result<Self, String> {
+        let proxy = proxy(address.scheme_str() == Some("https"), |name| std::env::var(name).ok());
+        Self::with_proxy(address, files, timeout_ms, proxy)
+    }
+
+    /// Creates a client that ignores the proxy variables.
+    #[cfg(feature = "parquet")]
+    pub fn direct(address: &Uri, files: &TlsFiles, timeout_ms: u64) -> Result<Self, String> {
+        Self::with_proxy(address, files, timeout_ms, None)
+    }
+
+    fn with_proxy(address: &Uri, files: &TlsFiles, timeout_ms: u64, proxy: Option<Proxy>) -> Result<Self, String> {
+        let is_https = address.scheme_str() == Some("https");
+        let mut settings = Agent::config_builder()
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .timeout_global(Some(Duration::from_millis(timeout_ms)));
+        if is_https {
+            settings = settings.tls_config(eventstream_net::tls::https::config(tls::client_files(files))?);
+        }
+        let authority = address.authority().map_or("", |authority| authority.as_str());
+        let host = authority.rsplit('@').next().unwrap_or_default();
+        let (uri, agent) = match files.server_name.as_deref() {
+            // ureq verifies the certificate against the URI's host, so put `server_name` in the URI and resolve it to
+            // the configured address.
+            Some(name) => {
+                let credentials = authority.strip_suffix(host).unwrap_or_default();
+                let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
+                let path = address.path_and_query().map_or("/", |path| path.as_str());
+                let uri = format!("https://{credentials}{name}{path}").parse();
+                let agent = Agent::with_parts(
+                    settings.proxy(None).build(),
+                    DefaultConnector::new(),
+                    FixedAddress(address.clone()),
+                );
+                (uri.map_err(|_| "server_name: the value is not a host name")?, agent)
+            }
+            None => (address.clone(), settings.proxy(proxy).build().into()),
+        };
+        Ok(Self { agent, uri, host: host.to_owned(), is_renamed: files.server_name.is_some() })
+    }
+
+    /// Returns the address that requests must start with.
+    pub fn uri(&self) -> &Uri {
+        &self.uri
+    }
+
+    /// Sends a request. A body that is cut off or longer than `response_bytes_max` is left empty, with a [`LostBody`].
+    pub fn send(
+        &self,
+        mut request: Builder,
+        body: &[u8],
+        response_bytes_max: u64,
+    ) -> Result<Response<Vec<u8>>, Failure> {
+        if self.is_renamed && request.headers_ref().is_some_and(|headers| !headers.contains_key(HOST)) {
+            request = request.header(HOST, &self.host);
+        }
+        let response = match request.method_ref() {
+            Some(&Method::GET) => request.body(()).map(|request| self.agent.run(request)),
+            _ => request.body(body).map(|request| self.agent.run(request)),
+        };
+        let response = response.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
+            // A server may respond with 413 and close before it has read the body (RFC 9110, section 15.5.14). The
+            // write then fails, and the response is lost.
+            let is_cut_off = body.len() > SINGLE_WRITE_BYTES
+                && matches!(&error, ureq::Error::Io(io) if matches!(io.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset));
+            if is_cut_off { Fault::Disconnected } else { Fault::UNAVAILABLE }.because(error.to_string())
+        })?;
+        let (mut head, mut body) = response.into_parts();
+        let body = body.with_config().limit(response_bytes_max).read_to_vec().unwrap_or_else(|error| {
+            let is_too_long = matches!(error, ureq::Error::BodyExceedsLimit(_));
+            head.extensions.insert(if is_too_long { LostBody::TooLong } else { LostBody::CutOff });
+            Vec::new()
+        });
+        Ok(Response::from_parts(head, body))
+    }
+}
+
+/// Returns the delay that a response requests with `Retry-After`.
+pub fn delay(response: &Response<Vec<u8>>) -> Option<Duration> {
+    retry_after(response.headers().get(RETRY_AFTER)?.to_str().ok()?)
+}
+
+/// Percent-encodes everything but the unreserved characters of RFC 3986.
+pub fn encoded(text: &str) -> String {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, ESCAPED).to_string()
+}
+
+/// Returns the proxy that the environment variables specify for the URL's scheme. By default, ureq would use any proxy
+/// variable regardless of the scheme.
+fn proxy(is_https: bool, variable: impl Fn(&str) -> Option<String>) -> Option<Proxy> {
+    let set = |name: &str| variable(name).or_else(|| variable(&name.to_uppercase())).filter(|value| !value.is_empty());
+    let proxy =
+        Proxy::new(&set(if is_https { "https_proxy" } else { "http_proxy" }).or_else(|| set("all_proxy"))?).ok();
+    let proxy = proxy.filter(|proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https))?;
+    let mut builder = Proxy::builder(proxy.protocol()).host(proxy.host()).port(proxy.port());
+    if let Some(username) = proxy.username() {
+        builder = builder.username(username).password(proxy.password().unwrap_or_default());
+    }
+    let exceptions = set("no_proxy").unwrap_or_default();
+    exceptions.split(',').fold(builder, |builder, host| builder.no_proxy(host.trim())).build().ok()
+}
+
+/// A resolver that maps every host name to the host and port of a fixed URI.
+#[derive(Debug)]
+struct FixedAddress(Uri);
+
+impl Resolver for FixedAddress {
+    fn resolve(
+        &self,
+        _: &Uri,
+        config: &ureq::config::Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        DefaultResolver::default().resolve(&self.0, config, timeout)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_scheme_has_its_own_proxy() {
+        let environment = |name: &str| match name {
+            "HTTPS_PROXY" => Some("http://user:secret@127.0.0.1:3128".to_owned()),
+            "no_proxy" => Some("a.test, .b.test".to_owned()),
+            _ => None,
+        };
+        assert!(proxy(false, environment).is_none());
+        let proxy = proxy(true, environment).unwrap();
+        assert_eq!((proxy.port(), proxy.password()), (3128, Some("secret")));
+        assert!(proxy.is_no_proxy(&Uri::from_static("https://logs.b.test")));
+        assert!(!proxy.is_no_proxy(&Uri::from_static("https://c.test")));
+    }
+}
