@@ -153,7 +153,7 @@ pub fn run(bench: &Bench, installer: Installer) -> Result<()> {
         Bench::Storage(arguments) => (benchmark(&["bench", "--bench", "storage"], Some(Tools::Blast))?, arguments),
         Bench::Restart(arguments) => (benchmark(&["bench", "--bench", "restart"], Some(Tools::Blast))?, arguments),
         Bench::E2e(rounds) => {
-            build::gateway(installer, true)?;
+            build::gateway(installer, build::WHOLE_GATEWAY, true)?;
             rounds.apply(benchmark(E2E, Some(Tools::All))?)
         }
         Bench::Overload(rounds) => {
@@ -194,7 +194,7 @@ fn gateway_tests(arguments: &Arguments, installer: Installer) -> Result<Command>
         ));
     }
     eventstream_harness::select(arguments.only.as_deref().unwrap_or_default(), &gateway::CASES, |name| name)?;
-    build::gateway(installer, true)?;
+    build::gateway(installer, build::WHOLE_GATEWAY, true)?;
     let mut command = cargo_with_binaries(installer, Some(Tools::Blast))?;
     // The cases for ClickHouse and Parquet download their servers and baselines only in a full run.
     command.env("EVENTSTREAM_TEST_FULL", "1");

@@ -1,19 +1,30 @@
 //! Runs the cargo builds for the release binaries and for the tests.
 
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use eventstream_support::process::{capture, cargo, target_directory, tool, visible, workspace_root};
+use eventstream_support::process::{capture, cargo, target_directory, tool, workspace_root};
 use eventstream_support::{PROGRAMS_VARIABLE, Result};
 
+use crate::progress;
 use crate::setup::{Installer, Purpose};
 
 /// Features for the tests that need libbpf and libxdp. `check` builds without them.
 pub const TEST_FEATURES: &str = "eventstream-tests/kernel,eventstream-tools/afxdp";
-const ENGINE_AND_BLAST: [&str; 8] =
-    ["--package", "eventstream", "--bin", "eventstream", "--package", "eventstream-tools", "--bin", "blast"];
+/// The gateway's optional targets. Each is a cargo feature, and the key that configures it.
+pub const OPTIONAL_TARGETS: [&str; 4] = ["kafka", "nats", "parquet", "postgres"];
+/// The features of the gateway that packages have.
+pub const WHOLE_GATEWAY: &[&str] = &["default"];
+/// Every release build selects these packages, whichever binary it builds. Cargo then gives their dependencies the same
+/// features, and compiles each of them once.
+const RELEASE_SELECTION: [&str; 5] = [
+    "--package=eventstream",
+    "--package=eventstream-gateway",
+    "--package=eventstream-tools",
+    "--no-default-features",
+    "--features=eventstream/default",
+];
 
 /// The tools to build besides the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,25 +51,32 @@ pub fn release(installer: Installer, tools: Tools, is_verbose: bool) -> Result<B
         return Ok(in_directory(directory.into()));
     }
     installer.ensure(if tools == Tools::All { &[Purpose::Run, Purpose::Xdp] } else { &[Purpose::Run] })?;
-    println!("Building the engine and the load generator. The first build takes a few minutes.");
-    visible(cargo_build(is_verbose).args(ENGINE_AND_BLAST))?;
+    let binaries = in_directory(target_directory()?.join("release"));
+    let estimate = " The first build takes about 14 minutes on two 2 GHz cores.";
+    println!(
+        "Building the engine and the load generator.{}",
+        if binaries.eventstream.exists() { "" } else { estimate }
+    );
+    progress::build(cargo_build().args(RELEASE_SELECTION).args(["--bin=eventstream", "--bin=blast"]), is_verbose)?;
     if tools == Tools::All {
         // Build this separately, because libxdp's dependencies enable features that would force a rebuild of the
         // engine.
-        visible(cargo_build(is_verbose).args(["--package", "eventstream-tools", "--features", "afxdp"]))?;
+        progress::build(cargo_build().args(["--package", "eventstream-tools", "--features", "afxdp"]), is_verbose)?;
     }
-    Ok(in_directory(target_directory()?.join("release")))
+    Ok(binaries)
 }
 
-/// Like [`release`], for the gateway.
-pub fn gateway(installer: Installer, is_verbose: bool) -> Result<PathBuf> {
+/// Like [`release`], for a gateway with the given cargo features.
+pub fn gateway(installer: Installer, features: &[&str], is_verbose: bool) -> Result<PathBuf> {
     const NAME: &str = "eventstream-gateway";
     if let Some(directory) = std::env::var_os(PROGRAMS_VARIABLE) {
         return Ok(PathBuf::from(directory).join(NAME));
     }
-    installer.ensure(&[Purpose::Run, Purpose::Gateway])?;
+    let has_kafka = features == WHOLE_GATEWAY || features.contains(&"kafka");
+    installer.ensure(if has_kafka { &[Purpose::Run, Purpose::Gateway] } else { &[Purpose::Run] })?;
     println!("Building the gateway.");
-    visible(cargo_build(is_verbose).args(["--package", NAME, "--bin", NAME]))?;
+    let features = features.iter().map(|feature| format!("--features={NAME}/{feature}"));
+    progress::build(cargo_build().args(RELEASE_SELECTION).args(features).args(["--bin", NAME]), is_verbose)?;
     Ok(target_directory()?.join("release").join(NAME))
 }
 
@@ -75,14 +93,9 @@ pub fn cargo_for_tests(verb: &[&str], features: &str) -> Command {
     command
 }
 
-/// Returns a release build command. Unless `is_verbose` is set, it prints only errors, plus a progress bar on a
-/// terminal.
-fn cargo_build(is_verbose: bool) -> Command {
+fn cargo_build() -> Command {
     let mut command = cargo();
-    command.args(["build", "--release"]).args((!is_verbose).then_some("--quiet"));
-    if std::io::stderr().is_terminal() {
-        command.env("CARGO_TERM_PROGRESS_WHEN", "always").env("CARGO_TERM_PROGRESS_WIDTH", "80");
-    }
+    command.args(["build", "--release"]);
     command
 }
 
@@ -93,8 +106,8 @@ mod tests {
     use super::*;
 
     /// Returns every crate in a build, with its features.
-    fn crates(arguments: &[&str]) -> BTreeSet<String> {
-        let tree = ["tree", "--locked", "--edges", "normal,build", "--prefix", "none", "--format", "{p} [{f}]"];
+    fn crates(edges: &str, arguments: &[&str]) -> BTreeSet<String> {
+        let tree = ["tree", "--locked", "--edges", edges, "--prefix", "none", "--format", "{p} [{f}]"];
         let text = capture(cargo().args(tree).args(arguments)).unwrap();
         text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
     }
@@ -104,16 +117,35 @@ mod tests {
     }
 
     #[test]
-    fn packaging_reuses_the_engine_of_the_first_run() {
-        let first_run = crates(&["--package", "eventstream", "--package", "eventstream-tools"]);
-        let rebuilt = Vec::from_iter(crates(&["--package", "eventstream"]).difference(&first_run).cloned());
-        assert!(rebuilt.is_empty(), "eventstream-tools enables more features of {rebuilt:#?}");
-        assert!(has(&first_run, "aya") && !has(&first_run, "libxdp-sys"));
+    fn the_first_run_builds_the_same_engine_as_cargo_and_no_optional_target() {
+        let first_run = crates("normal,build", &RELEASE_SELECTION);
+        let rebuilt = &crates("normal,build", &["--package", "eventstream"]) - &first_run;
+        assert!(rebuilt.is_empty(), "the gateway or the tools enable more features of {rebuilt:#?}");
+        assert!(has(&first_run, "aya"));
+        for name in ["async-nats", "libxdp-sys", "parquet", "protox", "rdkafka", "tokio-postgres"] {
+            assert!(!has(&first_run, name), "{name}");
+        }
+    }
+
+    #[test]
+    fn every_gateway_reuses_the_crates_of_the_first_run() {
+        let first_run = crates("normal", &RELEASE_SELECTION);
+        let whole = crates("normal", &[&RELEASE_SELECTION[..], &["--features=eventstream-gateway/default"]].concat());
+        // WebSockets would lengthen the first run, and only the gateway itself depends on its build of axum.
+        let is_exempt = |line: &&String| ["eventstream-gateway ", "axum "].iter().any(|name| line.starts_with(name));
+        let rebuilt = Vec::from_iter(first_run.difference(&whole).filter(|line| !is_exempt(line)));
+        assert!(rebuilt.is_empty(), "enable the missing features in engine/operations/cli/Cargo.toml: {rebuilt:#?}");
+    }
+
+    #[test]
+    fn the_log_does_not_depend_on_the_decoders() {
+        let storage = crates("normal", &["--package", "eventstream-storage"]);
+        assert!(has(&storage, "eventstream-record") && !has(&storage, "eventstream-decode"));
     }
 
     #[test]
     fn check_and_test_share_their_dependencies() {
-        let with = |features| crates(&["--workspace", "--edges", "dev", "--features", features]);
+        let with = |features| crates("normal,build,dev", &["--workspace", "--features", features]);
         let (check, test) = (with(""), with(TEST_FEATURES));
         let rebuilt = Vec::from_iter(check.difference(&test).filter(|line| !line.starts_with("eventstream-t")));
         assert!(rebuilt.is_empty(), "enable the missing features in tests/Cargo.toml: {rebuilt:#?}");
@@ -121,7 +153,7 @@ mod tests {
 
     #[test]
     fn embedders_can_build_without_the_crates_of_the_command_line() {
-        let library = crates(&["--package", "eventstream", "--no-default-features"]);
+        let library = crates("normal,build", &["--package", "eventstream", "--no-default-features"]);
         assert!(has(&library, "aya") && !has(&library, "clap") && !has(&library, "ratatui"));
     }
 }

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use eventstream_packaging::{Contents, ENGINE, GATEWAY, build, check_tools, container, version};
 use eventstream_support::Result;
-use eventstream_support::process::{cargo, target_directory, visible};
+use eventstream_support::process::target_directory;
 
-use crate::setup::{Installer, Purpose};
+use crate::build::{Tools, WHOLE_GATEWAY, gateway, release};
+use crate::setup::Installer;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -26,10 +27,11 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     if !arguments.container {
         check_tools()?;
     }
-    let product = if arguments.gateway { &GATEWAY } else { &ENGINE };
-    installer.ensure(if arguments.gateway { &[Purpose::Run, Purpose::Gateway] } else { &[Purpose::Run] })?;
-    visible(cargo().args(["build", "--release", "--package", product.name, "--bin", product.name]))?;
-    let program = target_directory()?.join("release").join(product.name);
+    let (product, program) = if arguments.gateway {
+        (&GATEWAY, gateway(installer, WHOLE_GATEWAY, true)?)
+    } else {
+        (&ENGINE, release(installer, Tools::Blast, true)?.eventstream)
+    };
     let out = arguments.out.clone().map_or_else(|| target_directory().map(|target| target.join("package")), Ok)?;
     if arguments.container {
         let directory = container::fill(&program, out.join("container"))?;

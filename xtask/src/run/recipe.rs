@@ -21,8 +21,12 @@ const GATEWAY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) fn run(name: &str, arguments: &Arguments, installer: Installer) -> Result<()> {
     let source = find(name)?;
     let binaries = build::release(installer, Tools::Blast, arguments.verbose)?;
-    let gateway =
-        source.join(GATEWAY_FILE).exists().then(|| build::gateway(installer, arguments.verbose)).transpose()?;
+    let bridges = source.join(GATEWAY_FILE);
+    let build_gateway = || {
+        let text = fs::read(&bridges).map_err(|error| Error::of_io(&bridges.display().to_string(), &error))?;
+        build::gateway(installer, &optional_targets(&text), arguments.verbose)
+    };
+    let gateway = bridges.exists().then(build_gateway).transpose()?;
     let root = target_directory()?.join("recipes").join(source.file_name().unwrap_or_default());
     let installed = Installed::new(&source, &root)?;
     if let Some([certificate, key]) = installed.certificate_and_key().filter(|[certificate, _]| !certificate.exists()) {
@@ -75,6 +79,14 @@ fn find(name: &str) -> Result<PathBuf> {
     })
 }
 
+/// Returns the optional targets whose keys occur in a gateway's file. A false match only lengthens the build.
+fn optional_targets(file: &[u8]) -> Vec<&'static str> {
+    // Without its zero bytes, a key in UTF-16 reads as ASCII.
+    let text = String::from_utf8_lossy(file).replace(['\0', ' ', '\t', '"', '\''], "");
+    let has_key = |key: &str| text.split(['\n', '\r']).any(|line| !line.starts_with('#') && line.contains(key));
+    build::OPTIONAL_TARGETS.into_iter().filter(|name| has_key(&format!("{name}:"))).collect()
+}
+
 /// Creates a self-signed certificate for `localhost`.
 fn sign_certificate(certificate: &Path, key: &Path) -> Result<()> {
     for directory in [certificate, key].into_iter().filter_map(Path::parent) {
@@ -97,4 +109,18 @@ fn start_gateway(binary: &Path, config: &Path) -> Result<Process> {
     let mut gateway = Process::spawn_with(&mut command, |line: &str| line.starts_with("READY"), on_stderr)?;
     gateway.ready(GATEWAY_TIMEOUT)?;
     Ok(gateway)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recipe_builds_only_the_targets_that_it_uses() {
+        let of = |name| optional_targets(&fs::read(find(name).unwrap().join(GATEWAY_FILE)).unwrap());
+        assert_eq!(of("syslog-to-files"), [""; 0]);
+        assert_eq!(of("flows-to-kafka"), ["kafka"]);
+        let text = "  # kafka: {}\r\n- {filter: a/#, target: {\"nats\" : {}}}\r\n- target:\r\n    parquet:";
+        assert_eq!(optional_targets(text.as_bytes()), ["nats", "parquet"]);
+    }
 }

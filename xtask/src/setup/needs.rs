@@ -19,7 +19,7 @@ pub const LLVM: &str = "/usr/lib/llvm-22";
 pub enum Purpose {
     /// Building and running the engine. Keep this group small: every new user installs it.
     Run,
-    /// Building the gateway.
+    /// Building the gateway's Kafka target.
     Gateway,
     /// Creating a certificate for a recipe, and sending to it over TLS.
     Certificate,
