@@ -13,6 +13,10 @@ use super::screen;
 
 /// A substring that occurs only in the engine's status lines.
 const STATUS_MARK: &str = " dgram/s ";
+/// Marks the fallbacks that are expected on the test network: veth has no zero-copy mode, and some kernels allow no
+/// timestamps.
+const NO_ZERO_COPY: &str = "  (zero-copy: ";
+const NO_TIMESTAMPS: &str = "no XDP timestamps are available";
 /// The health conditions that a deliberate flood causes. The run's summary shows their effect.
 const FLOOD_CONDITIONS: [&str; 9] = [
     "queue_hot",
@@ -64,20 +68,27 @@ impl Engine {
         command.args(settings.is_verbose.then_some("--verbose"));
         let _ = std::fs::remove_file(&settings.report);
         let (is_verbose, mut status_count) = (settings.is_verbose, 0);
+        let is_brief = settings.is_flooded && !is_verbose;
         // Both streams go to the screen. A run can last indefinitely, so only the `READY` line is kept.
         let on_stdout = move |line: &str| {
             if line.contains(STATUS_MARK) && !is_verbose {
                 status_count += 1;
                 screen::status(line, status_count);
+            } else if is_brief
+                && let Some((queue, _)) = line.split_once(NO_ZERO_COPY)
+                && queue.ends_with("native-copy")
+            {
+                screen::print(queue);
             } else {
                 screen::print(line);
             }
             line.starts_with("READY")
         };
-        let hidden: &[&str] = if settings.is_flooded && !is_verbose { &FLOOD_CONDITIONS } else { &[] };
         let on_stderr = move |line: &str| {
             let condition = line.split(' ').find_map(|word| word.strip_prefix("condition="));
-            if !condition.is_some_and(|name| hidden.contains(&name)) {
+            let is_expected =
+                condition.is_some_and(|name| FLOOD_CONDITIONS.contains(&name)) || line.contains(NO_TIMESTAMPS);
+            if !(is_brief && is_expected) {
                 screen::log(line);
             }
             false
@@ -91,6 +102,10 @@ impl Engine {
         self.process.set_stop(stop);
         let ready = self.process.ready(READY_TIMEOUT);
         if stop.requested() { Ok(None) } else { ready.map(Some) }
+    }
+
+    pub fn is_verbose(&self) -> bool {
+        self.settings.is_verbose
     }
 
     pub fn exited(&mut self) -> Option<ExitStatus> {
@@ -124,10 +139,12 @@ impl Drop for Engine {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use eventstream_support::process::{port_of, write_script};
     use std::fs;
     use std::path::Path;
+
+    use eventstream_support::process::{port_of, write_script};
+
+    use super::*;
 
     fn fake(directory: &Path, script: &str) -> Settings {
         let binary = directory.join("eventstream");

@@ -9,6 +9,7 @@ mod phase;
 mod recipe;
 mod report;
 pub mod screen;
+mod verdict;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,10 +41,10 @@ const RECOVERY: Duration = Duration::from_secs(10);
 const SETTLE_STEP: Duration = Duration::from_millis(100);
 const NEXT_STEPS: &str = "\
 Try next:
-  cargo xtask run --no-load             keep an engine running for your own clients
-  target/release/eventstream top        watch it from a second terminal
+  cargo xtask demo                      explore simulated routers and servers in your browser
+  docs/getting-started.md               follow the tutorial with your own events
   cargo xtask run --iface eth0          serve a real NIC; read docs/deploying.md first
-  cargo xtask run --verbose             show threads, queues, latencies and each phase's ledger";
+  cargo xtask run --verbose             show fallbacks, threads, latencies and each phase's ledger";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Arguments {
@@ -65,7 +66,8 @@ pub struct Arguments {
     /// Generate no load, so that you can use your own clients.
     #[arg(long)]
     pub no_load: bool,
-    /// Also print the build log, the engine's thread, link and pool tables, every status line, and each phase's ledger.
+    /// Also print the build log, the reasons for fallbacks, the engine's thread, link and pool tables, every status
+    /// line, and each phase's ledger.
     #[arg(long, short)]
     pub verbose: bool,
 }
@@ -111,7 +113,7 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     let stop = Stop::on_signals()?;
     let network = match &arguments.iface {
         Some(iface) => Network::Interface(iface.clone()),
-        None => testbed_or_loopback(),
+        None => testbed_or_loopback(arguments.verbose),
     };
     let work = if arguments.no_load || arguments.iface.is_some() { Work::Wait } else { Work::Demonstration };
     drive(arguments, binaries, &network, work, &stop)?;
@@ -125,7 +127,7 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
 /// available generator.
 pub fn run_one_load(binaries: &Binaries, kind: Option<Kind>, extra: &[String], seconds: f64) -> Result<()> {
     let stop = Stop::on_signals()?;
-    let network = testbed_or_loopback();
+    let network = testbed_or_loopback(false);
     let target = Target { link: network.link().cloned(), udp_port: UDP_PORT, tcp_port: TCP_PORT };
     let load = choose(kind, &binaries.blast, &target)?;
     let arguments = Arguments { seconds: Some(seconds), ..Arguments::default() };
@@ -140,7 +142,7 @@ enum Work<'a> {
     Wait,
 }
 
-fn testbed_or_loopback() -> Network {
+fn testbed_or_loopback(is_verbose: bool) -> Network {
     match Testbed::create(&Options::demo()) {
         Ok(testbed) => {
             screen::print(&format!(
@@ -150,9 +152,10 @@ fn testbed_or_loopback() -> Network {
             Network::Testbed(testbed)
         }
         Err(Error::NotPermitted(reason)) => {
+            let reason = if is_verbose { format!(" ({reason})") } else { String::new() };
             screen::print(&format!(
-                "Running on loopback with the kernel's UDP socket. As root, UDP would use AF_XDP on a veth pair instead \
-                 ({reason})."
+                "Running on loopback with the kernel's UDP socket. As root, UDP would use AF_XDP on a veth pair \
+                 instead{reason}."
             ));
             Network::Loopback
         }
@@ -217,7 +220,9 @@ fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Wo
         screen::print(&format!("Report: {}", report_file.display()));
     }
     done?;
-    conclude(status.success(), is_balanced(&merged), &status.to_string())
+    conclude(status.success(), is_balanced(&merged), &status.to_string())?;
+    verdict::text(&phases, all_queues_on_xdp(&merged)).inspect(|text| screen::print(&format!("\n{text}")));
+    Ok(())
 }
 
 fn conclude(exited_cleanly: bool, balanced: bool, status: &str) -> Result<()> {
@@ -276,7 +281,7 @@ impl Session<'_> {
         };
         if phases == XDP {
             let generator = Generator::fastest(self.blast, &self.target)?;
-            screen::print(&generator.to_string());
+            screen::print(&if self.engine.is_verbose() { generator.to_string() } else { generator.headline() });
             self.generator = Some(generator);
         }
         let mut measured = 0.0;
@@ -325,7 +330,8 @@ impl Session<'_> {
     }
 
     fn measured(&mut self, name: &str, start: impl FnOnce(&Self) -> Result<Vec<Running>>) -> Result<Sent> {
-        let before = Totals::of(&self.engine.status()?);
+        let status = self.engine.status()?;
+        let before = Totals::of(&status);
         let link_before = self.link_counters()?;
         let mut running = start(self)?;
         while !self.stop.requested() && !running.iter_mut().all(Running::has_ended) {
@@ -352,7 +358,8 @@ impl Session<'_> {
         if let (Some(before), Some(after)) = (link_before, self.link_counters()?) {
             sum.link_dropped = after.dropped_since(&before, engine.redirects_failed());
         }
-        self.phases.push(PhaseResult { name: name.into(), sent: sum, engine });
+        let p99_ns = verdict::p99_ns(&status, &self.engine.status()?);
+        self.phases.push(PhaseResult { name: name.into(), sent: sum, engine, p99_ns });
         Ok(first)
     }
 

@@ -17,7 +17,7 @@ pub struct Phase {
     pub loads: &'static [Load],
 }
 
-const CEILING: &str = "sending as fast as possible; any loss must show up in a counter";
+const CEILING: &str = "overloading the engine on purpose, to check that it counts every drop";
 const PACED: &str = "sending at half of the measured rate, where nothing should be lost";
 
 /// Returns a bulk load of 23 64-byte events per datagram, which fills a standard MTU. 1% of the events are duplicates.
@@ -48,7 +48,7 @@ pub const XDP: &[Phase] = &[
     },
     Phase {
         name: "calibration",
-        about: "measuring the maximum rate of the sender used in the next phase",
+        about: "overloading it with the sender of the next phase, to measure the maximum rate",
         share: 0.1,
         measures: true,
         loads: &[bulk(Kind::Gso, Path::Link, Rate::Max)],

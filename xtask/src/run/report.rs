@@ -14,6 +14,8 @@ pub struct PhaseResult {
     pub sent: Sent,
     /// The change in the engine's ledger during this phase.
     pub engine: Totals,
+    /// The 99th percentile of `rx_to_handler` during this phase.
+    pub p99_ns: Option<u64>,
 }
 
 impl PhaseResult {
@@ -61,6 +63,7 @@ impl PhaseResult {
             },
             "busy_share": engine.busy_share(),
             "busy_ns_per_event": engine.busy_ns_per_event(),
+            "latency_p99_ns": self.p99_ns,
             "loss": loss,
             "load": self.sent.to_json(),
             "events": {
@@ -150,7 +153,7 @@ pub fn table(phases: &[PhaseResult]) -> String {
 }
 
 /// Formats a number with thousands separators, such as 1,234,567.
-fn grouped(number: i64) -> String {
+pub fn grouped(number: i64) -> String {
     let digits = number.unsigned_abs().to_string();
     let mut text = String::new();
     for (index, digit) in digits.chars().enumerate() {
@@ -169,7 +172,7 @@ mod tests {
     use super::*;
 
     fn phase(sent: Sent, engine: Totals) -> PhaseResult {
-        PhaseResult { name: "paced".into(), sent, engine }
+        PhaseResult { name: "paced".into(), sent, engine, p99_ns: None }
     }
 
     #[test]

@@ -96,7 +96,7 @@ const SELECT_NETWORK: &str = "EVENTSTREAM_TEST_SELECT_NETWORK";
 #[test]
 fn child_selects_network() {
     if std::env::var_os(SELECT_NETWORK).is_some() {
-        assert!(matches!(testbed_or_loopback(), Network::Loopback));
+        assert!(matches!(testbed_or_loopback(false), Network::Loopback));
     }
 }
 

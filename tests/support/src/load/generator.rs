@@ -46,6 +46,11 @@ impl Generator {
         Err(Error::failed(refused.join("; ")))
     }
 
+    /// Names the generator, without the reasons why the faster ones do not work.
+    pub fn headline(&self) -> String {
+        format!("Fastest generator here: `{}`", self.kind.name())
+    }
+
     /// Returns a copy of `load` that uses this generator if `load` requests XDP live frames. Other loads are returned
     /// unchanged.
     pub fn in_place_of(&self, load: &Load) -> Load {
@@ -59,7 +64,7 @@ impl Generator {
 
 impl fmt::Display for Generator {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Fastest generator here: `{}`", self.kind.name())?;
+        out.write_str(&self.headline())?;
         self.refused.iter().try_for_each(|reason| write!(out, "; {reason}"))
     }
 }
