@@ -5,6 +5,7 @@ mod account;
 mod backlog;
 mod dead_letters;
 mod dispatcher;
+pub mod id_loader;
 mod link;
 mod pins;
 mod replicated;

@@ -1,17 +1,5 @@
 //! Publishes events from the process that embeds the engine. The publisher is an ordinary TCP client, so
 //! acknowledgements, backpressure and the ledger work as they do for any other client.
-//!
-//! ```no_run
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let engine = eventstream::engine::Engine::builder().start()?;
-//! use eventstream::publish::{Message, Status};
-//!
-//! let publisher = engine.control().publisher()?;
-//! let receipt = publisher.publish(Message::new("orders/new", "7 apples"))?;
-//! assert_eq!(receipt.wait()?.status, Status::Durable);
-//! # Ok(())
-//! # }
-//! ```
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -7,6 +7,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use eventstream_cluster::driver::{Driver, DriverOptions, StartError};
+use eventstream_cluster::transport::ForwardedEvents;
 use eventstream_cluster::{EventId, Records};
 use eventstream_config::{Config, TopicPattern};
 use eventstream_core::dedup::Scope;
@@ -53,6 +55,14 @@ fn expands_to(parts: &[String], topic: &[u8]) -> bool {
 pub struct ScopedRecords {
     pub records: EventRecords,
     pub scope: IdScope,
+}
+
+impl ScopedRecords {
+    /// Starts the cluster's node. Its generic code runs per event, so it is instantiated in this crate.
+    #[inline(never)]
+    pub fn start(self, options: DriverOptions) -> Result<(Driver, ForwardedEvents), StartError> {
+        Driver::start(options, self)
+    }
 }
 
 impl Records for ScopedRecords {

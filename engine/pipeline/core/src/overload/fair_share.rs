@@ -96,8 +96,8 @@ pub struct FairShare {
     demands: Vec<Demand>,
 }
 
-impl FairShare {
-    pub fn new() -> Self {
+impl Default for FairShare {
+    fn default() -> Self {
         Self {
             senders: vec![Sender::default(); SETS * WAYS].into(),
             groups: vec![Group::default(); Priority::ALL.len() * INPUTS].into(),
@@ -110,7 +110,9 @@ impl FairShare {
             demands: Vec::with_capacity(SETS * WAYS + 1),
         }
     }
+}
 
+impl FairShare {
     /// Records `bytes` of traffic, whether or not it will be shed.
     #[inline]
     pub fn offer(&mut self, Origin { address, input, priority }: Origin, bytes: u64) -> SenderSlot {
@@ -264,7 +266,7 @@ mod tests {
     /// end, and the last tick's notes.
     fn kept_percent<const N: usize>(loads: [Load; N]) -> ([u32; N], Vec<ShedNote>) {
         const TICKS: u32 = 80;
-        let (mut shares, (mut notes, mut noted), mut kept) = (FairShare::new(), shed_notes(), [0; N]);
+        let (mut shares, (mut notes, mut noted), mut kept) = (FairShare::default(), shed_notes(), [0; N]);
         let mut last_notes = Vec::new();
         for tick in 0..TICKS {
             shares.divide(1000.0 * 100.0 * WINDOW_S * 1e9 / TICK_NS as f64);

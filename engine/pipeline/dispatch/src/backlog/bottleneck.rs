@@ -48,7 +48,7 @@ impl Bottleneck {
             levels: Levels::default(),
             is_watched: false,
             waited_ns: 0,
-            shares: FairShare::new(),
+            shares: FairShare::default(),
             trend: Trend::default(),
             burst_ns,
             division_bytes: 0,

@@ -190,7 +190,7 @@ impl Backlog {
     }
 
     /// Removes the oldest event of a queue, which has this `target`.
-    #[inline]
+    #[inline(always)]
     fn pop(&mut self, queue: usize, target: Target) -> Option<Event> {
         let event = self.queues[queue].pop(&mut self.spec.pool)?;
         let (priority, bytes) = (event.shape().priority() as usize, record_bytes(&event));

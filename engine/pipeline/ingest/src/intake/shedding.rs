@@ -125,7 +125,7 @@ impl Intake {
     /// Lets the agent shed records, which it reports to `notes`.
     pub fn with_shedding(self, notes: spsc::Producer<ShedNote>, reads_sockets: bool) -> Self {
         let shedder = Shedder {
-            shares: FairShare::new(),
+            shares: FairShare::default(),
             notes,
             read_cost: if reads_sockets { SOCKET_READ_COST } else { RING_READ_COST },
             pressure: (Pressure::Calm, 0, 0),

@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 
 use eventstream_cluster::bootstrap::{self, BootstrapOptions, FIRST_EPOCH};
 use eventstream_cluster::disk::FileDisk;
-use eventstream_cluster::driver::{Driver, DriverOptions};
+use eventstream_cluster::driver::DriverOptions;
 use eventstream_cluster::transport::{ForwardedEvents, PROTOCOL, PeerTls};
 use eventstream_cluster::{LogOptions, NodeOptions, read_identity};
 use eventstream_config::{Config, DedupScope};
@@ -349,7 +349,7 @@ fn run(
     let start = || -> Result<_, Box<dyn Error>> {
         bootstrap::bootstrap(bootstrap, &|| keep_running.load(Ordering::Relaxed), &mut report_progress)?;
         let epoch = read_identity(&FileDisk::new(&options.directory)?)?.epoch;
-        Ok(Driver::start(options, ScopedRecords { records: EventRecords { epoch }, scope })?)
+        Ok(ScopedRecords { records: EventRecords { epoch }, scope }.start(options)?)
     };
     match start() {
         Ok((driver, events)) => {

@@ -1,15 +1,13 @@
 //! Creates the deduplication table, and fills it with the ids that a predecessor saved or that are in the log.
 
-use std::sync::Arc;
-
-use eventstream_config::{Config, Input, InputTopics};
-use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, EventId, Outcome, Scope};
-use eventstream_core::frame::{Parser, Priority, Transport};
+use eventstream_config::{Config, Input};
+use eventstream_core::dedup::{Claimer, DedupConfig, DedupTable, Outcome, Scope};
+use eventstream_core::frame::{Priority, Transport};
 use eventstream_core::runtime::clock::{Nanos, unix_now};
-use eventstream_dispatch::{TopicTable, topic_word};
+use eventstream_dispatch::id_loader::{DedupRules, IdLoader};
 use eventstream_handover::state::{SavedDedup, SavedIds};
-use eventstream_storage::format::{Contents, RecordView};
-use eventstream_storage::log::{EventLog, Item};
+use eventstream_storage::format::Contents;
+use eventstream_storage::log::EventLog;
 
 use super::Context;
 use super::logging::Logging;
@@ -90,7 +88,7 @@ fn load_ids(context: &Context<'_>, log: &Logging, claimers: &mut [Claimer]) -> R
         classes: context.config.dedup.by_class(),
         inputs: context.config.inputs.iter().filter(|input| input.id.is_some()).map(Input::topics).collect(),
     };
-    let mut loader = IdLoader { claimers, next: 0, claiming, now };
+    let mut loader = IdLoader::new(claimers, claiming, now);
     let (mut processed, mut dead_lettered) = (0, 0);
     for view in log.streams.logs().iter().map(EventLog::view).chain(log.former.iter().cloned()) {
         if view.last_deleted_ns().is_some_and(|deleted_ns| deleted_ns > since_ns) {
@@ -102,11 +100,7 @@ fn load_ids(context: &Context<'_>, log: &Logging, claimers: &mut [Claimer]) -> R
             );
         }
         let truncated = |_| EngineError("the event log has no readable record".to_owned());
-        let mut reader = view.reader_since(since_ns).map_err(truncated)?.needing(Contents::IDS);
-        while let Some(item) = reader.read()? {
-            let Item::Record(record) = item else { continue };
-            processed += u64::from(loader.insert(&record, Outcome::Done));
-        }
+        processed += loader.insert_all(view.reader_since(since_ns).map_err(truncated)?.needing(Contents::IDS))?;
     }
     // Skip the `shed` queue, because shed events never claimed their ids.
     let mut reader = log.failed.letters().reader_of_ids(since_ns)?;
@@ -115,53 +109,4 @@ fn load_ids(context: &Context<'_>, log: &Logging, claimers: &mut [Claimer]) -> R
     }
     tracing::info!(target: LOG_TARGET, processed, dead_lettered, "loaded event ids for deduplication");
     Ok(())
-}
-
-/// Decides which events are deduplicated, using the same rules as the dispatchers.
-struct DedupRules {
-    topics: Arc<TopicTable>,
-    parser: Parser,
-    /// Whether each class is deduplicated. Applies to topics that have no entry in the topic table.
-    classes: [bool; 3],
-    /// The topics of inputs whose events are always deduplicated.
-    inputs: Vec<InputTopics>,
-}
-
-impl DedupRules {
-    fn is_deduplicated(&self, record: &RecordView<'_>) -> bool {
-        let topic = record.event().topic_bytes();
-        if self.inputs.iter().any(|input| input.may_have(topic)) {
-            return true;
-        }
-        match self.topics.find(self.parser.topic_hash(topic), || topic) {
-            Some(found) => found.word & topic_word::DEDUP != 0,
-            // Use the recorded class, because the listener may have capped the priority given in the frame.
-            None => self.classes[record.class as usize],
-        }
-    }
-}
-
-/// Inserts IDs into the deduplication table at startup. Each claimer owns a share of the table, so insertions are
-/// spread across the claimers round-robin.
-struct IdLoader<'c> {
-    claimers: &'c mut [Claimer],
-    next: usize,
-    claiming: DedupRules,
-    now: Nanos,
-}
-
-impl IdLoader<'_> {
-    fn insert(&mut self, record: &RecordView<'_>, outcome: Outcome) -> bool {
-        let id = record.event().id().filter(|_| self.claiming.is_deduplicated(record));
-        let Some(id) = id else { return false };
-        let claimer = &mut self.claimers[self.next];
-        let (scope, topic) = (claimer.scope(), record.event().topic_bytes());
-        let is_new = claimer.insert_at(scope.key(id, || topic), self.now, outcome);
-        // A record does not show whether it came from a client or from an input, and input ids have their own scope.
-        if scope != Scope::Global && self.claiming.inputs.iter().any(|input| input.may_have(topic)) {
-            claimer.insert_at(EventId(id), self.now, outcome);
-        }
-        self.next = if self.next + 1 < self.claimers.len() { self.next + 1 } else { 0 };
-        is_new
-    }
 }

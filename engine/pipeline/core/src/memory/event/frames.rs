@@ -118,7 +118,7 @@ impl Frames {
     /// # Panics
     ///
     /// Panics unless `target` has exactly the size of the prefix and the frame.
-    #[inline]
+    #[inline(always)]
     pub fn copy_with_prefix(&self, event: &Event, target: &mut [u8]) {
         let (prefix, frame) = target.split_at_mut(BYTES_BEFORE_COPY);
         prefix[..Peer::BYTES].copy_from_slice(&self.sender(event).to_bytes());
