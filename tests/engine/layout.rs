@@ -4,6 +4,7 @@ use std::fs;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use eventstream_support::process::memory_bytes;
 use eventstream_support::wait;
 use eventstream_tests::blast::Blast;
 use eventstream_tests::client::WAIT_TIMEOUT;
@@ -126,7 +127,9 @@ fn memory_use_equals_the_announced_size_and_does_not_grow() {
     // A spinning thread makes the engine pre-fault all its memory, except for the backlog.
     let announced = announced - (eventstream::config::Config::default().control.backlog_bytes >> 20) as f64;
     let engine = Setup::default().interface(&link.iface).config("layout: {idle: busy_spin}\nxdp: {}\n").start();
-    let share = || engine.resident_bytes() as f64 / 1024.0 / 1024.0 / announced;
+    // The binary's own pages depend on the build, and the kernel can reclaim them.
+    let file_bytes = || memory_bytes(engine.pid(), "RssFile:").unwrap();
+    let share = || (engine.resident_bytes() - file_bytes()) as f64 / 1024.0 / 1024.0 / announced;
     let at_start = share();
     assert!((0.9..1.1).contains(&at_start), "{at_start} of {announced} MiB");
     let sent =
