@@ -86,7 +86,7 @@ fn allow_anonymous_decides_whether_an_open_port_warns_or_fails() {
 #[test]
 fn allow_anonymous_serves_anonymous_clients_alongside_users() {
     let users = Users::new();
-    let token = users.add("press", &["--publish", "press"]);
+    let token = users.add("press", &["--publish", "press", "--admin", "report"]);
     let engine = Setup::default().config(&users.section("allow_anonymous: true")).with_http().start();
     let known = publisher(&endpoint(&engine, &token));
     assert!(is_allowed(&known, "press") && !is_allowed(&known, "other"));
@@ -97,12 +97,16 @@ fn allow_anonymous_serves_anonymous_clients_alongside_users() {
     assert!(subscriber(&anonymous, Subscription::new("#")).is_ok());
     assert_eq!(code(publish(&publisher(&anonymous.token("esc_0")), "a")), "auth_failed", "a wrong token is reported");
     assert_eq!(http::get(engine.http_port(), "/report").unwrap().status, 200);
+    let headers = [("host", "other.example"), ("authorization", &format!("Bearer {token}"))];
+    let status = |headers| http::get_with(engine.http_port(), "/report", headers).unwrap().status;
+    assert_eq!([status(&headers[..1]), status(&headers)], [403, 200]);
 
     // Disable anonymous access.
     engine.rewrite_config(&users.section(""));
     engine.ask(&["reload"]);
     assert_eq!(code(publish(&old, "other")), "auth_required");
     assert_eq!(http::get(engine.http_port(), "/report").unwrap().status, 401);
+    assert_eq!(status(&headers[..1]), 401);
     assert!(is_allowed(&known, "press"));
     drop((known, old));
     engine.drain().assert_balanced();

@@ -48,7 +48,9 @@ fn a_reload_applies_to_open_connections() {
     assert!(subscriber(&address, Subscription::new("new")).is_ok());
 
     users.run(&["remove", "press"]);
-    engine.ask(&["reload"]);
+    engine.rewrite_config(&(users.section("") + "misspelled: 1\n"));
+    let reported = capture(&mut engine.command(&["reload"])).unwrap_err().to_string();
+    assert!(reported.contains("misspelled") && reported.contains("only the users file was applied"), "{reported}");
     assert_eq!(code::<()>(Err(end_of(&mut keeps))), "auth_failed");
     assert_eq!(code(publish(&connected, "new")), "auth_failed");
     engine.drain().assert_balanced();

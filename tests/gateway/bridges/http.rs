@@ -113,3 +113,22 @@ fn any_number_of_redeliveries_makes_no_dead_letter() {
     assert_eq!(engine.ask(&["dlq", "list"]), "");
     engine.drain().assert_balanced();
 }
+
+#[test]
+fn the_trace_level_shows_no_request() {
+    let (dir, server) = (DataDir::new(), eventstream_tests::bridge::web::Server::new());
+    let engine = engine(&dir);
+    let gateway = Gateway::with_config(&format!(
+        "engine: {{address: '127.0.0.1:{}'}}\nstatus: {{address: '127.0.0.1:0'}}\nlog: {{level: trace}}\n\
+         bridges: [{{name: archive, filter: '#', target: {{http: {{url: '{}?p=Zq7'}}}}}}]",
+        engine.tcp_port(),
+        server.url()
+    ));
+    let lines = server.count_lines();
+    publish(&engine, std::iter::once("1".to_owned()));
+    wait_until("the request", || lines.load(std::sync::atomic::Ordering::Relaxed) == 1);
+    let log = gateway.log();
+    assert!(log.contains("DEBUG ureq") && !log.contains("TRACE ureq") && !log.contains("Zq7"), "{log}");
+    gateway.stop();
+    engine.drain().assert_balanced();
+}

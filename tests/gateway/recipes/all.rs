@@ -16,6 +16,7 @@ fn every_recipe_is_short_valid_and_in_the_manual() {
         let line_count = text(ENGINE_FILE).lines().count() + text(GATEWAY_FILE).lines().count();
         assert!(line_count <= 40, "{name} has {line_count} lines");
         assert!(manual.contains(&format!("`{name}`")), "docs/recipes.md does not list {name}");
+        assert!(text(ENGINE_FILE).contains("\nudp: {allow: "), "{name} leaves the native UDP port open");
         let recipe = Recipe::install(&name);
         for (binary, verb, file) in
             [(binaries::engine(), "run", ENGINE_FILE), (binaries::gateway(), "bridge", GATEWAY_FILE)]

@@ -39,6 +39,7 @@ impl Config {
             warnings.extend(self.open_ports().into_iter().map(open));
         }
         warnings.extend(self.readable_tokens());
+        warnings.extend(self.unrestricted_udp_port().into_iter().chain(self.anonymous_admin_port()));
         if self.access.is_on() && self.dedup.scope.is_none() {
             warnings.push(format!(
                 "{} is set and dedup.scope is not, so a user can cause other users' events to be treated as \
@@ -90,6 +91,36 @@ impl Config {
             check(&topic.name, format_args!("topics[{index}].name"));
         }
         warnings
+    }
+
+    /// Warns if the configuration restricts its clients or inputs, but any host can bypass that with native frames.
+    fn unrestricted_udp_port(&self) -> Option<String> {
+        let restricted = self.inputs.iter().position(|input| !input.allow.is_all());
+        let key = restricted.map(|index| format!("inputs[{index}].allow"));
+        let key = key.or_else(|| self.access.is_on().then(|| "access.users_file".to_owned()))?;
+        // XDP steers all of the host's addresses if the socket is on loopback.
+        let is_reachable = self.xdp.interface.is_some() || !self.listen.udp_address.to_canonical().is_loopback();
+        (is_reachable && self.udp.allow.is_all()).then(|| {
+            format!(
+                "{} does not apply to listen.udp_port ({}), where any host can publish to any topic. List the networks \
+                 that may in udp.allow, such as [127.0.0.1, '::1']",
+                self.places.of(&key),
+                self.listen.udp_port
+            )
+        })
+    }
+
+    /// Without users, an admin port on a network shows no events. With users, anonymous clients can read them all.
+    fn anonymous_admin_port(&self) -> Option<String> {
+        let Self { access, admin, .. } = self;
+        let is_reachable = admin.enabled && !admin.address.to_canonical().is_loopback();
+        (is_reachable && access.is_on() && access.allow_anonymous == Some(true)).then(|| {
+            format!(
+                "{} lets clients without a token read all events, summaries and senders on the admin port, which is \
+                 not on loopback. Set admin.address to 127.0.0.1 until all clients have tokens",
+                self.places.of("access.allow_anonymous")
+            )
+        })
     }
 
     fn readable_tokens(&self) -> Vec<String> {

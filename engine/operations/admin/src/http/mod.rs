@@ -71,7 +71,7 @@ fn start_in(
     let listener = listener.map_err(|error| format!("cannot bind {address}: {error}"))?;
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
     let is_loopback = bound.ip().to_canonical().is_loopback();
-    let router = Router::new()
+    let mut router = Router::new()
         .route("/metrics", get(metrics))
         .route("/metrics/summaries", get(move |control, user| summaries(control, user, is_loopback)))
         .route("/metrics/statsd", get(move |control, user| statsd::page(control, user, is_loopback)))
@@ -89,12 +89,14 @@ fn start_in(
         // Merge the page before adding the guard, so that the guard covers it too.
         .merge(page::routes(control.clone()))
         .layer(Extension(senders::IsLoopback(is_loopback)));
-    let router = match control.access() {
-        Some(access) => authorize::guarded(router, access.clone()),
-        // With TLS, the browser checks the name against the certificate.
-        None if is_loopback && control.admin_tls().is_none() => hosts::guarded(router, control.admin_hosts()),
-        None => router,
-    };
+    // With TLS, the browser checks the name against the certificate.
+    if is_loopback && control.admin_tls().is_none() {
+        router = hosts::guarded(router, control.admin_hosts(), control.access().is_some());
+    }
+    // This guard runs first, so that a browser behind any proxy is still asked for its token.
+    if let Some(access) = control.access() {
+        router = authorize::guarded(router, access.clone());
+    }
     let router = router.layer(map_response(add_error_code));
     let slots = ConnectionSlots::new(control.access().is_some());
     let accepting = match control.admin_tls() {

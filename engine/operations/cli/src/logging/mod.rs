@@ -14,6 +14,8 @@ use eventstream_config::{Log, LogFormat};
 use lines::Lines;
 use tracing::Level;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 use crate::output::Output;
 
@@ -42,7 +44,9 @@ impl Messages {
             .with_writer(move || writer.clone())
             .with_filter_reloading();
         let levels = subscriber.reload_handle();
-        if subscriber.try_init().is_err() {
+        // At the trace level, libraries print whole requests, including their credentials.
+        let without_secrets = Targets::new().with_default(Level::DEBUG).with_target("eventstream", Level::TRACE);
+        if subscriber.finish().with(without_secrets).try_init().is_err() {
             output.print(lines.plain(Level::WARN, "the application has its own logger, so `log` has no effect"));
         }
         // Reloading only fails if the subscriber has been dropped.

@@ -26,6 +26,8 @@ fn reload(control: &Control, layout: &LayoutOptions) -> Result<Vec<String>, Stri
             configured(layout).and_then(|config| control.reload_from_file(config).map_err(|error| error.to_string()))
         }
     };
+    let reloaded = reloaded
+        .map_err(|error| if control.reload_users() { error + "; only the users file was applied" } else { error });
     match &reloaded {
         Err(error) => tracing::error!(target: LOG_TARGET, %error, "cannot reload; keeping the current configuration"),
         Ok(restart) if !restart.is_empty() => {

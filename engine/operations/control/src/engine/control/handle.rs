@@ -83,6 +83,12 @@ impl Control {
         refused.map_or_else(|| self.reload(config), |why| Err(ReloadError(why)))
     }
 
+    /// Applies only the users file. Returns whether there is a valid one. Call this if a reload has failed, so that an
+    /// unrelated mistake does not keep a removed user's token valid.
+    pub fn reload_users(&self) -> bool {
+        self.0.on_control_thread(reload::reload_users)
+    }
+
     /// Starts accepting TCP clients, if the engine was built with [`hold_clients`](super::EngineBuilder::hold_clients).
     pub fn admit_clients(&self) {
         self.0.services.admission.open();

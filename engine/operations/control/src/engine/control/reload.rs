@@ -16,6 +16,7 @@ use crate::engine::wiring::topics::topic_entries;
 const LOG_TARGET: &str = "eventstream::engine::shared::reload";
 
 /// The current contents of the certificate and user files, which may have changed even if their paths have not.
+#[derive(Default)]
 struct Files {
     certificates: Option<Prepared>,
     admin_certificates: Option<Prepared>,
@@ -89,6 +90,14 @@ pub(super) fn reload(plane: &ControlPlane, mut config: Config) -> Result<Vec<Str
         "configuration reloaded"
     );
     Ok(diff.restart.iter().map(ToString::to_string).collect())
+}
+
+/// Applies the users file of the running configuration. Returns whether there is a valid one.
+pub(super) fn reload_users(plane: &ControlPlane) -> bool {
+    let guarded = plane.lock();
+    let Ok(users) = Directory::load(&guarded.config) else { return false };
+    apply_files(plane, Files { users: Some(users), ..Files::default() }, &guarded);
+    true
 }
 
 fn read_files(plane: &ControlPlane, config: &Config, running: &ControlState) -> Result<Files, String> {
