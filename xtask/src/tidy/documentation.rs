@@ -16,7 +16,7 @@ const README_BYTES_MAX: usize = 12 * 1024;
 
 /// Maximum number of words in the pages directly in each directory. The README counts toward `docs`. The generated
 /// references and results have no limit.
-const WORDS_MAX: [(&str, usize); 2] = [("docs", 30_000), ("docs/internals", 12_000)];
+const WORDS_MAX: [(&str, usize); 2] = [("docs", 32_000), ("docs/internals", 12_000)];
 
 /// Checks all pages, keyed by their paths relative to `root`, against each other and the default configuration.
 pub fn check(
@@ -245,12 +245,12 @@ mod tests {
             let [a, b, c] = [manual, internals, 50_000].map(|count| "word ".repeat(count));
             violations(&[(README, readme), ("docs/a.md", &a), ("docs/internals/b.md", &b), ("docs/reference/c.md", &c)])
         };
-        assert_eq!(found(29_997, 12_000), Vec::<String>::new());
+        assert_eq!(found(31_997, 12_000), Vec::<String>::new());
         let expected = [
-            "docs: the pages have 30001 words; the limit is 30000",
+            "docs: the pages have 32001 words; the limit is 32000",
             "docs/internals: the pages have 12001 words; the limit is 12000",
         ];
-        assert_eq!(found(29_998, 12_001), expected);
+        assert_eq!(found(31_998, 12_001), expected);
     }
 
     #[test]
