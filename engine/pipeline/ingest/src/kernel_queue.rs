@@ -38,6 +38,7 @@ pub(super) struct KernelQueue {
     observed_ns: Nanos,
     /// The lowest level since the agent was last paused.
     floor: f32,
+    last_level: f32,
     /// Reading time for which the level has been high.
     high_ns: Nanos,
     /// Whether the kernel has dropped packets since the last observation.
@@ -52,12 +53,14 @@ impl KernelQueue {
         let elapsed_ns = now.saturating_sub(std::mem::replace(&mut self.observed_ns, now));
         let has_dropped = std::mem::take(&mut self.has_dropped);
         self.floor = if elapsed_ns > PAUSE_NS { level } else { self.floor.min(level) };
+        // A pause between reading the clock and the level shows only in the next call, so a rise must be seen twice.
+        let lasting_level = level.min(std::mem::replace(&mut self.last_level, level));
         if level < HIGH {
             self.high_ns = 0;
             return if level < FILLING && now >= self.overloaded_until { Pressure::Calm } else { Pressure::Filling };
         }
         self.high_ns += elapsed_ns.min(PAUSE_NS);
-        let falls_behind = level >= self.floor + RISE || (has_dropped && self.high_ns >= HIGH_NS);
+        let falls_behind = lasting_level >= self.floor + RISE || (has_dropped && self.high_ns >= HIGH_NS);
         if now >= self.overloaded_until && !(level >= OVERLOADED && falls_behind) {
             return Pressure::Filling;
         }
@@ -83,6 +86,11 @@ mod tests {
     fn catching_up_after_a_pause_is_no_overload() {
         let mut queue = KernelQueue::default();
         assert_eq!(highest(&mut queue, 0, [0; 10].into_iter(), false), Pressure::Calm);
+        assert_eq!(
+            highest(&mut queue, 10, [95].into_iter(), false),
+            Pressure::Filling,
+            "the clock is older than the pause"
+        );
         let steps = [70, 65, 60, 55, 50].into_iter().flat_map(|level| level..level + 25);
         assert_eq!(highest(&mut queue, 160, steps, true), Pressure::Filling);
     }

@@ -243,10 +243,9 @@ impl UdpBackend {
         };
         // A partial batch means that the socket buffer is now empty.
         self.next_poll = if received < offered { self.now + self.options.poll_interval_ns } else { 0 };
-        if self.is_input {
-            // The smallest batches often fill up under a light load, which is not worth a system call.
-            let is_busy = received == offered && (received > BATCH_MIN || received == self.messages.capacity());
-            let level = if is_busy { self.socket.fill_level().unwrap_or(0.0) } else { 0.0 };
+        // The smallest batches often fill up under a light load, which is not worth a system call. Their level stays unknown.
+        if self.is_input && (received < offered || received > BATCH_MIN || received == self.messages.capacity()) {
+            let level = if received == offered { self.socket.fill_level().unwrap_or(0.0) } else { 0.0 };
             intake.note_pressure(
                 self.kernel_queue.observe(level, self.now),
                 self.socket.local_port(),
