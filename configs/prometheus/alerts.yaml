@@ -66,7 +66,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanize }} accepted events were lost in 5 minutes: {{ $labels.reason }}."
-          description: They were neither processed nor stored as dead letters. docs/troubleshooting.md lists the fixes.
+          description: They were neither processed nor stored as dead letters. docs/troubleshooting.md#packets-or-events-are-lost lists the fixes.
 
       - alert: EventStreamSenderGaps
         # The metric decreases when a missing event arrives late.
@@ -82,7 +82,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Input {{ $labels.input }} missed {{ $value | humanize }} messages in 5 minutes, according to their sequence numbers."
-          description: None of the feed's inputs received them. The engine's log shows the sender. See docs/feeds.md.
+          description: None of the feed's inputs received them. The engine's log shows the sender. See docs/feeds.md#gaps.
 
       - alert: EventStreamFeedUntracked
         expr: increase(eventstream_input_sequence_untracked_total[5m]) > 0
@@ -90,7 +90,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Sequence gaps on input {{ $labels.input }} may go unnoticed.
-          description: Its ids are not numbers, or its feed has too many senders or gaps. docs/feeds.md lists the limits.
+          description: Its ids are not numbers, or its feed has too many senders or gaps. docs/feeds.md#limits lists the limits.
 
   - name: eventstream-events
     rules:
@@ -99,7 +99,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: TCP input {{ $labels.input }} refused {{ $value | humanize }} messages or connections in 5 minutes.
-          description: The engine's log shows the sender and the reason. See docs/inputs.md.
+          description: The engine's log shows the sender and the reason. See docs/inputs.md#tcp.
 
       - alert: EventStreamUndecodableMessages
         expr: increase(eventstream_input_undecodable_total[5m]) > 0
@@ -107,14 +107,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Input {{ $labels.input }} keeps receiving messages that it cannot decode: {{ $labels.reason }}."
-          description: The dead letter queue has samples, with their senders. See docs/decoders.md.
+          description: The dead letter queue has samples, with their senders. See docs/decoders.md#the-record-ledger.
 
       - alert: EventStreamRecordsDropped
         expr: increase(eventstream_input_records_dropped_total{reason!~"no_flows|unsupported"}[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Input {{ $labels.input }} dropped {{ $value | humanize }} records in 5 minutes: {{ $labels.reason }}."
-          description: docs/decoders.md explains the reasons and the limits behind them.
+          description: docs/decoders.md#the-record-ledger explains the reasons and the limits behind them.
 
       - alert: EventStreamSummaryRowsDropped
         expr: increase(eventstream_input_rows_dropped_total[5m]) > 0
@@ -129,7 +129,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Exporter {{ $labels.source }} is missing {{ $value | humanize }} {{ $labels.unit }} from the last 5 minutes."
-          description: If the engine reports no kernel drops, they were lost in the exporter or the network. See docs/flows.md.
+          description: If the engine reports no kernel drops, they were lost in the exporter or the network. See docs/flows.md#loss.
 
       - alert: EventStreamExporterDrops
         expr: increase(eventstream_exporter_dropped_total{kind!="ignored_packets"}[5m]) > 0
@@ -137,7 +137,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Exporter {{ $labels.agent }} reports {{ $value | humanize }} drops ({{ $labels.kind }}) in the last 5 minutes."
-          description: Sums are too low. Sample fewer packets, or raise the device's export limit. See docs/flows.md.
+          description: Sums are too low. Sample fewer packets, or raise the device's export limit. See docs/flows.md#loss.
 
       - alert: EventStreamFlowLimit
         expr: increase(eventstream_input_flow_refusals_total[5m]) > 0
@@ -145,7 +145,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Input {{ $labels.input }} has reached its limit on {{ $labels.limit }}."
-          description: Sums or loss figures may be wrong. See the limits in docs/flows.md.
+          description: Sums or loss figures may be wrong. See the limits in docs/flows.md#limits.
 
       - alert: EventStreamTemplatesUnsaved
         expr: eventstream_templates_unsaved > 0
@@ -161,7 +161,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A sender keeps sending malformed datagrams: {{ $labels.reason }}."
-          description: The engine rejects the whole datagram. Look up the reason in docs/reference/metrics.md, and fix the sender.
+          description: The engine rejects the whole datagram. Look up the reason in docs/reference/metrics.md#reasons, and fix the sender.
 
       - alert: EventStreamDeadLettersGrow
         expr: increase(eventstream_dead_letters_received_total[5m]) > 0
@@ -282,7 +282,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Events waited for over half of dedup.window_ms.
-          description: A repeated id may have been stored twice, or a reused id dropped. See docs/flow-control.md.
+          description: A repeated id may have been stored twice, or a reused id dropped. See docs/flow-control.md#the-backlog.
 
       - alert: EventStreamLogCorrupt
         expr: eventstream_log_corrupt_segments > 0
@@ -290,7 +290,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The data directory has {{ $value }} corrupt or missing files. Readers skip the affected events.
-          description: "Check the disk. `eventstream log verify` lists the losses. See docs/durability.md."
+          description: "Check the disk. `eventstream log verify` lists the losses. See docs/durability.md#corrupt-or-missing-data."
 
       - alert: EventStreamRetentionBlocked
         expr: eventstream_log_retention_problems > 0
@@ -346,7 +346,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Queue {{ $labels.queue }} of {{ $labels.interface }} is served by the kernel's UDP socket, which is slower than XDP.
-          description: "`eventstream status --json` shows the reason under queues. docs/deploying.md lists the requirements for XDP."
+          description: "`eventstream status --json` shows the reason under queues. docs/deploying.md#xdp-modes lists the requirements for XDP."
 
       - alert: EventStreamUnreachable
         # The metrics are unavailable during a shutdown, so this also covers one that hangs.
@@ -503,7 +503,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "An input has reached a limit."
-          description: "Raise the limit that the finding names; see docs/decoders.md. `eventstream status` shows the details."
+          description: "Raise the limit that the finding names; see docs/decoders.md#full-tables. `eventstream status` shows the details."
 
       - alert: EventStreamStatsdSeriesOmitted
         expr: eventstream_condition{condition="statsd_series_omitted"} == 1
@@ -567,7 +567,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Copies of datagrams are not reaching a receiver."
-          description: "Check that the receiver is running and reachable. docs/copies.md explains each reason. `eventstream status` shows the details."
+          description: "Check that the receiver is running and reachable. docs/copies.md#when-a-receiver-fails explains each reason. `eventstream status` shows the details."
 
       - alert: EventStreamCopyLoop
         expr: eventstream_condition{condition="copy_loop"} == 1

@@ -49,6 +49,6 @@ pub use spec::{
     ColumnType, Decoder, ExtractFormat, ExtractSpec, ExtractType, Keep, LOOKUP_FIELDS_MAX, LookupField, LookupSource,
     LookupSpec, MetricType, Spec,
 };
-pub use statsd::{Gauge, Measurement, Observations, RelativeChange, SeriesUpdate, split_tags};
+pub use statsd::{Gauge, IDLE_FLUSHES, Measurement, Observations, RelativeChange, SeriesUpdate, split_tags};
 pub use syslog::TimeZone;
 pub use table::{KEY_PARTS_MAX, RowId, SharedTable, Table, TableBuilder, TableValue};

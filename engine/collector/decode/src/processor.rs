@@ -225,6 +225,12 @@ impl Processor {
         table.map(|table| table.exchange(partial)).is_some()
     }
 
+    /// Returns the sender that holds the most of the statsd table whose limit has caused a drop.
+    pub fn largest_sender(&self, reason: Dropped) -> Option<Address> {
+        let Some(Partial(Table::Series(table))) = self.stages.tables.last() else { return None };
+        table.largest_sender(reason)
+    }
+
     /// Returns this agent's tables in the order of [`Plan::aggregations`], at a reload or shutdown.
     pub fn into_partials(self) -> Vec<Partial> {
         self.stages.tables
@@ -298,15 +304,17 @@ impl Stages {
     fn statsd(&mut self, datagram: &[u8], source: Address, now_ns: i64) -> Result<bool, Undecodable> {
         let Self { plan, tables, counts, shed, adder, .. } = self;
         let mut result = Ok(true);
+        let has_summaries = !matches!(tables[..], [Partial(Table::Series(_))]);
+        let reads_values = has_summaries || plan.filter.is_some() || adder.is_some();
         statsd::parse(datagram, source, &plan.schema, |metric| {
             counts.count(Counter::Decoded);
-            let mut passes = |metric: &statsd::Metric<'_>| match adder {
+            let passes = |metric: &statsd::Metric<'_>| match adder {
                 None => filter_and_summarize(plan, tables, counts, metric),
                 Some(adder) => extended::filter_and_summarize(plan, tables, counts, adder, (metric, &[])),
             };
             let outcome = match metric {
                 Ok(metric) if *shed == Shed::Records && !metric.is_gauge() => Err(Dropped::Overload),
-                Ok(metric) if !passes(metric) => return,
+                Ok(metric) if reads_values && !metric.with_sorted_name(passes) => return,
                 Ok(metric) => match tables.last_mut() {
                     Some(Partial(Table::Series(table))) => table.add(metric, now_ns),
                     _ => Ok(()),

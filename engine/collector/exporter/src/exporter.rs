@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
-use eventstream_decode::{Measurement, SeriesUpdate, split_tags};
+use eventstream_decode::{Measurement, MetricType, SeriesUpdate, split_tags};
 use eventstream_text::prometheus::push_label;
 
-use crate::mapping::{Matcher, Observer};
+use crate::mapping::{Matcher, Observer, Rule};
 use crate::options::{Options, Outcome};
-use crate::registry::{Change, Registry};
+use crate::registry::{Change, Registry, SCOPE_LABEL, bytes_max};
 
 /// Maximum number of labels of a series.
 const LABELS_MAX: usize = 64;
@@ -23,7 +23,7 @@ pub struct Exporter {
 impl Exporter {
     /// Creates the exporter for the input with the number `owner`.
     pub fn new(owner: usize, options: Options) -> Self {
-        Self { owner, matcher: Matcher::new(options.mapping.clone(), options.max_series), options }
+        Self { owner, matcher: Matcher::new(options.mapping.clone(), bytes_max(&options) / 4), options }
     }
 
     /// Returns the settings.
@@ -31,47 +31,68 @@ impl Exporter {
         &self.options
     }
 
+    /// Applies the settings to the input's existing series, and removes those that the mapping does not produce. Series
+    /// that an older version has saved cannot be checked, so they stay unless the mapping `has_changed`.
+    pub fn adopt(&mut self, registry: &mut Registry, has_changed: bool) {
+        registry.adopt(self.owner, &self.options, |series| match &series.origin {
+            None => !has_changed,
+            Some((name, tags, metric_type)) => {
+                translate(&mut self.matcher, name, tags, *metric_type).is_ok_and(|(name, labels, rule)| {
+                    *series.name == name && *series.labels == labels && series.value.follows(rule)
+                })
+            }
+        });
+    }
+
     /// Adds one series of a flush that ended at `now_ns`.
     pub fn update(&mut self, registry: &mut Registry, update: SeriesUpdate<'_>, now_ns: i64) -> Outcome {
-        let SeriesUpdate { topic, measurement, relative, .. } = update;
-        let (name, tags) = split_tags(update.name, update.tags);
-        let (rule, captures) = self.matcher.find(&name, measurement);
-        if rule.is_dropped {
-            return Outcome::Dropped;
-        }
-        let tags = tags.filter(|(_, value)| !value.is_empty()).map(|(key, value)| (key, Cow::Borrowed(value)));
-        let own = rule.labels.iter().map(|(key, value)| (key.as_str(), Cow::Owned(value.expand(&captures))));
-        // Of several labels with the same name, the first one counts.
-        let all: Vec<_> = if rule.honors_labels { tags.chain(own).collect() } else { own.chain(tags).collect() };
-        let reserved = match (measurement, &rule.observer) {
-            (Measurement::Timer(_), Observer::Histogram(_)) => "le",
-            (Measurement::Timer(_), Observer::Summary(_)) => "quantile",
-            _ => "",
-        };
-        let mut all: Vec<_> = all.into_iter().map(|(key, value)| (label_name(key, reserved), value)).collect();
-        all.sort_by(|a, b| a.0.cmp(&b.0));
-        all.dedup_by(|a, b| a.0 == b.0);
-        let mut labels = String::new();
-        // To Prometheus, an empty label is the same as none.
-        all.iter().filter(|(_, value)| !value.is_empty()).for_each(|(key, value)| push_label(&mut labels, key, value));
-        let name = rule.name.as_ref().map_or_else(|| escaped(&name), |name| escaped(&name.expand(&captures)));
-        let is_decrease = matches!(measurement, Measurement::Counter(value) if value * rule.scale < 0.0);
-        if name.is_empty() || all.len() > LABELS_MAX || is_decrease {
+        let (name, labels, rule) =
+            match translate(&mut self.matcher, update.name, update.tags, update.measurement.metric_type()) {
+                Ok(translated) => translated,
+                Err(outcome) => return outcome,
+            };
+        if matches!(update.measurement, Measurement::Counter(value) if value * rule.scale < 0.0) {
             return Outcome::Invalid;
         }
         let (owner, options) = (self.owner, &self.options);
-        registry.apply(&Change {
-            name: &name,
-            labels: &labels,
-            topic,
-            measurement,
-            relative,
-            rule,
-            owner,
-            options,
-            now_ns,
-        })
+        registry.apply(&Change { name: &name, labels: &labels, update, rule, owner, options, now_ns })
     }
+
+    /// Makes room if the input is at its limit. Returns the number of removed series that were not idle.
+    pub fn evict(&self, registry: &mut Registry, now_ns: i64) -> u64 {
+        registry.evict(self.owner, &self.options, now_ns)
+    }
+}
+
+/// Returns the name and the labels that a statsd series has on the page, and its rule.
+fn translate<'m>(
+    matcher: &'m mut Matcher,
+    name: &str,
+    tags: &str,
+    metric_type: MetricType,
+) -> Result<(String, String, &'m Rule), Outcome> {
+    let (name, tags) = split_tags(name, tags);
+    let (rule, captures) = matcher.find(&name, metric_type);
+    if rule.is_dropped {
+        return Err(Outcome::Dropped);
+    }
+    let tags = tags.filter(|(_, value)| !value.is_empty()).map(|(key, value)| (key, Cow::Borrowed(value)));
+    let own = rule.labels.iter().map(|(key, value)| (key.as_str(), Cow::Owned(value.expand(&captures))));
+    // Of several labels with the same name, the first one counts.
+    let all: Vec<_> = if rule.honors_labels { tags.chain(own).collect() } else { own.chain(tags).collect() };
+    let reserved = match (metric_type, &rule.observer) {
+        (MetricType::Timer, Observer::Histogram(_)) => "le",
+        (MetricType::Timer, Observer::Summary(_)) => "quantile",
+        _ => "",
+    };
+    let mut all: Vec<_> = all.into_iter().map(|(key, value)| (label_name(key, reserved), value)).collect();
+    all.sort_by(|a, b| a.0.cmp(&b.0));
+    all.dedup_by(|a, b| a.0 == b.0);
+    let mut labels = String::new();
+    // To Prometheus, an empty label is the same as none.
+    all.iter().filter(|(_, value)| !value.is_empty()).for_each(|(key, value)| push_label(&mut labels, key, value));
+    let name = rule.name.as_ref().map_or_else(|| escaped(&name), |name| escaped(&name.expand(&captures)));
+    if name.is_empty() || all.len() > LABELS_MAX { Err(Outcome::Invalid) } else { Ok((name, labels, rule)) }
 }
 
 /// Replaces the characters that a name cannot have with `_`. As in statsd_exporter, a run of dashes counts as one.
@@ -89,5 +110,5 @@ fn escaped(name: &str) -> String {
 /// Returns a valid name that has no special meaning. The prefix is the one that Prometheus uses for its own conflicts.
 fn label_name(key: &str, reserved: &str) -> String {
     let name = escaped(key);
-    if name == reserved || name.starts_with("__") { format!("exported_{name}") } else { name }
+    if name == reserved || name == SCOPE_LABEL || name.starts_with("__") { format!("exported_{name}") } else { name }
 }

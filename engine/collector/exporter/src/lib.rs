@@ -6,7 +6,7 @@
 //! ```
 //!
 //! - **Threads**: the `summaries` thread updates the registry. A scrape copies it, and formats the copy.
-//! - **Overload**: series beyond an input's limit are left out and counted.
+//! - **Overload**: beyond an input's limit, series of the sender that has the most are left out and counted.
 //! - **Invariant**: the page is valid whatever senders send, and every update has exactly one [`Outcome`].
 
 #![forbid(unsafe_code)]

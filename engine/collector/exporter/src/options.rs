@@ -16,6 +16,10 @@ pub struct Options {
     pub max_series: usize,
     /// The input's flush interval.
     pub flush: Duration,
+    /// A further limit on the size of the input's series.
+    pub max_bytes: Option<usize>,
+    /// The input's topic, with its placeholders, if that decides who reads the series. Scopes share no series.
+    pub scope: Option<Arc<str>>,
 }
 
 /// The result of one series in one flush.

@@ -16,12 +16,13 @@ struct Input {
     exporter: Exporter,
     registry: Registry,
     now_ns: i64,
+    sender: u8,
 }
 
-fn exporter(mapping: &str) -> Exporter {
+fn options(mapping: &str) -> Options {
     let mapping = if mapping.is_empty() { Mapping::default() } else { Mapping::parse(mapping).unwrap().0 };
     let (ttl, flush) = (Duration::from_secs(3600), Duration::from_secs(10));
-    Exporter::new(0, Options { mapping: Arc::new(mapping), ttl, max_series: 10, flush })
+    Options { mapping: Arc::new(mapping), ttl, max_series: 10, flush, max_bytes: None, scope: None }
 }
 
 impl Input {
@@ -29,19 +30,27 @@ impl Input {
         let plan =
             Plan::new(Spec { max_series: 100, max_values: 20, ..Spec::new(Decoder::Statsd, "m/{name}") }).unwrap();
         let merger = plan.aggregations()[0].merger();
-        Self { plan, merger, exporter: exporter(mapping), registry: Registry::default(), now_ns: SECOND_NS }
+        let (mut exporter, mut registry) = (Exporter::new(0, options(mapping)), Registry::default());
+        exporter.adopt(&mut registry, false);
+        Self { plan, merger, exporter, registry, now_ns: SECOND_NS, sender: 1 }
+    }
+
+    fn configure(&mut self, owner: usize, options: Options) {
+        self.exporter = Exporter::new(owner, options);
+        self.exporter.adopt(&mut self.registry, true);
     }
 
     fn flush(&mut self, lines: &str) -> Vec<Outcome> {
         let (mut agent, mut partial) =
             (Processor::new(&self.plan, &Exporters::default()), self.plan.aggregations()[0].partial());
-        agent.start_from([1; 16], 1, self.now_ns);
+        agent.start_from([self.sender; 16], 1, self.now_ns);
         let _ = agent.fill(lines.as_bytes(), &mut [0; 2048]);
         assert!(agent.swap(&mut partial) && self.merger.absorb(&mut partial));
         let (window, mut outcomes) = (Window::at(self.now_ns, Duration::from_secs(10)), Vec::new());
         drop(self.merger.finish_with(window, false, &mut |update| {
             outcomes.push(self.exporter.update(&mut self.registry, update, self.now_ns));
         }));
+        self.exporter.evict(&mut self.registry, self.now_ns);
         outcomes
     }
 
@@ -90,13 +99,13 @@ fn merged_gauges_add_changes_keep_the_last_value_and_expire_to_zero() {
     input.flush("sum.a:+3|g\nsum.b:+4|g\nlast.a:1|g\nlast.b:2|g\nlast.a:3|g\nmix.c:+5|g\nmix.b:10|g\nmix.a:-1|g");
     input.flush("sum.a:-1|g");
     assert_eq!(input.samples(), ["last 3", "mix 9", "sum 6"]);
-    input.exporter = exporter("");
+    input.configure(0, options(""));
     input.flush("sum.b:+1|g");
     input.assert_has(&["sum_b 5"]);
-    input.exporter = exporter("mappings: [{match: sum.b, name: sum_b, scale: 10}]");
+    input.configure(0, options("mappings: [{match: sum.b, name: sum_b, scale: 10}]"));
     input.flush("sum.b:+1|g");
     input.assert_has(&["sum_b 60"]);
-    input.exporter = exporter("");
+    input.configure(0, options(""));
     input.now_ns += 3601 * SECOND_NS;
     input.flush("sum.b:+1|g");
     assert_eq!(input.samples(), ["sum_b 1"]);
@@ -126,6 +135,40 @@ fn conflicts_and_limits_leave_series_out() {
     let many: String = (0..9).map(|number| format!("a:1|c|#n:{number}\n")).collect();
     assert_eq!(input.flush(&many), [[Exported; 7].as_slice(), &[Limit; 2]].concat());
     assert_eq!(input.flush("a:1|c"), [Exported]);
+}
+
+#[test]
+fn a_full_page_loses_the_series_of_its_largest_sender_and_recovers() {
+    let mut input = Input::new("");
+    input.flush("early:1|c");
+    (input.sender, input.now_ns) = (2, 500 * SECOND_NS);
+    input.flush(&String::from_iter((0..50).map(|number| format!("id{number}:1|c\n"))));
+    input.sender = 1;
+    input.flush("late:1|c");
+    assert_eq!(input.registry.series_count(0), 10);
+    (input.sender, input.now_ns) = (2, 600 * SECOND_NS);
+    input.flush("");
+    input.flush("repaired:1|c");
+    input.assert_has(&["early 1", "late 1", "repaired 1"]);
+}
+
+#[test]
+fn a_new_mapping_removes_the_series_that_it_does_not_produce() {
+    let mut input = Input::new("mappings: [{match: queue.*, name: depth, labels: {name: $1}}]");
+    input.flush("queue.mail:40|g\nvisit.1:1|c\nkept,a=x[1]:1|c");
+    input.configure(0, options("mappings: [{match: queue.*, name: depth}, {match: visit.*, action: drop}]"));
+    assert_eq!(input.samples(), [r#"kept{a="x[1]"} 1"#]);
+}
+
+#[test]
+fn inputs_with_different_readers_share_no_series() {
+    let mut input = Input::new("");
+    input.flush("a:3|c");
+    for (owner, scope) in ["m/{name}", "n"].into_iter().enumerate() {
+        input.configure(owner, Options { scope: Some(scope.into()), ..options("") });
+        input.flush("a:4|c");
+    }
+    assert_eq!(input.samples(), [r#"a{eventstream_topic="m/{name}"} 7"#, r#"a{eventstream_topic="n"} 4"#]);
 }
 
 const MAPPING: &str = r#"
@@ -165,9 +208,9 @@ fn rules_apply_as_in_statsd_exporter() {
 fn a_new_mapping_replaces_only_the_types_that_it_changes() {
     let mut input = Input::new("");
     input.flush("t:1|ms\nc:1|c");
-    input.exporter = exporter("mappings: []");
     let saved = std::mem::take(&mut input.registry).save(0);
     input.registry.restore(0, saved);
+    input.configure(0, options("mappings: []"));
     input.flush("t:1|ms\nc:1|c");
     input.assert_has(&["# TYPE t summary", "t_count 1", "c 2"]);
     assert_eq!(input.registry.series_count(0), 2);

@@ -7,6 +7,7 @@
 //! | [`json`], [`writer`] | reading and writing a record as JSON |
 //! | [`filter`], [`summary`] | the filter language, and sums by key |
 //! | [`columns`] | JSON payloads as the event log stores them |
+//! | [`quota`] | the rule for tables that senders fill |
 //!
 //! Decoders implement [`value::Record`]. Subscriptions and bridges use [`PayloadFilter`]. Searches use [`PayloadQuery`],
 //! which reads the columns without parsing them.
@@ -22,6 +23,7 @@ pub mod filter;
 pub mod json;
 pub mod prefetch;
 mod query;
+pub mod quota;
 pub mod rows;
 pub mod scalars;
 pub mod scan;

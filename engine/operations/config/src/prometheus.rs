@@ -42,7 +42,14 @@ impl StatsdPrometheus {
             (Some(_), Some(mapping)) => mapping.clone(),
             (Some(path), None) => Arc::new(read(path)?.0),
         };
-        Ok(Options { mapping, ttl: Duration::from_millis(self.ttl_ms), max_series: self.max_series, flush })
+        Ok(Options {
+            mapping,
+            ttl: Duration::from_millis(self.ttl_ms),
+            max_series: self.max_series,
+            flush,
+            max_bytes: None,
+            scope: None,
+        })
     }
 }
 

@@ -1,5 +1,8 @@
 //! The senders of the inputs, as the report and `eventstream senders` show them.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 /// The engine's assessment of a sender.
@@ -97,6 +100,9 @@ pub struct SenderCounts {
     /// The senders that went silent first. Only findings show them, subject to the user's permissions.
     #[serde(skip)]
     pub first_silent: Vec<SenderReport>,
+    /// The sender that holds the most of each of the decoder's tables. Only findings show them too.
+    #[serde(skip)]
+    pub largest: BTreeMap<&'static str, IpAddr>,
 }
 
 /// The senders of one input.

@@ -143,7 +143,7 @@ impl CopyRoute {
             let totals = totals.of(config.address);
             let open = || {
                 let failed = |error: String| {
-                    tracing::warn!(target: LOG_TARGET, input = %input.name, "{error}; its copies are dropped, see docs/copies.md");
+                    tracing::warn!(target: LOG_TARGET, input = %input.name, "{error}; its copies are dropped, see docs/copies.md#when-a-receiver-fails");
                     *lock(&totals.last_error) = Some(error);
                 };
                 CopySocket::open(config.address, config.keep_source).map(Arc::new).map_err(failed).ok()
@@ -161,8 +161,9 @@ impl CopyRoute {
             |added: &CopyReceiver| old.iter().flat_map(|input| &input.copy_to).any(|old| shares_socket(old, added));
         for input in new {
             for added in input.copy_to.iter().filter(|receiver| !is_known(receiver)) {
-                CopySocket::open(added.address, added.keep_source)
-                    .map_err(|error| format!("input {}: {error}; see docs/copies.md", input.name))?;
+                CopySocket::open(added.address, added.keep_source).map_err(|error| {
+                    format!("input {}: {error}; see docs/copies.md#keep-the-senders-address", input.name)
+                })?;
             }
         }
         Ok(())

@@ -2,7 +2,8 @@
 //!
 //! - **Thread**: the ingest agent's.
 //! - **Overload**: a frame that does not fit in the caller's buffer waits here, and decoding pauses.
-//! - **Invariant**: only a decoder's first message, its retirement and the rare outbox entries allocate or lock.
+//! - **Invariant**: only a decoder's first message, its retirement, a full table and the rare outbox entries allocate or
+//!   lock.
 
 use std::sync::Arc;
 
@@ -99,6 +100,12 @@ impl AgentDecoders {
             let is_in_use = std::mem::take(&mut decoder.was_used) || decoder.is_busy || has_delayed_flows;
             // A message that finished after the last housekeeping may have started before it.
             decoder.was_used = decoder.is_busy;
+            for reason in [Dropped::SeriesLimit, Dropped::ValueLimit] {
+                let AgentDecoder { input, processor, .. } = &*decoder;
+                if processor.counts().dropped(reason) > 0 {
+                    off_data_path(|| input.state.set_largest_sender(reason.name(), processor.largest_sender(reason)));
+                }
+            }
             decoder.exchange.respond(&mut decoder.processor);
             if is_in_use {
                 decoder.input.state.counts.add(&decoder.processor.take_counts());

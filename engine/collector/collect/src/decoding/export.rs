@@ -4,8 +4,8 @@
 //!   they never wait for a flush.
 //! - **Overload**: series beyond an input's limit are left out and counted. Their rows are published all the same.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use eventstream_config::{Config, Input};
 use eventstream_decode::{Decoder, Merger, Spec};
@@ -17,7 +17,7 @@ use eventstream_text::throttle::Throttle;
 use super::{DecodingHub, DecodingState, InputDecoder, lock, unix_now_ns};
 
 const LOG_TARGET: &str = "eventstream::engine::decoding";
-/// Under a memory limit, an input's series take at most one part in this many of it.
+/// Under a memory limit, the series of all inputs take at most one part in this many of it.
 const MEMORY_SHARE: u64 = 16;
 /// Number of series that a restart passes on even if the page has never been read.
 const UNREAD_SERIES_MAX: usize = 10_000;
@@ -27,6 +27,8 @@ const UNREAD_SERIES_MAX: usize = 10_000;
 pub(super) struct StatsdPage {
     registry: Mutex<Registry>,
     is_scraped: AtomicBool,
+    /// The page's share of the memory limit, and whether the engine has users.
+    settings: OnceLock<(usize, bool)>,
 }
 
 /// One input's share of the page.
@@ -52,12 +54,14 @@ impl InputExport {
         Self { owner, ..Self::default() }
     }
 
-    /// Applies the settings from the next flush on.
+    /// Applies the settings from the next flush or scrape on.
     pub fn configure(&self, input: &Input, spec: &Spec) {
         let settings = input.decoding.as_ref().map(|decoding| &decoding.prometheus);
         let settings = settings.filter(|settings| spec.decoder == Decoder::Statsd && settings.max_series > 0);
         match settings.map(|settings| settings.options(spec.flush)).transpose() {
             Ok(options) => {
+                let topic = spec.topic.replace("{port}", &spec.port.to_string()).replace("{input}", &spec.name);
+                let options = options.map(|options| Options { scope: Some(topic.into()), ..options });
                 let old = std::mem::replace(&mut *lock(&self.options), options.clone());
                 // The warnings of the first settings are logged at startup.
                 let is_reload = old.is_some() && old != options;
@@ -74,11 +78,40 @@ impl InputExport {
     }
 }
 
+impl DecodingState {
+    fn is_on_page(&self) -> bool {
+        self.is_configured() && lock(&self.export.options).is_some()
+    }
+}
+
 impl DecodingHub {
-    /// Scales the waiting rows and each input's series to the memory limit.
-    pub fn fit_memory_limit(&self, config: &Config) {
+    /// Applies the settings that a reload cannot change.
+    pub fn configure(&self, config: &Config) {
         self.outbox.fit_memory_limit(config);
-        lock(&self.statsd_page.registry).limit_memory(config.share_of_limit(MEMORY_SHARE, u64::MAX) as usize);
+        let page_bytes = config.share_of_limit(MEMORY_SHARE, u64::MAX) as usize;
+        self.statsd_page.settings.get_or_init(|| (page_bytes, config.access.is_on()));
+    }
+
+    fn listed_inputs(&self) -> Vec<Arc<DecodingState>> {
+        let inputs = lock(&self.inputs).clone();
+        inputs.into_iter().filter(|state| state.is_on_page()).collect()
+    }
+
+    /// Returns an input's exporter, after applying any new settings to its series.
+    fn exporter<'a>(&self, export: &'a InputExport) -> MutexGuard<'a, Option<Exporter>> {
+        let (page_bytes, has_users) = self.statsd_page.settings.get().copied().unwrap_or((usize::MAX, false));
+        let max_bytes = (page_bytes < usize::MAX).then(|| page_bytes / self.listed_inputs().len().max(1));
+        let mut exporter = lock(&export.exporter);
+        let options = lock(&export.options).clone();
+        let options = options.map(|own| Options { max_bytes, scope: own.scope.filter(|_| has_users), ..own });
+        if exporter.as_ref().map(Exporter::options) != options.as_ref() {
+            let old = std::mem::replace(&mut *exporter, options.map(|options| Exporter::new(export.owner, options)));
+            if let Some(new) = &mut *exporter {
+                let has_changed = old.is_some_and(|old| old.options().mapping != new.options().mapping);
+                new.adopt(&mut lock(&self.statsd_page.registry), has_changed);
+            }
+        }
+        exporter
     }
 
     /// Ends a window. If it has statsd series, adds them to the page.
@@ -90,13 +123,9 @@ impl DecodingHub {
         (window, is_last): (Window, bool),
     ) -> Box<dyn Iterator<Item = Report>> {
         let export = &input.state.export;
-        let options = lock(&export.options).clone().filter(|_| input.plan.aggregations()[index].is_statsd());
-        let Some(options) = options else { return merger.finish(window, is_last) };
-        let (mut exporter, mut registry) = (lock(&export.exporter), lock(&self.statsd_page.registry));
-        if exporter.take_if(|old| *old.options() != options).is_some() {
-            registry.note_new_mapping();
-        }
-        let exporter = exporter.get_or_insert_with(|| Exporter::new(export.owner, options));
+        let mut exporter = input.plan.aggregations()[index].is_statsd().then(|| self.exporter(export));
+        let Some(Some(exporter)) = exporter.as_deref_mut() else { return merger.finish(window, is_last) };
+        let mut registry = lock(&self.statsd_page.registry);
         if registry.series_count(export.owner) >= exporter.options().max_series {
             registry.expire(unix_now_ns(), |_| true);
         }
@@ -108,11 +137,16 @@ impl DecodingHub {
                 example.get_or_insert_with(|| (update.name.to_owned(), Outcome::NAMES[outcome as usize]));
             }
         });
+        let evicted_count = exporter.evict(&mut registry, now_ns);
         let mut counts = lock(&export.counts);
         counts.series = registry.series_count(export.owner) as u64;
         counts.is_scraped = self.is_scraped();
         for (name, count) in Outcome::NAMES.into_iter().zip(outcomes) {
             *counts.updates.entry(name.to_owned()).or_default() += count;
+        }
+        outcomes[Outcome::Limit as usize] += evicted_count;
+        if outcomes[Outcome::Limit as usize] > 0 {
+            input.state.set_largest_sender("limit", registry.largest_sender(export.owner));
         }
         let omitted = Outcome::NAMES.into_iter().zip(outcomes).skip(Outcome::Conflict as usize);
         counts.last_omitted =
@@ -129,8 +163,7 @@ impl DecodingHub {
     /// Removes the expired series, and those of inputs that are no longer on the page.
     pub(super) fn expire_series(&self) {
         let inputs = lock(&self.inputs).clone();
-        let is_listed = |state: &DecodingState| state.is_configured() && lock(&state.export.options).is_some();
-        let listed = Vec::from_iter(inputs.iter().map(|state| is_listed(state)));
+        let listed = Vec::from_iter(inputs.iter().map(|state| state.is_on_page()));
         let mut registry = lock(&self.statsd_page.registry);
         registry.expire(unix_now_ns(), |owner| listed.get(owner).is_none_or(|is_listed| *is_listed));
         for export in inputs.iter().map(|state| &state.export) {
@@ -142,6 +175,7 @@ impl DecodingHub {
     pub fn statsd_snapshot(&self) -> Snapshot {
         // Relaxed: the flag publishes no other data.
         self.statsd_page.is_scraped.store(true, Ordering::Relaxed);
+        self.listed_inputs().iter().for_each(|state| drop(self.exporter(&state.export)));
         lock(&self.statsd_page.registry).snapshot(unix_now_ns())
     }
 
@@ -160,7 +194,9 @@ impl DecodingHub {
     pub(super) fn restore_series(&self, state: &DecodingState, saved: Vec<SavedSeries>, was_scraped: bool) {
         // Older versions do not pass the flag on.
         self.statsd_page.is_scraped.fetch_or(was_scraped || saved.len() > UNREAD_SERIES_MAX, Ordering::Relaxed);
-        let mut registry = lock(&self.statsd_page.registry);
+        // The next flush or scrape checks the series against the mapping, so that a restart does not wait for it.
+        let (mut exporter, mut registry) = (lock(&state.export.exporter), lock(&self.statsd_page.registry));
+        *exporter = None;
         registry.restore(state.export.owner, saved);
         lock(&state.export.counts).series = registry.series_count(state.export.owner) as u64;
     }

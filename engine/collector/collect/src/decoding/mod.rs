@@ -25,6 +25,8 @@ mod template_format;
 mod templates;
 mod timing;
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -35,6 +37,7 @@ use eventstream_core::runtime::clock::{Nanos, unix_now};
 use eventstream_core::runtime::lock;
 use eventstream_decode::{Decoder, Dropped, Exporters, FlowLimits, Gauge, Keep, Plan, Totals, Undecodable};
 use eventstream_metrics::{InputRecords, InputRows};
+use eventstream_record::value::Address;
 
 pub use self::agent::{AgentDecoder, AgentDecoders};
 pub use self::carry_over::CarriedInput;
@@ -98,6 +101,8 @@ pub struct DecodingState {
     /// Unix time at which an overload last kept records out of the summaries.
     missed_ns: AtomicI64,
     rows: Mutex<InputRows>,
+    /// The sender that held the most when each statsd limit was last reached.
+    largest_senders: Mutex<BTreeMap<&'static str, Option<Address>>>,
 }
 
 /// One version of an input's decoding settings.
@@ -245,6 +250,7 @@ impl DecodingState {
             dead_lettered: AtomicU64::new(0),
             missed_ns: AtomicI64::new(0),
             rows: Mutex::default(),
+            largest_senders: Mutex::default(),
         }
     }
 
@@ -267,6 +273,16 @@ impl DecodingState {
     /// Returns the counters of the flow exporters that have lost or dropped data.
     pub fn exporter_losses(&self) -> Vec<eventstream_decode::ExporterInfo> {
         self.exporters.losses()
+    }
+
+    fn set_largest_sender(&self, limit: &'static str, sender: Option<Address>) {
+        lock(&self.largest_senders).insert(limit, sender);
+    }
+
+    /// Returns the sender that holds the most of each table, by the reason under which its losses are counted.
+    pub fn largest_senders(&self) -> BTreeMap<&'static str, IpAddr> {
+        let all = self.exporters.largest_senders().into_iter().chain(lock(&self.largest_senders).clone());
+        all.filter_map(|(limit, sender)| Some((limit, sender?.ip()))).collect()
     }
 
     /// Counts waiting rows that have become events.

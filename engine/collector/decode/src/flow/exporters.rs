@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 
 use eventstream_record::time::SECOND_NS;
+use eventstream_record::value::Address;
 
 use super::store::Store;
 use super::totals::FlowTable;
@@ -59,7 +60,7 @@ impl Exporters {
     /// Creates an empty set of exporters.
     pub fn new(limits: FlowLimits, cold_path: ColdPath) -> Self {
         let mut store = Store::default();
-        store.limits = limits;
+        store.set_limits(limits);
         let due_ns = store.held.due_ns.clone();
         let (generation, interface_version) = Default::default();
         Self { store: Arc::new(Mutex::new(store)), generation, interface_version, due_ns, cold_path }
@@ -89,13 +90,24 @@ impl Exporters {
         }
     }
 
-    /// Changes the limits. Existing entries stay until they expire.
+    /// Changes the limits. Entries beyond them stay until the next [`expire`](Self::expire).
     pub fn set_limits(&self, limits: FlowLimits) {
         let mut store = self.lock();
-        if std::mem::replace(&mut store.limits, limits).max_flows != limits.max_flows {
+        if store.limits.max_flows != limits.max_flows {
             store.flows = store.flows.take().map(|old| Arc::new(FlowTable::new(limits.max_flows, &old.save())));
             self.generation.fetch_add(1, Relaxed);
         }
+        store.set_limits(limits);
+    }
+
+    /// Returns the sender that holds the most of each table, by the name under which its refusals are counted.
+    pub fn largest_senders(&self) -> [(&'static str, Option<Address>); 3] {
+        let store = self.lock();
+        let has_more_ports = store.port_quota.count() > store.exporter_quota.count();
+        let exporters = if has_more_ports { &store.port_quota } else { &store.exporter_quota };
+        let quotas =
+            [("exporters", exporters), ("templates", &store.template_quota), ("held_limit", &store.held.quota)];
+        quotas.map(|(name, quota)| (name, quota.largest_sender()))
     }
 
     /// Returns a number that changes with the templates and options, to decide whether to save them.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use eventstream_record::quota::{Quota, UNLIMITED};
 use eventstream_record::value::Address;
 
 use super::store::SharedTemplate;
@@ -47,18 +48,18 @@ pub(super) struct HeldSets {
     delayed_count: u64,
     /// The first deadline in `delayed`, or 0.
     pub(super) due_ns: Arc<AtomicI64>,
-    bytes: usize,
+    pub(super) quota: Quota,
 }
 
 impl HeldSets {
     pub(super) fn hold(&mut self, set: HeldSet, bytes_max: usize, counts: &mut Counts) {
         let backlog = self.backlogs.entry(set.header.key).or_default();
         counts.count(Counter::Decoded);
-        if self.bytes + set.size() > bytes_max || backlog.bytes + set.size() > bytes_max / 4 {
+        self.quota.set_limit(UNLIMITED, bytes_max);
+        if backlog.bytes + set.size() > bytes_max / 4 || !self.quota.admit(set.header.key.source, set.size()) {
             return counts.count_dropped(Dropped::HeldLimit);
         }
         backlog.bytes += set.size();
-        self.bytes += set.size();
         backlog.sets.entry(set.template_id).or_default().push(set);
         counts.count(Counter::Held);
     }
@@ -93,9 +94,10 @@ impl HeldSets {
         let mut sets = backlog.sets.remove(&id).unwrap_or_default();
         let taken: Vec<_> = sets.extract_if(.., is_taken).collect();
         backlog.sets.extend((!sets.is_empty()).then_some((id, sets)));
-        let bytes: usize = taken.iter().map(HeldSet::size).sum();
-        backlog.bytes -= bytes;
-        self.bytes -= bytes;
+        for set in &taken {
+            backlog.bytes -= set.size();
+            self.quota.remove(key.source, set.size());
+        }
         taken
     }
 
@@ -125,9 +127,9 @@ impl HeldSets {
 
     /// Keeps a set until `due_ns`. Returns `false` if there is no capacity.
     pub(super) fn delay(&mut self, set: HeldSet, due_ns: i64, bytes_max: usize) -> bool {
-        let fits = self.bytes + set.size() <= bytes_max;
+        self.quota.set_limit(UNLIMITED, bytes_max);
+        let fits = self.quota.admit(set.header.key.source, set.size());
         if fits {
-            self.bytes += set.size();
             self.delayed_count += 1;
             self.delayed.insert((due_ns, self.delayed_count), set);
             self.publish_deadline();
@@ -147,7 +149,7 @@ impl HeldSets {
 
     fn take_delayed(&mut self, key: (i64, u64)) -> Option<HeldSet> {
         let set = self.delayed.remove(&key)?;
-        self.bytes -= set.size();
+        self.quota.remove(set.header.key.source, set.size());
         self.publish_deadline();
         Some(set)
     }

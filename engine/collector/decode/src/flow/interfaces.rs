@@ -12,7 +12,7 @@ use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 
 use super::options::{IN_IF, OUT_IF, identifier};
-use super::store::Store;
+use super::store::{Device, Store};
 use super::{Exporters, FlowFormat, Origin, Template};
 use crate::counts::{Counter, Counts};
 
@@ -77,7 +77,9 @@ impl Interface {
 impl Exporters {
     /// Adds or updates an interface of the exporters at `source`.
     pub(super) fn describe(&self, store: &mut Store, source: Address, mut interface: Interface, counts: &mut Counts) {
-        let Some(known) = store.devices.get_mut(&source).map(|device| &mut device.interfaces) else { return };
+        let Some(Device { interfaces: known, extra_interface_count, .. }) = store.devices.get_mut(&source) else {
+            return;
+        };
         if !known.contains_key(&interface.index) {
             if known.len() >= PER_ADDRESS_MAX || store.interface_count >= PER_INPUT_MAX {
                 return counts.count(Counter::OptionsRefused);
@@ -94,11 +96,13 @@ impl Exporters {
         if let Some(old) = old.filter(|_| omits_description) {
             interface.description.clone_from(&old.description);
         }
+        let has_capacity = *extra_interface_count < PER_ADDRESS_MAX && store.extra_interface_count < PER_INPUT_MAX;
         match own {
             Some(at) if *reports[at] == interface => return,
             Some(at) => drop(reports.remove(at)),
             None if reports.is_empty() => {}
-            None if reports.len() < PER_INDEX_MAX && store.extra_interface_count < PER_INPUT_MAX => {
+            None if reports.len() < PER_INDEX_MAX && has_capacity => {
+                *extra_interface_count += 1;
                 store.extra_interface_count += 1;
             }
             None => {

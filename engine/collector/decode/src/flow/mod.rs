@@ -6,10 +6,11 @@
 //! - **Threads**: each ingest agent has a [`FlowDecoder`] with a private cache of the shared [`Exporters`]. It takes
 //!   a lock only for a new exporter or port, a changed template, a sampling option, held data, and a datagram that is
 //!   out of sequence.
-//! - **Overload**: anything that exceeds a limit in [`FlowLimits`] is refused and counted.
+//! - **Overload**: beyond a limit in [`FlowLimits`], the sender that holds the most is refused, which is counted.
 
 mod cache;
 mod drops;
+mod expiry;
 mod exporters;
 mod held;
 mod interfaces;

@@ -68,9 +68,8 @@ impl Store {
         let Some((entry, device)) = self.entries.get_mut(&key).zip(self.devices.get_mut(&key.source)) else { return };
         let Some(mut old) = entry.forgotten.take_if(|old| old.port == port) else { return };
         old.templates.retain(|shared| !entry.templates.contains_key(&(shared.template.id, port)));
-        old.templates.truncate(self.limits.max_templates.saturating_sub(self.template_count));
-        self.template_count += old.templates.len();
-        entry.templates.extend(old.templates.into_iter().map(|shared| ((shared.template.id, shared.port), shared)));
+        old.templates.retain(|shared| self.template_quota.admit(key.source, shared.template.fields.len()));
+        entry.templates.extend(old.templates.into_iter().map(|shared| (shared.key(), shared)));
         old.options.retain(|old| !device.options.iter().any(|new| new.port == port && new.has_subject_of(old)));
         old.options.truncate(OPTIONS_PER_ADDRESS_MAX.saturating_sub(device.options.len()));
         device.options.splice(..0, old.options);

@@ -7,10 +7,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use eventstream_record::quota::{Quota, UNLIMITED};
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::Address;
 
 use super::drops::{DROP_KINDS, DropKey};
+use super::expiry::{EXPIRY_NS, IDLE_NS};
 use super::held::{HeldSet, HeldSets};
 use super::interfaces::Interface;
 use super::options::{Announcement, DOMAIN, SAMPLER, SELECTION, Scope, Setting};
@@ -26,8 +28,10 @@ const PORTS_PER_EXPORTER_MAX: usize = 256;
 pub(super) const OPTIONS_PER_ADDRESS_MAX: usize = 1024;
 const TEMPLATES_PER_PORT_MAX: usize = 1024;
 const DROP_COUNTERS_PER_EXPORTER_MAX: usize = 1024;
-/// Time after which an unused exporter, port or template is removed.
-const IDLE_NS: i64 = 2 * 3600 * SECOND_NS;
+const DROP_COUNTERS_PER_ADDRESS_MAX: usize = 32_768;
+/// Average number of fields in a template for which there is capacity, and the least capacity of an input.
+const FIELDS_PER_TEMPLATE: usize = 64;
+const FIELDS_MIN: usize = 32_768;
 /// The number of repetitions that a rate must miss, and the shortest time, before it is taken to be replaced.
 const LAPSE_ROUNDS: i64 = 3;
 const LAPSE_MIN_NS: i64 = 60 * SECOND_NS;
@@ -65,6 +69,10 @@ pub(super) struct SharedTemplate {
 }
 
 impl SharedTemplate {
+    pub(super) fn key(&self) -> (u16, u16) {
+        (self.template.id, self.port)
+    }
+
     pub(super) fn repeat(&self, clock: Clock) {
         self.announced_ns.store(clock.arrival_ns, Relaxed);
         self.export_ms.store(clock.export_ms, Relaxed);
@@ -116,7 +124,9 @@ impl Entry {
 /// The exporters at one address. They share options, because devices send those under a domain of their own.
 #[derive(Debug, Default)]
 pub(super) struct Device {
-    exporter_count: usize,
+    pub(super) drop_counter_count: usize,
+    /// Number of reports of interfaces beyond the first for each index.
+    pub(super) extra_interface_count: usize,
     /// Ordered from old to new.
     pub(super) options: Vec<Announcement>,
     /// By index, the report of each domain and port, from old to new.
@@ -136,26 +146,34 @@ pub(super) struct Store {
     /// The time at which the templates of a previous run were restored, and whether its flows were too.
     pub(super) restored_ns: Option<i64>,
     pub(super) has_restored_flows: bool,
-    pub(super) template_count: usize,
+    pub(super) exporter_quota: Quota,
+    /// The size of a template is its number of fields.
+    pub(super) template_quota: Quota,
     pub(super) interface_count: usize,
     /// Number of reports of interfaces beyond the first for each index.
     pub(super) extra_interface_count: usize,
-    /// Number of ports besides each exporter's first.
-    extra_port_count: usize,
+    /// Counts the ports besides each exporter's first.
+    pub(super) port_quota: Quota,
     pub(super) version: u64,
 }
 
 impl Store {
+    pub(super) fn set_limits(&mut self, limits: FlowLimits) {
+        self.limits = limits;
+        self.exporter_quota.set_limit(limits.max_exporters, UNLIMITED);
+        self.port_quota.set_limit(limits.max_exporters, UNLIMITED);
+        self.template_quota.set_limit(limits.max_templates, FIELDS_MIN.max(limits.max_templates * FIELDS_PER_TEMPLATE));
+    }
+
     /// Finds or adds an exporter. Returns `None` if it is beyond a limit.
     pub(super) fn exporter(&mut self, key: ExporterKey, now_ns: i64, counts: &mut Counts) -> Option<Arc<Exporter>> {
         if !self.entries.contains_key(&key) {
-            let siblings = self.devices.get(&key.source).map_or(0, |device| device.exporter_count);
-            if self.entries.len() >= self.limits.max_exporters || siblings >= EXPORTERS_PER_ADDRESS_MAX {
+            let siblings = self.exporter_quota.count_of(key.source);
+            if siblings >= EXPORTERS_PER_ADDRESS_MAX || !self.exporter_quota.admit(key.source, 0) {
                 counts.count(Counter::ExportersRefused);
                 return None;
             }
             let device = self.devices.entry(key.source).or_default();
-            device.exporter_count += 1;
             let exporter =
                 Exporter { last_seen_ns: now_ns.into(), version: device.version.clone(), ..Exporter::default() };
             self.entries.insert(key, Entry { exporter: Arc::new(exporter), ..Entry::default() });
@@ -188,10 +206,10 @@ impl Store {
             self.invalidate(origin.key.source);
         }
         port.session.set_clock(clock);
-        let is_full = ports.len() >= PORTS_PER_EXPORTER_MAX || self.extra_port_count >= self.limits.max_exporters;
+        let is_full =
+            ports.len() >= PORTS_PER_EXPORTER_MAX || !ports.is_empty() && !self.port_quota.admit(origin.key.source, 0);
         let oldest = (0..ports.len()).min_by_key(|&index| (!ports[index].is_superseded(), seen_ns(&ports[index])));
         let Some(index) = oldest.filter(|_| is_full) else {
-            self.extra_port_count += usize::from(!ports.is_empty());
             ports.push(port);
             return ports.len() - 1;
         };
@@ -217,9 +235,11 @@ impl Store {
     pub(super) fn forget(&mut self, Origin { key, port }: Origin, boot_ms: i64, counts: &mut Counts) {
         let Some((entry, device)) = self.entries.get_mut(&key).zip(self.devices.get_mut(&key.source)) else { return };
         let is_stale = |owner: u16, export_ms: i64| (owner == port || owner == 0) && export_ms < boot_ms;
-        self.template_count -= entry.templates.len();
-        entry.templates.retain(|_, shared| !is_stale(shared.port, shared.export_ms.load(Relaxed)));
-        self.template_count += entry.templates.len();
+        for (_, old) in
+            entry.templates.extract_if(.., |_, shared| is_stale(shared.port, shared.export_ms.load(Relaxed)))
+        {
+            self.template_quota.remove(key.source, old.template.fields.len());
+        }
         device.options.retain(|option| option.domain != key.domain || !is_stale(option.port, option.export_ms));
         self.held.drop_from(key, |set| is_stale(set.header.port, set.header.export_ms), counts);
         self.note_change(key.source);
@@ -254,14 +274,20 @@ impl Store {
         self.note_change(key.source);
         let Some(entry) = self.entries.get_mut(&key) else { return };
         let is_gone = |other| other == 0 || entry.exporter.sequences().index(other).is_none();
-        let owners = entry.with_id(template.id).map(|old| old.port);
-        for owner in Vec::from_iter(owners.filter(|&owner| owner == port || is_gone(owner))) {
-            entry.templates.remove(&(template.id, owner));
-            self.template_count -= 1;
+        let same = entry.with_id(template.id).filter(|old| old.port == port || is_gone(old.port));
+        let others = entry.templates.values().filter(|old| old.port == port && old.template.id != template.id);
+        let is_full = others.clone().count() >= TEMPLATES_PER_PORT_MAX;
+        let idle = is_full.then(|| others.min_by_key(|old| old.last_used_ns.load(Relaxed))).flatten();
+        let idle = idle.filter(|old| clock.arrival_ns - old.last_used_ns.load(Relaxed) >= IDLE_NS);
+        let (fits, is_update) =
+            (!is_full || idle.is_some(), same.clone().any(|old| old.template.fields.len() >= template.fields.len()));
+        for old in Vec::from_iter(same.chain(idle).cloned()) {
+            entry.templates.remove(&old.key());
+            self.template_quota.remove(key.source, old.template.fields.len());
         }
-        let is_full =
-            self.template_count >= self.limits.max_templates || entry.of_port(port).count() >= TEMPLATES_PER_PORT_MAX;
-        if is_full || !template.is_valid() {
+        if fits && template.is_valid() && is_update {
+            self.template_quota.add(key.source, template.fields.len());
+        } else if !(fits && template.is_valid() && self.template_quota.admit(key.source, template.fields.len())) {
             return counts.count(Counter::TemplatesRefused);
         }
         let shared = SharedTemplate {
@@ -274,7 +300,6 @@ impl Store {
         };
         shared.repeat(clock);
         entry.templates.insert((template.id, port), Arc::new(shared));
-        self.template_count += 1;
     }
 
     /// Returns the options that can apply to a port: all at its address, except those from before its reboot, and
@@ -342,7 +367,7 @@ impl Store {
             !(is_same(old) || is_sibling && is_vague)
         });
         if options.len() >= OPTIONS_PER_ADDRESS_MAX {
-            let is_spare = |old: &Announcement| old.has_subject_of(&new) || new.arrival_ns - old.arrival_ns > IDLE_NS;
+            let is_spare = |old: &Announcement| old.has_subject_of(&new) || new.arrival_ns - old.arrival_ns > EXPIRY_NS;
             let Some(index) = options.iter().position(is_spare) else {
                 counts.count(Counter::OptionsRefused);
                 return false;
@@ -368,51 +393,16 @@ impl Store {
 
     /// Finds or adds the last value of one of an exporter's drop counters.
     pub(super) fn drop_counter(&mut self, key: ExporterKey, counter: DropKey) -> Option<Arc<AtomicU64>> {
-        let drops = &mut self.entries.get_mut(&key)?.drops;
-        let fits = drops.len() < DROP_COUNTERS_PER_EXPORTER_MAX || drops.contains_key(&counter);
-        fits.then(|| drops.entry(counter).or_default().clone())
-    }
-
-    /// Removes idle exporters, ports and templates. Returns whether there were any.
-    pub(super) fn expire(&mut self, now_ns: i64) -> bool {
-        let is_active = |time_ns: &AtomicI64| now_ns - time_ns.load(Relaxed) < IDLE_NS;
-        let before = (self.entries.len(), self.template_count, self.extra_port_count);
-        (self.template_count, self.extra_port_count) = (0, 0);
-        self.entries.retain(|key, entry| {
-            if !is_active(&entry.exporter.last_seen_ns) && self.held.count(*key) == 0 {
-                self.devices.entry(key.source).and_modify(|device| device.exporter_count -= 1);
-                return false;
+        let (Entry { drops, .. }, device) = self.entries.get_mut(&key).zip(self.devices.get_mut(&key.source))?;
+        if !drops.contains_key(&counter) {
+            if drops.len() >= DROP_COUNTERS_PER_EXPORTER_MAX
+                || device.drop_counter_count >= DROP_COUNTERS_PER_ADDRESS_MAX
+            {
+                return None;
             }
-            let ports = &mut entry.exporter.sequences().ports;
-            // After a long downtime all ports look idle, but their positions are still needed.
-            if ports.iter().any(|port| is_active(&port.session.arrival_ns)) {
-                ports.retain(|port| is_active(&port.session.arrival_ns));
-            }
-            entry.templates.retain(|_, template| is_active(&template.last_used_ns));
-            entry.forgotten.take_if(|_| !ports.iter().any(|port| is_active(&port.session.reboot_ns)));
-            entry.drops.retain(|key, _| ports.iter().any(|port| port.session.first_port.load(Relaxed) == key.0));
-            self.template_count += entry.templates.len();
-            self.extra_port_count += ports.len().saturating_sub(1);
-            true
-        });
-        self.devices.retain(|_, device| device.exporter_count > 0);
-        self.extra_interface_count = 0;
-        for (&source, device) in &mut self.devices {
-            let is_in_use = |report: &Arc<Interface>| {
-                let key = |format| ExporterKey { source, agent: source, format, domain: report.domain };
-                let keys = [super::FlowFormat::Netflow9, super::FlowFormat::Ipfix].map(key);
-                let mut entries = keys.iter().filter_map(|key| self.entries.get(key));
-                entries.any(|entry| entry.exporter.sequences().index(report.port).is_some())
-            };
-            for reports in device.interfaces.values_mut() {
-                let newest = reports.pop();
-                reports.retain(is_in_use);
-                self.extra_interface_count += reports.len();
-                reports.extend(newest);
-            }
+            device.drop_counter_count += 1;
         }
-        self.interface_count = self.devices.values().map(|device| device.interfaces.len()).sum();
-        before != (self.entries.len(), self.template_count, self.extra_port_count)
+        Some(drops.entry(counter).or_default().clone())
     }
 }
 

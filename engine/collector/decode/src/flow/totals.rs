@@ -2,16 +2,17 @@
 //!
 //! - **Threads**: an input's agents share one table without a lock. The reports of one flow come from one socket, so
 //!   they reach one agent, and agents only compete for free entries.
-//! - **Overload**: a new flow replaces a finished one, or else the least recently reported one in its bucket. A report
-//!   that may belong to a forgotten flow counts in full, and increments `FlowsRefused`.
+//! - **Overload**: a new flow replaces a finished one, or else the least recently reported one in its bucket. If one
+//!   sender has most of the bucket, that is one of its own. A report that may belong to a forgotten flow counts in full,
+//!   and increments `FlowsRefused`.
 //!
 //! A flow is identified by its exporter, addresses, ports, protocol, direction and start time, and by its flow id or
 //! else its interface, VLAN, VRF, type of service, prefixes, and segment id or top MPLS label. Without ports, its
 //! application counts too. Its start may move by up to a second between reports. A new source port continues the flows
 //! of an old one if it continues its sequence.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU16, AtomicU64};
 
 use eventstream_record::time::SECOND_NS;
 use serde::{Deserialize, Serialize};
@@ -62,15 +63,29 @@ struct Bucket {
     stamps: [AtomicU64; BUCKET_ENTRIES],
     /// The four counters, and the end of the last report.
     values: [[AtomicU64; 5]; BUCKET_ENTRIES],
+    /// A hash of each flow's sender, or 0 until a restored flow is reported again.
+    senders: [AtomicU16; BUCKET_ENTRIES],
     /// The highest stamp that was replaced.
     forgotten: AtomicU64,
 }
 
 impl Bucket {
+    /// Returns the stamp and index of the entry that a new flow with this `stamp` replaces.
+    fn victim(&self, stamp: u64) -> (u64, usize) {
+        let stamps = self.stamps.iter().map(|stamp| stamp.load(Relaxed)).zip(0..);
+        let oldest = stamps.clone().min().unwrap_or_default();
+        if oldest.0 < (stamp | OPEN) - stamp_at(UNKNOWN_AGE_SECONDS) {
+            return oldest;
+        }
+        let senders = self.senders.each_ref().map(|sender| sender.load(Relaxed));
+        let has_most = |sender: &&u16| senders.iter().filter(|other| other == sender).count() > BUCKET_ENTRIES / 2;
+        let largest = senders[..BUCKET_ENTRIES / 2].iter().find(has_most);
+        stamps.filter(|(_, index)| Some(&senders[*index]) == largest).min().unwrap_or(oldest)
+    }
+
     fn claim(&self, key: u64, stamp: u64) -> usize {
         loop {
-            let stamps = self.stamps.iter().map(|stamp| stamp.load(Relaxed));
-            let (index, oldest) = stamps.enumerate().min_by_key(|entry| entry.1).unwrap_or_default();
+            let (oldest, index) = self.victim(stamp);
             if self.stamps[index].compare_exchange(oldest, stamp, Relaxed, Relaxed).is_ok() {
                 self.keys[index].store(key, Relaxed);
                 self.forgotten.fetch_max(oldest, Relaxed);
@@ -79,7 +94,8 @@ impl Bucket {
         }
     }
 
-    fn store(&self, index: usize, values: [u64; 5]) {
+    fn store(&self, index: usize, sender: u16, values: [u64; 5]) {
+        self.senders[index].store(sender, Relaxed);
         self.values[index].iter().zip(values).for_each(|(word, value)| word.store(value, Relaxed));
     }
 
@@ -101,7 +117,7 @@ impl FlowTable {
         let table = Self { buckets, crash_ns: None };
         for &SavedFlow(key, stamp, values) in saved {
             let bucket = table.bucket(key);
-            bucket.store(bucket.claim(key, stamp), values);
+            bucket.store(bucket.claim(key, stamp), 0, values);
         }
         table
     }
@@ -164,6 +180,7 @@ impl FlowTable {
         counts: &mut Counts,
     ) -> Option<Delta> {
         let (view, number) = (flow.view, flow.header.sequence);
+        let sender = xxh3_64_with_seed(&flow.header.key.source.0.to_le_bytes(), 0) as u16;
         let has_start = matches!(view.spans.time_element(Slot::Start), 22 | 150..=156);
         let is_identified = has_start || view.spans.has(Slot::FlowId);
         let is_teardown = view.number(Slot::FirewallEvent) == Some(DELETED);
@@ -193,7 +210,7 @@ impl FlowTable {
                 }
             }
             if !is_last || bucket.stamps.iter().any(|stamp| stamp.load(Relaxed) & OPEN == 0) {
-                bucket.store(bucket.claim(key, stamp), values);
+                bucket.store(bucket.claim(key, stamp), sender, values);
             }
             return None;
         };
@@ -236,7 +253,7 @@ impl FlowTable {
         };
         if is_current {
             bucket.stamps[index].store(stamp, Relaxed);
-            bucket.store(index, values);
+            bucket.store(index, sender, values);
         }
         new.map(|new| Delta {
             counters: std::array::from_fn(|at| (new[at] != sent[at]).then_some(new[at])),

@@ -3,7 +3,7 @@
 //! Each part of such a flush has its own row, and the rows add up. Graphite keeps only the last row of a flush, and
 //! percentiles and sets cannot be added, so later rows also have the statistics of the whole flush.
 
-use eventstream_record::value::finite;
+use eventstream_record::value::{Address, finite};
 use serde::{Deserialize, Serialize};
 
 use super::MetricType;
@@ -52,6 +52,7 @@ impl EarlierPart {
     pub(super) fn into_share(self, key: Key) -> Share {
         let [sum, count, min, max] = self.measure_bits.map(f64::from_bits);
         Share {
+            sender: Address::default(),
             key,
             measures: Measures { sum, count, min, max, ..Measures::EMPTY },
             values: self.values.into_iter().map(|(bits, count)| StoredValue { bits, count, weight: count }).collect(),

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use eventstream_record::canonical::{with_sorted_tags, with_utf8};
+use eventstream_record::quota::{Candidate, Quota};
 use eventstream_record::rows::{Row, RowWriter, Window};
 use eventstream_record::value::{Address, Record, Value, finite};
 use foldhash::HashMap;
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::cut::{EXACT_VALUES_MAX, EarlierPart};
 use super::table::{Measures, NEVER, StoredValue};
-use super::{Metric, MetricType, Observations, SeriesPlan, SeriesTable, timer};
+use super::tags::with_sorted_name;
+use super::{IDLE_FLUSHES, Metric, MetricType, Observations, SeriesPlan, SeriesTable, timer};
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key {
@@ -32,6 +34,8 @@ pub struct Gauge {
     #[serde(default)]
     metric_type: MetricType,
     source: IpAddr,
+    /// Older versions do not save the sender.
+    sender: Option<IpAddr>,
     /// The bits of the value, because JSON has no infinity.
     value_bits: u64,
     updated_ns: i64,
@@ -39,10 +43,20 @@ pub struct Gauge {
     earlier: Vec<EarlierPart>,
 }
 
+/// The state of a series between flushes.
+#[derive(Clone, Copy, Default)]
+struct Remembered {
+    value: f64,
+    updated_ns: i64,
+    sender: Address,
+}
+
 /// The values that a statsd series has received in one flush.
 #[derive(Clone, Copy)]
 pub struct SeriesUpdate<'a> {
-    /// The name, as it was sent.
+    /// The first of its senders.
+    pub sender: Address,
+    /// The name, with any tags inside it sorted.
     pub name: &'a str,
     /// The sorted DogStatsD tags.
     pub tags: &'a str,
@@ -76,10 +90,23 @@ pub enum Measurement<'a> {
     Set(f64),
 }
 
+impl Measurement<'_> {
+    /// Returns the type of the series.
+    pub fn metric_type(self) -> MetricType {
+        match self {
+            Self::Counter(_) => MetricType::Counter,
+            Self::Gauge(_) => MetricType::Gauge,
+            Self::Timer(_) => MetricType::Timer,
+            Self::Set(_) => MetricType::Set,
+        }
+    }
+}
+
 /// One table's share of a series.
 #[derive(Clone)]
 pub(super) struct Share {
     pub(super) key: Key,
+    pub(super) sender: Address,
     pub(super) measures: Measures,
     pub(super) values: Vec<StoredValue>,
     pub(super) is_milliseconds: bool,
@@ -90,8 +117,8 @@ pub(super) struct Share {
 pub(crate) struct SeriesMerger {
     pub(crate) plan: Arc<SeriesPlan>,
     shares: Vec<Share>,
-    /// The value of each gauge, and the time of its last update. It also has the other series that repeat while idle.
-    gauges: HashMap<Key, (f64, i64)>,
+    /// The gauges, and the other series that repeat while idle.
+    gauges: HashMap<Key, Remembered>,
     earlier: HashMap<Key, Vec<EarlierPart>>,
 }
 
@@ -102,12 +129,13 @@ impl SeriesMerger {
 
     pub(crate) fn into_gauges(mut self) -> Vec<Gauge> {
         self.earlier.keys().for_each(|key| _ = self.gauges.entry(key.clone()).or_default());
-        let gauge = |(key, (value, updated_ns)): (Key, (f64, i64))| Gauge {
+        let gauge = |(key, Remembered { value, updated_ns, sender }): (Key, Remembered)| Gauge {
             earlier: self.earlier.remove(&key).unwrap_or_default(),
             name: key.name,
             tags: key.tags,
             metric_type: key.metric_type,
             source: key.source.ip(),
+            sender: Some(sender.ip()),
             value_bits: value.to_bits(),
             updated_ns,
         };
@@ -117,16 +145,33 @@ impl SeriesMerger {
     pub(crate) fn inherit(&mut self, mut gauges: Vec<Gauge>) {
         // If the topic no longer separates the senders, the latest update wins.
         gauges.sort_by_key(|gauge| gauge.updated_ns);
-        for Gauge { name, tags, metric_type, source, value_bits, updated_ns, earlier } in gauges {
+        let Some(now_ns) = gauges.last().map(|gauge| gauge.updated_ns) else { return };
+        for Gauge { name, tags, metric_type, source, sender, value_bits, updated_ns, earlier } in gauges {
+            let (name, sender) = (with_sorted_name(&name, <[u8]>::to_vec), sender.unwrap_or(source).into());
             let source = if self.plan.is_per_source { source.into() } else { Address::default() };
             let key = Key { name, tags, metric_type, source };
             if !earlier.is_empty() {
                 self.earlier.entry(key.clone()).or_default().extend(earlier);
             }
             if metric_type == MetricType::Gauge || self.plan.repeat_idle.contains(&metric_type) {
-                self.gauges.insert(key, (f64::from_bits(value_bits), updated_ns));
+                self.gauges.insert(key, Remembered { value: f64::from_bits(value_bits), updated_ns, sender });
             }
         }
+        self.forget_excess(now_ns);
+    }
+
+    /// Reduces the remembered series to the limits of one table.
+    fn forget_excess(&mut self, now_ns: i64) {
+        let entries = self.gauges.iter().map(|(key, &Remembered { sender, updated_ns, .. })| Candidate {
+            key,
+            sender,
+            size: key.name.len() + key.tags.len(),
+            used_ns: updated_ns,
+        });
+        let mut quota = Quota::new(self.plan.max_series, self.plan.max_text_bytes);
+        entries.clone().for_each(|entry| quota.add(entry.sender, entry.size));
+        let evicted = quota.evictions(entries, now_ns - (self.plan.flush * IDLE_FLUSHES).as_nanos() as i64);
+        Vec::from_iter(evicted.into_iter().cloned()).iter().for_each(|key| _ = self.gauges.remove(key));
     }
 
     pub(crate) fn absorb(&mut self, table: &mut SeriesTable) {
@@ -138,9 +183,10 @@ impl SeriesMerger {
             let (name, tags) = table.name_and_tags(key);
             let (name, tags) =
                 (with_utf8(name, <[u8]>::to_vec), with_utf8(tags, |tags| with_sorted_tags(tags, <[u8]>::to_vec)));
-            let (is_milliseconds, values) = (key.is_milliseconds, Vec::with_capacity(count));
-            let key = Key { name, tags, metric_type: key.metric_type, source: key.source };
-            Share { key, measures: series.measures, values, is_milliseconds, is_bucketed: false }
+            let (sender, is_milliseconds, values) = (key.sender, key.is_milliseconds, Vec::with_capacity(count));
+            let source = if self.plan.is_per_source { sender } else { Address::default() };
+            let key = Key { name, tags, metric_type: key.metric_type, source };
+            Share { key, sender, measures: series.measures, values, is_milliseconds, is_bucketed: false }
         }));
         for (index, value, is_bucketed) in table.values() {
             let share = &mut self.shares[first + index];
@@ -178,7 +224,8 @@ impl SeriesMerger {
             let (schema, text, value, weight) = (&plan.schema, &[][..], 0.0, 1.0);
             let metric =
                 Metric { schema, source, name, tags, metric_type, is_milliseconds: false, text, value, weight };
-            let previous = self.gauges.get(&shares[0].key).copied().unwrap_or_default();
+            let previous = self.gauges.get(&shares[0].key).map_or((0.0, 0), |old| (old.value, old.updated_ns));
+            let sender = shares[0].sender;
             let (measurement, mut values) = self.measure(shares);
             (usize::from(!plan.is_per_source)..4).for_each(|field| values[field] = metric.get(field));
             if plan.has_all_statistics {
@@ -186,7 +233,7 @@ impl SeriesMerger {
             }
             if metric_type != MetricType::Gauge && plan.repeat_idle.contains(&metric_type) {
                 let updated_ns = shares.iter().map(|share| share.measures.updated_ns).fold(0, i64::max);
-                self.gauges.insert(shares[0].key.clone(), (0.0, updated_ns));
+                self.gauges.insert(shares[0].key.clone(), Remembered { value: 0.0, updated_ns, sender });
             }
             let (mut row, key) = (writer.row(&values, &metric, false), &shares[0].key);
             if let Some(parts) = earlier.get(key) {
@@ -200,7 +247,7 @@ impl SeriesMerger {
             if let (Ok(name), Ok(tags), true) = (str::from_utf8(name), str::from_utf8(tags), has_values) {
                 let latest = |get: fn(&Measures) -> i64| shares.iter().map(|share| get(&share.measures)).max();
                 let set_ns = latest(|it| it.set_ns).filter(|set_ns| *set_ns != NEVER);
-                let mut update = SeriesUpdate { name, tags, topic: "", measurement, relative: None };
+                let mut update = SeriesUpdate { sender, name, tags, topic: "", measurement, relative: None };
                 if metric_type == MetricType::Gauge {
                     let sum = total(shares.iter().map(|share| share.measures.sum));
                     update.relative = set_ns.is_none().then_some(RelativeChange { sum, previous });
@@ -218,11 +265,7 @@ impl SeriesMerger {
         if is_last {
             self.earlier = earlier;
         }
-        if self.gauges.len() > plan.max_series {
-            let mut gauges: Vec<_> = self.gauges.drain().collect();
-            gauges.select_nth_unstable_by_key(plan.max_series, |(_, (_, updated_ns))| std::cmp::Reverse(*updated_ns));
-            self.gauges.extend(gauges.into_iter().take(plan.max_series));
-        }
+        self.forget_excess(window.end_ns);
         rows
     }
 
@@ -249,7 +292,8 @@ impl SeriesMerger {
         let known = (!repeat_idle.is_empty()).then_some(&self.gauges).into_iter().flatten();
         let has_row =
             |key: &Key| repeat_idle.contains(&key.metric_type) && !(*is_per_source && key.source == Address::default());
-        known.filter(move |(key, _)| has_row(key)).map(|(key, &(_, updated_ns))| Share {
+        known.filter(move |(key, _)| has_row(key)).map(|(key, &Remembered { updated_ns, sender, .. })| Share {
+            sender,
             key: key.clone(),
             measures: Measures { updated_ns, ..Measures::EMPTY },
             values: Vec::new(),
@@ -265,7 +309,9 @@ impl SeriesMerger {
         // If the topic has begun to separate the senders, the first of them continues the common value.
         let is_new = self.plan.is_per_source && !self.gauges.contains_key(key);
         let common = is_new.then(|| self.gauges.remove(&Key { source: Address::default(), ..key.clone() })).flatten();
-        let (value, updated_ns) = self.gauges.entry(key.clone()).or_insert(common.unwrap_or_default());
+        let Remembered { value, updated_ns, sender } =
+            self.gauges.entry(key.clone()).or_insert(common.unwrap_or_default());
+        *sender = shares[0].sender;
         let latest =
             measures.clone().filter(|measures| measures.set_ns != NEVER).max_by_key(|measures| measures.set_ns);
         let set_ns = latest.map_or(NEVER, |latest| latest.set_ns);

@@ -50,6 +50,10 @@ const VALUE: FieldId = 4;
 
 /// Maximum length of a name and its tags. It also bounds the work per value in a line with many values.
 const SERIES_BYTES_MAX: usize = 2048;
+/// Average size of a name and its tags for which there is capacity.
+const KEY_BYTES: usize = 160;
+/// Number of flushes without a value after which a series is idle, and makes room in a full table.
+pub const IDLE_FLUSHES: u32 = 10;
 
 #[derive(Debug)]
 pub(crate) struct SeriesPlan {
@@ -58,6 +62,8 @@ pub(crate) struct SeriesPlan {
     /// Whether each sender has its own series, because the topic contains `{source}`.
     is_per_source: bool,
     max_series: usize,
+    /// Maximum size of all names and tags.
+    max_text_bytes: usize,
     max_values: usize,
     percentiles: Vec<Percentile>,
     is_dogstatsd: bool,
@@ -102,6 +108,7 @@ impl SeriesPlan {
             topic,
             is_per_source,
             max_series: spec.max_series,
+            max_text_bytes: spec.max_series * KEY_BYTES + SERIES_BYTES_MAX,
             max_values: spec.max_values,
             percentiles: spec.percentiles.clone(),
             is_dogstatsd: spec.is_dogstatsd,
@@ -131,6 +138,11 @@ pub(crate) struct Metric<'a> {
 impl Metric<'_> {
     pub(crate) fn is_gauge(&self) -> bool {
         self.metric_type == MetricType::Gauge
+    }
+
+    /// Calls `read` with the metric under the name that its series has.
+    pub(crate) fn with_sorted_name<T>(&self, read: impl FnOnce(&Metric<'_>) -> T) -> T {
+        tags::with_sorted_name(self.name, |name| read(&Metric { name, ..*self }))
     }
 
     /// Returns the value, corrected by the sample rate if it is a counter's. It is finite, so that no sum becomes NaN.

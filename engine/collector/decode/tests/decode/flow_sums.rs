@@ -73,6 +73,9 @@ fn totals_survive_a_restart_and_a_new_limit_and_a_full_table_is_counted() {
     assert_eq!(after.counts().get(Counter::FlowsRefused), 0);
     assert_fields(&after.send(report(0, 170)), &[json!({"delta_bytes": null})]);
     assert_eq!(after.counts().get(Counter::FlowsRefused), 1);
+    after.send_to(0, 2, report(0, 100));
+    (17..100).for_each(|port| _ = after.send(report(port, 1)));
+    assert_fields(&after.send_to(0, 2, report(0, 130)), &[json!({"delta_bytes": 30})]);
 }
 
 #[test]

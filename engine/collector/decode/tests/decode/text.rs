@@ -44,6 +44,19 @@ fn statsd_aggregates_across_agents_and_flushes() {
 }
 
 #[test]
+fn the_order_of_tags_splits_no_series_in_any_style() {
+    for style in ["g,T:V|g", "g#T:V|g", "g[T].h:V|g", "g:V|g|#T"] {
+        let mut input = Input::new(Spec { max_series: 1, ..Spec::new(Decoder::Statsd, "t") });
+        for (tags, value) in [("b=2,c=3,a=1", "+9"), ("a=1,b=2,c=3", "5"), ("c=3,b=2,a=1", "+1"), ("b=2,c=3,a=1", "+1")]
+        {
+            input.send(style.replace('T', tags).replace('V', value));
+        }
+        let name = style.split(':').next().unwrap().replace('T', "a=1,b=2,c=3");
+        assert_fields(&input.flush(), &[json!({"name": name, "value": 7})]);
+    }
+}
+
+#[test]
 fn the_later_rows_of_a_cut_flush_have_the_statistics_of_all_parts() {
     let repeat_idle = vec![MetricType::Set];
     let spec = Spec { has_all_statistics: true, repeat_idle, max_values: 100, ..Spec::new(Decoder::Statsd, "m") };

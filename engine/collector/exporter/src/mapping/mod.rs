@@ -9,7 +9,7 @@ mod template;
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_decode::{Measurement, MetricType};
+use eventstream_decode::MetricType;
 use foldhash::HashMap;
 use regex_automata::nfa::thompson::pikevm::PikeVM;
 use serde::{Deserialize, Serialize};
@@ -95,21 +95,18 @@ pub(crate) struct Matcher {
     mapping: Arc<Mapping>,
     /// The results by name, for each type of metric.
     known: [HashMap<Box<str>, Option<RegexMatch>>; 3],
-    known_max: usize,
+    known_bytes: usize,
+    known_bytes_max: usize,
 }
 
 impl Matcher {
-    pub(crate) fn new(mapping: Arc<Mapping>, known_max: usize) -> Self {
-        Self { mapping, known: Default::default(), known_max }
+    pub(crate) fn new(mapping: Arc<Mapping>, known_bytes_max: usize) -> Self {
+        Self { mapping, known: Default::default(), known_bytes: 0, known_bytes_max }
     }
 
     /// Returns the rule for a name, and the captured texts by their number.
-    pub(crate) fn find<'n>(&mut self, name: &'n str, measurement: Measurement<'_>) -> (&Rule, Vec<&'n str>) {
-        let metric_type = match measurement {
-            Measurement::Counter(_) => MetricType::Counter,
-            Measurement::Gauge(_) | Measurement::Set(_) => MetricType::Gauge,
-            Measurement::Timer(_) => MetricType::Timer,
-        };
+    pub(crate) fn find<'n>(&mut self, name: &'n str, metric_type: MetricType) -> (&Rule, Vec<&'n str>) {
+        let metric_type = if metric_type == MetricType::Set { MetricType::Gauge } else { metric_type };
         let Mapping { globs, regexes, fallback, .. } = &*self.mapping;
         let applies = |rule: &Rule| rule.metric_type.is_none_or(|only| only == metric_type);
         let levels: Vec<&str> = if globs.is_empty() { Vec::new() } else { name.split('.').collect() };
@@ -124,11 +121,12 @@ impl Matcher {
         if regexes.is_empty() {
             return (fallback, Vec::new());
         }
+        if self.known_bytes > self.known_bytes_max {
+            (self.known, self.known_bytes) = Default::default();
+        }
         let known = &mut self.known[metric_type as usize];
         if !known.contains_key(name) {
-            if known.len() >= self.known_max {
-                known.clear();
-            }
+            self.known_bytes += name.len() + 2 * size_of::<(Box<str>, RegexMatch)>();
             let mut candidates = regexes.iter().enumerate().filter(|(_, (_, rule))| applies(rule));
             known.insert(name.into(), candidates.find_map(|(index, (regex, _))| Some((index, spans(regex, name)?))));
         }

@@ -4,37 +4,43 @@
 //! flushes only while it collects pointers.
 
 mod page;
+mod series;
 mod value;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_decode::{Measurement, RelativeChange};
-use foldhash::HashMap;
+use eventstream_decode::{IDLE_FLUSHES, SeriesUpdate};
+use eventstream_record::quota::{Candidate, Quota};
+use eventstream_record::value::Address;
+use foldhash::{HashMap, HashSet};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::page::SCOPE_LABEL;
 pub use self::page::Snapshot;
+use self::series::{Series, key};
 use self::value::{Kind, Value};
 use crate::mapping::Rule;
 use crate::{Options, Outcome};
 
 /// Average size of a series for which an input has capacity.
-const SERIES_BYTES: usize = 1024;
+const SERIES_BYTES: usize = 4096;
 /// Capacity of an input with a low limit on series, which can all be large.
 const INPUT_BYTES_MIN: usize = 16 << 20;
-/// Approximate size of a series without its texts and buckets, including its table entries.
-const OVERHEAD_BYTES: usize = 320;
 /// The names of the additional samples of histograms and summaries.
 const SUFFIXES: [&str; 3] = ["_sum", "_count", "_bucket"];
+
+/// Returns the maximum size of an input's series.
+pub(crate) fn bytes_max(options: &Options) -> usize {
+    INPUT_BYTES_MIN.max(options.max_series * SERIES_BYTES).min(options.max_bytes.unwrap_or(usize::MAX))
+}
 
 /// The values of one flush for one Prometheus series.
 pub(crate) struct Change<'a> {
     pub(crate) name: &'a str,
     /// The labels as they appear on the page, sorted by name.
     pub(crate) labels: &'a str,
-    pub(crate) topic: &'a str,
-    pub(crate) measurement: Measurement<'a>,
-    pub(crate) relative: Option<RelativeChange>,
+    pub(crate) update: SeriesUpdate<'a>,
     pub(crate) rule: &'a Rule,
     pub(crate) owner: usize,
     pub(crate) options: &'a Options,
@@ -46,44 +52,6 @@ impl Change<'_> {
     fn expires_ns(&self, updated_ns: i64) -> i64 {
         let ttl = self.rule.ttl.unwrap_or(self.options.ttl);
         if ttl.is_zero() { i64::MAX } else { updated_ns.saturating_add(nanoseconds(ttl)) }
-    }
-}
-
-#[derive(Clone, Serialize, Deserialize)]
-struct Series {
-    name: Arc<str>,
-    labels: Arc<str>,
-    help: Arc<str>,
-    /// The topics of all rows that it includes, one entry for each number of levels. `+` stands for a level that varies.
-    topics: Vec<String>,
-    value: Value,
-    expires_ns: i64,
-    /// The input that created it, and whose limit it counts towards.
-    #[serde(skip)]
-    owner: usize,
-    /// The registry's generation at its last update.
-    #[serde(skip)]
-    generation: u64,
-}
-
-impl Series {
-    fn bytes(&self) -> usize {
-        let topics = self.topics.iter().map(String::len).sum::<usize>();
-        OVERHEAD_BYTES + self.name.len() + self.labels.len() + topics + self.value.bytes()
-    }
-
-    fn add_topic(&mut self, topic: &str) {
-        if self.topics.iter().any(|known| known == topic) {
-            return;
-        }
-        match self.topics.iter_mut().find(|known| known.split('/').count() == topic.split('/').count()) {
-            Some(known) => {
-                let levels =
-                    known.split('/').zip(topic.split('/')).map(|(old, new)| if old == new { old } else { "+" });
-                *known = Vec::from_iter(levels).join("/");
-            }
-            None => self.topics.push(topic.to_owned()),
-        }
     }
 }
 
@@ -101,21 +69,19 @@ struct Family {
 
 /// The number and size of each input's series.
 #[derive(Default)]
-struct Usage(HashMap<usize, (usize, usize)>);
+struct Usage(HashMap<usize, Quota>);
 
 impl Usage {
-    fn of(&self, owner: usize) -> (usize, usize) {
-        self.0.get(&owner).copied().unwrap_or_default()
+    fn of(&mut self, owner: usize) -> &mut Quota {
+        self.0.entry(owner).or_default()
     }
 
     fn add(&mut self, series: &Series) {
-        let (count, bytes) = self.0.entry(series.owner).or_default();
-        (*count, *bytes) = (*count + 1, *bytes + series.bytes());
+        self.of(series.owner).add(series.sender(), series.bytes());
     }
 
     fn remove(&mut self, series: &Series) {
-        let (count, bytes) = self.0.entry(series.owner).or_default();
-        (*count, *bytes) = (*count - 1, *bytes - series.bytes());
+        self.of(series.owner).remove(series.sender(), series.bytes());
     }
 }
 
@@ -124,61 +90,104 @@ impl Usage {
 pub struct Registry {
     families: HashMap<Arc<str>, Family>,
     usage: Usage,
-    /// Number of times that a mapping has changed.
+    /// Number of restarts and new settings. After each, updates may replace the types that names have.
     generation: u64,
-    /// A further limit on the size of each input's series.
-    input_bytes_max: Option<usize>,
 }
 
 impl Registry {
-    /// Limits the memory of each input's series, whatever their number.
-    pub fn limit_memory(&mut self, input_bytes_max: usize) {
-        self.input_bytes_max = Some(input_bytes_max);
-    }
-
-    /// Lets the following updates replace the types and buckets that an earlier mapping has chosen.
-    pub fn note_new_mapping(&mut self) {
-        self.generation += 1;
-    }
-
     /// Returns the number of series that an input has created.
     pub fn series_count(&self, owner: usize) -> usize {
-        self.usage.of(owner).0
+        self.usage.0.get(&owner).map_or(0, Quota::count)
+    }
+
+    /// Returns the sender that has the most of an input's series.
+    pub fn largest_sender(&self, owner: usize) -> Option<Address> {
+        self.usage.0.get(&owner)?.largest_sender()
+    }
+
+    /// Applies an input's new settings, and keeps only its series for which `is_produced` returns true.
+    pub(crate) fn adopt(&mut self, owner: usize, options: &Options, mut is_produced: impl FnMut(&Series) -> bool) {
+        self.generation += u64::from(self.series_count(owner) > 0);
+        self.usage.of(owner).set_limit(options.max_series, bytes_max(options));
+        self.extract(|series| series.owner == owner && !is_produced(series));
+        for series in self.extract(|series| series.owner == owner && series.scope != options.scope) {
+            if options.scope.as_ref().is_none_or(|scope| series.is_within(scope)) {
+                let series = Series { scope: options.scope.clone(), ..Arc::unwrap_or_clone(series) };
+                self.usage.add(&series);
+                self.insert(series);
+            }
+        }
     }
 
     pub(crate) fn apply(&mut self, change: &Change<'_>) -> Outcome {
-        let Change { name, labels, rule, owner, options, now_ns, .. } = *change;
-        let (kind, generation) = (Kind::of(change), self.generation);
+        let Change { name, labels, update, rule, owner, options, now_ns } = *change;
+        let (kind, generation, expires_ns) = (Kind::of(change), self.generation, change.expires_ns(now_ns));
         if !self.claim(name, kind) {
             return Outcome::Conflict;
         }
-        let (count, bytes) = self.usage.of(owner);
-        let bytes_max = INPUT_BYTES_MIN.max(options.max_series * SERIES_BYTES);
-        let is_full = bytes >= bytes_max.min(self.input_bytes_max.unwrap_or(usize::MAX));
-        let expires_ns = change.expires_ns(now_ns);
+        let origin = || (update.name.into(), update.tags.into(), update.measurement.metric_type());
         let known = self.families.get_mut(name).and_then(|family| {
             family.generation = generation;
-            family.series.get_mut(labels)
+            family.series.get_mut(&*key(options.scope.as_deref(), labels))
         });
         if let Some(series) = known.map(Arc::make_mut) {
-            self.usage.remove(series);
+            let (quota, before) = (self.usage.of(series.owner), (series.sender(), series.bytes()));
             if series.expires_ns <= now_ns || (series.generation != generation && !series.value.follows(rule)) {
                 series.value = Value::new(change);
             }
             (series.expires_ns, series.generation, series.help) = (expires_ns, generation, rule.help.clone());
-            series.add_topic(change.topic);
-            series.value.add(change, is_full);
-            self.usage.add(series);
-        } else if is_full || count >= options.max_series {
-            return Outcome::Limit;
-        } else {
-            let (name, labels, help, topics) =
-                (name.into(), labels.into(), rule.help.clone(), vec![change.topic.into()]);
-            let mut value = Value::new(change);
-            value.add(change, is_full);
-            self.insert(Series { name, labels, help, topics, value, expires_ns, owner, generation });
+            series.updated_ns = now_ns;
+            series.origin.get_or_insert_with(origin);
+            if series.sender.is_none()
+                || before.0 != update.sender && quota.count_of(update.sender) + 1 < quota.count_of(before.0)
+            {
+                series.sender = Some(update.sender.ip());
+            }
+            series.add_topic(update.topic);
+            series.value.add(change);
+            if before != (series.sender(), series.bytes()) {
+                quota.remove(before.0, before.1);
+                self.usage.add(series);
+            }
+            return Outcome::Exported;
         }
+        let mut series = Series {
+            name: name.into(),
+            labels: labels.into(),
+            help: rule.help.clone(),
+            topics: vec![update.topic.into()],
+            value: Value::new(change),
+            expires_ns,
+            updated_ns: now_ns,
+            origin: Some(origin()),
+            scope: options.scope.clone(),
+            sender: Some(update.sender.ip()),
+            owner,
+            generation,
+        };
+        series.value.add(change);
+        if !self.usage.of(owner).admit(series.sender(), series.bytes()) {
+            return Outcome::Limit;
+        }
+        self.insert(series);
         Outcome::Exported
+    }
+
+    pub(crate) fn evict(&mut self, owner: usize, options: &Options, now_ns: i64) -> u64 {
+        let own = self.families.values().flat_map(|family| family.series.values()).filter(|it| it.owner == owner);
+        let candidates = own.map(|it| Candidate {
+            key: Arc::as_ptr(it),
+            sender: it.sender(),
+            size: it.bytes(),
+            used_ns: it.updated_ns,
+        });
+        let idle_since_ns = now_ns - nanoseconds(options.flush * IDLE_FLUSHES);
+        let evicted = HashSet::from_iter(self.usage.of(owner).evictions(candidates, idle_since_ns));
+        if evicted.is_empty() {
+            return 0;
+        }
+        let removed = self.extract(|series| evicted.contains(&std::ptr::from_ref(series)));
+        removed.iter().filter(|series| series.updated_ns > idle_since_ns).count() as u64
     }
 
     /// Returns whether `name` can have series of this kind. Removes the families of older mappings that are in the way.
@@ -201,21 +210,27 @@ impl Registry {
         true
     }
 
+    /// Adds a series that `usage` already includes.
     fn insert(&mut self, series: Series) {
-        self.usage.add(&series);
         let new = Family { kind: series.value.kind(), generation: series.generation, series: HashMap::default() };
         let family = self.families.entry(series.name.clone()).or_insert(new);
-        family.series.insert(series.labels.clone(), Arc::new(series)).inspect(|old| self.usage.remove(old));
+        family.series.insert(series.key(), Arc::new(series)).inspect(|old| self.usage.remove(old));
     }
 
     /// Removes the series that have been idle for too long, and those of the inputs that no longer exist.
     pub fn expire(&mut self, now_ns: i64, exists: impl Fn(usize) -> bool) {
+        self.extract(|series| series.expires_ns <= now_ns || !exists(series.owner));
+    }
+
+    fn extract(&mut self, mut matches: impl FnMut(&Series) -> bool) -> Vec<Arc<Series>> {
+        let mut removed = Vec::new();
         self.families.retain(|_, family| {
-            let expired = family.series.extract_if(|_, series| series.expires_ns <= now_ns || !exists(series.owner));
-            expired.for_each(|(_, series)| self.usage.remove(&series));
+            removed.extend(family.series.extract_if(|_, series| matches(series)).map(|(_, series)| series));
             family.series.shrink_to(2 * family.series.len());
             !family.series.is_empty()
         });
+        removed.iter().for_each(|series| self.usage.remove(series));
+        removed
     }
 
     fn all(&self) -> impl Iterator<Item = &Arc<Series>> {
@@ -234,10 +249,13 @@ impl Registry {
 
     /// Continues the series of the previous run. Its mapping may have been different.
     pub fn restore(&mut self, owner: usize, saved: Vec<SavedSeries>) {
-        self.note_new_mapping();
+        self.generation += 1;
         for SavedSeries(series) in saved {
             if self.claim(&series.name, series.value.kind()) {
-                self.insert(Series { owner, generation: 0, ..Arc::unwrap_or_clone(series) });
+                let mut series = Series { owner, generation: 0, ..Arc::unwrap_or_clone(series) };
+                series.value.compact();
+                self.usage.add(&series);
+                self.insert(series);
             }
         }
     }

@@ -3,7 +3,12 @@
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
+use eventstream_text::prometheus::push_label;
+
 use super::{Series, Value};
+
+/// The label that tells equal series of different scopes apart, for a reader of both.
+pub(crate) const SCOPE_LABEL: &str = "eventstream_topic";
 
 /// The series at one moment.
 pub struct Snapshot {
@@ -22,7 +27,13 @@ impl Snapshot {
         const PART_BYTES: usize = 64 << 10;
         let Self { mut series, now_ns } = self;
         series.retain(|series| series.topics.iter().all(|topic| may_read(topic)));
-        series.sort_unstable_by(|a, b| (&a.name, &a.labels).cmp(&(&b.name, &b.labels)));
+        series.sort_unstable_by(|a, b| (&a.name, &a.labels, &a.scope).cmp(&(&b.name, &b.labels, &b.scope)));
+        let equal = series.chunk_by_mut(|a, b| a.scope != b.scope && (&a.name, &a.labels) == (&b.name, &b.labels));
+        for series in equal.filter(|equal| equal.len() > 1).flatten().map(Arc::make_mut) {
+            let mut labels = series.labels.to_string();
+            push_label(&mut labels, SCOPE_LABEL, series.scope.as_deref().unwrap_or_default());
+            series.labels = labels.into();
+        }
         let (mut unwritten, mut family) = (series.into_iter(), Arc::<str>::from(""));
         Box::new(std::iter::from_fn(move || {
             let mut part = String::new();

@@ -9,9 +9,7 @@ use super::{Change, nanoseconds};
 use crate::mapping::{Observer, Rule, SummaryOptions};
 
 /// Number of different values that one age bucket of a summary keeps. Beyond it, neighbors are merged.
-const POINTS_MAX: usize = 1024;
-/// The same, while the input's memory is used up.
-const POINTS_MIN: usize = 16;
+const POINTS_MAX: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -23,7 +21,7 @@ pub(super) enum Kind {
 
 impl Kind {
     pub(super) fn of(change: &Change<'_>) -> Self {
-        match (change.measurement, &change.rule.observer) {
+        match (change.update.measurement, &change.rule.observer) {
             (Measurement::Counter(_), _) => Self::Counter,
             (Measurement::Gauge(_) | Measurement::Set(_), _) => Self::Gauge,
             (Measurement::Timer(_), Observer::Histogram(_)) => Self::Histogram,
@@ -37,10 +35,10 @@ impl Kind {
 }
 
 /// Values and their weights, in ascending order.
-type Points = Vec<(f64, f64)>;
+type Points = Vec<(f32, f32)>;
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) enum Value {
+pub(crate) enum Value {
     Counter(f64),
     /// The size of a set becomes 0 at `until_ns`, when a flush without members has passed.
     Gauge {
@@ -75,7 +73,7 @@ impl Value {
             (Kind::Counter, _) => Self::Counter(0.0),
             (Kind::Gauge, _) => {
                 // A gauge that has not expired continues, although a new mapping or a limit has kept it off the page.
-                let previous = change.relative.map(|relative| relative.previous);
+                let previous = change.update.relative.map(|relative| relative.previous);
                 let previous = previous.filter(|(_, updated_ns)| change.expires_ns(*updated_ns) > change.now_ns);
                 Self::Gauge { value: previous.map_or(0.0, |(value, _)| value), until_ns: 0, scale: 1.0 }
             }
@@ -96,10 +94,11 @@ impl Value {
     }
 
     /// Returns whether it has the rule's buckets or quantiles.
-    pub(super) fn follows(&self, rule: &Rule) -> bool {
+    pub(crate) fn follows(&self, rule: &Rule) -> bool {
         match (self, &rule.observer) {
             (Self::Histogram { bounds, .. }, Observer::Histogram(wanted)) => bounds == wanted,
             (Self::Summary { options, .. }, Observer::Summary(wanted)) => options == wanted,
+            (Self::Histogram { .. } | Self::Summary { .. }, _) => false,
             _ => true,
         }
     }
@@ -112,14 +111,21 @@ impl Value {
         }
     }
 
-    /// Adds a change of the same kind. If the input `is_full`, quantiles lose precision instead of using more memory.
-    pub(super) fn add(&mut self, change: &Change<'_>, is_full: bool) {
+    /// Reduces a summary that an older version has saved to the current size.
+    pub(super) fn compact(&mut self) {
+        if let Self::Summary { recent, .. } = self {
+            recent.iter_mut().for_each(|(_, points)| compact(points));
+        }
+    }
+
+    /// Adds a change of the same kind.
+    pub(super) fn add(&mut self, change: &Change<'_>) {
         let (scaled, now_ns) = (|value: f64| finite(value * change.rule.scale), change.now_ns);
-        match (self, change.measurement) {
+        match (self, change.update.measurement) {
             (Self::Counter(total), Measurement::Counter(value)) => *total = finite(*total + scaled(value)),
             (Self::Gauge { value, until_ns, scale }, Measurement::Gauge(new)) => {
                 let old = if [0.0, change.rule.scale].contains(scale) { *value } else { scaled(*value / *scale) };
-                *value = change.relative.map_or(scaled(new), |relative| finite(old + scaled(relative.sum)));
+                *value = change.update.relative.map_or(scaled(new), |relative| finite(old + scaled(relative.sum)));
                 (*until_ns, *scale) = (i64::MAX, change.rule.scale);
             }
             (Self::Gauge { value, until_ns, .. }, Measurement::Set(new)) => {
@@ -138,10 +144,10 @@ impl Value {
                     .pop_if(|(end_ns, _)| now_ns < *end_ns)
                     .unwrap_or((now_ns.saturating_add(step_ns), Vec::new()));
                 for (value, weight) in observations.values() {
-                    points.push((scaled(value), weight));
+                    points.push((scaled(value) as f32, weight as f32));
                     *count += weight;
                 }
-                compact(&mut points, if is_full { POINTS_MIN } else { POINTS_MAX });
+                compact(&mut points);
                 recent.push((end_ns, points));
                 *sum = finite(*sum + scaled(observations.sum()));
             }
@@ -159,7 +165,7 @@ impl SummaryOptions {
     /// Returns each quantile with its value, which is NaN without recent values.
     pub(super) fn values(&self, recent: &[(i64, Points)], now_ns: i64) -> impl Iterator<Item = (f64, f64)> {
         let current = recent.iter().filter(|(end_ns, _)| self.covers(*end_ns, now_ns));
-        let mut points: Points = current.flat_map(|(_, points)| points).copied().collect();
+        let mut points = Vec::from_iter(current.flat_map(|(_, points)| points).map(|it| (it.0, f64::from(it.1))));
         points.sort_by(|a, b| a.0.total_cmp(&b.0));
         let mut total = 0.0;
         for (_, weight) in &mut points {
@@ -169,16 +175,18 @@ impl SummaryOptions {
         self.quantiles.iter().map(move |&quantile| {
             // The factor keeps a rounding error from selecting the next value.
             let index = points.partition_point(|(_, seen)| *seen < quantile * total * (1.0 - 1e-12));
-            (quantile, points.get(index).map_or(f64::NAN, |(value, _)| *value))
+            // Widening through text keeps 0.002 from becoming 0.0020000000949949026.
+            (quantile, points.get(index).and_then(|(value, _)| value.to_string().parse().ok()).unwrap_or(f64::NAN))
         })
     }
 }
 
-/// Sorts the points, and replaces ever wider groups of neighbors by their mean until at most `count_max` remain.
-fn compact(points: &mut Points, count_max: usize) {
+/// Sorts the points, and replaces ever wider groups of neighbors by their mean until at most [`POINTS_MAX`] remain.
+fn compact(points: &mut Points) {
+    points.iter_mut().for_each(|(value, _)| *value = value.clamp(f32::MIN, f32::MAX));
     points.sort_by(|a, b| a.0.total_cmp(&b.0));
-    // The values of a group agree in all but their lowest bits. At 42, they are within 0.1 %.
-    for shift in std::iter::once(0).chain(42..64) {
+    // The values of a group agree in all but their lowest bits. At 13, they are within 0.1 %.
+    for shift in std::iter::once(0).chain(13..32) {
         points.dedup_by(|(value, weight), (mean, total)| {
             let is_neighbor = value.to_bits() >> shift == mean.to_bits() >> shift;
             if is_neighbor {
@@ -187,7 +195,7 @@ fn compact(points: &mut Points, count_max: usize) {
             }
             is_neighbor
         });
-        if points.len() <= count_max {
+        if points.len() <= POINTS_MAX {
             break;
         }
     }

@@ -18,7 +18,7 @@ pub mod overview;
 #[cfg(test)]
 mod tests;
 
-pub use conditions::silent_sender;
+pub use conditions::{hide_largest_sender, silent_sender};
 use eventstream_metrics::{Finding, Report};
 pub(crate) use monitor::Monitor;
 

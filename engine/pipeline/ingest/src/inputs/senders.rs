@@ -19,7 +19,12 @@ pub struct CarriedSenders {
 
 impl InputEntry {
     pub fn sender_counts(&self) -> SenderCounts {
-        filled!(SenderCounts { input: self.input.name.to_string(), ..self.totals.senders.list().counts().clone() })
+        let largest = self.totals.decoding.get().map(|state| state.largest_senders()).unwrap_or_default();
+        filled!(SenderCounts {
+            input: self.input.name.to_string(),
+            largest,
+            ..self.totals.senders.list().counts().clone()
+        })
     }
 
     pub(crate) fn sender_table(&self) -> &SenderTable {

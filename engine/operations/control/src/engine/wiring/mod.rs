@@ -264,6 +264,6 @@ fn input_cell(config: &Config, mut previous: Option<&mut State>) -> Arc<InputCel
     if let Some(state) = previous.filter(|state| state.is_final) {
         cell.decoding.note_restart(kernel_now().saturating_sub(state.stopped_ns));
     }
-    cell.decoding.fit_memory_limit(config);
+    cell.decoding.configure(config);
     cell
 }

@@ -8,7 +8,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "copies_failing",
         title: "Copies of datagrams are not reaching a receiver: {}",
-        remedy: "Check that the receiver is running and reachable. docs/copies.md explains each reason.",
+        remedy: "Check that the receiver is running and reachable. docs/copies.md#when-a-receiver-fails explains each reason.",
         detect: |all, out| {
             for (subject, input, copies) in receivers(all) {
                 let reasons = CopyDrop::ALL.into_iter().filter(|reason| *reason != CopyDrop::Loop);

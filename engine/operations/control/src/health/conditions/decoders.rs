@@ -1,7 +1,13 @@
 //! Conditions of the inputs that have a decoder, and of flow exporters.
 
+use std::net::IpAddr;
+
+use eventstream_metrics::Finding;
+
 use super::{Alert, Condition, Evidence, Findings, PROBLEM, Severity, WARNING, at_least_one};
 use crate::health::overview::ExporterLoss;
+
+const LARGEST_SENDER: &str = " The sender with the most entries is ";
 
 /// The drop and refusal reasons that are caused by a limit, each with its fix.
 const LIMITS: [(&str, &str); 9] = [
@@ -40,7 +46,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "input_limit_reached",
         title: "An input has reached a limit",
-        remedy: "Raise the limit that the finding names; see docs/decoders.md.",
+        remedy: "Raise the limit that the finding names; see docs/decoders.md#full-tables.",
         detect: reached_limits,
         ..PROBLEM
     },
@@ -142,10 +148,13 @@ fn missing_templates(all: &Evidence<'_>, out: &mut Findings) {
 
 fn omitted_series(all: &Evidence<'_>, out: &mut Findings) {
     for input in all.step.decoding_inputs() {
-        let omitted = input.now.prometheus.iter().filter(|page| page.is_scraped).flat_map(|page| &page.last_omitted);
-        let parts: Vec<String> = omitted.map(|(reason, count)| format!("{count} {reason}")).collect();
+        let mut omitted =
+            input.now.prometheus.iter().filter(|page| page.is_scraped).flat_map(|page| &page.last_omitted);
+        let parts: Vec<String> = omitted.clone().map(|(reason, count)| format!("{count} {reason}")).collect();
         if !parts.is_empty() {
-            out.add(input.name, format!("In the last flush: {}.", parts.join(", ")));
+            let is_full = omitted.any(|(reason, _)| reason == "limit");
+            let sender = if is_full { name_largest_sender(all, input.name, "limit") } else { String::new() };
+            out.add(input.name, format!("In the last flush: {}.{sender}", parts.join(", ")));
         }
     }
 }
@@ -175,12 +184,27 @@ fn reached_limits(all: &Evidence<'_>, out: &mut Findings) {
         let rates = [input.growing(|counts| &counts.refused), input.growing(|counts| &counts.dropped), rows].concat();
         for (limit, remedy) in LIMITS {
             if let Some((_, rate)) = rates.iter().find(|(reason, rate)| *reason == limit && *rate > 0.0) {
-                let detail = format!("{}/s are being refused or dropped.", at_least_one(*rate));
+                let sender = name_largest_sender(all, input.name, limit);
+                let detail = format!("{}/s are being refused or dropped.{sender}", at_least_one(*rate));
                 let finding = out.add(&format!("{}: {limit}", input.name), detail);
                 finding.title = format!("Input {} has reached a limit: {limit}", input.name);
                 finding.remedy = remedy.into();
             }
         }
+    }
+}
+
+fn name_largest_sender(all: &Evidence<'_>, input: &str, limit: &str) -> String {
+    let counts = all.report.senders.iter().find(|counts| counts.input == input);
+    counts.and_then(|counts| counts.largest.get(limit)).map(|it| format!("{LARGEST_SENDER}{it}.")).unwrap_or_default()
+}
+
+/// Removes the sender from a finding about a full table, unless `may_know` accepts its address and its input.
+pub fn hide_largest_sender(finding: &mut Finding, may_know: impl Fn(IpAddr, &str) -> bool) {
+    let Some((rest, address)) = finding.detail.split_once(LARGEST_SENDER) else { return };
+    let input = finding.subject.rsplit_once(": ").map_or(&*finding.subject, |(input, _)| input);
+    if !address.trim_end_matches('.').parse().is_ok_and(|address| may_know(address, input)) {
+        finding.detail.truncate(rest.len());
     }
 }
 

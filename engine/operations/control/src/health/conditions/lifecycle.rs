@@ -32,7 +32,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "restart_lost_data",
         title: "The last restart lost data",
-        remedy: "See docs/restarts.md, and run `eventstream doctor`.",
+        remedy: "See docs/restarts.md#what-carries-over, and run `eventstream doctor`.",
         alert: Alert::Rules(&["RestartLostData"]),
         detect: |all, out| out.add_some(restart_loss(all.report)),
         ..WARNING

@@ -14,6 +14,7 @@ mod storage;
 use eventstream_metrics::{Finding, Report, Severity};
 use tracing::Level;
 
+pub use self::decoders::hide_largest_sender;
 pub use self::senders::silent_sender;
 use super::overview::{Loss, Overview, Step};
 
