@@ -6,6 +6,7 @@
 mod accounts;
 mod cgroup;
 mod disk;
+mod limits;
 mod overload;
 mod sender;
 mod soak;

@@ -192,7 +192,7 @@ fn soak(context: &Context) -> Result<Outcome> {
 
 /// Runs one test at a time. `.config/nextest.toml` has the same setting for nextest.
 fn overload(context: &Context) -> Result<Outcome> {
-    load_tests(context, &["overload::", "stalls::"], &[("RUST_TEST_THREADS", "1")])
+    load_tests(context, &["limits::", "overload::", "stalls::"], &[("RUST_TEST_THREADS", "1")])
 }
 
 fn load_tests(context: &Context, filters: &[&str], environment: &[(&str, &str)]) -> Result<Outcome> {

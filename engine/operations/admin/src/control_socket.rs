@@ -1,5 +1,6 @@
 //! The control socket. Requests and responses are JSON, one per line. Only the engine's own user and root may connect.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -18,6 +19,7 @@ use eventstream_storage::letters::LetterFilter;
 use eventstream_storage::topics::TopicFilter;
 use eventstream_subscribe::NameKind;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::OwnedWriteHalf;
@@ -27,7 +29,7 @@ use tokio::sync::mpsc;
 use super::cluster::ClusterRequest;
 use super::letter_lines::{Query, send};
 use super::reload_request::{ReloadRequest, Reloads};
-use super::reply::{self, ControlError, Reply, ReplyCode, lacks_command};
+use super::reply::{self, ControlError, RawReply, Reply, ReplyCode, invalid_response, lacks_command};
 use super::senders::{self, SenderRequest};
 use super::summary_tables;
 
@@ -288,11 +290,11 @@ async fn serve_connection(stream: UnixStream, control: Control, reloads: Reloads
     };
     let response = match result {
         // A released successor cannot parse an error that has a second key.
-        Err(error) if is_takeover => json!({ "error": error.message }),
+        Err(error) if is_takeover => format!("{}\n", json!({ "error": error.message })),
         result => reply::encode(result),
     };
     // Ignore write errors: the client may have disconnected.
-    let _ = write.write_all(format!("{response}\n").as_bytes()).await;
+    let _ = write.write_all(response.as_bytes()).await;
 }
 
 async fn respond(
@@ -300,32 +302,37 @@ async fn respond(
     control: &Control,
     reloads: &Reloads,
     write: &mut OwnedWriteHalf,
-) -> Result<Reply, ControlError> {
+) -> Result<RawReply, ControlError> {
     if let Ok(request) = serde_json::from_str(line) {
-        return senders::execute(request, control.clone()).await.map(Reply::ok);
+        return senders::execute(request, control.clone()).await;
     }
-    Ok(Reply::ok(match serde_json::from_str(line) {
+    match serde_json::from_str(line) {
         Err(error) => match serde_json::from_str(line) {
-            Ok(DecodingRequest::Templates) => to_value(control.decoding().exporters())?,
-            Ok(DecodingRequest::Alerts) => to_value(control.decoding().alerts.active())?,
+            Ok(DecodingRequest::Templates) => RawReply::of(control.decoding().exporters()),
+            Ok(DecodingRequest::Alerts) => RawReply::of(control.decoding().alerts.active()),
             Ok(DecodingRequest::Summaries) => {
-                to_value(summary_tables::tables(&control.decoding().last_windows(), |_| true))?
+                RawReply::of(summary_tables::tables(&control.decoding().last_windows(), |_| true))
             }
             Err(_) => {
                 let is_unknown = lacks_command::<Request>(line)
                     && lacks_command::<DecodingRequest>(line)
                     && lacks_command::<SenderRequest>(line);
                 let code = if is_unknown { ReplyCode::UnknownCommand } else { ReplyCode::BadRequest };
-                return Err(code.error(format!("{}{error}", released_text::INVALID_REQUEST)));
+                Err(code.error(format!("{}{error}", released_text::INVALID_REQUEST)))
             }
         },
         Ok(Request::DlqList(Listing { which, limit, whole })) => {
-            Value::from(send(Query::list(&which, limit, whole)?, control, write).await?)
+            RawReply::of(send(Query::list(&which, limit, whole)?, control, write).await?)
         }
-        Ok(Request::DlqShow { queue, offset }) => Value::from(send(Query::one(&queue, offset)?, control, write).await?),
-        Ok(Request::Reload) => return reloads.ask(write).await,
-        Ok(request) => execute(request, control).await?,
-    }))
+        Ok(Request::DlqShow { queue, offset }) => {
+            RawReply::of(send(Query::one(&queue, offset)?, control, write).await?)
+        }
+        Ok(Request::Reload) => {
+            reloads.ask(write).await.and_then(|Reply { code, value }| Ok(Reply { code, ..RawReply::of(value)? }))
+        }
+        Ok(Request::Status) => RawReply::of(control.report()),
+        Ok(request) => RawReply::of(execute(request, control).await?),
+    }
 }
 
 fn to_value(value: impl Serialize) -> Result<Value, ControlError> {
@@ -334,7 +341,6 @@ fn to_value(value: impl Serialize) -> Result<Value, ControlError> {
 
 async fn execute(request: Request, control: &Control) -> Result<Value, ControlError> {
     match request {
-        Request::Status => to_value(control.report()),
         Request::State => Ok(json!(control.state().name())),
         Request::SetState { state } => {
             let known = State::ALL.into_iter().find(|known| known.name() == state);
@@ -426,6 +432,15 @@ pub fn call(
     request: &impl Serialize,
     each: impl FnMut(Value) -> Result<(), String>,
 ) -> Result<Reply, ControlError> {
+    call_raw(paths, request, each)?.parse()
+}
+
+/// Like [`call`], for replies that can be large.
+pub fn call_raw(
+    paths: impl IntoIterator<Item = PathBuf>,
+    request: &impl Serialize,
+    each: impl FnMut(Value) -> Result<(), String>,
+) -> Result<RawReply, ControlError> {
     let mut refused = Vec::new();
     for path in paths {
         match std::os::unix::net::UnixStream::connect(&path) {
@@ -446,7 +461,7 @@ fn exchange(
     mut stream: std::os::unix::net::UnixStream,
     request: &impl Serialize,
     mut each: impl FnMut(Value) -> Result<(), String>,
-) -> Result<Reply, ControlError> {
+) -> Result<RawReply, ControlError> {
     let text = |error: io::Error| error.to_string();
     stream.set_read_timeout(Some(Duration::from_secs(10))).map_err(text)?;
     let line = serde_json::to_string(request).map_err(|error| error.to_string())?;
@@ -455,10 +470,10 @@ fn exchange(
     loop {
         line.clear();
         reader.read_line(&mut line).map_err(text)?;
-        let mut response: Value = serde_json::from_str(&line).map_err(|error| format!("invalid response: {error}"))?;
-        if let Some(letter) = response.get_mut("letter") {
-            each(letter.take())?;
-        } else if let Some(result) = reply::decode(response) {
+        let response: BTreeMap<String, &RawValue> = serde_json::from_str(&line).map_err(invalid_response)?;
+        if let Some(letter) = response.get("letter") {
+            each(Value::deserialize(*letter).map_err(invalid_response)?)?;
+        } else if let Some(result) = reply::decode(&response) {
             return result;
         }
     }

@@ -21,7 +21,9 @@ mod socket_paths;
 mod summary_tables;
 
 pub use cluster::ClusterRequest;
-pub use control_socket::{ControlSocket, DecodingRequest, Listing, Replay, Request, Which, ask, call, send_request};
+pub use control_socket::{
+    ControlSocket, DecodingRequest, Listing, Replay, Request, Which, ask, call, call_raw, send_request,
+};
 pub use display::{StatusLine, json_for_stdout, ledger_table, queue_lines, status_page, time_table};
 pub use event_line::EventLine;
 pub use eventstream_collect::decoding::alerts::ActiveAlert;
@@ -33,7 +35,7 @@ pub use eventstream_search::time::parse as parse_time;
 pub use http::{serve as serve_http, start as start_http};
 pub use prometheus::prometheus;
 pub use reload_request::ReloadRequest;
-pub use reply::{ControlError, Reply, ReplyCode};
+pub use reply::{ControlError, RawReply, Reply, ReplyCode};
 pub use senders::{Forget, SenderRequest};
 pub use signals::{Signal, Signals};
 pub use socket_paths::{existing_private_folder, private_folder, sockets_of_users};

@@ -1,5 +1,6 @@
 //! Replies on the control socket, and the codes that identify them. `docs/internals/protocol.md` lists the codes.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use eventstream_cluster::transport::Objection;
@@ -7,6 +8,7 @@ use eventstream_protocol::released_text;
 use serde::de::value::MapDeserializer;
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
 /// The outcome of a request. Callers decide on this, and only print the text.
@@ -37,15 +39,33 @@ impl ReplyCode {
 /// The reply to a request that has succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Reply {
+pub struct Reply<V = Value> {
     pub code: ReplyCode,
-    pub value: Value,
+    pub value: V,
 }
 
 impl Reply {
     pub(super) fn ok(value: impl Into<Value>) -> Self {
         Self { code: ReplyCode::Ok, value: value.into() }
     }
+}
+
+/// A reply whose value is JSON text, which takes a tenth of the memory of a tree.
+pub type RawReply = Reply<Box<RawValue>>;
+
+impl RawReply {
+    pub(super) fn of(value: impl Serialize) -> Result<Self, ControlError> {
+        Ok(Self { code: ReplyCode::Ok, value: to_raw_value(&value).map_err(|error| error.to_string())? })
+    }
+
+    /// Converts the value to its type.
+    pub fn parse<V: DeserializeOwned>(self) -> Result<Reply<V>, ControlError> {
+        Ok(Reply { code: self.code, value: serde_json::from_str(self.value.get()).map_err(invalid_response)? })
+    }
+}
+
+pub(super) fn invalid_response(error: serde_json::Error) -> ControlError {
+    format!("cannot parse the engine's response: {error}").into()
 }
 
 /// The reason why a request has failed.
@@ -104,34 +124,39 @@ pub(super) fn lacks_command<R: DeserializeOwned>(line: &str) -> bool {
     R::deserialize(MapDeserializer::new(tags)).is_err_and(|error: ControlError| error.code == ReplyCode::UnknownCommand)
 }
 
-pub(super) fn encode(result: Result<Reply, ControlError>) -> Value {
+/// Returns the last line of a response.
+pub(super) fn encode(result: Result<RawReply, ControlError>) -> String {
     match result {
-        Ok(Reply { code, value }) => json!({ "ok": value, "code": code }),
-        Err(ControlError { code, message }) => json!({ "error": message, "code": code }),
+        Ok(Reply { code, value }) => format!("{{\"code\":{},\"ok\":{value}}}\n", json!(code)),
+        Err(ControlError { code, message }) => format!("{}\n", json!({ "error": message, "code": code })),
     }
 }
 
 /// Returns `None` if `line` is not the last line of a response.
-pub(super) fn decode(mut line: Value) -> Option<Result<Reply, ControlError>> {
-    let code_or = |unknown| line.get("code").map(|code| ReplyCode::deserialize(code).unwrap_or(unknown));
-    if let Some(message) = line["error"].as_str() {
-        let coded = code_or(ReplyCode::Failed).map(|code| code.error(message));
-        return Some(Err(coded.unwrap_or_else(|| ControlError::of_release(message.to_owned()))));
+pub(super) fn decode(line: &BTreeMap<String, &RawValue>) -> Option<Result<RawReply, ControlError>> {
+    let code_or = |unknown| line.get("code").map(|code| ReplyCode::deserialize(*code).unwrap_or(unknown));
+    let text = |key| String::deserialize(*line.get(key)?).ok();
+    if let Some(message) = text("error") {
+        let coded = code_or(ReplyCode::Failed).map(|code| code.error(&message));
+        return Some(Err(coded.unwrap_or_else(|| ControlError::of_release(message))));
     }
     let code = match code_or(ReplyCode::Ok) {
         Some(code) => code,
-        None if line["ok"].as_str().is_some_and(released_text::needs_restart) => ReplyCode::NeedsRestart,
+        None if text("ok").is_some_and(|text| released_text::needs_restart(&text)) => ReplyCode::NeedsRestart,
         None => ReplyCode::Ok,
     };
-    Some(Ok(Reply { code, value: line.get_mut("ok")?.take() }))
+    Some(Ok(Reply { code, value: (*line.get("ok")?).to_owned() }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn code_of(line: Value) -> Result<ReplyCode, ReplyCode> {
-        decode(line).unwrap().map(|reply| reply.code).map_err(|error| error.code)
+    fn code_of(line: impl ToString) -> Result<ReplyCode, ReplyCode> {
+        decode(&serde_json::from_str(&line.to_string()).unwrap())
+            .unwrap()
+            .map(|reply| reply.code)
+            .map_err(|error| error.code)
     }
 
     #[test]
@@ -148,7 +173,8 @@ mod tests {
                 line["code"] = "of_a_later_release".into();
                 assert_eq!(code_of(line), expected.map(|_| ReplyCode::Ok).map_err(|_| ReplyCode::Failed));
             }
-            let reworded = expected.map(|code| Reply { code, value: "x".into() }).map_err(|code| code.error("x"));
+            let reworded =
+                expected.map(|code| Reply { code, ..RawReply::of("x").unwrap() }).map_err(|code| code.error("x"));
             assert_eq!(code_of(encode(reworded)), expected);
         }
     }

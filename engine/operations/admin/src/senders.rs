@@ -9,16 +9,15 @@ use std::sync::Arc;
 use eventstream_collect::decoding::unix_now_ns;
 use eventstream_config::{Decoder, Input, Keep};
 use eventstream_control::engine::Control;
-use eventstream_control::health::silent_sender;
+use eventstream_control::health::{hide_largest_sender, silent_sender};
 use eventstream_ingest::inputs::InputEntry;
 use eventstream_metrics::{Finding, SenderCounts, SenderListing, SenderState, filled};
 use eventstream_protocol::TopicFilter;
 use eventstream_server::access::Identity;
 use eventstream_subscribe::Permissions as _;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
-use super::reply::{ControlError, ReplyCode};
+use super::reply::{ControlError, RawReply, ReplyCode};
 
 const SOURCE: &str = "{source}";
 
@@ -55,10 +54,10 @@ pub(super) enum Viewer {
 }
 
 /// Executes a request on the control socket, to which no permissions apply.
-pub(super) async fn execute(request: SenderRequest, control: Control) -> Result<Value, ControlError> {
+pub(super) async fn execute(request: SenderRequest, control: Control) -> Result<RawReply, ControlError> {
     let execute = move || match request {
-        SenderRequest::Senders => Ok(json!(Viewer::Unrestricted.list(&control))),
-        SenderRequest::SendersForget(which) => Viewer::Unrestricted.forget(&control, &which).map(Value::from),
+        SenderRequest::Senders => RawReply::of(Viewer::Unrestricted.list(&control)),
+        SenderRequest::SendersForget(which) => Viewer::Unrestricted.forget(&control, &which).and_then(RawReply::of),
     };
     tokio::task::spawn_blocking(execute).await.map_err(|error| error.to_string())?
 }
@@ -157,10 +156,14 @@ impl Viewer {
     /// Replaces the findings about senders that the client may not know with one for each input, which names none.
     pub fn redact(&self, control: &Control, findings: &mut Vec<Finding>) {
         let (table, mut hidden) = (control.inputs(), BTreeSet::new());
-        findings.retain_mut(|finding| {
-            let Some((address, name)) = silent_sender(finding) else { return true };
+        let may_know = |address: IpAddr, name: &str| {
             let entry = table.configured().iter().find(|entry| *entry.input.name == *name);
-            if entry.is_some_and(|entry| self.may_read(&filters_of(&entry.input), address)) {
+            entry.is_some_and(|entry| self.may_read(&filters_of(&entry.input), address))
+        };
+        findings.retain_mut(|finding| {
+            hide_largest_sender(finding, may_know);
+            let Some((address, name)) = silent_sender(finding) else { return true };
+            if may_know(address, name) {
                 return true;
             }
             let name = name.to_owned();

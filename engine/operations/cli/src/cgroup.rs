@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use eventstream_config::Config;
-use eventstream_control::topology::{Machine, Plan};
+use eventstream_control::topology::{Machine, Plan, Role};
 
 /// The lowest limits that apply to a cgroup, including those of its ancestors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,14 +70,15 @@ fn mount_of<'a>(line: &'a str, controllers: &str) -> Option<(&'a str, PathBuf)> 
     is_wanted.then_some((fields.next()?, fields.next()?.into()))
 }
 
-/// Lowers the default buffer sizes until the engine fits the memory limit of its cgroup.
+/// Lowers the default sizes of buffers and tables until the engine fits the memory limit of its cgroup.
 pub fn fit_memory_limit(config: &mut Config) {
     // A reload must get the same sizes as the running engine, even if the limit has changed.
     static FIT: OnceLock<Option<Fit>> = OnceLock::new();
     let Some(fit) = FIT.get_or_init(|| Fit::find(config, Limits::of(None).memory_bytes?)) else { return };
     config.shrink_default_buffers(fit.halvings, fit.limit_bytes);
-    if fit.needed_bytes > fit.limit_bytes {
-        config.warn_of_excess_memory(fit.needed_bytes);
+    let needed_bytes = fit.buffer_bytes + config.shrink_default_tables(fit.limit_bytes, fit.datagram_agents);
+    if needed_bytes > fit.limit_bytes {
+        config.warn_of_excess_memory(needed_bytes);
     }
 }
 
@@ -86,7 +87,9 @@ struct Fit {
     limit_bytes: u64,
     halvings: u32,
     /// The engine's memory use after the reduction, with all buffers full.
-    needed_bytes: u64,
+    buffer_bytes: u64,
+    /// Number of ingest agents that can read a UDP input.
+    datagram_agents: usize,
 }
 
 impl Fit {
@@ -99,10 +102,12 @@ impl Fit {
         let mut fits = (0..=HALVINGS_MAX).map_while(|halvings| {
             let mut smaller = config.clone();
             smaller.shrink_default_buffers(halvings, limit_bytes);
-            let needed_bytes = Plan::for_host(&smaller, &machine).ok()?.memory_bytes();
-            Some(Self { limit_bytes, halvings, needed_bytes })
+            let plan = Plan::for_host(&smaller, &machine).ok()?;
+            let datagram_agents = plan.agents().filter(|it| it.role.is_ingest() && it.role != Role::Tcp).count();
+            let fit = Self { limit_bytes, halvings, buffer_bytes: plan.memory_bytes(), datagram_agents };
+            Some((fit.buffer_bytes + smaller.shrink_default_tables(limit_bytes, datagram_agents), fit))
         });
-        fits.find(|fit| fit.needed_bytes <= budget_bytes || fit.halvings == HALVINGS_MAX)
+        fits.find(|(bytes, fit)| *bytes <= budget_bytes || fit.halvings == HALVINGS_MAX).map(|(_, fit)| fit)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use eventstream_admin::{ControlError, Reply, Request};
+use eventstream_admin::{ControlError, RawReply, Reply, Request};
 use eventstream_config::Config;
 
 use crate::options::load_for_control;
@@ -37,19 +37,31 @@ pub fn request(
     config: Option<&Path>,
     each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
 ) -> Result<serde_json::Value, String> {
-    find_and_call(request, config, each).map(|reply| reply.value).map_err(|error| error.message)
+    find_and_call(request, config, each)
+        .and_then(RawReply::parse)
+        .map(|reply| reply.value)
+        .map_err(|error| error.message)
 }
 
 /// Like [`ask`], but also returns the reply's code.
 pub fn call(request: &Request, config: Option<&Path>) -> Result<Reply, ControlError> {
-    find_and_call(request, config, &mut |_| Ok(()))
+    find_and_call(request, config, &mut |_| Ok(()))?.parse()
+}
+
+/// Sends a request, and reads its reply without building a tree.
+pub fn fetch<V: serde::de::DeserializeOwned>(
+    request: &impl serde::Serialize,
+    config: Option<&Path>,
+) -> Result<V, String> {
+    let reply = find_and_call(request, config, &mut |_| Ok(())).and_then(RawReply::parse);
+    reply.map(|reply| reply.value).map_err(|error| error.message)
 }
 
 fn find_and_call(
     request: &impl serde::Serialize,
     config: Option<&Path>,
     each: &mut dyn FnMut(serde_json::Value) -> Result<(), String>,
-) -> Result<Reply, ControlError> {
+) -> Result<RawReply, ControlError> {
     let config = load_for_control(config)?;
     let own: Vec<PathBuf> = socket_paths(&config, eventstream_admin::existing_private_folder).collect();
     let may_be_a_service = config.control.socket.is_none() && rustix::process::geteuid().is_root();
@@ -57,7 +69,7 @@ fn find_and_call(
         let others: Vec<PathBuf> = eventstream_admin::sockets_of_users().into_iter().filter(is_served).collect();
         match &others[..] {
             [] => {}
-            [one] => return eventstream_admin::call([one.clone()], request, each),
+            [one] => return eventstream_admin::call_raw([one.clone()], request, each),
             several => {
                 let paths: Vec<String> = several.iter().map(|path| path.display().to_string()).collect();
                 let paths = paths.join(", ");
@@ -69,7 +81,7 @@ fn find_and_call(
             }
         }
     }
-    eventstream_admin::call(own, request, each)
+    eventstream_admin::call_raw(own, request, each)
 }
 
 fn is_served(path: &PathBuf) -> bool {

@@ -8,7 +8,7 @@ use eventstream_admin::{Forget, SenderRequest, json_for_stdout};
 use eventstream_metrics::{SenderListing, SenderReport, SenderState, rate_text, seconds_text};
 
 use crate::columns::columns;
-use crate::control_socket::request;
+use crate::control_socket::fetch;
 use crate::print;
 
 const HEADER: [&str; 10] =
@@ -56,15 +56,13 @@ impl SendersOptions {
         }
         let mut which = Forget::default();
         (which.input, which.address, which.silent) = (self.input.clone(), address, self.silent);
-        let count = request(&SenderRequest::SendersForget(which), self.config.as_deref(), &mut |_| Ok(()))?;
+        let count: u64 = fetch(&SenderRequest::SendersForget(which), self.config.as_deref())?;
         let noun = if count == 1 { "sender" } else { "senders" };
         Ok(if self.json { format!("{{\"forgotten\":{count}}}") } else { format!("forgot {count} {noun}") })
     }
 
     fn list(&self) -> Result<String, String> {
-        let response = request(&SenderRequest::Senders, self.config.as_deref(), &mut |_| Ok(()))?;
-        let mut inputs: Vec<SenderListing> =
-            serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))?;
+        let mut inputs: Vec<SenderListing> = fetch(&SenderRequest::Senders, self.config.as_deref())?;
         if let Some(name) = &self.input {
             inputs.retain(|listing| listing.counts.input == *name);
             if inputs.is_empty() {
@@ -74,7 +72,11 @@ impl SendersOptions {
         for listing in inputs.iter_mut().filter(|_| self.silent) {
             listing.senders.retain(|sender| sender.state == SenderState::Silent);
         }
-        Ok(if self.json { json_for_stdout(serde_json::json!({"inputs": inputs}).to_string()) } else { table(&inputs) })
+        if !self.json {
+            return Ok(table(&inputs));
+        }
+        let inputs = serde_json::to_string(&inputs).map_err(|error| error.to_string())?;
+        Ok(json_for_stdout(format!("{{\"inputs\":{inputs}}}")))
     }
 }
 

@@ -9,16 +9,15 @@ use eventstream_admin::{DecodingRequest, json_for_stdout};
 use eventstream_decode::{ExporterInfo, TemplateField};
 use eventstream_metrics::ExporterReport;
 
-use crate::control_socket::request;
+use crate::control_socket::fetch;
 use crate::print;
 
 pub fn run(json: bool, config: Option<&Path>) -> Result<ExitCode, String> {
-    let response = request(&DecodingRequest::Templates, config, &mut |_| Ok(()))?;
     if json {
-        return print(json_for_stdout(response.to_string())).map(|()| ExitCode::SUCCESS);
+        let response: Box<serde_json::value::RawValue> = fetch(&DecodingRequest::Templates, config)?;
+        return print(json_for_stdout(Box::<str>::from(response).into())).map(|()| ExitCode::SUCCESS);
     }
-    let inputs: BTreeMap<String, Vec<ExporterInfo>> =
-        serde_json::from_value(response).map_err(|error| format!("cannot parse the engine's response: {error}"))?;
+    let inputs: BTreeMap<String, Vec<ExporterInfo>> = fetch(&DecodingRequest::Templates, config)?;
     if inputs.is_empty() {
         print("no flow exporter has sent data")?;
     }

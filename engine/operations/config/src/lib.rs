@@ -11,6 +11,7 @@ mod alerts;
 mod batch;
 mod cluster;
 mod copies;
+mod decoder_memory;
 mod decoding;
 mod document;
 mod error;

@@ -70,6 +70,10 @@ impl Config {
             self.search.memory_bytes =
                 self.search.memory_bytes.min(share_bytes.saturating_sub(SEARCH_BUFFER_BYTES).max(MIB));
         }
+        self.warn_of_reduced_defaults(limit_bytes, &lowered);
+    }
+
+    pub(super) fn warn_of_reduced_defaults(&mut self, limit_bytes: u64, lowered: &[String]) {
         if !lowered.is_empty() {
             self.places.warnings.push(format!(
                 "the cgroup's memory limit is {} MiB, so these defaults were reduced: {}. Set a key explicitly to \
@@ -85,7 +89,8 @@ impl Config {
     pub fn warn_of_excess_memory(&mut self, needed_bytes: u64) {
         self.places.warnings.push(format!(
             "the engine needs {} MiB if all of its buffers fill up, which exceeds the cgroup's memory limit; the \
-             kernel may then kill it. Raise the limit, or lower limits.frame_bytes",
+             kernel may then kill it. Raise the limit, or lower limits.frame_bytes, the limits that inputs set, or the \
+             size of lookup tables",
             needed_bytes.div_ceil(MIB)
         ));
     }

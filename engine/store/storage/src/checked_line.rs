@@ -5,8 +5,9 @@ use serde::de::DeserializeOwned;
 
 /// Returns the line, including its line break.
 pub fn encode(value: &impl Serialize) -> String {
-    let json = serde_json::to_string(value).unwrap_or_default();
-    format!("{:08x} {json}\n", crc32c::crc32c(json.as_bytes()))
+    let mut line = serde_json::to_string(value).unwrap_or_default();
+    line.insert_str(0, &format!("{:08x} ", crc32c::crc32c(line.as_bytes())));
+    line + "\n"
 }
 
 /// Returns `None` if the line is corrupt.

@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use super::accepted::{ACCEPTED, AcceptedLosses};
@@ -38,8 +39,9 @@ const CHECKSUM_KEY: &str = "{\"#crc32c ";
 /// Adds a checksum to a JSON object of lists. Older releases ignore it, because it is the key of an empty list.
 pub fn add_checksum(object: &str) -> String {
     let members = object.strip_prefix('{').unwrap_or(object);
-    let rest = format!("\":[]{}{members}", if members == "}" { "" } else { "," });
-    format!("{CHECKSUM_KEY}{:08x}{rest}", crc32c::crc32c(rest.as_bytes()))
+    let mut rest = format!("\":[]{}{members}", if members == "}" { "" } else { "," });
+    rest.insert_str(0, &format!("{CHECKSUM_KEY}{:08x}", crc32c::crc32c(rest.as_bytes())));
+    rest
 }
 
 /// Returns `false` if the JSON object has a checksum that is wrong.
@@ -77,14 +79,19 @@ pub(crate) fn expect_existing_files(root: &Path) {
 
 /// Returns each line's value, or `None` if the line is corrupt.
 pub(crate) fn lines(bytes: &[u8]) -> impl DoubleEndedIterator<Item = Option<Value>> {
+    lines_as(bytes)
+}
+
+fn lines_as<T: DeserializeOwned>(bytes: &[u8]) -> impl DoubleEndedIterator<Item = Option<T>> {
     bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(checked_line::decode)
 }
 
 pub(crate) fn is_intact(name: &str, bytes: &[u8]) -> bool {
-    let has_intact_lines = || bytes.ends_with(b"\n") && lines(bytes).all(|line| line.is_some());
+    // A line can have many megabytes, which would take ten times as much memory as a tree.
+    let has_intact_lines = || bytes.ends_with(b"\n") && lines_as::<IgnoredAny>(bytes).all(|line| line.is_some());
     match name {
         TEMPLATES if bytes.starts_with(CHECKSUM_KEY.as_bytes()) => bytes.ends_with(b"}") && matches_checksum(bytes),
-        TEMPLATES => serde_json::from_slice::<Value>(bytes).is_ok_and(|inputs| inputs.is_object()),
+        TEMPLATES => serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(bytes).is_ok(),
         // The last line may be a write in progress.
         ADDED => lines(bytes).rev().skip(1).all(|line| line.is_some()),
         POSITIONS => {

@@ -1,0 +1,123 @@
+//! Counts the decoders' tables against a memory limit, and derives their default limits from it.
+//!
+//! The size of an entry covers its worst moment: it includes the rows and replies that are made from it, and its copies
+//! while the state is saved. The tests in `tests/load/limits.rs` hold these sizes to a real limit.
+
+use eventstream_decode::{Plan, Spec};
+
+use super::{Config, Decoder, Decoding};
+
+/// The tables whose limits are not set get one part in this many of the memory limit.
+const TABLES_SHARE: u64 = 4;
+/// No default is reduced below this number of entries.
+const ENTRIES_MIN: usize = 256;
+/// Memory for each byte of a lookup file, while a new version is built beside the old one.
+const LOOKUP_FACTOR: u64 = 8;
+
+/// A table that senders fill.
+struct Table<'a> {
+    key: String,
+    setting: &'a mut Option<usize>,
+    limit: usize,
+    limit_min: usize,
+    entry_bytes: usize,
+}
+
+impl Table<'_> {
+    fn bytes(&self) -> usize {
+        self.limit * self.entry_bytes
+    }
+}
+
+/// Returns the tables of the input at `index`, which `agents` ingest agents read.
+fn tables(index: usize, decoding: &mut Decoding, spec: Spec, agents: usize) -> Vec<Table<'_>> {
+    let table = |key: &str, setting, limit, entry_bytes| Table {
+        key: format!("inputs[{index}].{key}"),
+        setting,
+        limit,
+        limit_min: ENTRIES_MIN,
+        entry_bytes,
+    };
+    let flows = decoding.flow_limits();
+    let plan = Plan::new(spec.clone()).ok();
+    let aggregations = plan.as_ref().map_or(&[][..], |plan| plan.aggregations());
+    let mut tables = match (decoding.decode, aggregations.last().filter(|last| last.is_statsd())) {
+        (_, Some(series)) => {
+            // Idle series have rows in addition to the active ones.
+            let row_count = agents + usize::from(!spec.repeat_idle.is_empty());
+            let series_bytes = row_count * (768 + 64 * series.columns.len());
+            vec![
+                table("max_series", &mut decoding.max_series, spec.max_series, series_bytes),
+                table("max_values", &mut decoding.max_values, spec.max_values, 160 * agents),
+            ]
+        }
+        (Decoder::Flow, _) => vec![
+            table("max_exporters", &mut decoding.max_exporters, flows.max_exporters, 2 << 10),
+            table("max_templates", &mut decoding.max_templates, flows.max_templates, 8 << 10),
+            table("max_held_bytes", &mut decoding.max_held_bytes, flows.max_held_bytes, 8),
+            table("max_flows", &mut decoding.max_flows, flows.max_flows, 256),
+        ],
+        _ => Vec::new(),
+    };
+    for (at, (summary, aggregation)) in decoding.summaries.iter_mut().zip(aggregations).enumerate() {
+        let (limit, limit_min) = (spec.summaries[at].max_keys, summary.top.unwrap_or(0).max(ENTRIES_MIN));
+        let key_bytes = (aggregation.summary_bytes() * agents).div_ceil(limit);
+        let key = format!("summaries[{at}].max_keys");
+        tables.push(Table { limit_min, ..table(&key, &mut summary.max_keys, limit, key_bytes) });
+    }
+    tables
+}
+
+impl Config {
+    /// Lowers the decoders' default limits to fit a share of `limit_bytes`, and adds a warning that lists them. Returns
+    /// the memory that all tables need when they are full.
+    #[doc(hidden)]
+    pub fn shrink_default_tables(&mut self, limit_bytes: u64, datagram_agents: usize) -> u64 {
+        let files = std::collections::BTreeSet::from_iter(self.lookups().filter_map(|lookup| lookup.path()));
+        let file_bytes: u64 = files.into_iter().flat_map(std::fs::metadata).map(|file| file.len()).sum();
+        let mut all = Vec::new();
+        for (index, input) in self.inputs.iter_mut().enumerate() {
+            let agents = if input.udp_port.is_some() { datagram_agents } else { self.tcp.agents as usize };
+            let Some((spec, decoding)) = input.decoder_spec(&self.limits).zip(input.decoding.as_mut()) else {
+                continue;
+            };
+            all.extend(tables(index, decoding, spec, agents.max(1)));
+        }
+        // Small tables come first, and leave the rest of their shares to the others.
+        let mut unset = Vec::from_iter(all.iter_mut().filter(|table| table.setting.is_none()));
+        unset.sort_by_key(|table| table.bytes());
+        let (mut left_bytes, mut lowered) = ((limit_bytes / TABLES_SHARE) as usize, Vec::new());
+        for (left_count, table) in (1..=unset.len()).rev().zip(unset) {
+            let fitting = (left_bytes / left_count / table.entry_bytes.max(1)).max(table.limit_min);
+            if fitting < table.limit {
+                (table.limit, *table.setting) = (fitting, Some(fitting));
+                lowered.push(format!("{}: {fitting}", table.key));
+            }
+            left_bytes = left_bytes.saturating_sub(table.bytes());
+        }
+        let bytes = all.iter().map(Table::bytes).sum::<usize>() as u64;
+        lowered.sort();
+        self.warn_of_reduced_defaults(limit_bytes, &lowered);
+        bytes + LOOKUP_FACTOR * file_bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unset_limits_share_a_quarter_of_the_memory_and_set_ones_are_counted() {
+        let fitted = |keys: &str, limit_bytes| {
+            let inputs = "{udp_port: 1, decode: flow, topic: f}, {udp_port: 2, decode: statsd, topic: s";
+            let mut config = Config::parse(&format!("inputs: [{inputs}{keys}}}]"), "").unwrap();
+            (
+                config.shrink_default_tables(limit_bytes, 2) >> 20,
+                config.inputs.pop().unwrap().decoding.unwrap().max_series,
+            )
+        };
+        assert!(matches!(fitted("", 256 << 20), (63..=64, Some(1000..10_000))));
+        assert!(matches!(fitted(", max_series: 100000", 256 << 20), (256.., Some(100_000))));
+        assert_eq!(fitted("", 8 << 30).1, None);
+    }
+}
