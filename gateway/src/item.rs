@@ -35,8 +35,12 @@ pub struct Shaped {
     pub rule_index: u16,
     /// Whether the file target's rules discard the event.
     pub is_discarded: bool,
-    /// Whether values in the route were replaced because of `max_field_values`.
+    /// Whether values in the route or in a series were replaced because of `max_field_values`.
     pub is_over_value_limit: bool,
+    /// Whether that includes the parts of the topic.
+    pub is_over_name_limit: bool,
+    /// The sorted hashes of the event's series that become `other`.
+    pub other_series: Vec<u128>,
 }
 
 /// Assigns each event a distinct timestamp, because the engine uses one timestamp for all events that it logs together.
@@ -87,7 +91,11 @@ impl Item {
     }
 
     pub fn route(&self) -> Route<'_> {
-        Route { key: self.shaped.route.as_deref().unwrap_or(&self.event.topic), topic: &self.event.topic }
+        let topic = &*self.event.topic;
+        Route {
+            key: self.shaped.route.as_deref().unwrap_or(topic),
+            topic: (!self.shaped.is_over_name_limit).then_some(topic),
+        }
     }
 
     /// Returns the epoch and offset, which order the events of a stream.

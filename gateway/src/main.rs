@@ -45,6 +45,7 @@ mod schema;
 mod serve;
 mod shape;
 mod status;
+mod status_port;
 mod targets;
 mod template;
 

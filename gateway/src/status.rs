@@ -12,7 +12,6 @@ use axum::routing::get;
 use eventstream_client::{Error, Handle, LogIds};
 use eventstream_text::prometheus::Family;
 use eventstream_text::throttle::Throttle;
-use tokio::net::TcpListener;
 
 use crate::item::Item;
 use crate::lane::BridgeLane;
@@ -119,7 +118,7 @@ pub struct Status {
     /// outside the filter, because the topic of a deleted event is unknown.
     pub missed: AtomicU64,
     /// Number of events whose field values were replaced in names, because of `max_field_values`.
-    over_value_limit: AtomicU64,
+    pub over_value_limit: AtomicU64,
     /// Number of events that the target may have received twice.
     pub possible_duplicates: AtomicU64,
     /// Number of reverse DNS lookups that failed or took too long.
@@ -157,17 +156,6 @@ impl Status {
                 reason,
                 total,
                 "the target rejected an event; the event was dead-lettered"
-            );
-        }
-    }
-
-    pub fn note_over_value_limit(&self) {
-        if self.over_value_limit.fetch_add(1, Ordering::Relaxed) == 0 {
-            tracing::warn!(
-                bridge = self.name,
-                "the payload fields in names, labels and paths have reached max_field_values; events with new values get the \
-                 value `other`. After a restart, a resent event can get another name and be stored twice; raise \
-                 the limit"
             );
         }
     }
@@ -232,8 +220,6 @@ impl Status {
 
 /// Serves `/metrics`, `/livez` and `/readyz`. Returns the bound address.
 pub async fn serve(address: SocketAddr, statuses: Vec<Arc<BridgeStatus>>) -> Result<SocketAddr, String> {
-    let listener = TcpListener::bind(address).await.map_err(|error| format!("status.address {address}: {error}"))?;
-    let bound = listener.local_addr().map_err(|error| format!("status.address {address}: {error}"))?;
     let asked = statuses.clone();
     let metrics =
         move || async move { ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(&asked)) };
@@ -242,12 +228,8 @@ pub async fn serve(address: SocketAddr, statuses: Vec<Arc<BridgeStatus>>) -> Res
         let is_ready = problems.is_empty();
         if is_ready { (StatusCode::OK, "ready\n".to_owned()) } else { (StatusCode::SERVICE_UNAVAILABLE, problems) }
     };
-    let router = Router::new()
-        .route("/metrics", get(metrics))
-        .route("/livez", get(|| async { "alive\n" }))
-        .route("/readyz", get(readiness));
-    tokio::spawn(async move { axum::serve(listener, router).await });
-    Ok(bound)
+    let router = Router::new().route("/metrics", get(metrics)).route("/readyz", get(readiness));
+    crate::status_port::listen(address, router).await
 }
 
 /// The name, type, help text and reader of a metric.

@@ -58,10 +58,8 @@ impl<'a> Router<'a> {
                     Arc::new(Item::new(event, shaped.next().unwrap_or_default(), log.clone(), stream.clone(), times))
                 }));
                 lane.remove_known(items);
-                items
-                    .iter()
-                    .filter(|item| item.shaped.is_over_value_limit)
-                    .for_each(|_| status.note_over_value_limit());
+                let other_count = items.iter().filter(|item| item.shaped.is_over_value_limit).count();
+                status.over_value_limit.fetch_add(other_count as u64, Ordering::Relaxed);
                 let discarded_count = items.iter().filter(|item| item.shaped.is_discarded).count();
                 status.discarded.fetch_add(discarded_count as u64, Ordering::Relaxed);
                 status.read.fetch_add(items.len() as u64, Ordering::Relaxed);

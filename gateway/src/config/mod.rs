@@ -125,7 +125,10 @@ settings! {
         pub read_ahead: bool = true => Boolean;
         /// Maximum number of combinations of field values in the target's names, labels and paths.
         max_field_values: Option<usize>
-            => optional(range(1, 1_000_000, "combinations")), defaults_to("1000, or 100000 for text files");
+            => optional(range(1, 1_000_000, "combinations")), defaults_to("1000, or 100000 for text files and for metrics' series");
+        /// Whether `max_field_values` also limits the names that come from topics, senders' dates, and metrics' names and
+        /// tags. Otherwise, too many of those only cause a warning.
+        pub limit_all_names: bool => Boolean;
         /// The zone of the dates in templates: a name such as `Europe/Berlin`, an offset such as `+05:30`, or `local`.
         pub time_zone: TimeZone = TimeZone::UTC => shape::TIME_ZONE, defaults_to("`UTC`");
         /// Changes to the records that the target receives. See docs/shaping.md.
@@ -229,6 +232,10 @@ impl Bridge {
 
     pub fn max_field_values(&self) -> usize {
         self.max_field_values.unwrap_or(if self.target.is_file() { 100_000 } else { 1000 })
+    }
+
+    pub fn max_series(&self) -> usize {
+        self.max_field_values.unwrap_or(100_000)
     }
 
     pub fn ack_wait(&self) -> Duration {

@@ -114,17 +114,17 @@ impl Target {
         matches!(self, Self::File(_))
     }
 
-    /// Returns the placeholders that the name of an event's destination depends on, apart from its topic.
-    pub fn name_fields(&self) -> Vec<&Placeholder> {
+    /// Returns the placeholders that the name of an event's destination depends on.
+    pub fn name_placeholders(&self) -> Vec<&Placeholder> {
         match self {
-            Self::Http(http) if http.format == Format::Elasticsearch => http.index.fields().collect(),
+            Self::Http(http) if http.format == Format::Elasticsearch => http.index.placeholders().collect(),
             Self::Http(http) if http.format == Format::Loki => {
-                http.labels.values().flat_map(Template::fields).collect()
+                http.labels.values().flat_map(Template::placeholders).collect()
             }
-            Self::Graphite(graphite) => graphite.name.iter().flat_map(Template::fields).collect(),
-            Self::Influxdb(influx) => influx.measurement.iter().flat_map(Template::fields).collect(),
-            Self::Kafka(kafka) => kafka.topic.fields().collect(),
-            Self::Nats(nats) => nats.subject.fields().collect(),
+            Self::Graphite(graphite) => graphite.name.iter().flat_map(Template::placeholders).collect(),
+            Self::Influxdb(influx) => influx.measurement.iter().flat_map(Template::placeholders).collect(),
+            Self::Kafka(kafka) => kafka.topic.placeholders().collect(),
+            Self::Nats(nats) => nats.subject.placeholders().collect(),
             _ => Vec::new(),
         }
     }

@@ -33,6 +33,8 @@ settings! {
         pub columns: Vec<(String, Template)> => Columns;
         /// Whether a new CSV file starts with the headings.
         pub header: bool = true => Boolean;
+        /// Whether CSV text that a spreadsheet would run as a formula gets a leading apostrophe.
+        pub escape_formulas: bool = true => Boolean;
         /// Exceptions to `path`. The first rule that matches an event applies.
         rules: Vec<FileRule> => list(RULES_MAX, "rules", section());
         /// Whether tabs are escaped like other control characters.

@@ -12,13 +12,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use axum::routing::get;
 use eventstream_text::prometheus::Family;
-use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
 
 use super::Gateway;
-use super::listener::Server;
-
-const CONNECTIONS_MAX: usize = 128;
 
 /// The name, type and help text of each metric.
 pub const METRICS: [(&str, &str, &str); 3] = [
@@ -43,25 +38,11 @@ pub async fn count(State(gateway): State<Arc<Gateway>>, request: Request, next: 
 
 /// Serves `/metrics`, `/livez` and `/readyz`. Returns the bound address.
 pub async fn serve(address: SocketAddr, gateway: Arc<Gateway>) -> Result<SocketAddr, String> {
-    let failed = |error: std::io::Error| format!("status.address {address}: {error}");
-    let listener = TcpListener::bind(address).await.map_err(failed)?;
-    let bound = listener.local_addr().map_err(failed)?;
     let metrics = |State(gateway): State<Arc<Gateway>>| async move {
         ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(&gateway))
     };
-    let router = Router::new()
-        .route("/metrics", get(metrics))
-        .route("/livez", get(|| async { "alive\n" }))
-        .route("/readyz", get(readiness))
-        .with_state(gateway);
-    let connection_slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let listening = Server { listener, tls: None, router, connection_slots, connections_max: CONNECTIONS_MAX };
-    tokio::spawn(async move {
-        // Keep serving until the process exits, including during a graceful shutdown.
-        let (_stop, is_stopping) = watch::channel(false);
-        listening.serve(is_stopping).await;
-    });
-    Ok(bound)
+    let router = Router::new().route("/metrics", get(metrics)).route("/readyz", get(readiness)).with_state(gateway);
+    crate::status_port::listen(address, router).await
 }
 
 /// Reports ready if any engine node responds.

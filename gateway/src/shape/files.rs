@@ -4,6 +4,7 @@
 //! becomes exactly one line.
 
 use eventstream_record::PayloadFilter;
+use eventstream_text::csv;
 
 use super::clock::{Clock, read_time};
 use super::object::Object;
@@ -11,10 +12,10 @@ use super::record::{Catalog, Record, Slot};
 use super::reserved::Reserved;
 use super::routes::{Pass, Routes, write_name};
 use super::syslog::{Header, MONTHS, Stamp, trim_end};
-use super::value::{Expansion, Piece, replace_text};
+use super::value::{Appended, Expansion, Piece, replace_text};
 use crate::config::{FileRule, FileTarget, LineFormat, Shape};
 use crate::item::{Shaped, without_trailing_nuls};
-use crate::targets::text::{escape_controls, quote_csv};
+use crate::targets::text::escape_controls;
 use crate::targets::{write_after_timestamp, write_rfc5424};
 use crate::template::{Source, TimeFormat, truncate};
 
@@ -62,6 +63,7 @@ pub struct Rules {
     columns: Vec<Expansion>,
     clock: Clock,
     escapes_tabs: bool,
+    escapes_formulas: bool,
 }
 
 impl Rules {
@@ -90,12 +92,13 @@ impl Rules {
             columns: config.columns.iter().map(|(_, template)| Expansion::new(template, catalog)).collect(),
             clock: Clock::new(TimeFormat::Rfc3339, catalog.zone.clone()),
             escapes_tabs: config.escape_tabs,
+            escapes_formulas: config.escape_formulas,
         }
     }
 
     /// Sets the event's rule and route, and writes its line to the empty buffer `out`.
     pub fn apply(&mut self, record: &Record<'_>, routes: &mut Routes, shaped: &mut Shaped, out: &mut Vec<u8>) {
-        let Self { rules, object, columns, clock, escapes_tabs } = self;
+        let Self { rules, object, columns, clock, escapes_tabs, escapes_formulas } = self;
         let matches = |rule: &mut Rule| rule.condition.as_mut().is_none_or(|condition| condition.holds(record));
         // The last rule has no condition.
         let index = rules.iter_mut().position(matches).unwrap_or_default();
@@ -118,8 +121,10 @@ impl Rules {
             (LineFormat::Csv, _) => {
                 for column in columns {
                     let start = out.len();
-                    column.write(record, out, |_, _| {});
-                    quote_csv(out, start);
+                    let is_negative =
+                        column.write_typed(record, out) == Appended::Json && out[start..].starts_with(b"-");
+                    escape(out, start);
+                    csv::finish_cell(out, start, *escapes_formulas && !is_negative);
                     out.push(b',');
                 }
                 out.pop();
@@ -137,6 +142,7 @@ impl Rules {
 fn write_path((path, reserved): &mut (Expansion, Reserved), record: &Record<'_>, pass: Pass, out: &mut Vec<u8>) {
     for piece in &mut path.0 {
         match piece {
+            Piece::Text(_) if pass == Pass::Rest => {}
             Piece::Text(text) => out.extend_from_slice(text.as_bytes()),
             Piece::Value(value) => {
                 let start = out.len();

@@ -7,7 +7,9 @@
 //! record    the values of one event
 //! value     expands templates
 //! object    builds a JSON object from kept, renamed and added fields
+//! names     the names that each sender has created
 //! routes    the limited set of destinations
+//! series    the limited set of metric names and tags
 //! files     the rules, paths and lines of the file target
 //! reserved  the paths that one rule leaves to the others
 //! ```
@@ -19,10 +21,12 @@
 mod clock;
 mod dns;
 mod files;
+mod names;
 mod object;
 mod record;
 mod reserved;
 mod routes;
+mod series;
 mod syslog;
 #[cfg(test)]
 mod tests;
@@ -37,11 +41,12 @@ use self::files::Rules;
 use self::object::Object;
 use self::record::{Catalog, RecordReader};
 use self::routes::{Pass, Routes, write_name};
+use self::series::SeriesLimit;
 use self::value::{Appended, Expansion, Value};
 use crate::config::{self, Format, RecordKey, Target};
 use crate::item::Shaped;
 use crate::targets::text::text;
-use crate::template::FIELD_SEPARATOR;
+use crate::template::{FIELD_SEPARATOR, Placeholder};
 
 /// The fields by which the Graphite target recognizes the parts of a summary's window. They never become points.
 const WINDOW_FIELDS: [&str; 2] = ["whole_start", "whole_end"];
@@ -60,7 +65,10 @@ pub struct Shaper {
     reader: RecordReader,
     /// The placeholders in the target's names, each with its text.
     names: Vec<(String, Value)>,
+    /// The placeholders in those names that are just a part of the topic.
+    topic_parts: Vec<Placeholder>,
     routes: Routes,
+    series: Option<SeriesLimit>,
     record_key: Option<Expansion>,
     time: Option<Value>,
     payload: Payload,
@@ -71,10 +79,11 @@ pub struct Shaper {
 }
 
 impl Shaper {
-    /// Returns `None` if the bridge passes payloads on unchanged, and each event's route is just its topic.
+    /// Returns `None` if the bridge passes payloads on unchanged, and its target has no names that depend on events.
     pub fn new(bridge: &config::Bridge) -> Option<Self> {
         let (shape, mut catalog) = (&bridge.shape, Catalog::new(bridge.time_zone.clone()));
-        let mut fields = bridge.target.name_fields();
+        let mut fields = bridge.target.name_placeholders();
+        let topic_parts = Vec::from_iter(fields.extract_if(.., |field| field.in_topic("").is_some()).cloned());
         fields.sort_by_key(|field| &field.text);
         fields.dedup();
         let names: Vec<_> = fields.iter().map(|field| (field.text.clone(), Value::new(field, &mut catalog))).collect();
@@ -103,19 +112,33 @@ impl Shaper {
             _ if shape.changes_fields() => Payload::Object(Object::new(shape, &mut catalog)),
             _ => Payload::Unchanged,
         };
-        if names.is_empty() && record_key.is_none() && time.is_none() && matches!(payload, Payload::Unchanged) {
+        catalog.ignores_payload =
+            names.is_empty() && record_key.is_none() && time.is_none() && matches!(payload, Payload::Unchanged);
+        let (routes, series) = (Routes::new(bridge), SeriesLimit::new(bridge));
+        if catalog.ignores_payload && topic_parts.is_empty() && series.is_none() {
             return None;
         }
-        let routes = Routes::new(bridge.max_field_values());
         let (reader, (buffer, empty_text_log, invalid_time_log)) = (catalog.into_reader(), Default::default());
-        Some(Self { reader, names, routes, record_key, time, payload, buffer, empty_text_log, invalid_time_log })
+        Some(Self {
+            reader,
+            names,
+            topic_parts,
+            routes,
+            series,
+            record_key,
+            time,
+            payload,
+            buffer,
+            empty_text_log,
+            invalid_time_log,
+        })
     }
 
     /// Replaces the payloads of `events`, and appends one entry to `results` for each.
     pub fn apply(&mut self, events: &mut [Event], results: &mut Vec<Shaped>) {
         self.reader.resolver().collect_responses();
         for index in 0..events.len() {
-            results.push(self.shape_first(&events[index..]));
+            let mut shaped = self.shape_first(&events[index..]);
             if !matches!(self.payload, Payload::Unchanged) {
                 // The bridge's limits count a payload's length, so an allocation that is much larger must not stay.
                 match &mut events[index].payload {
@@ -123,6 +146,9 @@ impl Shaper {
                     payload => *payload = self.buffer.clone(),
                 }
             }
+            self.series.iter_mut().for_each(|series| series.apply(&events[index], &mut shaped));
+            shaped.is_over_value_limit |= !shaped.other_series.is_empty();
+            results.push(shaped);
         }
     }
 
@@ -149,16 +175,22 @@ impl Shaper {
     }
 
     fn shape(&mut self, event: &Event) -> Shaped {
-        let Self { reader, names, routes, record_key, time, payload, buffer, empty_text_log, invalid_time_log } = self;
+        let Self { reader, names, routes, record_key, time, payload, buffer, empty_text_log, invalid_time_log, .. } =
+            self;
         let (record, mut shaped) = (reader.read(event), Shaped::default());
-        if !names.is_empty() {
+        if !names.is_empty() || !self.topic_parts.is_empty() {
             routes.choose(&record, &mut shaped, |pass, out| {
+                if pass == Pass::Rest {
+                    names.iter_mut().for_each(|(_, value)| write_name(value, &record, pass, out));
+                    let parts = self.topic_parts.iter().filter_map(|part| part.in_topic(&event.topic));
+                    return out.extend(parts.flat_map(|part| [part, FIELD_SEPARATOR]).flat_map(str::bytes));
+                }
                 for (text, value) in &mut *names {
                     [&**text, FIELD_SEPARATOR].iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
                     write_name(value, &record, pass, out);
                     out.extend_from_slice(FIELD_SEPARATOR.as_bytes());
                 }
-                if pass != Pass::Combination {
+                if matches!(pass, Pass::Route | Pass::Overflow) {
                     out.extend_from_slice(event.topic.as_bytes());
                 }
             });

@@ -1,13 +1,13 @@
 //! Gives access to the values of one event. All templates and conditions of a bridge share one scan of its payload.
 
 use std::cell::{OnceCell, RefCell};
-use std::net::IpAddr;
 
 use eventstream_client::Event;
 use eventstream_record::{Field, FieldReader, Fields};
 use jiff::tz::TimeZone;
 
 use super::dns::Resolver;
+use super::names::address_in;
 use super::syslog::{Header, trim_end};
 use crate::config::SYSLOG_FIELDS;
 use crate::item::without_trailing_nuls;
@@ -40,11 +40,20 @@ pub struct Catalog {
     syslog: Option<([usize; SYSLOG_FIELDS.len()], usize)>,
     /// Whether a syslog message without a host gets its sender's DNS name.
     pub resolves_hosts: bool,
+    /// Whether the bridge needs only the topic.
+    pub ignores_payload: bool,
 }
 
 impl Catalog {
     pub fn new(zone: TimeZone) -> Self {
-        Self { zone, names: Vec::new(), hidden: Vec::new(), syslog: None, resolves_hosts: false }
+        Self {
+            zone,
+            names: Vec::new(),
+            hidden: Vec::new(),
+            syslog: None,
+            resolves_hosts: false,
+            ignores_payload: false,
+        }
     }
 
     fn index(&mut self, name: &str) -> usize {
@@ -88,7 +97,7 @@ pub struct RecordReader {
 impl RecordReader {
     pub fn read<'a>(&'a mut self, event: &'a Event) -> Record<'a> {
         let Self { catalog, fields, resolver } = self;
-        let fields = fields.read(without_trailing_nuls(&event.payload));
+        let fields = if catalog.ignores_payload { None } else { fields.read(without_trailing_nuls(&event.payload)) };
         Record { event, fields, catalog, resolver, header: OnceCell::new(), sender_name: OnceCell::new() }
     }
 
@@ -170,8 +179,7 @@ impl<'a> Record<'a> {
 
     /// Returns the sender's address. Without a decoder, only the topic can have it.
     fn sender(&self) -> Option<&'a [u8]> {
-        let in_topic = || self.event.topic.rsplit('/').find(|level| level.parse::<IpAddr>().is_ok()).map(str::as_bytes);
-        self.decoded().map(|[source, ..]| bytes(source)).or_else(in_topic)
+        self.decoded().map(|[source, ..]| bytes(source)).or_else(|| address_in(&self.event.topic))
     }
 
     /// Returns the message's host, or else its sender.

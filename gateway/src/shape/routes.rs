@@ -2,21 +2,21 @@
 //!
 //! Events with the same *route* have the same destination.
 //!
-//! - **Overload**: once the limit is reached, the values of new combinations all become [`OTHER`]. Dates do not count,
-//!   because a bridge would otherwise reach the limit just by running.
+//! - **Overload**: beyond the limit, the values of a new combination all become [`OTHER`]. A second table counts the
+//!   remaining parts of a name. Current dates do not count, because a bridge would reach the limit just by running.
 
 use std::sync::Arc;
 
 use foldhash::HashSet;
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
+use super::names::{HOUR_NS, NameTable};
 use super::record::Record;
 use super::value::{Value, replace_text};
+use crate::config::Bridge;
 use crate::item::Shaped;
-use crate::template::truncate;
+use crate::template::{OTHER, truncate};
 
-/// The value of every field once the limit is reached.
-const OTHER: &[u8] = b"other";
 /// The value of a field that is absent or empty.
 const ABSENT: u8 = b'_';
 const VALUE_BYTES_MAX: usize = 128;
@@ -27,19 +27,27 @@ const SPARE_ROUTES: usize = 10_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Pass {
     Route,
-    /// Only the parts that count towards the limit.
+    /// Only the values of fields, which are always limited.
     Combination,
-    /// The route of an event beyond the limit.
+    /// Only the other parts that a sender can influence: those of the topic, and dates that are not current.
+    Rest,
+    /// The route of an event whose combination is beyond the limit.
     Overflow,
+    /// The route of an event whose whole name is.
+    FullOverflow,
 }
 
 /// Appends a value as a part of a name. Only the format of a date can add a level.
 pub fn write_name(value: &mut Value, record: &Record<'_>, pass: Pass, out: &mut Vec<u8>) {
     let start = out.len();
+    let is_distant = |time_ns: i64| time_ns.abs_diff(record.event.received_time_ns as i64) > 24 * HOUR_NS;
+    let is_current = || !value.time_ns(record).is_some_and(is_distant);
     match (pass, value.is_date()) {
-        (Pass::Combination, true) => {}
+        (Pass::Combination, true) | (Pass::Rest, false) => {}
+        (Pass::Rest, true) if is_current() => {}
+        (Pass::FullOverflow, true) if !is_current() => out.extend_from_slice(OTHER.as_bytes()),
         (_, true) => _ = value.write(record, out),
-        (Pass::Overflow, false) => out.extend_from_slice(OTHER),
+        (Pass::Overflow | Pass::FullOverflow, false) => out.extend_from_slice(OTHER.as_bytes()),
         (_, false) => {
             value.write(record, out);
             let is_plain = |all, byte: &u8| all & (b' '..0x7f).contains(byte) & (*byte != b'/');
@@ -62,15 +70,19 @@ pub fn write_name(value: &mut Value, record: &Record<'_>, pass: Pass, out: &mut 
 pub struct Routes {
     /// Recent routes within the limit. Their events share one copy.
     known: HashSet<Arc<str>>,
-    /// The hashes of the combinations of values that are in use.
-    combinations: HashSet<u128>,
-    combinations_max: usize,
+    known_max: usize,
+    /// The hour in which `known` was last cleared, so that the tables learn which names are still in use.
+    hour: u64,
+    combinations: NameTable,
+    names: NameTable,
     buffer: Vec<u8>,
 }
 
 impl Routes {
-    pub fn new(combinations_max: usize) -> Self {
-        Self { known: HashSet::default(), combinations: HashSet::default(), combinations_max, buffer: Vec::new() }
+    pub fn new(bridge: &Bridge) -> Self {
+        let (limit, (known, hour, buffer)) = (bridge.max_field_values(), Default::default());
+        let [combinations, names] = [true, bridge.limit_all_names].map(|it| NameTable::new(&bridge.name, limit, it));
+        Self { known, known_max: limit + SPARE_ROUTES, hour, combinations, names, buffer }
     }
 
     /// Sets an event's route to the UTF-8 text that `write` appends.
@@ -80,6 +92,11 @@ impl Routes {
             write(pass, buffer);
             str::from_utf8(buffer).unwrap_or_default()
         }
+        let (event, hour) = (record.event, record.event.received_time_ns / HOUR_NS);
+        if hour > self.hour || self.known.len() >= self.known_max {
+            self.hour = self.hour.max(hour);
+            self.known.clear();
+        }
         let route = written(&mut self.buffer, Pass::Route, &mut write);
         shaped.route = self.known.get(route).cloned();
         // With new DNS requests, the event is shaped again, so this route must not use up the limit.
@@ -88,14 +105,16 @@ impl Routes {
         }
         let route = Arc::<str>::from(route);
         let combination = xxh3_128(written(&mut self.buffer, Pass::Combination, &mut write).as_bytes());
-        if self.combinations.len() >= self.combinations_max && !self.combinations.contains(&combination) {
-            shaped.route = Some(written(&mut self.buffer, Pass::Overflow, &mut write).into());
-            shaped.is_over_value_limit = true;
+        let fits = self.combinations.admits(combination, event, event.topic.as_bytes());
+        let rest = written(&mut self.buffer, Pass::Rest, &mut write).as_bytes();
+        let name = xxh3_128_with_seed(rest, if fits { combination as u64 } else { 0 });
+        let first_level = event.topic.split('/').next().unwrap_or_default();
+        shaped.is_over_name_limit = !rest.is_empty() && !self.names.admits(name, event, first_level.as_bytes());
+        shaped.is_over_value_limit = !fits || shaped.is_over_name_limit;
+        if shaped.is_over_value_limit {
+            let pass = if shaped.is_over_name_limit { Pass::FullOverflow } else { Pass::Overflow };
+            shaped.route = Some(written(&mut self.buffer, pass, &mut write).into());
             return;
-        }
-        self.combinations.insert(combination);
-        if self.known.len() >= self.combinations_max + SPARE_ROUTES {
-            self.known.clear();
         }
         self.known.insert(route.clone());
         shaped.route = Some(route);

@@ -145,9 +145,48 @@ fn senders_get_valid_names_and_only_a_limited_number() {
         (r#"{"app":".kibana","time":0}"#, "topic.kibana-_.logs-1970"),
     ] {
         let shaped = apply(&mut shaper, payload).0;
-        let route = Route { key: shaped.route.as_deref().unwrap(), topic: "logs/192.0.2.9" };
+        let route = Route { key: shaped.route.as_deref().unwrap(), topic: Some("logs/192.0.2.9") };
         let name = names.of(&Template::built_in(index), route);
         assert_eq!((name, shaped.is_over_value_limit), (expected, expected.starts_with("other")));
+    }
+}
+
+#[test]
+fn every_kind_of_name_is_refused_only_to_its_flooding_sender_and_only_for_a_day() {
+    let index = |name| format!("http: {{url: 'http://a', format: elasticsearch, index: '{name}'}}");
+    let influx = |keys| format!("influxdb: {{url: 'http://a', database: d, {keys}}}");
+    // `N` is a number, and `S` tells the senders apart.
+    for (target, topic, payload, is_always_limited) in [
+        (index("{app}"), "a", r#"{"source":"::S","app":"SN"}"#, true),
+        ("file: {path: '/a/{syslog.host}'}".into(), "a/::S", "<13>Mar 14 09:26:53 SN b: c", true),
+        (index("{topic}"), "S/N", "", false),
+        (index("{app:%Y}"), "a/::S", r#"{"app":"21N-01-01T00:00:00Z"}"#, false),
+        ("graphite: {address: 'a:1'}".into(), "a", r#"{"name":"S.b","tags":"id:N"}"#, false),
+        (influx("measurement: m, tags: [id]"), "S", r#"{"id":N}"#, false),
+        (influx(""), "a", "S,id=N v=1", false),
+    ] {
+        for limits_all in [false, true] {
+            let mut shaper = shaper(&format!("max_field_values: 10, limit_all_names: {limits_all}"), &target);
+            let mut is_other = |sender: &str, number: u32, hour: u64| {
+                let [topic, payload] =
+                    [topic, payload].map(|it| it.replace('S', sender).replace('N', &number.to_string()));
+                let (mut events, mut results) = ([item(0, &topic, payload.as_bytes()).event.clone()], Vec::new());
+                events[0].received_time_ns += hour * names::HOUR_NS;
+                shaper.apply(&mut events, &mut results);
+                results[0].is_over_value_limit
+            };
+            let refused_count = (10..40).filter(|number| is_other("f", *number, 0)).count();
+            assert_eq!(refused_count, if limits_all || is_always_limited { 20 } else { 0 }, "{target}");
+            assert_eq!([is_other("e", 50, 0), is_other("f", 10, 20), is_other("f", 51, 26)], [false; 3], "{target}");
+        }
+    }
+}
+
+#[test]
+fn csv_files_have_no_formulas_unless_the_bridge_opts_out() {
+    for (keys, expected) in [("", "'=1+2,-5,\"a;'@b\"\n"), ("escape_formulas: false", "=1+2,-5,a;@b\n")] {
+        let mut shaper = shaper("", &format!("file: {{path: /a, format: csv, columns: [a, b, c], {keys}}}"));
+        assert_eq!(apply(&mut shaper, r#"{"a":"=1+2","b":-5,"c":"a;@b"}"#).1, expected);
     }
 }
 

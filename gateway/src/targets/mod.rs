@@ -18,6 +18,7 @@ mod nats;
 mod parquet;
 #[cfg(feature = "postgres")]
 mod postgres;
+mod redact;
 mod stream;
 mod syslog;
 pub mod text;
@@ -28,6 +29,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub use self::metrics::series_of_lines;
 pub use self::syslog::{is_syslog_record, write_after_timestamp, write_rfc5424};
 use crate::config;
 use crate::item::Item;

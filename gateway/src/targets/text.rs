@@ -48,16 +48,6 @@ pub fn escape_controls(out: &mut Vec<u8>, start: usize, escapes_tabs: bool) {
     }
 }
 
-/// Quotes the CSV value from `start` on, if RFC 4180 requires it.
-pub fn quote_csv(out: &mut Vec<u8>, start: usize) {
-    if out[start..].iter().any(|byte| matches!(byte, b',' | b'"')) {
-        let value = out.split_off(start);
-        out.push(b'"');
-        out.extend(value.into_iter().flat_map(|byte| std::iter::repeat_n(byte, 1 + usize::from(byte == b'"'))));
-        out.push(b'"');
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,6 +12,7 @@ use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use ureq::{Agent, Proxy, ProxyProtocol};
 
+use super::redact::without_secrets;
 use super::{Failure, Fault, tls};
 use crate::config::TlsFiles;
 
@@ -93,6 +94,7 @@ impl Client {
         if self.is_renamed && request.headers_ref().is_some_and(|headers| !headers.contains_key(HOST)) {
             request = request.header(HOST, &self.host);
         }
+        let sent = request.uri_ref().cloned().zip(request.headers_ref().cloned());
         let response = match request.method_ref() {
             Some(&Method::GET) => request.body(()).map(|request| self.agent.run(request)),
             _ => request.body(body).map(|request| self.agent.run(request)),
@@ -110,7 +112,9 @@ impl Client {
             head.extensions.insert(if is_too_long { LostBody::TooLong } else { LostBody::CutOff });
             Vec::new()
         });
-        Ok(Response::from_parts(head, body))
+        let failed = sent.filter(|_| !head.status.is_success());
+        let redacted = failed.map(|(uri, headers)| without_secrets(&body, &uri, &headers).into());
+        Ok(Response::from_parts(head, redacted.unwrap_or(body)))
     }
 }
 

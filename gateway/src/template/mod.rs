@@ -11,21 +11,25 @@ pub use self::placeholder::{Case, Conversion, Placeholder, Source, SyslogPart, T
 /// The character that follows each name and each value in a route's key. Neither can contain it.
 pub const FIELD_SEPARATOR: &str = "\0";
 
+/// The replacement for the parts of a name that is beyond `max_field_values`.
+pub const OTHER: &str = "other";
+
 /// The values that determine an event's destination.
 #[derive(Clone, Copy)]
 pub struct Route<'a> {
     /// The text and value of each placeholder, followed by the topic. For a file, its path.
     pub key: &'a str,
-    pub topic: &'a str,
+    /// `None` if the topic and its levels are all [`OTHER`]. The key then ends without it.
+    pub topic: Option<&'a str>,
 }
 
 impl<'a> Route<'a> {
     pub fn of_topic(topic: &'a str) -> Self {
-        Self { key: topic, topic }
+        Self { key: topic, topic: Some(topic) }
     }
 
     fn field(self, wanted: &str) -> &'a str {
-        let mut parts = self.key[..self.key.len() - self.topic.len()].split(FIELD_SEPARATOR);
+        let mut parts = self.key[..self.key.len() - self.topic.map_or(0, str::len)].split(FIELD_SEPARATOR);
         let mut pairs = std::iter::from_fn(|| parts.next().zip(parts.next()));
         pairs.find(|(name, _)| *name == wanted).map_or("", |(_, value)| value)
     }
@@ -78,7 +82,7 @@ impl TryFrom<String> for Template {
 
 impl Placeholder {
     /// Returns the value if this is just the topic or one of its levels. A level that the topic lacks is empty.
-    fn in_topic<'a>(&self, topic: &'a str) -> Option<&'a str> {
+    pub fn in_topic<'a>(&self, topic: &'a str) -> Option<&'a str> {
         match (&self.alternatives[..], self.case, &self.time_format) {
             ([(Source::Topic, None)], None, None) => Some(topic),
             ([(Source::Level(level), None)], None, None) => Some(topic.split('/').nth(level - 1).unwrap_or_default()),
@@ -97,20 +101,26 @@ impl Template {
         &self.0
     }
 
+    pub fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
+        self.0.iter().filter_map(|part| if let Part::Value(value) = part { Some(value) } else { None })
+    }
+
     /// Returns the placeholders whose values a [`Route`] must contain.
     pub fn fields(&self) -> impl Iterator<Item = &Placeholder> {
-        let all = self.0.iter().filter_map(|part| if let Part::Value(value) = part { Some(value) } else { None });
-        all.filter(|placeholder| placeholder.in_topic("").is_none())
+        self.placeholders().filter(|placeholder| placeholder.in_topic("").is_none())
     }
 
     pub fn of<'a>(&'a self, route: Route<'a>) -> Cow<'a, str> {
         self.expand(route.topic, |name| route.field(name))
     }
 
-    fn expand<'a>(&'a self, topic: &'a str, field: impl Fn(&str) -> &'a str) -> Cow<'a, str> {
+    fn expand<'a>(&'a self, topic: Option<&'a str>, field: impl Fn(&str) -> &'a str) -> Cow<'a, str> {
         let text = |part: &'a Part| match part {
             Part::Text(text) => text.as_str(),
-            Part::Value(value) => value.in_topic(topic).unwrap_or_else(|| field(&value.text)),
+            Part::Value(value) => match value.in_topic(topic.unwrap_or_default()) {
+                Some(part) => topic.map_or(OTHER, |_| part),
+                None => field(&value.text),
+            },
         };
         match &self.0[..] {
             [one] => Cow::Borrowed(text(one)),
@@ -215,7 +225,7 @@ impl Naming {
         };
         let fields: HashMap<_, _> =
             template.fields().map(|field| (&*field.text, clean(route.field(&field.text)))).collect();
-        let mut name = template.expand(&clean(route.topic), |name| &fields[name]).replace('/', ".");
+        let mut name = template.expand(route.topic.map(clean).as_deref(), |name| &fields[name]).replace('/', ".");
         if name.is_empty() || (self.reserves(&name) && !self.reserves(template.prefix())) {
             name.insert_str(0, "topic");
         }

@@ -7,9 +7,10 @@
 //!   encoding.
 //!
 //! This crate also has helpers that the engine and the gateway share: the [`yaml`] reader, [`units`], a warning about
-//! `*` in a [`topic`], terminal [`escape`] handling, a [`prometheus`] text format writer, [`http`] helpers, and the
+//! `*` in a [`topic`], terminal [`escape`] handling, [`csv`] and [`prometheus`] writers, [`http`] helpers, and the
 //! [`host`] header check.
 
+pub mod csv;
 pub mod escape;
 pub mod host;
 pub mod http;

@@ -25,7 +25,7 @@ use foldhash::HashMap;
 use self::journal::{History, Journal, Line};
 pub use self::tree::Permissions;
 use self::tree::Tree;
-use super::text::{escape_controls, quote_csv};
+use super::text::escape_controls;
 use super::{Fault, Response, Target};
 use crate::config::{self, FileRule, FileTarget, LineFormat};
 use crate::item::{Item, count_in_first_log};
@@ -129,7 +129,7 @@ impl Output {
             for (heading, _) in &config.columns {
                 let start = header.len();
                 header.extend_from_slice(heading.as_bytes());
-                quote_csv(&mut header, start);
+                eventstream_text::csv::finish_cell(&mut header, start, false);
                 header.push(b',');
             }
             header.pop();

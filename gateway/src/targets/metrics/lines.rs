@@ -4,19 +4,29 @@
 
 use std::fmt::Write as _;
 
+use xxhash_rust::xxh3::xxh3_128;
+
 use super::points::{MILLISECOND_NS, push_tag};
 use crate::config::{InfluxTarget, Precision};
+use crate::item::Item;
 use crate::targets::text::text;
+use crate::template::OTHER;
+
+/// Returns the measurement and the tags of each line.
+pub fn series_of_lines(payload: &str) -> impl Iterator<Item = &str> {
+    let lines = payload.trim_start_matches('\u{feff}').lines().map(str::trim_ascii_start);
+    lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| Reader(line).until(b" "))
+}
 
 /// Appends the valid lines of a payload, and describes the first invalid one.
-pub fn append(config: &InfluxTarget, payload: &[u8], arrival_ns: i64, out: &mut String) -> Result<(), String> {
-    let (payload, mut number, mut errors) = (text(payload), 0, Vec::new());
+pub fn append(config: &InfluxTarget, item: &Item, arrival_ns: i64, out: &mut String) -> Result<(), String> {
+    let (payload, mut number, mut errors) = (text(&item.event.payload), 0, Vec::new());
     let mut unread = payload.trim_start_matches('\u{feff}');
     while !unread.is_empty() {
         let mut reader = Reader(unread.trim_start_matches([' ', '\t', '\r']));
         if !reader.0.is_empty() && !reader.0.starts_with(['#', '\n']) {
             // The lines of one event can belong to the same series.
-            match reader.line(config, arrival_ns + number * MILLISECOND_NS, out) {
+            match reader.line(config, item, arrival_ns + number * MILLISECOND_NS, out) {
                 Ok(()) => unread = reader.0,
                 Err(rule) => errors.push((number + 1, rule)),
             }
@@ -60,7 +70,13 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads one line up to its line feed, and appends it if it is valid.
-    fn line(&mut self, config: &InfluxTarget, default_ns: i64, out: &mut String) -> Result<(), &'static str> {
+    fn line(
+        &mut self,
+        config: &InfluxTarget,
+        item: &Item,
+        default_ns: i64,
+        out: &mut String,
+    ) -> Result<(), &'static str> {
         let (start, mut tags) = (self.0, Vec::new());
         if self.until(b", \n").is_empty() {
             return Err("the measurement is missing");
@@ -90,6 +106,8 @@ impl<'a> Reader<'a> {
         };
         let time_ns =
             time_ns.ok_or("the timestamp is not an integer within the years 1678 to 2261; see `precision`")?;
+        let is_other = item.shaped.other_series.binary_search(&xxh3_128(series.as_bytes())).is_ok();
+        let (series, tags) = if is_other { (OTHER, Vec::new()) } else { (series, tags) };
         out.push_str(series);
         let missing = config.add_tags.iter().filter(|(key, _)| !tags.iter().any(|own| own.replace('\\', "") == **key));
         missing.for_each(|(key, value)| push_tag(out, key, value));

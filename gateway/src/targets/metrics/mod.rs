@@ -20,3 +20,4 @@ mod windows;
 
 pub use self::graphite::Graphite;
 pub use self::influx::Influx;
+pub use self::lines::series_of_lines;

@@ -82,6 +82,9 @@ impl Paths {
     pub fn append(&mut self, item: &Item, out: &mut String) -> Result<(), String> {
         let (mut record, config) =
             (Record::parse(item).ok_or("the payload is not a JSON object")?, self.config.clone());
+        if !item.shaped.other_series.is_empty() {
+            record.merge_into_other(&config.tags);
+        }
         let own = record.statsd().map(|row| row.value);
         if own.is_some() {
             record.use_whole_flush();

@@ -19,9 +19,12 @@ pub const MILLISECOND_NS: i64 = 1_000_000;
 pub fn append(config: &InfluxTarget, item: &Item, out: &mut String) -> Result<(), String> {
     let arrival_ns = distinct(item.time_ns() as i64 / MILLISECOND_NS * MILLISECOND_NS, item);
     if !item.event.payload.trim_ascii_start().starts_with(b"{") {
-        return lines::append(config, &item.event.payload, arrival_ns, out);
+        return lines::append(config, item, arrival_ns, out);
     }
-    let record = Record::parse(item).ok_or("the payload is not valid JSON")?;
+    let mut record = Record::parse(item).ok_or("the payload is not valid JSON")?;
+    if !item.shaped.other_series.is_empty() {
+        record.merge_into_other(&config.tags);
+    }
     let Some(measurement) = &config.measurement else {
         let row = record.statsd().ok_or("the payload is not a statsd row; for other records, set `measurement`")?;
         return append_statsd(config, &record, &row, distinct(row.end_ns, item), out);

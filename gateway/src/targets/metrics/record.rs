@@ -7,6 +7,7 @@ use eventstream_record::parse_time;
 use serde_json::value::RawValue;
 
 use crate::item::{Item, without_trailing_nuls};
+use crate::template::OTHER;
 
 /// Number of levels of nested objects whose members become fields such as `http.status`.
 const DEPTH_MAX: usize = 8;
@@ -73,6 +74,15 @@ impl<'a> Record<'a> {
             self.0.insert(key, value);
         }
         Some(())
+    }
+
+    /// Turns the record's series into `other`: its `tags`, or if there are none, the name of a statsd row.
+    pub fn merge_into_other(&mut self, tags: &[String]) {
+        if tags.is_empty() {
+            self.0.remove("tags");
+        }
+        let keys = self.0.iter_mut().filter(|(key, _)| tags.contains(key) || tags.is_empty() && *key == "name");
+        keys.for_each(|(_, value)| *value = Value::Text(OTHER.into()));
     }
 
     pub fn text(&self, name: &str) -> Option<&str> {

@@ -168,7 +168,7 @@ impl Table {
     fn of(table: &str, rows: &[Row], is_json: bool) -> Result<Self, String> {
         if rows.is_empty() {
             return Err(format!(
-                "there is no table named {table}; see docs/bridges.md for the command that creates it"
+                "there is no table named {table}; see docs/bridges.md#syslog-to-postgresql for the command that creates it"
             ));
         }
         let mut columns = Vec::new();

@@ -214,25 +214,10 @@ impl Column {
     }
 }
 
-/// Quotes a cell as RFC 4180 describes, and keeps a spreadsheet from running a sender's text as a formula.
 fn csv_cell(text: &str, is_number: bool) -> String {
-    const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
-    // A spreadsheet that expects another separator ignores the quotes, and so starts a new cell after each of these.
-    const SEPARATORS: [char; 4] = [';', '\t', '\r', '\n'];
-    let is_blank = |letter: char| letter.is_whitespace() || letter.is_control() || letter == '"';
-    let mut safe = String::with_capacity(text.len());
-    for part in text.split_inclusive(SEPARATORS) {
-        let starts_with_break = safe.is_empty() && part.starts_with(['\t', '\r', '\n']);
-        if !is_number && (starts_with_break || part.trim_start_matches(is_blank).starts_with(FORMULA_STARTS)) {
-            safe.push('\'');
-        }
-        safe.push_str(part);
-    }
-    if safe.contains(SEPARATORS) || safe.contains([',', '"']) {
-        format!("\"{}\"", safe.replace('"', "\"\""))
-    } else {
-        safe
-    }
+    let mut cell = Vec::from(text);
+    eventstream_text::csv::finish_cell(&mut cell, 0, !is_number);
+    String::from_utf8(cell).unwrap_or_default()
 }
 
 #[cfg(test)]
