@@ -111,7 +111,7 @@ udp:
   # 127.0.0.0/8 or ::1. Other datagrams are dropped and counted as `source_refused`. This list and those under `inputs`
   # can have 1024 entries in total.
   # Can be reloaded.
-  # all | a list of up to 1024 networks, each a string
+  # none | all | a list of up to 1024 networks, each a string
   allow: all
 
   # Rate limit for each sender address, across all UDP ports, so that one sender cannot starve the others. Excess
@@ -254,8 +254,8 @@ access:
   users_file: null
 
   # Whether unauthenticated clients have full access. null: only if there is no users_file, with a warning if the TCP
-  # port or admin port listens beyond loopback. true: always, without a warning. false: never; without a users_file, the
-  # engine then refuses to listen beyond loopback.
+  # port or admin port listens beyond loopback. true: always, with a warning only if that exposes events on the admin
+  # port. false: never; without a users_file, the engine then refuses to listen beyond loopback.
   # null | true | false
   allow_anonymous: null
 
@@ -809,8 +809,8 @@ admin:
   # 0..=65535 (port, 0: any free port)
   port: 8080
 
-  # Host names under which a reverse proxy serves this port. If the port is on loopback and has neither users nor TLS,
-  # the engine rejects requests unless the Host header is localhost, an IP address or one of these names.
+  # Host names under which a reverse proxy serves this port. If the port is on loopback and has no TLS, a request
+  # without a token is rejected unless its Host header is localhost, an IP address or one of these names.
   # a list of up to 64 host names, each a string
   hosts: []
 

@@ -111,3 +111,30 @@ fn allow_anonymous_serves_anonymous_clients_alongside_users() {
     drop((known, old));
     engine.drain().assert_balanced();
 }
+
+#[test]
+fn the_user_anonymous_limits_clients_without_a_token_and_the_udp_port_can_be_closed() {
+    let users = Users::new();
+    let token = users.add("press", &["--publish", "press"]);
+    users.add("anonymous", &["--no-token", "--publish", "old", "--admin", "metrics"]);
+    let engine = Setup::default().config(&(users.section("") + "udp: {allow: none}\n")).with_http().start();
+    let anonymous = Endpoint::new(format!("127.0.0.1:{}", engine.tcp_port()));
+    for (client, expected) in [(&anonymous, [false, true]), (&endpoint(&engine, &token), [true, false])] {
+        assert_eq!(["press", "old"].map(|topic| is_allowed(&publisher(client), topic)), expected);
+    }
+    assert_eq!(code(subscriber(&anonymous, Subscription::new("old"))), "not_allowed");
+    assert_eq!(["/metrics", "/report"].map(|path| http::get(engine.http_port(), path).unwrap().status), [200, 401]);
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.send_to(b"any", ("127.0.0.1", engine.udp_port())).unwrap();
+    engine.wait_until("the refusal", |status| count(status, "/datagrams/source_refused") == 1);
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn idle_connections_do_not_block_the_liveness_probe() {
+    let engine = Setup::default().with_http().start();
+    let idle = Vec::from_iter((0..300).map(|_| TcpStream::connect(("127.0.0.1", engine.http_port())).unwrap()));
+    assert_eq!(http::get(engine.http_port(), "/livez").unwrap().status, 200);
+    drop(idle);
+    engine.drain().assert_balanced();
+}

@@ -185,9 +185,8 @@ settings! {
         pub address: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST) => ADDRESS;
         /// Port of the HTTP server.
         pub port: u16 = 8080 => range(0, 65_535, "port, 0: any free port");
-        /// Host names under which a reverse proxy serves this port. If the port is on loopback and has neither users
-        /// nor TLS, the engine rejects requests unless the Host header is localhost, an IP address or one of these
-        /// names.
+        /// Host names under which a reverse proxy serves this port. If the port is on loopback and has no TLS, a
+        /// request without a token is rejected unless its Host header is localhost, an IP address or one of these names.
         pub hosts: Vec<String> => list(64, "host names", text("a string", host_name));
         /// TLS for the admin port. The keys are the same as in the top-level `tls` section.
         pub tls: Tls => Tls::kind(), live;

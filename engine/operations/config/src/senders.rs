@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use eventstream_settings::{Kind, convert, list, text};
+use eventstream_settings::{Kind, convert, list, text, word_or};
 use serde::{Serialize, Serializer};
 
 use super::document::shown;
@@ -12,7 +12,7 @@ use super::kinds::all_or;
 /// Maximum number of networks across all ports. Each network takes one entry in a BPF map.
 pub const NETWORKS_MAX: usize = eventstream_steer::maps::NETWORK_COUNT;
 
-const ALLOWED: &str = "all | [network, ...], such as 10.0.0.0/8 or fd00::/8";
+const ALLOWED: &str = "all | none | [network, ...], such as 10.0.0.0/8 or fd00::/8";
 
 /// An IPv4 or IPv6 network, or a single address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -110,7 +110,7 @@ impl Senders {
         matches!(self, Self::All)
     }
 
-    /// Returns the allowed networks. The list is empty if any address may send.
+    /// Returns the allowed networks. The list is empty if any address may send, or none.
     pub fn networks(&self) -> &[Network] {
         match self {
             Self::All => &[],
@@ -129,11 +129,12 @@ impl Senders {
 
     pub(super) fn kind() -> impl Kind<Self> {
         let networks = list(NETWORKS_MAX, "networks", text("a string", Network::parse)).unique("");
-        convert(
-            all_or(networks, ALLOWED.to_owned(), "the list is empty; specify at least one network, or `all`"),
+        let listed = convert(
+            all_or(networks, ALLOWED.to_owned(), "the list is empty; specify at least one network, `all` or `none`"),
             |networks| networks.map_or(Self::All, Self::These),
             |senders| (!senders.is_all()).then(|| senders.networks().to_vec()),
-        )
+        );
+        word_or("none", Self::These(Vec::new()), listed)
     }
 }
 

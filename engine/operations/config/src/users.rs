@@ -23,6 +23,7 @@ const USERS_MAX: usize = 100_000;
 const FILTERS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 64;
 const CERTIFICATE_BYTES_MAX: usize = 255;
+const ANONYMOUS: &str = "anonymous";
 
 /// The SHA-256 hash of a token.
 pub type TokenHash = [u8; 32];
@@ -35,7 +36,8 @@ settings! {
         pub name: Box<str>
             => text("1 to 64 letters, digits, `_`, `.`, `-` or `@`", |name| check_name(name).map(|()| name.into())),
                if_missing("is missing; each user needs a name");
-        /// Hash of the user's token. Each user needs this, `certificate` or both.
+        /// Hash of the user's token. Each user needs this, `certificate` or both. Only a user named `anonymous` can have
+        /// neither, and then stands for all clients without credentials.
         #[serde(skip_serializing_if = "Option::is_none", serialize_with = "hex")]
         pub token_sha256: Option<TokenHash> => nullable(text("64 hexadecimal digits", token_hash));
         /// The name that identifies the user in a TLS client certificate.
@@ -104,12 +106,20 @@ settings! {
 
 impl User {
     fn complete(&mut self, item: &Item<'_>) {
-        if !item.has("token_sha256") && !item.has("certificate") {
+        if !item.has("token_sha256") && !item.has("certificate") && !self.is_anonymous() {
             item.key("token_sha256").error("is missing; each user needs token_sha256, certificate or both");
         }
         self.may_control =
             item.key("admin").items().any(|word| word.peek(&AdminRight::WORDS) == Some(AdminRight::Control));
+        if self.may_control && self.is_anonymous() {
+            item.key("admin").error("`control` needs credentials, because any web page can send anonymous requests");
+        }
         self.line = item.at.line;
+    }
+
+    /// Returns whether the user stands for the clients without credentials.
+    pub fn is_anonymous(&self) -> bool {
+        &*self.name == ANONYMOUS && self.token_sha256.is_none() && self.certificate.is_none()
     }
 
     /// Returns the user with the given admin permissions.

@@ -102,8 +102,8 @@ impl Config {
         let is_reachable = self.xdp.interface.is_some() || !self.listen.udp_address.to_canonical().is_loopback();
         (is_reachable && self.udp.allow.is_all()).then(|| {
             format!(
-                "{} does not apply to listen.udp_port ({}), where any host can publish to any topic. List the networks \
-                 that may in udp.allow, such as [127.0.0.1, '::1']",
+                "{} does not apply to listen.udp_port ({}), where any host can publish to any topic. To close the port, \
+                 set udp.allow to `none`, or else list the networks that may send to it",
                 self.places.of(&key),
                 self.listen.udp_port
             )
@@ -117,7 +117,8 @@ impl Config {
         (is_reachable && access.is_on() && access.allow_anonymous == Some(true)).then(|| {
             format!(
                 "{} lets clients without a token read all events, summaries and senders on the admin port, which is \
-                 not on loopback. Set admin.address to 127.0.0.1 until all clients have tokens",
+                 not on loopback. Remove it, and give the user `anonymous` only the permissions that those clients \
+                 need; see docs/access.md",
                 self.places.of("access.allow_anonymous")
             )
         })

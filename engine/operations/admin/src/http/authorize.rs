@@ -69,7 +69,7 @@ async fn authorize(
         Err(denied) => return refusal(denied),
     };
     // Relaxed: the flag only affects which connection is evicted at the connection limit.
-    peer.is_authenticated.store(true, Ordering::Relaxed);
+    peer.is_authenticated.store(identity.has_credentials(), Ordering::Relaxed);
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return match refused_change(&identity, request.headers()) {
             Some(text) => (StatusCode::FORBIDDEN, text).into_response(),
@@ -83,6 +83,9 @@ async fn authorize(
     if identity.may_administer(action) {
         request.extensions_mut().insert(identity);
         return next.run(request).await;
+    }
+    if !identity.has_credentials() {
+        return refusal(Denied::UnknownToken);
     }
     let text = format!("user {} does not have the `admin: [{action}]` permission\n", identity.name());
     (StatusCode::FORBIDDEN, text).into_response()

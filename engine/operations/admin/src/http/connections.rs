@@ -1,10 +1,8 @@
 //! Connection handling for the admin port.
 //!
 //! - **Overload**: the number of connections is limited, as are the time and memory used to read request headers. At
-//!   the limit, new connections wait in the kernel's backlog. If authentication is enabled, the oldest unauthenticated
-//!   connection is evicted.
+//!   the limit, a new connection evicts the oldest unauthenticated one, or else the oldest, so that probes get through.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream as StdUnixStream;
@@ -22,8 +20,8 @@ use hyper_util::service::TowerToHyperService;
 use rustix::net::getpeername;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::task::AbortHandle;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
 /// Maximum number of connections. This is far more than monitoring needs, and stays within the file descriptor budget.
 const CONNECTIONS_MAX: usize = 256;
@@ -46,66 +44,40 @@ pub(super) struct Peer {
     pub is_authenticated: Arc<AtomicBool>,
 }
 
-/// Enforces the connection limit.
-pub(super) struct ConnectionSlots {
-    free: Arc<Semaphore>,
-    /// Connections that may be evicted, oldest first. Some may have authenticated since they were added. `None` if
-    /// authentication is disabled.
-    unauthenticated: Option<VecDeque<(Arc<AtomicBool>, AbortHandle)>>,
-}
+/// The open connections, oldest first, each with whether it has authenticated.
+#[derive(Default)]
+struct Connections(Vec<(Arc<AtomicBool>, JoinHandle<()>)>);
 
-impl ConnectionSlots {
-    pub fn new(need_identity: bool) -> Self {
-        Self { free: Arc::new(Semaphore::new(CONNECTIONS_MAX)), unauthenticated: need_identity.then(VecDeque::new) }
-    }
-
-    /// Waits for a free connection slot. Returns `None` if the semaphore is closed.
-    async fn next(&mut self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(slot) = self.free.clone().try_acquire_owned() {
-            return Some(slot);
-        }
-        while let Some((is_authenticated, connection)) = self.unauthenticated.as_mut().and_then(VecDeque::pop_front) {
-            if !is_authenticated.load(Ordering::Relaxed) && !connection.is_finished() {
-                connection.abort();
-                break;
-            }
-        }
-        self.free.clone().acquire_owned().await.ok()
-    }
-
-    /// Spawns a task that serves the client and holds the slot until the client disconnects.
-    fn serve(
+impl Connections {
+    /// Spawns a task that serves the client, after evicting another at the limit.
+    async fn serve(
         &mut self,
-        slot: OwnedSemaphorePermit,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         peer: Peer,
         router: Router,
     ) {
-        let is_authenticated = peer.is_authenticated.clone();
-        let task = tokio::spawn(async move {
-            serve_connection(stream, peer, router).await;
-            drop(slot);
-        });
-        if let Some(unauthenticated) = &mut self.unauthenticated {
-            if unauthenticated.len() >= 2 * CONNECTIONS_MAX {
-                unauthenticated.retain(|(is_authenticated, task)| {
-                    !is_authenticated.load(Ordering::Relaxed) && !task.is_finished()
-                });
-            }
-            unauthenticated.push_back((is_authenticated, task.abort_handle()));
+        self.0.retain(|(_, task)| !task.is_finished());
+        if self.0.len() >= CONNECTIONS_MAX {
+            let unauthenticated =
+                self.0.iter().position(|(is_authenticated, _)| !is_authenticated.load(Ordering::Relaxed));
+            let (_, task) = self.0.remove(unauthenticated.unwrap_or(0));
+            task.abort();
+            let _ = task.await;
         }
+        self.0.push((peer.is_authenticated.clone(), tokio::spawn(serve_connection(stream, peer, router))));
     }
 }
 
 /// Serves plain HTTP until the runtime shuts down.
-pub(super) async fn serve(listener: TcpListener, mut slots: ConnectionSlots, router: Router) {
-    while let Some(slot) = slots.next().await {
+pub(super) async fn serve(listener: TcpListener, router: Router) {
+    let mut connections = Connections::default();
+    loop {
         match listener.accept().await {
             // The remaining file descriptors are reserved for the event log.
             Ok((stream, _)) if !descriptors::may_keep(&stream, descriptors::Use::Reader) => {}
             Ok((stream, address)) => {
                 let peer = Peer { address: Some(address.ip()), ..Peer::default() };
-                slots.serve(slot, stream, peer, router.clone());
+                connections.serve(stream, peer, router.clone()).await;
             }
             Err(_) => tokio::time::sleep(EXHAUSTED_PAUSE).await,
         }
@@ -142,21 +114,15 @@ impl Server for HandshakeReceiver {
 }
 
 /// Serves HTTPS until the returned task is aborted or the runtime shuts down.
-pub(super) fn serve_tls(
-    listener: TcpListener,
-    tls: &TlsTasks,
-    mut slots: ConnectionSlots,
-    router: Router,
-) -> io::Result<tokio::task::JoinHandle<()>> {
+pub(super) fn serve_tls(listener: TcpListener, tls: &TlsTasks, router: Router) -> io::Result<JoinHandle<()>> {
     let (to, mut clients) = mpsc::channel::<Accepted>(WAITING_MAX);
     let accepting = tls.serve(Port { listener: listener.into_std()?, admission: None, to: HandshakeReceiver(to) });
     tokio::spawn(async move {
-        while let Some(accepted) = clients.recv().await
-            && let Some(slot) = slots.next().await
-        {
+        let mut connections = Connections::default();
+        while let Some(accepted) = clients.recv().await {
             let peer = peer_of(&accepted);
             let Ok(stream) = UnixStream::from_std(StdUnixStream::from(accepted.socket)) else { continue };
-            slots.serve(slot, stream, peer, router.clone());
+            connections.serve(stream, peer, router.clone()).await;
         }
     });
     Ok(accepting)

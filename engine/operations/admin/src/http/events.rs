@@ -157,7 +157,8 @@ fn respond(
     }
     let head =
         [(CONTENT_TYPE, "application/x-ndjson"), (CACHE_CONTROL, "no-store"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
-    Ok((head, Body::new(ResultBody(results))).into_response())
+    // By default, nginx would hold back the events of a live view until its buffer is full.
+    Ok((head, [("x-accel-buffering", "no")], Body::new(ResultBody(results))).into_response())
 }
 
 fn check_live(Job { search, topics, .. }: &Job) -> Result<(), SearchError> {

@@ -29,7 +29,6 @@ use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Extension, Json, Router};
-use connections::ConnectionSlots;
 use eventstream_control::engine::Control;
 use eventstream_handover::{Descriptors, Role};
 use eventstream_metrics::Finding;
@@ -98,10 +97,9 @@ fn start_in(
         router = authorize::guarded(router, access.clone());
     }
     let router = router.layer(map_response(add_error_code));
-    let slots = ConnectionSlots::new(control.access().is_some());
     let accepting = match control.admin_tls() {
-        Some(tls) => connections::serve_tls(listener, tls, slots, router).map_err(|error| format!("admin: {error}"))?,
-        None => tokio::spawn(connections::serve(listener, slots, router)),
+        Some(tls) => connections::serve_tls(listener, tls, router).map_err(|error| format!("admin: {error}"))?,
+        None => tokio::spawn(connections::serve(listener, router)),
     };
     Ok((bound, accepting))
 }

@@ -103,7 +103,9 @@ fn obstacle(obstacle: Obstacle, xdp: &Xdp) -> Check {
     } else {
         return Check::ok(name, format!("{cause}, so the kernel copies every packet"));
     };
-    check.with_fix(fix.unwrap_or_else(|| "use a NIC that supports this mode; see docs/internals/tuning.md".to_owned()))
+    check.with_fix(
+        fix.unwrap_or_else(|| "use a NIC that supports this mode; see docs/internals/tuning.md#nic-drivers".to_owned()),
+    )
 }
 
 fn link(interface: &Interface) -> Option<Check> {

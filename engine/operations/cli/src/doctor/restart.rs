@@ -67,7 +67,7 @@ pub fn checks(config: &Config, service: Option<&Service>) -> Vec<Check> {
     let mut checks = vec![coverage(buffer_bytes, host_limit_bytes(), traffic, last_gap)];
     if has_store == Some(false) {
         let advice = Check::advice(CHECK, "the unit has no descriptor store", "every restart loses datagrams");
-        checks.push(advice.with_fix("add the settings in docs/restarts.md to the unit"));
+        checks.push(advice.with_fix("add the settings in docs/restarts.md#your-own-systemd-unit to the unit"));
     }
     checks
 }

@@ -99,6 +99,9 @@ pub struct NewUser {
     /// Authenticate the user by this name in its TLS client certificate, instead of by a token.
     #[arg(long, value_name = "NAME")]
     certificate: Option<String>,
+    /// Give the permissions to all clients without credentials. The user's name must be `anonymous`.
+    #[arg(long, conflicts_with = "certificate")]
+    no_token: bool,
     #[command(flatten)]
     file: FileOptions,
 }
@@ -166,10 +169,7 @@ impl UserCommand {
 
 impl NewUser {
     fn add(&self) -> Result<(), String> {
-        let token = match self.certificate {
-            Some(_) => None,
-            None => Some(Token::random()?),
-        };
+        let token = (self.certificate.is_none() && !self.no_token).then(Token::random).transpose()?;
         let user = User {
             name: self.name.as_str().into(),
             token_sha256: token.as_ref().map(Token::hash),
@@ -185,6 +185,9 @@ impl NewUser {
             may_control: false,
             line: 0,
         };
+        if self.no_token && (!user.is_anonymous() || self.admin.contains(&AdminRight::Control)) {
+            return Err("--no-token: the user must be named `anonymous`, and cannot have `--admin control`".to_owned());
+        }
         let mut file = self.file.open(true)?;
         file.add(user.with_admin(&self.admin))?;
         if let Some(token) = token {
@@ -218,7 +221,7 @@ fn described(user: &User) -> String {
         user;
     let all = |words: Vec<&str>| if words.is_empty() { "nothing".to_owned() } else { words.join(", ") };
     let filters = |filters: &[TopicFilter]| all(filters.iter().map(TopicFilter::as_str).collect());
-    let mut known_by = Vec::new();
+    let mut known_by = Vec::from_iter(user.is_anonymous().then(|| "the absence of credentials".to_owned()));
     known_by.extend(token_sha256.map(|_| "a token".to_owned()));
     known_by.extend(certificate.as_ref().map(|name| format!("certificate {name}")));
     let mut publishes = filters(publish);

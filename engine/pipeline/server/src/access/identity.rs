@@ -16,8 +16,9 @@ use super::rate::Rate;
 #[derive(Debug)]
 pub struct Identity {
     name: Box<str>,
-    /// Whether everything is allowed. Set for in-process and anonymous clients.
+    /// Whether everything is allowed. Set for in-process clients, and by `access.allow_anonymous`.
     is_unlimited: bool,
+    has_credentials: bool,
     publish: Vec<TopicFilter>,
     subscribe: Vec<TopicFilter>,
     durable_names: NameSet,
@@ -34,11 +35,13 @@ pub struct Identity {
 
 impl Identity {
     pub fn of(user: User) -> Self {
+        let has_credentials = !user.is_anonymous();
         let User { name, publish, subscribe, max_priority, events_per_s, bytes_per_s, admin, may_control, .. } = user;
         let (events, bytes) = (events_per_s.map(Rate::new), bytes_per_s.map(Rate::new));
         Self {
             durable_names: NameSet::new(&user.durable_names),
             max_durable_names: user.max_durable_names,
+            has_credentials,
             publish,
             subscribe,
             max_priority,
@@ -67,6 +70,7 @@ impl Identity {
         Self {
             name: name.into(),
             is_unlimited: false,
+            has_credentials: false,
             publish: Vec::new(),
             subscribe: Vec::new(),
             durable_names: NameSet::default(),
@@ -87,6 +91,11 @@ impl Identity {
 
     pub const fn is_unlimited(&self) -> bool {
         self.is_unlimited
+    }
+
+    /// Returns whether this is a user with a token or a certificate.
+    pub const fn has_credentials(&self) -> bool {
+        self.has_credentials
     }
 
     pub const fn max_priority(&self) -> Priority {

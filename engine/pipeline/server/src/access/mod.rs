@@ -81,19 +81,29 @@ impl Directory {
         let Some(path) = &config.access.users_file else { return Err("access.users_file is not set".to_owned()) };
         let users = eventstream_config::load_users(path);
         let users = users.map_err(|errors| format!("{}: {errors}", config.places.of("access.users_file")))?;
+        if let Some(user) = users.iter().find(|user| user.is_anonymous() && config.access.allow_anonymous.is_some()) {
+            tracing::warn!(
+                target: LOG_TARGET, file = %path.display(), line = user.line,
+                "the user `anonymous` has no effect until you remove {}", config.places.of("access.allow_anonymous")
+            );
+        }
         Ok(Self::new(users, &config.access))
     }
 
     pub fn new(users: Vec<User>, access: &eventstream_config::Access) -> Self {
         let (mut by_token, mut by_certificate) = (HashMap::new(), HashMap::new());
         let reserved = Arc::new(NameSet::new(users.iter().flat_map(|user| &user.durable_names)));
+        let mut anonymous = (access.allow_anonymous == Some(true)).then(|| Arc::new(Identity::unlimited("anonymous")));
         for user in users {
+            let is_anonymous = user.is_anonymous() && access.allow_anonymous.is_none();
             let (token, certificate) = (user.token_sha256, user.certificate.clone());
             let identity = Arc::new(Identity::of(user).with_reserved_names(reserved.clone()));
+            if is_anonymous {
+                anonymous = Some(identity.clone());
+            }
             by_token.extend(token.map(|hash| (hash, identity.clone())));
             by_certificate.extend(certificate.map(|name| (name, identity)));
         }
-        let anonymous = (access.allow_anonymous == Some(true)).then(|| Arc::new(Identity::unlimited("anonymous")));
         let (auth_timeout, max_failures) = (access.auth_timeout, access.max_auth_failures);
         Self { by_token, by_certificate, anonymous, auth_timeout, max_failures }
     }
