@@ -9,7 +9,6 @@ use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::{binaries, http};
-use serde_json::{Value, json};
 
 use crate::cgroup::Cgroup;
 use crate::{eventually, run_or_skip};
@@ -67,8 +66,8 @@ fn quiet_datagrams(settings: &str, round: u32) -> Vec<Vec<u8>> {
 fn assert_exact(engine: &Engine, (table, settings, _): Case, rounds: u32) {
     let count = |filter: &str| {
         let address = format!("127.0.0.1:{}", engine.tcp_port());
-        let search = ["search", "t", "--count", "--where", filter, "--address", &address];
-        capture(Command::new(binaries::engine()).args(search)).unwrap().trim().parse::<u32>().unwrap()
+        let search = ["search", "t", "--payload", "--where", filter, "--address", &address];
+        capture(Command::new(binaries::engine()).args(search)).unwrap().lines().count() as u32
     };
     eventually(|| {
         let found = if settings == FLOWS {
@@ -107,7 +106,7 @@ fn flood(case @ (table, settings, datagram): Case) -> Result<(), String> {
             let ([shell, wrapper @ ..], command) = (cgroup.wrapper(), engine.command(arguments));
             capture(Command::new(shell).args(wrapper).arg(command.get_program()).args(command.get_args())).unwrap();
         }
-        for path in ["/metrics", "/metrics/summaries", "/summaries/data", "/senders/data"] {
+        for path in ["/metrics", "/metrics/summaries", "/summaries", "/senders/data"] {
             assert_eq!(http::get(engine.http_port(), path).unwrap().status, 200, "{table}: {path}");
         }
         assert_exact(&engine, case, rounds.end);
@@ -115,8 +114,8 @@ fn flood(case @ (table, settings, datagram): Case) -> Result<(), String> {
         println!("{table}: at most {peak} MiB, including {files} of the binary");
         let exited = engine.drain();
         exited.assert_balanced();
-        let input: &Value = exited.report["ledger"]["inputs"].as_object().unwrap().values().next().unwrap();
-        assert_eq!((&input["records"]["messages"], cgroup.oom_kill_count()), (&json!(sent_count), 0), "{table}");
+        let received_count = exited.count("/inputs/0/records/messages");
+        assert_eq!((received_count, cgroup.oom_kill_count()), (sent_count, 0), "{table}");
     }
     Ok(())
 }
