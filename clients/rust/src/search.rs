@@ -50,6 +50,9 @@ pub struct Search {
     /// Omitted unless it is set, for the same reason.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignore_case: bool,
+    /// Omitted unless it is set, for the same reason.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub both_directions: bool,
 }
 
 fn names(fields: impl IntoIterator<Item: Into<String>>) -> Vec<String> {
@@ -114,6 +117,11 @@ impl Search {
         Self { spread: Some(limit.into()), ..self }
     }
 
+    /// Filters and counts the reverse direction of a flow as a second record, with source and destination swapped.
+    pub fn both_directions(self) -> Self {
+        Self { both_directions: true, ..self }
+    }
+
     /// Returns one row for each combination of these fields' values. `src_addr/24` groups addresses by network.
     pub fn by(self, fields: impl IntoIterator<Item: Into<String>>) -> Self {
         Self { by: names(fields), ..self }
@@ -173,6 +181,9 @@ pub struct SearchStart {
     pub since_ns: Option<u64>,
     /// The end of the time range, in nanoseconds since 1970.
     pub until_ns: Option<u64>,
+    /// Whether the engine reports that it is in no cluster, so that no other engine has the same events.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standalone: bool,
 }
 
 /// The progress of a search. All numbers are 0 while it waits for other searches.

@@ -14,6 +14,8 @@ use crate::search::{Search, SearchError, SearchItem};
 use crate::wire::{self, Decoder, Frame};
 
 const READ_BYTES: usize = 64 << 10;
+const ONE_OF_SEVERAL: &str = "only the first engine that responded was searched, and it is in no cluster with the other \
+                              addresses; search each collector separately";
 
 /// The search protocol without any socket, thread or clock.
 ///
@@ -128,6 +130,8 @@ pub struct Searcher {
     /// The first item, which was read to learn whether the engine accepts the search.
     first: Option<SearchItem>,
     is_finished: bool,
+    /// Whether the other addresses belong to engines with events of their own.
+    omits_others: bool,
 }
 
 impl Searcher {
@@ -151,8 +155,17 @@ impl Searcher {
         let connection = target.connect().map_err(failed)?;
         let timeout = if target.watch() == Watch::SeveralAddresses { ATTEMPT_TIMEOUT } else { CONNECT_TIMEOUT };
         connection.set_read_timeout(Some(timeout)).map_err(failed)?;
-        let mut searcher = Self { session, connection, buffer: vec![0; READ_BYTES], first: None, is_finished: false };
+        let mut searcher = Self {
+            session,
+            connection,
+            buffer: vec![0; READ_BYTES],
+            first: None,
+            is_finished: false,
+            omits_others: false,
+        };
         searcher.first = Some(searcher.read()?);
+        searcher.omits_others = target.watch() == Watch::SeveralAddresses
+            && matches!(&searcher.first, Some(SearchItem::Start(start)) if start.standalone);
         searcher.connection.set_read_timeout(Some(SearchSession::IDLE_TIMEOUT)).map_err(failed)?;
         Ok(searcher)
     }
@@ -192,7 +205,10 @@ impl Iterator for Searcher {
         if self.is_finished {
             return None;
         }
-        let item = self.first.take().map_or_else(|| self.read(), Ok);
+        let mut item = self.first.take().map_or_else(|| self.read(), Ok);
+        if let Ok(SearchItem::End(end)) = &mut item {
+            end.warnings.extend(self.omits_others.then(|| ONE_OF_SEVERAL.to_owned()));
+        }
         self.is_finished = matches!(item, Ok(SearchItem::End(_)) | Err(_));
         Some(item)
     }

@@ -40,6 +40,8 @@ pub struct SearchParameters {
     count: bool,
     every: Option<String>,
     spread: Option<String>,
+    #[serde(default)]
+    both_directions: bool,
     by: Option<String>,
     sum: Option<String>,
     min: Option<String>,
@@ -57,7 +59,7 @@ impl SearchParameters {
         let mut search = Search::new(self.filter);
         (search.since, search.until, search.every) = (self.since, self.until, self.every);
         (search.condition, search.text, search.spread) = (self.condition, self.text, self.spread);
-        search.ignore_case = self.ignore_case;
+        (search.ignore_case, search.both_directions) = (self.ignore_case, self.both_directions);
         (search.last, search.limit, search.top, search.count) = (self.last, self.limit, self.top, self.count);
         [search.by, search.sum, search.min, search.max, search.distinct] =
             [self.by, self.sum, self.min, self.max, self.distinct].map(list);

@@ -131,6 +131,7 @@ fn an_older_engine_is_not_sent_a_search() {
     super::publish(&Endpoint::new(address(&engine)), "a", ["not JSON"]);
     let both = format!("{},{}", older_engine().0, address(&engine));
     let found = search(&["#", "--by", " topic", "--csv", "--address", &both]);
-    assert_eq!((found.code, &*found.stdout, &*found.stderr), (Some(0), "topic,count,other\na,1,\n", ""));
+    assert_eq!((found.code, &*found.stdout), (Some(0), "topic,count,other\na,1,\n"));
+    assert!(found.stderr.lines().count() == 1 && found.stderr.contains("search each collector"), "{found:?}");
     engine.drain().assert_balanced();
 }

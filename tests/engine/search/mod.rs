@@ -5,6 +5,7 @@ mod command;
 mod incomplete;
 mod page;
 mod properties;
+mod rows;
 mod stopping;
 
 use std::process::Command;

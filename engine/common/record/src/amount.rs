@@ -88,11 +88,17 @@ impl StoredCounters {
         self.fields.iter().flatten().copied()
     }
 
+    #[inline(always)]
+    pub(crate) fn is_flow(&self, record: &impl Fields) -> bool {
+        let format = self.fields.first().map(|&[_, _, format, ..]| record.get(format));
+        matches!(format, Some(Value::Text(b"netflow5" | b"netflow9" | b"ipfix" | b"sflow5")))
+    }
+
     /// Returns the amount of a flow's counter, and any other field's `value` as it is.
     #[inline(always)]
     pub(crate) fn measure<'a>(&self, value: Value<'a>, field: FieldId, others: &impl Fields) -> Value<'a> {
         let counter = self.fields.iter().find(|fields| fields[0] == field);
-        let (Value::Unsigned(sent), Some(&[_, delta, format, rate, ratio])) = (value, counter) else { return value };
+        let (Value::Unsigned(sent), Some(&[_, delta, _, rate, ratio])) = (value, counter) else { return value };
         let number = |value| if let Value::Unsigned(number) = value { Some(number) } else { None };
         let rate = match others.get(ratio).as_f64() {
             Some(ratio) => Rate::new(ratio),
@@ -101,8 +107,7 @@ impl StoredCounters {
         let delta = number(others.get(delta));
         // Most flows need no correction, which saves comparing text.
         let is_unchanged = delta.is_none() && matches!(rate, Rate::UNKNOWN | Rate(1));
-        if is_unchanged || !matches!(others.get(format), Value::Text(b"netflow5" | b"netflow9" | b"ipfix" | b"sflow5"))
-        {
+        if is_unchanged || !self.is_flow(others) {
             return value;
         }
         amount(Some(sent), delta, rate)

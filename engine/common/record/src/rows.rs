@@ -104,6 +104,8 @@ pub struct RowWriter<'a> {
     topic: &'a Topic,
     window: Window,
     keys: Vec<Vec<u8>>,
+    /// Number of leading columns that identify a row, and so must not be rounded.
+    key_count: usize,
     buffer: Vec<u8>,
     cache: HourCache,
     /// The most that a row's first sum or count may lack, because a table was full.
@@ -116,6 +118,7 @@ impl<'a> RowWriter<'a> {
             topic,
             window,
             keys: Vec::new(),
+            key_count: columns.iter().take_while(|column| column.role == Role::Key).count(),
             buffer: vec![0; 4096],
             cache: HourCache::default(),
             error_bound: Value::Absent,
@@ -161,7 +164,8 @@ impl<'a> RowWriter<'a> {
                 None => self.buffer.resize(2 * self.buffer.len(), 0),
             }
         };
-        Row { topic, payload, cells: values.iter().map(|value| self.cell(*value)).collect(), is_other }
+        let cells = values.iter().enumerate().map(|(index, value)| self.cell(*value, index < self.key_count)).collect();
+        Row { topic, payload, cells, is_other }
     }
 
     /// Adds the object `whole` to a row, from one value per column.
@@ -174,10 +178,11 @@ impl<'a> RowWriter<'a> {
         row.payload.extend([br#","whole":{"#, members.get(1..).unwrap_or_default(), b"}}"].concat());
     }
 
-    fn cell(&mut self, value: Value<'_>) -> Cell {
+    fn cell(&mut self, value: Value<'_>, is_key: bool) -> Cell {
         match value {
             Value::Absent => Cell::Absent,
             Value::Unsigned(number) => Cell::Unsigned(number),
+            Value::Negative(number) if !is_key => Cell::Float(number as f64),
             Value::Float(number) => Cell::Float(number),
             Value::Text(bytes) => {
                 let mut text = String::with_capacity(bytes.len());

@@ -14,7 +14,7 @@ use crate::value::{FieldId, SOURCE};
 /// Maximum number of fields in a schema.
 pub(crate) const FIELDS_MAX: usize = 256;
 /// The same for JSON, whose scanner keeps one bit for each.
-const JSON_FIELDS_MAX: usize = 64;
+pub(crate) const JSON_FIELDS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use memchr::{memchr, memmem};
 
+use crate::rows::Window;
 use crate::time;
 
 /// Maximum number of summaries that a sum tells apart, and of key names for each. It bounds the work per row.
@@ -46,6 +47,19 @@ pub(crate) fn is_decoded(payload: &[u8]) -> bool {
 pub(crate) fn is_row(payload: &[u8]) -> bool {
     // A statsd timer has a count too.
     windowed(payload).is_some_and(|[.., rest]| has(rest, b",\"count\":") && !has(rest, b",\"min\":"))
+}
+
+/// Returns the window of a summary row. An alert has the fields of a row, but is an event of its own time.
+#[inline]
+pub fn row_window(payload: &[u8]) -> Option<Window> {
+    let [start, end, rest] = windowed(payload).filter(|_| is_row(payload) && !has(payload, b",\"alert_state\":"))?;
+    let (start_ns, end_ns) = (time::rfc3339(start)?, time::rfc3339(end)?);
+    (0..=end_ns).contains(&start_ns).then(|| Window { start_ns, end_ns, is_partial: has(rest, b",\"partial\":true") })
+}
+
+/// Returns whether a summary row holds the keys that have no row of their own.
+pub(crate) fn is_other(row: &[u8]) -> bool {
+    has(row, b",\"other\":true")
 }
 
 /// Returns the names and values of a row's keys, which precede its count.
@@ -101,7 +115,7 @@ impl Overlap {
             self.has_several_lengths |= length_ns != *self.length_ns.get_or_insert(length_ns);
         }
         if let (Ok(topic), Ok(members)) = (str::from_utf8(topic), str::from_utf8(rest))
-            && !has(rest, b",\"other\":true")
+            && !is_other(rest)
         {
             self.add_keys(topic, members);
         }

@@ -96,6 +96,18 @@ pub fn rfc3339(text: &[u8]) -> Option<i64> {
     timestamp.with_fraction(timestamp.local_seconds(timestamp.year?)? - timestamp.offset?)
 }
 
+/// Parses a time in any spelling that the commands or the web page print: RFC 3339, or its start up to the day, the minute
+/// or the second. Without a zone, it is in UTC.
+pub fn printed(text: &[u8]) -> Option<i64> {
+    let (mut text, mut padded) = (text.strip_suffix(b" UTC").unwrap_or(text), *b"0000-00-00 00:00:00");
+    if matches!(text.len(), 10 | 16) {
+        padded[..text.len()].copy_from_slice(text);
+        text = &padded;
+    }
+    let (timestamp, []) = Timestamp::parse(text)? else { return None };
+    timestamp.with_fraction(timestamp.local_seconds(timestamp.year?)? - timestamp.offset.unwrap_or(0))
+}
+
 /// Parses `+01:00` or `+0100` into seconds east of UTC, and returns the rest too.
 pub fn offset(text: &[u8]) -> Option<(i64, &[u8])> {
     let ([sign @ (b'+' | b'-'), a, b, b':', c, d, rest @ ..] | [sign @ (b'+' | b'-'), a, b, c, d, rest @ ..]) = text

@@ -10,6 +10,8 @@ pub type FieldId = usize;
 pub const SOURCE: FieldId = 0;
 
 const IPV4_PREFIX: u128 = 0xffff << 32;
+/// The magnitude from which a float can be a rounded integer.
+pub(crate) const INEXACT: i64 = 1 << 53;
 
 /// An IP address. IPv4 addresses are in their IPv6-mapped form.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -57,6 +59,8 @@ impl From<IpAddr> for Address {
 pub enum Value<'a> {
     Absent,
     Unsigned(u64),
+    /// An integer of at most -2^53, which a float would round. Build it with [`Value::integer`].
+    Negative(i64),
     /// Any other finite number. Build it with [`Value::number`], so that equal numbers are equal keys.
     Float(f64),
     /// UTF-8, except that invalid bytes are read as Latin-1.
@@ -80,16 +84,32 @@ impl Value<'_> {
         }
     }
 
+    #[inline]
+    pub fn integer(number: i64) -> Self {
+        match number {
+            0.. => Self::Unsigned(number as u64),
+            _ if number <= -INEXACT => Self::Negative(number),
+            _ => Self::Float(number as f64),
+        }
+    }
+
     /// Parses a decimal number. Returns `Absent` for any other text.
     #[inline]
     pub fn parse_number(text: &[u8]) -> Self {
-        decimal(text).map_or_else(|| parse_float(text).map_or(Self::Absent, Self::number), Self::Unsigned)
+        let other = || match parse_float(text) {
+            Some(number) if (i64::MIN as f64..=-INEXACT as f64).contains(&number) => {
+                Self::Negative(str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(number as i64))
+            }
+            number => number.map_or(Self::Absent, Self::number),
+        };
+        decimal(text).map_or_else(other, Self::Unsigned)
     }
 
     #[inline]
     pub(crate) fn as_f64(self) -> Option<f64> {
         match self {
             Self::Unsigned(number) => Some(number as f64),
+            Self::Negative(number) => Some(number as f64),
             Self::Float(number) => Some(number),
             _ => None,
         }
@@ -107,7 +127,7 @@ impl Value<'_> {
             (Self::Unsigned(a), Value::Unsigned(b)) | (Self::Mac(a), Value::Mac(b)) => Some(a.cmp(&b)),
             (Self::Text(a), Value::Text(b)) => Some(a.cmp(b)),
             (Self::Address(a), Value::Address(b)) => Some(a.cmp(&b)),
-            (Self::Time(a), Value::Time(b)) => Some(a.cmp(&b)),
+            (Self::Time(a), Value::Time(b)) | (Self::Negative(a), Value::Negative(b)) => Some(a.cmp(&b)),
             (Self::Bool(a), Value::Bool(b)) => Some(a.cmp(&b)),
             _ => self.as_f64()?.partial_cmp(&other.as_f64()?),
         }
@@ -217,6 +237,8 @@ pub enum Flag {
     CombinedLater,
     ScaledLater,
     ComparedField,
+    LongFlow,
+    ReverseOmitted,
 }
 
 impl Flag {

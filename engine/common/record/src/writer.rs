@@ -189,6 +189,7 @@ impl<'a> Writer<'a> {
                 #[inline(always)]
                 |out| scalars::unsigned(out, number),
             ),
+            Value::Negative(number) => self.long(key, b"", |writer| _ = write!(writer, "{number}")),
             Value::Float(number) => self.long(key, b"", |writer| writer.float(number)),
             Value::Text(text) => self.long(key, quote, |writer| writer.escaped(text)),
             Value::Address(address) => match address.v4() {

@@ -344,7 +344,7 @@ mod tests {
         ] {
             assert_eq!(parse_start(text), Ok(start), "{text}");
         }
-        for text in ["", "first", "1", "1:x", "@", "a:b:c", "2026-11-24T10:30:00"] {
+        for text in ["", "first", "1", "1:x", "@", "a:b:c", "2026-11-24T10"] {
             assert!(parse_start(text).is_err(), "{text}");
         }
     }

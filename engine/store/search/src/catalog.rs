@@ -98,6 +98,13 @@ impl Catalog {
         topics.iter().filter_map(|filter| stored_until(&self.streams[index].view.stream, filter)).max()
     }
 
+    /// Returns the longest time from the start of a window until a configured summary publishes it on `topics`.
+    pub(super) fn row_delay_ns(&self, topics: &[TopicFilter]) -> Option<i64> {
+        let summaries = self.sources.iter().flat_map(|source| &source.summaries);
+        let wanted = summaries.filter(|it| TopicFilter::parse(&it.topic).is_ok_and(|filter| overlaps(&filter, topics)));
+        wanted.map(|summary| summary.delay_ns).max()
+    }
+
     /// Returns the omissions for `topics` that apply regardless of the time range.
     pub(super) fn omissions(&self, topics: &[TopicFilter]) -> Vec<Omission> {
         let mut omissions = Vec::new();

@@ -29,7 +29,8 @@ impl Plan {
     }
 }
 
-pub(super) fn to_json(chart: &Chart, columns: &[Column]) -> Value {
+/// `delay_ns` is the time that the rows of summaries took to be stored.
+pub(super) fn to_json(chart: &Chart, columns: &[Column], delay_ns: i64) -> Value {
     let rows = chart.keys.rows(Window { start_ns: 0, end_ns: 0, is_partial: false });
     let series = rows.zip(&chart.series).map(|(row, amounts)| {
         let mut row: Map<String, Value> = serde_json::from_slice(&row.payload).unwrap_or_default();
@@ -39,6 +40,7 @@ pub(super) fn to_json(chart: &Chart, columns: &[Column]) -> Value {
     json!({"chart": {
         "first_ms": chart.first_ns / 1_000_000,
         "series": Vec::from_iter(series),
+        "delay_ms": chart.delay_ns.max(delay_ns) / 1_000_000,
         "totals": chart.totals,
         "has_other": chart.has_other,
     }})

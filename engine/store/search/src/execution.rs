@@ -1,13 +1,16 @@
 //! Runs a search on the calling thread, which blocks on the disk and on the receiver of the result.
 
+mod late_rows;
+
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use eventstream_client::{Event, SearchEnd, SearchItem, SearchProgress};
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_protocol::control::SEARCH_SUB;
-use eventstream_record::{Ranking, Role, Timeline, Window};
+use eventstream_record::{Matcher, Ranking, Role, Timeline, Window};
 use eventstream_storage::format::RecordView;
 use eventstream_storage::inventory::AcceptedOffsets;
 use eventstream_storage::log::{Gap, Query, Search, Searched};
@@ -43,6 +46,11 @@ struct Execution<'a, E> {
     page: Option<Page>,
     /// Whether a chart is reading the events again.
     is_second_pass: bool,
+    /// The longest time from the start of a summary's window until its rows are stored, as far as it is known.
+    row_delay_ns: Option<i64>,
+    /// The end of the newest interval that has been emitted, and whether a summary's row came too late for that.
+    emitted_ns: i64,
+    has_late_row: bool,
 }
 
 impl Plan {
@@ -72,11 +80,14 @@ impl Plan {
             newest_first: matches!(self.output, Output::Last(_)),
         };
         let page = self.boundary.as_ref().map(|boundary| Page::new(boundary, &catalog.streams, query.newest_first));
-        let mut scan = self.scan(catalog, &query, page.as_ref());
+        let mut scan = self.scan(catalog, &query, &self.query.matcher(), page.as_ref());
         // Check retention after starting the scan, because the scan reports all later deletions.
         let expired = if self.has_range() { catalog.expired(&self.topics, query.times.start) } else { Vec::new() };
         let mut execution = Execution {
             end: SearchEnd { incomplete: catalog.omissions(&self.topics), ..SearchEnd::default() },
+            row_delay_ns: catalog.row_delay_ns(&self.topics),
+            emitted_ns: i64::MIN,
+            has_late_row: false,
             plan: self,
             emit,
             result_count: 0,
@@ -88,13 +99,14 @@ impl Plan {
             page,
             is_second_pass: false,
         };
-        let is_exhausted = execution.scan(&mut scan, catalog)?.is_continue();
-        execution.end.scanned = scan.progress().scanned_records;
+        let is_exhausted = execution.scan(&mut scan, catalog)?.is_continue()
+            && execution.scan_late_rows(&query, catalog)?.is_continue();
+        execution.end.scanned += scan.progress().scanned_records;
         if execution.plan.timeline.as_mut().is_some_and(Timeline::start_second_pass) {
             (execution.is_second_pass, execution.end.matched, execution.unconfirmed_count) = (true, 0, 0);
             execution.gaps.clear();
-            scan = execution.plan.scan(catalog, &query, None);
-            let _ = execution.scan(&mut scan, catalog)?;
+            scan = execution.plan.scan(catalog, &query, &execution.plan.query.matcher(), None);
+            let _ = (execution.scan(&mut scan, catalog)?, execution.scan_late_rows(&query, catalog)?);
             execution.end.scanned += scan.progress().scanned_records;
         }
         // Once `last` has its events, older ones do not matter.
@@ -108,6 +120,7 @@ impl Plan {
                 );
             }
         }
+        execution.add_warnings();
         let appendix = execution.finish_chart().or_else(|| execution.finish_page(catalog));
         if is_exhausted {
             execution.emit_last_rows()?;
@@ -115,8 +128,8 @@ impl Plan {
         Ok((execution.finish(catalog)?, appendix))
     }
 
-    fn scan(&self, catalog: &Catalog, query: &Query, page: Option<&Page>) -> Scan {
-        Scan::new(&catalog.streams, query, &self.query, page, self.limits.memory_bytes)
+    fn scan(&self, catalog: &Catalog, query: &Query, matcher: &Matcher, page: Option<&Page>) -> Scan {
+        Scan::new(&catalog.streams, query, matcher, page, self.limits.memory_bytes)
     }
 }
 
@@ -150,6 +163,7 @@ impl<E> Execution<'_, E> {
                 Step::Read(stream, search, searched) => {
                     if !self.is_second_pass {
                         self.plan.query.observe(search.matched());
+                        self.row_delay_ns = self.row_delay_ns.max(self.seen_delay_ns());
                     }
                     (stream, searched)
                 }
@@ -184,14 +198,23 @@ impl<E> Execution<'_, E> {
         let Output::Rows { every, .. } = self.plan.output else {
             return search.record(index).map_or(Ok(Continue(())), |record| self.process_event(event(&record)));
         };
-        let is_in_window = self.window.is_some_and(|window| (window.start_ns..window.end_ns).contains(&time_ns));
-        if every.is_some() && !is_in_window && self.emit_closed(time_ns)?.is_break() {
-            return Ok(Break(()));
+        let own = search.matched().window(index);
+        self.has_late_row |= own.as_ref().is_some_and(|own| own.start < self.emitted_ns);
+        let Range { start: start_ns, end: end_ns } = own.unwrap_or(time_ns..time_ns.saturating_add(1));
+        match every {
+            _ if self.window.is_some_and(|window| window.start_ns <= start_ns && end_ns <= window.end_ns) => {}
+            None => {
+                let window = self.window.get_or_insert(Window { start_ns, end_ns, is_partial: false });
+                (window.start_ns, window.end_ns) = (window.start_ns.min(start_ns), window.end_ns.max(end_ns));
+            }
+            Some(every) => {
+                let entered = self.plan.spread.is_none().then(|| Window::at(start_ns, every));
+                if self.emit_closed(time_ns, entered)?.is_break() {
+                    return Ok(Break(()));
+                }
+            }
         }
         self.end.matched += u64::from(self.plan.query.add(search.matched(), index));
-        if self.plan.spread.is_none() && !is_in_window {
-            self.extend_window(time_ns, every);
-        }
         Ok(Continue(()))
     }
 
@@ -217,18 +240,13 @@ impl<E> Execution<'_, E> {
         if self.end.matched == count { Break(()) } else { Continue(()) }
     }
 
-    fn extend_window(&mut self, time_ns: i64, every: Option<Duration>) {
-        let only_event = Window { start_ns: time_ns, end_ns: time_ns, is_partial: false };
-        let window = self.window.get_or_insert_with(|| every.map_or(only_event, |every| Window::at(time_ns, every)));
-        window.start_ns = window.start_ns.min(time_ns);
-        window.end_ns = window.end_ns.max(time_ns.saturating_add(1));
-    }
-
-    /// Emits the windows to which an event at `time_ns` cannot add.
-    fn emit_closed(&mut self, time_ns: i64) -> Result<ControlFlow<()>, E> {
-        let passed = self.window.take_if(|window| !(window.start_ns..window.end_ns).contains(&time_ns));
-        let mut passed = passed.and_then(|window| Some((window, self.plan.query.finish()?)));
-        while let Some((window, ranking)) = passed.take().or_else(|| self.plan.query.take_closed(time_ns)) {
+    /// Continues with the window `entered`, and emits those to which an event at `time_ns` cannot add.
+    fn emit_closed(&mut self, time_ns: i64, entered: Option<Window>) -> Result<ControlFlow<()>, E> {
+        if let Some(left) = std::mem::replace(&mut self.window, entered) {
+            self.plan.query.switch(left, entered);
+        }
+        while let Some((window, ranking)) = self.plan.query.take_closed(time_ns, self.row_wait_ns()) {
+            self.emitted_ns = self.emitted_ns.max(window.end_ns);
             if self.emit_rows(window, &ranking)?.is_break() {
                 return Ok(Break(()));
             }
@@ -259,7 +277,7 @@ impl<E> Execution<'_, E> {
 
     fn emit_last_rows(&mut self) -> Result<(), E> {
         if self.window.is_some() || self.plan.spread.is_some() {
-            return self.emit_closed(i64::MAX).map(drop);
+            return self.emit_closed(i64::MAX, None).map(drop);
         }
         // A total over no events is 0 rather than missing.
         let columns = self.plan.query.columns();
@@ -314,7 +332,7 @@ impl<E> Execution<'_, E> {
                            listed; narrow the search";
             self.omit("memory", message.to_owned());
         }
-        Some(chart::to_json(&chart, self.plan.query.columns()))
+        Some(chart::to_json(&chart, self.plan.query.columns(), self.seen_delay_ns().unwrap_or(0)))
     }
 
     fn finish_page(&mut self, catalog: &Catalog) -> Option<Value> {
@@ -339,9 +357,19 @@ impl<E> Execution<'_, E> {
                  `other`; narrow the search";
             self.omit("memory", message.to_owned());
         }
+        self.end.complete = self.end.incomplete.is_empty();
+        Ok(self.end)
+    }
+
+    fn add_warnings(&mut self) {
         self.end.warnings.extend(self.plan.take_warnings());
+        self.warn_about_late_rows();
         let query = &self.plan.query;
-        self.end.warnings.extend(query.unseen_fields().map(|name| format!("no searched event has the field `{name}`")));
+        // The web page spreads by default, also events that have no times.
+        let is_asked = |name: &&str| self.plan.timeline.is_none() || !matches!(*name, "start" | "end");
+        self.end.warnings.extend(
+            query.unseen_fields().filter(is_asked).map(|name| format!("no searched event has the field `{name}`")),
+        );
         if let count @ 1.. = query.invalid_count() {
             self.end.warnings.push(format!("{count} searched events have no fields, because they are not JSON"));
         }
@@ -356,8 +384,6 @@ impl<E> Execution<'_, E> {
                  the result; search a running node to be sure"
             ));
         }
-        self.end.complete = self.end.incomplete.is_empty();
-        Ok(self.end)
     }
 }
 

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use eventstream_client::{Search, SearchError, SearchStart};
+use eventstream_core::runtime::clock::unix_now;
 use eventstream_record::{PayloadQuery, SummarySpec, TextFilter, Timeline};
 use eventstream_storage::TopicFilter;
 use eventstream_text::units;
@@ -111,9 +112,17 @@ impl Plan {
             Output::Rows { .. } => Some(summary(search)),
             _ => None,
         };
-        let mut query = PayloadQuery::new(search.condition.as_deref(), summary.as_ref(), limits.memory_bytes)
-            .map_err(|error| invalid(error.key, error.message))?;
-        query.set_range(since_ns.map_or(i64::MIN, signed)..until_ns.map_or(i64::MAX, signed));
+        let mut query = PayloadQuery::with_directions(
+            search.condition.as_deref(),
+            summary.as_ref(),
+            search.both_directions,
+            limits.memory_bytes,
+        )
+        .map_err(|error| invalid(error.key, error.message))?;
+        if let Output::Rows { every, .. } = output {
+            let range = since_ns.map_or(i64::MIN, signed)..until_ns.map_or(i64::MAX, signed);
+            query.set_times(range, every, spread, signed(unix_now()));
+        }
         if search.ignore_case && search.text.is_none() {
             return Err(invalid("ignore_case", "applies only to `text`; in a filter, use `matches` with `(?i)`"));
         }
@@ -136,7 +145,11 @@ impl Plan {
         })
     }
 
-    pub(super) fn in_form(self, form: Form, search: &Search) -> Result<Self, SearchError> {
+    pub(super) fn in_form(mut self, form: Form, search: &Search) -> Result<Self, SearchError> {
+        // The histogram above a list of events must agree with that list.
+        if matches!(form, Form::Chart) && search.by.is_empty() && search.sum.is_empty() {
+            self.query.ignore_windows();
+        }
         match (form, self.output) {
             (Form::Plain, _) => Ok(self),
             (Form::Chart, _) => Ok(Self { timeline: Some(self.new_timeline(search)?), ..self }),
@@ -151,7 +164,7 @@ impl Plan {
     /// Returns the first item of the result.
     pub fn start(&self) -> SearchStart {
         let columns = self.query.columns().iter().map(|column| column.name.clone()).collect();
-        SearchStart { columns, since_ns: self.since_ns, until_ns: self.until_ns }
+        SearchStart { columns, since_ns: self.since_ns, until_ns: self.until_ns, standalone: false }
     }
 
     /// Returns whether an event passes `text` and `where`, and if so, adds it to the aggregate.
@@ -195,7 +208,16 @@ fn summary(search: &Search) -> SummarySpec {
     let Search { by, sum, min, max, distinct, top, .. } = search;
     let [by, sum, min, max, distinct] =
         [by, sum, min, max, distinct].map(|names| names.iter().map(|name| name.trim().to_owned()).collect());
-    let top = Some(top.unwrap_or(ROWS_MAX) as usize);
+    let (top, both_directions) = (Some(top.unwrap_or(ROWS_MAX) as usize), search.both_directions);
     // A search publishes no rows, so the topic does not matter. Only `spread` uses the interval.
-    SummarySpec { by, sum, min, max, distinct, top, ..SummarySpec::new("search", Duration::from_secs(1)) }
+    SummarySpec {
+        by,
+        sum,
+        min,
+        max,
+        distinct,
+        top,
+        both_directions,
+        ..SummarySpec::new("search", Duration::from_secs(1))
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use eventstream_record::PayloadQuery;
+use eventstream_record::Matcher;
 use eventstream_storage::StorageError;
 use eventstream_storage::log::{Query, Search, SearchProgress, Searched};
 
@@ -38,7 +38,7 @@ impl Scan {
     pub(super) fn new(
         streams: &[Stream],
         query: &Query,
-        payloads: &PayloadQuery,
+        matcher: &Matcher,
         page: Option<&Page>,
         memory_bytes: usize,
     ) -> Self {
@@ -48,7 +48,7 @@ impl Scan {
         let total_count: u64 = searches.iter().map(|search| search.progress().total_records).sum();
         let cursor = |(stream, search): (usize, Search)| {
             let share = search.progress().total_records as f64 / total_count.max(1) as f64;
-            let search = search.with_matcher(payloads.matcher(), (share * thread_count as f64).round() as usize);
+            let search = search.with_matcher(matcher.clone(), (share * thread_count as f64).round() as usize);
             let offsets = page.map_or(0..u64::MAX, |page| page.range(stream));
             Cursor { search: search.near(offsets.clone()), offsets, remaining: 0..0, is_done: false }
         };

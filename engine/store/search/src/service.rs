@@ -8,7 +8,7 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
-use eventstream_client::{Search, SearchEnd, SearchError, SearchItem, SearchProgress};
+use eventstream_client::{Search, SearchEnd, SearchError, SearchItem, SearchProgress, SearchStart};
 use eventstream_config::Config;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_core::runtime::waker::Waker;
@@ -173,7 +173,8 @@ impl Searches {
 
     fn run(&self, plan: Plan, slot: &mut Slot, outbox: &mut Outbox) -> Result<SearchEnd, SearchError> {
         self.count(Counter::SEARCHES_STARTED, 1);
-        let outcome = outbox.send(SearchItem::Start(plan.start())).and_then(|()| {
+        let standalone = self.catalog.load().streams.iter().all(|stream| stream.is_current.is_none());
+        let outcome = outbox.send(SearchItem::Start(SearchStart { standalone, ..plan.start() })).and_then(|()| {
             while !slot.try_run() {
                 outbox.send(SearchItem::Progress(SearchProgress::default()))?;
             }

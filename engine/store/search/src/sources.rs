@@ -24,6 +24,9 @@ pub struct SummarySource {
     condition: Option<String>,
     by: Vec<String>,
     sum: Vec<String>,
+    /// The time from the start of a window until its rows are published.
+    #[serde(skip)]
+    pub(super) delay_ns: i64,
 }
 
 /// Returns a filter for the topics that a template of `input` can produce.
@@ -43,6 +46,7 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             condition: summary.filter.clone(),
             by: summary.by.clone(),
             sum: summary.sum.clone(),
+            delay_ns: (summary.every_ms + summary.spread_ms.unwrap_or(0)) as i64 * 1_000_000,
         });
         let keeps_records = decoding.is_none_or(|decoding| decoding.keep != Keep::None);
         Source {

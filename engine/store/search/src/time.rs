@@ -9,8 +9,8 @@ use time::{Date, OffsetDateTime};
 
 const SECOND_NS: i128 = 1_000_000_000;
 
-/// Parses a relative time (a duration before now), a UTC date, an RFC 3339 time, `@` followed by a UNIX time, or plain
-/// seconds since the UNIX epoch.
+/// Parses a relative time (a duration before now), a UTC date or time, an RFC 3339 time, `@` followed by a UNIX time,
+/// or plain seconds since the UNIX epoch.
 pub fn parse(text: &str) -> Result<u64, String> {
     // Read as seconds, such a date would be in 1970, and `dlq purge --since` would delete everything.
     if text.len() == 8
@@ -23,7 +23,8 @@ pub fn parse(text: &str) -> Result<u64, String> {
         Some(number) => unix_time(number),
         None => {
             let seconds = text.parse::<u64>().ok().map(|seconds| i128::from(seconds) * SECOND_NS);
-            seconds.or_else(|| calendar_time(text)).or_else(|| ago(text))
+            let printed = || eventstream_record::time::printed(text.as_bytes()).map(i128::from);
+            seconds.or_else(|| calendar_time(text)).or_else(printed).or_else(|| ago(text))
         }
     };
     let time_ns = time_ns.ok_or_else(|| {
@@ -126,7 +127,9 @@ mod tests {
             assert_eq!(parse(text), parse("2026-11-24T10:30:00Z"), "{text}");
         }
         assert!(parse("2026-11-24X10:30:00Z").is_err());
-        assert!(parse("2026-11-24T10:30:00").unwrap_err().contains("with an offset"));
+        for text in ["2026-11-24 10:30:00", "2026-11-24 10:30:00.000 UTC", "2026-11-24T10:30"] {
+            assert_eq!(parse(text), parse("2026-11-24T10:30:00Z"), "{text}");
+        }
         for text in ["1970-01-01T00:30:00+01:00", "2555-01-01T00:00:00Z", "18446744074"] {
             assert!(parse(text).unwrap_err().contains("out of range"), "{text}");
         }

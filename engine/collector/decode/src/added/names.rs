@@ -37,6 +37,7 @@ impl Stored {
             Value::Text(text) => return Self::Text(push(bytes, text)),
             Value::Absent => Value::Absent,
             Value::Unsigned(number) => Value::Unsigned(number),
+            Value::Negative(number) => Value::Negative(number),
             Value::Float(number) => Value::Float(number),
             Value::Address(address) => Value::Address(address),
             Value::Mac(mac) => Value::Mac(mac),

@@ -451,7 +451,7 @@ impl Flow<'_> {
                 ElementType::Signed => {
                     let (number, unused) = (number?, 64 - 8 * bytes.len());
                     let signed = (number << unused) as i64 >> unused;
-                    u64::try_from(signed).map_or(Value::Float(signed as f64), Value::Unsigned)
+                    Value::integer(signed)
                 }
                 ElementType::Float => Value::number(self.view.float_at(slot)?),
                 ElementType::Address => Value::Address(Address::read(bytes)?),

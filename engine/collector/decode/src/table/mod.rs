@@ -63,6 +63,12 @@ impl<'a> From<TableValue<'a>> for Value<'a> {
     }
 }
 
+fn printed(number: impl std::fmt::Display, buffer: &mut [u8]) -> Option<&[u8]> {
+    let mut text = std::io::Cursor::new(&mut *buffer);
+    let length = write!(text, "{number}").ok().map(|()| text.position() as usize)?;
+    Some(&buffer[..length])
+}
+
 /// Appends one part of a key, in a form that is the same for a value and its text. Fails if it is absent or too long.
 fn encode_key(value: Value<'_>, key: &mut Vec<u8>) -> Option<()> {
     let mut put = |tag: u8, bytes: &[u8]| {
@@ -76,11 +82,8 @@ fn encode_key(value: Value<'_>, key: &mut Vec<u8>) -> Option<()> {
         Value::Address(address) => put(ADDRESS, &address.0.to_le_bytes()),
         Value::Mac(mac) => put(MAC, &mac.to_le_bytes()),
         Value::Bool(is_true) => put(TEXT, if is_true { b"true" } else { b"false" }),
-        Value::Float(number) => {
-            let mut text = std::io::Cursor::new([0; 32]);
-            write!(text, "{number}").ok()?;
-            put(TEXT, &text.get_ref()[..text.position() as usize])
-        }
+        Value::Negative(number) => put(TEXT, printed(number, &mut [0; 32])?),
+        Value::Float(number) => put(TEXT, printed(number, &mut [0; 32])?),
         Value::Text(text) if text.len() > KEY_TEXT_BYTES_MAX => None,
         Value::Text(text) => {
             let number = decimal(text).filter(|_| !matches!(text, [b'0', _, ..])).map(Value::Unsigned);

@@ -53,7 +53,7 @@ fn run(flows: &[[i64; 4]], is_stalled: bool) -> [Sums; 2] {
     reports.extend(merger.finish(window, true));
     assert!(reports.is_sorted_by(|a, b| a.window.end_ns <= b.window.start_ns), "windows overlap");
     reports.into_iter().for_each(|report| add(&mut sums[0], report.window, report.rows));
-    while let Some((window, ranking)) = query.take_closed(i64::MAX) {
+    while let Some((window, ranking)) = query.take_closed(i64::MAX, 0) {
         add(&mut sums[1], window, ranking.rows(window));
     }
     sums
@@ -90,6 +90,31 @@ fn flows_without_times_keep_their_rate_in_a_stall() {
             total += count as i64;
         }
         assert_eq!(total, 100 * seconds);
+    }
+}
+
+#[test]
+fn a_sum_warns_if_its_settings_distort_it() {
+    let template = set(2, &shorts(&[256, 4, 150, 4, 151, 4, 231, 4, 232, 4]));
+    for (seconds, reverse_bytes, has_spread, both_directions, expected) in [
+        (10, 0, false, false, ""),
+        (60, 9, false, true, "set `spread`"),
+        (60, 9, true, false, "set `both_directions`"),
+        (60, 9, true, true, ""),
+    ] {
+        let (every, end) = (Duration::from_secs(10), (NOW_NS / SECOND_NS) as u32);
+        let (sum, spread) = (vec!["bytes".into()], has_spread.then_some(9 * every));
+        let summary = SummarySpec { sum, spread, both_directions, ..SummarySpec::new("t", every) };
+        let mut query = PayloadQuery::new(None, Some(&summary), 1 << 20).unwrap();
+        let plan = Plan::new(Spec { summaries: vec![summary], ..Spec::new(Decoder::Flow, "t") }).unwrap();
+        let (mut agent, mut buffer) = (Processor::new(&plan, &Exporters::default()), [0; 2048]);
+        let sets = [template.clone(), set(256, &words(&[end - seconds, end, 5, reverse_bytes]))];
+        agent.start(sender(1), NOW_NS);
+        let used = agent.fill(&ipfix(1, 0, &sets), &mut buffer).0;
+        assert!(events(&buffer[..used]).all(|(topic, payload)| query.process(topic, payload, NOW_NS)));
+        let warnings = plan.take_warnings();
+        assert!(warnings.len() == expected.len().min(1) && warnings.concat().contains(expected), "{warnings:?}");
+        assert_eq!(query.take_warnings(), warnings);
     }
 }
 

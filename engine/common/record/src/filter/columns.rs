@@ -116,7 +116,9 @@ impl Filter {
         let test = match self {
             Self::Test(_, Test::Present) if kind != Kind::Literal => return Verdict::Always,
             Self::Test(_, test) => test,
-            Self::Quoted(_, quoted) if quoted.has_names && kind == Kind::Unsigned => &quoted.typed,
+            Self::Quoted(_, quoted) if quoted.is_universal && matches!(kind, Kind::Unsigned | Kind::Time) => {
+                &quoted.typed
+            }
             _ => return Verdict::Unknown,
         };
         let Some(ranges) = test.ranges(kind) else { return Verdict::Unknown };

@@ -55,7 +55,7 @@ impl Comparison {
 fn compare(left: Value<'_>, right: Value<'_>) -> Option<Ordering> {
     let typed = |value: Value<'_>| match value {
         Value::Text(text) => (Address::parse(text).map(Value::Address))
-            .or_else(|| time::rfc3339(text).map(Value::Time))
+            .or_else(|| time::printed(text).map(Value::Time))
             .or_else(|| parse_mac(text).map(Value::Mac)),
         _ => None,
     };

@@ -101,8 +101,8 @@ pub struct Quoted {
     /// The test for a field of the type `kind`.
     typed: Test,
     kind: Kind,
-    /// Whether the values are names such as "err", which stand for numbers in any payload.
-    has_names: bool,
+    /// Whether the values have that type in any payload: times, and names such as "err".
+    is_universal: bool,
 }
 
 /// A condition on one field. All tests fail if the field is absent.
@@ -140,7 +140,7 @@ impl Literal {
     fn coerce<'a>(&self, value: Value<'a>) -> Value<'a> {
         match (value, self) {
             (Value::Text(text), Self::Scalar(Value::Address(_))) => Address::parse(text).map_or(value, Value::Address),
-            (Value::Text(text), Self::Scalar(Value::Time(_))) => time::rfc3339(text).map_or(value, Value::Time),
+            (Value::Text(text), Self::Scalar(Value::Time(_))) => time::printed(text).map_or(value, Value::Time),
             (Value::Text(text), Self::Scalar(Value::Mac(_))) => parse_mac(text).map_or(value, Value::Mac),
             _ => value,
         }
@@ -180,6 +180,15 @@ impl Filter {
         }
     }
 
+    /// Returns whether every condition on a field can be applied to an address.
+    pub(crate) fn takes_address(&self, field: FieldId) -> bool {
+        let fits = std::cell::Cell::new(true);
+        self.for_each_test(&|tested, test| {
+            test.holds(Value::Address(Address::default()), |_| fits.set(fits.get() && tested != field));
+        });
+        fits.get()
+    }
+
     /// Flags the conditions that do not fit a field that the parser treats as untyped: the sender, or a flow's boolean.
     pub fn check_types(&self, has_flows: bool, schema: &Schema) {
         self.for_each_test(&|field, test| {
@@ -200,14 +209,16 @@ impl Quoted {
         let typed = match (self.kind, value) {
             (Kind::Address, Value::Text(text)) => Address::parse(text).map(Value::Address),
             (Kind::Mac, Value::Text(text)) => parse_mac(text).map(Value::Mac),
-            (Kind::Number, Value::Unsigned(_) | Value::Float(_))
+            (Kind::Time, Value::Text(text)) => time::printed(text).map(Value::Time),
+            (Kind::Number, Value::Unsigned(_) | Value::Negative(_) | Value::Float(_))
+            | (Kind::Time, Value::Time(_))
             | (Kind::Text, Value::Text(_))
             | (Kind::Address, Value::Address(_)) => Some(value),
             _ => None,
         };
         let typed = typed.map(|value| self.typed.holds(value, drop));
         if let Some(holds) =
-            typed.filter(|_| self.has_names || matches!(value, Value::Address(_)) || record.is_decoded())
+            typed.filter(|_| self.is_universal || matches!(value, Value::Address(_)) || record.is_decoded())
         {
             return holds;
         }

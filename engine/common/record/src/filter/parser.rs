@@ -138,8 +138,9 @@ impl<'a> Parser<'a> {
             && matches!(test, Test::Order(..) | Test::In { .. })
             && let Some((kind, typed)) = self.typed_condition(name, start, &quoted)
         {
-            let has_names = kind == Kind::Number && quoted.iter().all(|text| number(text).is_none());
-            return Ok(Filter::Quoted(field, Box::new(Quoted { as_written: test, typed, kind, has_names })));
+            let is_universal =
+                kind == Kind::Time || kind == Kind::Number && quoted.iter().all(|text| number(text).is_none());
+            return Ok(Filter::Quoted(field, Box::new(Quoted { as_written: test, typed, kind, is_universal })));
         }
         Ok(Filter::Test(field, test))
     }
@@ -184,11 +185,14 @@ impl<'a> Parser<'a> {
             Kind::Text => is_text && quoted.iter().any(|text| time::rfc3339(text.as_bytes()).is_some()),
             // A flow element can be a number, and have the name of another decoder's text field.
             Kind::Number => !quoted.is_empty(),
+            Kind::Time => !is_text && quoted.iter().any(|text| time::rfc3339(text.as_bytes()).is_none()),
             _ => !is_text && !quoted.is_empty(),
         };
         let end = self.index;
-        let found =
-            [Kind::Text, Kind::Number, Kind::Address, Kind::Mac].into_iter().filter(is_possible).find_map(|kind| {
+        let found = [Kind::Text, Kind::Number, Kind::Address, Kind::Mac, Kind::Time]
+            .into_iter()
+            .filter(is_possible)
+            .find_map(|kind| {
                 self.index = start;
                 Some((kind, self.condition(name, kind).ok()?))
             });
@@ -207,7 +211,7 @@ impl<'a> Parser<'a> {
                 _ => Test::Present,
             },
             Some(operator @ ("==" | "!=")) => {
-                Test::In { sets: vec![vec![self.literal(name, kind)?]], is_negated: operator == "!=" }
+                Test::In { sets: vec![within_family(self.literal(name, kind)?)], is_negated: operator == "!=" }
             }
             Some("in") => Test::In { sets: self.set(name, kind)?, is_negated: false },
             Some("not") => {
@@ -251,14 +255,14 @@ impl<'a> Parser<'a> {
             {
                 return Err(self.error(format!("quotes make this text, not a network; did you mean `in {text}`?")));
             }
-            return Ok(vec![vec![self.range(name, kind)?]]);
+            return Ok(vec![within_family(self.range(name, kind)?)]);
         }
         let mut sets: Vec<Vec<Range>> = Vec::new();
         loop {
             let range = self.range(name, kind)?;
             match sets.iter_mut().find(|set| order(&set[0].0, &range.0).is_some()) {
-                Some(set) => set.push(range),
-                None => sets.push(vec![range]),
+                Some(set) => set.extend(within_family(range)),
+                None => sets.push(within_family(range)),
             }
             if self.accept(&[",", "}"]).ok_or_else(|| self.expected("`,` or `}`"))? == "}" {
                 break;
@@ -315,11 +319,12 @@ impl<'a> Parser<'a> {
         let names = value_names(name);
         let named = names.iter().find(|(known, _)| known.eq_ignore_ascii_case(text));
         let number = named.map(|&(_, number)| Value::Unsigned(number)).or_else(|| number(text));
+        let parse_time = if parses_as(Kind::Time) { time::printed } else { time::rfc3339 };
         let range = if let Some(number) = number.filter(|_| parses_as(Kind::Number)) {
             scalar(number)
         } else if let Some(network) = network(text).filter(|_| parses_as(Kind::Address)) {
             network
-        } else if let Some(time_ns) = time::rfc3339(text.as_bytes()).filter(|_| allows(Kind::Time)) {
+        } else if let Some(time_ns) = parse_time(text.as_bytes()).filter(|_| allows(Kind::Time)) {
             scalar(Value::Time(time_ns))
         } else if let Some(mac) = parse_mac(text.as_bytes()).filter(|_| parses_as(Kind::Mac)) {
             scalar(Value::Mac(mac))
@@ -374,6 +379,21 @@ fn number(text: &str) -> Option<Value<'static>> {
     }
 }
 
+/// Removes the IPv4 addresses from an IPv6 range such as `::/0`, which surrounds their mapped form.
+fn within_family(range: Range) -> Vec<Range> {
+    let [first, last] = [0, u32::MAX].map(|address| Address::of_v4(address).0);
+    match (range.0.value(), range.1.value()) {
+        (Value::Address(Address(low)), Value::Address(Address(high))) if low < first && last <= high => {
+            [[low, first - 1], [last + 1, high]].into_iter().filter(|[low, high]| low <= high).map(addresses).collect()
+        }
+        _ => vec![range],
+    }
+}
+
+fn addresses(ends: [u128; 2]) -> Range {
+    ends.map(|end| Literal::Scalar(Value::Address(Address(end)))).into()
+}
+
 fn network(text: &str) -> Option<Range> {
     let bits: u32 = if text.contains(':') { 128 } else { 32 };
     let (address, host_bits) = match text.split_once('/') {
@@ -381,5 +401,5 @@ fn network(text: &str) -> Option<Range> {
         None => (text, 0),
     };
     let (address, hosts) = (Address::parse(address.as_bytes())?.0, u128::MAX.unbounded_shr(128 - host_bits));
-    Some([address & !hosts, address | hosts].map(|end| Literal::Scalar(Value::Address(Address(end)))).into())
+    Some(addresses([address & !hosts, address | hosts]))
 }

@@ -6,6 +6,7 @@
 
 mod matcher;
 mod record;
+mod rows;
 mod text;
 
 use std::ops::Range;
@@ -14,15 +15,20 @@ use std::time::Duration;
 use self::matcher::{Compiled, Observations};
 pub use self::matcher::{Matched, Matcher};
 use self::record::SpecialFields;
+use self::rows::Intervals;
+pub use self::rows::SeenRows;
 pub use self::text::TextFilter;
 use crate::error::SpecError;
-use crate::filter::compile_filter;
+use crate::filter::{Filter, compile_filter};
 use crate::rows::{Column, Window};
-use crate::schema::Schema;
+use crate::schema::{JSON_FIELDS_MAX, Schema};
 use crate::spec::SummarySpec;
 use crate::stored::Overlap;
-use crate::summary::{GrowingSummary, Ranking, Timeline};
+use crate::summary::{Distortion, GrowingSummary, Ranking, Timeline};
 use crate::value::SOURCE;
+
+/// Maximum number of fields that the amounts of flows and the warnings about them add to a query.
+const FLOW_FIELDS_MAX: usize = 12;
 
 /// A filter and an optional summary, which share one pass over each JSON payload.
 pub struct PayloadQuery {
@@ -37,23 +43,44 @@ pub struct PayloadQuery {
 impl PayloadQuery {
     /// Compiles a query. The summary uses about `memory_bytes` at most.
     pub fn new(filter: Option<&str>, summary: Option<&SummarySpec>, memory_bytes: usize) -> Result<Self, SpecError> {
-        let has_spread = summary.is_some_and(|spec| spec.spread.is_some());
+        Self::with_directions(filter, summary, summary.is_some_and(|spec| spec.both_directions), memory_bytes)
+    }
+
+    /// Like [`new`](Self::new). With `both_directions`, the reverse direction of a flow is filtered and added up as a
+    /// record of its own, and the event matches if either direction does.
+    pub fn with_directions(
+        filter: Option<&str>,
+        spec: Option<&SummarySpec>,
+        both_directions: bool,
+        memory_bytes: usize,
+    ) -> Result<Self, SpecError> {
+        let has_spread = spec.is_some_and(|spec| spec.spread.is_some());
         let mut schema = Schema::json();
         let filter = compile_filter(filter, &mut schema)?;
-        let summary = summary.map(|spec| GrowingSummary::new(spec, &mut schema, memory_bytes)).transpose()?;
+        let summary = spec.map(|spec| GrowingSummary::new(spec, &mut schema, memory_bytes)).transpose()?;
         let shared = summary.as_ref().map(GrowingSummary::shared);
-        let mut special =
-            shared.as_ref().map_or(Ok(SpecialFields::default()), |it| SpecialFields::new(it, &mut schema))?;
+        let mut special = SpecialFields::new(shared.as_ref().map_or(&[], |it| &it.by), filter.as_ref(), &mut schema)?;
         let is_expected = |field: &usize| {
             let is_optional = special.is_derived(*field) || has_spread && schema.fields[*field].0 == "delta_start";
             !is_optional && (*field != SOURCE || schema.uses_source)
         };
         let expected = (SOURCE + 1..schema.fields.len()).chain([SOURCE]).filter(is_expected).collect();
-        if summary.is_some() {
+        let has_capacity = schema.fields.len() + FLOW_FIELDS_MAX <= JSON_FIELDS_MAX;
+        let distortion = spec.filter(|_| has_capacity).and_then(|spec| Distortion::new(spec, &mut schema));
+        if both_directions {
+            special.add_reverse_counters(&mut schema)?;
+        }
+        if summary.is_some() || both_directions {
             special.add_counters(&mut schema)?;
         }
-        let uses_fields = filter.is_some() || has_spread || summary.as_ref().is_some_and(|it| it.columns().len() > 1);
-        let matcher = Matcher::new(Compiled { filter, summary: shared, special, expected }, &schema, uses_fields);
+        let uses_fields = filter.is_some()
+            || has_spread
+            || both_directions && summary.is_some()
+            || summary.as_ref().is_some_and(|it| it.columns().len() > 1);
+        let (tested, warnings) = (filter.iter().flat_map(Filter::fields).collect(), schema.warnings.clone());
+        let compiled = Compiled { filter, tested, warnings, summary: shared, special, expected };
+        let mut matcher = Matcher::new(compiled, &schema, uses_fields);
+        matcher.distortion = distortion;
         let (matched, observed, overlap) = Default::default();
         Ok(Self { schema, matcher, matched, summary, observed, overlap })
     }
@@ -68,8 +95,8 @@ impl PayloadQuery {
         self.matcher.clone()
     }
 
-    /// Returns whether the event matches, and if so, adds it to the summary. A payload that is not JSON matches no
-    /// filter, and has no fields in a summary. `time_ns` is the time at which the event was stored.
+    /// Returns whether the event matches, and if so, adds it to the summary. A payload that is not JSON has no
+    /// fields, and matches no filter on them. `time_ns` is the time at which the event was stored.
     pub fn process(&mut self, topic: &[u8], payload: &[u8], time_ns: i64) -> bool {
         let mut matched = std::mem::take(&mut self.matched);
         matched.clear();
@@ -91,7 +118,9 @@ impl PayloadQuery {
     /// `spread` places outside of the range.
     #[inline]
     pub fn add(&mut self, matched: &Matched, index: usize) -> bool {
-        self.summary.as_mut().is_none_or(|summary| summary.add(&matched.summands, index))
+        self.summary.as_mut().is_none_or(|summary| {
+            matched.summands_of(index).filter(|index| summary.add(&matched.summands, *index)).count() > 0
+        })
     }
 
     /// Returns a timeline of the summary's `top` keys, to which the matches can be added instead. It has one value for
@@ -110,21 +139,49 @@ impl PayloadQuery {
         self.summary.as_mut().map(GrowingSummary::finish)
     }
 
-    /// With `spread`, counts only the parts of flows that are in `range`.
-    pub fn set_range(&mut self, range: Range<i64>) {
-        if let Some(summary) = &mut self.summary {
-            summary.range = range;
+    /// Sets the times of an aggregate. The rows of summaries then count in their own windows. Only those in `range`
+    /// count, and with `spread`, only the parts of flows that are in it.
+    pub fn set_times(&mut self, range: Range<i64>, every: Option<Duration>, spread: Option<Duration>, now_ns: i64) {
+        let Some(summary) = &mut self.summary else { return };
+        if let Some(distortion) = &mut self.matcher.distortion {
+            let length_ns =
+                if range.start == i64::MIN { u64::MAX } else { range.end.min(now_ns).abs_diff(range.start) };
+            distortion.interval_ns = every.map_or(u64::MAX, |every| every.as_nanos() as u64).min(length_ns);
         }
+        summary.range = range.clone();
+        self.matcher.intervals =
+            Some(Intervals { range, every, spread_ns: spread.unwrap_or_default().as_nanos() as i64 });
     }
 
-    /// With `spread`, returns the oldest window, unless an event that is stored at `time_ns` could add to it.
-    pub fn take_closed(&mut self, time_ns: i64) -> Option<(Window, Ranking)> {
-        self.summary.as_mut()?.take_closed(time_ns)
+    /// Counts the rows of summaries when they were stored, like other events.
+    pub fn ignore_windows(&mut self) {
+        self.matcher.intervals = None;
     }
 
-    /// Returns the new warnings about values of the wrong type, and about sums that may count traffic twice.
+    /// Returns the facts about the rows of summaries, if they count in their own windows.
+    pub fn seen_rows(&self) -> Option<&SeenRows> {
+        self.matcher.intervals.as_ref().map(|_| &self.observed.rows)
+    }
+
+    /// Without `spread`, assigns the events since the last call to `left`, and continues with `entered`.
+    pub fn switch(&mut self, left: Window, entered: Option<Window>) {
+        self.summary.iter_mut().for_each(|summary| summary.switch(left, entered));
+    }
+
+    /// Returns the oldest window, unless an event that is stored at `time_ns` could add to it. The rows of summaries
+    /// are expected up to `delay_ns` after it.
+    pub fn take_closed(&mut self, time_ns: i64, delay_ns: i64) -> Option<(Window, Ranking)> {
+        self.summary.as_mut()?.take_closed(time_ns, delay_ns)
+    }
+
+    /// Returns the new warnings about values of the wrong type, and about sums that may be too high or too low.
     pub fn take_warnings(&mut self) -> Vec<String> {
-        self.schema.take_warnings().into_iter().chain(std::mem::take(&mut self.overlap).warning()).collect()
+        let compiled = &*self.matcher.compiled;
+        let mut keys = compiled.summary.iter().flat_map(|summary| summary.keys());
+        let needs_keys = compiled.tests_payload() || keys.any(|key| Some(key) != compiled.special.topic);
+        let (rows, overlap) =
+            (self.observed.rows.take_warnings(needs_keys), std::mem::take(&mut self.overlap).warning());
+        self.schema.take_warnings().into_iter().chain(overlap).chain(rows).collect()
     }
 
     /// Returns whether a summary had too many keys for its memory. Its totals are exact, but its rows can be too low.
@@ -139,8 +196,9 @@ impl PayloadQuery {
 
     /// Returns the number of payloads whose fields were needed, but that were not JSON.
     pub fn invalid_count(&self) -> u64 {
-        let Compiled { filter, special, .. } = &*self.matcher.compiled;
-        let needs_only_topic = filter.is_none() && special.topic.is_some() && self.columns().len() == 2;
+        let compiled = &*self.matcher.compiled;
+        let mut fields = compiled.summary.iter().flat_map(|summary| summary.fields());
+        let needs_only_topic = !compiled.tests_payload() && fields.all(|field| Some(field) == compiled.special.topic);
         if needs_only_topic { 0 } else { self.observed.invalid_count }
     }
 

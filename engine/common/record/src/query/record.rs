@@ -1,14 +1,15 @@
-//! A stored event as a summary sees it, whether its fields come from JSON text or from columns.
+//! A stored event as a query sees it, whether its fields come from JSON text or from columns.
 
 use crate::amount::StoredCounters;
 use crate::columns::{Cells, ColumnReader, TimeParser, typed_text};
 use crate::error::SpecError;
+use crate::filter::Filter;
 use crate::json::JsonRecord;
 use crate::schema::{Schema, Warnings};
-use crate::summary::{Prefix, Summary};
-use crate::value::{FieldId, Fields, Flag, Record, Value};
+use crate::summary::{Prefix, REVERSE_COUNTERS, has_traffic, opposite_direction};
+use crate::value::{Address, FieldId, Fields, Flag, Record, Value};
 
-/// The field that stands for the event's topic in a summary.
+/// The field that stands for the event's topic.
 const TOPIC: &str = "topic";
 
 /// The fields whose values are calculated. A payload's own field of the same name takes precedence.
@@ -17,18 +18,38 @@ pub(super) struct SpecialFields {
     pub(super) topic: Option<FieldId>,
     /// Each key such as `src_addr/24`, the field with its address, and the lengths.
     networks: Vec<(FieldId, FieldId, Prefix)>,
+    /// The networks that the filter tests as text, such as with `contains`.
+    printed: Vec<(FieldId, Prefix)>,
     counters: StoredCounters,
+    /// Empty unless both directions count.
+    reverse_counters: Vec<FieldId>,
+    pub(super) direction: Option<FieldId>,
 }
 
 impl SpecialFields {
-    pub(super) fn new(summary: &Summary, schema: &mut Schema) -> Result<Self, SpecError> {
-        let mut networks = Vec::new();
-        for &key in &summary.by {
+    pub(super) fn new(by: &[FieldId], filter: Option<&Filter>, schema: &mut Schema) -> Result<Self, SpecError> {
+        let [topic, direction] = [TOPIC, "direction"].map(|wanted| schema.names().position(|name| name == wanted));
+        let mut special = Self { topic, direction, ..Self::default() };
+        for key in filter.into_iter().flat_map(Filter::fields).chain(by.iter().copied()) {
             if let Some((name, prefix)) = Prefix::split(&schema.fields[key].0.clone()) {
-                networks.push((key, schema.resolve(name).map_err(|message| SpecError::new("by", message))?.0, prefix));
+                let (address, _) = schema.resolve(name).map_err(|message| SpecError::new("where", message))?;
+                special.networks.push((key, address, prefix));
+                special.printed.extend(filter.filter(|filter| !filter.takes_address(key)).map(|_| (key, prefix)));
             }
         }
-        Ok(Self { topic: schema.names().position(|name| name == TOPIC), networks, counters: StoredCounters::default() })
+        Ok(special)
+    }
+
+    /// Adds the fields that show whether a flow has a reverse direction.
+    pub(super) fn add_reverse_counters(&mut self, schema: &mut Schema) -> Result<(), SpecError> {
+        for name in REVERSE_COUNTERS {
+            self.reverse_counters.push(schema.resolve(name).map_err(|why| SpecError::new("both_directions", why))?.0);
+        }
+        Ok(())
+    }
+
+    pub(super) fn reverse_counters(&self) -> impl Iterator<Item = FieldId> {
+        self.reverse_counters.iter().copied()
     }
 
     /// Adds the fields from which the amounts of flows are calculated.
@@ -83,9 +104,68 @@ pub(super) struct StoredRecord<'a, F> {
     pub(super) fields: F,
     pub(super) special: &'a SpecialFields,
     pub(super) warnings: &'a Warnings,
+    /// Whether `fields` are those of the reverse direction.
+    pub(super) is_reverse: bool,
+}
+
+impl StoredRecord<'_, TextFields<'_>> {
+    pub(super) fn passes(&self, filter: &Filter) -> bool {
+        let print = |&(field, prefix): &(FieldId, Prefix)| Some((field, prefix.show(self.get(field))?));
+        filter.matches(&Filtered { record: self, printed: self.special.printed.iter().filter_map(print).collect() })
+    }
+}
+
+/// A record as a filter sees it. Unlike in a summary, the strings of the payload remain text.
+struct Filtered<'a> {
+    record: &'a StoredRecord<'a, TextFields<'a>>,
+    printed: Vec<(FieldId, String)>,
+}
+
+impl Record for Filtered<'_> {
+    fn get(&self, field: FieldId) -> Value<'_> {
+        let StoredRecord { special, fields: TextFields(json, _), .. } = self.record;
+        if special.networks.iter().all(|(key, ..)| *key != field) {
+            return self.record.complete(field, json.as_ref().map_or(Value::Absent, |json| json.get(field)));
+        }
+        match (self.printed.iter().find(|(key, _)| *key == field), self.record.get(field)) {
+            (Some((_, text)), _) => Value::Text(text.as_bytes()),
+            // The row of a summary has its network in CIDR notation.
+            (None, own @ Value::Text(text)) if special.printed.iter().all(|(key, _)| *key != field) => {
+                text.split(|byte| *byte == b'/').next().and_then(Address::parse).map_or(own, Value::Address)
+            }
+            (None, value) => value,
+        }
+    }
+
+    fn is_decoded(&self) -> bool {
+        self.record.fields.0.as_ref().is_some_and(Record::is_decoded)
+    }
+
+    fn flag(&self, field: FieldId, flag: Flag) {
+        self.record.flag(field, flag);
+    }
 }
 
 impl<F: Fields> StoredRecord<'_, F> {
+    pub(super) fn is_flow(&self) -> bool {
+        self.special.counters.is_flow(&self.fields)
+    }
+
+    /// Returns whether the reverse direction counts too.
+    pub(super) fn has_reverse(&self) -> bool {
+        has_traffic(self, self.special.reverse_counters())
+    }
+
+    /// Returns the value of a field, given the one in the payload.
+    #[inline(always)]
+    fn complete<'v>(&'v self, field: FieldId, value: Value<'v>) -> Value<'v> {
+        match value {
+            Value::Absent if Some(field) == self.special.topic => Value::Text(self.topic),
+            _ if self.is_reverse && Some(field) == self.special.direction => opposite_direction(value),
+            _ => value,
+        }
+    }
+
     #[inline(never)]
     fn network(&self, field: FieldId) -> Value<'_> {
         let own = self.fields.get(field);
@@ -104,10 +184,10 @@ impl<F: Fields> Record for StoredRecord<'_, F> {
 
     #[inline(always)]
     fn get(&self, field: FieldId) -> Value<'_> {
-        match if self.special.networks.is_empty() { self.fields.get(field) } else { self.network(field) } {
-            Value::Absent if Some(field) == self.special.topic => Value::Text(self.topic),
-            value => value,
-        }
+        self.complete(
+            field,
+            if self.special.networks.is_empty() { self.fields.get(field) } else { self.network(field) },
+        )
     }
 
     #[inline(always)]

@@ -10,7 +10,17 @@ use super::{FIELDS_MAX, Schema, shown};
 use crate::value::{FieldId, Flag};
 
 /// The flags that together cause a warning, and its text after the name of the field.
-const MESSAGES: [(u16, &str); 12] = [
+const MESSAGES: [(u16, &str); 14] = [
+    (
+        Flag::LongFlow.bit(),
+        "is summed over flows that lasted longer than the interval, but each counts when it arrived, which distorts \
+         rates; set `spread` in a summary, or search with --every and --spread",
+    ),
+    (
+        Flag::ReverseOmitted.bit(),
+        "is summed without the reverse direction of some flows, such as a firewall's downloads; set \
+         `both_directions` in a summary, or search with --both-directions",
+    ),
     (
         Flag::ComparedText.bit(),
         "is text in some records, but the filter compares it with another type, which it never equals; put the value \
@@ -91,6 +101,10 @@ impl Warnings {
             flags.fetch_or(bits, Relaxed);
             self.has_changed.store(true, Relaxed);
         }
+    }
+
+    pub(crate) fn has(&self, field: FieldId, flag: Flag) -> bool {
+        self.flags[field].load(Relaxed) & flag.bit() != 0
     }
 
     /// Returns whether this thread has set a flag since the warnings were last taken.

@@ -4,6 +4,7 @@
 //! that, the table keeps the heavy keys as it does on an input.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,8 @@ pub(crate) struct GrowingSummary {
     summary: Arc<Summary>,
     /// The rows without `spread`.
     current: Rows,
+    /// Without `spread`, the other windows that are still open, by their start, and their size. They share the table.
+    parked: BTreeMap<i64, (Window, SummaryMerger, usize)>,
     /// The rows with `spread`, by the start of their window.
     held: BTreeMap<i64, Rows>,
     /// With `spread`, only this time counts.
@@ -48,7 +51,13 @@ struct Rows {
 impl GrowingSummary {
     /// Compiles a summary of JSON records. Unlike on an input, `spec.top` may exceed `spec.max_keys`.
     pub(crate) fn new(spec: &SummarySpec, schema: &mut Schema, memory_bytes: usize) -> Result<Self, SpecError> {
-        let plain = SummarySpec { top: None, spread: None, every: Duration::from_secs(1), ..spec.clone() };
+        let plain = SummarySpec {
+            top: None,
+            spread: None,
+            both_directions: false,
+            every: Duration::from_secs(1),
+            ..spec.clone()
+        };
         let mut summary = Summary::compile(&plain, InputContext::STORED, schema)?;
         summary.spread = spec.spread.map(|length| Spread::new(length, spec.every, schema)).transpose()?;
         summary.distinct_seed = super::distinct::SEARCH_SEED;
@@ -64,6 +73,7 @@ impl GrowingSummary {
         let summary = Arc::new(summary);
         Ok(Self {
             current: Rows::new(&summary),
+            parked: BTreeMap::new(),
             held: BTreeMap::new(),
             range: i64::MIN..i64::MAX,
             budget: Budget { merged_bytes: 0, merged_bytes_max: memory_bytes / 2, has_overflowed: false },
@@ -113,12 +123,37 @@ impl GrowingSummary {
         self.current.rank(&mut self.budget)
     }
 
-    /// With `spread`, returns the oldest window, unless a record that is stored at `time_ns` could add to it.
-    pub(crate) fn take_closed(&mut self, time_ns: i64) -> Option<(Window, Ranking)> {
-        let (spread, oldest) = (self.summary.spread.as_ref()?, self.held.first_entry()?);
+    /// Without `spread`, sets the current rows aside as those of `left`, and continues with those of `entered`.
+    pub(crate) fn switch(&mut self, left: Window, entered: Option<Window>) {
+        self.current.absorb(&mut self.budget);
+        let known = entered.and_then(|window| self.parked.remove(&window.start_ns));
+        let (_, merger, bytes) = known.unwrap_or_else(|| (left, SummaryMerger::new(self.summary.clone()), 0));
+        let rows = (left, replace(&mut self.current.merger, merger), replace(&mut self.current.merged_bytes, bytes));
+        self.parked.insert(left.start_ns, rows);
+    }
+
+    /// Returns the oldest window, unless a record that is stored at `time_ns` could add to it. While memory allows, a
+    /// window also waits `delay_ns` for the rows of summaries.
+    pub(crate) fn take_closed(&mut self, time_ns: i64, delay_ns: i64) -> Option<(Window, Ranking)> {
+        let has_passed = |window: Window, wait_ns| window.end_ns.saturating_add(wait_ns) <= time_ns;
+        let is_short = self.budget.merged_bytes > self.budget.merged_bytes_max / 4;
+        let Some(spread) = &self.summary.spread else {
+            let oldest = self.parked.first_entry().filter(|oldest| is_short || has_passed(oldest.get().0, delay_ns))?;
+            let (window, mut merger, bytes) = oldest.remove();
+            return Some((window, self.budget.rank(&mut merger, bytes)));
+        };
+        let (count, oldest) = (self.held.len(), self.held.first_entry()?);
         let window = Window::at(*oldest.key(), spread.every);
-        let is_closed = window.end_ns.saturating_add(spread.length_ns) <= time_ns;
-        is_closed.then(|| (window, oldest.remove().rank(&mut self.budget)))
+        let is_closed = has_passed(window, spread.length_ns) && (is_short || has_passed(window, delay_ns));
+        (is_closed || count > 2 * spread.window_count()).then(|| (window, oldest.remove().rank(&mut self.budget)))
+    }
+}
+
+impl Budget {
+    fn rank(&mut self, merger: &mut SummaryMerger, freed_bytes: usize) -> Ranking {
+        self.has_overflowed |= merger.has_overflowed();
+        self.merged_bytes -= freed_bytes;
+        merger.rank()
     }
 }
 
@@ -132,22 +167,25 @@ impl Rows {
     fn table(&mut self, budget: &mut Budget) -> &mut SummaryTable {
         let summary = &*self.merger.summary;
         if self.table.is_full() && !summary.by.is_empty() && budget.merged_bytes < budget.merged_bytes_max {
-            self.table.apply_queue();
-            let key_words = self.table.rows().map(|(key, ..)| key.len()).sum::<usize>().div_ceil(summary.max_keys);
-            let row_bytes = MERGED_ROW_BYTES + 8 * (key_words + summary.measure_words()) + summary.sketch_bytes();
-            let row_count = self.merger.row_count();
-            self.merger.absorb(&mut self.table);
-            let added_bytes = (self.merger.row_count() - row_count) * row_bytes;
-            self.merged_bytes += added_bytes;
-            budget.merged_bytes += added_bytes;
+            self.absorb(budget);
         }
         &mut self.table
     }
 
+    fn absorb(&mut self, budget: &mut Budget) {
+        self.table.apply_queue();
+        let (summary, key_count) = (&*self.merger.summary, self.table.rows().skip(1).count().max(1));
+        let key_words = self.table.rows().map(|(key, ..)| key.len()).sum::<usize>().div_ceil(key_count);
+        let row_bytes = MERGED_ROW_BYTES + 8 * (key_words + summary.measure_words()) + summary.sketch_bytes();
+        let row_count = self.merger.row_count();
+        self.merger.absorb(&mut self.table);
+        let added_bytes = (self.merger.row_count() - row_count) * row_bytes;
+        self.merged_bytes += added_bytes;
+        budget.merged_bytes += added_bytes;
+    }
+
     fn rank(&mut self, budget: &mut Budget) -> Ranking {
         self.merger.absorb(&mut self.table);
-        budget.has_overflowed |= self.merger.has_overflowed();
-        budget.merged_bytes -= std::mem::take(&mut self.merged_bytes);
-        self.merger.rank()
+        budget.rank(&mut self.merger, std::mem::take(&mut self.merged_bytes))
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::distortion::Sample;
 use super::spread::Spread;
 use super::{Summary, SummaryMerger, SummaryTable};
 use crate::rows::{Report, Window};
@@ -31,6 +32,7 @@ pub struct HeldTables {
     /// A stack, so that the reserve stays untouched.
     free: Vec<SummaryTable>,
     encoded: Vec<u64>,
+    sample: Sample,
 }
 
 /// Returns the end of the last window that is closed at `now_ns`.
@@ -47,8 +49,8 @@ impl HeldTables {
     /// Creates a container for exchanges, which has no tables of its own.
     pub fn new(summary: Arc<Summary>) -> Self {
         let (open, free) = (Vec::with_capacity(summary.table_count()), Vec::with_capacity(summary.table_count()));
-        let encoded = vec![0; summary.record_words()];
-        Self { now_ns: 0, stall: 0..0, stall_position: 0, closed_ns: i64::MIN, open, free, encoded, summary }
+        let (encoded, sample) = (vec![0; summary.record_words()], Sample::default());
+        Self { now_ns: 0, stall: 0..0, stall_position: 0, closed_ns: i64::MIN, open, free, encoded, sample, summary }
     }
 
     /// Allocates an agent's tables.
@@ -60,6 +62,7 @@ impl HeldTables {
     pub fn add(&mut self, record: &impl Record) {
         let Self { summary, open, free, encoded, .. } = self;
         let Some(spread) = &summary.spread else { return };
+        self.sample.offer(summary, record);
         let mut moved_ns = None;
         if self.stall.contains(&self.now_ns) && spread.lacks_times(record, self.now_ns) {
             // Each flow goes to one window, because dividing it would slow down an agent that is already behind.
@@ -98,6 +101,7 @@ impl HeldTables {
     /// Takes back the empty tables of `spare`, and gives it those that are closed at its time.
     pub fn exchange(&mut self, spare: &mut Self) {
         let Some(spread) = &self.summary.spread else { return };
+        self.sample = Sample::default();
         self.free.append(&mut spare.free);
         (self.now_ns, self.closed_ns) = (self.now_ns.max(spare.now_ns), closed_ns(spread, spare.now_ns));
         // After the clock has been set back, windows in the future must not use up the tables.

@@ -28,6 +28,7 @@ pub(super) fn encode(value: Value<'_>, words: &mut [u64]) -> (u64, usize) {
         Value::Absent => return (0, 0),
         Value::Unsigned(number) => (1, number),
         Value::Float(number) => (2, number.to_bits()),
+        Value::Negative(number) => (9, number as u64),
         Value::Mac(mac) => (3, mac),
         Value::Time(time_ns) => (4, time_ns as u64),
         Value::Bool(is_true) => (5, is_true.into()),
@@ -68,6 +69,7 @@ pub(super) fn decode<'a>(key: &[u64], bytes: &'a [u8], count: usize) -> Vec<Valu
             5 => (Value::Bool(word == 1), 1),
             6 => (Value::Address(Address(word.into())), 1),
             7 => (Value::Address(Address(u128::from(word) << 64 | u128::from(key[at + 1]))), 2),
+            9 => (Value::Negative(word as i64), 1),
             _ => (Value::Text(&bytes[8 * at + 1..][..usize::from(word as u8)]), 1 + usize::from(word as u8) / 8),
         };
         at += words;

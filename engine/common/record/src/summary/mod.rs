@@ -5,6 +5,7 @@
 
 mod alerts;
 mod distinct;
+mod distortion;
 mod growing;
 mod held;
 mod key;
@@ -20,11 +21,13 @@ use std::cmp::Ordering;
 
 pub use self::alerts::ALERT_DECLARED;
 use self::alerts::Alerts;
+pub(crate) use self::distortion::Distortion;
 pub(crate) use self::growing::GrowingSummary;
 pub use self::held::{HeldMerger, HeldTables};
 pub use self::merge::{Ranking, SummaryMerger};
 pub(crate) use self::prefix::Prefix;
 use self::reverse::Reversal;
+pub(crate) use self::reverse::{REVERSE_COUNTERS, has_traffic, opposite_direction, opposite_name};
 use self::spread::Spread;
 pub(crate) use self::summands::Summands;
 pub use self::table::SummaryTable;
@@ -35,7 +38,7 @@ use crate::rows::{Column, Role};
 use crate::schema::{Kind, Schema, shown};
 use crate::spec::{InputContext, SummarySpec};
 use crate::topic::Topic;
-use crate::value::{FieldId, Value, finite};
+use crate::value::{FieldId, INEXACT, Value, finite};
 
 const LIST_MAX: usize = 8;
 const KEY_FIELDS_MAX: usize = 24;
@@ -58,6 +61,7 @@ pub struct Summary {
     tag_list: Option<usize>,
     spread: Option<Spread>,
     reversal: Option<Reversal>,
+    distortion: Option<Distortion>,
     sums: Vec<FieldId>,
     /// The minimums and maximums, each with the order in which a new value replaces the old one.
     extremes: Vec<(FieldId, Ordering)>,
@@ -137,6 +141,7 @@ impl Summary {
             tag_list: by.iter().position(|&field| schema.is_tag_list(field)),
             spread: spec.spread.map(|length| Spread::new(length, spec.every, schema)).transpose()?,
             reversal: spec.both_directions.then(|| Reversal::new(schema, &used)).transpose()?,
+            distortion: input.has_flows.then(|| Distortion::new(spec, schema)).flatten(),
             has_plain_key: key::type_words(by.len()) == 1 && networks.iter().all(Option::is_none),
             key_words: key::type_words(by.len())
                 + by.iter().map(|&field| key::words_max(schema.fields[field].1)).sum::<usize>(),
@@ -209,12 +214,30 @@ impl Summary {
 fn add([whole, rest]: &mut [u64; 2], value: Value<'_>) {
     match value {
         Value::Unsigned(number) if number <= u64::MAX - *whole => *whole += number,
-        _ => *rest = finite(f64::from_bits(*rest) + value.as_f64().unwrap_or(0.0)).to_bits(),
+        _ => match f64::from_bits(*rest) + value.as_f64().unwrap_or(0.0) {
+            sum if sum.abs() < INEXACT as f64 => *rest = sum.to_bits(),
+            sum => [*whole, *rest] = large_sum([*whole, *rest], value).unwrap_or([*whole, finite(sum).to_bits()]),
+        },
     }
 }
 
+/// Keeps a large negative sum exact, by moving the bits that its float would lose to the first word.
+#[cold]
+fn large_sum([whole, rest]: [u64; 2], value: Value<'_>) -> Option<[u64; 2]> {
+    let added = if let Value::Negative(number) = value { number.into() } else { as_integer(value.as_f64()?)? };
+    let sum = Some(as_integer(f64::from_bits(rest))? + added).filter(|sum| *sum < 0)?;
+    let low = sum as u32;
+    Some([whole.checked_add(low.into())?, ((sum - i128::from(low)) as f64).to_bits()])
+}
+
+fn as_integer(number: f64) -> Option<i128> {
+    (number.fract() == 0.0 && number.abs() < 1e30).then_some(number as i128)
+}
+
 fn sum_value(&[whole, rest]: &[u64; 2]) -> Value<'static> {
-    if rest == 0 { Value::Unsigned(whole) } else { Value::number(whole as f64 + f64::from_bits(rest)) }
+    let exact = as_integer(f64::from_bits(rest)).map(|rest| i128::from(whole) + rest);
+    let exact = exact.and_then(|sum| sum.try_into().map(Value::Unsigned).or(sum.try_into().map(Value::integer)).ok());
+    exact.unwrap_or_else(|| Value::number(whole as f64 + f64::from_bits(rest)))
 }
 
 /// Updates a minimum or maximum. Numbers take precedence over times, so that the order of records does not matter.
@@ -224,6 +247,7 @@ fn improve(extreme: &mut [u64; 2], value: Value<'_>, order: Ordering) {
         match value {
             Value::Unsigned(number) => *extreme = [1, number],
             Value::Float(number) => *extreme = [2, number.to_bits()],
+            Value::Negative(number) => *extreme = [4, number as u64],
             Value::Time(time_ns) if matches!(extreme[0], 0 | 3) => *extreme = [3, time_ns as u64],
             _ => {}
         }
@@ -236,6 +260,7 @@ fn extreme_value(extreme: &[u64; 2]) -> Value<'static> {
         [1, number] => Value::Unsigned(number),
         [2, bits] => Value::Float(f64::from_bits(bits)),
         [3, time_ns] => Value::Time(time_ns as i64),
+        [4, number] => Value::Negative(number as i64),
         _ => Value::Absent,
     }
 }

@@ -47,7 +47,7 @@ impl Prefix {
     }
 
     /// Returns a [`network`](Self::network) in CIDR notation.
-    pub(super) fn show(self, value: Value<'_>) -> Option<String> {
+    pub(crate) fn show(self, value: Value<'_>) -> Option<String> {
         let Value::Address(address) = value else { return None };
         Some(format!("{}/{}", address.ip(), if address.v4().is_some() { self.v4_bits } else { self.v6_bits }))
     }

@@ -1,5 +1,6 @@
 //! Presents the reverse direction of a bidirectional flow as a record of its own.
 
+use crate::amount::COUNTERS;
 use crate::error::SpecError;
 use crate::schema::Schema;
 use crate::value::{FieldId, Record, Value};
@@ -7,6 +8,28 @@ use crate::value::{FieldId, Record, Value};
 /// The prefixes of fields that trade places.
 const OPPOSITES: [(&str, &str); 5] =
     [("src_", "dst_"), ("nat_src_", "nat_dst_"), ("in_", "out_"), ("delta_", "delta_reverse_"), ("", "reverse_")];
+
+pub(crate) const REVERSE_COUNTERS: [&str; 2] = ["reverse_bytes", "reverse_packets"];
+
+/// Returns the name of the stored field that has a field's value for the reverse direction.
+pub(crate) fn opposite_name(name: &str) -> String {
+    // The last two pairs would fit any name. No flow has a `reverse_next_hop`, so that field becomes absent.
+    let is_one_way = COUNTERS.contains(&name.trim_start_matches("delta_")) || name.starts_with("next_hop");
+    let pairs = OPPOSITES.into_iter().take(if is_one_way { 5 } else { 3 });
+    let mut pairs = pairs.flat_map(|(one, other)| [(other, one), (one, other)]);
+    pairs.find_map(|(from, to)| Some(format!("{to}{}", name.strip_prefix(from)?))).unwrap_or_else(|| name.to_owned())
+}
+
+/// Swaps ingress and egress in a value of the field `direction`.
+#[inline]
+pub(crate) fn opposite_direction(value: Value<'_>) -> Value<'_> {
+    if let Value::Unsigned(direction @ 0..=1) = value { Value::Unsigned(1 - direction) } else { value }
+}
+
+#[inline]
+pub(crate) fn has_traffic(record: &impl Record, counters: impl IntoIterator<Item = FieldId>) -> bool {
+    counters.into_iter().any(|field| record.measure(field).as_f64() > Some(0.0))
+}
 
 #[derive(Debug)]
 pub(super) struct Reversal {
@@ -44,13 +67,12 @@ impl Reversal {
             let message = format!("`{}` has no value for the reverse direction; {fix}", schema.fields[field].0);
             return Err(SpecError::new("both_directions", message));
         }
-        Ok(Self { fields, counters: ["reverse_bytes", "reverse_packets"].map(find), direction })
+        Ok(Self { fields, counters: REVERSE_COUNTERS.map(find), direction })
     }
 
     /// Returns the reverse direction, if it had traffic.
     pub(super) fn of<'a, R: Record>(&'a self, record: &'a R) -> Option<impl Record> {
-        let has_traffic = self.counters.iter().flatten().any(|&field| record.measure(field).as_f64() > Some(0.0));
-        has_traffic.then_some(Reversed(self, record))
+        has_traffic(record, self.counters.into_iter().flatten()).then_some(Reversed(self, record))
     }
 }
 
@@ -58,10 +80,8 @@ struct Reversed<'a, R>(&'a Reversal, &'a R);
 
 impl<R: Record> Record for Reversed<'_, R> {
     fn get(&self, field: FieldId) -> Value<'_> {
-        match self.0.fields[field].map_or(Value::Absent, |field| self.1.get(field)) {
-            Value::Unsigned(direction @ 0..=1) if Some(field) == self.0.direction => Value::Unsigned(1 - direction),
-            value => value,
-        }
+        let value = self.0.fields[field].map_or(Value::Absent, |field| self.1.get(field));
+        if Some(field) == self.0.direction { opposite_direction(value) } else { value }
     }
 
     fn measure(&self, field: FieldId) -> Value<'_> {

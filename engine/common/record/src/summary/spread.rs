@@ -19,11 +19,40 @@ const WINDOWS_MAX: u32 = 3600;
 pub(super) struct Spread {
     pub(super) every: Duration,
     pub(super) length_ns: i64,
+    times: FlowTimes,
+    warnings: Arc<Warnings>,
+}
+
+/// The fields with the times of a flow.
+#[derive(Clone, Debug)]
+pub(super) struct FlowTimes {
     start: FieldId,
     /// The start of the increment, in a record with running totals.
     delta_start: Option<FieldId>,
     end: FieldId,
-    warnings: Arc<Warnings>,
+}
+
+impl FlowTimes {
+    pub(super) fn new(schema: &mut Schema) -> Result<Self, String> {
+        let mut field = |name| schema.resolve(name).map(|found| found.0);
+        Ok(Self { start: field("start")?, end: field("end")?, delta_start: field("delta_start").ok() })
+    }
+
+    pub(super) fn fields(&self) -> impl Iterator<Item = FieldId> {
+        [self.start, self.end].into_iter().chain(self.delta_start)
+    }
+
+    /// Returns the time that a record reports on. Without an end, it lasts until `now_ns`.
+    #[inline]
+    pub(super) fn of(&self, record: &impl Record, now_ns: i64) -> Range<i64> {
+        let time = |field| match record.get(field) {
+            Value::Time(time_ns) => Some(time_ns),
+            Value::Text(text) => time::rfc3339(text),
+            _ => None,
+        };
+        let end_ns = time(self.end).unwrap_or(now_ns);
+        self.delta_start.and_then(time).or_else(|| time(self.start)).unwrap_or(end_ns).min(end_ns)..end_ns
+    }
 }
 
 /// A part of a flow's duration, in nanoseconds since its start.
@@ -54,14 +83,12 @@ impl Spread {
             let rule = format!("must be above 0, and at most 24h and {WINDOWS_MAX} times `every`: {length_max:?}");
             return Err(SpecError::new("spread", rule));
         }
-        let mut field = |name| schema.resolve(name).map(|found| found.0).map_err(|why| SpecError::new("spread", why));
-        let (start, end, delta_start) = (field("start")?, field("end")?, field("delta_start").ok());
-        let length_ns = length.as_nanos() as i64;
-        Ok(Self { every, length_ns, start, delta_start, end, warnings: schema.warnings.clone() })
+        let times = FlowTimes::new(schema).map_err(|why| SpecError::new("spread", why))?;
+        Ok(Self { every, length_ns: length.as_nanos() as i64, times, warnings: schema.warnings.clone() })
     }
 
     pub(super) fn fields(&self) -> impl Iterator<Item = FieldId> {
-        [self.start, self.end].into_iter().chain(self.delta_start)
+        self.times.fields()
     }
 
     /// Returns the number of windows that are open at a time.
@@ -78,17 +105,11 @@ impl Spread {
     /// Returns the time in which a record counts. It is not empty, and is neither before `closed_ns` nor after the
     /// arrival at `now_ns`. A flow outside of these limits is moved, because shortening it would raise its rate.
     pub(super) fn period(&self, record: &impl Record, now_ns: i64, closed_ns: i64) -> Range<i64> {
-        let time = |field| match record.get(field) {
-            Value::Time(time_ns) => Some(time_ns),
-            Value::Text(text) => time::rfc3339(text),
-            _ => None,
-        };
         // The agent's clock can be slightly behind that of the thread that closes windows.
         let now_ns = now_ns.max(closed_ns).min(i64::MAX - 1);
-        let end_ns = time(self.end).unwrap_or(now_ns);
-        let start_ns = self.delta_start.and_then(time).or_else(|| time(self.start)).unwrap_or(end_ns).min(end_ns);
+        let Range { start: start_ns, end: end_ns } = self.times.of(record, now_ns);
         if start_ns.abs_diff(now_ns) > self.length_ns as u64 {
-            self.warnings.set(self.start, Flag::BeyondSpread);
+            self.warnings.set(self.times.start, Flag::BeyondSpread);
         }
         let oldest_ns = now_ns.saturating_sub(self.length_ns).max(closed_ns);
         let duration_ns = end_ns.saturating_sub(start_ns).min(now_ns - oldest_ns);

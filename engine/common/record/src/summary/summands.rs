@@ -19,7 +19,7 @@ impl Summands {
         self.ends.clear();
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
@@ -37,9 +37,16 @@ impl Summands {
         &self.words[self.start(index)..self.ends[index] as usize]
     }
 
-    /// Adds a record that was stored at `time_ns`. Returns `false` if a text was too long for the key, and was cut.
+    /// Adds a record that was stored at `time_ns`, and that counts in `window` if it is a row. Returns `false` if a text
+    /// was too long for the key, and was cut.
     #[inline(always)]
-    pub(crate) fn push(&mut self, summary: &Summary, record: &impl Record, time_ns: i64) -> bool {
+    pub(crate) fn push(
+        &mut self,
+        summary: &Summary,
+        record: &impl Record,
+        time_ns: i64,
+        window: Option<&Range<i64>>,
+    ) -> bool {
         let start = self.start(self.ends.len());
         if self.words.len() < start + summary.record_words() + 2 {
             self.words.resize(2 * (start + summary.record_words() + 2), 0);
@@ -48,7 +55,7 @@ impl Summands {
         summary.encode(record, words);
         let (key_words, mut length) = summary.shorten(words);
         if let Some(spread) = &summary.spread {
-            let period = spread.period(record, time_ns, i64::MIN);
+            let period = window.cloned().unwrap_or_else(|| spread.period(record, time_ns, i64::MIN));
             words[length..][..2].copy_from_slice(&[period.start as u64, period.end as u64]);
             length += 2;
         }
@@ -66,14 +73,14 @@ pub(super) fn split_period(summand: &[u64]) -> (&[u64], Range<i64>) {
 }
 
 impl Summary {
-    pub(crate) fn has_sums(&self) -> bool {
-        !self.sums.is_empty()
+    /// Returns the fields whose values must be told apart.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = FieldId> {
+        self.by.iter().chain(&self.distinct).chain(self.extremes.iter().map(|it| &it.0)).copied()
     }
 
     /// Returns the fields that a summand is made from.
     pub(crate) fn fields(&self) -> impl Iterator<Item = FieldId> {
-        let listed = self.by.iter().chain(&self.sums).chain(&self.distinct).chain(self.extremes.iter().map(|it| &it.0));
-        listed.copied().chain(self.spread.iter().flat_map(|spread| spread.fields()))
+        self.keys().chain(self.sums.iter().copied()).chain(self.spread.iter().flat_map(|spread| spread.fields()))
     }
 
     /// Returns whether `record` adds to a sum that is not grouped by `key`.

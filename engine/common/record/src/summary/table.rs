@@ -15,6 +15,7 @@
 
 use std::sync::Arc;
 
+use super::distortion::Sample;
 use super::spread::Share;
 use super::{Summary, add, distinct, improve, key};
 use crate::prefetch::{PREFETCH_DISTANCE, prefetch};
@@ -54,6 +55,7 @@ pub struct SummaryTable {
     record_words: usize,
     queued_count: usize,
     queued_count_max: usize,
+    sample: Sample,
 }
 
 impl Summary {
@@ -98,7 +100,7 @@ impl Summary {
         let (sums, extremes) = measures.as_chunks_mut().0.split_at_mut(self.sums.len());
         for (sum, &field) in sums.iter_mut().zip(&self.sums) {
             let value = record.measure(field);
-            if !matches!(value, Value::Unsigned(_) | Value::Float(_) | Value::Absent) {
+            if !matches!(value, Value::Unsigned(_) | Value::Negative(_) | Value::Float(_) | Value::Absent) {
                 record.flag(field, Flag::NotSummable);
             }
             *sum = [0; 2];
@@ -111,7 +113,7 @@ impl Summary {
             };
             match value {
                 Value::Absent => {}
-                Value::Unsigned(_) | Value::Float(_) => record.flag(field, Flag::NumberExtreme),
+                Value::Unsigned(_) | Value::Negative(_) | Value::Float(_) => record.flag(field, Flag::NumberExtreme),
                 Value::Time(_) => record.flag(field, Flag::TimeExtreme),
                 _ => record.flag(field, Flag::NotOrdered),
             }
@@ -188,12 +190,14 @@ impl SummaryTable {
             key_offset,
             key_count: 0,
             hand: 0,
+            sample: Sample::default(),
             summary,
         }
     }
 
     #[inline]
     pub fn add(&mut self, record: &impl Record) {
+        self.sample.offer(&self.summary, record);
         if self.summary.reversal.is_some() {
             self.add_reverse(record);
         }
@@ -394,6 +398,6 @@ impl SummaryTable {
         }
         self.words[..(self.key_count + 1) * self.row_words].fill(0);
         self.sketches[..(self.key_count + 1) * self.summary.sketch_bytes()].fill(0);
-        (self.key_count, self.hand) = (0, 0);
+        (self.key_count, self.hand, self.sample) = Default::default();
     }
 }

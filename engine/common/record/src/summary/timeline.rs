@@ -56,6 +56,7 @@ pub struct Timeline {
     /// The most that a key may have had before it was evicted. In a second pass, the most that a key without a row has.
     error_bound: Option<f64>,
     is_second_pass: bool,
+    delay_ns: i64,
 }
 
 /// The result of a [`Timeline`].
@@ -72,6 +73,8 @@ pub struct Chart {
     pub has_other: bool,
     /// Whether one of those may be heavier than a listed one, because the keys did not fit into the memory.
     pub is_uncertain: bool,
+    /// With `spread`, the longest time from the start of a flow until it was stored.
+    pub delay_ns: i64,
 }
 
 fn float(word: u64) -> f64 {
@@ -101,6 +104,7 @@ impl Timeline {
             cells: Vec::new(),
             error_bound: None,
             is_second_pass: false,
+            delay_ns: 0,
         }
     }
 
@@ -109,7 +113,7 @@ impl Timeline {
     pub(crate) fn add(&mut self, summands: &Summands, index: usize, time_ns: i64) -> bool {
         self.prefetch(summands, index);
         if self.summary.has_spread() {
-            return self.add_shares(summands.get(index));
+            return self.add_shares(summands.get(index), time_ns);
         }
         let Some(interval) = self.interval(time_ns) else { return false };
         let (hash, key, sum) = self.summary.parts(summands.get(index));
@@ -118,10 +122,11 @@ impl Timeline {
     }
 
     #[inline(never)]
-    fn add_shares(&mut self, summand: &[u64]) -> bool {
+    fn add_shares(&mut self, summand: &[u64], time_ns: i64) -> bool {
         let (summary, (record, period), mut is_added) = (self.summary.clone(), split_period(summand), false);
         let (hash, key, sum) = summary.parts(record);
         let range = self.range.clone();
+        self.delay_ns = self.delay_ns.max(time_ns.saturating_sub(period.start));
         for (window, share) in summary.spread.iter().flat_map(|spread| spread.shares(period.clone(), range.clone())) {
             let amount = sum.map(|sum| share.of(sum)).map(|[whole, rest]| whole as f64 + float(rest));
             let interval = ((window.start_ns - self.first_ns) / self.every_ns) as usize;
@@ -335,6 +340,7 @@ impl Timeline {
             series,
             has_other: self.row_count > rows.len() || self.error_bound.is_some(),
             is_uncertain,
+            delay_ns: self.delay_ns,
             totals: self.totals,
         }
     }

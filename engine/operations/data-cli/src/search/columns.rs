@@ -68,7 +68,7 @@ enum Source {
     Payload,
     /// The payload, if it has more than the listed fields.
     Remainder(BTreeSet<String>),
-    /// A bar for `count`, which has its full length at this value.
+    /// A bar for `count`, which has its full length at this value, and the mark of a partial interval.
     Bar(f64),
 }
 
@@ -113,12 +113,15 @@ impl Columns {
             |index| if index == 0 && is_grouped && style == Style::Table { Source::Key } else { Source::Field };
         columns.extend(keys.iter().enumerate().map(|(index, key)| (key.as_str(), source(index))));
         match style {
-            Style::Csv { .. } if is_grouped => columns.push(("other", Source::Field)),
+            Style::Csv { .. } => {
+                columns.extend(is_grouped.then_some(("other", Source::Field)));
+                columns.extend(is_histogram.then_some(("partial", Source::Field)));
+            }
             Style::Table if is_histogram => {
                 let counts = sample.iter().filter_map(|record| record.get("count")?.as_f64());
                 columns.push(("", Source::Bar(counts.fold(1.0, f64::max))));
             }
-            _ => {}
+            Style::Table => {}
         }
         Self::new(style, columns, sample)
     }
@@ -196,7 +199,8 @@ impl Column {
             (Source::Key, _) if record.get("other").is_some() => "(other)".into(),
             (Source::Bar(full), _) => {
                 let count = record.get("count").and_then(Value::as_f64).unwrap_or_default();
-                "█".repeat((BAR_WIDTH * (count / full).min(1.0)).ceil() as usize).into()
+                let bar = "█".repeat((BAR_WIDTH * (count / full).min(1.0)).ceil() as usize);
+                (bar + record.get("partial").map_or("", |_| " (partial)")).into()
             }
             _ => match record.get(&self.name) {
                 None => "".into(),

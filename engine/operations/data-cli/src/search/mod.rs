@@ -47,6 +47,9 @@ pub struct SearchOptions {
     /// Ignore the case of letters in --text.
     #[arg(long, short = 'i', requires = "text")]
     ignore_case: bool,
+    /// Filter and count the reverse direction of a flow as a second record, with source and destination swapped.
+    #[arg(long)]
+    both_directions: bool,
     /// Print only the newest N events.
     #[arg(long, value_name = "N")]
     last: Option<u64>,
@@ -146,7 +149,7 @@ impl SearchOptions {
         (search.condition, search.text, search.spread) =
             (self.condition.clone(), self.text.clone(), self.spread.clone());
         (search.last, search.limit, search.top, search.count) = (self.last, self.limit, self.top, self.count);
-        search.ignore_case = self.ignore_case;
+        (search.ignore_case, search.both_directions) = (self.ignore_case, self.both_directions);
         search.distinct(&self.distinct)
     }
 

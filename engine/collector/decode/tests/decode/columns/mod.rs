@@ -117,3 +117,55 @@ fn addresses_are_grouped_by_their_network() {
         assert!(expected.iter().all(|text| results.contains(text)), "{by}: {results}");
     }
 }
+
+#[test]
+fn filters_know_families_times_integers_networks_and_topics() {
+    let payloads = [
+        r#"{"a":"10.0.1.7","t":"2026-03-14T10:30:00.000Z","n":-7316480925114302001}"#,
+        r#"{"a":"2001:db8::1","t":"2026-03-14T10:30:00+01:00","n":-7316480925114302002,"topic":"own"}"#,
+        r#"{"a":"::1","a/24":"10.0.2.0/24","t":"2026-03-15 or later","n":-1}"#,
+        "not JSON",
+    ];
+    for (filter, expected) in [
+        ("a in ::/0", &[1, 2][..]),
+        ("a != ::/0", &[0]),
+        ("a in {::/80, 10.0.0.0/24}", &[2]),
+        ("a in {::/0, ::ffff:0:0/96}", &[0, 1, 2]),
+        ("t >= '2026-03-14 10:00:00' and t < '2026-03-14 11:00'", &[0]),
+        ("t == '2026-03-14 09:30:00.000 UTC'", &[1]),
+        ("t >= '2026-03-15'", &[2]),
+        ("n == -7316480925114302001", &[0]),
+        ("n < -7316480925114302001", &[1]),
+        ("a/24 in {10.0.1.0/24, 10.0.2.0/24}", &[0, 2]),
+        ("a/24 == '10.0.2.0/24' or a/24/48 == '2001:db8::/48'", &[1, 2]),
+        ("a/24 contains '.0/24'", &[0, 2]),
+        ("topic == 't'", &[0, 2, 3]),
+    ] {
+        let (rows, rest) = assert_same_results(&payloads, Some(filter), None).unwrap();
+        assert!(rows == expected && rest.starts_with("[] [] []"), "{filter}: {rows:?} {rest}");
+    }
+    let rows = |by| assert_same_results(&payloads, Some("not topic == 'own'"), Some(&summary(by, "n", "n"))).unwrap().1;
+    assert_eq!(rows("n").matches(":-7316480925114302001").count(), 3, "{}", rows("n"));
+    assert!(rows("").contains(":-7316480925114302002,"), "{}", rows(""));
+}
+
+#[test]
+fn the_reverse_direction_is_a_record_of_its_own() {
+    let payloads = [
+        r#"{"format":"ipfix","src_as":1,"dst_as":2,"direction":0,"bytes":1,"reverse_bytes":20,"sampling_rate":10}"#,
+        r#"{"format":"ipfix","src_as":1,"dst_as":2,"bytes":1,"reverse_bytes":0}"#,
+        r#"{"format":"ipfix","src_as":1,"dst_as":2,"bytes":1,"reverse_bytes":90,"delta_reverse_bytes":30}"#,
+        r#"{"format":"ipfix","src_as":2,"dst_as":1,"bytes":4}"#,
+    ];
+    for (filter, both_directions, expected) in [
+        (None, true, "src_as:2,count:3,bytes:234}"),
+        (Some("dst_as == 1"), true, "src_as:2,count:3,bytes:234}] [] []"),
+        (Some("direction == 1"), true, "src_as:2,count:1,bytes:200}] [] []"),
+        (Some("dst_as == 1"), false, "src_as:2,count:1,bytes:4}] [] []"),
+        (None, false, "--both-directions"),
+    ] {
+        let spec = eventstream_record::SummarySpec { both_directions, ..summary("src_as", "bytes", "") };
+        let found = assert_same_results(&payloads, filter, Some(&spec)).unwrap().1.replace(['"', '\\'], "");
+        assert!(found.contains(expected), "{filter:?}: {found}");
+    }
+}

@@ -1,0 +1,101 @@
+//! Notices the flows that distort a sum without `spread` or `both_directions`, so that it causes a warning.
+//!
+//! - **Threads**: a search examines every flow. An ingest agent examines a [`Sample`], and does not allocate.
+
+use std::sync::Arc;
+
+use super::spread::FlowTimes;
+use super::{REVERSE_COUNTERS, Summary, has_traffic};
+use crate::amount::COUNTERS;
+use crate::columns::{Cells, ColumnReader, Kind};
+use crate::schema::{Schema, Warnings};
+use crate::spec::SummarySpec;
+use crate::value::{FieldId, Flag, Record};
+
+/// Number of flows at the start of each window that are all examined.
+const FIRST_FLOWS: u32 = 256;
+/// Distance between the later ones. It is prime, so that it does not follow a pattern in the datagrams.
+const STRIDE: u32 = 251;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Distortion {
+    /// Length of the time for which one sum stands.
+    pub(crate) interval_ns: u64,
+    /// `None` with `spread`.
+    times: Option<FlowTimes>,
+    /// The reverse counters that the sums leave out.
+    omitted: Vec<FieldId>,
+    /// The counter that the warnings name.
+    summed: FieldId,
+    warnings: Arc<Warnings>,
+}
+
+impl Distortion {
+    /// Returns `None` if the summary adds up no flow counter.
+    pub(crate) fn new(spec: &SummarySpec, schema: &mut Schema) -> Option<Self> {
+        let is_summed = |name: &str| spec.sum.iter().any(|summed| summed == name);
+        let summed = schema.resolve(COUNTERS.into_iter().find(|name| is_summed(name))?).ok()?.0;
+        let has_reverse = spec.both_directions || REVERSE_COUNTERS.into_iter().any(is_summed);
+        let omitted = COUNTERS.into_iter().zip(REVERSE_COUNTERS).filter(|(name, _)| !has_reverse && is_summed(name));
+        Some(Self {
+            interval_ns: spec.every.as_nanos() as u64,
+            omitted: omitted.filter_map(|(_, name)| Some(schema.resolve(name).ok()?.0)).collect(),
+            times: FlowTimes::new(schema).ok().filter(|_| spec.spread.is_none()),
+            summed,
+            warnings: schema.warnings.clone(),
+        })
+    }
+
+    pub(crate) fn fields(&self) -> impl Iterator<Item = FieldId> {
+        self.times.iter().flat_map(FlowTimes::fields).chain(self.omitted.iter().copied())
+    }
+
+    pub(crate) fn examine(&self, flow: &impl Record) {
+        let period = self.times.as_ref().map_or(0..0, |times| times.of(flow, i64::MIN));
+        if period.end.abs_diff(period.start) > self.interval_ns && has_traffic(flow, [self.summed]) {
+            self.warnings.set(self.summed, Flag::LongFlow);
+        }
+        if has_traffic(flow, self.omitted.iter().copied()) {
+            self.warnings.set(self.summed, Flag::ReverseOmitted);
+        }
+    }
+
+    /// Returns whether a block can cause a new warning, without decompressing its columns.
+    pub(crate) fn is_possible_in(&self, reader: &ColumnReader, cells: &[Cells]) -> bool {
+        let columns = self.times.iter().flat_map(FlowTimes::fields).flat_map(|field| cells[field].statistics(reader));
+        let bounds = columns.map(|(kind, range)| if kind == Kind::Time { range.into_inner() } else { (0, u64::MAX) });
+        let (first_ns, last_ns) = bounds.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or_default();
+        let has_reverse = self.omitted.iter().any(|field| cells[*field].statistics(reader).next().is_some());
+        last_ns.abs_diff(first_ns) > self.interval_ns && !self.warnings.has(self.summed, Flag::LongFlow)
+            || has_reverse && !self.warnings.has(self.summed, Flag::ReverseOmitted)
+    }
+}
+
+/// Selects the flows of one window that an agent examines.
+#[derive(Default)]
+pub(super) struct Sample {
+    skip_count: u32,
+    examined_count: u32,
+}
+
+impl Sample {
+    #[inline(always)]
+    pub(super) fn offer(&mut self, summary: &Summary, record: &impl Record) {
+        match self.skip_count.checked_sub(1) {
+            Some(count) => self.skip_count = count,
+            None => self.examine(summary, record),
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn examine(&mut self, summary: &Summary, record: &impl Record) {
+        self.examined_count = self.examined_count.saturating_add(1);
+        self.skip_count = if self.examined_count < FIRST_FLOWS { 0 } else { STRIDE - 1 };
+        if let Some(distortion) = &summary.distortion
+            && summary.filter.as_ref().is_none_or(|filter| filter.matches(record))
+        {
+            distortion.examine(record);
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Aggregates count the rows of a summary in their own windows.
+
+use std::process::Command;
+
+use eventstream_support::process::capture;
+use eventstream_tests::binaries;
+use eventstream_tests::data_directory::DataDir;
+use serde_json::json;
+
+use super::search;
+
+#[test]
+fn rows_count_in_their_windows_and_their_gaps_are_reported() {
+    let time = |hour: u64, minute: u64| format!("2026-03-14T{hour:02}:{minute:02}:00.000Z");
+    let line = |topic, stored: String, payload: String| {
+        let time_ns = eventstream::admin::parse_time(&stored).unwrap();
+        format!("{}\n", json!({"topic": topic, "payload": payload, "received_time_ns": time_ns}))
+    };
+    // Each row is stored ten minutes after its hour, and after a record of the next one.
+    let lines = (0..).zip(["", "", "", r#","other":true"#, r#","partial":true"#]).map(|(hour, mark)| {
+        let (start, end, bytes) = (time(hour, 0), time(hour + 1, 0), 100 << hour);
+        let row = format!(r#"{{"start":"{start}","end":"{end}","port":1,"count":1,"bytes":{bytes}{mark}}}"#);
+        line("records", time(hour + 1, 5), r#"{"bytes":1}"#.into()) + &line("rows", time(hour + 1, 10), row)
+    });
+    let (dir, file) = (DataDir::new(), tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(&file, String::from_iter(lines)).unwrap();
+    let (mut import, directory) = (Command::new(binaries::engine()), dir.path());
+    capture(import.args(["log", "import", "--text", "--directory"]).arg(dir.path()).arg(file.path())).unwrap();
+
+    for (arguments, expected, warning) in [
+        ("rows --csv --since T00:00 --until T01:00", "1,100", ""),
+        ("rows --csv --since T01:00 --until T04:00", "3,1400", ""),
+        ("rows --csv --until T04:00 --every 2h", "00:00,2,300, 02:00,2,1200,", ""),
+        ("rows --csv --until T01:00 --every 30m --spread", "00:00,0,50, 00:30,1,50,", ""),
+        ("# --csv --since T01:00 --until T03:00 --every 1h", "01:00,2,201, 02:00,2,401,", "twice; narrow"),
+        ("rows --csv --until T01:00 --every 30m", "00:00,1,100,", "cut through"),
+        ("rows --csv --since T00:30 --until T02:00", "1,200", "cut through"),
+        ("rows --csv --until T04:00 --where port==2", "0,0", "`other`"),
+        ("rows --csv --since T04:00 --until T05:00", "1,1600", "`partial`"),
+        ("rows --csv --until T01:00 --every 2h", "00:00,1,100,true", ""),
+        ("rows --until T01:00 --every 2h", "00:00 1 100 (partial)", ""),
+    ] {
+        let arguments = arguments.replace('T', "2026-03-14T") + " --sum bytes --directory";
+        let found = search(&Vec::from_iter(arguments.split(' ').chain(directory.to_str())));
+        let text = found.stdout.replace("2026-03-14T", "").replace(":00.000Z", "").replace(":00Z", "").replace('█', "");
+        assert_eq!(
+            Vec::from_iter(text.lines().skip(1).flat_map(str::split_whitespace)).join(" "),
+            expected,
+            "{arguments}"
+        );
+        let has_only_that = found.stderr.contains(warning) && found.stderr.lines().count() == warning.len().min(1);
+        assert!(has_only_that && found.code == Some(0), "{arguments}: {found:?}");
+    }
+}
