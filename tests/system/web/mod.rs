@@ -4,6 +4,7 @@ mod alerts;
 pub mod browser;
 mod logs;
 mod questions;
+mod rates;
 mod senders;
 
 use std::process::Command;

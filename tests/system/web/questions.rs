@@ -1,7 +1,7 @@
 //! An operator's questions about the demo's scenes, answered from the overview in four clicks and without typing.
 
 use std::net::{Ipv4Addr, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use eventstream_support::scenes::{INCIDENT, Router, SPIKE_SOURCE, incident_line};
 use eventstream_tests::engine_process::Engine;
@@ -21,8 +21,8 @@ fn parameter(browser: &mut Browser, name: &str) -> String {
 fn assert_same_as_search(browser: &mut Browser, engine: &Engine) {
     let [topic, since, until] = ["topic", "since", "until"].map(|name| parameter(browser, name));
     let common = [&topic, "--since", &since, "--until", &until, "--by", "src_addr", "--sum", "bytes"];
-    let [totals, intervals] =
-        [["--top", "10"], ["--every", "1s"]].map(|more| search(engine, &[&common[..], &more].concat()));
+    let [totals, intervals] = [&["--top", "10"][..], &["--every", "1s", "--spread"]]
+        .map(|more| search(engine, &[&common[..], more].concat()));
     let seconds =
         browser.evaluate(&format!("(Date.parse('{until}') - Date.parse('{since}')) / 1000")).as_f64().unwrap();
     let shown = browser.evaluate(
@@ -57,6 +57,7 @@ fn who_caused_that_spike() {
         std::thread::sleep(Duration::from_millis(50));
     }
     wait_until_stored(&engine, "flows/#", router.flow_count.into());
+    let until_s = UNIX_EPOCH.elapsed().unwrap().as_secs() + 1;
     // The flows are from an earlier run.
     engine.drain().assert_balanced();
     let engine = recipe.engine().start();
@@ -77,9 +78,9 @@ fn who_caused_that_spike() {
     assert_eq!(browser.texts("#groups .include"), ["11211", "udp"]);
     assert!(browser.click_count <= CLICKS_MAX);
 
-    // A range that ends in the future is cut short, so this one ends at the next second, once that has passed.
+    // The average leaves out the newest intervals, so this range ends right after the flows, well before now.
     let range = "((until) => `since=${new Date(until - 150000).toISOString()}&until=${new Date(until).toISOString()}`)";
-    let range = browser.evaluate(&format!("{range}(Math.ceil(Date.now() / 1000) * 1000)"));
+    let range = browser.evaluate(&format!("{range}({until_s}000)"));
     std::thread::sleep(Duration::from_secs(1));
     browser.visit(&format!("explore?{}", range.as_str().unwrap()));
     browser.wait_for_text("#groups", "other");
@@ -132,6 +133,12 @@ fn what_did_this_host_log_around_that_error() {
     browser.click("#summaries .u-over");
     browser.wait_for_text("#status", "events/s by message · 459 events");
     assert_eq!(browser.texts("#groups .include")[0], MARKUP);
+    // A message without a host name has its sender's address.
+    send("<187>52: *Mar  1 10:00:01.123: %LINK-3-UPDOWN: Interface Gi0/1, changed state to down");
+    wait_until_stored(&engine, "syslog/#", 460);
+    browser.visit("events?topic=syslog/%23");
+    browser.wait_for_text("#events", "Gi0/1");
+    assert_eq!(browser.texts("#events td[data-label=hostname]")[..2], ["127.0.0.1", "web-7"]);
     browser.click("#view-overview");
     engine.set_state("paused");
     browser.wait_for_text("#findings", "The engine is paused");

@@ -19,6 +19,8 @@ const PRESETS = [
 ];
 /** The fields that identify a sender. */
 const SENDER_FIELDS = ['source', 'hostname', 'host', 'exporter'];
+/** The same fields, the most telling first. */
+const SENDER_NAMES = ['hostname', 'host', 'exporter', 'source'];
 /** Stands for the event's topic in a list of fields. */
 const TOPIC_COLUMN = '(topic)';
 const INITIAL_COLUMNS_MAX = 8;
@@ -31,11 +33,12 @@ const NEARBY_MS = 900_000;
 function initialColumns(events, names) {
   const share = (/** @type {string} */ name) => events.filter((event) => event.fields.has(name)).length / events.length;
   const preset = PRESETS.find(([required]) => required.every((name) => share(name) === 1));
-  if (preset) return preset[1].map((name) => (name === 'hostname' && share(name) === 0 ? 'source' : name)).filter((name) => names.includes(name));
+  const sender = SENDER_NAMES.find((name) => share(name) > 0);
+  if (preset) return preset[1].flatMap((name) => (name === 'hostname' ? [sender ?? TOPIC_COLUMN] : names.includes(name) ? [name] : []));
   // Events of different kinds are easier to read as they are.
   const common = names.filter((name) => share(name) >= 0.9);
   const isUniform = common.length > 1 && events.every(({ fields }) => fields.size <= 3 * common.length);
-  return [TOPIC_COLUMN, ...(isUniform ? common.slice(0, INITIAL_COLUMNS_MAX) : [])];
+  return [TOPIC_COLUMN, ...(isUniform ? [...new Set([sender ?? common[0], ...common])].slice(0, INITIAL_COLUMNS_MAX) : [])];
 }
 
 /**
@@ -89,7 +92,10 @@ export class EventTable {
     const toggle = element('button', { type: 'button', 'aria-expanded': 'false', title: 'Show all fields' }, preciseText(event.ms));
     const row = element('tr', { 'aria-current': event === this.#anchor && 'true' }, element('td', { class: 'time' }, toggle));
     if (hasTopic) row.append(element('td', {}, event.topic));
-    if (columns.some((name) => event.fields.has(name))) row.append(...columns.map((name, at) => this.#cell(name, event.fields.get(name), kinds[at])));
+    // A row without the sender's name shows its address instead.
+    const isNamed = columns.some((name) => SENDER_NAMES.includes(name) && event.fields.has(name));
+    const valueOf = (/** @type {string} */ name) => (!isNamed && SENDER_NAMES.includes(name) ? SENDER_NAMES.map((other) => event.fields.get(other)).find(Boolean) : event.fields.get(name));
+    if (columns.some((name) => event.fields.has(name))) row.append(...columns.map((name, at) => this.#cell(name, valueOf(name), kinds[at])));
     else row.append(element('td', { class: 'wide', colspan: Math.max(columns.length, 1) }, ...this.#highlight(undefined, event.payload, CELL_CHARACTERS_MAX)));
     const around = event.stream ? [element('a', { href: surroundings(this.#query, event), title: 'Show what this sender logged before and after' }, 'surrounding')] : [];
     row.append(element('td', { class: 'around' }, ...around));

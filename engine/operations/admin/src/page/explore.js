@@ -10,10 +10,10 @@ import { counted, duration, measure } from './format.js';
 import { explainEmpty } from './hints.js';
 import { chip, field, QueryForm, rangeButtons, select, switchLink, textInput, valueLinks, zoom } from './query-form.js';
 import { loadQuery, readQuery, selection, times } from './query.js';
-import { edgesOf, ratesOf, statistics, stepFor, sum } from './rates.js';
+import { edgesOf, ratesOf, settledCount, statistics, stepFor, sum } from './rates.js';
 import { Searches } from './search.js';
 import { sortableTable } from './table.js';
-import { rangeText } from './time.js';
+import { DAY_MS, rangeText, timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
 /** @typedef {{rate: string, total: string, field?: string, factor: number}} Unit `factor` converts the total's unit to the rate's. */
@@ -33,7 +33,7 @@ const GROUPS = {
 };
 const TOPS = ['5', '10', '20', '50', '100'];
 /** The default of `eventstream search --spread`. */
-const SPREAD = '1h';
+const SPREAD_MS = 3_600_000;
 
 /** @param {Query['kind']} kind */
 function readOptions(kind) {
@@ -41,12 +41,15 @@ function readOptions(kind) {
   const [by, unitName] = [values.get('by') ?? GROUPS[kind][0], values.get('unit') ?? (kind === 'flow' ? 'bits' : 'events')];
   const name = unitName.slice('sum:'.length);
   const isSum = unitName.startsWith('sum:');
+  const isTraffic = /^(bits|packets|sum:bytes|sum:packets)$/.test(unitName);
+  const isOn = (/** @type {string} */ option, /** @type {boolean} */ usual) => (values.has(option) ? values.get(option) !== '0' : usual);
   return {
     by: by === 'none' ? [] : by.split(',').map((each) => each.trim()).filter(Boolean),
     unitName: isSum || Object.hasOwn(UNITS, unitName) ? unitName : 'events',
     unit: isSum ? { rate: `${name}/s`, total: name, field: name, factor: 1 } : UNITS[Object.hasOwn(UNITS, unitName) ? unitName : 'events'],
     top: TOPS.find((top) => top === values.get('top')) ?? '10',
-    spreads: values.has('spread'),
+    spreads: isOn('spread', isTraffic || kind === 'flow' || values.has('step')),
+    bothDirections: isOn('both', isTraffic),
     // The rows of a summary arrive once per window, so an interval must have whole windows.
     windowMs: Math.max(Math.round(1000 * Number(values.get('step'))) || 1, 1),
   };
@@ -61,7 +64,7 @@ function addControls(form) {
   const [by, usual] = [textInput('by', 'none'), element('div', { class: 'chips' })];
   const unit = select('unit', {}, '', (value) => form.submit({ unit: value }));
   const top = select('top', Object.fromEntries(TOPS.map((count) => [count, count])), '', (value) => form.submit({ top: value }));
-  const spread = element('input', { id: 'spread', type: 'checkbox', onchange: () => form.submit({ spread: spread.checked ? 1 : null }) });
+  const spread = element('input', { id: 'spread', type: 'checkbox', onchange: () => form.submit({ spread: Number(spread.checked) }) });
   const title = 'Divide each flow among the intervals that it spans, instead of counting it when it was stored';
   const spreadLabel = element('label', { class: 'option', title }, spread, 'spread long flows');
   form.extras.append(field('Unit', unit), field('Top', top), field('Group by', by, completions(by, (before) => form.suggestions.forGroups(form.topic(), before))), usual, spreadLabel);
@@ -69,7 +72,7 @@ function addControls(form) {
     const shown = by.value = options.by.join();
     form.extraValues = () => (by.value === shown ? {} : { by: by.value.trim() || 'none' });
     unit.replaceChildren(...Object.entries({ ...UNITS, [options.unitName]: options.unit }).map(([name, { rate }]) => new Option(rate, name)));
-    [unit.value, top.value, spread.checked, spreadLabel.hidden] = [options.unitName, options.top, options.spreads, query.kind !== 'flow' && !options.spreads];
+    [unit.value, top.value, spread.checked, spreadLabel.hidden] = [options.unitName, options.top, options.spreads, query.kind !== 'flow' && !options.spreads && !parameters().has('spread')];
     usual.replaceChildren(...GROUPS[query.kind].map((fields) => chip(fields.replaceAll(',', ' + '), changed({ by: fields }), fields === shown)));
   };
 }
@@ -100,9 +103,9 @@ function keyCells(query, by, { key, label, color }, hasTopicField) {
     const text = key?.length ? keyText(name, key[at]) : at === 0 ? label : '';
     /** @type {import('./dom.js').Child} */
     let content = text;
-    // A filter cannot see the event's topic.
+    // A topic filter is faster than a condition on the topic.
     if (key && name === 'topic' && !hasTopicField) content = element('a', { class: 'include', href: changed({ topic: text, by: name === by.join() ? null : by.join() }) }, element('bdi', {}, text));
-    else if (key?.length && !name.includes('`')) content = valueLinks(query, keyCondition(name, key[at]), text);
+    else if (key?.length && !name.includes('`')) content = valueLinks(query, keyCondition(name, key[at], query.kind !== 'other'), text);
     return { text, node: element('span', { class: 'key' }, ...(at === 0 ? [swatch(color)] : []), content) };
   });
 }
@@ -153,6 +156,7 @@ export async function mount(root, signal) {
     const query = await loadQuery(['flow', 'syslog'], searches.signal);
     const options = readOptions(query.kind);
     const { by, unit } = options;
+    query.bothDirections = options.bothDirections;
     // Other links then keep the groups, also if they change the topic.
     remember({ by: by.join() || 'none', unit: options.unitName });
     form.show(query, signal);
@@ -164,11 +168,12 @@ export async function mount(root, signal) {
     const stepMs = stepFor(range.untilMs - range.sinceMs, options.windowMs);
     const search = {
       ...selection(query), ...times(range), every: `${stepMs}ms`, by, sum: unit.field ? [unit.field] : [],
-      top: by.length ? Number(options.top) : null, spread: options.spreads ? SPREAD : null,
+      top: by.length ? Number(options.top) : null, spread: options.spreads ? `${Math.min(Math.max(SPREAD_MS, stepMs), DAY_MS)}ms` : null,
     };
     /** @type {Group[]} */
     let groups = [];
-    const end = await searches.read(search, { chart: 'true' }, (line) => line.chart && (groups = groupsOf(line.chart, by)));
+    let delayMs = 0;
+    const end = await searches.read(search, { chart: 'true' }, (line) => line.chart && ([groups, delayMs] = [groupsOf(line.chart, by), line.chart.delay_ms]));
     const hasTopicField = by.includes('topic') && (await form.suggestions.fields(query.topic)).includes('topic');
     searches.signal.throwIfAborted();
     searches.warn(end.warnings);
@@ -178,14 +183,18 @@ export async function mount(root, signal) {
     if (groups.length === 0) return await explainEmpty(query, searches, form.suggestions);
 
     const edges = edgesOf(range, stepMs);
-    const describe = (/** @type {number[]} */ amounts) => statistics(amounts, edges, stepMs);
+    const settled = settledCount(edges, stepMs, query.nowMs - delayMs);
+    const delay = `Traffic is reported up to ${duration(Math.ceil(delayMs / 1000))} late`;
+    if (settled === 0) searches.notify('warning', `${delay}, so these rates may still rise`);
+    const describe = (/** @type {number[]} */ amounts) => statistics(amounts, edges, stepMs, settled || amounts.length);
     const series = groups.map(({ label, color, amounts }) => ({ label, color, values: ratesOf(amounts, edges, stepMs).map((rate) => rate * unit.factor) }));
     chart.draw({ times: edges, series, unit: unit.rate });
     caption.append(` · intervals of ${duration(stepMs / 1000)} · drag to zoom in`);
     tools.append(button('download-csv', 'CSV', () => saveGroups(options, groups, describe, end.incomplete.length === 0)));
     const note = unit.field ? 'Flow counters are scaled by their sampling rates.' : 'Events are counted as stored, without scaling for sampling.';
+    const unsettled = settled > 0 && settled < edges.length - 1 ? ` ${delay}, so the average and the percentile end at ${timeText(edges[settled])}.` : '';
     root.append(element('section', { class: 'card', 'aria-label': 'Groups' }, groupTable(query, options, groups, describe, hasTopicField),
-      element('p', { class: 'quiet caption' }, `Select a value to filter by it. ${note}`)));
+      element('p', { class: 'quiet caption' }, `Select a value to filter by it. ${note}${unsettled}`)));
   } catch (error) {
     chart.node.hidden = !caption.textContent || chart.node.hidden;
     searches.fail(error);

@@ -39,9 +39,10 @@ export const condition = (field, value) => (value === null || value === undefine
 /**
  * Like `condition`, for a key of a group, which can be a network or the start of a long text.
  * @param {string} field @param {unknown} value
+ * @param {boolean} hasAddress Whether the events have a network's address, which is faster to search. Rows lack it.
  */
-export function keyCondition(field, value) {
-  const name = field.replace(PREFIX, '');
+export function keyCondition(field, value, hasAddress = true) {
+  const name = hasAddress ? field.replace(PREFIX, '') : field;
   if (typeof value !== 'string') return condition(name, value);
   if (name !== field && /^[\da-f.:]+\/\d+$/.test(value)) return `${fieldName(name)} in ${value}`;
   const isCut = new TextEncoder().encode(value).length >= CUT_KEY_BYTES;

@@ -1,6 +1,6 @@
 // The form that selects events, and the links that narrow the selection.
 
-import { changed, go, link } from './address.js';
+import { changed, go, link, parameters } from './address.js';
 import { completions } from './combobox.js';
 import { button, element } from './dom.js';
 import { narrowed, negated } from './filter.js';
@@ -13,7 +13,7 @@ import { fromInput, timeText, zone } from './time.js';
 const RANGES = { '5m': 'Last 5 minutes', '15m': 'Last 15 minutes', '1h': 'Last hour', '6h': 'Last 6 hours', '24h': 'Last 24 hours', '7d': 'Last 7 days', '30d': 'Last 30 days' };
 const EXAMPLES = { flow: 'dst_addr in 192.0.2.0/24 and protocol == udp', syslog: 'app == "sshd" and severity <= err', other: 'status >= 500 and path contains "/api"' };
 /** The parameters that depend on the fields of the selected topics. */
-const NO_FIELDS = { column: null, by: null, unit: null, step: null, spread: null };
+const NO_FIELDS = { column: null, by: null, unit: null, step: null, spread: null, both: null };
 
 /** @param {string} text @param {HTMLElement} control @param {Node[]} rest */
 export const field = (text, control, ...rest) => element('div', { class: `field ${control.id}` }, element('label', { for: control.id }, text), control, ...rest);
@@ -37,6 +37,8 @@ export class QueryForm {
   #where = textInput('where', '');
   #text = textInput('text', 'timed out');
   #ignoresCase = element('input', { id: 'case', type: 'checkbox' });
+  #both = element('input', { id: 'both', type: 'checkbox', onchange: () => this.submit({ both: Number(!this.#query.bothDirections) }) });
+  #bothLabel = element('label', { class: 'option', title: "Also use each flow's reverse direction, such as a firewall's downloads" }, this.#both, 'both directions');
   #times = ['since', 'until'].map((id) => element('input', { id, name: id, type: 'datetime-local', step: 1, required: true }));
   #timeFields = element('div', { class: 'fields' }, field(`From (${zone()})`, this.#times[0]), field(`Until (${zone()})`, this.#times[1]));
   #range = select('range', {}, '', (range) => (range === 'custom' ? this.#showTimes() : this.submit()));
@@ -56,7 +58,7 @@ export class QueryForm {
     };
     this.node = element('form', { id: 'query', class: 'card', role: 'search', onsubmit }, this.#inputs, element('div', { class: 'fields' },
       field('Topic', this.#topic, completions(this.#topic, (before) => this.suggestions.forTopic(before))),
-      field('Filter', this.#where, completions(this.#where, (before) => this.suggestions.forFilter(this.topic(), before))),
+      field('Filter', this.#where, completions(this.#where, (before) => this.suggestions.forFilter(this.topic(), before)), this.#bothLabel),
       field('Text', this.#text, element('label', { class: 'option' }, this.#ignoresCase, 'any case')),
       field('Time', this.#range),
       element('button', { id: 'search', class: 'primary' }, 'Search')), this.#timeFields, this.extras);
@@ -72,6 +74,7 @@ export class QueryForm {
     const { topic, where, text, ignoresCase, range, sinceMs, untilMs, sources } = this.#query = query;
     this.suggestions = new Suggestions(query, signal);
     [this.#topic.value, this.#where.value, this.#text.value, this.#ignoresCase.checked] = [topic, where, text, ignoresCase];
+    [this.#both.checked, this.#bothLabel.hidden] = [query.bothDirections, query.kind !== 'flow' && !query.bothDirections && !parameters().has('both')];
     this.#where.placeholder = EXAMPLES[query.kind];
     const ranges = { ...RANGES, ...(range in RANGES ? {} : { [range]: `Last ${range}` }), custom: 'Custom' };
     this.#range.replaceChildren(...Object.entries(ranges).map(([value, label]) => new Option(label, value, false, value === range)));

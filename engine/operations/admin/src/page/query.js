@@ -19,6 +19,7 @@ import { DAY_MS, fromAddress, toAddress } from './time.js';
  * @property {string} where
  * @property {string} text
  * @property {boolean} ignoresCase
+ * @property {boolean} bothDirections Whether the reverse direction of a flow is a record of its own.
  * @property {string} range A duration before now, or `custom`.
  * @property {boolean} isRangeValid
  * @property {number} sinceMs
@@ -69,6 +70,7 @@ export function readQuery(sources = knownSources, nowMs = Date.now()) {
     where: values.get('where')?.trim() ?? '',
     text: values.get('text') ?? '',
     ignoresCase: values.get('case') === 'ignore',
+    bothDirections: values.get('both') === '1',
     ...readRange(values, nowMs),
     nowMs,
     sources,
@@ -93,15 +95,16 @@ export async function loadQuery(kinds, signal) {
  * Returns the parameters with which another view shows the same events.
  * @param {Query} query
  */
-export function shared({ topic, where, text, ignoresCase, range, sinceMs, untilMs }) {
-  return { topic, where, text, case: ignoresCase ? 'ignore' : null, ...(range === 'custom' ? between(sinceMs, untilMs) : { range }) };
+export function shared({ topic, where, text, ignoresCase, bothDirections, range, sinceMs, untilMs }) {
+  return { topic, where, text, case: ignoresCase ? 'ignore' : null, both: bothDirections ? 1 : null, ...(range === 'custom' ? between(sinceMs, untilMs) : { range }) };
 }
 
 /**
  * Returns the keys of a search that select events by their content.
  * @param {Query} query
  */
-export const selection = ({ topic, where, text, ignoresCase }) => ({ filter: topic, where: where || null, text: text || null, ignore_case: ignoresCase && text !== '' });
+export const selection = ({ topic, where, text, ignoresCase, bothDirections }) => (
+  { filter: topic, where: where || null, text: text || null, ignore_case: ignoresCase && text !== '', both_directions: bothDirections });
 
 /**
  * Returns the keys of a search that select events by their time.

@@ -43,13 +43,24 @@ export function ratesOf(amounts, edges, stepMs) {
 }
 
 /**
- * Returns the total, the average rate over the whole range, the highest rate in the chart, and the 95th percentile
- * (nearest rank) of the whole intervals' rates.
- * @param {number[]} amounts @param {number[]} edges @param {number} stepMs
+ * Returns the number of intervals that end by `settledMs`, the time up to which all traffic has been reported.
+ * Returns 0 if they are less than half, and so cannot stand for the range.
+ * @param {number[]} edges @param {number} stepMs @param {number} settledMs
  */
-export function statistics(amounts, edges, stepMs) {
-  const total = sum(amounts);
-  const average = (1000 * total) / (edges[edges.length - 1] - edges[0]);
-  const whole = amounts.filter((_, at) => edges[at + 1] - edges[at] === stepMs).map((amount) => (1000 * amount) / stepMs).sort((one, other) => one - other);
-  return { total, average, peak: Math.max(...ratesOf(amounts, edges, stepMs)), p95: whole[Math.ceil((95 * whole.length) / 100) - 1] ?? average };
+export function settledCount(edges, stepMs, settledMs) {
+  // Every event takes a moment to be stored, which must not cost an interval.
+  const count = edges.slice(1).filter((endMs) => endMs - settledMs <= stepMs / 10).length;
+  return 2 * count < edges.length - 1 ? 0 : count;
+}
+
+/**
+ * Returns the total and the highest rate in the chart. For the first `count` intervals, also returns the average rate,
+ * and the 95th percentile (nearest rank) of the whole intervals' rates.
+ * @param {number[]} amounts @param {number[]} edges @param {number} stepMs @param {number} count
+ */
+export function statistics(amounts, edges, stepMs, count = amounts.length) {
+  const settled = amounts.slice(0, count);
+  const average = (1000 * sum(settled)) / (edges[count] - edges[0]);
+  const whole = settled.filter((_, at) => edges[at + 1] - edges[at] === stepMs).map((amount) => (1000 * amount) / stepMs).sort((one, other) => one - other);
+  return { total: sum(amounts), average, peak: Math.max(...ratesOf(amounts, edges, stepMs)), p95: whole[Math.ceil((95 * whole.length) / 100) - 1] ?? average };
 }

@@ -6,7 +6,7 @@ import { button, element, notice } from './dom.js';
 import { parseJson } from './event.js';
 
 /** @typedef {{incomplete: {reason: string, message: string}[], warnings: string[], matched: number}} End */
-/** @typedef {{first_ms: number, series: {key: unknown[], amounts: number[]}[], totals: number[], has_other: boolean}} Amounts */
+/** @typedef {{first_ms: number, delay_ms: number, series: {key: unknown[], amounts: number[]}[], totals: number[], has_other: boolean}} Amounts */
 /**
  * A line of a result. It has one of these properties, or those of an event.
  * @typedef {Partial<import('./event.js').EventLine> & {
