@@ -8,7 +8,7 @@ admin:
   port: 8080
 
 inputs:
-  # Show the top talkers, and keep a sample of the flows.
+  # Show the top talkers, and keep a sample of the flows. The summaries lack `spread`, so that they appear at once.
   - name: routers
     udp_port: 2055
     decode: flow

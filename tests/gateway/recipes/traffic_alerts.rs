@@ -14,7 +14,7 @@ fn flows(sequence: u32, addresses: &[&str]) -> Vec<u8> {
     let header = [0x0005_0000 | addresses.len() as u32, 9000, 1_700_000_000, 0, sequence, 0];
     let record = |address: &&str| {
         let address = address.parse::<Ipv4Addr>().unwrap().to_bits();
-        [0xc612_0901, address, 0, 0, 700, 1_000_000, 1000, 2000, 0x0400_0035, 0x1100, 0, 0]
+        [0xc612_0901, address, 0, 0, 700, 1_000_000, 8980, 9000, 0x0400_0035, 0x1100, 0, 0]
     };
     header.into_iter().chain(addresses.iter().flat_map(record)).flat_map(u32::to_be_bytes).collect()
 }
@@ -23,7 +23,10 @@ fn flows(sequence: u32, addresses: &[&str]) -> Vec<u8> {
 fn the_webhook_is_called_once_at_the_start_and_once_at_the_end() {
     let (recipe, webhook) = (Recipe::install("traffic-alerts"), Server::new());
     recipe.replace("http://127.0.0.1:9000", &webhook.url()).replace("every: 5s", "every: 200ms");
-    recipe.replace("for: 10s", "for: 400ms").replace("clear_after: 1m", "clear_after: 1s");
+    recipe
+        .replace("for: 10s", "for: 400ms")
+        .replace("clear_after: 1m", "clear_after: 1s")
+        .replace("spread: 90s", "spread: 200ms");
     let webhook = webhook.answer(|_| Reply { status: 200, body: String::new() });
     let engine = recipe.engine().start();
     let _gateway = recipe.gateway(&engine);
@@ -44,7 +47,7 @@ fn the_webhook_is_called_once_at_the_start_and_once_at_the_end() {
 
     let payload = |body: &str| serde_json::from_str::<Value>(body).unwrap()["payload"].take();
     let events = Vec::from_iter(webhook.requests().iter().map(|request| payload(&request.body)));
-    let seen = events.iter().map(|event| json!([event["alert_state"], event["dst_addr"], event["max_limit_bps"]]));
+    let seen = events.iter().map(|event| json!([event["alert_state"], event["dst_addr"], event["max_dst_limit_bps"]]));
     assert_eq!(Vec::from_iter(seen), ["started", "ended"].map(|state| json!([state, "192.0.2.130", 100_000_000])));
     assert!(
         events[0]["bits_per_s"].as_f64() > Some(1e8) && events[0]["alert_id"] == events[1]["alert_id"],

@@ -26,6 +26,8 @@ pub const INCIDENT: [(u8, &str, &str); 9] = [
     (6, "sshd", "Accepted publickey for oncall from 10.9.0.4 port 50122 ssh2"),
 ];
 pub const FLOWS_PER_DATAGRAM: u32 = 30;
+/// The timeout that docs/devices.md sets on routers.
+const ACTIVE_TIMEOUT_MS: u32 = 60_000;
 
 /// The scenes repeat with this period, in seconds. The other times are seconds within it.
 const PERIOD_S: u64 = 600;
@@ -48,26 +50,32 @@ impl Router {
 
     /// Sends a datagram with the flows of an office network.
     pub fn send_usual(&mut self) -> io::Result<()> {
-        self.send(|number| (Ipv4Addr::new(10, 77, 0, 1 + (number % 40) as u8), 443, 6, 4 + number % 13))
+        self.send(0, |number| (Ipv4Addr::new(10, 77, 0, 1 + (number % 40) as u8), 443, 6, 4 + number % 13))
     }
 
     /// Sends a datagram with a few of the large flows of the spike.
     pub fn send_spike(&mut self) -> io::Result<()> {
-        self.send(|number| (SPIKE_SOURCE, 11211, 17, 90 + number % 20))
+        self.send(0, |number| (SPIKE_SOURCE, 11211, 17, 90 + number % 20))
+    }
+
+    /// Sends a datagram with the transfers of a backup, which have reached the active timeout.
+    pub fn send_long(&mut self) -> io::Result<()> {
+        self.send(ACTIVE_TIMEOUT_MS, |_| (Ipv4Addr::new(10, 77, 1, 9), 873, 6, 4))
     }
 
     /// `flow` returns the source, the destination port, the protocol and the sampled packets for a flow's number.
-    fn send(&mut self, flow: impl Fn(u32) -> (Ipv4Addr, u32, u32, u32)) -> io::Result<()> {
+    fn send(&mut self, duration_ms: u32, flow: impl Fn(u32) -> (Ipv4Addr, u32, u32, u32)) -> io::Result<()> {
         const SAMPLING_RATE: u32 = 100;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         // The router has booted at a fixed time.
         let uptime_ms = now.as_millis() as u32;
+        let start_ms = uptime_ms.wrapping_sub(duration_ms);
         let mut words = vec![5 << 16 | FLOWS_PER_DATAGRAM, uptime_ms, now.as_secs() as u32];
         words.extend([now.subsec_millis() * 1_000_000, self.flow_count, 1 << 14 | SAMPLING_RATE]);
         for number in (0..FLOWS_PER_DATAGRAM).map(|index| self.flow_count.wrapping_add(index)) {
             let ((source, port, protocol, packets), destination) = (flow(number), Ipv4Addr::new(203, 0, 113, 10));
             words.extend([source.to_bits(), destination.to_bits(), 0, 1 << 16 | 2, packets, packets * 1200]);
-            words.extend([uptime_ms, uptime_ms, (40_000 + number % 20_000) << 16 | port, protocol << 8, 0, 0]);
+            words.extend([start_ms, uptime_ms, (40_000 + number % 20_000) << 16 | port, protocol << 8, 0, 0]);
         }
         self.flow_count = self.flow_count.wrapping_add(FLOWS_PER_DATAGRAM);
         self.socket.send(&Vec::from_iter(words.into_iter().flat_map(u32::to_be_bytes))).map(drop)
@@ -110,6 +118,7 @@ impl Scenes {
             (0..5).try_for_each(|_| self.silent_router.send_usual())?;
         }
         if SPIKE_S.contains(&second) { self.spike_router.send_spike() } else { self.spike_router.send_usual() }?;
+        self.spike_router.send_long()?;
         let length = INCIDENT.len() as u64;
         if self.line_count < round * length + (2 * second.saturating_sub(INCIDENT_START_S)).min(length) {
             self.host.send(incident_line(INCIDENT[(self.line_count % length) as usize]).as_bytes())?;
