@@ -1,11 +1,9 @@
 //! The third of an operator's [questions](super::questions), and the rest of the Senders view.
 
 use std::net::UdpSocket;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
 
+use eventstream::storage::checked_line;
 use eventstream_support::scenes::{FLOWS_PER_DATAGRAM, Router, SILENT_ROUTER};
-use eventstream_support::wait;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use eventstream_tests::http;
@@ -24,21 +22,19 @@ fn which_device_went_silent() {
         "inputs: [{{udp_port: {syslog}, decode: syslog, topic: syslog}}, {{udp_port: {flows}, decode: flow, topic: flows}}]\n"
     );
     let config = dir.storage("") + &users.section("allow_anonymous: true") + "senders: {silent_after_ms: 1000}\n";
+    // The router would need a minute to become steady.
+    let list = json!({"senders": [[SILENT_ROUTER, {"rhythm": {"is_steady": true}}]]});
+    let saved = json!({"format": 1, "inputs": [{"input": {"name": format!("udp-{flows}")}, "list": list}]});
+    std::fs::create_dir_all(dir.path()).unwrap();
+    std::fs::write(dir.path().join("senders"), checked_line::encode(&saved)).unwrap();
     let engine = Setup::default().config(&(config + &inputs)).with_http().start();
     let line = format!("<14>1 2001-01-01T00:00:00Z {MARKUP} app - - - an occasional message");
     UdpSocket::bind("127.0.0.1:0").unwrap().send_to(line.as_bytes(), ("127.0.0.1", syslog)).unwrap();
-    let (mut router, (stop, stopped)) = (Router::new(SILENT_ROUTER, flows).unwrap(), mpsc::channel::<()>());
-    let sending = std::thread::spawn(move || {
-        while stopped.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout) {
-            router.send_usual().unwrap();
-        }
-        router.flow_count
-    });
-    // It takes 8 s, or longer if a busy machine makes the router pause.
-    assert!(wait::until(Duration::from_secs(120), 250, || engine.status()["senders"][1]["steady"] == 1));
-    drop(stop);
-    let flow_count = sending.join().unwrap();
+    let mut router = Router::new(SILENT_ROUTER, flows).unwrap();
+    (0..20).for_each(|_| router.send_usual().unwrap());
+    let flow_count = router.flow_count;
     wait_until_stored(&engine, "flows", flow_count.into());
+    engine.wait_until("the silence", |status| status["senders"][1]["first_silent"][0]["records"] == flow_count);
     let Some(mut browser) = open("which_device_went_silent", &engine, "") else { return };
 
     browser.wait_for_text("#findings", &format!("Sender {SILENT_ROUTER} has gone silent"));

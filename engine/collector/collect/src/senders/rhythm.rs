@@ -3,12 +3,13 @@
 //! All times are *listening time*, in seconds. It does not advance while the engine could not have heard the sender.
 //!
 //! A sender becomes steady once it has been observed for many times its longest pause, and its limit is a multiple of
-//! that pause. One much longer pause is taken for an outage. A second one shows that the sender works in bursts.
+//! that pause. One much longer pause is taken for an outage. A second one is learned, which raises the limit. A steady
+//! sender stays steady, so it always has a limit.
 
 use serde::{Deserialize, Serialize};
 
-/// A shorter run of messages is only a burst.
-const OBSERVED_MIN_S: f32 = 8.0;
+/// A shorter run of messages is only a burst, such as that of a booting host.
+const OBSERVED_MIN_S: f32 = 60.0;
 /// Number of nearly equal pauses that make a rhythm regular.
 const BEATS_MIN: f32 = 5.0;
 /// The limit of a regular sender, in periods. It tolerates the loss of two messages in a row.
@@ -88,8 +89,8 @@ impl Rhythm {
                 }
                 return false;
             }
-            // The sender must prove itself again, with pauses of this length.
-            (self.is_steady, self.observed_s) = (false, 0.0);
+            // The rhythm starts again, with pauses of this length.
+            self.observed_s = 0.0;
             if earlier_s <= OUTAGE_FACTOR * pause_s {
                 self.learn(earlier_s);
             }

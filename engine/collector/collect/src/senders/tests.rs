@@ -79,14 +79,15 @@ fn random(mean_s: f64, count: usize, seed: u64) -> Vec<f64> {
 fn a_sender_that_stops_is_judged_by_its_own_rhythm() {
     let burst = |pause_s, length| [vec![pause_s], every(0.1, length)].concat();
     for (case, pauses_s, expected_s) in [
-        ("a router", every(0.2, 50), Some(9.0..11.0)),
-        ("one a second", every(1.0, 12), Some(9.0..11.0)),
-        ("a probe, then a router", [vec![0.0, 6.0], every(0.2, 100)].concat(), Some(9.0..11.0)),
-        ("every 5 s", every(5.0, 6), Some(16.0..19.0)),
+        ("a router", every(0.2, 310), Some(9.0..11.0)),
+        ("one a second", every(1.0, 62), Some(9.0..11.0)),
+        ("a probe, then a router", [vec![0.0, 6.0], every(0.2, 310)].concat(), Some(9.0..11.0)),
+        ("every 5 s", every(5.0, 14), Some(16.0..19.0)),
         ("every minute", every(60.0, 6), Some(205.0..215.0)),
         ("a batch every minute", burst(57.0, 30).repeat(7), Some(195.0..215.0)),
         ("a busy host", random(2.0, 500, 1), Some(50.0..120.0)),
         ("one message", every(0.0, 1), None),
+        ("a booting host", every(0.2, 290), None),
         ("one burst", every(0.01, 500), None),
         ("a few bursts", [burst(0.0, 30), burst(15.0, 50), burst(7.0, 20), burst(40.0, 60)].concat(), None),
         ("a few messages", vec![0.0, 3.0, 11.0, 2.0, 7.0, 19.0, 1.0, 5.0], None),
@@ -111,17 +112,18 @@ fn random_traffic_raises_no_findings() {
 #[test]
 fn one_outage_is_not_learned_but_a_pattern_is() {
     let mut input = Simulation::new(1);
-    input.play(every(0.2, 100));
+    input.play(every(0.2, 310));
     let rate = input.sender(1).unwrap().messages_per_s;
     assert!((4.9..5.1).contains(&rate), "{rate}");
     let findings = [0; 4].map(|_| input.play([vec![100.0], every(0.2, 100)].concat()));
     assert_eq!(findings, [1, 1, 0, 0]);
+    assert!(input.silent_within(610.0).is_some(), "a sender that has flapped can still fail");
 }
 
 #[test]
 fn time_without_listening_does_not_count_and_a_restored_list_continues() {
     let mut old = Simulation::new(1);
-    old.play(every(0.2, 100));
+    old.play(every(0.2, 310));
     (0..1000).for_each(|_| old.step(0.0));
     assert_eq!(old.sender(1).unwrap().state, SenderState::Steady);
     let saved = serde_json::to_string(&old.senders.list().save()).unwrap();
@@ -132,14 +134,14 @@ fn time_without_listening_does_not_count_and_a_restored_list_continues() {
     new.senders.list().interrupt(60.0);
     assert_eq!(new.silent_within(1.0), Some(0.5), "a silent sender stays so");
     new.play([0.1]);
-    assert_eq!(new.sender(1).map(|sender| (sender.state, sender.messages)), Some((SenderState::Steady, 101)));
+    assert_eq!(new.sender(1).map(|sender| (sender.state, sender.messages)), Some((SenderState::Steady, 311)));
 }
 
 #[test]
 fn a_flood_of_addresses_displaces_no_steady_sender_and_is_counted() {
     let (mut input, mut spoofed) = (Simulation::new(100), 1000..);
     input.play(every(60.0, 6));
-    for _ in 0..100 {
+    for _ in 0..150 {
         for _ in 0..50 {
             spoofed.by_ref().take(40).for_each(|host| input.send(host, input.now_s));
             input.send(2, input.now_s);
@@ -151,7 +153,7 @@ fn a_flood_of_addresses_displaces_no_steady_sender_and_is_counted() {
     assert_eq!(states, [Some(SenderState::Steady); 2], "the slow sender stays, and the new one gets in");
     let list = input.senders.list();
     let listed: u64 = list.reports(|_| true, 0).iter().map(|sender| sender.messages).sum();
-    assert_eq!((listed + list.counts().unlisted_messages, list.counts().is_full), (6 + 100 * 50 * 41, true));
+    assert_eq!((listed + list.counts().unlisted_messages, list.counts().is_full), (6 + 150 * 50 * 41, true));
 }
 
 #[test]
