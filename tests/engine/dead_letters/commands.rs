@@ -106,3 +106,19 @@ fn commands_go_to_the_running_engine() {
     let counts = ["/dlq/purged", "/dlq/replayed", "/events/replayed", "/events/processed/transactional"];
     assert_eq!(counts.map(|path| ended.count(path)), [25; 4]);
 }
+
+#[test]
+fn a_replay_that_a_restart_interrupts_is_an_error() {
+    let dir = TempDir::new().unwrap();
+    kills::fill_both(dir.path(), 1000);
+    let setup = Setup::default().config(&format!("storage: {{directory: {}}}\n", dir.path().display()));
+    let setup = setup.taking_over(&dir.path().join("control"));
+    let engine = setup.start();
+    let mut command = engine.command(&["dlq", "replay", "--rate", "10"]);
+    let replay = std::thread::spawn(move || output(&mut command));
+    engine.wait_until("the replay", |status| count(status, "/events/replayed") > 1);
+    let _successor = setup.start();
+    engine.exited().assert_balanced();
+    let (has_succeeded, reported) = replay.join().unwrap();
+    assert!(!has_succeeded && reported.contains("interrupted"), "{reported}");
+}

@@ -9,6 +9,7 @@
 //! - **Invariant**: a dead letter is held until its event is durable elsewhere: either in an event log record that
 //!   references it, or in a new dead letter that replaces it.
 
+mod order;
 mod to_groups;
 
 use std::collections::VecDeque;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use eventstream_core::acks::{Ack, AcksWanted, Ended, REPLAY, REPLAY_UNCLAIMED};
-use eventstream_core::clock::Nanos;
+use eventstream_core::clock::{Nanos, unix_now};
 use eventstream_core::counters::{Counter, Counters};
 use eventstream_core::frame::{FLAG_ACK, LENGTH_BYTES, ParsedFrame, Parser, Shape};
 use eventstream_core::memory::{Event, FramePool, Peer, Route, Slot};
@@ -24,6 +25,7 @@ use eventstream_core::queue::{mpsc, spsc};
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{DrainStatus, State, StateCell};
 
+pub use self::order::{ReplayOrder, ReplayStatus};
 use self::to_groups::ToGroup;
 use super::consumer_letters::ConsumerLetterReceiver;
 use super::error::StorageError;
@@ -86,33 +88,6 @@ impl Replays {
     pub(super) fn were_cut_short(&self) -> bool {
         self.cut_short.load(Ordering::Relaxed)
     }
-}
-
-/// The progress of a replay.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct ReplayStatus {
-    pub running: bool,
-    /// Number of dead letters replayed.
-    pub replayed: u64,
-    pub processed: u64,
-    /// Number of replayed events that were duplicates of events already processed.
-    pub duplicate: u64,
-    /// Number of replayed events that were dead-lettered again.
-    pub dead_lettered: u64,
-    /// Number of dead letters that stayed in the queue, either because they could not be replayed or because the
-    /// replayed event was a duplicate.
-    pub kept: u64,
-    /// Number of dead letters returned to their consumer groups.
-    #[serde(default)]
-    pub returned: u64,
-}
-
-/// An operator's request to replay dead letters.
-pub struct ReplayOrder {
-    pub queue: Option<LetterQueue>,
-    pub filter: LetterFilter,
-    /// Rate limit in dead letters per second, or `None` for no limit.
-    pub per_s: Option<u64>,
 }
 
 /// The resources used to inject replayed events into the engine.
@@ -217,7 +192,7 @@ impl Replayer {
             carry: None,
             refused: VecDeque::new(),
             removals: VecDeque::new(),
-            status: ReplayStatus::default(),
+            status: ReplayStatus { began_ns: Some(0), ..ReplayStatus::default() },
             drain,
             parsed: Vec::new(),
         }
@@ -243,7 +218,7 @@ impl Replayer {
         }
         let interval_ns = order.per_s.map_or(0, |per_s| 1_000_000_000 / per_s.max(1));
         self.running = Some(ActiveReplay { readers, filter: order.filter, interval_ns, next_ns: now });
-        self.status = ReplayStatus { running: true, ..ReplayStatus::default() };
+        self.status = ReplayStatus { running: true, began_ns: Some(unix_now()), ..ReplayStatus::default() };
         self.source.wanted.begin();
         Ok(())
     }
@@ -295,8 +270,8 @@ impl Replayer {
         work += self.remove(queues, time_ns);
         self.source.pool.reclaim();
         if self.source.state.get() == State::Draining {
-            self.running = None;
             let unsent: Vec<PreparedLetter> = self.carry.take().into_iter().chain(self.refused.drain(..)).collect();
+            self.status.is_interrupted |= self.running.take().is_some() || !unsent.is_empty();
             unsent.into_iter().for_each(|next| self.end(next.number));
         }
         if self.filled.is_none() {
@@ -309,7 +284,7 @@ impl Replayer {
             let ReplayStatus { replayed, processed, duplicate, dead_lettered, kept, returned, .. } = self.status;
             tracing::info!(
                 target: LOG_TARGET, replayed, processed, duplicate, dead_lettered, kept, returned,
-                "dead letter replay finished"
+                "dead letter replay {}", if self.status.is_interrupted { "interrupted" } else { "finished" }
             );
         }
         work
@@ -410,6 +385,7 @@ impl Replayer {
             let letter = match queues.of(*queue).read_next(reader) {
                 Ok(Some(letter)) if letter.offset < *end => letter,
                 ended => {
+                    self.status.is_interrupted |= ended.is_err();
                     log_failure(*queue, ended.err());
                     running.readers.pop_front();
                     continue;

@@ -111,9 +111,15 @@ pub(super) fn replay(
     let config = of.config.as_deref();
     ask(&Request::DlqReplay(eventstream_admin::Replay { which: which(of, matching), per_s }), config, &mut no_letters)?;
     let progress = Progress::shown_unless(false, "dead letters replayed");
+    let interrupted =
+        |why: &str| format!("the replay was interrupted: {why}; run it again for the remaining dead letters");
+    let mut began_ns = None;
     let status = loop {
-        let status = ask(&Request::DlqReplayStatus, config, &mut no_letters)?;
+        let status = ask(&Request::DlqReplayStatus, config, &mut no_letters).map_err(|error| interrupted(&error))?;
         let status: ReplayStatus = serde_json::from_value(status).map_err(|error| error.to_string())?;
+        if status.began_ns == Some(0) || *began_ns.get_or_insert(status.began_ns) != status.began_ns {
+            return Err(interrupted("the engine has restarted, or has begun another replay"));
+        }
         if !status.running {
             break status;
         }
@@ -127,6 +133,9 @@ pub(super) fn replay(
         "{replayed} letters replayed: {processed} processed, {duplicate} duplicates, {dead_lettered} failed \
          again; {kept} kept{to_groups}"
     );
+    if status.is_interrupted {
+        return Err(interrupted("the engine is shutting down, or cannot read a queue (see its log)"));
+    }
     warn_of_unwritten(of, matching, ask);
     Ok(Verdict::Whole)
 }
