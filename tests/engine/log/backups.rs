@@ -102,6 +102,8 @@ fn a_restored_engine_has_the_events_ids_positions_and_dead_letters() {
     let engine = setup.start();
     assert_eq!(statuses(&engine, Priority::Medium, TOPICS[0], 10_000..10_200), [DUPLICATE | DURABLE]);
     assert_eq!(count(&engine.status(), "/dlq/held"), LETTERS);
+    assert_eq!(engine.status()["restart"]["is_after_crash"], false);
+    assert!(!format!("{:?}", engine.log()).contains("crash"), "{:#?}", engine.log());
     let delivered = Consumer::subscribed(engine.tcp_port(), &subscription).take(1, 100);
     assert!(delivered.iter().map(|event| event.offset).eq(100..200));
     // The engine refuses this request unless the subscription still has the same filter.

@@ -200,7 +200,7 @@ impl<F: Handlers> PreparedEngine<F> {
         for input in config.inputs.iter().filter(|input| has_crashed && input.id_options.reset) {
             tracing::warn!(
                 target: LOG_TARGET, input = %input.name,
-                "the crash lost the sessions of `reset: true`, so late copies of earlier messages are processed again"
+                "the sessions of `reset: true` were lost, so late copies of earlier messages are processed again"
             );
         }
         let inheritance = is_restart.then_some(Inheritance { previous, sockets: inherited_udp });

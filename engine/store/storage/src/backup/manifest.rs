@@ -17,7 +17,7 @@ use super::{CLUSTER, read_if_present};
 pub(super) const MANIFEST: &str = "backup";
 const VERSION: u64 = 1;
 /// The run id in a backup's `run` file.
-pub(super) const RUN_ID: &str = "backup";
+pub const RUN_ID: &str = "backup";
 
 /// The leading part of a segment file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

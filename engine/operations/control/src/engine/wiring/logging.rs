@@ -45,7 +45,7 @@ pub(super) struct Logging {
     shed: Letters,
     disk: Arc<dyn Disk>,
     directory: Arc<DataDirectory>,
-    /// The previous run's id, if the data directory shows that it crashed.
+    /// The previous run's id, if the data directory shows that it crashed or that it made a backup.
     pub crashed_run: Option<String>,
     /// The ack status of logged events. If streams have different fsync policies, this is the weaker status.
     pub done: AckStatus,
@@ -102,10 +102,12 @@ impl Logging {
         let disk = directory.watch_syncs(disk::for_process().map_err(EngineError)?);
         let (last, mut crashed_run) = (directory.begin_run()?, None);
         if let LastEnd::Unclean { run_id } = &last {
-            tracing::warn!(
-                target: LOG_TARGET, run = %run_id,
-                "the last run did not shut down cleanly; checking the event log"
-            );
+            if run_id != eventstream_storage::backup::RUN_ID {
+                tracing::warn!(
+                    target: LOG_TARGET, run = %run_id,
+                    "the last run did not shut down cleanly; checking the event log"
+                );
+            }
             crashed_run = Some(run_id.clone());
         }
         let (mut streams, recoveries) = Streams::open(&disk, &directory, storage, last.is_crash())?;
@@ -131,7 +133,7 @@ impl Logging {
         let mut shed = letters(LetterQueue::Shed, context.config.dlq.shed_disk_bytes)?;
         if last.is_crash() {
             let removed = remove_replayed(&streams, &mut Queues { failed: &mut failed, shed: &mut shed })?;
-            tracing::info!(target: LOG_TARGET, removed, "removed dead letters that had already been replayed before the crash");
+            tracing::info!(target: LOG_TARGET, removed, "removed dead letters that had already been replayed");
         }
         disk_space::warn_if_disk_is_too_small(context.config);
         let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
@@ -274,7 +276,7 @@ fn log_recovery(stream: &str, recovery: &Recovery) {
     } else {
         tracing::warn!(
             target: LOG_TARGET, %stream, epoch, next_offset, %findings,
-            "recovered the event log after a crash; starting a new epoch"
+            "recovered the event log; starting a new epoch"
         );
     }
 }
@@ -298,7 +300,7 @@ fn log_letters_recovery(queue: LetterQueue, letters: &Letters, recovery: &Recove
     } else {
         tracing::warn!(
             target: LOG_TARGET, %queue, held, findings = %recovery.findings,
-            "recovered a dead letter queue after a crash"
+            "recovered a dead letter queue"
         );
     }
 }

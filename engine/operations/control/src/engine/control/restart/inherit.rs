@@ -26,6 +26,7 @@ const LOG_TARGET: &str = "eventstream::engine::handover";
 const BACKLOG_TIMEOUT: Duration = Duration::from_millis(250);
 
 const LOST_IN_CRASH: &str = "events that were in the crashed run's memory, AF_XDP rings or open TCP connections";
+const LOST_IN_RESTORE: &str = "events that arrived after the backup";
 const LOST_WHILE_CLOSED: &str = "datagrams that were queued in the sockets, or arrived while the ports were closed";
 const LOST_IN_RESET: &str = "packets that were in the NIC's zero-copy queues when the driver reset them";
 const LOST_WITHOUT_STATE: &str =
@@ -40,6 +41,11 @@ pub(crate) struct Inheritance {
 
 /// Returns what is known about the previous run at startup. `crashed_run` comes from the data directory.
 pub(super) fn initial_report(inheritance: Option<&Inheritance>, crashed_run: Option<String>) -> Option<RestartReport> {
+    if let Some(previous_run_id) = crashed_run.clone().filter(|run| run == eventstream_storage::backup::RUN_ID) {
+        tracing::info!(target: LOG_TARGET, "the data directory was restored, so it lacks the {LOST_IN_RESTORE}");
+        let unknown_losses = vec![LOST_IN_RESTORE.to_owned()];
+        return Some(RestartReport { previous_run_id, unknown_losses, ..RestartReport::default() });
+    }
     let (previous_run_id, is_after_crash, other_loss) = match inheritance.map(|inheritance| &inheritance.previous) {
         Some(Some(previous)) => (previous.run_id.clone(), !previous.is_final, None),
         Some(None) => (crashed_run.unwrap_or_else(|| "unknown".to_owned()), true, Some(LOST_WITHOUT_STATE)),
