@@ -142,8 +142,8 @@ impl Subscribing {
         self.positions.check_resumable()?;
         let heartbeats = Heartbeats::new(self.watch);
         let needs_features = self.takes_over() || self.request.is_logged() || self.request.is_filtered();
-        let is_subscribe_deferred =
-            token.is_some() || needs_features || self.request.wants_runs || heartbeats.is_probing();
+        let has_optional_keys = self.request.wants_runs || self.request.hold_ms > 0;
+        let is_subscribe_deferred = token.is_some() || needs_features || has_optional_keys || heartbeats.is_probing();
         self.connection = Connection { token, is_subscribe_deferred, heartbeats, ..Connection::default() };
         wire::encode_hello(&mut self.connection.output)?;
         if is_subscribe_deferred { Ok(()) } else { self.subscribe() }
@@ -167,6 +167,9 @@ impl Subscribing {
         }
         if self.request.wants_runs && self.supports("runs") {
             payload["runs"] = true.into();
+        }
+        if self.request.hold_ms > 0 && self.supports("hold_ms") {
+            payload["hold_ms"] = self.request.hold_ms.into();
         }
         wire::encode_subscribe(&mut self.connection.output, &payload)
     }

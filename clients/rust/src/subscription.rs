@@ -39,6 +39,7 @@ pub struct Subscription {
     stream: Option<String>,
     pub(crate) takes_over: bool,
     pub(crate) wants_runs: bool,
+    pub(crate) hold_ms: u64,
     pub(crate) max_in_flight: Option<u32>,
     /// Whether an option was set that is valid only for consumer groups.
     is_for_group: bool,
@@ -67,6 +68,7 @@ impl Subscription {
             stream: None,
             takes_over: false,
             wants_runs: false,
+            hold_ms: 0,
             max_in_flight: None,
             is_for_group: false,
             more: Map::new(),
@@ -148,6 +150,12 @@ impl Subscription {
     /// subscriptions and consumer groups.
     pub fn with_runs(self) -> Self {
         Self { wants_runs: true, ..self }
+    }
+
+    /// Announces that this consumer holds events for up to this long before it acknowledges them, so that the engine
+    /// does not report it as stalled. The ack timeout of a group still applies.
+    pub fn hold_ms(self, hold_ms: u64) -> Self {
+        Self { hold_ms, ..self }
     }
 
     fn with(mut self, key: &str, value: Value) -> Self {

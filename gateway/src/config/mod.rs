@@ -198,6 +198,7 @@ impl Bridge {
             From::Latest => Start::Latest,
         };
         let subscription = self.selection().start(start).max_in_flight(self.in_flight() as u32).with_runs();
+        let subscription = subscription.hold_ms((self.batch().wait + self.target.hold_time()).as_millis() as u64);
         let subscription = match self.is_exclusive() {
             true => subscription.durable(self.group()),
             false => subscription.group(self.group()).ack_wait_ms(self.ack_wait_ms),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 #[cfg(feature = "nats")]
 use async_nats::ServerAddr;
@@ -103,6 +104,16 @@ impl Target {
     pub fn is_buffering(&self) -> bool {
         matches!(self, Self::Graphite(_) | Self::Parquet(_))
             || matches!(self, Self::Syslog(syslog) if syslog.is_plain_stream())
+    }
+
+    /// Returns the time for which the target holds an event before it confirms it, if nothing fails.
+    pub fn hold_time(&self) -> Duration {
+        match self {
+            Self::Graphite(graphite) if !graphite.confirm => graphite.link().settle_time,
+            Self::Syslog(syslog) if syslog.settles() => syslog.link().settle_time,
+            Self::Parquet(parquet) => Duration::from_millis(parquet.file_age_ms),
+            _ => Duration::ZERO,
+        }
     }
 
     /// Returns whether the order of a topic's events is irrelevant, so that one topic can use all lanes.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use eventstream_client::{Delivery, Subscriber, Subscription};
+use eventstream_client::{Delivery, Start, Subscriber, Subscription};
 
 use super::nodes::Cluster;
 use crate::durables::publish;
@@ -12,6 +12,24 @@ fn change_topics(cluster: &mut Cluster, from: &str, to: &str) {
     cluster.reconfigure(0, from, to);
     cluster.start(0);
     cluster.leader();
+}
+
+/// Checks what a replay from node 0 and a new group receive.
+fn expect_history(cluster: &Cluster, group: &str, payloads: &[&str]) {
+    let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", cluster.engine(node).tcp_port())).join(",");
+    let replay = || Subscription::new("old").start(Start::Earliest);
+    for (subscription, acks) in [(replay(), false), (replay().group(group), true)] {
+        let mut reader = Subscriber::new(&addresses, subscription).unwrap();
+        for payload in payloads {
+            let event = loop {
+                if let Delivery::Event(event) = reader.next_within(Duration::from_secs(30)).unwrap().expect(payload) {
+                    break event;
+                }
+            };
+            assert_eq!(event.payload, payload.as_bytes(), "{group}, {acks}");
+            assert!(!acks || reader.done(&[&event]).is_ok());
+        }
+    }
 }
 
 fn expect(cluster: &Cluster, payloads: &[&str]) {
@@ -28,6 +46,7 @@ fn expect(cluster: &Cluster, payloads: &[&str]) {
     engine.wait_until("the acks", |_| {
         let listed: Vec<serde_json::Value> =
             serde_json::from_str(&engine.ask(&["subscriptions", "list", "--json"])).unwrap();
+        let listed = Vec::from_iter(listed.iter().filter(|name| name["name"] == "billing"));
         matches!(&listed[..], [only] if only["lag"] == 0)
     });
 }
@@ -46,7 +65,7 @@ fn a_group_receives_its_backlog_first_when_replication_starts_and_stops() {
 }
 
 #[test]
-fn a_group_keeps_its_position_on_a_node_that_does_not_lead_when_replication_stops() {
+fn a_node_that_does_not_lead_keeps_positions_and_history_when_replication_starts_and_stops() {
     let mut cluster = Cluster::of(3);
     let change = |cluster: &mut Cluster, from: &str, to: &str, leader: usize| {
         (0..3).for_each(|node| _ = cluster.drain_one(node));
@@ -55,11 +74,18 @@ fn a_group_keeps_its_position_on_a_node_that_does_not_lead_when_replication_stop
         cluster.leader();
         cluster.transfer_leadership_to(leader);
     };
-    change(&mut cluster, "'orders/#'", "'pay'", 0);
+    publish(cluster.engine(0), "old", &[b"1"]);
+    change(&mut cluster, "'orders/#'", "'pay', 'old'", 1);
+    assert!(cluster.engine(0).wait_for_log("deduplication starts over", Duration::from_secs(30)).is_some());
+    publish(cluster.engine(1), "old", &[b"2"]);
+    expect_history(&cluster, "replicated", &["1", "2"]);
+    cluster.transfer_leadership_to(0);
     expect(&cluster, &[]);
     publish(cluster.engine(0), "pay", &["a".as_bytes()]);
-    change(&mut cluster, "'pay'", "'orders/#'", 1);
+    change(&mut cluster, "'pay', 'old'", "'orders/#'", 1);
+    publish(cluster.engine(0), "old", &[b"3"]);
     publish(cluster.engine(0), "pay", &["b".as_bytes()]);
     cluster.wait_until_caught_up();
     expect(&cluster, &["a", "b"]);
+    expect_history(&cluster, "local", &["1", "2", "3"]);
 }

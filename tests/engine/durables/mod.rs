@@ -5,6 +5,7 @@ mod groups;
 mod hung;
 mod kills;
 mod many;
+mod move_model;
 mod moves;
 mod names;
 mod streams;

@@ -13,7 +13,7 @@ use super::{LIMITS, publish};
 const ALL: &str = "{name: orders, topics: ['orders/#']}";
 const EU: &str = "{name: eu, topics: [orders/eu]}";
 
-fn start(dir: &DataDir, streams: &str) -> Engine {
+pub(super) fn start(dir: &DataDir, streams: &str) -> Engine {
     Setup::default().config(&(dir.storage(&format!("segment_bytes: 1048576, streams: [{streams}]")) + LIMITS)).start()
 }
 
@@ -136,5 +136,29 @@ fn a_group_receives_the_events_of_a_run_that_could_not_save_its_streams() {
     let engine = start(&dir, "");
     publish(&engine, "orders/eu", &[b"b"]);
     assert_eq!(text(&join(&engine, None).take(1, 2)), "ab");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_new_name_has_the_earlier_events_as_lag_unless_it_chooses_a_stream() {
+    let dir = DataDir::new();
+    let engine = start(&dir, "");
+    publish(&engine, "orders/eu", &[b"a", b"b"]);
+    let engine = restart(engine, &dir, ALL);
+    publish(&engine, "orders/eu", &[b"c"]);
+    for (name, filter, stream, left_out, expected) in [
+        ("a", "orders/#", None, json!(null), ""),
+        ("b", "orders/#", Some("orders"), json!(["default"]), "c"),
+        ("c", "orders/us", Some("orders"), json!(null), ""),
+    ] {
+        let request =
+            json!({"sub": 1, "filter": filter, "group": name, "start": "earliest", "stream": stream, "hold_ms": 9});
+        let mut member = Consumer::connect(engine.tcp_port());
+        let response = member.ask("$esc/subscribe", &request).unwrap();
+        assert_eq!((&response["stream"], &response["left_out"]), (&json!("orders"), &left_out), "{name}");
+        assert_eq!(text(&member.take(1, expected.len())), expected);
+        assert!(name != "a" || listed(&engine)["hold_ms"] == 9);
+    }
+    assert_eq!(listed(&engine)["lag"], 3);
     engine.drain().assert_balanced();
 }

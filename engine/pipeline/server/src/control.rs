@@ -39,7 +39,7 @@ const SUBSCRIBE_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 /// - `take_over`, `resume`, `where`, `runs`: `$esc/subscribe` accepts these keys.
 /// - `heartbeat`: a client may opt in to heartbeats.
 /// - `search`: the `$esc/search` request is supported.
-const FEATURES: [&str; 11] = [
+const FEATURES: [&str; 12] = [
     "ack",
     "subscribe",
     "announce",
@@ -51,6 +51,7 @@ const FEATURES: [&str; 11] = [
     "where",
     "search",
     "runs",
+    "hold_ms",
 ];
 /// The feature name for `$esc/auth`. Advertised only if access control is enabled.
 const AUTH_FEATURE: &str = "auth";

@@ -8,6 +8,7 @@
 //! - **Thread**: the delivery agent's runner, which may block on the disk.
 //! - **Invariant**: a cursor joins the tail only at the offset that the tail reads next.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use eventstream_core::frame::LENGTH_BYTES;
@@ -69,7 +70,9 @@ pub(super) fn is_wanted(record: &RecordView<'_>, classes: [bool; 3], filter: &mu
 }
 
 pub(super) fn is_selected(record: &RecordView<'_>, moved: Option<&MovedTopics>) -> bool {
-    moved.is_none_or(|moved| moved.selection.contains(record.event().topic_bytes()))
+    moved.is_none_or(|moved| {
+        record.offset < moved.selects_from || moved.selection.contains(record.event().topic_bytes())
+    })
 }
 
 impl Streams {
@@ -263,6 +266,12 @@ impl Streams {
 }
 
 impl Stream {
+    /// Returns the offset before which a cursor may read.
+    fn limit(&self, barrier: Option<&BTreeMap<String, u64>>) -> u64 {
+        let end = self.tail.as_ref().map_or_else(|| self.view.end_offset(), Reader::offset);
+        barrier.map_or(end, |ends| end.min(ends.get(&self.view.stream).copied().unwrap_or(0)))
+    }
+
     fn mark(&mut self) {
         if let Some(reader) = &self.tail {
             self.sent_offset = reader.offset();
@@ -306,6 +315,8 @@ pub struct Cursor {
     tags_streams: bool,
     /// Set if the cursor reads ahead of a consumer that has followed its topics.
     pub(super) moved: Option<MovedTopics>,
+    /// The end of each stream at the moves that the cursor has not passed, oldest first.
+    pub(super) barriers: VecDeque<BTreeMap<String, u64>>,
     /// The `where` filter. A cursor with a filter never joins the tail, so that it can pause without delaying others.
     pub filter: Option<MeteredFilter>,
     /// The offset in each stream that was last sent in a position notice.
@@ -335,6 +346,7 @@ impl Cursor {
             tags_streams: kind.tags_streams,
             filter: None,
             moved: None,
+            barriers: VecDeque::new(),
             reported,
             report_at: 0,
         }
@@ -349,11 +361,14 @@ impl Cursor {
         room: usize,
         out: &mut Rendered,
     ) -> Result<(Got, usize), StorageError> {
-        let (mut count, mut is_behind) = (0, false);
+        while self.barriers.front().is_some_and(|barrier| !self.is_before(Some(barrier), streams)) {
+            self.barriers.pop_front();
+        }
+        let (mut count, mut is_behind) = (0, !self.barriers.is_empty());
         let followed = self.moved.as_ref().map_or(StreamTag(0), |moved| moved.tag);
         for (index, (reader, stream)) in (0..).zip(self.readers.iter_mut().zip(&streams.0)) {
             let Some(reader) = reader else { continue };
-            let end = stream.tail.as_ref().map_or_else(|| stream.view.end_offset(), Reader::offset);
+            let end = stream.limit(self.barriers.front());
             let mut left = CURSOR_RECORDS;
             while reader.offset() < end && left > 0 && out.bytes.len() < room {
                 if !self.filter.as_mut().is_none_or(MeteredFilter::may_read) {
@@ -412,13 +427,12 @@ impl Cursor {
 
     /// Returns whether any records are available to read now.
     pub fn has_more(&self, streams: &Streams) -> bool {
-        if self.filter.as_ref().is_some_and(MeteredFilter::is_paused) {
-            return false;
-        }
-        self.readers.iter().zip(&streams.0).any(|(reader, stream)| {
-            let end = stream.tail.as_ref().map_or_else(|| stream.view.end_offset(), Reader::offset);
-            reader.as_ref().is_some_and(|reader| reader.offset() < end)
-        })
+        !self.filter.as_ref().is_some_and(MeteredFilter::is_paused) && self.is_before(None, streams)
+    }
+
+    fn is_before(&self, barrier: Option<&BTreeMap<String, u64>>, streams: &Streams) -> bool {
+        let mut readers = self.readers.iter().zip(&streams.0);
+        readers.any(|(reader, stream)| reader.as_ref().is_some_and(|reader| reader.offset() < stream.limit(barrier)))
     }
 }
 

@@ -63,6 +63,8 @@ pub struct ConsumerOptions {
     pub max_deliveries: u8,
     /// Whether the member keys events by the ids in `$esc/runs`.
     pub wants_runs: bool,
+    /// Time for which a healthy member may hold an event before it acknowledges it.
+    pub hold_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -160,6 +162,8 @@ struct Wire {
     slow: Option<Slow>,
     #[serde(default)]
     runs: bool,
+    #[serde(default)]
+    hold_ms: u64,
     #[serde(default)]
     take_over: bool,
     resume: Option<ResumePositions>,
@@ -321,6 +325,7 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
         ack_wait: Duration::from_millis(within("ack_wait_ms", wire.ack_wait_ms, 30_000, 100..=86_400_000)?.into()),
         max_deliveries: within("max_deliveries", max_deliveries, 5, 0..=255)? as u8,
         wants_runs: wire.runs,
+        hold_ms: wire.hold_ms,
     }))
 }
 

@@ -105,6 +105,7 @@ pub fn open_cursor(
     }
     let mut cursor = Cursor::new(kind, readers, only);
     cursor.moved = moved;
+    cursor.barriers = consumers.barriers(&asked.filter, streams);
     Ok((cursor, if resume.is_some() { starts } else { Vec::new() }))
 }
 

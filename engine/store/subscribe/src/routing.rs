@@ -65,7 +65,11 @@ fn narrow(filter: &TopicFilter, others: &[SavedFilter]) -> Vec<TopicFilter> {
 
 impl Routing {
     pub fn has(&self, stream: &str) -> bool {
-        self.0.iter().any(|(name, _)| name == stream)
+        self.filters(stream).is_some()
+    }
+
+    pub fn filters(&self, stream: &str) -> Option<&[SavedFilter]> {
+        self.0.iter().find(|(name, _)| name == stream).map(|(_, filters)| &filters[..])
     }
 
     /// Returns the topics of `stream`, or `None` if none of them can match `filter`.
@@ -132,4 +136,6 @@ impl StreamTag {
 pub(super) struct MovedTopics {
     pub tag: StreamTag,
     pub selection: Arc<Selection>,
+    /// The first offset to which the selection applies.
+    pub selects_from: u64,
 }

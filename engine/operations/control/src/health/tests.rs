@@ -195,6 +195,7 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
         members: 2,
         in_flight: 50,
         late_members: 0,
+        hold_ms: 0,
         unread_streams: Vec::new(),
     }];
     assert!(run.after(1.0, |_| {}).findings.is_empty());
@@ -202,6 +203,16 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
     assert_eq!(Run::titles(&run.after(2.0, |_| {})), ["A consumer is stalled: group billing"]);
     run.names[0].position.offset += 1;
     assert!(run.after(1.0, |_| {}).findings.is_empty(), "the consumer made progress");
+    for lag in [0, 300] {
+        (run.names[0].lag, run.names[0].in_flight) = (Some(lag), 0);
+        run.after(60.0, |_| {});
+        (run.names[0].lag, run.names[0].in_flight) = (Some(300), 50);
+        assert!(run.after(60.0, |_| {}).findings.is_empty(), "the time before a delivery does not count");
+    }
+    run.names[0].hold_ms = 60_000;
+    assert!(run.after(64.0, |_| {}).findings.is_empty(), "the consumer holds its events");
+    assert_eq!(Run::titles(&run.after(2.0, |_| {})), ["A consumer is stalled: group billing"]);
+    run.names[0].position.offset += 1;
     run.names[0].late_members = 1;
     assert_eq!(Run::titles(&run.after(1.0, |_| {})), ["A consumer is stalled: group billing"]);
     (run.names[0].lag, run.names[0].in_flight) = (Some(0), 0);

@@ -15,7 +15,7 @@ use crate::filter::MeteredFilter;
 use crate::frames::Refusal;
 use crate::reader_budget::Lease;
 use crate::reading::Streams;
-use crate::request::StartFrom;
+use crate::request::{StartFrom, Subscribe};
 use crate::routing::{MovedTopics, StreamTag};
 
 /// A durable subscription or a consumer group.
@@ -81,14 +81,14 @@ impl Consumer {
 }
 
 /// Returns the offset at which a new consumer starts.
-pub(super) fn start(joining: &Joining<'_>, index: usize, view: &Arc<View>) -> Result<u64, Refusal> {
-    let Joining { asked, classes, streams, .. } = joining;
+pub(super) fn start(asked: &Subscribe, classes: [bool; 3], streams: &Streams, index: usize) -> Result<u64, Refusal> {
+    let Some(view) = streams.view(index) else { return Ok(0) };
     let at = |start| view.reader(start, None).map(|reader| reader.offset()).map_err(truncated);
     match &asked.from {
         StartFrom::Live => Ok(view.end_offset()),
         StartFrom::Earliest => at(Start::Earliest),
         StartFrom::Latest => {
-            let last = streams.last_that_matches(index, &asked.filter, *classes).map_err(|error| unreadable(&error))?;
+            let last = streams.last_that_matches(index, &asked.filter, classes).map_err(|error| unreadable(&error))?;
             Ok(last.map_or_else(|| view.end_offset(), |position| position.offset))
         }
         StartFrom::At { position, .. } => at(Start::At(*position)),
@@ -212,6 +212,7 @@ pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Liste
         members: consumer.pending.members().len(),
         in_flight: consumer.pending.in_flight(),
         late_members: consumer.pending.late_members(),
+        hold_ms: consumer.pending.members().iter().map(|member| member.hold_ms).max().unwrap_or(0),
         unread_streams: Vec::new(),
     }
 }

@@ -4,7 +4,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, Counters};
 use eventstream_storage::log::Start;
 
-use super::consumer::{Consumer, made, start};
+use super::consumer::{Consumer, start};
 use super::pending::{Key, Member};
 use super::shared::{Cluster, not_leader};
 use super::store::NameKind;
@@ -101,10 +101,16 @@ impl DurableConsumers {
 
     /// Describes a subscription that reads only `stream`.
     pub fn describe(&self, streams: &Streams, stream: &str, asked: &Subscribe) -> Joined {
-        let others = streams.of_filter(&asked.filter).into_iter().filter(|other| *other != stream);
+        let mut left_out: Vec<_> = streams.of_filter(&asked.filter).into_iter().map(str::to_owned).collect();
+        left_out.retain(|other| other != stream);
+        if asked.stream.as_deref() == Some(stream) {
+            let mut earlier = self.earlier(asked, stream, streams);
+            earlier.retain(|(view, _)| !left_out.contains(&view.stream));
+            left_out.extend(earlier.iter().map(|(view, _)| view.stream.clone()));
+        }
         let is_replicated = streams.find(stream).is_some_and(|index| streams.is_replicated(index));
         let log = self.cluster.as_ref().filter(|_| is_replicated).and_then(Cluster::identity);
-        Joined { stream: stream.to_owned(), left_out: others.map(str::to_owned).collect(), log }
+        Joined { stream: stream.to_owned(), left_out, log }
     }
 
     /// Returns the ID of the requested consumer, if it exists.
@@ -147,7 +153,11 @@ impl DurableConsumers {
         if found.is_none() && consumer.is_none_or(|consumer| consumer.moved.is_none()) {
             return Err(missing);
         }
-        if streams.replicated_name() == Some(stream) && !self.is_leader() {
+        let earlier =
+            if known.is_none() && asked.stream.is_none() { self.earlier(asked, stream, streams) } else { Vec::new() };
+        // Only this node can deliver its own earlier records to a new name.
+        let is_for_leader = streams.replicated_name() == Some(stream) && !self.is_leader();
+        if is_for_leader && (earlier.is_empty() || !self.is_new_to_leader(joining)) {
             return Err(not_leader(stream));
         }
         let id = match known.zip(consumer) {
@@ -168,8 +178,8 @@ impl DurableConsumers {
                 }
                 self.check_quota(joining.user).inspect_err(|_| counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1))?;
                 let (index, view) = found.ok_or(missing)?;
-                let next = start(joining, index, view)?;
-                self.create(made(joining.kind(), joining, view, next), now)?
+                let next = start(asked, joining.classes, streams, index)?;
+                self.create_with_history(joining, (view, next), &earlier, now)?
             }
         };
         let mut joined = self.describe(streams, &self.consumers[&id].stream, asked);
@@ -200,7 +210,7 @@ impl DurableConsumers {
         let ack_wait = options.is_group.then_some(options.ack_wait.as_nanos() as Nanos);
         let max_deliveries = options.is_group.then_some(options.max_deliveries).filter(|most| *most > 0);
         let mut member = Member::new(key, options.max_in_flight, ack_wait, max_deliveries);
-        member.tag = consumer.tag();
+        (member.tag, member.hold_ms) = (consumer.tag(), options.hold_ms);
         consumer.pending.join(member);
         self.schedule.wake(id, consumer);
         self.add_member_keys(key, id, options.wants_runs);

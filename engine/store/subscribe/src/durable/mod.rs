@@ -143,6 +143,9 @@ pub struct Listed {
     /// members are healthy.
     #[serde(default)]
     pub late_members: usize,
+    /// The longest time for which a member has announced that it holds events.
+    #[serde(default)]
+    pub hold_ms: u64,
     /// The streams that some of the topics have moved to, but that the members do not read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unread_streams: Vec<String>,
@@ -219,9 +222,15 @@ impl DurableConsumers {
     /// Creates a consumer and saves it immediately. Otherwise, a crash could cause it to be recreated at a later
     /// position and miss records.
     fn create(&mut self, consumer: Consumer, now: Nanos) -> Result<u32, Refusal> {
-        let (is_shared, new) = (consumer.is_shared, saved(&consumer));
-        self.have_owners_changed |= !is_shared && consumer.owner.is_some();
         let id = self.insert(consumer, now);
+        self.save_new(id)
+    }
+
+    /// Saves a consumer that has just been inserted, or else removes it.
+    fn save_new(&mut self, id: u32) -> Result<u32, Refusal> {
+        let consumer = &self.consumers[&id];
+        let (is_shared, new) = (consumer.is_shared, saved(consumer));
+        self.have_owners_changed |= !is_shared && consumer.owner.is_some();
         let store = self.store.as_mut().filter(|_| !is_shared);
         let filter = store.map_or(Ok(()), |store| store.set_filter(new.kind, &new.name, new.payload_filter.as_deref()));
         // The saved streams determine which topics the consumer follows later.
@@ -232,6 +241,7 @@ impl DurableConsumers {
             });
         if let Err(error) = kept {
             self.remove(id);
+            self.remove_follower(id);
             self.is_stale |= !is_shared;
             // Unless it has reached its consumer limit, the cluster fails only during a leader change. Clients retry on
             // `not_leader`.

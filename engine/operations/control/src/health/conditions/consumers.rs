@@ -5,7 +5,7 @@ use eventstream_metrics::Subscriptions;
 use super::{Alert, Condition, Evidence, PROBLEM, WARNING, at_least_one};
 use crate::health::overview::Consumer;
 
-/// Number of seconds without progress after which a consumer with events in flight is considered stalled.
+/// Number of seconds without progress, beyond its `hold_ms`, after which a consumer with events in flight is stalled.
 const STALLED_S: f64 = 5.0;
 
 pub(super) const CONDITIONS: &[Condition] = &[
@@ -39,8 +39,8 @@ pub(super) const CONDITIONS: &[Condition] = &[
         title: "A consumer is stalled: {}",
         remedy: "Check the client: it has received events but is not acknowledging them.",
         detect: |all, out| {
-            for (&Consumer { members, late_members, in_flight, stands_for_s, .. }, name, lag) in lagging(all) {
-                if members > 0 && (late_members > 0 || (in_flight > 0 && stands_for_s >= STALLED_S)) {
+            for (&Consumer { members, late_members, in_flight, stands_for_s, hold_s, .. }, name, lag) in lagging(all) {
+                if members > 0 && (late_members > 0 || (in_flight > 0 && stands_for_s >= hold_s + STALLED_S)) {
                     let late = format!("{} of {members} clients are not acknowledging events", late_members.max(1));
                     out.add(&name, format!("{late}; {lag} events are waiting, and {in_flight} are in flight."));
                 }

@@ -94,6 +94,8 @@ pub struct Consumer {
     pub in_flight: u64,
     /// Time for which the consumer has made no progress while events were waiting, in seconds.
     pub stands_for_s: f64,
+    /// Time for which its members have announced that they hold events, in seconds.
+    pub hold_s: f64,
     /// The streams that some of the topics have moved to, but that the members do not read.
     pub unread_streams: Vec<String>,
 }
@@ -102,9 +104,12 @@ pub struct Consumer {
 #[derive(Default)]
 pub struct Watcher {
     before: Option<Report>,
-    /// Each consumer's position and the time at which it last changed, keyed by kind and name.
-    positions: HashMap<(&'static str, String), (Position, f64)>,
+    /// Each consumer's progress and the time at which it last changed, keyed by kind and name.
+    positions: HashMap<(&'static str, String), (Progress, f64)>,
 }
+
+/// A consumer's position, and whether it has events waiting and in flight.
+type Progress = (Position, bool, bool);
 
 impl Watcher {
     /// Returns the overview for the interval since the previous call. The first call reports rates since the engine
@@ -150,10 +155,11 @@ impl Watcher {
         let consumers = names.into_iter().map(|name| {
             let kind = if name.kind == NameKind::Group { "group" } else { "durable" };
             let key = (kind, name.name);
-            let seen = self.positions.remove(&key).filter(|(position, _)| *position == name.position);
-            let (_, since) = seen.unwrap_or((name.position, seconds));
-            positions.insert(key.clone(), (name.position, since));
             let waits = name.lag.is_some_and(|lag| lag > 0);
+            let progress = (name.position, waits, name.in_flight > 0);
+            let seen = self.positions.remove(&key).filter(|(before, _)| *before == progress);
+            let since = seen.map_or(seconds, |(_, since)| since);
+            positions.insert(key.clone(), (progress, since));
             Consumer {
                 name: key.1,
                 kind,
@@ -163,6 +169,7 @@ impl Watcher {
                 lag: name.lag,
                 unread_streams: name.unread_streams,
                 in_flight: name.in_flight,
+                hold_s: name.hold_ms as f64 / 1e3,
                 stands_for_s: if waits { seconds - since } else { 0.0 },
             }
         });

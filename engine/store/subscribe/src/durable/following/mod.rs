@@ -6,6 +6,7 @@
 //!
 //! ```text
 //!   moves       detects moves at startup, and saves the followers
+//!   history     gives new readers the records from before the moves
 //!   serving     delivers the parts' records in the order of the moves
 //!   replicated  hands consumers to the cluster's leader
 //!   take_back   takes them back when their topics are no longer replicated
@@ -14,6 +15,7 @@
 //! - **Thread**: the delivery agent's runner.
 //! - **Invariant**: a record that was logged before a move is delivered before any that was logged after it.
 
+mod history;
 mod moves;
 mod replicated;
 mod serving;
@@ -55,6 +57,9 @@ pub(super) struct Following {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Follower {
     selection: Selection,
+    /// The offset before which the first part ignores the selection, as a consumer without further parts does.
+    #[serde(default)]
+    selects_from: u64,
     /// The end offset of each stream at every move that still has unacknowledged records before it, oldest first.
     barriers: VecDeque<BTreeMap<String, u64>>,
     /// For each stream that no longer stores any of the topics, the offset at which they left it.

@@ -20,8 +20,8 @@ use crate::routing::{MovedTopics, Routing, Selection, StreamTag};
 const LOG_TARGET: &str = "eventstream::subscribe::durable::following::moves";
 
 const FORMAT: u32 = 1;
-/// Number of earlier layouts that are kept. Followers do not depend on them.
-const HISTORY_MAX: usize = 16;
+/// Number of earlier layouts that are kept even if retention has deleted all their records.
+const HISTORY_MIN: usize = 16;
 
 /// The streams under one configuration.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -34,6 +34,9 @@ pub(super) struct Layout {
     /// The UNIX time at which the next layout was detected.
     #[serde(default)]
     pub moved_ns: u64,
+    /// The streams that may have any topic, because a run has not saved its layout.
+    #[serde(default)]
+    pub unknown: Vec<String>,
 }
 
 impl Layout {
@@ -43,6 +46,21 @@ impl Layout {
         match streams.named(stream).filter(|_| streams.replicated_name() != Some(stream)) {
             Some(view) => end.max(view.earliest().offset).min(streams.end_at_startup(stream)),
             None => end,
+        }
+    }
+
+    fn has_expired(&self, streams: &Streams) -> bool {
+        self.moved_at
+            .iter()
+            .all(|(stream, end)| streams.named(stream).is_none_or(|view| view.earliest().offset >= *end))
+    }
+
+    /// Lowers the offsets in local streams that were truncated, or deleted and created again.
+    fn fit_to(&mut self, streams: &Streams) {
+        for (stream, end) in self.ends.iter_mut().chain(&mut self.moved_at) {
+            if streams.find(stream).is_some_and(|index| !streams.is_replicated(index)) {
+                *end = streams.end_at_startup(stream).min(*end);
+            }
         }
     }
 }
@@ -55,6 +73,19 @@ struct MovesFile {
     tags: Vec<String>,
     /// Each follower with its parts. The first part only identifies the consumer.
     followers: Vec<(Follower, Vec<Saved>)>,
+}
+
+/// Warns if topics may have entered or left the replicated stream, which has its own table of ids.
+fn warn_of_forgotten_ids(previous: &Layout, streams: &Streams) {
+    if let Some(stream) = streams.replicated_name()
+        && (previous.routing.filters(stream) != streams.routing().filters(stream) || !previous.unknown.is_empty())
+    {
+        tracing::warn!(
+            target: LOG_TARGET,
+            "deduplication starts over for topics that were added to or removed from cluster.topics; an event from \
+             before that change is stored again if its publisher resends it"
+        );
+    }
 }
 
 impl DurableConsumers {
@@ -70,8 +101,8 @@ impl DurableConsumers {
         let MovesFile { layout: mut previous, mut history, tags, followers, .. } =
             file.unwrap_or_else(|| MovesFile { layout: self.guess_layout(streams), ..MovesFile::default() });
         let views: Vec<_> = (0..).map_while(|index| streams.view(index).cloned()).collect();
-        previous.moved_at =
-            views.iter().map(|view| (view.stream.clone(), streams.end_at_startup(&view.stream))).collect();
+        let end = |stream: &str| streams.end_at_startup(stream).max(previous.next_offset(stream, streams));
+        previous.moved_at = views.iter().map(|view| (view.stream.clone(), end(&view.stream))).collect();
         previous.moved_ns = unix_now();
         // A run that could not save its layout may have stored any topic in any stream that has grown.
         let has_grown = |(stream, end): &(&String, &u64)| **end > previous.next_offset(stream, streams);
@@ -81,8 +112,12 @@ impl DurableConsumers {
             .filter(|stream| streams.replicated_name() != Some(stream))
             .collect();
         let has_moved = previous.routing != *streams.routing() || !uncertain.is_empty();
-        history.extend(has_moved.then(|| previous.clone()));
-        history.drain(..history.len().saturating_sub(HISTORY_MAX));
+        previous.unknown.extend(uncertain.iter().map(|stream| (*stream).to_owned()));
+        warn_of_forgotten_ids(&previous, streams);
+        history.extend((has_moved || !previous.unknown.is_empty()).then(|| previous.clone()));
+        history.iter_mut().for_each(|layout| layout.fit_to(streams));
+        let expired_count = history.iter().take_while(|layout| layout.has_expired(streams)).count();
+        history.drain(..expired_count.min(history.len().saturating_sub(HISTORY_MIN)));
         let ends =
             views.iter().map(|view| (view.stream.clone(), previous.next_offset(&view.stream, streams))).collect();
         let layout = Layout { routing: streams.routing().clone(), ends, ..Layout::default() };
@@ -101,7 +136,8 @@ impl DurableConsumers {
             if let Some(selection) =
                 selection.filter(|topics| is_uncertain || streams.routing().streams_of(filter, topics) != [stream])
             {
-                self.make_follower(id, Follower { selection, ..Follower::default() });
+                let selects_from = streams.end_at_startup(stream);
+                self.make_follower(id, Follower { selection, selects_from, ..Follower::default() });
             }
             self.extend_follower(id, &previous, &uncertain, streams);
         }
@@ -136,7 +172,10 @@ impl DurableConsumers {
                 || streams.replicated_name() == Some(name)
                 || self.consumers.values().any(|consumer| consumer.stream == *name)
         });
-        Layout { routing, ..Layout::default() }
+        let names = (0..streams.len()).filter_map(|index| Some(&streams.view(index)?.stream));
+        let used = names.filter(|name| streams.len() > 1 && streams.end_at_startup(name) > 0);
+        let unknown = used.filter(|name| routing.filters(name).is_none_or(<[_]>::is_empty)).cloned().collect();
+        Layout { routing, unknown, ..Layout::default() }
     }
 
     fn restore_follower(&mut self, follower: Follower, parts: Vec<Saved>, streams: &Streams) {
@@ -154,7 +193,8 @@ impl DurableConsumers {
     pub(super) fn make_follower(&mut self, id: u32, follower: Follower) {
         let Some(first) = self.consumers.get_mut(&id).filter(|first| first.moved.is_none()) else { return };
         self.shared_readers.detach(id, first);
-        first.moved = Some(MovedTopics { tag: StreamTag::default(), selection: Arc::new(follower.selection.clone()) });
+        let (selection, selects_from) = (Arc::new(follower.selection.clone()), follower.selects_from);
+        first.moved = Some(MovedTopics { tag: StreamTag::default(), selection, selects_from });
         self.following.followers.insert(id, Follower { parts: vec![id], ..follower });
     }
 
@@ -183,7 +223,7 @@ impl DurableConsumers {
         let part = if is_replicated { restored(part, &Streams::default()) } else { restored(part, streams) };
         let (Ok(mut part), Some(follower)) = (part, followers.get_mut(&id)) else { return };
         part.payload_filter.clone_from(&self.consumers[&id].payload_filter);
-        part.moved = self.consumers[&id].moved.clone().map(|moved| MovedTopics { tag, ..moved });
+        part.moved = self.consumers[&id].moved.clone().map(|moved| MovedTopics { tag, selects_from: 0, ..moved });
         follower.parts.extend(known.is_none().then_some(self.next_id));
         self.consumers.insert(known.unwrap_or(self.next_id), part);
         (self.next_id, *is_dirty) = (self.next_id + 1, true);

@@ -193,7 +193,7 @@ impl DurableConsumers {
         *backlog = RemoteBacklog { reported_at: now, refused_at: backlog.refused_at.filter(|_| !has_members) };
     }
 
-    fn evict(&mut self, id: u32, now: Nanos) {
+    pub(super) fn evict(&mut self, id: u32, now: Nanos) {
         for key in self.member_keys(id) {
             self.leave(key, now);
             self.following.handoffs.evicted.push(key);

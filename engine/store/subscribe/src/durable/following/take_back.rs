@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_storage::TopicFilter;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::super::consumer::{Consumer, restored, saved};
@@ -25,6 +26,12 @@ struct TakeBack {
     kind: NameKind,
     name: String,
     deletes: bool,
+}
+
+/// A request for the leader to report whether a name is unused.
+#[derive(Serialize, Deserialize)]
+struct NameQuery {
+    is_unused: (NameKind, String),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -119,14 +126,27 @@ impl DurableConsumers {
         if self.is_leader() {
             return self.run_take_back(request);
         }
-        let Some(cluster) = &self.cluster else { return Ok(None) };
+        self.call_leader(request)
+    }
+
+    /// Returns whether the leader, which is another node, confirms that it has no consumer with the requested name.
+    pub(in super::super) fn is_new_to_leader(&self, joining: &Joining<'_>) -> bool {
+        self.call_leader(&NameQuery { is_unused: (joining.kind(), joining.options.name.clone()) }) == Ok(true)
+    }
+
+    fn call_leader<T: DeserializeOwned + Default>(&self, request: &impl Serialize) -> Result<T, String> {
+        let Some(cluster) = &self.cluster else { return Ok(T::default()) };
         let call = cluster.positions.call_leader(serde_json::to_vec(request).unwrap_or_default());
         let response = call.recv_timeout(LEADER_TIMEOUT).map_err(|_| "no leader responds".to_owned())??;
         serde_json::from_slice(&response).map_err(|error| error.to_string())
     }
 
-    /// Handles another node's request. Returns `None` if it is not about taking a consumer back.
+    /// Handles another node's request. Returns `None` if it is neither a [`NameQuery`] nor a [`TakeBack`].
     pub(in super::super) fn serve_take_back(&mut self, request: &[u8]) -> Option<Result<Vec<u8>, String>> {
+        if let Ok(NameQuery { is_unused: (kind, name) }) = serde_json::from_slice(request) {
+            let is_unused = self.is_leader() && !self.ids.contains_key(&(kind, true, name.into()));
+            return Some(Ok(is_unused.to_string().into_bytes()));
+        }
         let request: TakeBack = serde_json::from_slice(request).ok().filter(|_| self.is_leader())?;
         Some(self.run_take_back(&request).map(|found| serde_json::to_vec(&found).unwrap_or_default()))
     }

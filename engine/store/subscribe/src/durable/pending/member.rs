@@ -20,6 +20,8 @@ pub struct Member {
     pub tag: StreamTag,
     /// The time after which an unacknowledged record is redelivered. Set only for groups.
     pub ack_wait: Option<Nanos>,
+    /// The time for which the member has announced that it holds records.
+    pub hold_ms: u64,
     /// Number of failed deliveries after which a record is dead-lettered. Set only for groups.
     pub max_deliveries: Option<u8>,
     /// Whether the member's socket can accept more data.
@@ -44,6 +46,7 @@ impl Member {
             held_elsewhere: 0,
             tag: StreamTag(0),
             ack_wait,
+            hold_ms: 0,
             max_deliveries,
             is_open: true,
             out: Rendered::default(),
