@@ -34,7 +34,11 @@ fn which_device_went_silent() {
     (0..20).for_each(|_| router.send_usual().unwrap());
     let flow_count = router.flow_count;
     wait_until_stored(&engine, "flows", flow_count.into());
-    engine.wait_until("the silence", |status| status["senders"][1]["first_silent"][0]["records"] == flow_count);
+    engine.wait_until("the silence", |_| {
+        let listed = http::get_as(engine.http_port(), "/senders/data", &token).unwrap().json();
+        let router = &listed["inputs"][1]["senders"][0];
+        router["records"] == flow_count && router["state"] == "silent"
+    });
     let Some(mut browser) = open("which_device_went_silent", &engine, "") else { return };
 
     browser.wait_for_text("#findings", &format!("Sender {SILENT_ROUTER} has gone silent"));
