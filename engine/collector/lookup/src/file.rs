@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use eventstream_decode::{ColumnType, SharedTable};
 
-use crate::spec::{Contents, FileSpec, Format};
+use crate::spec::{Column, Contents, FileSpec, Format, shown};
 use crate::{csv, mmdb};
 
 const LOG_TARGET: &str = "eventstream::engine::decoding";
@@ -37,6 +37,8 @@ pub struct FileStatus {
 #[derive(Debug, Default)]
 struct State {
     status: FileStatus,
+    /// The way in which the table in use was read. Only a reload changes what it has decided.
+    decided: Option<FileSpec>,
     /// The version that was read last, whether or not it was valid.
     read: Option<Version>,
     /// The version at the last poll.
@@ -116,6 +118,25 @@ impl TableFile {
         self.lock().status.clone()
     }
 
+    /// Describes how a CSV table has been read, in the terms of the configuration.
+    pub fn reading(&self) -> Option<String> {
+        let FileSpec { path, format, columns } = self.lock().decided.clone()?;
+        let Format::Csv { keys, networks, .. } = format else { return None };
+        let typed = |Column { name, column_type }: &Column| match column_type {
+            ColumnType::Any => format!("{} (empty)", shown(name)),
+            ColumnType::Number => format!("{} (number)", shown(name)),
+            _ => format!("{} (text)", shown(name)),
+        };
+        Some(format!(
+            "table {}: {} keys, read with key_columns: [{}]{}; values: {}",
+            path.display(),
+            self.status().entry_count?,
+            Vec::from_iter(keys.iter().map(|key| shown(&key.name))).join(", "),
+            networks.map(|networks| format!(", {}", networks.setting())).unwrap_or_default(),
+            Vec::from_iter(columns.iter().map(typed)).join(", ")
+        ))
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -134,10 +155,10 @@ impl TableFile {
             && columns.all(|(own, it)| own == it || own.name == it.name && it.column_type == ColumnType::Any)
     }
 
-    fn publish(&self, Contents { table, warning, .. }: Contents, version: Version) {
+    fn publish(&self, Contents { table, warning, spec }: Contents, version: Version) {
         let mut state = self.lock();
         state.status = FileStatus { entry_count: Some(table.entry_count()), error: None, warning };
-        state.read = Some(version);
+        (state.read, state.decided) = (Some(version), Some(spec));
         self.table.publish(table);
     }
 
@@ -151,8 +172,11 @@ impl TableFile {
         if !is_settled || version.is_some() && version == last_read {
             return;
         }
+        let decided = self.lock().decided.clone();
         let (read, contents) = match read_bytes(&self.spec) {
-            Ok((bytes, read)) if Some(read) == version => (version, parse(&bytes, &self.spec)),
+            Ok((bytes, read)) if Some(read) == version => {
+                (version, parse(&bytes, decided.as_ref().unwrap_or(&self.spec)))
+            }
             Ok(_) => return,
             Err(error) => (None, Err(unreadable(&self.spec, &error))),
         };

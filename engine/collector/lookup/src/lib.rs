@@ -18,5 +18,5 @@ mod watcher;
 
 pub use file::{FileStatus, Loader, TableFile};
 pub use resolver::Resolver;
-pub use spec::{Column, FileSpec, Format, KeyColumn, check_encoding};
+pub use spec::{Column, FileSpec, Format, KeyColumn, Networks, check_encoding};
 pub use watcher::Watcher;

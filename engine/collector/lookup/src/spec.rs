@@ -22,6 +22,10 @@ pub enum Format {
     Csv {
         /// One column for each part of the key.
         keys: Vec<KeyColumn>,
+        /// The form of the key's networks. With `None`, it is guessed.
+        networks: Option<Networks>,
+        /// Whether the configuration states that form. A row that does not fit it is then an error.
+        are_networks_named: bool,
         /// Whether all other columns of the file follow the named ones.
         has_all_columns: bool,
         /// The code page, if the text is not Unicode.
@@ -29,6 +33,28 @@ pub enum Format {
     },
     /// The MaxMind DB format. The name of a column is a path, such as `country.iso_code`.
     Mmdb,
+}
+
+/// The form in which a table gives the networks of its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Networks {
+    /// The key's cells are complete.
+    InKey,
+    /// This column has masks or prefix lengths.
+    Mask(String),
+    /// This column has the last addresses of ranges.
+    RangeEnd(String),
+}
+
+impl Networks {
+    /// Returns the setting that selects this form.
+    pub(crate) fn setting(&self) -> String {
+        match self {
+            Self::InKey => "mask_column: none".to_owned(),
+            Self::Mask(name) => format!("mask_column: {}", shown(name)),
+            Self::RangeEnd(name) => format!("range_end_column: {}", shown(name)),
+        }
+    }
 }
 
 /// A column with values.

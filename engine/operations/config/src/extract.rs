@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use eventstream_decode::{self as decode, ExtractSpec};
-use eventstream_settings::{Condition, Item, list, map, nullable, optional, settings, string, words};
+use eventstream_settings::{Boolean, Condition, Item, list, map, nullable, optional, settings, string, words};
 
 const KEY_VALUE: Condition =
     Condition { holds: |rule| may_be(rule, &[ExtractFormat::KeyValue]), message: || only_for("key_value") };
@@ -78,6 +78,10 @@ settings! {
             => optional(string("a string")), defaults_to("white space, or a comma for csv"), only(DELIMITED);
         /// Text between a key and its value.
         pub separator: Option<String> => optional(string("a string")), defaults_to("`=`"), only(KEY_VALUE);
+        /// Whether a backslash escapes the delimiter, the separator or itself in a value without quotes.
+        pub escapes: bool = false => Boolean, sparse, only(KEY_VALUE);
+        /// Whether a value without quotes continues up to the next key, instead of the next space.
+        pub spaces: bool = false => Boolean, sparse, only(KEY_VALUE);
         /// Names of the leading columns. `_` skips one.
         pub columns: Vec<String> => list(512, "columns", string("a string")), sparse, only(CSV);
         /// Field that passes the remaining columns to later rules. It is not stored.
@@ -103,8 +107,21 @@ impl ExtractRule {
     }
 
     pub(super) fn spec(&self) -> ExtractSpec {
-        let Self { format, regex, filter, from, prefix, fields, types, rename, delimiter, separator, columns, rest } =
-            self.clone();
+        let Self {
+            format,
+            regex,
+            filter,
+            from,
+            prefix,
+            fields,
+            types,
+            rename,
+            delimiter,
+            separator,
+            columns,
+            rest,
+            ..
+        } = self.clone();
         let format = match format {
             Some(ExtractFormat::KeyValue) => {
                 decode::ExtractFormat::KeyValue { delimiter, separator: separator.unwrap_or_else(|| "=".into()) }
@@ -127,6 +144,8 @@ impl ExtractRule {
             fields,
             types,
             rename: rename.into_iter().collect(),
+            escapes: self.escapes,
+            spaces: self.spaces,
         }
     }
 }

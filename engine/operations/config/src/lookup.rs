@@ -10,7 +10,7 @@ use std::sync::Arc;
 use eventstream_decode::{
     ColumnType, KEY_PARTS_MAX, LOOKUP_FIELDS_MAX, LookupField, LookupSource, LookupSpec, Plan, Spec,
 };
-use eventstream_lookup::{Column, FileSpec, Format, KeyColumn, Loader, Resolver, TableFile, check_encoding};
+use eventstream_lookup::{Column, FileSpec, Format, KeyColumn, Loader, Networks, Resolver, TableFile, check_encoding};
 use eventstream_settings::{
     Boolean, Computed, Dialect, Item, Kind, Shape, Written, decimal, list, map, optional, settings, string, text,
     text_with, words,
@@ -65,6 +65,10 @@ settings! {
         /// Columns of the `table` that hold the key.
         pub key_columns: Vec<String>
             => Names, sparse, defaults_to("the column with the field's name, or else the first suitable one");
+        /// Column with the masks or prefix lengths of the key's addresses, or `none` if the key needs no other column.
+        pub mask_column: Option<String> => optional(string("a column")), defaults_to("a guess, with a warning");
+        /// Column with the last addresses of ranges, which start at the key's addresses.
+        pub range_end_column: Option<String> => optional(string("a column")), defaults_to("a guess, with a warning");
         /// Types of fields. By default, a column has numbers if all of its cells do.
         pub types: BTreeMap<String, LookupType> => map(LookupType::WORDS), sparse;
         /// Values of fields for which the lookup finds none.
@@ -144,11 +148,17 @@ impl Lookup {
         if ["table", "mmdb", "from"].into_iter().filter(|key| item.has(key)).count() != 1 {
             item.error("needs exactly one of `table`, `mmdb` and `from`");
         }
-        for key in ["key_columns", "encoding"].into_iter().filter(|key| item.has(key) && !item.has("table")) {
+        for key in ["key_columns", "mask_column", "range_end_column", "encoding"]
+            .into_iter()
+            .filter(|key| item.has(key) && !item.has("table"))
+        {
             item.key(key).error("applies only to a `table`");
         }
         for key in ["types", "optional"].into_iter().filter(|key| item.has(key) && item.has("from")) {
             item.key(key).error("applies only to a `table` or an `mmdb`");
+        }
+        if self.mask_column.is_some() && self.range_end_column.is_some() {
+            item.key("range_end_column").error("cannot be combined with `mask_column`");
         }
         if self.mmdb.is_some() && self.key.len() > 1 {
             item.key("key").error("must be one field with an address");
@@ -205,7 +215,16 @@ impl Lookup {
             key_type: input.key_type(field),
         };
         let keys = self.key.iter().enumerate().map(key).collect();
-        let csv = Format::Csv { keys, has_all_columns: self.fields.is_empty(), encoding: self.encoding.clone() };
+        let mask =
+            self.mask_column.clone().map(|name| if name == "none" { Networks::InKey } else { Networks::Mask(name) });
+        let networks = mask.or(self.range_end_column.clone().map(Networks::RangeEnd));
+        let csv = Format::Csv {
+            keys,
+            are_networks_named: networks.is_some(),
+            networks,
+            has_all_columns: self.fields.is_empty(),
+            encoding: self.encoding.clone(),
+        };
         let format = if self.table.is_some() { csv } else { Format::Mmdb };
         Some(FileSpec { path: self.path()?.to_owned(), format, columns: self.named_columns() })
     }

@@ -3,6 +3,8 @@
 use super::output::Output;
 use super::{find, find_unescaped, is_key_byte, split_last_run, unescape};
 
+pub(super) const CEF_MARKER: &[u8] = b"CEF:";
+pub(super) const LEEF_MARKER: &[u8] = b"LEEF:";
 const CEF_HEADER: [&str; 7] =
     ["cef_version", "device_vendor", "device_product", "device_version", "event_id", "event_name", "event_severity"];
 const LEEF_HEADER: [&str; 5] = ["leef_version", "device_vendor", "device_product", "device_version", "event_id"];
@@ -13,7 +15,7 @@ const LABELS_MAX: usize = 64;
 const LEEF_DELIMITERS: [&[u8]; 4] = [b"\t", b"#011", b"|", b"^"];
 
 pub(super) fn cef(text: &[u8], buffer: &mut Vec<u8>, out: &mut Output<'_>) -> Option<()> {
-    let extension = header(text, b"CEF:", CEF_HEADER, buffer, out)?;
+    let extension = header(text, CEF_MARKER, CEF_HEADER, buffer, out)?;
     let (mut labels, mut label_count) = ([(&b""[..], &b""[..]); LABELS_MAX], 0);
     for (key, value) in pairs(extension, b" ", false) {
         out.text(key, unescape(value, CEF_ESCAPES, buffer));
@@ -36,10 +38,15 @@ pub(super) fn cef(text: &[u8], buffer: &mut Vec<u8>, out: &mut Output<'_>) -> Op
 }
 
 pub(super) fn leef(text: &[u8], buffer: &mut Vec<u8>, out: &mut Output<'_>) -> Option<()> {
-    let rest = header(text, b"LEEF:", LEEF_HEADER, buffer, out)?;
+    let rest = header(text, LEEF_MARKER, LEEF_HEADER, buffer, out)?;
     let mut encoded = [0; 4];
     let declared = declared_delimiter(rest);
     let (delimiter, attributes) = match declared {
+        // rsyslog writes a control character as `#` and three octal digits.
+        Some((letter @ ..' ', attributes)) if find(attributes, &[letter as u8]).is_none() => {
+            encoded = [b'#', b'0', b'0' + letter as u8 / 8, b'0' + letter as u8 % 8];
+            (&encoded[..], attributes)
+        }
         Some((letter, attributes)) => (letter.encode_utf8(&mut encoded).as_bytes(), attributes),
         None => {
             let is_used = |delimiter: &&[u8]| pairs(rest, delimiter, false).nth(1).is_some();
@@ -57,6 +64,7 @@ fn declared_delimiter(text: &[u8]) -> Option<(char, &[u8])> {
     let letter = match field.strip_prefix("0x").or(field.strip_prefix('x')) {
         Some(code) => char::from_u32(u16::from_str_radix(code, 16).ok()?.into())?,
         None if matches!(field, "" | "\\t") => '\t',
+        None if field.starts_with("#0") => u8::from_str_radix(&field[1..], 8).ok()?.into(),
         None => field.parse().ok()?,
     };
     Some((letter, &text[end + 1..]))
@@ -89,12 +97,12 @@ fn pairs<'a>(
     delimiter: &'a [u8],
     allows_punctuation: bool,
 ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
-    let is_space = delimiter == b" ";
+    let (is_space, is_tab) = (delimiter == b" ", matches!(delimiter, b"\t" | b"#011"));
     let is_in_key = move |byte| match byte {
         _ if delimiter == [byte] => false,
         b' ' => !is_space,
         // No value contains a tab, so anything may follow it.
-        _ if delimiter == b"\t" => byte != b'=',
+        _ if is_tab => byte != b'=',
         // These mark the query of a URL, or quoted text, in a value that contains the delimiter.
         _ if allows_punctuation => !matches!(byte, b'=' | b'?' | b'&' | b'"' | b'\\'),
         _ => is_key_byte(byte) || matches!(byte, b'[' | b']'),

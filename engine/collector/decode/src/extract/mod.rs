@@ -89,7 +89,7 @@ impl Extractor {
     /// Returns `None` if the input has no rules.
     pub(crate) fn new(Extraction { rules, .. }: &Extraction) -> Option<Self> {
         (!rules.is_empty()).then(|| Self {
-            text: Vec::with_capacity(TEXT_BYTES_MAX),
+            text: Vec::with_capacity(event::LEEF_MARKER.len() + TEXT_BYTES_MAX),
             name: Vec::with_capacity(output::NAME_BYTES_MAX + 1),
             unescaped: Vec::with_capacity(TEXT_BYTES_MAX),
             scanner: Scanner::new(&Schema::json(), 0),
@@ -117,6 +117,11 @@ impl Extractor {
             }
             let Value::Text(source) = record.get(rule.from) else { continue };
             text.clear();
+            if let Some((app, marker @ [tag @ .., _])) = rule.relayed_marker
+                && matches!(record.get(app), Value::Text(app) if app == tag)
+            {
+                text.extend_from_slice(marker);
+            }
             let copy = |source: &[u8]| (source.len() <= TEXT_BYTES_MAX).then(|| text.extend_from_slice(source));
             if with_utf8(source, copy).is_none() {
                 is_limited = true;

@@ -9,27 +9,69 @@ use super::{find, find_unescaped, is_key_byte, split_last_run, unescape};
 /// Maximum number of apostrophes in a value in single quotes. It bounds the search for a quote that is never closed.
 const APOSTROPHES_MAX: usize = 8;
 
+/// The settings that extend a value without quotes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Unquoted {
+    pub(super) escapes: bool,
+    pub(super) spaces: bool,
+}
+
+impl Unquoted {
+    /// Splits `text` after its first value.
+    #[inline(never)]
+    fn split<'a: 'b, 'b>(
+        self,
+        text: &'a [u8],
+        delimiter: Option<&[u8]>,
+        separator: &[u8],
+        buffer: &'b mut Vec<u8>,
+    ) -> (&'b [u8], &'a [u8]) {
+        let is_escaped = |at: usize| self.escapes && split_last_run(&text[..at], |byte| byte == b'\\').1.len() % 2 == 1;
+        let is_space = |at: &usize| text[*at].is_ascii_whitespace() && !is_escaped(*at);
+        let (mut positions, mut searched) = (0..text.len(), 0);
+        let end = match delimiter.filter(|delimiter| *delimiter != b" ") {
+            Some(delimiter) => positions.find(|&at| text[at..].starts_with(delimiter) && !is_escaped(at)),
+            None if self.spaces => positions.filter(|&at| text[at..].starts_with(separator)).find_map(|at| {
+                let before = &text[std::mem::replace(&mut searched, at)..at];
+                let key = Some(key(before, None)).filter(|key| !key.is_empty())?;
+                let quote_bytes = if matches!(before, [.., b'"' | b'\'']) { 2 } else { 0 };
+                at.checked_sub(key.len() + quote_bytes + 1).filter(is_space)
+            }),
+            None => positions.find(is_space),
+        };
+        let (value, rest) = text.split_at(end.unwrap_or(text.len()));
+        let value = &value[..(0..value.len()).rfind(|at| !is_space(at)).map_or(0, |last| last + 1)];
+        let ends_pair = |value: &&[u8]| delimiter.is_none() && !rest.is_empty() && !is_escaped(value.len());
+        let value = value.strip_suffix(b",").filter(ends_pair).unwrap_or(value);
+        let [first, second] = delimiter.and_then(<[u8]>::first).map_or(*b" ,", |first| [*first, b' ']);
+        let escaped = [b'\\', first, second, *separator.first().unwrap_or(&first)];
+        (if self.escapes { unescape(value, &escaped, buffer) } else { value }, rest)
+    }
+}
+
 /// Reads pairs, and skips the words between them. Without a `delimiter`, white space ends a value.
+#[inline(always)]
 pub(super) fn key_values(
     mut text: &[u8],
     delimiter: Option<&[u8]>,
     separator: &[u8],
+    unquoted: Option<Unquoted>,
     buffer: &mut Vec<u8>,
     out: &mut Output<'_>,
 ) -> Option<()> {
     let mut matched = None;
     while let Some(at) = find(text, separator) {
         let (key, rest) = (key(&text[..at], delimiter), &text[at + separator.len()..]);
+        let is_padded = delimiter.is_some_and(|delimiter| rest.starts_with(b" ") && !delimiter.starts_with(b" "));
+        let rest = if is_padded { split_before(rest, |byte| byte != b' ').1 } else { rest };
         let value;
-        (value, text) = match delimiter {
-            None => quoted(rest, b" ", separator, buffer).unwrap_or_else(|| word(rest)),
-            Some(delimiter) => {
-                let is_padded = rest.starts_with(b" ") && !delimiter.starts_with(b" ");
-                let rest = if is_padded { split_before(rest, |byte| byte != b' ').1 } else { rest };
-                quoted(rest, delimiter, separator, buffer).unwrap_or_else(|| {
-                    let (value, rest) = rest.split_at(find(rest, delimiter).unwrap_or(rest.len()));
-                    (value.trim_ascii_end(), rest)
-                })
+        (value, text) = match (quoted(rest, delimiter.unwrap_or(b" "), separator, buffer), unquoted, delimiter) {
+            (Some(split), ..) => split,
+            (None, Some(unquoted), _) => unquoted.split(rest, delimiter, separator, buffer),
+            (None, None, None) => word(rest),
+            (None, None, Some(delimiter)) => {
+                let (value, rest) = rest.split_at(find(rest, delimiter).unwrap_or(rest.len()));
+                (value.trim_ascii_end(), rest)
             }
         };
         if !key.is_empty() {

@@ -22,7 +22,10 @@ pub(super) struct Rule {
     pub(super) keys: HashMap<Box<[u8]>, KeySettings>,
     /// Whether other keys are ignored.
     pub(super) is_selective: bool,
+    /// The field `app`, and the format's marker. A relay takes that for the tag, and removes it from the message.
+    pub(super) relayed_marker: Option<(FieldId, &'static [u8])>,
     format: ExtractFormat,
+    unquoted: Option<pairs::Unquoted>,
     regex: Option<Program>,
 }
 
@@ -38,6 +41,13 @@ impl Rule {
         let filter = compile_filter(spec.filter.as_deref(), schema)?;
         let default = if *format == ExtractFormat::StructuredData { "structured_data" } else { "message" };
         let from = spec.from.as_deref().unwrap_or(default);
+        let marker = match format {
+            _ if from != "message" || schema.built_in_names().all(|name| name != "app") => None,
+            ExtractFormat::Cef => Some(event::CEF_MARKER),
+            ExtractFormat::Leef => Some(event::LEEF_MARKER),
+            _ => None,
+        };
+        let relayed_marker = marker.and_then(|marker| Some((schema.resolve("app").ok()?.0, marker)));
         let from = match schema.resolve(from).map_err(|message| SpecError::new("from", message))? {
             (field, Kind::Text | Kind::Any) => field,
             _ => return Err(SpecError::new("from", format!("`{}` is not text", shown(from)))),
@@ -108,7 +118,10 @@ impl Rule {
             prefix: prefix.clone(),
             keys,
             is_selective: !fields.is_empty(),
+            relayed_marker,
             format: format.clone(),
+            unquoted: Some(pairs::Unquoted { escapes: spec.escapes, spaces: spec.spaces })
+                .filter(|it| it.escapes || it.spaces),
             regex,
         })
     }
@@ -127,7 +140,13 @@ impl Rule {
     ) -> bool {
         let matched = match &self.format {
             ExtractFormat::KeyValue { delimiter, separator } => {
-                pairs::key_values(text, delimiter.as_ref().map(String::as_bytes), separator.as_bytes(), buffer, out)
+                match (delimiter.as_ref().map(String::as_bytes), self.unquoted) {
+                    // The default gets its own loop, without the branches for the settings.
+                    (None, None) => pairs::key_values(text, None, separator.as_bytes(), None, buffer, out),
+                    (delimiter, unquoted) => {
+                        pairs::key_values(text, delimiter, separator.as_bytes(), unquoted, buffer, out)
+                    }
+                }
             }
             ExtractFormat::Cef => event::cef(text, buffer, out),
             ExtractFormat::Leef => event::leef(text, buffer, out),

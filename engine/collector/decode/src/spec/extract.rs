@@ -17,13 +17,17 @@ pub struct ExtractSpec {
     pub types: Vec<(String, ExtractType)>,
     /// Keys, each with the complete name of its field.
     pub rename: Vec<(String, String)>,
+    /// For pairs: whether a backslash escapes a delimiter in a value without quotes.
+    pub escapes: bool,
+    /// For pairs: whether a value without quotes continues up to the next key.
+    pub spaces: bool,
 }
 
 impl ExtractSpec {
     /// Returns a rule that extracts all keys of every message as text.
     pub fn new(format: ExtractFormat) -> Self {
         let (filter, from, prefix, fields, types, rename) = Default::default();
-        Self { format, filter, from, prefix, fields, types, rename }
+        Self { format, filter, from, prefix, fields, types, rename, escapes: false, spaces: false }
     }
 
     /// Returns whether the rule gives the field `name` the type [`ExtractType::Address`].

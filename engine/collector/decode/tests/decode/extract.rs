@@ -82,6 +82,8 @@ fn samples() -> Vec<(ExtractFormat, &'static str, Value)> {
         (Leef, "LEEF:1.0|V|P|1|7|src=a b|url=/?q=1", leef("1.0")),
         (Leef, "LEEF:1.0|V|P|1|7|src=a b url=/?q=1", leef("1.0")),
         (Leef, "LEEF:2.0|V|P|1|7|^|src=a b^url=/?q=1", leef("2.0")),
+        (Leef, "LEEF:2.0|V|P|1|7|x09|src=a b#011url=/?q=1", leef("2.0")),
+        (Leef, "LEEF:2.0|V|P|1|7|#037|src=a b#037url=/?q=1", leef("2.0")),
         (Leef, "LEEF:2.0|V|P|1|7|xa6|src=a b¦url=/?q=1", leef("2.0")),
         (Leef, "LEEF:2.0|V|P|1|7|||src=a b|url=/?q=1", leef("2.0")),
         (Leef, "LEEF:2.0|V|P|1|7|src=a b\turl=/?q=1", leef("2.0")),
@@ -104,6 +106,37 @@ fn each_format_yields_its_fields() {
         assert_eq!(extracted(&mut input, line), expected, "{line}");
         assert_eq!(input.send("0|a {\"b\" [c\r\n"), [json!({"source": "192.0.2.1", "message": "0|a {\"b\" [c"})]);
         assert_eq!(input.counts().get(Counter::Unmatched), 1, "{line}");
+    }
+}
+
+#[test]
+fn settings_extend_values_without_quotes() {
+    for (delimiter, escapes, spaces, line, expected) in [
+        (Some(","), true, false, r"a=CN=x\,DC=y, b=D\u\\, c=\=", json!({"a": "CN=x,DC=y", "b": r"D\u\", "c": "="})),
+        (None, true, false, r"a=x\ y\  skipped b=1, c=\", json!({"a": "x y ", "b": "1", "c": r"\"})),
+        (
+            None,
+            false,
+            true,
+            r#"a=x /?q=1 y,  b= "c d"="1 e=2" f[0]=z z "#,
+            json!({"a": "x /?q=1 y", "b": "", "c_d": "1 e=2", "f[0]": "z z"}),
+        ),
+        (Some(" "), true, true, r"a=x y\=1\ z=2 b=3", json!({"a": "x y=1 z=2", "b": "3"})),
+    ] {
+        let mut input =
+            Input::new(text_spec(ExtractSpec { escapes, spaces, ..ExtractSpec::new(pairs(delimiter, "=")) }));
+        assert_eq!(extracted(&mut input, line), expected, "{line}");
+        (1..line.len()).for_each(|end| _ = input.send(&line[..end]));
+    }
+}
+
+#[test]
+fn a_marker_that_a_relay_has_taken_for_the_tag_still_selects_the_format() {
+    for (app, count) in [("CEF", 1), ("LEEF", 1), ("other", 0)] {
+        let message = format!("<14>1 2026-03-14T09:26:53Z h {app} - - - 1|V|P|1|7|n|3|a=1");
+        let found = payload(spec(Decoder::Syslog, [Cef, Leef].map(ExtractSpec::new)), message.as_bytes());
+        let version = format!("{}_version", app.to_lowercase());
+        assert_eq!(["device_vendor", &version].map(|name| found.matches(name).count()), [count; 2], "{found}");
     }
 }
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use foldhash::{HashMap, HashSet};
 
 use super::records::Record;
-use super::{NETWORKS_MAX, Sheet, cells};
-use crate::spec::shown;
+use super::{NETWORKS_MAX, SAMPLE_ROWS, Sheet, cells};
+use crate::spec::{Error, Networks, shown};
 
 const MASKS: [&str; 8] = ["bits", "cidr", "len", "length", "prefix", "prefixlen", "prefixlength", "wildcard"];
 /// The other words that the heading of a mask may have, unlike those in `cable_length` or `phone_prefix`.
@@ -20,8 +20,6 @@ const ENDS: [&str; 5] = ["last", "end", "stop", "high", "max"];
 pub(super) enum Extent {
     Last(usize),
     Mask(usize),
-    /// The `to` of a `from`. It may be a translation, so it is only reported.
-    Unclear(usize),
 }
 
 fn bits_of(address: IpAddr) -> (u128, u32) {
@@ -53,9 +51,68 @@ fn range(first: IpAddr, last: IpAddr) -> Option<Vec<(IpAddr, u8)>> {
     (!networks.is_empty()).then_some(networks)
 }
 
+/// Returns the part of the key to which the column `other` belongs: the last one with addresses before it.
+fn owner(sample: &[Record<'_>], keys: &[usize], other: usize) -> Option<usize> {
+    let has_addresses = |key: usize| sample.iter().all(|row| cells::is_address(&row.cells[key]));
+    let parts = (0..keys.len()).filter(|part| keys.len() == 1 || keys[*part] < other && has_addresses(keys[*part]));
+    parts.max_by_key(|part| keys[*part])
+}
+
+/// Chooses the form of the networks by the headings and cells. Returns `None` if the table has no rows.
+pub(super) fn guess(sheet: &Sheet<'_>, keys: &[usize], network_part: Option<usize>) -> Option<Networks> {
+    let sample = Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten());
+    let extent = keys.iter().enumerate().find_map(|(part, &key)| {
+        let others = sheet.others(keys).into_iter().filter(|other| owner(&sample, keys, *other) == Some(part));
+        let extent = others.filter_map(|other| Extent::of(sheet, &sample, key, other)).min()?;
+        let is_free = network_part.is_none_or(|known| known == part) && !extent.is_of_hosts(sheet, key);
+        (is_free && sheet.rows().flatten().all(|row| cells::is_address(&row.cells[key]))).then_some(extent)
+    });
+    sample.first().map(|_| match extent {
+        Some(Extent::Mask(column)) => Networks::Mask(sheet.names[column].clone()),
+        Some(Extent::Last(column)) => Networks::RangeEnd(sheet.names[column].clone()),
+        None => Networks::InKey,
+    })
+}
+
+/// Returns a warning about the first key that is read as one address, but could stand for a network or a range.
+pub(super) fn doubt(sheet: &Sheet<'_>, keys: &[usize]) -> Option<String> {
+    let (sample, others) = (Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten()), sheet.others(keys));
+    let is_suited = |other: &usize| keys.iter().any(|key| Extent::of(sheet, &sample, *key, *other).is_some());
+    let suited = others.iter().copied().find(is_suited);
+    let in_row = |row: &Record<'_>, key: usize| {
+        let address: IpAddr = row.cells[key].parse().ok()?;
+        let (bits, width) = bits_of(address);
+        let could_extend = |other: &usize| match row.cells[*other].parse::<IpAddr>() {
+            Ok(last) => last.is_ipv4() == address.is_ipv4() && last > address,
+            Err(_) => {
+                prefix_length(&row.cells[*other]).is_some_and(|it| it < width && bits.trailing_zeros() >= width - it)
+            }
+        };
+        let cause = match suited.or_else(|| others.iter().copied().find(could_extend)) {
+            Some(other) => format!("`{}` could be its mask or the end of its range", shown(&sheet.names[other])),
+            None => (bits.trailing_zeros() >= width / 4).then(|| "it could be a network".to_owned())?,
+        };
+        let fix = "set `mask_column` or `range_end_column`, or confirm with `mask_column: none`";
+        Some(format!("{address} on line {} matches only one address, but {cause}; {fix}", row.line))
+    };
+    sheet.rows().flatten().find_map(|row| keys.iter().find_map(|key| in_row(&row, *key)))
+}
+
 impl Extent {
+    /// Returns the column of `networks`, and the part of the key that it extends.
+    pub(super) fn find(sheet: &Sheet<'_>, keys: &[usize], networks: &Networks) -> Result<Option<(Self, usize)>, Error> {
+        let (Networks::Mask(name) | Networks::RangeEnd(name)) = networks else { return Ok(None) };
+        let (column, sample) = (sheet.require(name)?, Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten()));
+        let part = owner(&sample, keys, column).or_else(|| owner(&sample, keys, usize::MAX));
+        let part = part.filter(|_| !keys.contains(&column)).ok_or_else(|| {
+            let rule = "needs another column with addresses as the key; name it in `key_columns`";
+            (sheet.header.line, format!("`{}` {rule}", networks.setting()))
+        })?;
+        Ok(Some((if matches!(networks, Networks::Mask(_)) { Self::Mask(column) } else { Self::Last(column) }, part)))
+    }
+
     /// Returns the relation of the column `other` to the addresses in the column `key`.
-    pub(super) fn of(sheet: &Sheet<'_>, sample: &[Record<'_>], key: usize, other: usize) -> Option<Self> {
+    fn of(sheet: &Sheet<'_>, sample: &[Record<'_>], key: usize, other: usize) -> Option<Self> {
         let (own, name) = (&sheet.names[key], &sheet.names[other]);
         let values = || sample.iter().map(|row| &*row.cells[other]).filter(|cell| !cell.is_empty());
         let is_pair = |start: &str, end: &str| own.contains(start) && own.replace(start, end) == *name;
@@ -67,17 +124,14 @@ impl Extent {
             || is_mask && values().any(|cell| prefix_length(cell).is_some() || cell.starts_with("0."))
         {
             Some(Self::Mask(other))
-        } else if !values().any(cells::is_address) {
-            None
-        } else if STARTS.iter().any(|start| ENDS.iter().any(|end| is_pair(start, end))) {
-            Some(Self::Last(other))
         } else {
-            is_pair("from", "to").then_some(Self::Unclear(other))
+            let is_last = STARTS.iter().any(|start| ENDS.iter().any(|end| is_pair(start, end)));
+            (is_last && values().any(cells::is_address)).then_some(Self::Last(other))
         }
     }
 
     /// Returns whether the table lists hosts with their masks, and no networks.
-    pub(super) fn is_of_hosts(self, sheet: &Sheet<'_>, key: usize) -> bool {
+    fn is_of_hosts(self, sheet: &Sheet<'_>, key: usize) -> bool {
         let Self::Mask(mask) = self else { return false };
         let has_host_bits = |row: Record<'_>| {
             let (address, bits) = (row.cells[key].parse().map(bits_of), prefix_length(&row.cells[mask]));
@@ -119,7 +173,7 @@ impl Extent {
 
     /// Returns the networks of a row whose key is one address. An error explains why it matches only that address.
     pub(super) fn networks(self, row: &Record<'_>, key: usize) -> Result<Vec<(IpAddr, u8)>, String> {
-        let (Self::Mask(other) | Self::Last(other) | Self::Unclear(other)) = self;
+        let (Self::Mask(other) | Self::Last(other)) = self;
         let (own, cell) = (cells::network(&row.cells[key])?, &*row.cells[other]);
         if cell.is_empty() || row.cells[key].contains('/') {
             return Ok(vec![own]);
@@ -131,7 +185,6 @@ impl Extent {
             }
             Self::Last(_) => (cell.parse().ok().and_then(|last| range(own.0, last)))
                 .ok_or_else(|| format!("`{}` is not the last address of a range from {}", shown(cell), own.0)),
-            Self::Unclear(_) => Err("if the columns are a range, name them `first` and `last`".to_owned()),
         }
     }
 }

@@ -17,7 +17,7 @@ use self::cells::Appearance;
 pub(crate) use self::cells::number;
 use self::extent::Extent;
 use self::records::{Record, Records};
-use crate::spec::{Column, Contents, Error, FileSpec, Format, KeyColumn, shown};
+use crate::spec::{Column, Contents, Error, FileSpec, Format, KeyColumn, Networks, shown};
 
 pub(crate) const FILE_BYTES_MAX: u64 = 256 << 20;
 const ROWS_MAX: usize = 4_000_000;
@@ -25,6 +25,7 @@ const ROWS_MAX: usize = 4_000_000;
 const NETWORKS_MAX: usize = 4 * ROWS_MAX;
 /// Number of rows from which a key's column is chosen, if none has its name.
 const SAMPLE_ROWS: usize = 100;
+const ONE_NETWORK_COLUMN: &str = "only one of the key's columns may contain networks";
 
 /// Returns a column's name as a field: `Customer Name` becomes `customer_name`.
 fn field_name(header: &str) -> String {
@@ -118,8 +119,7 @@ impl<'a> Sheet<'a> {
                 _ => false,
             };
             let candidates = Vec::from_iter(free.iter().copied().filter(has_type));
-            let (column, warning) = guess::choose((self, &sample), (key, keys.len() == 1), &candidates).unzip();
-            warnings.extend(warning.flatten());
+            let column = guess::choose((self, &sample), (key, keys.len() == 1), &candidates);
             let column = column.or(free.first().copied()).map_or_else(|| self.require(&key.name), Ok)?;
             let is_doubtful = |_: &usize| key.key_type == ColumnType::Any && !has(column, cells::is_address);
             if let Some(other) = first_with(cells::is_network).filter(is_doubtful) {
@@ -128,6 +128,12 @@ impl<'a> Sheet<'a> {
                 return Err((self.header.line, message));
             } else if self.header.cells[column].parse::<u64>().is_ok() {
                 return Err((self.header.line, no_header(&self.header.cells[column])));
+            }
+            if key.key_type != ColumnType::Address || candidates.len() != 1 {
+                let [key, column] = [&key.name, &self.names[column]].map(|name| shown(name));
+                warnings.push(format!(
+                    "`{key}` is looked up in the column `{column}`, which is a guess; name it in `key_columns`"
+                ));
             }
             columns[part] = Some(column);
         }
@@ -156,7 +162,7 @@ impl<'a> Sheet<'a> {
         }
         let &[(column, ColumnType::Any)] = &layout.keys[..] else { return None };
         let keys = || self.rows().flatten().map(|mut row| (row.line, row.cells.swap_remove(column)));
-        keys().take(SAMPLE_ROWS).find(|(_, key)| cells::is_address(key))?;
+        keys().take(SAMPLE_ROWS).find(|(_, key)| key.replace('*', "0").split(['-', ' ']).any(cells::is_address))?;
         let (line, key) = keys().find(|(_, key)| cells::is_invalid_address(key))?;
         Some(format!("`{}` on line {line} is not an address, so it matches only the same text", shown(&key)))
     }
@@ -195,26 +201,30 @@ struct Layout {
 }
 
 impl Layout {
-    /// Looks for a column with the masks or last addresses of a key. Returns a warning about a row that it does not fit.
-    fn find_extent(&mut self, sheet: &Sheet<'_>) -> Option<String> {
-        let sample = Vec::from_iter(sheet.rows().take(SAMPLE_ROWS).flatten());
-        let keys = Vec::from_iter(self.keys.iter().map(|key| key.0));
-        let others = sheet.others(&keys);
-        let (part, key, extent) = self.keys.iter().enumerate().find_map(|(part, &(key, _))| {
-            // In a key of several parts, a mask belongs to the last column with addresses before it.
-            let has_addresses = |column: &usize| sample.iter().all(|row| cells::is_address(&row.cells[*column]));
-            let owner = |other: usize| keys.iter().copied().filter(has_addresses).filter(|key| *key < other).max();
-            let others = others.iter().filter(|other| keys.len() == 1 || owner(**other) == Some(key));
-            let extent = others.filter_map(|other| Extent::of(sheet, &sample, key, *other)).min()?;
-            let is_free = self.network_part.is_none_or(|known| known == part) && !extent.is_of_hosts(sheet, key);
-            (is_free && sheet.rows().flatten().all(|row| cells::is_address(&row.cells[key])))
-                .then_some((part, key, extent))
-        })?;
-        (self.network_part, self.extent) = (Some(part), Some(extent));
-        self.shadowed = extent.shadowed(sheet, key, &keys);
-        sheet.rows().flatten().find_map(|row| {
-            Some(format!("line {} matches only one address: {}", row.line, extent.networks(&row, key).err()?))
-        })
+    /// Applies the form of the networks, after guessing it if it is still open. Returns warnings, unless it `is_named`.
+    fn set_networks(
+        &mut self,
+        sheet: &Sheet<'_>,
+        networks: &mut Option<Networks>,
+        is_named: bool,
+    ) -> Result<Vec<String>, Error> {
+        let (keys, is_new) = (Vec::from_iter(self.keys.iter().map(|key| key.0)), networks.is_none());
+        *networks = networks.take().or_else(|| extent::guess(sheet, &keys, self.network_part));
+        let networks = networks.as_ref().unwrap_or(&Networks::InKey);
+        let Some((extent, part)) = Extent::find(sheet, &keys, networks)? else {
+            return Ok(Vec::from_iter(if is_named { None } else { extent::doubt(sheet, &keys) }));
+        };
+        if *self.network_part.get_or_insert(part) != part {
+            return Err((sheet.header.line, ONE_NETWORK_COLUMN.to_owned()));
+        }
+        (self.extent, self.shadowed) = (Some(extent), extent.shadowed(sheet, keys[part], &keys));
+        let misfit = sheet.rows().flatten().find_map(|row| Some((row.line, extent.networks(&row, keys[part]).err()?)));
+        if is_named {
+            return misfit.map_or(Ok(Vec::new()), Err);
+        }
+        let guess = is_new.then(|| format!("`{}` is a guess; set it, or `mask_column: none`", networks.setting()));
+        let misfit = misfit.map(|(line, reason)| format!("line {line} matches only one address: {reason}"));
+        Ok(guess.into_iter().chain(misfit).collect())
     }
 
     /// Decides the types that are still open. Returns a warning if a few cells turn a column of numbers into text.
@@ -229,7 +239,7 @@ impl Layout {
             }
             for part in (0..self.keys.len()).filter(|part| cells::is_network(&cells[self.keys[*part].0])) {
                 if *self.network_part.get_or_insert(part) != part {
-                    return Err((line, "only one of the key's columns may contain networks".to_owned()));
+                    return Err((line, ONE_NETWORK_COLUMN.to_owned()));
                 }
             }
         }
@@ -284,7 +294,7 @@ impl Layout {
 
 pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     let mut spec = spec.clone();
-    let Format::Csv { keys, has_all_columns, encoding } = &mut spec.format else {
+    let Format::Csv { keys, networks, are_networks_named, has_all_columns, encoding } = &mut spec.format else {
         return Err((0, "the file is not a CSV table".to_owned()));
     };
     let text = encoding::decode(bytes, encoding.as_deref())?;
@@ -315,8 +325,9 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
         shadowed: HashSet::default(),
         values: positions(&spec.columns)?.into_iter().zip(spec.columns.iter().map(|it| it.column_type)).collect(),
     };
-    let about_types = layout.infer(&sheet)?;
-    let warning = layout.find_extent(&sheet).or(about_types).or_else(|| sheet.unused_row(&layout));
+    warnings.extend(layout.infer(&sheet)?);
+    warnings.extend(layout.set_networks(&sheet, networks, *are_networks_named)?);
+    warnings.extend(sheet.unused_row(&layout));
     spec.columns.iter_mut().zip(&layout.values).for_each(|(column, found)| column.column_type = found.1);
     let (mut table, mut key_count) = (TableBuilder::new(layout.network_part), 0);
     for row in sheet.rows() {
@@ -328,6 +339,6 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     }
     let table = table.finish()?;
     let if_empty = (table.entry_count() == 0).then(|| "the table has no rows, so its lookups find nothing".to_owned());
-    warnings.extend(warning.or(if_empty));
+    warnings.extend(if_empty);
     Ok(Contents { spec, table, warning: (!warnings.is_empty()).then(|| warnings.join(". Also, ")) })
 }

@@ -11,7 +11,13 @@ const CLEAN: &str =
 
 fn spec(keys: &[(&str, ColumnType)]) -> FileSpec {
     let key = |&(name, key_type): &(&str, _)| KeyColumn { name: name.to_owned(), has_fallback: true, key_type };
-    let format = Format::Csv { keys: keys.iter().map(key).collect(), has_all_columns: true, encoding: None };
+    let format = Format::Csv {
+        keys: keys.iter().map(key).collect(),
+        networks: None,
+        are_networks_named: false,
+        has_all_columns: true,
+        encoding: None,
+    };
     FileSpec { path: "t.csv".into(), format, columns: Vec::new() }
 }
 
@@ -136,7 +142,7 @@ fn a_doubtful_header_or_a_row_that_cannot_match_is_reported() {
     for text in ["name,host\nAcme,a\n#1 Pizza,b", "host,name\n10.0.0.1,a\n10.0.1.1-10.0.1.9,b"] {
         assert!(read(text).unwrap().unwrap().contains("line 3"), "{text}");
     }
-    for text in ["name,host\nAcme,a\n# Old,b", "# Devices, by Ann\nname,site\n10.0.0.1,a\n#b,c\nfw1.example,d"] {
+    for text in ["name,host\nAcme,a\n# Old,b", "# Devices, by Ann\nhost,site\n10.0.0.1,a\n#b,c\nfw1.example,d"] {
         assert_eq!(read(text), Ok(None), "{text}");
     }
 }
@@ -163,21 +169,23 @@ fn finds(text: &str, keys: &[(&str, ColumnType)]) -> (bool, String) {
 #[test]
 fn a_network_can_have_two_columns() {
     for (text, is_found, words) in [
-        ("network,netmask,name\n10.1.0.0,255.255.0.0,a\n10.1.0.0,255.255.255.0,b", true, ""),
-        ("network,name,Prefix Length\n10.1.0.0,a,/16\n2001:db8::,b,32", true, ""),
-        ("StartIP,EndIP,name\n10.0.9.7,10.1.2.3,a\n10.1.2.4,255.255.255.255,b\n::1:0:0:0,ffff::,c", true, ""),
-        ("first,last,name\n10.0.0.0,10.1.2.2,a", false, ""),
-        ("ip,netmask,name\n10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", true, ""),
-        ("ip,netmask,name\n10.9.9.9,255.255.255.0,b\n0.0.0.0,0.0.0.0,a", false, ""),
-        ("first,last,name\n10.1.2.1,10.1.2.254,b\n10.1.2.2,10.1.2.9,a", true, ""),
-        ("first,mask,last,name\n10.1.2.1,255.255.255.0,10.1.2.9,a", true, ""),
-        ("subnet,size,name\n10.1.2.0,/24,a", true, ""),
-        ("network,prefix_length,name\n10.1.2.0,24.0,a", true, ""),
-        ("ip,cable_length,name\n10.1.2.0,24,a", false, ""),
+        ("network,netmask,name\n10.1.0.0,255.255.0.0,a\n10.1.0.0,255.255.255.0,b", true, "`mask_column: netmask`"),
+        ("network,name,Prefix Length\n10.1.0.0,a,/16\n2001:db8::,b,32", true, "guess"),
+        ("StartIP,EndIP,name\n10.0.9.7,10.1.2.3,a\n10.1.2.4,255.255.255.255,b\n::1:0:0:0,ffff::,c", true, "guess"),
+        ("first,last,name\n10.0.0.0,10.1.2.2,a", false, "`range_end_column: last`"),
+        ("ip,netmask,name\n10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", true, "`netmask` could be"),
+        ("ip,netmask,name\n10.9.9.9,255.255.255.0,b\n0.0.0.0,0.0.0.0,a", false, "`netmask` could be"),
+        ("first,last,name\n10.1.2.1,10.1.2.254,b\n10.1.2.2,10.1.2.9,a", true, "guess"),
+        ("first,mask,last,name\n10.1.2.1,255.255.255.0,10.1.2.9,a", true, "guess"),
+        ("subnet,size,name\n10.1.2.0,/24,a", true, "guess"),
+        ("network,prefix_length,name\n10.1.2.0,24.0,a", true, "guess"),
+        ("ip,cable_length,name\n10.1.2.0,24,a", false, "`cable_length` could be"),
+        ("ip,hosts,name\n10.1.2.0,256,a", false, "could be a network"),
+        ("ip,rack,name\n10.1.2.3,24,a\n10.2.0.0/16,16,b", true, ""),
         ("network,mask,name\n10.1.2.1,16,a", false, "host bits"),
         ("network,wildcard,name\n10.1.0.0,0.0.255.255,a", false, "not a network mask"),
         ("first,last,name\n10.2.0.0,10.1.0.0,a", false, "not the last address"),
-        ("ip_from,ip_to,name\n10.1.0.0,10.2.0.0,a", false, "`first` and `last`"),
+        ("ip_from,ip_to,name\n10.1.0.0,10.2.0.0,a", false, "`ip_to` could be"),
     ] {
         let (found, warning) = finds(text, &[("src_addr", ColumnType::Address)]);
         assert!(
@@ -195,12 +203,50 @@ fn a_doubtful_choice_of_the_keys_column_is_reported() {
         ("name,gateway,network\na,10.1.0.1,10.1.0.0/16", &[address], Some("network")),
         ("client,subnet,name\n10.1.2.3,10.9.0.0/16,a", &[address], Some("client")),
         ("id,speed,name\n2,10,a\n3,2,b", &[number], Some("id")),
-        ("id,speed,name\n2,10,a\n3,10,b", &[number], None),
+        ("speed,in_if,name\n10,2,a", &[number], None),
         ("router,snmp_id,interface_speed,name\n10.1.2.3,2,1000,a", &[address, number], Some("snmp_id")),
         ("scope_id,gateway_ip,name\n10.1.2.0/24,10.1.2.1,a", &[address], Some("scope_id")),
-        ("network,gateway,name\n10.1.0.0/16,10.1.0.1,a", &[address], None),
+        ("name,network\na,10.1.0.0/16", &[address], None),
     ] {
         let (is_found, warning) = finds(text, keys);
         assert_eq!((is_found, warning.split('`').nth(3)), (true, chosen), "{text}");
+    }
+}
+
+#[test]
+fn named_columns_cause_no_warning_and_every_row_must_fit() {
+    let (mask, end) = (|| Networks::Mask("X".into()), || Networks::RangeEnd("x".into()));
+    for (named, rows, expected) in [
+        (mask(), "10.0.0.0,8\n10.0.0.0,255.255.0.0", Ok(2)),
+        (mask(), "10.0.0.0,8\n10.0.0.1,16", Err(3)),
+        (end(), "10.0.0.1,10.0.0.4", Ok(3)),
+        (end(), "10.0.0.4,10.0.0.1", Err(2)),
+        (Networks::InKey, "10.0.0.0,255.0.0.0", Ok(1)),
+        (Networks::Mask("ip".into()), "10.0.0.0,8", Err(1)),
+    ] {
+        let mut spec = spec(&[("ip", ColumnType::Any)]);
+        let Format::Csv { networks, are_networks_named, .. } = &mut spec.format else { unreachable!() };
+        (*networks, *are_networks_named) = (Some(named), true);
+        let found = read(format!("ip,x\n{rows}").as_bytes(), &spec).inspect(|it| assert_eq!(it.warning, None));
+        assert_eq!(found.map(|it| it.table.entry_count()).map_err(|error| error.0), expected, "{rows}");
+    }
+}
+
+#[test]
+fn an_update_keeps_the_reading_of_the_first_rows() {
+    let path = std::env::temp_dir().join(format!("eventstream-update-{}.csv", std::process::id()));
+    let spec = FileSpec { path: path.clone(), ..spec(&[("source", ColumnType::Address)]) };
+    let (networks, hosts) = ("ip,mask\n10.1.0.0,16", "ip,mask\n10.1.0.0,16\n10.2.0.1,16");
+    for (versions, count, mask) in
+        [([networks, hosts], 2, "mask"), ([hosts, networks], 1, "none"), (["ip,mask", networks], 1, "mask")]
+    {
+        let file = crate::Loader::default().load(&spec, true).unwrap();
+        for text in versions {
+            std::fs::write(&path, text).unwrap();
+            (0..2).for_each(|_| file.poll());
+        }
+        std::fs::remove_file(&path).unwrap();
+        let expected = format!("{count} keys, read with key_columns: [ip], mask_column: {mask}; values: mask (number)");
+        assert_eq!(file.reading().unwrap().split_once(": ").unwrap().1, expected);
     }
 }

@@ -91,6 +91,7 @@ fn check_config(config: &mut Config, json: bool) -> Result<ExitCode, String> {
         if let bytes @ 1.. = aggregations.map(|aggregation| aggregation.summary_bytes()).sum::<usize>() {
             print(format!("and up to {} MiB of summary tables for each ingest agent", bytes.div_ceil(1 << 20)))?;
         }
+        config.table_files().iter().filter_map(|file| file.reading()).try_for_each(print)?;
     }
     Ok(ExitCode::SUCCESS)
 }
