@@ -143,6 +143,29 @@ fn relp_resends_only_the_messages_without_a_response() {
     engine.drain().assert_balanced();
 }
 
+#[test]
+fn a_relp_receiver_that_pauses_is_reported_and_gets_no_duplicates() {
+    let (dir, listener) = (DataDir::new(), listen(1 << 20));
+    let (engine, target) = (engine(&dir), relay_to(&listener, "transport: relp, timeout_ms: 500"));
+    let gateway = Gateway::start(&engine, "batch: {events: 2, wait_ms: 60s}", &target);
+    publish(&engine, numbered(4));
+    let (mut socket, _) = listener.accept().unwrap();
+    let mut lines = BufReader::new(socket.try_clone().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line == "commands=syslog"));
+    socket.write_all(b"1 rsp 6 200 OK\n").unwrap();
+    assert!(lines.any(|line| line == "3 syslog 5 <13>1"));
+    socket.write_all(b"2 rsp 6 200 OK\n").unwrap();
+    wait_until("the timeout", || gateway.readiness().contains("does not respond"));
+    socket.write_all(b"3 rsp 6 200 OK\n").unwrap();
+    for number in [4, 5] {
+        assert_eq!(lines.next().unwrap(), format!("{number} syslog 5 <13>{}", number - 2));
+        writeln!(socket, "{number} rsp 6 200 OK").unwrap();
+    }
+    wait_until("the acks", || group(&engine)["lag"] == 0);
+    assert_eq!(gateway.metric("possible_duplicates_total"), 0);
+    engine.drain().assert_balanced();
+}
+
 /// librelp closes the session at a frame above its limit, if its oversize mode is `abort`.
 #[test]
 fn a_message_at_which_relp_sessions_keep_closing_becomes_a_dead_letter() {

@@ -3,6 +3,8 @@
 //! A frame is `NUMBER COMMAND LENGTH[ DATA]` and a line feed. The receiver responds to each command with an `rsp` frame
 //! that has the same number, and whose data starts with a status code. A whole batch is sent without waiting.
 //!
+//! A timeout is reported, but the session stays open: a receiver that has only paused will still store what it was sent.
+//!
 //! If the receiver keeps closing the session at the same message, as rsyslog does with `oversizeMode="abort"`, that
 //! message is rejected, provided that it is larger than 480 bytes and than any that the receiver has accepted.
 
@@ -10,6 +12,8 @@ use std::io::ErrorKind::{InvalidData, TimedOut};
 use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use foldhash::HashSet;
 
 use super::is_redelivered;
 use crate::config::Link;
@@ -26,15 +30,27 @@ const HEADER_BYTES_MAX: usize = 64;
 const DATA_BYTES_MAX: usize = 128 << 10;
 /// The message size that every receiver must accept (RFC 5424, section 6.1).
 const ALWAYS_ACCEPTED_BYTES: usize = 480;
+/// Time without a response after which a session is closed. It is the default `timeout` of rsyslog's omrelp.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The receiver's response to a command: `Err` with its text unless the status is 200.
 type Reply = Result<(), String>;
+
+struct OverdueBatch {
+    replies: Vec<Option<Reply>>,
+    /// The index and key of each event that had no reply at the timeout.
+    keys: Vec<(usize, String)>,
+}
 
 pub struct Relp {
     config: Arc<Link>,
     session: Option<Session>,
     /// The messages that were sent without a response.
     unanswered: PositionSet,
+    /// The session's last batch, if it has timed out.
+    overdue: Option<OverdueBatch>,
+    /// The keys of the events that were acknowledged after a timeout, until the policy retries them.
+    acked_late: HashSet<String>,
     /// The largest message size that the receiver is known to accept.
     accepted_bytes: usize,
     pub resent_count: u64,
@@ -43,11 +59,49 @@ pub struct Relp {
 impl Relp {
     pub fn new(config: Arc<Link>) -> Self {
         let (unanswered, accepted_bytes) = (PositionSet::default(), ALWAYS_ACCEPTED_BYTES);
-        Self { config, session: None, unanswered, accepted_bytes, resent_count: 0 }
+        Self {
+            config,
+            session: None,
+            unanswered,
+            overdue: None,
+            acked_late: HashSet::default(),
+            accepted_bytes,
+            resent_count: 0,
+        }
     }
 
     /// Sends the message of each item, and returns the outcomes.
     pub fn send(&mut self, items: &[&Item], messages: &[&[u8]]) -> Vec<Result<(), Failure>> {
+        if let Err(error) = self.finish_overdue() {
+            return vec![Err(Fault::UNAVAILABLE.because(error.to_string())); messages.len()];
+        } else if self.acked_late.is_empty() {
+            return self.send_all(items, messages);
+        }
+        let is_acked = |item: &&Item| self.acked_late.remove(&item.key()) && self.unanswered.remove(item.position());
+        let are_acked = Vec::from_iter(items.iter().map(is_acked));
+        let (items, messages): (Vec<_>, Vec<_>) =
+            (0..items.len()).filter(|index| !are_acked[*index]).map(|index| (items[index], messages[index])).unzip();
+        let mut others = self.send_all(&items, &messages).into_iter();
+        are_acked.iter().filter_map(|is_acked| if *is_acked { Some(Ok(())) } else { others.next() }).collect()
+    }
+
+    /// Waits for the replies to a batch that has timed out. Fails if they can still arrive.
+    fn finish_overdue(&mut self) -> io::Result<()> {
+        let (Some(mut batch), Some(session)) = (self.overdue.take(), &mut self.session) else { return Ok(()) };
+        match session.receive(&mut batch.replies) {
+            Err(error) if session.may_respond(&error) => {
+                self.overdue = Some(batch);
+                return Err(error);
+            }
+            Err(_) => self.session = None,
+            Ok(()) => {}
+        }
+        let acked = batch.keys.into_iter().filter(|(index, _)| batch.replies[*index] == Some(Ok(())));
+        self.acked_late.extend(acked.map(|(_, key)| key));
+        Ok(())
+    }
+
+    fn send_all(&mut self, items: &[&Item], messages: &[&[u8]]) -> Vec<Result<(), Failure>> {
         let open = self.session.take().and_then(|mut session| session.is_usable(messages.len()).then_some(session));
         let mut session = match open.map_or_else(|| Session::open(&self.config), Ok) {
             Ok(session) => session,
@@ -55,7 +109,11 @@ impl Relp {
         };
         let mut replies = vec![None; messages.len()];
         let error = session.request("syslog", messages, &mut replies).err();
-        self.session = error.is_none().then_some(session);
+        self.overdue = error.as_ref().filter(|error| session.may_respond(error)).map(|_| {
+            let missing = (0..items.len()).filter(|index| replies[*index].is_none());
+            OverdueBatch { keys: missing.map(|index| (index, items[index].key())).collect(), replies: replies.clone() }
+        });
+        self.session = (error.is_none() || self.overdue.is_some()).then_some(session);
 
         // A receiver closes the session at a message above its size limit. Its last responses can be lost with the
         // connection, so the policy must find that message by bisection.
@@ -103,13 +161,17 @@ struct Session {
     stream: Stream,
     next_number: usize,
     timeout: Duration,
+    /// The time of the last request or response.
+    active_at: Instant,
 }
 
 impl Session {
     fn open(config: &Arc<Link>) -> Result<Self, String> {
         let timeout = Duration::from_millis(config.timeout_ms);
-        let (mut session, mut reply) =
-            (Self { stream: Stream::connect(config, false)?, next_number: 1, timeout }, [None]);
+        let (mut session, mut reply) = (
+            Self { stream: Stream::connect(config, false)?, next_number: 1, timeout, active_at: Instant::now() },
+            [None],
+        );
         let result = session.request("open", &[OFFERS], &mut reply).map_err(|error| error.to_string());
         let [reply] = reply;
         reply.unwrap_or(result).map(|()| session).map_err(|reason| {
@@ -133,7 +195,18 @@ impl Session {
         }
         self.next_number += data.len();
         self.stream.queue(&frames)?;
-        let (mut missing_count, mut deadline) = (data.len(), Instant::now() + self.timeout);
+        self.active_at = Instant::now();
+        self.receive(replies)
+    }
+
+    fn may_respond(&self, error: &io::Error) -> bool {
+        error.kind() == TimedOut && self.active_at.elapsed() < SESSION_TIMEOUT
+    }
+
+    /// Waits for the missing replies to the last request.
+    fn receive(&mut self, replies: &mut [Option<Reply>]) -> io::Result<()> {
+        let (first_number, mut deadline) = (self.next_number - replies.len(), Instant::now() + self.timeout);
+        let mut missing_count = replies.iter().filter(|reply| reply.is_none()).count();
         while missing_count > 0 {
             if Instant::now() >= deadline {
                 return Err(io::Error::new(TimedOut, "the receiver does not respond"));
@@ -148,7 +221,8 @@ impl Session {
                 let slot = slot.filter(|slot| slot.is_none() && frame.command == b"rsp").ok_or_else(not_relp)?;
                 let is_ok = frame.data.split(u8::is_ascii_whitespace).next() == Some(b"200");
                 *slot = Some(if is_ok { Ok(()) } else { Err(String::from_utf8_lossy(frame.data).into_owned()) });
-                (missing_count, deadline) = (missing_count - 1, Instant::now() + self.timeout);
+                self.active_at = Instant::now();
+                (missing_count, deadline) = (missing_count - 1, self.active_at + self.timeout);
             }
             let used_bytes = self.stream.input.len() - rest.len();
             self.stream.input.drain(..used_bytes);
