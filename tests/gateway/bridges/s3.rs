@@ -65,6 +65,24 @@ fn keys_rotate_and_a_server_without_conditional_writes_gets_plain_ones() {
     engine.drain().assert_balanced();
 }
 
+/// A bucket with Object Lock refuses uploads without a checksum: <https://github.com/apache/arrow-rs/issues/3725>.
+#[test]
+fn uploads_have_a_checksum_unless_the_server_refuses_it() {
+    let (dir, secret) = (DataDir::new(), tempfile::NamedTempFile::new().unwrap());
+    let (engine, keys) = (engine(&dir), format!("access_key_id: a, secret_access_key_file: {:?}", secret.path()));
+    fs::write(&secret, "s").unwrap();
+    publish(&engine, ["{}".to_owned()].into_iter());
+    for (is_locked, status, code) in [(true, 400, "InvalidRequest"), (false, 501, "NotImplemented")] {
+        let (gateway, uploads) = bridge(&engine, &keys, move |Request { head, .. }| {
+            (head.starts_with("PUT") && head.contains("x-amz-checksum-sha256: ") != is_locked)
+                .then(|| error(status, code))
+        });
+        wait_until("the file", || gateway.metric("events_delivered_total") == 1);
+        assert!(uploads.lock().unwrap()[0].head.contains("if-none-match: *"));
+    }
+    engine.drain().assert_balanced();
+}
+
 #[test]
 fn roles_get_their_credentials_from_a_token_or_metadata_service() {
     const EXPIRATION: &str = "2099-01-01T00:00:00Z";

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path;
 use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig};
@@ -28,6 +28,9 @@ const LOG_TARGET: &str = "eventstream_gateway::target::parquet::s3";
 pub struct Bucket {
     config: Arc<S3>,
     store: AmazonS3,
+    /// The same without checksums. Object Lock requires them, but some servers refuse their header.
+    plain_store: AmazonS3,
+    sends_checksums: Cell<bool>,
     /// Always `Some`, until the bucket is dropped.
     runtime: Option<Runtime>,
     /// The start of every key: empty, or ending with a slash.
@@ -50,9 +53,12 @@ impl Bucket {
             .with_http_connector(Transport::new(config, uri)?);
         let builder = encrypted(credentials::configure(builder, config), config)?;
         let runtime = Builder::new_current_thread().enable_time().build();
+        let build = |builder: AmazonS3Builder| builder.build().map_err(|error| format!("s3: {error}"));
         Ok(Self {
             config: config.clone(),
-            store: builder.build().map_err(|error| format!("s3: {error}"))?,
+            store: build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?,
+            plain_store: build(builder)?,
+            sends_checksums: Cell::new(true),
             runtime: Some(runtime.map_err(|error| format!("cannot create the client's runtime: {error}"))?),
             prefix: config.prefix.split('/').filter(|part| !part.is_empty()).flat_map(|part| [part, "/"]).collect(),
             is_conditional: Cell::new(true),
@@ -65,6 +71,22 @@ impl Bucket {
 
     fn key(&self, path: &str) -> Result<Path, String> {
         Path::parse(format!("{}{path}", self.prefix)).map_err(|error| format!("s3.prefix: {error}"))
+    }
+
+    /// Uploads a file with or without a checksum, whichever the server accepts.
+    fn put(&self, key: &Path, content: &Bytes, mode: &PutMode) -> object_store::Result<()> {
+        let put = |has_checksum| {
+            let store = if has_checksum { &self.store } else { &self.plain_store };
+            let result = self.run(store.put_opts(key, content.clone().into(), mode.clone().into()));
+            result.map(|_| self.sends_checksums.set(has_checksum))
+        };
+        let is_invalid = |error: &_| matches!(refusal(error), Some(Refusal { status: 400 | 501, .. }));
+        match put(self.sends_checksums.get()) {
+            Err(first) if is_invalid(&first) => {
+                put(!self.sends_checksums.get()).map_err(|second| if is_invalid(&second) { first } else { second })
+            }
+            result => result,
+        }
     }
 
     fn describe(&self, action: &str, error: &object_store::Error) -> String {
@@ -132,7 +154,7 @@ impl Store for Bucket {
 
     fn create(&self, path: &str, content: &Bytes) -> Result<bool, String> {
         let key = self.key(path)?;
-        let put = |mode: PutMode| self.run(self.store.put_opts(&key, content.clone().into(), mode.into())).map(drop);
+        let put = |mode: PutMode| self.put(&key, content, &mode);
         let mut result = put(if self.is_conditional.get() { PutMode::Create } else { PutMode::Overwrite });
         match result.as_ref().err().and_then(refusal).filter(|_| self.is_conditional.get()) {
             Some(Refusal { status: 304 | 412, .. }) => return Ok(false),
