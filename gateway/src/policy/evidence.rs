@@ -4,6 +4,7 @@
 //! A lane earns one credit for each event that it stores, and must spend credit to dead-letter events. Its credit is
 //! reset when the target starts to reject its events, so that past successes cannot mask a target that has just broken.
 
+use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,10 @@ const RECENT: Duration = Duration::from_secs(10);
 const CREDIT_MAX: usize = 2048;
 /// Maximum number of events that may be dead-lettered in a row without any event being stored successfully.
 const UNEXPLAINED_MAX: usize = 10;
+/// How long a small share of rejected events may wait for the next stored one, such as the next flush of metrics.
+const SMALL_SHARE_TIMEOUT: Duration = Duration::from_secs(65);
+/// Maximum number of rejected events that count as a small share. A lane needs about 6 seconds to find this many.
+const SMALL_SHARE_MAX: usize = 1000;
 
 pub struct Evidence {
     /// Maximum percentage of events that may become dead letters.
@@ -26,6 +31,8 @@ pub struct Evidence {
 
 struct State {
     lanes: Vec<Account>,
+    /// The start of each of the last seconds in which events were stored, with their number.
+    stored: VecDeque<(Instant, usize)>,
     /// Number of events that have been dead-lettered without spending credit. Reset whenever an event is stored.
     unexplained: usize,
     /// Earliest time at which any lane may send its next request, from `Retry-After`.
@@ -43,12 +50,20 @@ impl Evidence {
     pub fn new(lanes: usize, rejected_percent_max: usize) -> Self {
         let now = Instant::now();
         let lanes = vec![Account { credit: 0, last_stored: now, suspects: 0 }; lanes];
-        Self { rejected_percent_max, state: Mutex::new(State { lanes, unexplained: 0, not_before: now }) }
+        Self {
+            rejected_percent_max,
+            state: Mutex::new(State { lanes, stored: VecDeque::new(), unexplained: 0, not_before: now }),
+        }
     }
 
     pub fn note_stored(&self, lane: usize, count: usize) {
         let mut state = self.lock();
         state.unexplained = 0;
+        match state.stored.front_mut().filter(|(start, _)| start.elapsed().as_secs() == 0) {
+            Some((_, total)) => *total += count,
+            None => state.stored.push_front((Instant::now(), count)),
+        }
+        state.stored.truncate(RECENT.as_secs() as usize);
         let account = &mut state.lanes[lane];
         (account.credit, account.last_stored) = ((account.credit + count).min(CREDIT_MAX), Instant::now());
     }
@@ -89,6 +104,14 @@ impl Evidence {
     pub fn are_few(&self) -> bool {
         let state = self.lock();
         state.unexplained + state.lanes.iter().map(|account| account.suspects).sum::<usize>() <= UNEXPLAINED_MAX
+    }
+
+    /// Returns whether the events rejected `since` then are at most a tenth of the recently stored and the `untried` ones.
+    pub fn are_small_share(&self, untried: usize, since: Instant) -> bool {
+        let state = self.lock();
+        let stored: usize = state.stored.iter().filter(|(start, _)| *start + RECENT >= since).map(|it| it.1).sum();
+        let rejected: usize = state.lanes.iter().map(|account| account.suspects).sum();
+        rejected <= SMALL_SHARE_MAX.min((stored + untried) / 10) && since.elapsed() < SMALL_SHARE_TIMEOUT
     }
 
     /// Records that a lane is dead-lettering its rejected events without spending credit.

@@ -146,11 +146,20 @@ impl<O: Outcomes> Policy<O> {
         self.is_paused && self.hold_reason.is_some()
     }
 
-    /// Returns why events are held.
-    pub fn hold_reason(&self) -> Option<String> {
+    /// Returns the last rejection, if the rejected events could not be dead-lettered promptly.
+    fn overdue_rejection(&self) -> Option<&Failure> {
         let is_overdue = self.is_paused || self.rejecting_since.is_some_and(|since| since.elapsed() >= evidence::GRACE);
+        self.suspects.last().filter(|_| is_overdue).map(|suspect| &suspect.failure)
+    }
+
+    /// Returns why events are held, unless the target has only called a small share of them invalid.
+    pub fn hold_reason(&self) -> Option<String> {
+        let is_outage = |failure: &&Failure| {
+            !matches!(failure.fault, Fault::Content | Fault::Event)
+                || self.rejecting_since.is_none_or(|since| !self.evidence.are_small_share(self.waiting.len(), since))
+        };
         self.hold_reason.clone().or_else(|| {
-            let reason = &self.suspects.last().filter(|_| is_overdue)?.failure.reason;
+            let reason = &self.overdue_rejection().filter(is_outage)?.reason;
             Some(format!(
                 "the target rejects nearly all events, so the events are held for retry instead of being \
                  dead-lettered: {reason}"
@@ -161,7 +170,7 @@ impl<O: Outcomes> Policy<O> {
     /// Returns whether the target is available but refuses the held events, in which case it may still accept other
     /// topics.
     pub fn is_refusing_topics(&self) -> bool {
-        !self.is_unavailable() && self.hold_reason().is_some()
+        !self.is_unavailable() && (self.hold_reason.is_some() || self.overdue_rejection().is_some())
     }
 
     /// Sends new events. If a retry is due at `now`, the held events are sent first.

@@ -119,8 +119,10 @@ fn a_target_that_starts_to_reject_everything_gets_the_events_in_order_later() {
         policy.offer("a", 0..500);
         policy.record().rule = rule;
         policy.offer("a", 500..1000);
-        assert!(policy.hold_reason().is_some() && policy.record().requests < 100);
-        policy.retry(10);
+        assert!(policy.is_refusing_topics() && policy.record().requests < 100);
+        policy.retry(3);
+        assert!(policy.hold_reason().is_some());
+        policy.retry(7);
         policy.record().rule = |_| None;
         policy.record().requests = 0;
         policy.offer("a", 1000..1010);
@@ -144,6 +146,22 @@ fn good_events_are_found_after_many_invalid_ones() {
     policy.offer("a", 105..112);
     assert_eq!(policy.record().rejected, range(0..100));
     assert_eq!(policy.hold_reason(), None);
+}
+
+#[test]
+fn a_run_of_invalid_events_anywhere_in_a_flush_is_not_an_outage() {
+    for start in [0, 500, 30] {
+        let mut policy =
+            Policy::alone(|items| items.iter().any(|item| item.offset() % 1000 < 30).then_some(Fault::Content));
+        for first in [start, start + 1000] {
+            policy.offer("a", first..first + 1000);
+            for _ in 0..4 {
+                assert_eq!(policy.hold_reason(), None, "{first}");
+                policy.retry(1);
+            }
+        }
+        assert_eq!(policy.record().stored.len(), 2 * 970);
+    }
 }
 
 #[test]
