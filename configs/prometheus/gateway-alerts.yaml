@@ -22,7 +22,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The table of bridge {{ $labels.bridge }}, or one of its views, lacks the content of delivered events.
-          description: The gateway's log names the field or view. Add an `other_fields` or `payload` column, or repair the view. For Graphite, the log names a window whose points may be too low.
+          description: The gateway's log names the field or view. Add an `other_fields` or `payload` column, or repair the view. For Graphite and InfluxDB, the log names a point that may be wrong.
 
       - alert: EventStreamBridgeHasTooManyFieldValues
         expr: increase(eventstream_gateway_events_over_value_limit_total[10m]) > 0

@@ -31,6 +31,8 @@ pub struct Shaped {
     pub record_key: Option<Box<str>>,
     /// The record's own time, if the bridge uses it and the record has one.
     pub time_ns: Option<u64>,
+    /// Whether the payload was a summary's row, if a shape for Graphite has changed it.
+    pub was_summary_row: Option<bool>,
     /// The index of the file target's rule that applies.
     pub rule_index: u16,
     /// Whether the file target's rules discard the event.

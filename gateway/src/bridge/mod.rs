@@ -75,7 +75,7 @@ impl Bridges {
             let status = Arc::new(BridgeStatus::new(bridge.name.clone()));
             statuses.push(status.clone());
             let (engine, stop, failed) = (config.engine.clone(), stop.clone(), failed.clone());
-            Arc::new(Launcher { config: bridge, engine, status, stop, failed }).start()?;
+            Arc::new(Launcher { config: bridge, engine, status, merger: Arc::default(), stop, failed }).start()?;
         }
         Ok(Self { statuses, failures })
     }

@@ -10,8 +10,8 @@
 //! - **Threads**: each reader has its own threads, lanes and connections to the target.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 
 use eventstream_client::{Event, LogIds, Subscription};
 use eventstream_protocol::FOLLOWED_STREAM_SHIFT;
@@ -43,6 +43,7 @@ pub struct Launcher {
     pub config: config::Bridge,
     pub engine: config::Engine,
     pub status: Arc<BridgeStatus>,
+    pub merger: Arc<Mutex<targets::Merger>>,
     pub stop: Arc<Stop>,
     /// Receives the errors that stop a reader.
     pub failed: mpsc::UnboundedSender<String>,
@@ -65,11 +66,13 @@ impl Launcher {
     }
 
     fn start_reader(self: &Arc<Self>, node: Option<&str>) -> Result<(), String> {
-        let targets = (0..self.config.lanes()).map(|_| targets::open(&self.config)).collect::<Result<Vec<_>, _>>()?;
+        let targets = (0..self.config.lanes())
+            .map(|_| targets::open(&self.config, &self.merger))
+            .collect::<Result<Vec<_>, _>>()?;
         let lanes = targets.iter().map(|_| Arc::new(BridgeLane::new(self.config.batch()))).collect();
         let (launcher, status) = (self.clone(), self.status.add_reader(node.map(str::to_owned), lanes));
         let run = move || {
-            let Self { config, engine, status: bridge, stop, failed } = &*launcher;
+            let Self { config, engine, status: bridge, stop, failed, .. } = &*launcher;
             let reader = Reader::new(config, engine, bridge, status.clone(), stop);
             let result = match catch_unwind(AssertUnwindSafe(|| reader.run(targets))) {
                 Ok(Ok(Exit::Stopped)) => Ok(()),
@@ -88,13 +91,6 @@ impl Launcher {
 
     fn read_each_node(self: &Arc<Self>) -> Result<(), String> {
         tracing::info!(bridge = self.config.name, "each node has its own events on these topics; reading all nodes");
-        if matches!(self.config.target, config::Target::Graphite(_)) {
-            tracing::warn!(
-                bridge = self.config.name,
-                "Graphite keeps only one node's value of a series that several nodes receive; send each series to one \
-                 node, or give each node its own bridge with a `global_suffix`"
-            );
-        }
         self.engine.nodes().into_iter().try_for_each(|node| self.start_reader(Some(node)))
     }
 }

@@ -150,7 +150,7 @@ settings! {
     #[derive(Clone, Copy, Debug)]
     struct BatchLimits: Default {
         /// Maximum number of events.
-        events: Option<usize> => nullable(EVENTS), defaults_to("1000, or 32768 for ClickHouse and text files");
+        events: Option<usize> => nullable(EVENTS), defaults_to("1000, but 10000 for InfluxDB, and 32768 for ClickHouse and text files");
         /// Maximum size.
         bytes: Option<usize> => nullable(range(1, 1 << 30, "bytes")), defaults_to("4 MiB, or 32 MiB for ClickHouse and text files");
         /// How long to wait for a full batch.
@@ -249,6 +249,8 @@ impl Bridge {
             Target::Clickhouse(_) => (IN_FLIGHT_MAX / 2, 32 << 20, 1000),
             // Each batch costs a write and a sync for each of its files.
             Target::File(_) => (IN_FLIGHT_MAX / 2, 32 << 20, 500),
+            // InfluxDB 3 responds only after its next flush, so a lane writes one batch per second.
+            Target::Influxdb(_) => (10_000, 4 << 20, 20),
             _ => (1000, 4 << 20, 20),
         };
         let wait = Duration::from_millis(self.batch.wait_ms.unwrap_or(wait_ms));

@@ -7,6 +7,7 @@
 //! record    the values of one event
 //! value     expands templates
 //! object    builds a JSON object from kept, renamed and added fields
+//! members   copies the payload's members by their paths
 //! names     the names that each sender has created
 //! routes    the limited set of destinations
 //! series    the limited set of metric names and tags
@@ -21,6 +22,7 @@
 mod clock;
 mod dns;
 mod files;
+mod members;
 mod names;
 mod object;
 mod record;
@@ -35,18 +37,20 @@ mod value;
 use std::sync::Arc;
 
 use eventstream_client::Event;
+use eventstream_record::Field;
 use eventstream_text::throttle::Throttle;
 
 use self::files::Rules;
 use self::object::Object;
-use self::record::{Catalog, RecordReader};
+use self::record::{Catalog, RecordReader, Slot};
 use self::routes::{Pass, Routes, write_name};
 use self::series::SeriesLimit;
 use self::value::{Appended, Expansion, Value};
 use crate::config::{self, Format, RecordKey, Target};
 use crate::item::Shaped;
+use crate::targets::ROW_FIELDS;
 use crate::targets::text::text;
-use crate::template::{FIELD_SEPARATOR, Placeholder};
+use crate::template::{FIELD_SEPARATOR, Placeholder, Source};
 
 /// The fields by which the Graphite target recognizes the parts of a summary's window. They never become points.
 const WINDOW_FIELDS: [&str; 2] = ["whole_start", "whole_end"];
@@ -71,6 +75,8 @@ pub struct Shaper {
     series: Option<SeriesLimit>,
     record_key: Option<Expansion>,
     time: Option<Value>,
+    /// The fields that mark a summary's row, and `type`, if the Graphite target may not get them.
+    row_fields: Option<([Slot; 3], Slot)>,
     payload: Payload,
     /// The last event's new payload.
     buffer: Vec<u8>,
@@ -112,6 +118,9 @@ impl Shaper {
             _ if shape.changes_fields() => Payload::Object(Object::new(shape, &mut catalog)),
             _ => Payload::Unchanged,
         };
+        let mut slot = |name: &str| catalog.slot(Source::Field(name.to_owned()));
+        let row_fields = (matches!(bridge.target, Target::Graphite(_)) && shape.changes_fields())
+            .then(|| (ROW_FIELDS.map(&mut slot), slot("type")));
         catalog.ignores_payload =
             names.is_empty() && record_key.is_none() && time.is_none() && matches!(payload, Payload::Unchanged);
         let (routes, series) = (Routes::new(bridge), SeriesLimit::new(bridge));
@@ -127,6 +136,7 @@ impl Shaper {
             series,
             record_key,
             time,
+            row_fields,
             payload,
             buffer,
             empty_text_log,
@@ -201,6 +211,9 @@ impl Shaper {
             shaped.record_key = Some(str::from_utf8(buffer).map_or_else(|_| text(buffer).into(), Box::from));
             buffer.clear();
         }
+        shaped.was_summary_row = self.row_fields.as_ref().map(|(slots, kind)| {
+            slots.iter().all(|slot| record.get(slot) != Field::Absent) && record.get(kind) != Field::Text(b"timer")
+        });
         shaped.time_ns = time.as_ref().and_then(|time| time.time_ns(&record)?.try_into().ok());
         if shaped.time_ns.is_none()
             && time.as_ref().is_some_and(|time| time.is_present(&record))
@@ -215,7 +228,7 @@ impl Shaper {
         }
         match payload {
             Payload::Unchanged => {}
-            Payload::RowOrLines(_) if record.other_members().is_none() => buffer.extend_from_slice(&event.payload),
+            Payload::RowOrLines(_) if record.members().is_none() => buffer.extend_from_slice(&event.payload),
             Payload::Object(object) | Payload::RowOrLines(object) => object.write(&record, buffer),
             Payload::Text(text) => {
                 if text.write_typed(&record, buffer) == Appended::Nothing && empty_text_log.allows() {

@@ -1,97 +1,125 @@
 //! Builds a JSON object from kept, renamed and added fields.
 //!
-//! The new fields form a tree, which also has an entry for each removed field. The payload's other members are copied
-//! as they are.
+//! The new fields form a tree. The payload's other members are copied, except for those that are removed, or replaced by
+//! a new field that has a value in this record.
 //!
 //! **Invariant**: the result is a valid object on one line, and a new field's name appears in it only once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::OnceCell;
 
 use eventstream_record::Field;
-use serde_json::value::RawValue;
 
+use super::members::{Copier, Omission, close, find_dotted, inside, members_of, split};
 use super::record::{Catalog, MESSAGE, Record, Slot};
 use super::value::{Appended, Expansion, replace_text, write_field};
 use crate::config::{Added, Format, Shape};
+use crate::targets::text::text;
 use crate::template::{Source, Template};
 
 enum Content {
-    Removed,
     Constant(String),
-    Value(Expansion),
-    /// The new members, and the payload's object whose other members are kept.
-    Object(Vec<Member>, Option<Slot>),
+    Template(Expansion),
+    /// The payload's field with this path.
+    Original(String, Slot),
 }
 
-struct Member {
+/// A renamed, added or kept field.
+struct Output {
+    /// Its name within its object.
     name: String,
-    /// `"name":`
-    key: String,
+    key: Vec<u8>,
     content: Content,
+    /// The rest of the paths of the other outputs inside it.
+    taken: Vec<Vec<u8>>,
+    /// Its members in the current record, each followed by a comma.
+    members: Vec<u8>,
 }
 
-impl Member {
-    fn new(name: &str, content: Content) -> Self {
-        Self { name: name.to_owned(), key: format!("{}:", serde_json::Value::from(name)), content }
-    }
+enum Node {
+    Output(usize),
+    /// An object around outputs. It also gets the other members of the `original`.
+    Object {
+        path: String,
+        key: Vec<u8>,
+        children: Vec<Node>,
+        original: Option<Slot>,
+    },
 }
 
 pub struct Object {
-    members: Vec<Member>,
-    keeps_others: bool,
-    /// The member for a payload that is not a JSON object, unless it is removed or replaced.
-    plain_text: Vec<Member>,
+    /// The new fields, followed by the kept ones.
+    outputs: Vec<Output>,
+    /// The paths of the new fields, followed by the removed ones.
+    omissions: Vec<Omission>,
+    /// The payload's field for each omission.
+    omitted: Vec<Slot>,
+    tree: Vec<Node>,
+    /// The text of a payload that is not a JSON object. It is `None` if the shape keeps only some fields.
+    plain_text: Option<Slot>,
+    is_nested: bool,
+    value: Vec<u8>,
 }
 
 impl Object {
     pub fn new(shape: &Shape, catalog: &mut Catalog) -> Self {
         let removed: Vec<&str> =
             shape.drop.iter().chain(shape.rename.iter().map(|(from, _)| from)).map(|name| &**name).collect();
-        let mut fields: Vec<(&str, Content)> = Vec::new();
         let kept: Vec<&str> =
             shape.keep.iter().flatten().map(|name| &**name).filter(|name| !removed.contains(name)).collect();
-        let is_in_kept = |name: &str| kept.iter().any(|outer| inside(name, outer).is_some());
-        for name in kept.iter().copied().filter(|name| !(shape.nested && is_in_kept(name))) {
-            // An object that gets new members is assembled below.
-            if !shape.new_names().any(|other| shape.overlap(name, other)) {
-                fields.push((name, original_without(name, &removed, catalog)));
-            }
-        }
-        for (from, to) in &shape.rename {
-            fields.push((to, original_without(from, &removed, catalog)));
-        }
+        let original = |path: &str, catalog: &mut Catalog| {
+            Content::Original(path.to_owned(), catalog.slot(Source::of_field(path)))
+        };
+        let mut fields = Vec::from_iter(shape.rename.iter().map(|(from, to)| (&**to, original(from, catalog))));
         fields.extend(shape.add.iter().map(|(name, value)| match value {
             Added::Constant(json) => (&**name, Content::Constant(json.clone())),
-            Added::Template(template) => (&**name, Content::Value(Expansion::new(template, catalog))),
+            Added::Template(template) => (&**name, Content::Template(Expansion::new(template, catalog))),
         }));
-        let keeps_others = shape.keep.is_none();
-        let inherited = removed.iter().filter(|name| keeps_others || (shape.nested && is_in_kept(name)));
-        fields.extend(inherited.map(|name| (*name, Content::Removed)));
-        let mut members = Vec::new();
-        for (path, content) in fields {
-            let is_nested = shape.nested || matches!(content, Content::Removed);
-            let (mut level, mut start, mut inherits) = (Some(&mut members), 0, keeps_others);
-            for (end, _) in path.match_indices('.').filter(|_| is_nested) {
-                inherits = (inherits || kept.contains(&&path[..end])) && !removed.contains(&&path[..end]);
-                catalog.hide(&path[..end]);
-                let original = inherits.then(|| catalog.slot(Source::Field(path[..end].to_owned())));
-                level = level.and_then(|level| {
-                    match insert(level, &path[start..end], Content::Object(Vec::new(), original)) {
-                        Content::Object(members, _) => Some(members),
-                        _ => None,
-                    }
-                });
-                start = end + 1;
-            }
-            catalog.hide(path);
-            if let Some(level) = level {
-                insert(level, &path[start..], content);
-            }
+        let new_count = fields.len();
+        for (index, path) in kept.iter().enumerate() {
+            let is_in_kept =
+                shape.nested && kept.iter().any(|outer| inside(path.as_bytes(), outer.as_bytes()).is_some());
+            fields.extend((!is_in_kept && !kept[..index].contains(path)).then(|| (*path, original(path, catalog))));
         }
-        let has_message = keeps_others && members.iter().all(|member| member.name != MESSAGE);
-        let plain_text =
-            has_message.then(|| Member::new(MESSAGE, Content::Value(Expansion::of_field(MESSAGE, catalog))));
-        Self { members, keeps_others, plain_text: plain_text.into_iter().collect() }
+        let (paths, mut tree) = (Vec::from_iter(fields.iter().map(|field| field.0)), Vec::new());
+        let name_of = |path: &str| path.rsplit('.').next().filter(|_| shape.nested).unwrap_or(path).to_owned();
+        let mut slot = |path: &str| catalog.slot(Source::Field(path.to_owned()));
+        for index in (new_count..paths.len()).chain(0..new_count) {
+            let (mut level, mut inherits) = (&mut tree, shape.keep.is_none());
+            for (end, _) in paths[index].match_indices('.').filter(|_| shape.nested) {
+                let outer = &paths[index][..end];
+                inherits = (inherits || kept.contains(&outer)) && !removed.contains(&outer);
+                let known = level.iter().position(|node| matches!(node, Node::Object { path, .. } if path == outer));
+                let position = known.unwrap_or_else(|| {
+                    let (key, original) = (key(&name_of(outer)), inherits.then(|| slot(outer)));
+                    level.push(Node::Object { path: outer.to_owned(), key, children: Vec::new(), original });
+                    level.len() - 1
+                });
+                let Node::Object { children, .. } = &mut level[position] else { unreachable!("the node is an object") };
+                level = children;
+            }
+            level.push(Node::Output(index));
+        }
+        let output = |(path, content): (&str, _)| {
+            let inner =
+                paths.iter().filter(|_| !shape.nested).filter_map(|other| inside(other.as_bytes(), path.as_bytes()));
+            let name = name_of(path);
+            Output { key: key(&name), name, content, taken: inner.map(Vec::from).collect(), members: Vec::new() }
+        };
+        let omitted = || shape.new_names().chain(removed.iter().copied());
+        let omission = |(index, path): (usize, &str)| Omission {
+            path: path.to_owned(),
+            is_replaced: index < new_count,
+            ..Omission::default()
+        };
+        Self {
+            outputs: fields.into_iter().map(output).collect(),
+            omissions: omitted().enumerate().map(omission).collect(),
+            omitted: omitted().map(&mut slot).collect(),
+            tree,
+            plain_text: shape.keep.is_none().then(|| slot(MESSAGE)),
+            is_nested: shape.nested,
+            value: Vec::new(),
+        }
     }
 
     /// Builds HTTP documents without an envelope, which get the fields that their server requires.
@@ -122,16 +150,28 @@ impl Object {
     }
 
     pub fn write(&mut self, record: &Record<'_>, out: &mut Vec<u8>) {
-        let start = out.len();
+        let (outputs, omissions, value, is_nested) =
+            (&mut self.outputs, &mut self.omissions, &mut self.value, self.is_nested);
+        for (omission, slot) in omissions.iter_mut().zip(&self.omitted) {
+            (omission.applies, omission.is_leaf) = (!omission.is_replaced, is_leaf(record.get(slot)));
+        }
+        let has_dots = OnceCell::new();
+        for (index, output) in outputs.iter_mut().enumerate() {
+            let is_new = omissions.get(index).is_some_and(|omission| omission.is_replaced);
+            output.evaluate(record, Copier { omissions, root_bytes: 0, is_moved: is_new, is_nested }, &has_dots, value);
+            if is_new {
+                omissions[index].applies = !output.members.is_empty();
+            }
+        }
+        let (start, copier) = (out.len(), Copier { omissions, root_bytes: 0, is_moved: false, is_nested });
         out.push(b'{');
-        write_members(&mut self.members, record, out);
-        match record.other_members() {
-            Some(members) if self.keeps_others => members.for_each(|member| {
-                out.extend_from_slice(member);
-                out.push(b',');
-            }),
-            Some(_) => {}
-            None => write_members(&mut self.plain_text, record, out),
+        write_nodes(&self.tree, outputs, &copier, record, out);
+        match (&self.plain_text, record.members()) {
+            (Some(_), Some(members)) => copier.members(None, members, out),
+            (Some(slot), None) if set_json(value, |value| write_field(record.get(slot), value)) => {
+                copier.value(MESSAGE.as_bytes(), br#""message":"#, value, out);
+            }
+            _ => {}
         }
         out.pop_if(|last| *last == b',');
         out.push(b'}');
@@ -148,76 +188,82 @@ fn message_template(shape: &Shape) -> String {
     format!("{{{}}}", names.join("|"))
 }
 
-/// Returns the rest of a dotted name that is inside the object `outer`.
-fn inside<'n>(name: &'n str, outer: &str) -> Option<&'n str> {
-    name.strip_prefix(outer)?.strip_prefix('.')
-}
-
-/// Returns the payload's field, without those of its members that are removed.
-fn original_without(name: &str, removed: &[&str], catalog: &mut Catalog) -> Content {
-    let names = BTreeSet::from_iter(removed.iter().filter_map(|path| inside(path, name)?.split('.').next()));
-    if names.is_empty() {
-        return Content::Value(Expansion::of_field(name, catalog));
-    }
-    let member = |member: &str| {
-        let path = format!("{name}.{member}");
-        let is_removed = removed.contains(&&*path);
-        Member::new(member, if is_removed { Content::Removed } else { original_without(&path, removed, catalog) })
-    };
-    let members = names.into_iter().map(member).collect();
-    Content::Object(members, Some(catalog.slot(Source::Field(name.to_owned()))))
-}
-
-/// Adds a member unless there is one of that name, and returns the member's content.
-fn insert<'m>(members: &'m mut Vec<Member>, name: &str, content: Content) -> &'m mut Content {
-    let index = members.iter().position(|member| member.name == name).unwrap_or_else(|| {
-        members.push(Member::new(name, content));
-        members.len() - 1
-    });
-    &mut members[index].content
-}
-
-/// Appends the members that have a value, each followed by a comma.
-fn write_members(members: &mut [Member], record: &Record<'_>, out: &mut Vec<u8>) {
-    for Member { key, content, .. } in members {
-        let member_start = out.len();
-        out.extend_from_slice(key.as_bytes());
-        let start = out.len();
-        let appended = match content {
-            Content::Removed => Appended::Nothing,
-            Content::Constant(json) => write_field(Field::Number(json.as_bytes()), out),
-            Content::Value(value) => value.write_typed(record, out),
-            Content::Object(members, original) => {
-                write_nested(members, original.as_ref().map_or(Field::Absent, |slot| record.get(slot)), record, out)
-            }
+impl Output {
+    /// Computes its members. `has_dots` caches whether the record has dotted keys at its top level.
+    fn evaluate(&mut self, record: &Record<'_>, copier: Copier<'_>, has_dots: &OnceCell<bool>, value: &mut Vec<u8>) {
+        let out = &mut self.members;
+        out.clear();
+        let is_present = set_json(value, |value| match &mut self.content {
+            Content::Constant(json) => write_field(Field::Number(json.as_bytes()), value),
+            Content::Template(template) => template.write_typed(record, value),
+            Content::Original(_, slot) => write_field(record.get(slot), value),
+        });
+        let Content::Original(path, slot) = &self.content else {
+            return [&self.key[..], value, b","]
+                .iter()
+                .filter(|_| is_present)
+                .for_each(|part| out.extend_from_slice(part));
         };
-        match appended {
-            Appended::Nothing => {
-                out.truncate(member_start);
-                continue;
-            }
-            Appended::Text => quote(out, start),
-            Appended::Json => {}
+        let (path, members) = (path.as_bytes(), || record.members().into_iter().flatten());
+        let copier = Copier { root_bytes: path.len(), ..copier };
+        if is_present {
+            copier.value(path, &self.key, value, out);
         }
-        out.push(b',');
+        let has_dots = || *has_dots.get_or_init(|| members().any(|member| split(member).0.contains(&b'.')));
+        if !is_leaf(record.get(slot)) && (path.contains(&b'.') || has_dots()) {
+            let mut copy = |rest: &[u8], value: &[u8]| {
+                if self.taken.iter().all(|taken| taken != rest) {
+                    copier.value(
+                        &[path, b".", rest].concat(),
+                        &key(&format!("{}.{}", self.name, text(rest))),
+                        value,
+                        out,
+                    );
+                }
+            };
+            members().for_each(|member| find_dotted(member, path, &mut copy));
+        }
     }
 }
 
-fn write_nested(members: &mut [Member], original: Field<'_>, record: &Record<'_>, out: &mut Vec<u8>) -> Appended {
-    out.push(b'{');
-    write_members(members, record, out);
-    let object = if let Field::Nested(json @ [b'{', ..]) = original { Some(json) } else { None };
-    let others = object.and_then(|json| serde_json::from_slice::<BTreeMap<String, &RawValue>>(json).ok());
-    for (name, value) in others.into_iter().flatten() {
-        if members.iter().all(|member| member.name != name) {
-            out.extend_from_slice(format!("{}:{value},", serde_json::Value::from(name)).as_bytes());
+fn is_leaf(field: Field<'_>) -> bool {
+    !matches!(field, Field::Absent | Field::Nested([b'{', ..]))
+}
+
+/// Returns `"name":`.
+fn key(name: &str) -> Vec<u8> {
+    format!("{}:", serde_json::Value::from(name)).into_bytes()
+}
+
+/// Appends the nodes that have a value, each followed by a comma.
+fn write_nodes(nodes: &[Node], outputs: &[Output], copier: &Copier<'_>, record: &Record<'_>, out: &mut Vec<u8>) {
+    for node in nodes {
+        match node {
+            Node::Output(index) => out.extend_from_slice(&outputs[*index].members),
+            Node::Object { path, key, children, original } => {
+                let start = out.len();
+                out.extend(key.iter().chain(b"{"));
+                write_nodes(children, outputs, copier, record, out);
+                // Without a new member, the original is copied like any other field.
+                if let (Some(b','), Some(Field::Nested(json))) =
+                    (out.last(), original.as_ref().map(|slot| record.get(slot)))
+                {
+                    Copier { root_bytes: path.len(), ..*copier }.members(Some(path.as_bytes()), members_of(json), out);
+                }
+                close(out, start);
+            }
         }
     }
-    match out.pop() {
-        Some(b',') => write_field(Field::Nested(b"}"), out),
-        _ if object.is_some() => Appended::Nothing,
-        _ => write_field(original, out),
+}
+
+/// Sets `value` to the JSON of what `write` appends. Returns whether there is any.
+fn set_json(value: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Appended) -> bool {
+    value.clear();
+    let appended = write(value);
+    if appended == Appended::Text {
+        quote(value, 0);
     }
+    appended != Appended::Nothing
 }
 
 /// Turns the bytes from `start` on into a JSON string.

@@ -34,8 +34,6 @@ pub struct Slot {
 pub struct Catalog {
     pub zone: TimeZone,
     names: Vec<String>,
-    /// The indexes of the fields that [`Record::other_members`] leaves out.
-    hidden: Vec<usize>,
     /// The indexes of the syslog decoder's fields, and of `raw`.
     syslog: Option<([usize; SYSLOG_FIELDS.len()], usize)>,
     /// Whether a syslog message without a host gets its sender's DNS name.
@@ -46,14 +44,7 @@ pub struct Catalog {
 
 impl Catalog {
     pub fn new(zone: TimeZone) -> Self {
-        Self {
-            zone,
-            names: Vec::new(),
-            hidden: Vec::new(),
-            syslog: None,
-            resolves_hosts: false,
-            ignores_payload: false,
-        }
+        Self { zone, names: Vec::new(), syslog: None, resolves_hosts: false, ignores_payload: false }
     }
 
     fn index(&mut self, name: &str) -> usize {
@@ -74,16 +65,9 @@ impl Catalog {
         self.syslog = Some((SYSLOG_FIELDS.map(|name| self.index(name)), self.index("raw")));
     }
 
-    pub fn hide(&mut self, name: &str) {
-        let index = self.index(name);
-        self.hidden.push(index);
-    }
-
     pub fn into_reader(self) -> RecordReader {
         let mut fields = FieldReader::new(&self.names.iter().map(String::as_str).collect::<Vec<_>>());
-        (0..self.names.len())
-            .filter(|index| !self.hidden.contains(index))
-            .for_each(|index| fields.include_in_others(index));
+        (0..self.names.len()).for_each(|index| fields.include_in_others(index));
         RecordReader { catalog: self, fields, resolver: RefCell::new(Resolver::new()) }
     }
 }
@@ -145,8 +129,8 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Returns the source text of the payload's members that are not hidden, or `None` if it is not a JSON object.
-    pub fn other_members(&self) -> Option<impl Iterator<Item = &'a [u8]>> {
+    /// Returns the source text of the payload's members, or `None` if it is not a JSON object.
+    pub fn members(&self) -> Option<impl Iterator<Item = &'a [u8]>> {
         self.fields.map(Fields::others)
     }
 

@@ -76,16 +76,54 @@ fn fields_are_kept_renamed_dropped_and_added() {
         ("keep: [], rename: {app: a.b}, nested: false", RECORD, r#"{"a.b":"Sshd"}"#),
         ("rename: {a: b, b: a}, add: {c: '{c}!'}", r#"{"a":1,"b":2,"c":3,"d":4}"#, r#"{"b":1,"a":2,"c":"3!","d":4}"#),
         ("drop: [http.code, a.b], add: {http.n: '{n}'}", nested, r#"{"http":{"n":1.50,"x":[1, 2]},"n": 1.50}"#),
-        ("rename: {a.b: c}, drop: [http, n.x]", nested, r#"{"c":"","n":1.50}"#),
+        ("rename: {a.b: c}, drop: [http, n.x]", nested, r#"{"c":"","n": 1.50}"#),
         ("keep: [http], drop: [http.x]", nested, r#"{"http":{"code":5}}"#),
         ("keep: [http], rename: {http.x: x}, add: {http.n: 1}", nested, r#"{"x":[1, 2],"http":{"n":1,"code":5}}"#),
         ("keep: [http.code, http]", nested, r#"{"http":{"code":5,"x":[1, 2]}}"#),
         ("keep: [], rename: {a: b}, drop: [a.b.c]", r#"{"a":{"b":{"c":1,"d":2}}}"#, r#"{"b":{"b":{"d":2}}}"#),
+        ("rename: {a: b, c: d.e}, add: {f: '{g}'}", r#"{"b":1,"d":{"e":2},"f":3}"#, r#"{"b":1,"d":{"e":2},"f":3}"#),
+        ("keep: [b, d], rename: {a: b, c: d, e: f}", r#"{"b":1,"c":2,"d":3,"f":4}"#, r#"{"b":1,"d":2}"#),
+        ("rename: {a: b, b: c}", r#"{"b":1}"#, r#"{"c":1}"#),
+        ("rename: {msg: message}", "plain", r#"{"message":"plain"}"#),
+        ("rename: {s: s.ip}", r#"{"s":1,"s.port":2}"#, r#"{"s":{"ip":1},"s.port":2}"#),
+        ("drop: [a.b]", r#"{"\u0061" : { "b":"\\", "c:\"":["},"] }}"#, r#"{"\u0061" : {"c:\"":["},"]}}"#),
         ("text: '{message}, {raw}'", "plain\n", "plain, plain"),
         ("add: {site: x}", "plain \"text\"\n", r#"{"site":"x","message":"plain \"text\""}"#),
         ("rename: {message: line}", "[1]", r#"{"line":"[1]"}"#),
     ] {
         assert_eq!(apply(&mut shaper(&format!("shape: {{{shape}}}"), KAFKA), payload).1, expected);
+    }
+}
+
+#[test]
+fn dotted_and_nested_keys_are_shaped_alike() {
+    fn leaves(path: &str, value: &Json) -> Vec<String> {
+        let Json::Object(members) = value else { return vec![format!("{}={value}", &path[1..])] };
+        members.iter().flat_map(|(name, value)| leaves(&format!("{path}.{name}"), value)).collect()
+    }
+    let spellings =
+        [r#""a":{"b":{"c":1,"d":2}}"#, r#""a.b":{"c":1,"d":2}"#, r#""a":{"b.c":1,"b.d":2}"#, r#""a.b.c":1,"a.b.d":2"#];
+    for (shape, expected) in [
+        ("drop: [a]", "ab=3"),
+        ("drop: [a.b.c]", "a.b.d=2 ab=3"),
+        ("keep: [a], drop: [a.b.d]", "a.b.c=1"),
+        ("keep: [a.b], add: {a.b.c: 4}", "a.b.c=4 a.b.d=2"),
+        ("keep: [a.b.c], rename: {none: a}", "a.b.c=1"),
+        ("rename: {a.b: x.y}, drop: [a.b.d]", "ab=3 x.y.c=1"),
+        ("rename: {ab: a.b}", "a.b=3"),
+        ("rename: {ab: a.b.c, none: a.b.d}", "a.b.c=3 a.b.d=2"),
+    ] {
+        for (nested, members) in [true, false].into_iter().flat_map(|nested| spellings.map(|it| (nested, it))) {
+            let mut shaper = shaper(&format!("shape: {{{shape}, nested: {nested}}}"), KAFKA);
+            let text = apply(&mut shaper, format!(r#"{{{members},"ab":3}}"#)).1;
+            let mut found = leaves("", &serde_json::from_str(&text).unwrap());
+            found.sort();
+            assert_eq!(
+                (&*found.join(" "), text.matches(char::is_numeric).count()),
+                (expected, found.len()),
+                "{shape}: {text}"
+            );
+        }
     }
 }
 

@@ -147,11 +147,6 @@ impl Expansion {
         Self(template.parts().iter().map(piece).collect())
     }
 
-    pub fn of_field(name: &str, catalog: &mut Catalog) -> Self {
-        let alternatives = vec![(catalog.slot(Source::of_field(name)), None)];
-        Self(vec![Piece::Value(Value { alternatives, case: None, clock: None })])
-    }
-
     /// Appends the text. After each value, calls `escape` with the position at which it starts.
     pub fn write(&mut self, record: &Record<'_>, out: &mut Vec<u8>, escape: impl Fn(&mut Vec<u8>, usize)) {
         for piece in &mut self.0 {

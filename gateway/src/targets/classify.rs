@@ -46,17 +46,27 @@ pub fn http(format: Format, status: u16, body: &str, retry_after: Option<Duratio
 ///
 /// See <https://docs.influxdata.com/influxdb/v2/write-data/troubleshoot/>. The phrases are those that Telegraf looks for.
 pub fn influx(status: u16, body: &str, retry_after: Option<Duration>) -> Option<Fault> {
-    const INVALID_POINT: &[&str] = &["partial write", "unable to parse", "field type conflict", "parsing failed"];
+    const INVALID_POINT: &[&str] =
+        &["partial write", "unable to parse", "field type conflict", "errors encountered on line"];
     match status {
         204 => None,
         200 if body.trim().is_empty() => None,
         // Another kind of server, such as a login page.
         ..=399 => Some(Fault::UNAVAILABLE),
-        400 if mentions(body, INVALID_POINT) => Some(Fault::Content),
+        400 if mentions(body, INVALID_POINT) || is_influx3_rejection(body) => Some(Fault::Content),
         // InfluxDB 2.0 reports these as internal errors. In a cluster, other partial writes mean that a node is down.
         500 if mentions(body, &["points beyond retention policy", "field type conflict"]) => Some(Fault::Content),
         _ => http(Format::Lines, status, body, retry_after),
     }
+}
+
+/// Returns whether InfluxDB 3 has refused a whole request because of one line. The phrases are those of its v1 and v2
+/// APIs in several releases: see `ParseError` in `influxdb3_server/src/http.rs` and `influxdb3_write`.
+pub fn is_influx3_rejection(body: &str) -> bool {
+    mentions(
+        body,
+        &["parsing failed", "line protocol parsing error", "line protocol parse failed", "line protocol failed"],
+    )
 }
 
 /// Classifies one item of an Elasticsearch or OpenSearch bulk response. `None` means success.

@@ -26,10 +26,10 @@ mod tls;
 mod web;
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-pub use self::metrics::series_of_lines;
+pub use self::metrics::{Merger, ROW_FIELDS, series_of_lines};
 pub use self::syslog::{is_syslog_record, write_after_timestamp, write_rfc5424};
 use crate::config;
 use crate::item::Item;
@@ -151,12 +151,12 @@ pub trait Target: Send {
     }
 }
 
-/// Creates a target. It connects when the first batch is sent.
-pub fn open(bridge: &config::Bridge) -> Result<Box<dyn Target>, String> {
+/// Creates a target. It connects when the first batch is sent. All targets of a bridge share the `merger`.
+pub fn open(bridge: &config::Bridge, merger: &Arc<Mutex<Merger>>) -> Result<Box<dyn Target>, String> {
     Ok(match &bridge.target {
         config::Target::Clickhouse(clickhouse) => Box::new(clickhouse::ClickHouse::new(clickhouse)?),
         config::Target::File(file) => Box::new(file::Files::new(file, bridge)?),
-        config::Target::Graphite(graphite) => Box::new(metrics::Graphite::new(graphite, &bridge.shape)),
+        config::Target::Graphite(graphite) => Box::new(metrics::Graphite::new(graphite, &bridge.shape, merger)),
         config::Target::Influxdb(influx) => Box::new(metrics::Influx::new(influx)?),
         config::Target::Http(http) => Box::new(http::Http::new(http)?),
         #[cfg(feature = "kafka")]

@@ -5,10 +5,12 @@ use std::sync::{Arc, Mutex};
 
 use eventstream_tests::bridge::carbon::Carbon;
 use eventstream_tests::bridge::web::{Reply, Server};
-use eventstream_tests::bridge::{dead_letters, wait_until};
+use eventstream_tests::bridge::{Gateway, dead_letters, engine, publish, wait_until};
+use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Engine;
 use eventstream_tests::recipe::Recipe;
 use eventstream_tests::{http, ports};
+use serde_json::json;
 
 #[test]
 fn graphite_gets_the_flushes_that_it_has_missed() {
@@ -77,6 +79,49 @@ fn a_partial_write_to_influxdb_rejects_only_the_bad_lines() {
     let counter = "api_hits,env=prod,metric_type=counter,region=eu value=3i";
     assert_eq!(series, [&[counter][..], &["cpu,host=a v=1"; 20]].concat());
     assert!(gateway.stop().status.success());
+    engine.drain().assert_balanced();
+}
+
+/// The mock follows `write_lp_inner` and the error responses in InfluxDB 3's `influxdb3_server/src/http.rs`. Only the v3
+/// API accepts a part of a request, and only the v2 API names no line. Each successful write would take a second.
+#[test]
+fn invalid_points_cost_influxdb_3_no_further_flush() {
+    let dir = DataDir::new();
+    let engine = engine(&dir);
+    let line = |index| if index % 10 == 3 { "m v=true" } else { "m s=\"a\nb\"\nm v=1" };
+    publish(&engine, (0..30).map(|index| line(index).to_owned()));
+    for (group, keys) in ["bucket: d", "database: d", "database: d, retention_policy: r"].iter().enumerate() {
+        let (server, flushes) = (Server::new(), Arc::<Mutex<Vec<usize>>>::default());
+        let (target, flushed) = (format!("influxdb: {{url: '{}', {keys}}}", server.url()), flushes.clone());
+        server.listen(move |request| {
+            let (points, message) = (request.body.lines().filter(|line| line.starts_with('m')), "invalid column type");
+            let invalid = points.clone().zip(1..).filter(|(line, _)| line.contains("true"));
+            let errors =
+                Vec::from_iter(invalid.map(|(_, number)| json!({"line_number": number, "error_message": message})));
+            let body = match &*request.path {
+                _ if errors.is_empty() => {
+                    flushed.lock().unwrap().push(points.count());
+                    return Reply { status: 204, body: String::new() };
+                }
+                "/api/v3/write_lp?db=d&precision=nanosecond&accept_partial=true&no_sync=true" => {
+                    json!({"error": "partial write of line protocol occurred", "data": errors})
+                }
+                path if path.starts_with("/write?") => {
+                    json!({"error": "line protocol parsing error", "data": errors[0]})
+                }
+                _ => json!({"message": format!("write buffer error: line protocol parse failed: {message}")}),
+            };
+            Reply { status: 400, body: body.to_string() }
+        });
+        let gateway = Gateway::start(
+            &engine,
+            &format!("group: g{group}\n  lanes: 1\n  batch: {{events: 30, wait_ms: 60s}}"),
+            &target,
+        );
+        wait_until("the valid events", || gateway.metric("events_delivered_total") == 27);
+        wait_until("the dead letters", || dead_letters(&engine).matches("invalid column").count() == 3 * (group + 1));
+        assert_eq!(*flushes.lock().unwrap(), [54], "{keys}");
+    }
     engine.drain().assert_balanced();
 }
 

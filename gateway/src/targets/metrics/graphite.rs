@@ -1,8 +1,9 @@
 //! The Graphite target. Its plain text protocol has no acknowledgements, so points are kept until they have settled.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use super::merge::Merger;
 use super::paths::Paths;
 use crate::config::{GraphiteTarget, Shape};
 use crate::item::{Item, count_in_first_log};
@@ -16,10 +17,10 @@ pub struct Graphite {
 }
 
 impl Graphite {
-    pub fn new(config: &Arc<GraphiteTarget>, shape: &Shape) -> Self {
+    pub fn new(config: &Arc<GraphiteTarget>, shape: &Shape, merger: &Arc<Mutex<Merger>>) -> Self {
         Self {
             address: config.address.clone(),
-            paths: Paths::new(config, shape),
+            paths: Paths::new(config, shape, merger),
             unconfirmed: Unconfirmed::new(config.link()),
         }
     }
@@ -46,7 +47,7 @@ impl Target for Graphite {
     }
 
     fn take_incomplete_count(&mut self) -> u64 {
-        std::mem::take(&mut self.paths.windows.incomplete_count)
+        std::mem::take(&mut self.paths.incomplete_count)
     }
 
     fn flush_at(&self) -> Option<Instant> {

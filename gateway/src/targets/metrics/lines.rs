@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::points::{MILLISECOND_NS, push_tag};
+use super::points::{MILLISECOND_NS, push_tag, whole_milliseconds};
 use crate::config::{InfluxTarget, Precision};
 use crate::item::Item;
 use crate::targets::text::text;
@@ -41,6 +41,18 @@ pub fn append(config: &InfluxTarget, item: &Item, arrival_ns: i64, out: &mut Str
             errors.len()
         )),
     }
+}
+
+/// Returns the number of points in valid line protocol, whose strings can contain line feeds.
+pub fn point_count(lines: &str) -> usize {
+    let mut reader = Reader(lines);
+    let skip_point = || {
+        reader.until(b" ");
+        while (reader.skip(' ') || reader.skip(',')) && reader.key().is_some() && reader.value().is_ok() {}
+        reader.until(b"\n");
+        reader.skip('\n').then_some(())
+    };
+    std::iter::from_fn(skip_point).count()
 }
 
 /// The unread text.
@@ -100,13 +112,18 @@ impl<'a> Reader<'a> {
             Precision::Milliseconds => MILLISECOND_NS,
             Precision::Seconds => 1000 * MILLISECOND_NS,
         };
+        let is_other = item.shaped.other_series.binary_search(&xxh3_128(series.as_bytes())).is_ok();
+        // The lines that become `other` often have the same timestamp.
+        let distinct = |time_ns| match is_other {
+            true => whole_milliseconds(time_ns).saturating_add(default_ns - whole_milliseconds(item.time_ns() as i64)),
+            false => time_ns,
+        };
         let time_ns = match self.until(b"\n").trim_ascii() {
             "" => Some(default_ns),
-            time => time.parse().ok().and_then(|time: i64| time.checked_mul(unit_ns)),
+            time => time.parse().ok().and_then(|time: i64| time.checked_mul(unit_ns)).map(distinct),
         };
         let time_ns =
             time_ns.ok_or("the timestamp is not an integer within the years 1678 to 2261; see `precision`")?;
-        let is_other = item.shaped.other_series.binary_search(&xxh3_128(series.as_bytes())).is_ok();
         let (series, tags) = if is_other { (OTHER, Vec::new()) } else { (series, tags) };
         out.push_str(series);
         let missing = config.add_tags.iter().filter(|(key, _)| !tags.iter().any(|own| own.replace('\\', "") == **key));

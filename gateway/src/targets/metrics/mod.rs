@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! record      reads the fields of a payload, and recognizes statsd rows
-//! graphite    sends Graphite's plain text protocol; `paths` chooses the names and values, and `windows` merges rows
+//! graphite    sends Graphite's plain text protocol; `paths` chooses the names and values, and `merge` adds up rows
 //! influx      writes to InfluxDB; `points` formats records, and `lines` checks the line protocol of senders
 //! ```
 //!
@@ -11,13 +11,15 @@
 mod graphite;
 mod influx;
 mod lines;
+mod merge;
 mod paths;
 mod points;
 mod record;
 #[cfg(test)]
 mod tests;
-mod windows;
 
 pub use self::graphite::Graphite;
 pub use self::influx::Influx;
 pub use self::lines::series_of_lines;
+pub use self::merge::Merger;
+pub use self::record::ROW_FIELDS;

@@ -1,40 +1,83 @@
 //! Turns events into Graphite's lines. statsd rows follow `backends/graphite.js` of the reference statsd.
 
-use std::fmt::{Display, Write as _};
-use std::sync::Arc;
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, PoisonError};
 
+use eventstream_text::throttle::Throttle;
 use foldhash::HashMap;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::merge::{Amount, Merge, Merger, Row, Rule};
 use super::record::{Record, SECOND_NS, StatsdRow, percentile_of};
-use super::windows::Windows;
-use crate::config::{GraphiteTarget, Shape};
+use crate::config::{Added, GraphiteTarget, Shape};
 use crate::item::Item;
-use crate::positions::LogPosition;
 use crate::template::{Names, Naming, Source, Template};
 
-/// Time for which the count of a flush is kept after that flush, in case another row belongs to it.
-const COUNT_LIFETIME_NS: i64 = 60 * SECOND_NS;
+const LOG_TARGET: &str = "eventstream_gateway::target::metrics::windows";
 
 pub struct Paths {
     config: Arc<GraphiteTarget>,
     names: Names,
     /// The fields in `name` and `tags`, which are not values by default.
     keys: Vec<String>,
-    pub windows: Windows,
-    /// The latest count of each counter, timer and set. Graphite keeps only the last point of an interval, so the counts of
-    /// several rows must be added here: those before and after a reload, and those whose names give the same path.
-    counts: HashMap<(Option<char>, String), Count>,
-    pruned_ns: i64,
+    /// The rules of the keys, and of the fields that the bridge's shape creates.
+    rules: HashMap<String, Rule>,
+    merger: Arc<Mutex<Merger>>,
+    connection: u32,
+    /// The rows from before this time may have gone to an earlier process.
+    created_ns: i64,
+    /// Number of events with a point that may be wrong, until the reader takes it.
+    pub incomplete_count: u64,
+    incomplete_log: Throttle<60>,
 }
 
-#[derive(Clone, Copy)]
-struct Count {
-    time_ns: i64,
-    /// The start of the first row that is included.
-    start_ns: i64,
-    /// The last row that is included, by which a repeated one is recognized.
-    position: LogPosition,
-    sum: f64,
+/// Writes the points of one event.
+struct Lines<'a> {
+    record: &'a Record<'a>,
+    /// The values that those of the whole flush have replaced.
+    own: &'a Record<'a>,
+    merge: Merge<'a>,
+    time_s: i64,
+    out: &'a mut String,
+}
+
+impl Lines<'_> {
+    /// Appends the line for a field, if that is a number.
+    fn push<'p>(&mut self, path: impl IntoIterator<Item = &'p str>, field: &str, rule: Rule) {
+        let Some((value, text)) = self.record.0.get(field).and_then(|it| Some((it.number()?, it.text()))) else {
+            return;
+        };
+        let start = self.out.len();
+        self.out.extend(path);
+        let merged = self.merge.add(&self.out[start..], rule, Amount { value, own: self.own.number(field) });
+        // Writing to a string cannot fail.
+        let _ = match merged == value {
+            true => writeln!(self.out, " {text} {}", self.time_s),
+            false => writeln!(self.out, " {merged} {}", self.time_s),
+        };
+    }
+}
+
+fn statsd_rule(kind: &str, field: &str) -> Rule {
+    match (kind, field) {
+        (_, "interval") => Rule::Constant,
+        ("gauge", _) => Rule::Gauge,
+        ("set", _) => Rule::Distinct,
+        (_, "value" | "count" | "sum" | "sum_squares") => Rule::Sum,
+        (_, "min") => Rule::Min,
+        (_, "max") => Rule::Max,
+        (_, "mean") => Rule::Mean,
+        _ => Rule::Single,
+    }
+}
+
+fn summary_rule(field: &str) -> Rule {
+    match field.split_once('_') {
+        Some(("min", _)) => Rule::Min,
+        Some(("max", _) | ("error", "bound")) => Rule::Max,
+        Some(("distinct", _)) => Rule::Distinct,
+        _ => Rule::Sum,
+    }
 }
 
 /// Applies statsd's `sanitizeKeyName`.
@@ -64,53 +107,88 @@ fn with_valid_tags(key: String) -> String {
 }
 
 impl Paths {
-    pub fn new(config: &Arc<GraphiteTarget>, shape: &Shape) -> Self {
+    pub fn new(config: &Arc<GraphiteTarget>, shape: &Shape, merger: &Arc<Mutex<Merger>>) -> Self {
         let sources = config.name.iter().flat_map(Template::fields).flat_map(|placeholder| &placeholder.alternatives);
         let in_name = sources.filter_map(|(source, _)| if let Source::Field(key) = source { Some(key) } else { None });
-        let (names, keys) = (Names::new(Naming::Graphite), in_name.chain(&config.tags).cloned().collect());
+        let keys = Vec::from_iter(in_name.chain(&config.tags).cloned());
+        let renamed = shape.rename.iter().map(|(from, to)| (to.clone(), summary_rule(from)));
+        let rule_of = |value: &Added| if matches!(value, Added::Constant(_)) { Rule::Constant } else { Rule::Single };
+        let added = shape.add.iter().map(|(name, value)| (name.clone(), rule_of(value)));
         Self {
             config: config.clone(),
-            names,
+            names: Names::new(Naming::Graphite),
+            rules: renamed.chain(added).chain(keys.iter().map(|key| (key.clone(), Rule::Constant))).collect(),
             keys,
-            windows: Windows::new(shape),
-            counts: HashMap::default(),
-            pruned_ns: 0,
+            merger: merger.clone(),
+            connection: merger.lock().unwrap_or_else(PoisonError::into_inner).add_connection(),
+            created_ns: jiff::Timestamp::now().as_nanosecond() as i64,
+            incomplete_count: 0,
+            incomplete_log: Throttle::default(),
         }
     }
 
     /// Appends an event's lines, or returns why it has none.
     pub fn append(&mut self, item: &Item, out: &mut String) -> Result<(), String> {
-        let (mut record, config) =
-            (Record::parse(item).ok_or("the payload is not a JSON object")?, self.config.clone());
+        let mut record = Record::parse(item).ok_or("the payload is not a JSON object")?;
+        let own = if record.statsd().is_some() { record.use_whole_flush() } else { Record::default() };
+        let (row, config, merger) = (self.describe(item, &record, &own), self.config.clone(), self.merger.clone());
         if !item.shaped.other_series.is_empty() {
             record.merge_into_other(&config.tags);
         }
-        let own = record.statsd().map(|row| row.value);
-        if own.is_some() {
-            record.use_whole_flush();
+        let mut merger = merger.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = Lines { record: &record, own: &own, merge: merger.start(item, row), time_s: row.time_s, out };
+        match (&config.name, record.statsd()) {
+            (Some(name), statsd) => self.append_record(name, item, statsd.map(|row| row.kind), &mut lines)?,
+            (None, Some(statsd)) => self.append_statsd(&statsd, &mut lines),
+            (None, None) => return Err("the payload is not a statsd row; for other records, set `name`".to_owned()),
         }
-        if let Some(name) = &config.name {
-            return self.append_record(name, item, &record, out);
+        self.incomplete_count += u64::from(lines.merge.doubt.is_some());
+        if let Some((path, doubt)) = lines.merge.doubt.filter(|_| self.incomplete_log.allows()) {
+            let (topic, time) = (&item.event.topic, row.time_s);
+            tracing::warn!(target: LOG_TARGET, topic, path, time, "a point in Graphite may be wrong: {doubt}");
         }
-        let (row, own) =
-            record.statsd().zip(own).ok_or("the payload is not a statsd row; for other records, set `name`")?;
-        self.append_statsd(item, &record, (&row, own), out);
         Ok(())
     }
 
-    /// `row` has the value of the whole flush, and `own` is the part of it that is not in an earlier row.
-    fn append_statsd(&mut self, item: &Item, record: &Record<'_>, (row, own): (&StatsdRow<'_>, f64), out: &mut String) {
-        // A window that is cut short still stands for a whole flush, and a stall extends one.
-        let time_ns = flush_end_ns(record, row);
-        let seconds = row.end_ns.saturating_sub(row.start_ns).max(interval_ns(record)) as f64 / 1e9;
+    fn describe(&self, item: &Item, record: &Record<'_>, own: &Record<'_>) -> Row {
+        let (statsd, has) = (record.statsd(), |name| record.0.contains_key(name));
+        let time_ns = match &statsd {
+            Some(row) if self.config.name.is_none() => flush_end_ns(record, row),
+            _ => point_time_ns(item, record),
+        };
+        let plain = Row {
+            time_s: time_ns.div_euclid(SECOND_NS),
+            connection: self.connection,
+            interval_ns: interval_ns(record),
+            is_partial: ["partial", "whole_start", "whole_end"].into_iter().any(has),
+            ..Row::default()
+        };
+        match statsd {
+            Some(row) => Row {
+                series: [&item.event.topic, record.text("source").unwrap_or_default(), row.name, row.tags, row.kind]
+                    .iter()
+                    .fold(self.connection.into(), |hash, text| xxh3_64_with_seed(text.as_bytes(), hash)),
+                window_ns: [row.start_ns, row.end_ns],
+                is_cut: row.end_ns != flush_end_ns(record, &row),
+                is_cumulative: !own.0.is_empty(),
+                weight: Amount { value: record.number("count").unwrap_or(0.0), own: own.number("count") },
+                ..plain
+            },
+            None if record.is_summary_row(item) => Row {
+                window_ns: ["start", "end"].map(|name| record.time_ns(name).unwrap_or(time_ns)),
+                is_cut: has("whole_end"),
+                needs_first_part: has("whole_start") && record.time_ns("start") < Some(self.created_ns),
+                ..plain
+            },
+            None => plain,
+        }
+    }
+
+    fn append_statsd(&self, row: &StatsdRow<'_>, lines: &mut Lines<'_>) {
         // statsd compares tags in the order in which they were sent, and Graphite sorts them.
         let tags = row.tags.split(',').filter(|tag| !tag.is_empty());
         let tags: String = tags.map(|tag| format!(";{}", tag.replace(';', "_").replacen(':', "=", 1))).collect();
         let key = with_valid_tags(sanitized(&[row.name, &tags].concat()));
-        let value = match row.kind {
-            "gauge" => row.value,
-            _ => self.count(key.clone(), time_ns, item.position(), (row, own)),
-        };
         let (config, (name, tags)) = (&*self.config, key.split_at(key.find(';').unwrap_or(key.len())));
         let (prefix, default) = match row.kind {
             "counter" => (&config.prefix_counter, if config.legacy_namespace { "" } else { "counters" }),
@@ -119,85 +197,64 @@ impl Paths {
             _ => (&config.prefix_set, "sets"),
         };
         let namespace = [config.global_prefix.as_deref().unwrap_or("stats"), prefix.as_deref().unwrap_or(default)];
-        let mut line = |namespace: [&str; 2], statistic: &str, value: &dyn Display| {
-            out.extend(namespace.into_iter().filter(|level| !level.is_empty()).flat_map(|level| [level, "."]));
-            out.push_str(name);
+        let record = lines.record;
+        let mut line = |namespace: [&str; 2], statistic: &str, field: &str, rule| {
+            let first = namespace.into_iter().filter(|level| !level.is_empty()).flat_map(|level| [level, "."]);
             let last = [statistic, config.global_suffix.as_deref().unwrap_or_default()];
-            out.extend(last.into_iter().filter(|level| !level.is_empty()).flat_map(|level| [".", level]));
-            // Writing to a string cannot fail.
-            let _ = writeln!(out, "{tags} {value} {}", time_ns.div_euclid(SECOND_NS));
+            let last = last.into_iter().filter(|level| !level.is_empty()).flat_map(|level| [".", level]);
+            lines.push(first.chain([name]).chain(last).chain([tags]), field, rule);
         };
-        let rate = (value / seconds).clamp(f64::MIN, f64::MAX);
         match row.kind {
             "counter" => {
-                line(namespace, if config.legacy_namespace { "" } else { "rate" }, &rate);
+                line(namespace, if config.legacy_namespace { "" } else { "rate" }, "value", Rule::Rate);
                 match (config.flush_counts, config.legacy_namespace) {
-                    (true, true) => line(["stats_counts", ""], "", &value),
-                    (true, false) => line(namespace, "count", &value),
+                    (true, true) => line(["stats_counts", ""], "", "value", Rule::Sum),
+                    (true, false) => line(namespace, "count", "value", Rule::Sum),
                     (false, _) => {}
                 }
             }
-            "gauge" => line(namespace, "", &value),
-            "set" => line(namespace, "count", &value),
-            _ => {
-                line(namespace, "count", &value);
-                line(namespace, "count_ps", &rate);
-                for (field, value) in record.0.iter().filter(|(_, value)| value.number().is_some()) {
-                    timer_statistic(record, field).inspect(|statistic| line(namespace, statistic, &value.text()));
+            "gauge" => line(namespace, "", "value", Rule::Gauge),
+            "set" => line(namespace, "count", "value", Rule::Distinct),
+            kind => {
+                line(namespace, "count", "count", Rule::Sum);
+                line(namespace, "count_ps", "count", Rule::Rate);
+                for field in record.0.keys() {
+                    timer_statistic(record, field)
+                        .inspect(|name| line(namespace, name, field, statsd_rule(kind, field)));
                 }
             }
         }
     }
 
-    /// Returns the sum of all rows so far for a key and a time, or the largest set.
-    fn count(&mut self, key: String, time_ns: i64, position: LogPosition, (row, own): (&StatsdRow<'_>, f64)) -> f64 {
-        if time_ns.abs_diff(self.pruned_ns) > COUNT_LIFETIME_NS.unsigned_abs() {
-            self.counts.retain(|_, count| count.time_ns >= time_ns.saturating_sub(COUNT_LIFETIME_NS));
-            self.pruned_ns = time_ns;
-        }
-        let first = Count { time_ns, start_ns: row.start_ns, position, sum: row.value };
-        let count = self.counts.entry((row.kind.chars().next(), key)).or_insert(first);
-        if count.time_ns != time_ns {
-            *count = first;
-        } else if row.kind == "set" {
-            count.sum = count.sum.max(row.value);
-        } else if count.position < position {
-            // The earlier parts of the flush are already included, unless this process has started since.
-            let value = if count.start_ns == row.start_ns { row.value } else { own };
-            (count.position, count.sum) = (position, (count.sum + value).clamp(f64::MIN, f64::MAX));
-        }
-        count.sum
-    }
-
+    /// `kind` is the type of a statsd row.
     fn append_record(
         &mut self,
         name: &Template,
         item: &Item,
-        record: &Record<'_>,
-        out: &mut String,
+        kind: Option<&str>,
+        lines: &mut Lines<'_>,
     ) -> Result<(), String> {
-        let GraphiteTarget { values, tags, .. } = &*self.config;
-        let seconds = point_time_ns(item, record).div_euclid(SECOND_NS);
-        let lacks_key =
-            record.0.contains_key("end") && self.keys.iter().any(|key| record.text(key).is_none_or(str::is_empty));
-        let mut part = self.windows.part(item, record, seconds, lacks_key);
+        let (GraphiteTarget { values, tags, .. }, record) = (&*self.config, lines.record);
+        let is_row = record.is_summary_row(item);
         let tag = |key: &String| {
             let value = record.text(key).filter(|value| !value.is_empty())?;
             // Graphite reserves the tag `name` for the path.
             Some(format!(";{}={}", if key == "name" { "_name".into() } else { plain(key, "") }, plain(value, ":/@")))
         };
         let (path, tags, start) =
-            (self.names.of(name, item.route()), String::from_iter(tags.iter().filter_map(tag)), out.len());
-        for (field, value) in record.0.iter().filter(|(field, value)| !field.is_empty() && value.number().is_some()) {
+            (self.names.of(name, item.route()), String::from_iter(tags.iter().filter_map(tag)), lines.out.len());
+        for (field, _) in record.0.iter().filter(|(field, value)| !field.is_empty() && value.number().is_some()) {
             if values.contains(field) || (values.is_empty() && !self.keys.contains(field)) {
-                let series = format!("{path}.{}{tags}", plain(field, ""));
-                let _ = match part.as_mut().and_then(|part| part.merge(&series, field, value.number()?)) {
-                    Some(merged) => writeln!(out, "{series} {merged} {seconds}"),
-                    None => writeln!(out, "{series} {} {seconds}", value.text()),
+                let rule = match (kind, self.rules.get(field)) {
+                    (_, Some(Rule::Constant)) => Rule::Constant,
+                    (Some(kind), _) => statsd_rule(kind, field),
+                    (None, rule) if is_row => rule.copied().unwrap_or_else(|| summary_rule(field)),
+                    (None, _) => Rule::Single,
                 };
+                lines.push([path, ".", &plain(field, ""), &tags], field, rule);
             }
         }
-        if out.len() > start { Ok(()) } else { Err("the record has no number to write; see `values`".to_owned()) }
+        if lines.out.len() > start { Ok(()) } else { Err("the record has no number to write; see `values`".to_owned()) }
     }
 }
 

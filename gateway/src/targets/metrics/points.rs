@@ -17,7 +17,7 @@ pub const MILLISECOND_NS: i64 = 1_000_000;
 
 /// Appends an event's points, or returns why it is invalid. Its valid lines of line protocol are appended even then.
 pub fn append(config: &InfluxTarget, item: &Item, out: &mut String) -> Result<(), String> {
-    let arrival_ns = distinct(item.time_ns() as i64 / MILLISECOND_NS * MILLISECOND_NS, item);
+    let arrival_ns = distinct(whole_milliseconds(item.time_ns() as i64), item);
     if !item.event.payload.trim_ascii_start().starts_with(b"{") {
         return lines::append(config, item, arrival_ns, out);
     }
@@ -27,7 +27,7 @@ pub fn append(config: &InfluxTarget, item: &Item, out: &mut String) -> Result<()
     }
     let Some(measurement) = &config.measurement else {
         let row = record.statsd().ok_or("the payload is not a statsd row; for other records, set `measurement`")?;
-        return append_statsd(config, &record, &row, distinct(row.end_ns, item), out);
+        return append_statsd(config, &record, &row, distinct(whole_milliseconds(row.end_ns), item), out);
     };
     let mut point = Point::default();
     point.tags.extend(config.tags.iter().filter_map(|key| Some((key.as_str(), record.text(key)?))));
@@ -46,8 +46,22 @@ pub fn append(config: &InfluxTarget, item: &Item, out: &mut String) -> Result<()
             }
         }
     }
-    let time_ns = record.own_time_ns(item).map_or(arrival_ns, |time_ns| distinct(time_ns, item));
+    // Thousands of rows can share a series and the end of their window, so they need all six digits.
+    let is_shared = record.is_summary_row(item) || record.statsd().is_some() || item.shaped.is_over_value_limit;
+    let own_ns = record.own_time_ns(item).map(|time_ns| if is_shared { whole_milliseconds(time_ns) } else { time_ns });
+    let time_ns = own_ns.map_or(arrival_ns, |time_ns| distinct(time_ns, item));
     point.write(config, &measurement.of(item.route()), time_ns, out)
+}
+
+pub fn whole_milliseconds(time_ns: i64) -> i64 {
+    time_ns / MILLISECOND_NS * MILLISECOND_NS
+}
+
+/// Returns the sum that fits a sampled timer's count. The row has that of the received values, as in statsd.
+fn scaled_sum(record: &Record<'_>, count: f64) -> Option<f64> {
+    let (sum, scaled) = (record.number("sum")?, record.number("mean")? * count.round());
+    // Without sampling, the two differ only by rounding, and the row's sum is the exact one.
+    ((scaled - sum).abs() > sum.abs() * 1e-12).then(|| scaled.clamp(f64::MIN, f64::MAX))
 }
 
 /// Fills the unused digits of a time from the event's offset. Points with the same tags would otherwise replace each other.
@@ -84,7 +98,10 @@ fn append_statsd(
             (_, Some(percentile)) => &format!("{}_percentile", percentile.replace('_', ".")),
             _ => continue,
         };
-        point.field(key, value.text());
+        match (key == "sum").then(|| scaled_sum(record, row.value)).flatten() {
+            Some(sum) => point.field(key, sum),
+            None => point.field(key, value.text()),
+        }
     }
     point.write(config, &name.replace('.', &config.separator), time_ns, out)
 }

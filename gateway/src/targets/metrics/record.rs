@@ -12,6 +12,8 @@ use crate::template::OTHER;
 /// Number of levels of nested objects whose members become fields such as `http.status`.
 const DEPTH_MAX: usize = 8;
 const WHOLE: &str = "whole.";
+/// The fields that every row of a summary has.
+pub const ROW_FIELDS: [&str; 3] = ["start", "end", "count"];
 pub const SECOND_NS: i64 = 1_000_000_000;
 
 pub enum Value<'a> {
@@ -108,9 +110,21 @@ impl<'a> Record<'a> {
     }
 
     /// Replaces the statistics of a statsd row with those of its whole flush, if it continues an earlier row.
-    pub fn use_whole_flush(&mut self) {
+    /// Returns the replaced values, of which an idle timer has only the count.
+    pub fn use_whole_flush(&mut self) -> Self {
         let whole = Vec::from_iter(self.0.extract_if(.., |key, _| key.starts_with(WHOLE)));
-        self.0.extend(whole.into_iter().map(|(key, value)| (key[WHOLE.len()..].to_owned(), value)));
+        let replace = |(key, value): (String, _)| {
+            let key = key[WHOLE.len()..].to_owned();
+            Some((key.clone(), self.0.insert(key, value)?))
+        };
+        Self(whole.into_iter().filter_map(replace).collect())
+    }
+
+    /// Returns whether the record is the row of a summary.
+    pub fn is_summary_row(&self, item: &Item) -> bool {
+        let has = |name: &&str| self.0.contains_key(*name);
+        item.shaped.was_summary_row.unwrap_or_else(|| ROW_FIELDS.iter().all(has))
+            || ["whole_start", "whole_end"].iter().any(has)
     }
 
     pub fn statsd(&self) -> Option<StatsdRow<'_>> {

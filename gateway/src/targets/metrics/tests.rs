@@ -1,7 +1,9 @@
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use eventstream_settings::{Settings, parse_lenient};
 
+use super::merge::{Amount, Merger, Row, Rule};
 use super::paths::Paths;
 use super::points;
 use crate::item::tests::item;
@@ -21,7 +23,8 @@ fn graphite(keys: &str, events: &[(u64, &str)]) -> String {
 
 /// `events` have the shape already.
 fn shaped_graphite(keys: &str, shape: &str, events: &[(u64, &str)]) -> String {
-    let (mut paths, mut out) = (Paths::new(&config(&format!("address: 'a:1', {keys}")), &config(shape)), String::new());
+    let (mut paths, mut out) =
+        (Paths::new(&config(&format!("address: 'a:1', {keys}")), &config(shape), &Arc::default()), String::new());
     for (offset, payload) in events {
         paths.append(&item(*offset, "top/a.b", payload.as_bytes()), &mut out).unwrap_or_else(|reason| out += &reason);
     }
@@ -87,24 +90,88 @@ fn the_parts_of_a_summarys_window_are_merged() {
     assert_eq!(graphite("name: x, values: [value]", &[(0, &counter)]), "x.value 1 1000\n");
 }
 
-#[test]
-fn of_other_rows_only_other_is_added_to_a_row_without_a_key() {
-    let rows = [r#""k":"a","n":1"#, r#""k":"a","n":2"#, r#""n":4"#, r#""n":8"#, r#""n":16,"other":true"#].map(row);
-    let lines = graphite("name: x, tags: [k], values: [n]", &Vec::from_iter((0..).zip(rows.iter().map(|row| &**row))));
-    assert_eq!(
-        lines,
-        ["x.n;k=a 1", "x.n;k=a 2", "x.n 4", "x.n 8", "x.n 24"].map(|point| format!("{point} 1000\n")).concat()
-    );
+/// Returns the points that carbon keeps, and the number of reported events. Each row is delivered twice.
+fn merged(keys: &str, connection_count: usize, rows: &[String]) -> (String, u64) {
+    let (target, merger, mut out) = (config(&format!("address: 'a:1', {keys}")), Arc::default(), String::new());
+    let mut writers = Vec::from_iter((0..connection_count).map(|_| Paths::new(&target, &config(""), &merger)));
+    for (index, row) in rows.iter().enumerate().chain(rows.iter().enumerate()) {
+        let mut item = item((rows.len() - index) as u64, "t", row.as_bytes());
+        Arc::get_mut(&mut item).unwrap().shaped.other_series.extend(row.contains("flood").then_some(0));
+        writers[index % connection_count].append(&item, &mut out).unwrap();
+    }
+    let points = BTreeMap::from_iter(out.lines().filter_map(|line| line.strip_suffix(" 1000")?.split_once(' ')));
+    let points =
+        Vec::from_iter(points.iter().map(|(path, value)| format!("{}={value}", path.rsplit('.').next().unwrap())));
+    (points.join(" "), writers.iter().map(|paths| paths.incomplete_count).sum())
 }
 
 #[test]
-fn the_rest_of_a_window_without_its_first_part_is_counted() {
-    let cut = row(r#""count":1,"whole_end":"1970-01-01T00:16:40Z""#);
-    let rest = row(r#""count":2,"whole_start":"1970-01-01T00:16:30Z""#);
-    for (rows, count) in [(&[&cut, &rest][..], 0), (&[&rest], 1), (&[&row(r#""count":2,"partial":true"#)], 0)] {
-        let mut paths = Paths::new(&config("address: 'a:1', name: x"), &config(""));
-        rows.iter().for_each(|row| paths.append(&item(0, "t", row.as_bytes()), &mut String::new()).unwrap());
-        assert_eq!(paths.windows.incomplete_count, count);
+fn records_for_one_point_are_merged_or_reported() {
+    let (one, two) = (|| row(r#""count":1"#), || row(r#""count":2"#));
+    let rest = || row(r#""count":2,"whole_start":"1970-01-01T00:16:30Z""#);
+    for (rows, expected, reported) in [
+        (vec![one(), two(), row(r#""count":4,"other":true"#)], "count=7", 0),
+        (vec![row(r#""count":1,"whole_end":"1970-01-01T00:16:40Z""#), rest()], "count=3", 0),
+        (vec![rest()], "count=2", 1),
+        (vec![one(), two().replace("16:35", "15:40")], "count=2", 1),
+        (vec![row(r#""count":1,"distinct_a":5"#); 2], "count=2 distinct_a=5", 1),
+        (vec![row(r#""celsius":21"#), row(r#""celsius":20"#)], "celsius=20", 1),
+    ] {
+        assert_eq!(merged("name: x, values: [count, distinct_a, celsius]", 1, &rows), (expected.to_owned(), reported));
+    }
+    assert_eq!(merged("name: x, values: [count]", 2, &[one(), two()]), ("count=3".to_owned(), 1));
+}
+
+#[test]
+fn statsd_rows_for_one_point_are_merged_or_reported() {
+    let of = |name: &str, kind: &str, fields: &str| row(&format!(r#""name":"flood{name}","type":"{kind}",{fields}"#));
+    let cut = |name, kind, fields| of(name, kind, fields).replace(r#"40Z""#, r#"37Z","partial":true"#);
+    let rest = |name, kind, fields| of(name, kind, fields).replace(r#"35Z""#, r#"37Z","partial":true"#);
+    let (five, ten, whole) = (r#""value":5"#, r#""value":10"#, r#""value":5,"whole":{"value":15}"#);
+    let timers = [
+        r#""count":3,"min":1,"max":3,"mean":2,"sum":6,"p50":2"#,
+        r#""count":1,"min":6,"max":6,"mean":6,"sum":6,"p50":6"#,
+    ];
+    for (rows, expected, reported) in [
+        (
+            vec![cut("a", "counter", ten), rest("b", "counter", whole), rest("a", "counter", whole)],
+            "other=6 other=30",
+            0,
+        ),
+        (vec![cut("a", "gauge", ten), rest("a", "gauge", five)], "other=5", 0),
+        (vec![of("a", "gauge", ten), of("b", "gauge", five)], "other=5", 1),
+        (
+            vec![of("a", "timer", timers[0]), of("b", "timer", timers[1])],
+            "count=4 count_ps=0.8 lower=1 mean=3 sum=12 upper=6 upper_50=2",
+            1,
+        ),
+    ] {
+        assert_eq!(merged("", 1, &rows), (expected.to_owned(), reported));
+    }
+}
+
+#[test]
+fn a_row_for_a_forgotten_second_is_reported() {
+    let (mut merger, item) = (Merger::default(), item(0, "t", b""));
+    let doubtful = (0..4100).chain([0]).filter(|&time_s| {
+        let mut merge = merger.start(&item, Row { time_s, window_ns: [0, 1], ..Row::default() });
+        merge.add("a", Rule::Sum, Amount::default());
+        merge.doubt.is_some()
+    });
+    assert_eq!(Vec::from_iter(doubtful), [0]);
+}
+
+#[test]
+fn points_that_become_other_have_distinct_times_in_influxdb() {
+    let cut = row(r#""name":"c","type":"counter","value":1"#).replace("40Z", "37.123456Z");
+    for (keys, payload) in [("", &*cut), ("measurement: m", &cut), ("", "m v=1 5\nm v=2 5")] {
+        let (config, mut out) = (config(&format!("url: 'http://a', database: d, {keys}")), String::new());
+        for mut item in [0, 1, 1000].map(|offset| item(offset, "t", payload.as_bytes())) {
+            Arc::get_mut(&mut item).unwrap().shaped.other_series.push(xxhash_rust::xxh3::xxh3_128(b"m"));
+            points::append(&config, &item, &mut out).unwrap();
+        }
+        let times = BTreeSet::from_iter(out.lines().map(|line| line.rsplit(' ').next()));
+        assert_eq!(times.len(), 3 * payload.lines().count(), "{out}");
     }
 }
 
@@ -126,6 +193,11 @@ fn influxdb_gets_the_points_of_telegraf() {
     assert_eq!(influx("add_tags: {dc: 1, k: other}", &counter), expected);
     let timer = row(r#""name":"t","type":"timer","count":2,"max":3,"std":1,"p99_9":3,"sum_90":1"#);
     assert_eq!(influx("", &timer), "t,metric_type=timing count=2i,upper=3,99.9_percentile=3,stddev=1 1000000000007\n");
+    for (count, mean, sum, expected) in [(10.0, 7.0, 7.0, 70.0), (3.33, 7.0, 7.0, 21.0), (49.0, 1.0 / 49.0, 1.0, 1.0)] {
+        let point =
+            influx("", &row(&format!(r#""name":"t","type":"timer","count":{count},"mean":{mean},"sum":{sum}"#)));
+        assert!(point.contains(&format!(",sum={expected} ")), "{point}");
+    }
     assert!(influx("", &counter.replace("a.b", "[a=b]#")).starts_with("the measurement is empty"));
 }
 
