@@ -148,7 +148,7 @@ fn a_reload_applies_a_new_mapping_and_keeps_the_counts() {
     std::fs::write(&mapping, "\u{feff}mappings:\r\n- {match: debug.*, name: debug, color: red}\r\n").unwrap();
     engine.ask(&["reload"]);
     recipe.send(9125, b"debug.x:1|g\nhits:4|c\nhits:1|g");
-    wait_for_samples(&engine, &[bucket, "debug 1", "hits 7"]);
+    assert!(!wait_for_samples(&engine, &["debug 1", "hits 7"]).contains(bucket));
     let conflict = r#"eventstream_input_statsd_updates_total{input="udp-PORT",outcome="conflict"} 1"#;
     let conflict = conflict.replace("PORT", &recipe.port(9125).to_string());
     wait_until("the conflict", || http::get(engine.http_port(), "/metrics").unwrap().body.contains(&conflict));
