@@ -26,7 +26,7 @@ const FLOWS: &str = "decode: flow";
 /// A table, the settings of its input, and the flooder's datagram with a given number.
 type Case = (&'static str, &'static str, fn(u32) -> Vec<u8>);
 
-const CASES: [Case; 7] = [
+const CASES: [Case; 8] = [
     ("gauges", STATSD, |number| lines(number, 150, |id| format!("job.{id:032x}.size:1|g"))),
     ("long names", STATSD, |number| lines(number, 10, |id| format!("job:1|g|#id:{id:02000}"))),
     ("idle timers", GRAPHITE, |number| lines(number, 150, |id| format!("job.{id:032x}.time:12|ms"))),
@@ -34,6 +34,7 @@ const CASES: [Case; 7] = [
     ("templates", FLOWS, |number| ipfix(number % 200, (0..20).map(|at| template(number * 20 + at, 60)))),
     ("wide templates", FLOWS, |number| ipfix(number % 200, (0..5).map(|at| template(number * 5 + at, 500)))),
     ("data without a template", FLOWS, |number| ipfix(number % 200, [set(256, &[255; 10_000])])),
+    ("running totals", FLOWS, running_totals),
 ];
 
 fn lines(number: u32, count: u32, line: fn(u32) -> String) -> Vec<u8> {
@@ -53,6 +54,12 @@ fn template(number: u32, field_count: u16) -> Vec<u8> {
 fn ipfix(domain: u32, sets: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     let header = [1_700_000_000, 0, domain].into_iter().flat_map(u32::to_be_bytes);
     set(10, &Vec::from_iter(header.chain(sets.into_iter().flatten())))
+}
+
+/// Returns new flows, each with an address and `octetTotalCount`, and a flood of templates that names their sender.
+fn running_totals(number: u32) -> Vec<u8> {
+    let flows = Vec::from_iter((number * 200..).take(200).flat_map(|id| [id, 9]).flat_map(u32::to_be_bytes));
+    ipfix(0, [set(2, &[255, 0, 0, 2, 0, 8, 0, 4, 0, 85, 0, 4]), set(0xff00, &flows), template(number, 1)])
 }
 
 fn quiet_datagrams(settings: &str, round: u32) -> Vec<Vec<u8>> {

@@ -32,7 +32,7 @@ pub struct NameTable {
 
 impl NameTable {
     pub fn new(bridge: &str, limit: usize, is_enforced: bool) -> Self {
-        let (quota, sender_fields) = (Quota::new(limit, UNLIMITED), FieldReader::new(&["source"]));
+        let (quota, sender_fields) = (Quota::new(limit, UNLIMITED), FieldReader::new(&["source", "sender"]));
         let (names, hour, warnings) = Default::default();
         Self { bridge: bridge.to_owned(), names, quota, is_enforced, hour, sender_fields, warnings }
     }
@@ -48,12 +48,12 @@ impl NameTable {
             *hour = self.hour;
             return true;
         }
-        let sender = match self.sender_fields.read(without_trailing_nuls(&event.payload)).map(|fields| fields.get(0)) {
-            Some(Field::Text(source)) if Address::parse(source).is_some() => Some(source),
+        let fields = self.sender_fields.read(without_trailing_nuls(&event.payload));
+        let in_payload = (0..2).find_map(|index| match fields?.get(index) {
+            Field::Text(text) => Address::parse(text).map(|_| text),
             _ => None,
-        };
-        // The engine has written the topic, but the payload may be the sender's own.
-        let sender = address_in(&event.topic).or(sender).unwrap_or(origin);
+        });
+        let sender = in_payload.or_else(|| address_in(&event.topic)).unwrap_or(origin);
         let account = Address(xxh3_128(sender));
         if self.quota.admit(account, 0) {
             self.names.insert(name, (account, self.hour));

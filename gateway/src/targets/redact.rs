@@ -8,9 +8,12 @@ use ureq::http::{HeaderMap, Uri};
 
 /// Shorter texts are common in other words, whose loss would change how an error is classified.
 const SECRET_BYTES_MIN: usize = 6;
+/// Length from which a run of letters and digits in a URL or a secret is hidden, unless it is a lowercase word.
+const TOKEN_BYTES_MIN: usize = 8;
 /// Parts of the names of headers and parameters that hold credentials.
 const SECRET_NAMES: [&str; 7] = ["auth", "cookie", "key", "pass", "secret", "sig", "token"];
 
+/// `uri` is the configured address.
 pub fn without_secrets(body: &[u8], uri: &Uri, headers: &HeaderMap) -> String {
     let parameters = uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
     let named =
@@ -28,9 +31,18 @@ pub fn without_secrets(body: &[u8], uri: &Uri, headers: &HeaderMap) -> String {
             for spelling in spellings.iter().filter(|spelling| spelling.len() >= SECRET_BYTES_MIN) {
                 text = text.replace(&**spelling, "[redacted]");
             }
+            // The server may have escaped the punctuation.
+            text = without_tokens(text, secret);
         }
     }
-    text
+    // A webhook's address is its credential.
+    without_tokens(text, uri.path_and_query().map_or("", |path| path.as_str()))
+}
+
+fn without_tokens(text: String, secret: &str) -> String {
+    let is_token = |run: &&str| run.len() >= TOKEN_BYTES_MIN && !run.bytes().all(|byte| byte.is_ascii_lowercase());
+    let tokens = secret.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(is_token);
+    tokens.fold(text, |text, token| text.replace(token, "[redacted]"))
 }
 
 #[cfg(test)]
@@ -39,10 +51,13 @@ mod tests {
 
     #[test]
     fn an_echo_has_no_credentials() {
-        let request = ureq::http::Request::post("http://user:first-one@a/?db=metrics&p=second%20one");
+        let request = ureq::http::Request::post("http://user:first-one@a/T0kenInPath?db=metrics&p=second%20one");
         let request = request.header("authorization", "Bearer third-one").body(()).unwrap();
-        let text =
-            without_secrets(b"metrics first-one second%20one second one third-one", request.uri(), request.headers());
-        assert_eq!(text, format!("metrics{}", " [redacted]".repeat(4)));
+        let text = without_secrets(
+            b"metrics first-one second%20one second one third-one T0kenInPath",
+            request.uri(),
+            request.headers(),
+        );
+        assert_eq!(text, format!("metrics{}", " [redacted]".repeat(5)));
     }
 }

@@ -94,7 +94,7 @@ impl Client {
         if self.is_renamed && request.headers_ref().is_some_and(|headers| !headers.contains_key(HOST)) {
             request = request.header(HOST, &self.host);
         }
-        let sent = request.uri_ref().cloned().zip(request.headers_ref().cloned());
+        let sent = request.headers_ref().cloned();
         let response = match request.method_ref() {
             Some(&Method::GET) => request.body(()).map(|request| self.agent.run(request)),
             _ => request.body(body).map(|request| self.agent.run(request)),
@@ -113,7 +113,7 @@ impl Client {
             Vec::new()
         });
         let failed = sent.filter(|_| !head.status.is_success());
-        let redacted = failed.map(|(uri, headers)| without_secrets(&body, &uri, &headers).into());
+        let redacted = failed.map(|headers| without_secrets(&body, &self.uri, &headers).into());
         Ok(Response::from_parts(head, redacted.unwrap_or(body)))
     }
 }

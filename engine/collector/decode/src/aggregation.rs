@@ -12,6 +12,7 @@ use eventstream_record::schema::Schema;
 use eventstream_record::spec::SummarySpec;
 use eventstream_record::summary::{HeldMerger, HeldTables, Summary, SummaryMerger, SummaryTable};
 use eventstream_record::topic::Topic;
+use eventstream_record::value::Address;
 
 use crate::spec::Spec;
 use crate::statsd::{Gauge, SeriesMerger, SeriesPlan, SeriesTable, SeriesUpdate};
@@ -178,6 +179,13 @@ impl Merger {
             Merged::Series(merger) => merger.finish(window, is_last, observe),
         };
         Box::new(std::iter::once(Report { window, rows, alerts: Vec::new() }))
+    }
+
+    /// Returns the number of statsd gauges that were evicted since the last call, if any, and the largest sender.
+    pub fn take_forgotten(&mut self) -> Option<(u64, Option<Address>)> {
+        let Merged::Series(merger) = &mut self.0 else { return None };
+        let count = std::mem::take(&mut merger.forgotten_count);
+        (count > 0).then(|| (count, merger.quota.largest_sender()))
     }
 
     /// Returns the statsd gauges, for the merger of the next plan or run.

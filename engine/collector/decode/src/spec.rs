@@ -121,6 +121,8 @@ pub struct Spec {
     pub is_dogstatsd: bool,
     /// statsd: whether rows have all statistics of the reference statsd, and the flush interval.
     pub has_all_statistics: bool,
+    /// Whether statsd rows have the field `sender`.
+    pub names_sender: bool,
     /// statsd: the types of the series that also have a row in a flush without values.
     pub repeat_idle: Vec<MetricType>,
     /// JSON: whether an invalid payload becomes a record with its text in `message`.
@@ -173,6 +175,7 @@ impl Spec {
             percentiles: Percentile::DEFAULT.into(),
             is_dogstatsd: false,
             has_all_statistics: false,
+            names_sender: false,
             repeat_idle: Vec::new(),
             keeps_invalid: false,
         }

@@ -34,13 +34,15 @@ impl Exporter {
     /// Applies the settings to the input's existing series, and removes those that the mapping does not produce. Series
     /// that an older version has saved cannot be checked, so they stay unless the mapping `has_changed`.
     pub fn adopt(&mut self, registry: &mut Registry, has_changed: bool) {
-        registry.adopt(self.owner, &self.options, |series| match &series.origin {
-            None => !has_changed,
-            Some((name, tags, metric_type)) => {
-                translate(&mut self.matcher, name, tags, *metric_type).is_ok_and(|(name, labels, rule)| {
+        registry.adopt(self.owner, &self.options, |series| {
+            let mut origins = series.origins.iter();
+            series.origins.is_empty() && !has_changed
+                || origins.any(|(name, tags, metric_type)| {
+                    let Ok((name, labels, rule)) = translate(&mut self.matcher, name, tags, *metric_type) else {
+                        return false;
+                    };
                     *series.name == name && *series.labels == labels && series.value.follows(rule)
                 })
-            }
         });
     }
 
@@ -60,7 +62,7 @@ impl Exporter {
 
     /// Makes room if the input is at its limit. Returns the number of removed series that were not idle.
     pub fn evict(&self, registry: &mut Registry, now_ns: i64) -> u64 {
-        registry.evict(self.owner, &self.options, now_ns)
+        registry.evict(self.owner, now_ns)
     }
 }
 

@@ -142,14 +142,16 @@ fn a_full_page_loses_the_series_of_its_largest_sender_and_recovers() {
     let mut input = Input::new("");
     input.flush("early:1|c");
     (input.sender, input.now_ns) = (2, 500 * SECOND_NS);
+    (0..2).for_each(|_| _ = input.flush("regular:1|c"));
+    input.now_ns += SECOND_NS;
     input.flush(&String::from_iter((0..50).map(|number| format!("id{number}:1|c\n"))));
     input.sender = 1;
     input.flush("late:1|c");
     assert_eq!(input.registry.series_count(0), 10);
-    (input.sender, input.now_ns) = (2, 600 * SECOND_NS);
+    (input.sender, input.now_ns) = (2, 601 * SECOND_NS);
     input.flush("");
     input.flush("repaired:1|c");
-    input.assert_has(&["early 1", "late 1", "repaired 1"]);
+    input.assert_has(&["early 1", "late 1", "regular 2", "repaired 1"]);
 }
 
 #[test]
@@ -158,6 +160,10 @@ fn a_new_mapping_removes_the_series_that_it_does_not_produce() {
     input.flush("queue.mail:40|g\nvisit.1:1|c\nkept,a=x[1]:1|c");
     input.configure(0, options("mappings: [{match: queue.*, name: depth}, {match: visit.*, action: drop}]"));
     assert_eq!(input.samples(), [r#"kept{a="x[1]"} 1"#]);
+    input.configure(0, options("mappings: [{match: queue.*, name: depth}]"));
+    input.flush("queue.a:+1|g\nqueue.b:+2|g");
+    input.configure(0, options("mappings: [{match: queue.b, name: depth}]"));
+    input.assert_has(&["depth 3"]);
 }
 
 #[test]
@@ -169,6 +175,9 @@ fn inputs_with_different_readers_share_no_series() {
         input.flush("a:4|c");
     }
     assert_eq!(input.samples(), [r#"a{eventstream_topic="m/{name}"} 7"#, r#"a{eventstream_topic="n"} 4"#]);
+    input.configure(2, Options { scope: Some("o".into()), ..options("") });
+    input.flush("a:5|g|#b:c");
+    assert_eq!(input.page(|_| true)[2..], [r#"a{b="c"} 5"#]);
 }
 
 const MAPPING: &str = r#"

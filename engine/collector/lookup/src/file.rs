@@ -20,6 +20,8 @@ const LOG_TARGET: &str = "eventstream::engine::decoding";
 pub struct TableFile {
     spec: FileSpec,
     table: Arc<SharedTable>,
+    /// The size up to which a CSV file may grow while it is in use.
+    growth_bytes_max: u64,
     state: Mutex<State>,
 }
 
@@ -39,6 +41,8 @@ struct State {
     status: FileStatus,
     /// The way in which the table in use was read. Only a reload changes what it has decided.
     decided: Option<FileSpec>,
+    /// The size of the file that is in use.
+    loaded_bytes: u64,
     /// The version that was read last, whether or not it was valid.
     read: Option<Version>,
     /// The version at the last poll.
@@ -99,8 +103,8 @@ impl PartialEq for TableFile {
 impl Eq for TableFile {}
 
 impl TableFile {
-    fn new(spec: FileSpec) -> Arc<Self> {
-        Arc::new(Self { spec, table: Arc::default(), state: Mutex::default() })
+    fn new(spec: FileSpec, growth_bytes_max: u64) -> Arc<Self> {
+        Arc::new(Self { spec, table: Arc::default(), growth_bytes_max, state: Mutex::default() })
     }
 
     /// Returns the file and its columns, including those that its header has supplied.
@@ -155,10 +159,23 @@ impl TableFile {
             && columns.all(|(own, it)| own == it || own.name == it.name && it.column_type == ColumnType::Any)
     }
 
+    /// Refuses a version that is much larger than the one in use, if reading it could exceed the memory limit.
+    fn check_growth(&self) -> io::Result<()> {
+        let (bytes, loaded_bytes) = (fs::metadata(&self.spec.path)?.size(), self.lock().loaded_bytes);
+        if self.spec.format == Format::Mmdb || bytes <= self.growth_bytes_max.max(loaded_bytes + loaded_bytes / 4) {
+            return Ok(());
+        }
+        let (mib, mib_max) = (bytes >> 20, self.growth_bytes_max >> 20);
+        Err(io::Error::other(format!(
+            "it has grown to {mib} MiB, but the memory limit allows {mib_max}; raise that, and restart"
+        )))
+    }
+
     fn publish(&self, Contents { table, warning, spec }: Contents, version: Version) {
         let mut state = self.lock();
         state.status = FileStatus { entry_count: Some(table.entry_count()), error: None, warning };
-        (state.read, state.decided) = (Some(version), Some(spec));
+        let Version([_, _, bytes], _) = version;
+        (state.read, state.decided, state.loaded_bytes) = (Some(version), Some(spec), bytes);
         self.table.publish(table);
     }
 
@@ -173,7 +190,7 @@ impl TableFile {
             return;
         }
         let decided = self.lock().decided.clone();
-        let (read, contents) = match read_bytes(&self.spec) {
+        let (read, contents) = match self.check_growth().and_then(|()| read_bytes(&self.spec)) {
             Ok((bytes, read)) if Some(read) == version => {
                 (version, parse(&bytes, decided.as_ref().unwrap_or(&self.spec)))
             }
@@ -208,6 +225,8 @@ impl TableFile {
 /// Reads the files of a configuration. The tables that are in use change only in [`commit`](Self::commit).
 #[derive(Default)]
 pub struct Loader {
+    /// The size up to which a CSV file may grow while it is in use, under a memory limit.
+    pub growth_bytes_max: Option<u64>,
     running: Vec<Arc<TableFile>>,
     /// The files so far, each with the spec that requested it.
     loaded: Vec<(FileSpec, Arc<TableFile>)>,
@@ -239,12 +258,14 @@ impl Loader {
         {
             return Ok(file.clone());
         }
-        let (bytes, version) = match read_bytes(spec) {
+        let mut same_path = self.running.iter().filter(|file| file.spec.path == spec.path);
+        let (bytes, version) = match same_path.try_for_each(|file| file.check_growth()).and_then(|()| read_bytes(spec))
+        {
             Ok(read) => read,
             Err(error) if is_optional && error.kind() == ErrorKind::NotFound => {
                 let running = running.or_else(|| self.running.iter().find(|file| file.supplies(spec)).cloned());
                 return Ok(running.unwrap_or_else(|| {
-                    let file = TableFile::new(spec.clone());
+                    let file = TableFile::new(spec.clone(), self.growth_bytes_max.unwrap_or(u64::MAX));
                     file.lock().status.error = Some(unreadable(spec, &error));
                     file
                 }));
@@ -260,7 +281,7 @@ impl Loader {
                 Ok(file)
             }
             None => {
-                let file = TableFile::new(contents.spec.clone());
+                let file = TableFile::new(contents.spec.clone(), self.growth_bytes_max.unwrap_or(u64::MAX));
                 file.publish(contents, version);
                 Ok(file)
             }

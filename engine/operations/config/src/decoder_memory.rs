@@ -3,16 +3,19 @@
 //! The size of an entry covers its worst moment: it includes the rows and replies that are made from it, and its copies
 //! while the state is saved. The tests in `tests/load/limits.rs` hold these sizes to a real limit.
 
+use std::collections::BTreeMap;
+
 use eventstream_decode::{Plan, Spec};
 
-use super::{Config, Decoder, Decoding};
+use super::{Config, Decoder, Decoding, Lookup};
 
 /// The tables whose limits are not set get one part in this many of the memory limit.
 const TABLES_SHARE: u64 = 4;
 /// No default is reduced below this number of entries.
 const ENTRIES_MIN: usize = 256;
-/// Memory for each byte of a lookup file, while a new version is built beside the old one.
-const LOOKUP_FACTOR: u64 = 8;
+/// Estimated memory for each byte of a lookup file, while a new version is built beside the old one.
+pub(super) const CSV_FACTOR: u64 = 6;
+const MMDB_FACTOR: u64 = 2;
 
 /// A table that senders fill.
 struct Table<'a> {
@@ -55,7 +58,8 @@ fn tables(index: usize, decoding: &mut Decoding, spec: Spec, agents: usize) -> V
             table("max_exporters", &mut decoding.max_exporters, flows.max_exporters, 2 << 10),
             table("max_templates", &mut decoding.max_templates, flows.max_templates, 8 << 10),
             table("max_held_bytes", &mut decoding.max_held_bytes, flows.max_held_bytes, 8),
-            table("max_flows", &mut decoding.max_flows, flows.max_flows, 256),
+            // A lower limit makes sums wrong, so the brief copies at shutdown are left to the budget's margin.
+            table("max_flows", &mut decoding.max_flows, flows.max_flows, 60),
         ],
         _ => Vec::new(),
     };
@@ -73,8 +77,10 @@ impl Config {
     /// the memory that all tables need when they are full.
     #[doc(hidden)]
     pub fn shrink_default_tables(&mut self, limit_bytes: u64, datagram_agents: usize) -> u64 {
-        let files = std::collections::BTreeSet::from_iter(self.lookups().filter_map(|lookup| lookup.path()));
-        let file_bytes: u64 = files.into_iter().flat_map(std::fs::metadata).map(|file| file.len()).sum();
+        let factor = |lookup: &Lookup| if lookup.table.is_some() { CSV_FACTOR } else { MMDB_FACTOR };
+        let files = BTreeMap::from_iter(self.lookups().filter_map(|lookup| Some((lookup.path()?, factor(lookup)))));
+        let lookup_bytes: u64 =
+            files.iter().map(|(path, factor)| path.metadata().map_or(0, |it| it.len() * factor)).sum();
         let mut all = Vec::new();
         for (index, input) in self.inputs.iter_mut().enumerate() {
             let agents = if input.udp_port.is_some() { datagram_agents } else { self.tcp.agents as usize };
@@ -98,7 +104,7 @@ impl Config {
         let bytes = all.iter().map(Table::bytes).sum::<usize>() as u64;
         lowered.sort();
         self.warn_of_reduced_defaults(limit_bytes, &lowered);
-        bytes + LOOKUP_FACTOR * file_bytes
+        bytes + lookup_bytes
     }
 }
 

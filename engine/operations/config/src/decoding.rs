@@ -125,6 +125,8 @@ settings! {
         pub dialect: StatsdDialect = StatsdDialect::Statsd => StatsdDialect::WORDS, sparse, only(STATSD);
         /// Fields of statsd rows. `all` adds the remaining timer statistics of the reference statsd. See docs/statsd.md.
         pub statistics: StatsdStatistics = StatsdStatistics::Basic => StatsdStatistics::WORDS, sparse, only(STATSD);
+        /// Whether each statsd row has one of its senders in `sender`, by which a bridge shares `max_field_values`.
+        pub with_sender: bool = false => Boolean, sparse, only(STATSD);
         /// Types of statsd series that also have a row in a flush without values: the last value of a gauge, or else 0.
         pub repeat_idle: Vec<StatsdType> => list(4, "types", StatsdType::WORDS), sparse, only(STATSD);
         /// Settings of the statsd series at `/metrics/statsd`.
@@ -312,6 +314,7 @@ impl Decoding {
             percentiles: self.percentiles.clone(),
             is_dogstatsd: self.dialect == StatsdDialect::Dogstatsd,
             has_all_statistics: self.statistics == StatsdStatistics::All,
+            names_sender: self.with_sender,
             repeat_idle: self.repeat_idle.iter().map(|own| own.spec()).collect(),
             elements: self.elements.iter().map(Element::spec).collect(),
             default_sampling_rate: self.default_sampling_rate,

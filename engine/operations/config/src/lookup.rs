@@ -305,6 +305,7 @@ impl Config {
         mut resolver: Option<Arc<Resolver>>,
     ) -> Result<Loader, String> {
         let mut loader = Loader::new(running);
+        loader.growth_bytes_max = self.places.memory_limit_bytes.map(|limit| limit / super::decoder_memory::CSV_FACTOR);
         for (index, input) in self.inputs.iter_mut().enumerate() {
             let spec = input.decoder_spec(&self.limits).filter(|spec| !spec.lookups.is_empty());
             let (Some(spec), Some(decoding)) = (spec, &mut input.decoding) else { continue };

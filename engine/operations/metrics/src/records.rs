@@ -53,7 +53,7 @@ pub struct InputRecords {
     pub limited: u64,
     /// Options records, and sFlow samples that are not flows. Not included in `decoded`.
     pub metadata: u64,
-    /// Number of times that a flow input refused an exporter, template, option or flow, by limit.
+    /// Number of times that an input refused an exporter, template, option or flow, or forgot a gauge, by limit.
     pub refused: BTreeMap<String, u64>,
     /// Summary rows and statsd series.
     pub rows: InputRows,

@@ -61,13 +61,7 @@ impl InputExport {
         match settings.map(|settings| settings.options(spec.flush)).transpose() {
             Ok(options) => {
                 let topic = spec.topic.replace("{port}", &spec.port.to_string()).replace("{input}", &spec.name);
-                let options = options.map(|options| Options { scope: Some(topic.into()), ..options });
-                let old = std::mem::replace(&mut *lock(&self.options), options.clone());
-                // The warnings of the first settings are logged at startup.
-                let is_reload = old.is_some() && old != options;
-                for warning in settings.iter().filter(|_| is_reload).flat_map(|settings| &settings.warnings) {
-                    tracing::warn!(target: LOG_TARGET, input = %input.name, "{warning}");
-                }
+                *lock(&self.options) = options.map(|options| Options { scope: Some(topic.into()), ..options });
             }
             Err(error) => tracing::error!(target: LOG_TARGET, input = %input.name, "cannot use the mapping: {error}"),
         }

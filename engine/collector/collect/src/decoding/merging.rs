@@ -233,6 +233,10 @@ impl Merging {
             rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
             self.hub.set_last_window(input, index, report);
         }
+        if let Some((count, sender)) = merger.take_forgotten() {
+            input.state.set_largest_sender("gauges", sender);
+            input.state.forgotten_gauges.fetch_add(count, Ordering::Relaxed);
+        }
         if rows > 0 {
             tracing::warn!(
                 target: LOG_TARGET, input = %input.plan.spec().name, topic = %aggregation.topic, rows,

@@ -94,6 +94,7 @@ pub struct DecodingState {
     exporters: Exporters,
     /// The statsd gauges of a retired decoder or of the previous run, which the next decoder continues.
     gauges: Mutex<Vec<Gauge>>,
+    forgotten_gauges: AtomicU64,
     export: InputExport,
     /// Undecodable messages in the current minute.
     undecodable_count: AtomicU64,
@@ -245,6 +246,7 @@ impl DecodingState {
             counts: Totals::default(),
             exporters: Exporters::new(FlowLimits::default(), |step| off_data_path(step)),
             gauges: Mutex::default(),
+            forgotten_gauges: AtomicU64::new(0),
             export: InputExport::default(),
             undecodable_count: AtomicU64::new(0),
             dead_lettered: AtomicU64::new(0),
@@ -262,12 +264,11 @@ impl DecodingState {
     /// Returns the input's counts for the ledger.
     pub fn records(&self) -> InputRecords {
         let (rows, dead_lettered) = (*lock(&self.rows), self.dead_lettered.load(Ordering::Relaxed));
-        InputRecords {
-            rows,
-            dead_lettered,
-            prometheus: self.export.counts(),
-            ..InputRecords::from(&self.counts.read())
+        let mut records = InputRecords::from(&self.counts.read());
+        if let count @ 1.. = self.forgotten_gauges.load(Ordering::Relaxed) {
+            records.refused.insert("gauges".to_owned(), count);
         }
+        InputRecords { rows, dead_lettered, prometheus: self.export.counts(), ..records }
     }
 
     /// Returns the counters of the flow exporters that have lost or dropped data.

@@ -85,6 +85,7 @@ impl Store {
     }
 
     fn remove_unused_interfaces(&mut self) {
+        self.interface_quota.clear();
         for (&source, device) in &mut self.devices {
             let is_in_use = |report: &Arc<Interface>| {
                 let key = |format| ExporterKey { source, agent: source, format, domain: report.domain };
@@ -92,15 +93,12 @@ impl Store {
                 let mut entries = keys.iter().filter_map(|key| self.entries.get(key));
                 entries.any(|entry| entry.exporter.sequences().index(report.port).is_some())
             };
-            device.extra_interface_count = 0;
             for reports in device.interfaces.values_mut() {
                 let newest = reports.pop();
                 reports.retain(is_in_use);
-                device.extra_interface_count += reports.len();
                 reports.extend(newest);
+                reports.iter().for_each(|report| self.interface_quota.add(source, report.text_bytes()));
             }
         }
-        self.interface_count = self.devices.values().map(|device| device.interfaces.len()).sum();
-        self.extra_interface_count = self.devices.values().map(|device| device.extra_interface_count).sum();
     }
 }

@@ -12,7 +12,7 @@ use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 
 use super::options::{IN_IF, OUT_IF, identifier};
-use super::store::{Device, Store};
+use super::store::Store;
 use super::{Exporters, FlowFormat, Origin, Template};
 use crate::counts::{Counter, Counts};
 
@@ -21,8 +21,10 @@ const DESCRIPTION: u16 = 83;
 /// The scope of an interface in NetFlow v9 (RFC 3954, section 6.1).
 const V9_INTERFACE: u16 = 2;
 const TEXT_BYTES_MAX: usize = 255;
-const PER_ADDRESS_MAX: usize = 16_384;
-const PER_INPUT_MAX: usize = 131_072;
+pub(super) const PER_ADDRESS_MAX: usize = 16_384;
+/// Number of reports of an input, and the average size of their texts for which there is capacity.
+pub(super) const REPORTS_MAX: usize = 262_144;
+pub(super) const REPORT_BYTES: usize = 128;
 /// Number of domains and ports of one address that can have their own name for the same index.
 const PER_INDEX_MAX: usize = 256;
 
@@ -55,6 +57,10 @@ fn text(bytes: &[u8]) -> String {
 }
 
 impl Interface {
+    pub(super) fn text_bytes(&self) -> usize {
+        self.name.len() + self.description.len()
+    }
+
     /// Reads an options record. Returns `None` if it does not describe an interface.
     pub(super) fn read(template: &Template, Origin { key, port }: Origin, record: &[u8]) -> Option<Self> {
         let (mut interface, mut scoped, mut index) = (Self { domain: key.domain, port, ..Self::default() }, None, None);
@@ -77,16 +83,8 @@ impl Interface {
 impl Exporters {
     /// Adds or updates an interface of the exporters at `source`.
     pub(super) fn describe(&self, store: &mut Store, source: Address, mut interface: Interface, counts: &mut Counts) {
-        let Some(Device { interfaces: known, extra_interface_count, .. }) = store.devices.get_mut(&source) else {
-            return;
-        };
-        if !known.contains_key(&interface.index) {
-            if known.len() >= PER_ADDRESS_MAX || store.interface_count >= PER_INPUT_MAX {
-                return counts.count(Counter::OptionsRefused);
-            }
-            store.interface_count += 1;
-        }
-        let reports = known.entry(interface.index).or_default();
+        let Some(known) = store.devices.get_mut(&source).map(|device| &mut device.interfaces) else { return };
+        let reports = known.get(&interface.index).map_or(&[][..], Vec::as_slice);
         let own = reports.iter().position(|old| (old.domain, old.port) == (interface.domain, interface.port));
         let (old, (omits_name, omits_description)) =
             (own.map(|at| &reports[at]), std::mem::take(&mut interface.omitted));
@@ -96,20 +94,20 @@ impl Exporters {
         if let Some(old) = old.filter(|_| omits_description) {
             interface.description.clone_from(&old.description);
         }
-        let has_capacity = *extra_interface_count < PER_ADDRESS_MAX && store.extra_interface_count < PER_INPUT_MAX;
-        match own {
-            Some(at) if *reports[at] == interface => return,
-            Some(at) => drop(reports.remove(at)),
-            None if reports.is_empty() => {}
-            None if reports.len() < PER_INDEX_MAX && has_capacity => {
-                *extra_interface_count += 1;
-                store.extra_interface_count += 1;
-            }
-            None => {
-                reports.remove(0);
-                counts.count(Counter::OptionsRefused);
-            }
+        if old.is_some_and(|old| **old == interface) {
+            return;
         }
+        let (replaced, quota) = (own.or((reports.len() >= PER_INDEX_MAX).then_some(0)), &mut store.interface_quota);
+        let old_bytes = replaced.map(|at| reports[at].text_bytes()).inspect(|bytes| quota.remove(source, *bytes));
+        if reports.is_empty() && known.len() >= PER_ADDRESS_MAX || !quota.admit(source, interface.text_bytes()) {
+            old_bytes.into_iter().for_each(|bytes| quota.add(source, bytes));
+            return counts.count(Counter::OptionsRefused);
+        }
+        if replaced != own {
+            counts.count(Counter::OptionsRefused);
+        }
+        let reports = known.entry(interface.index).or_default();
+        replaced.into_iter().for_each(|at| _ = reports.remove(at));
         reports.push(Arc::new(interface));
         store.version += 1;
         self.interface_version.fetch_add(1, Relaxed);
@@ -156,7 +154,7 @@ impl InterfaceCache {
                 let has_name = copied.is_some_and(|(_, has_name)| has_name);
                 let store = if has_name { self.exporters.try_lock() } else { Some(self.exporters.lock()) };
                 let Some(store) = store else { return };
-                if self.known.len() >= 2 * PER_INPUT_MAX {
+                if self.known.len() >= REPORTS_MAX {
                     self.known.clear();
                 }
                 let found =

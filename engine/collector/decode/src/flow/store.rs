@@ -14,7 +14,7 @@ use eventstream_record::value::Address;
 use super::drops::{DROP_KINDS, DropKey};
 use super::expiry::{EXPIRY_NS, IDLE_NS};
 use super::held::{HeldSet, HeldSets};
-use super::interfaces::Interface;
+use super::interfaces::{Interface, PER_ADDRESS_MAX, REPORT_BYTES, REPORTS_MAX};
 use super::options::{Announcement, DOMAIN, SAMPLER, SELECTION, Scope, Setting};
 use super::reboot::Forgotten;
 use super::sequence::{Port, Sequences};
@@ -125,8 +125,6 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct Device {
     pub(super) drop_counter_count: usize,
-    /// Number of reports of interfaces beyond the first for each index.
-    pub(super) extra_interface_count: usize,
     /// Ordered from old to new.
     pub(super) options: Vec<Announcement>,
     /// By index, the report of each domain and port, from old to new.
@@ -149,9 +147,8 @@ pub(super) struct Store {
     pub(super) exporter_quota: Quota,
     /// The size of a template is its number of fields.
     pub(super) template_quota: Quota,
-    pub(super) interface_count: usize,
-    /// Number of reports of interfaces beyond the first for each index.
-    pub(super) extra_interface_count: usize,
+    /// Counts each report of an interface, with the size of its texts.
+    pub(super) interface_quota: Quota,
     /// Counts the ports besides each exporter's first.
     pub(super) port_quota: Quota,
     pub(super) version: u64,
@@ -160,6 +157,9 @@ pub(super) struct Store {
 impl Store {
     pub(super) fn set_limits(&mut self, limits: FlowLimits) {
         self.limits = limits;
+        // This follows `max_templates`, so that a memory limit lowers it too.
+        let report_count = (4 * limits.max_templates).clamp(PER_ADDRESS_MAX, REPORTS_MAX);
+        self.interface_quota.set_limit(report_count, report_count * REPORT_BYTES);
         self.exporter_quota.set_limit(limits.max_exporters, UNLIMITED);
         self.port_quota.set_limit(limits.max_exporters, UNLIMITED);
         self.template_quota.set_limit(limits.max_templates, FIELDS_MIN.max(limits.max_templates * FIELDS_PER_TEMPLATE));

@@ -15,6 +15,9 @@ use super::table::{Measures, NEVER, StoredValue};
 use super::tags::with_sorted_name;
 use super::{IDLE_FLUSHES, Metric, MetricType, Observations, SeriesPlan, SeriesTable, timer};
 
+/// Number of gauges that can be remembered although `max_series` is lower.
+const IDLE_GAUGES_MAX: usize = 100_000;
+
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key {
     name: Vec<u8>,
@@ -120,11 +123,19 @@ pub(crate) struct SeriesMerger {
     /// The gauges, and the other series that repeat while idle.
     gauges: HashMap<Key, Remembered>,
     earlier: HashMap<Key, Vec<EarlierPart>>,
+    /// The senders' shares of `gauges` after the last flush.
+    pub(crate) quota: Quota,
+    /// Number of gauges that have been evicted, until the caller takes it.
+    pub(crate) forgotten_count: u64,
 }
 
 impl SeriesMerger {
     pub(crate) fn new(plan: Arc<SeriesPlan>) -> Self {
-        Self { plan, shares: Vec::new(), gauges: HashMap::default(), earlier: HashMap::default() }
+        // A gauge that has no row while it is idle takes a fifth of the memory of an active series.
+        let idle_count = if plan.repeat_idle.is_empty() { IDLE_GAUGES_MAX.min(5 * plan.max_series) } else { 0 };
+        let quota = Quota::new(plan.max_series.max(idle_count), 2 * plan.max_text_bytes);
+        let (shares, gauges, earlier) = Default::default();
+        Self { plan, shares, gauges, earlier, quota, forgotten_count: 0 }
     }
 
     pub(crate) fn into_gauges(mut self) -> Vec<Gauge> {
@@ -160,7 +171,7 @@ impl SeriesMerger {
         self.forget_excess(now_ns);
     }
 
-    /// Reduces the remembered series to the limits of one table.
+    /// Reduces the remembered series to their limit.
     fn forget_excess(&mut self, now_ns: i64) {
         let entries = self.gauges.iter().map(|(key, &Remembered { sender, updated_ns, .. })| Candidate {
             key,
@@ -168,9 +179,11 @@ impl SeriesMerger {
             size: key.name.len() + key.tags.len(),
             used_ns: updated_ns,
         });
-        let mut quota = Quota::new(self.plan.max_series, self.plan.max_text_bytes);
+        let quota = &mut self.quota;
+        quota.clear();
         entries.clone().for_each(|entry| quota.add(entry.sender, entry.size));
         let evicted = quota.evictions(entries, now_ns - (self.plan.flush * IDLE_FLUSHES).as_nanos() as i64);
+        self.forgotten_count += evicted.iter().filter(|key| key.metric_type == MetricType::Gauge).count() as u64;
         Vec::from_iter(evicted.into_iter().cloned()).iter().for_each(|key| _ = self.gauges.remove(key));
     }
 
@@ -236,6 +249,10 @@ impl SeriesMerger {
                 self.gauges.insert(shares[0].key.clone(), Remembered { value: 0.0, updated_ns, sender });
             }
             let (mut row, key) = (writer.row(&values, &metric, false), &shares[0].key);
+            if plan.names_sender && sender != Address::default() {
+                row.payload.pop();
+                row.payload.extend(format!(r#","sender":"{}"}}"#, sender.ip()).bytes());
+            }
             if let Some(parts) = earlier.get(key) {
                 let parts = parts.iter().map(|part| part.clone().into_share(key.clone()));
                 writer.add_whole(&mut row, &self.measure(&Vec::from_iter(parts.chain(shares.iter().cloned()))).1);
@@ -311,7 +328,10 @@ impl SeriesMerger {
         let common = is_new.then(|| self.gauges.remove(&Key { source: Address::default(), ..key.clone() })).flatten();
         let Remembered { value, updated_ns, sender } =
             self.gauges.entry(key.clone()).or_insert(common.unwrap_or_default());
-        *sender = shares[0].sender;
+        // A gauge of several senders counts towards a small one, so that a flood does not evict it.
+        if *sender == Address::default() || self.quota.count_of(shares[0].sender) < self.quota.count_of(*sender) / 2 {
+            *sender = shares[0].sender;
+        }
         let latest =
             measures.clone().filter(|measures| measures.set_ns != NEVER).max_by_key(|measures| measures.set_ns);
         let set_ns = latest.map_or(NEVER, |latest| latest.set_ns);

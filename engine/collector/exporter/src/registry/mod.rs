@@ -27,6 +27,8 @@ use crate::{Options, Outcome};
 const SERIES_BYTES: usize = 4096;
 /// Capacity of an input with a low limit on series, which can all be large.
 const INPUT_BYTES_MIN: usize = 16 << 20;
+/// Additional time before a series that has been updated more than once is idle.
+const RECURRING_GRACE: Duration = Duration::from_secs(600);
 /// The names of the additional samples of histograms and summaries.
 const SUFFIXES: [&str; 3] = ["_sum", "_count", "_bucket"];
 
@@ -60,7 +62,7 @@ impl Change<'_> {
 #[serde(transparent)]
 pub struct SavedSeries(Arc<Series>);
 
-/// The series of one name. It is never empty.
+/// The series of one scope and name. It is never empty.
 struct Family {
     kind: Kind,
     generation: u64,
@@ -111,8 +113,10 @@ impl Registry {
         self.usage.of(owner).set_limit(options.max_series, bytes_max(options));
         self.extract(|series| series.owner == owner && !is_produced(series));
         for series in self.extract(|series| series.owner == owner && series.scope != options.scope) {
-            if options.scope.as_ref().is_none_or(|scope| series.is_within(scope)) {
-                let series = Series { scope: options.scope.clone(), ..Arc::unwrap_or_clone(series) };
+            // Without a scope, it may include the values of other inputs.
+            let is_own = series.scope.is_some() || options.scope.as_ref().is_none_or(|scope| series.is_within(scope));
+            let series = Series { scope: options.scope.clone(), ..Arc::unwrap_or_clone(series) };
+            if is_own && self.claim(&series.family_key(), series.value.kind()) {
                 self.usage.add(&series);
                 self.insert(series);
             }
@@ -122,13 +126,14 @@ impl Registry {
     pub(crate) fn apply(&mut self, change: &Change<'_>) -> Outcome {
         let Change { name, labels, update, rule, owner, options, now_ns } = *change;
         let (kind, generation, expires_ns) = (Kind::of(change), self.generation, change.expires_ns(now_ns));
-        if !self.claim(name, kind) {
+        let family_key = &*key(options.scope.as_deref(), name);
+        if !self.claim(family_key, kind) {
             return Outcome::Conflict;
         }
-        let origin = || (update.name.into(), update.tags.into(), update.measurement.metric_type());
-        let known = self.families.get_mut(name).and_then(|family| {
+        let idle_ns = now_ns + nanoseconds(options.flush * IDLE_FLUSHES);
+        let known = self.families.get_mut(family_key).and_then(|family| {
             family.generation = generation;
-            family.series.get_mut(&*key(options.scope.as_deref(), labels))
+            family.series.get_mut(labels)
         });
         if let Some(series) = known.map(Arc::make_mut) {
             let (quota, before) = (self.usage.of(series.owner), (series.sender(), series.bytes()));
@@ -136,10 +141,10 @@ impl Registry {
                 series.value = Value::new(change);
             }
             (series.expires_ns, series.generation, series.help) = (expires_ns, generation, rule.help.clone());
-            series.updated_ns = now_ns;
-            series.origin.get_or_insert_with(origin);
+            series.idle_ns = idle_ns + nanoseconds(RECURRING_GRACE);
+            series.add_origin(update);
             if series.sender.is_none()
-                || before.0 != update.sender && quota.count_of(update.sender) + 1 < quota.count_of(before.0)
+                || before.0 != update.sender && quota.count_of(update.sender) < quota.count_of(before.0) / 2
             {
                 series.sender = Some(update.sender.ip());
             }
@@ -158,13 +163,14 @@ impl Registry {
             topics: vec![update.topic.into()],
             value: Value::new(change),
             expires_ns,
-            updated_ns: now_ns,
-            origin: Some(origin()),
+            idle_ns,
+            origins: Vec::new(),
             scope: options.scope.clone(),
             sender: Some(update.sender.ip()),
             owner,
             generation,
         };
+        series.add_origin(update);
         series.value.add(change);
         if !self.usage.of(owner).admit(series.sender(), series.bytes()) {
             return Outcome::Limit;
@@ -173,21 +179,20 @@ impl Registry {
         Outcome::Exported
     }
 
-    pub(crate) fn evict(&mut self, owner: usize, options: &Options, now_ns: i64) -> u64 {
+    pub(crate) fn evict(&mut self, owner: usize, now_ns: i64) -> u64 {
         let own = self.families.values().flat_map(|family| family.series.values()).filter(|it| it.owner == owner);
         let candidates = own.map(|it| Candidate {
             key: Arc::as_ptr(it),
             sender: it.sender(),
             size: it.bytes(),
-            used_ns: it.updated_ns,
+            used_ns: it.idle_ns,
         });
-        let idle_since_ns = now_ns - nanoseconds(options.flush * IDLE_FLUSHES);
-        let evicted = HashSet::from_iter(self.usage.of(owner).evictions(candidates, idle_since_ns));
+        let evicted = HashSet::from_iter(self.usage.of(owner).evictions(candidates, now_ns));
         if evicted.is_empty() {
             return 0;
         }
         let removed = self.extract(|series| evicted.contains(&std::ptr::from_ref(series)));
-        removed.iter().filter(|series| series.updated_ns > idle_since_ns).count() as u64
+        removed.iter().filter(|series| series.idle_ns > now_ns).count() as u64
     }
 
     /// Returns whether `name` can have series of this kind. Removes the families of older mappings that are in the way.
@@ -213,8 +218,8 @@ impl Registry {
     /// Adds a series that `usage` already includes.
     fn insert(&mut self, series: Series) {
         let new = Family { kind: series.value.kind(), generation: series.generation, series: HashMap::default() };
-        let family = self.families.entry(series.name.clone()).or_insert(new);
-        family.series.insert(series.key(), Arc::new(series)).inspect(|old| self.usage.remove(old));
+        let family = self.families.entry(series.family_key()).or_insert(new);
+        family.series.insert(series.labels.clone(), Arc::new(series)).inspect(|old| self.usage.remove(old));
     }
 
     /// Removes the series that have been idle for too long, and those of the inputs that no longer exist.
@@ -251,7 +256,7 @@ impl Registry {
     pub fn restore(&mut self, owner: usize, saved: Vec<SavedSeries>) {
         self.generation += 1;
         for SavedSeries(series) in saved {
-            if self.claim(&series.name, series.value.kind()) {
+            if self.claim(&series.family_key(), series.value.kind()) {
                 let mut series = Series { owner, generation: 0, ..Arc::unwrap_or_clone(series) };
                 series.value.compact();
                 self.usage.add(&series);

@@ -39,8 +39,12 @@ impl Snapshot {
             let mut part = String::new();
             while let Some(series) = (part.len() < PART_BYTES).then(|| unwritten.next()).flatten() {
                 let Series { name, help, value, .. } = &*series;
-                // Writing to a string cannot fail.
-                if std::mem::replace(&mut family, name.clone()) != *name {
+                // Scopes can give one name different types, and it then stays untyped.
+                let mut same_name = unwritten.as_slice().iter().take_while(|other| other.name == *name);
+                if std::mem::replace(&mut family, name.clone()) != *name
+                    && same_name.all(|other| other.value.kind() == value.kind())
+                {
+                    // Writing to a string cannot fail.
                     let _ = writeln!(part, "# HELP {name} {help}\n# TYPE {name} {}", value.kind().name());
                 }
                 write_samples(&mut part, &series, now_ns);

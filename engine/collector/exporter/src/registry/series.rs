@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use eventstream_decode::MetricType;
+use eventstream_decode::{MetricType, SeriesUpdate};
 use eventstream_record::value::Address;
 use serde::{Deserialize, Serialize};
 
@@ -12,10 +12,11 @@ use super::Value;
 
 /// Approximate size of a series without its texts and buckets, including its table entries.
 const OVERHEAD_BYTES: usize = 640;
+const ORIGINS_MAX: usize = 8;
 
-/// Returns the text that identifies a series among those of the same name.
-pub(super) fn key<'a>(scope: Option<&str>, labels: &'a str) -> Cow<'a, str> {
-    scope.map_or(labels.into(), |scope| [scope, "\n", labels].concat().into())
+/// Returns the text that identifies a family.
+pub(super) fn key<'a>(scope: Option<&str>, name: &'a str) -> Cow<'a, str> {
+    scope.map_or(name.into(), |scope| [scope, "\n", name].concat().into())
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -27,13 +28,15 @@ pub(crate) struct Series {
     pub(super) topics: Vec<String>,
     pub(crate) value: Value,
     pub(super) expires_ns: i64,
+    /// The time from which it makes room on a full page.
     #[serde(default)]
-    pub(super) updated_ns: i64,
-    /// The name, tags and type of the statsd series that created it, against which a new mapping is checked.
-    pub(crate) origin: Option<(Box<str>, Box<str>, MetricType)>,
+    pub(super) idle_ns: i64,
+    /// The name, tags and type of the first statsd series that it includes, against which a new mapping is checked.
+    #[serde(default)]
+    pub(crate) origins: Vec<(Box<str>, Box<str>, MetricType)>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) scope: Option<Arc<str>>,
-    /// The sender whose share it counts towards. Of several, it is the one with the fewest series.
+    /// The sender whose share it counts towards. Of several, it is a small one.
     pub(super) sender: Option<IpAddr>,
     /// The input that created it, and whose limit it counts towards.
     #[serde(skip)]
@@ -46,13 +49,13 @@ pub(crate) struct Series {
 impl Series {
     pub(super) fn bytes(&self) -> usize {
         let topics = self.topics.iter().map(String::len).sum::<usize>();
-        let origin = self.origin.as_ref().map_or(0, |(name, tags, _)| name.len() + tags.len());
-        let key = self.scope.as_ref().map_or(0, |scope| scope.len() + self.labels.len());
+        let origin = self.origins.iter().map(|it| size_of_val(it) + it.0.len() + it.1.len()).sum::<usize>();
+        let key = self.scope.as_ref().map_or(0, |scope| scope.len() + self.name.len());
         OVERHEAD_BYTES + self.name.len() + self.labels.len() + topics + origin + key + self.value.bytes()
     }
 
-    pub(super) fn key(&self) -> Arc<str> {
-        self.scope.as_deref().map_or_else(|| self.labels.clone(), |scope| key(Some(scope), &self.labels).into())
+    pub(super) fn family_key(&self) -> Arc<str> {
+        self.scope.as_deref().map_or_else(|| self.name.clone(), |scope| key(Some(scope), &self.name).into())
     }
 
     pub(super) fn sender(&self) -> Address {
@@ -64,6 +67,14 @@ impl Series {
         let matches = |(wanted, level): (&str, &str)| wanted == level || wanted.contains('{');
         let has_same_depth = |topic: &str| topic.split('/').count() == scope.split('/').count();
         self.topics.iter().all(|topic| has_same_depth(topic) && scope.split('/').zip(topic.split('/')).all(matches))
+    }
+
+    pub(super) fn add_origin(&mut self, SeriesUpdate { name, tags, measurement, .. }: SeriesUpdate<'_>) {
+        if self.origins.len() < ORIGINS_MAX && !self.origins.iter().any(|known| (&*known.0, &*known.1) == (name, tags))
+        {
+            self.origins.reserve_exact(1);
+            self.origins.push((name.into(), tags.into(), measurement.metric_type()));
+        }
     }
 
     pub(super) fn add_topic(&mut self, topic: &str) {

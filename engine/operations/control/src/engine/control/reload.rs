@@ -47,11 +47,13 @@ pub(super) fn reload(plane: &ControlPlane, mut config: Config) -> Result<Vec<Str
         let udp = eventstream_config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
         let inputs =
             Config { inputs: config.inputs.clone(), udp, places: config.places.clone(), ..guarded.config.clone() };
+        let warnings = config.warnings();
         let ControlState { pipeline, config, .. } = &mut *guarded;
         pipeline.inputs.change(&config.inputs, &inputs, pipeline.interface.nic.as_mut()).map_err(ReloadError)?;
         for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {
             tracing::info!(target: LOG_TARGET, "{}", inputs.describe_input(input));
         }
+        warnings.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
         let has_copies = config.inputs.iter().chain(&inputs.inputs).any(|input| !input.copy_to.is_empty());
         config.inputs = inputs.inputs;
         config.udp = inputs.udp;

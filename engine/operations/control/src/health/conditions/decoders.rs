@@ -10,7 +10,7 @@ use crate::health::overview::ExporterLoss;
 const LARGEST_SENDER: &str = " The sender with the most entries is ";
 
 /// The drop and refusal reasons that are caused by a limit, each with its fix.
-const LIMITS: [(&str, &str); 9] = [
+const LIMITS: [(&str, &str); 10] = [
     ("exporters", "Raise the input's max_exporters, or restrict its senders with `allow`."),
     ("templates", "Raise the input's max_templates. `eventstream templates` lists the known ones."),
     (
@@ -21,6 +21,7 @@ const LIMITS: [(&str, &str); 9] = [
     ("flows", "Sums may count running totals more than once. Raise the input's max_flows."),
     ("held_limit", "Make the exporters send their templates more often, or raise the input's max_held_bytes."),
     ("series_limit", "Look for ids in metric names and tags, or raise the input's max_series."),
+    ("gauges", "A forgotten gauge continues from 0. Look for ids in metric names, or raise the input's max_series."),
     ("value_limit", "Shorten the input's flush, or raise its max_values."),
     ("too_large", "Shorten the records, or raise limits.frame_bytes."),
     ("rows", "Set `top` on large summaries, and check that rows fit in limits.frame_bytes."),
