@@ -126,7 +126,7 @@ fn the_user_anonymous_limits_clients_without_a_token_and_the_udp_port_can_be_clo
     assert_eq!(["/metrics", "/report"].map(|path| http::get(engine.http_port(), path).unwrap().status), [200, 401]);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.send_to(b"any", ("127.0.0.1", engine.udp_port())).unwrap();
-    engine.wait_until("the refusal", |status| count(status, "/datagrams/source_refused") == 1);
+    engine.wait_until("the refusal", |status| count(status, "/datagrams/socket_source_refused") == 1);
     engine.drain().assert_balanced();
 }
 
