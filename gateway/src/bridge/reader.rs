@@ -284,7 +284,7 @@ impl<'a> Reader<'a> {
                 bridge = self.config.name,
                 streams = left_out.join(", "),
                 "the filter also matches topics in other streams: add a bridge for each of them, and set its \
-                 `stream`"
+                 `stream`. Set it for this bridge too"
             );
         }
     }

@@ -8,6 +8,8 @@ pub struct Omission {
     pub path: String,
     /// Whether a new field takes the path. Otherwise, the field is dropped or renamed.
     pub is_replaced: bool,
+    /// Whether the target requires that field. It then replaces no dotted keys.
+    pub is_required: bool,
     /// Whether it applies to the current record.
     pub applies: bool,
     /// Whether the current record has something other than an object there. Dotted keys are then not its members.

@@ -130,7 +130,7 @@ impl Object {
             Format::Victorialogs => vec![("time", time("time")), ("_msg", message_template(shape))],
             Format::Lines | Format::Loki => Vec::new(),
         };
-        let mut shape = shape.clone();
+        let (names, mut shape) = (Vec::from_iter(required.iter().map(|field| field.0)), shape.clone());
         for (name, template) in required {
             if shape.drop.iter().any(|dropped| dropped == name) {
                 continue;
@@ -146,14 +146,17 @@ impl Object {
                     .extend(Template::try_from(template).map(|template| (name.to_owned(), Added::Template(template))));
             }
         }
-        Self::new(&shape, catalog)
+        let mut object = Self::new(&shape, catalog);
+        object.omissions.iter_mut().for_each(|it| it.is_required = it.is_replaced && names.contains(&&*it.path));
+        object
     }
 
     pub fn write(&mut self, record: &Record<'_>, out: &mut Vec<u8>) {
         let (outputs, omissions, value, is_nested) =
             (&mut self.outputs, &mut self.omissions, &mut self.value, self.is_nested);
         for (omission, slot) in omissions.iter_mut().zip(&self.omitted) {
-            (omission.applies, omission.is_leaf) = (!omission.is_replaced, is_leaf(record.get(slot)));
+            omission.applies = !omission.is_replaced;
+            omission.is_leaf = omission.is_required || is_leaf(record.get(slot));
         }
         let has_dots = OnceCell::new();
         for (index, output) in outputs.iter_mut().enumerate() {

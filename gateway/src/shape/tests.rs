@@ -170,6 +170,12 @@ fn the_message_for_victorialogs_has_no_removed_field() {
 }
 
 #[test]
+fn a_required_field_replaces_no_dotted_key() {
+    let mut shaper = shaper("shape: {envelope: false}", "http: {url: 'http://a', format: victorialogs}");
+    assert!(apply(&mut shaper, r#"{"time.taken":7}"#).1.contains(r#","time.taken":7"#));
+}
+
+#[test]
 fn senders_get_valid_names_and_only_a_limited_number() {
     let index = "{payload.app|name}-{http.status}.{1}-{time:%Y}";
     let target = format!("http: {{url: 'http://a', format: elasticsearch, index: '{index}'}}");

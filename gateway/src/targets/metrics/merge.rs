@@ -194,7 +194,8 @@ impl Merge<'_> {
             Entry::Occupied(entry) => {
                 let point = entry.into_mut();
                 let follows = series != 0 && point.series == series && point.window_ns[0] < window_ns[0];
-                let is_exact = if follows && (self.row.is_cumulative || rule == Rule::Gauge) {
+                let replaces = follows && (self.row.is_cumulative || rule == Rule::Gauge);
+                let is_exact = if replaces {
                     (point.value, point.weight) = (new.value, new.weight);
                     true
                 } else if self.has_earlier_rows {
@@ -204,7 +205,8 @@ impl Merge<'_> {
                 } else {
                     point.merge(new)
                 };
-                point.series = if follows { series } else { 0 };
+                // Series can look alike, for example if a shape has dropped their tags.
+                point.series = if replaces { series } else { 0 };
                 point.window_ns = [point.window_ns[0].min(window_ns[0]), point.window_ns[1].max(window_ns[1])];
                 point.is_partial |= is_partial || point.window_ns != window_ns;
                 (
