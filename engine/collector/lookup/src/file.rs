@@ -126,7 +126,7 @@ impl TableFile {
     pub fn reading(&self) -> Option<String> {
         let FileSpec { path, format, columns } = self.lock().decided.clone()?;
         let Format::Csv { keys, networks, .. } = format else { return None };
-        let typed = |Column { name, column_type }: &Column| match column_type {
+        let typed = |Column { name, column_type, .. }: &Column| match column_type {
             ColumnType::Any => format!("{} (empty)", shown(name)),
             ColumnType::Number => format!("{} (number)", shown(name)),
             _ => format!("{} (text)", shown(name)),
@@ -257,6 +257,11 @@ impl Loader {
             && fs::metadata(&spec.path).is_ok_and(|now| file.lock().read == Some(Version::of(&now)))
         {
             return Ok(file.clone());
+        }
+        let is_large = |bytes_max| fs::metadata(&spec.path).is_ok_and(|file| file.size() > bytes_max);
+        if spec.format != Format::Mmdb && self.growth_bytes_max.is_some_and(is_large) {
+            // If the kernel kills the process, no later message can explain why.
+            tracing::warn!(target: LOG_TARGET, file = %spec.path.display(), "reading this lookup table may exceed the memory limit");
         }
         let mut same_path = self.running.iter().filter(|file| file.spec.path == spec.path);
         let (bytes, version) = match same_path.try_for_each(|file| file.check_growth()).and_then(|()| read_bytes(spec))

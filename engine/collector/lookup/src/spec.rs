@@ -64,6 +64,8 @@ pub struct Column {
     pub name: String,
     /// With [`ColumnType::Any`], the contents decide.
     pub column_type: ColumnType,
+    /// Whether the configuration states the type.
+    pub is_declared: bool,
 }
 
 /// A column with a part of the key.

@@ -203,7 +203,7 @@ impl Lookup {
                 None if self.from.is_none() => ColumnType::Any,
                 _ => ColumnType::Text,
             };
-            Column { name, column_type }
+            Column { name, column_type, is_declared: column_type != ColumnType::Any }
         };
         self.named_fields().into_iter().map(column).collect()
     }
@@ -242,7 +242,7 @@ impl Lookup {
         let columns = columns.or_else(|| are_named.then(|| self.named_columns()));
         // The columns that the header has supplied follow the named ones.
         let mut names = self.named_fields().into_keys();
-        let field = |Column { name: column, column_type }| {
+        let field = |Column { name: column, column_type, .. }| {
             let name = names.next().unwrap_or_else(|| column.clone());
             LookupField { default: self.defaults.get(&name).cloned(), name, column, column_type }
         };

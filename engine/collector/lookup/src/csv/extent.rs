@@ -29,6 +29,17 @@ fn bits_of(address: IpAddr) -> (u128, u32) {
     }
 }
 
+/// Returns whether an address ends with as many zeros as that of a network.
+fn is_round(address: IpAddr) -> bool {
+    let (bits, width) = bits_of(address);
+    bits.trailing_zeros() >= width / 4
+}
+
+fn contains((first, length): (IpAddr, u8), address: IpAddr) -> bool {
+    let ((first, width), (address, address_width)) = (bits_of(first), bits_of(address));
+    width == address_width && (first ^ address).unbounded_shr(width - u32::from(length)) == 0
+}
+
 /// Reads `16`, `16.0`, `/16` or `255.255.0.0`.
 fn prefix_length(cell: &str) -> Option<u32> {
     let Ok((mask, width)) = cell.parse().map(bits_of) else {
@@ -90,7 +101,7 @@ pub(super) fn doubt(sheet: &Sheet<'_>, keys: &[usize]) -> Option<String> {
         };
         let cause = match suited.or_else(|| others.iter().copied().find(could_extend)) {
             Some(other) => format!("`{}` could be its mask or the end of its range", shown(&sheet.names[other])),
-            None => (bits.trailing_zeros() >= width / 4).then(|| "it could be a network".to_owned())?,
+            None => is_round(address).then(|| "it could be a network".to_owned())?,
         };
         let fix = "set `mask_column` or `range_end_column`, or confirm with `mask_column: none`";
         Some(format!("{address} on line {} matches only one address, but {cause}; {fix}", row.line))
@@ -147,7 +158,7 @@ impl Extent {
     /// Returns the networks that a range shares with a narrower one, each with the wider range's line. `keys` are the
     /// columns of all parts of the key.
     pub(super) fn shadowed(self, sheet: &Sheet<'_>, key: usize, keys: &[usize]) -> HashSet<(u32, (IpAddr, u8))> {
-        let (mut narrowest, mut shadowed) = (HashMap::default(), HashSet::default());
+        let (mut groups, mut shadowed, mut network_count) = (HashMap::<_, Vec<_>>::default(), HashSet::default(), 0);
         let Self::Last(last) = self else { return shadowed };
         let bounds = |row: &Record<'_>| [key, last].map(|column| row.cells[column].parse::<IpAddr>().ok());
         // Large tables are sorted and have no overlaps, so they need no memory for this.
@@ -156,19 +167,36 @@ impl Extent {
         }
         for row in sheet.rows().flatten() {
             let [first, last] = bounds(&row).map(|address| address.map(|address| bits_of(address).0));
-            let own = (last.zip(first).map_or(0, |(last, first)| last.saturating_sub(first)), row.line);
+            let size = last.zip(first).map_or(0, |(last, first)| last.saturating_sub(first));
             let rest =
                 Vec::from_iter(keys.iter().filter(|other| **other != key).map(|other| row.cells[*other].clone()));
-            for network in self.networks(&row, key).unwrap_or_default() {
-                let known = narrowest.entry((rest.clone(), network)).or_insert(own);
-                shadowed.extend((known.0 != own.0).then(|| (own.max(*known).1, network)));
-                *known = own.min(*known);
-            }
-            if narrowest.len() > NETWORKS_MAX {
+            let networks = self.networks(&row, key).unwrap_or_default();
+            network_count += networks.len();
+            groups.entry(rest).or_default().extend(networks.into_iter().map(|network| (network, size, row.line)));
+            if network_count > NETWORKS_MAX {
                 break;
             }
         }
+        for mut networks in groups.into_values() {
+            networks.sort_unstable();
+            let mut enclosing = Vec::new();
+            for (network, size, line) in networks {
+                while enclosing.pop_if(|(outer, _)| !contains(*outer, network.0)).is_some() {}
+                match enclosing.last() {
+                    Some(&(_, outer_size)) if outer_size < size => _ = shadowed.insert((line, network)),
+                    _ => enclosing.push((network, size)),
+                }
+            }
+        }
         shadowed
+    }
+
+    /// Returns a warning about the first row with an empty cell in this column, whose key could be a network.
+    pub(super) fn blank_row(self, sheet: &Sheet<'_>, key: usize) -> Option<String> {
+        let (Self::Mask(other) | Self::Last(other)) = self;
+        let is_blank = |row: &Record<'_>| row.cells[other].is_empty() && row.cells[key].parse().is_ok_and(is_round);
+        let (line, name) = (sheet.rows().flatten().find(is_blank)?.line, shown(&sheet.names[other]));
+        Some(format!("line {line} matches only one address, but it could be a network; fill in `{name}`"))
     }
 
     /// Returns the networks of a row whose key is one address. An error explains why it matches only that address.

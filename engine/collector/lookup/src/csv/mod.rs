@@ -201,7 +201,7 @@ struct Layout {
 }
 
 impl Layout {
-    /// Applies the form of the networks, after guessing it if it is still open. Returns warnings, unless it `is_named`.
+    /// Applies the form of the networks, after guessing it if it is still open. Returns warnings.
     fn set_networks(
         &mut self,
         sheet: &Sheet<'_>,
@@ -219,12 +219,31 @@ impl Layout {
         }
         (self.extent, self.shadowed) = (Some(extent), extent.shadowed(sheet, keys[part], &keys));
         let misfit = sheet.rows().flatten().find_map(|row| Some((row.line, extent.networks(&row, keys[part]).err()?)));
+        let blank = extent.blank_row(sheet, keys[part]);
         if is_named {
-            return misfit.map_or(Ok(Vec::new()), Err);
+            return misfit.map_or(Ok(Vec::from_iter(blank)), Err);
         }
         let guess = is_new.then(|| format!("`{}` is a guess; set it, or `mask_column: none`", networks.setting()));
         let misfit = misfit.map(|(line, reason)| format!("line {line} matches only one address: {reason}"));
-        Ok(guess.into_iter().chain(misfit).collect())
+        Ok(guess.into_iter().chain(misfit).chain(blank).collect())
+    }
+
+    /// Fails if a cell such as `01067` would lose its text, only because an earlier version had numbers in its column.
+    fn check_inferred_numbers(&self, sheet: &Sheet<'_>, columns: &[Column]) -> Result<(), Error> {
+        let inferred = self.values.iter().zip(columns).filter(|(_, it)| !it.is_declared);
+        let numbers = Vec::from_iter(inferred.filter(|(value, _)| value.1 == ColumnType::Number));
+        for row in sheet.rows().flatten().take_while(|_| !numbers.is_empty()) {
+            let is_text =
+                |column: usize| cells::appearance(&row.cells[column], sheet.records.separator) == Appearance::Text;
+            if let Some((value, column)) = numbers.iter().find(|(value, _)| is_text(value.0)) {
+                let (name, cell) = (shown(&column.name), shown(&row.cells[value.0]));
+                return Err((
+                    row.line,
+                    format!("column `{name}`: `{cell}` is not a number like the earlier cells; reload, or set `types`"),
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Decides the types that are still open. Returns a warning if a few cells turn a column of numbers into text.
@@ -307,7 +326,11 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
         |columns: &[Column]| columns.iter().map(|it| sheet.require(&it.name)).collect::<Result<Vec<_>, _>>();
     if std::mem::take(has_all_columns) {
         let others = sheet.others(&[positions(&spec.columns)?, key_columns.clone()].concat());
-        let column = |column: usize| Column { name: sheet.names[column].clone(), column_type: ColumnType::Any };
+        let column = |column: usize| Column {
+            name: sheet.names[column].clone(),
+            column_type: ColumnType::Any,
+            is_declared: false,
+        };
         spec.columns.extend(others.into_iter().map(column));
     }
     if !(1..=LOOKUP_FIELDS_MAX).contains(&spec.columns.len()) {
@@ -325,6 +348,7 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
         shadowed: HashSet::default(),
         values: positions(&spec.columns)?.into_iter().zip(spec.columns.iter().map(|it| it.column_type)).collect(),
     };
+    layout.check_inferred_numbers(&sheet, &spec.columns)?;
     warnings.extend(layout.infer(&sheet)?);
     warnings.extend(layout.set_networks(&sheet, networks, *are_networks_named)?);
     warnings.extend(sheet.unused_row(&layout));

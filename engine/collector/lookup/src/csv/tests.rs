@@ -42,7 +42,8 @@ fn only_a_reload_empties_a_table() {
 fn added(bytes: &[u8], keys: &[(&str, ColumnType)], objects: &[&str]) -> Result<Vec<String>, Error> {
     let (Contents { spec, table, .. }, shared) = (read(bytes, &spec(keys))?, Arc::new(SharedTable::default()));
     shared.publish(table);
-    let field = |Column { name, column_type }| LookupField { column: name.clone(), name, column_type, default: None };
+    let field =
+        |Column { name, column_type, .. }| LookupField { column: name.clone(), name, column_type, default: None };
     let lookup = LookupSpec {
         key: keys.iter().map(|key| key.0.to_owned()).collect(),
         source: LookupSource::Table(shared),
@@ -176,6 +177,8 @@ fn a_network_can_have_two_columns() {
         ("ip,netmask,name\n10.1.2.3,255.255.0.0,a\n10.1.2.4,255.255.0.0,b", true, "`netmask` could be"),
         ("ip,netmask,name\n10.9.9.9,255.255.255.0,b\n0.0.0.0,0.0.0.0,a", false, "`netmask` could be"),
         ("first,last,name\n10.1.2.1,10.1.2.254,b\n10.1.2.2,10.1.2.9,a", true, "guess"),
+        ("first,last,name\n10.1.2.0,10.1.2.127,a\n10.1.2.2,10.1.9.255,b", true, "guess"),
+        ("network,mask,name\n10.9.0.0,16,b\n10.1.2.0,,a", false, "fill in `mask`"),
         ("first,mask,last,name\n10.1.2.1,255.255.255.0,10.1.2.9,a", true, "guess"),
         ("subnet,size,name\n10.1.2.0,/24,a", true, "guess"),
         ("network,prefix_length,name\n10.1.2.0,24.0,a", true, "guess"),
@@ -249,4 +252,21 @@ fn an_update_keeps_the_reading_of_the_first_rows() {
         let expected = format!("{count} keys, read with key_columns: [ip], mask_column: {mask}; values: mask (number)");
         assert_eq!(file.reading().unwrap().split_once(": ").unwrap().1, expected);
     }
+}
+
+#[test]
+fn an_update_is_refused_if_it_would_lose_zeros_or_exceed_the_memory_limit() {
+    let path = std::env::temp_dir().join(format!("eventstream-refused-{}.csv", std::process::id()));
+    let spec = FileSpec { path: path.clone(), ..spec(&[("k", ColumnType::Any)]) };
+    for (rows, cause) in [("b,01067".to_owned(), "`01067`"), ("b".repeat(100) + ",1", "memory limit")] {
+        std::fs::write(&path, "k,zip\na,89073\n").unwrap();
+        let mut loader = crate::Loader::default();
+        loader.growth_bytes_max = Some(100);
+        let file = loader.load(&spec, false).unwrap();
+        std::fs::write(&path, format!("k,zip\na,89073\n{rows}\n")).unwrap();
+        (0..2).for_each(|_| file.poll());
+        let status = file.status();
+        assert!(status.entry_count == Some(1) && status.error.is_some_and(|error| error.contains(cause)), "{cause}");
+    }
+    std::fs::remove_file(path).unwrap();
 }
