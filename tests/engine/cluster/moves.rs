@@ -75,10 +75,12 @@ fn a_node_that_does_not_lead_keeps_positions_and_history_when_replication_starts
         cluster.transfer_leadership_to(leader);
     };
     publish(cluster.engine(0), "old", &[b"1"]);
+    publish(cluster.engine(1), "old", &[b"on another node"]);
     change(&mut cluster, "'orders/#'", "'pay', 'old'", 1);
     assert!(cluster.engine(0).wait_for_log("deduplication starts over", Duration::from_secs(30)).is_some());
     publish(cluster.engine(1), "old", &[b"2"]);
     expect_history(&cluster, "replicated", &["1", "2"]);
+    assert!(cluster.engine(1).wait_for_log("does not receive this node's events", Duration::from_secs(30)).is_some());
     cluster.transfer_leadership_to(0);
     expect(&cluster, &[]);
     publish(cluster.engine(0), "pay", &["a".as_bytes()]);

@@ -156,13 +156,21 @@ impl DurableConsumers {
         let earlier =
             if known.is_none() && asked.stream.is_none() { self.earlier(asked, stream, streams) } else { Vec::new() };
         // Only this node can deliver its own earlier records to a new name.
-        let is_for_leader = streams.replicated_name() == Some(stream) && !self.is_leader();
-        if is_for_leader && (earlier.is_empty() || !self.is_new_to_leader(joining)) {
-            return Err(not_leader(stream));
+        if let Some(stream) = streams.replicated_name().filter(|name| *name == stream && !self.is_leader()) {
+            let is_new = if earlier.is_empty() { None } else { self.is_new_to_leader(joining) };
+            if is_new != Some(true) {
+                if is_new.is_some() {
+                    self.report_unread_history(joining, stream);
+                }
+                return Err(not_leader(stream));
+            }
         }
         let id = match known.zip(consumer) {
             Some((id, consumer)) => {
                 joining.check(consumer, self.part_in(id, stream).is_some())?;
+                if let Some(stream) = streams.replicated_name().filter(|_| consumer.is_shared) {
+                    self.report_unread_history(joining, stream);
+                }
                 self.check_remote_backlog(id, now)?;
                 id
             }

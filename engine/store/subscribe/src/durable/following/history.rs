@@ -14,7 +14,7 @@ use eventstream_storage::log::{Item, Start, View};
 
 use super::super::consumer::{made, start};
 use super::super::{DurableConsumers, Joining};
-use super::Follower;
+use super::{Follower, LOG_TARGET};
 use crate::frames::Refusal;
 use crate::reading::Streams;
 use crate::request::{StartFrom, Subscribe};
@@ -50,13 +50,13 @@ impl DurableConsumers {
         let mut barriers: VecDeque<_> = history.iter().map(|layout| layout.moved_at.clone()).collect();
         let Some(view) = streams.replicated_name().and_then(|name| streams.named(name)) else { return barriers };
         // A node knows only a lower bound for the replicated stream's end at a move. That stream is therefore read as
-        // early as possible: up to the next move that adds topics to it.
+        // early as possible: up to the next move that may have added topics to it.
         let topics = |routing: &Routing| routing.selection(&view.stream, filter);
         let (mut after, mut end) = (topics(streams.routing()), view.end_offset());
         for (layout, barrier) in history.iter().zip(&mut barriers).rev() {
             let (before, known) = (topics(&layout.routing), layout.next_offset(&view.stream, streams));
             let adds = after.is_some_and(|after| !before.as_ref().is_some_and(|before| before.covers(&after, filter)));
-            (after, end) = (before, if adds { known } else { end.max(known) });
+            (after, end) = (before, if adds || !layout.unknown.is_empty() { known } else { end.max(known) });
             barrier.insert(view.stream.clone(), end);
         }
         barriers
@@ -85,6 +85,25 @@ impl DurableConsumers {
         found.filter(|(_, offsets)| !offsets.is_empty()).collect()
     }
 
+    /// Warns once if a replicated name lacks this node's earlier records, because it was created on another node.
+    pub(in super::super) fn report_unread_history(&mut self, joining: &Joining<'_>, stream: &str) {
+        let Joining { asked, options, streams, .. } = joining;
+        let has_local_part = self.ids.contains_key(&(joining.kind(), false, options.name.as_str().into()));
+        if asked.stream.is_none()
+            && !has_local_part
+            && !self.following.reported_names.contains(&options.name)
+            && let Some((view, _)) = self.earlier(asked, stream, streams).first()
+        {
+            self.following.reported_names.insert(options.name.clone());
+            tracing::warn!(
+                target: LOG_TARGET,
+                name = options.name, stream = view.stream,
+                "a subscription does not receive this node's events from before its topics were replicated; read them \
+                 from this node under another name, and set its `stream`"
+            );
+        }
+    }
+
     /// Creates a consumer that receives the `earlier` records of its topics, and those in `view` from offset `next`.
     pub(in super::super) fn create_with_history(
         &mut self,
@@ -96,6 +115,14 @@ impl DurableConsumers {
         let Joining { asked, options, streams, .. } = joining;
         if earlier.is_empty() {
             return self.create(made(joining.kind(), joining, view, next), now);
+        }
+        if options.wants_runs {
+            tracing::warn!(
+                target: LOG_TARGET,
+                name = options.name,
+                "a new subscription receives events from before its topics moved, with other keys than older names got. \
+                 A target that already has them stores them again; to skip them, start at a time, or set `stream`"
+            );
         }
         // This is what remains of a name that was handed to the leader, and deleted there.
         if let Some(&old) = self.ids.get(&(joining.kind(), false, options.name.as_str().into())) {

@@ -51,6 +51,8 @@ pub(super) struct Following {
     handoffs: Handoffs,
     /// The streams whose plain subscribers have been reported in the log.
     reported: BTreeSet<String>,
+    /// The replicated names that have been reported because they lack this node's earlier records.
+    reported_names: BTreeSet<String>,
 }
 
 /// A consumer whose topics have moved.

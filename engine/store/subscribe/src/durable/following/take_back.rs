@@ -129,9 +129,9 @@ impl DurableConsumers {
         self.call_leader(request)
     }
 
-    /// Returns whether the leader, which is another node, confirms that it has no consumer with the requested name.
-    pub(in super::super) fn is_new_to_leader(&self, joining: &Joining<'_>) -> bool {
-        self.call_leader(&NameQuery { is_unused: (joining.kind(), joining.options.name.clone()) }) == Ok(true)
+    /// Returns whether the leader, which is another node, has no consumer with the requested name, if it responds.
+    pub(in super::super) fn is_new_to_leader(&self, joining: &Joining<'_>) -> Option<bool> {
+        self.call_leader(&NameQuery { is_unused: (joining.kind(), joining.options.name.clone()) }).ok()
     }
 
     fn call_leader<T: DeserializeOwned + Default>(&self, request: &impl Serialize) -> Result<T, String> {
