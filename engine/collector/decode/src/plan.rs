@@ -113,6 +113,11 @@ impl Plan {
         &self.spec
     }
 
+    /// Returns the names of the fields that are looked up for only one end of a flow.
+    pub fn one_sided_names(&self) -> Vec<String> {
+        self.schema.one_sided_names()
+    }
+
     /// Returns the summaries in their configured order, followed by the series of a statsd input.
     pub fn aggregations(&self) -> &[Aggregation] {
         &self.aggregations

@@ -54,7 +54,10 @@ pub(crate) fn is_row(payload: &[u8]) -> bool {
 pub fn row_window(payload: &[u8]) -> Option<Window> {
     let [start, end, rest] = windowed(payload).filter(|_| is_row(payload) && !has(payload, b",\"alert_state\":"))?;
     let (start_ns, end_ns) = (time::rfc3339(start)?, time::rfc3339(end)?);
-    (0..=end_ns).contains(&start_ns).then(|| Window { start_ns, end_ns, is_partial: has(rest, b",\"partial\":true") })
+    let is_partial = has(rest, b",\"partial\":true");
+    // An application's events can have the same fields, but a whole window starts at a multiple of its length.
+    let is_window = || is_partial || start_ns.checked_rem(end_ns - start_ns) == Some(0);
+    ((0..=end_ns).contains(&start_ns) && is_window()).then_some(Window { start_ns, end_ns, is_partial })
 }
 
 /// Returns whether a summary row holds the keys that have no row of their own.
@@ -142,5 +145,17 @@ impl Overlap {
             _ => return None,
         };
         Some(format!("the sum mixes {mixed}, so it may count traffic twice; narrow the topics, or group by `topic`"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_a_partial_row_can_start_at_any_time() {
+        for (second, rest, is_row) in [(30, "", true), (27, r#","partial":true"#, true), (27, "", false)] {
+            let row =
+                format!(r#"{{"start":"1970-01-01T00:16:{second}Z","end":"1970-01-01T00:16:40Z","count":1{rest}}}"#);
+            assert_eq!(super::row_window(row.as_bytes()).is_some(), is_row, "{row}");
+        }
     }
 }

@@ -105,6 +105,13 @@ impl Catalog {
         wanted.map(|summary| summary.delay_ns).max()
     }
 
+    /// Returns the fields that the inputs of `topics` look up for only one end of a flow.
+    pub(super) fn one_sided_fields(&self, topics: &[TopicFilter]) -> Vec<String> {
+        let is_wanted = |topic: &String| TopicFilter::parse(topic).is_ok_and(|filter| overlaps(&filter, topics));
+        let sources = self.sources.iter().filter(|source| source.topic.as_ref().is_some_and(is_wanted));
+        sources.flat_map(|source| source.one_sided.clone()).collect()
+    }
+
     /// Returns the omissions for `topics` that apply regardless of the time range.
     pub(super) fn omissions(&self, topics: &[TopicFilter]) -> Vec<Omission> {
         let mut omissions = Vec::new();

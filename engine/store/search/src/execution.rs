@@ -120,7 +120,7 @@ impl Plan {
                 );
             }
         }
-        execution.add_warnings();
+        execution.add_warnings(catalog);
         let appendix = execution.finish_chart().or_else(|| execution.finish_page(catalog));
         if is_exhausted {
             execution.emit_last_rows()?;
@@ -361,10 +361,11 @@ impl<E> Execution<'_, E> {
         Ok(self.end)
     }
 
-    fn add_warnings(&mut self) {
+    fn add_warnings(&mut self, catalog: &Catalog) {
         self.end.warnings.extend(self.plan.take_warnings());
         self.warn_about_late_rows();
         let query = &self.plan.query;
+        self.end.warnings.extend(query.one_sided_warning(&catalog.one_sided_fields(&self.plan.topics)));
         // The web page spreads by default, also events that have no times.
         let is_asked = |name: &&str| self.plan.timeline.is_none() || !matches!(*name, "start" | "end");
         self.end.warnings.extend(

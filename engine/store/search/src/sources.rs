@@ -1,7 +1,7 @@
 //! Describes where each input stores its records, so that the web page can suggest searches.
 
 use eventstream_config::{Config, Decoder, Input};
-use eventstream_decode::Keep;
+use eventstream_decode::{Keep, Plan};
 use serde::Serialize;
 
 /// The events of one input.
@@ -13,6 +13,9 @@ pub struct Source {
     /// A topic filter for its records. `None` if it keeps none.
     pub topic: Option<String>,
     pub summaries: Vec<SummarySource>,
+    /// The fields that are looked up for only one end of a flow.
+    #[serde(skip)]
+    pub(super) one_sided: Vec<String>,
 }
 
 #[derive(Clone, Serialize)]
@@ -49,6 +52,7 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             delay_ns: (summary.every_ms + summary.spread_ms.unwrap_or(0)) as i64 * 1_000_000,
         });
         let keeps_records = decoding.is_none_or(|decoding| decoding.keep != Keep::None);
+        let with_lookups = input.decoder_spec(&config.limits).filter(|spec| !spec.lookups.is_empty());
         Source {
             input: input.name.to_string(),
             kind: match decoding.map(|decoding| decoding.decode) {
@@ -58,6 +62,9 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             },
             topic: keeps_records.then(|| filter_of(input, input.topic.as_str())),
             summaries: summaries.collect(),
+            one_sided: with_lookups
+                .and_then(|spec| Plan::new(spec).ok())
+                .map_or_else(Vec::new, |plan| plan.one_sided_names()),
         }
     };
     config.inputs.iter().map(source).collect()

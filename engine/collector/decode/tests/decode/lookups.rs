@@ -78,6 +78,17 @@ fn a_lookup_does_not_see_what_a_later_one_fills() {
 }
 
 #[test]
+fn a_search_warns_if_it_credits_reverse_traffic_to_the_lookup_of_one_end() {
+    let lookups = vec![lookup("dst_addr", LookupSource::Table(Arc::default()), "own_", &[("as", ColumnType::Number)])];
+    let one_sided = Plan::new(Spec { lookups, ..Spec::new(Decoder::Flow, "t") }).unwrap().one_sided_names();
+    for (filter, reverse_bytes, warns) in [("own_as == 1", 9, true), ("own_as == 1", 0, false), ("bytes", 9, false)] {
+        let mut query = eventstream_record::PayloadQuery::with_directions(Some(filter), None, true, 0).unwrap();
+        query.process(b"t", format!(r#"{{"own_as":1,"bytes":1,"reverse_bytes":{reverse_bytes}}}"#).as_bytes(), 0);
+        assert_eq!(query.one_sided_warning(&one_sided).is_some(), warns, "{filter}, {reverse_bytes}");
+    }
+}
+
+#[test]
 fn both_directions_need_a_lookup_for_each_end() {
     let plan = |lookups: &[(&str, &str)], by: &str, filter: Option<&str>| {
         let named = |&(key, prefix): &(&str, &str)| {

@@ -56,6 +56,7 @@ pub(super) struct Observations {
     /// One bit for each field that a payload had.
     pub(super) seen_fields: u64,
     pub(super) has_cut_keys: bool,
+    pub(super) has_reverse: bool,
     pub(super) rows: SeenRows,
 }
 
@@ -65,6 +66,7 @@ impl Observations {
         self.invalid_count += other.invalid_count;
         self.seen_fields |= other.seen_fields;
         self.has_cut_keys |= other.has_cut_keys;
+        self.has_reverse |= other.has_reverse;
         self.rows.add(&other.rows);
     }
 }
@@ -249,6 +251,7 @@ impl Matcher {
             if !record.has_reverse() {
                 break;
             }
+            out.observed.has_reverse = true;
         }
         self.conclude(is_match, out)
     }
@@ -283,6 +286,7 @@ impl Matcher {
         }
         let directions = &mut self.directions[..=usize::from(self.has_reverse)];
         if self.has_reverse {
+            out.observed.has_reverse = true;
             for Direction { cells, passes, .. } in directions.iter_mut() {
                 *passes = vec![filter.is_none(); rows.last().map_or(0, |last| *last as usize + 1)];
                 if let Some(filter) = filter {

@@ -24,7 +24,7 @@ use crate::rows::{Column, Window};
 use crate::schema::{JSON_FIELDS_MAX, Schema};
 use crate::spec::SummarySpec;
 use crate::stored::Overlap;
-use crate::summary::{Distortion, GrowingSummary, Ranking, Timeline};
+use crate::summary::{Distortion, GrowingSummary, Ranking, Timeline, one_sided_message};
 use crate::value::SOURCE;
 
 /// Maximum number of fields that the amounts of flows and the warnings about them add to a query.
@@ -182,6 +182,12 @@ impl PayloadQuery {
         let (rows, overlap) =
             (self.observed.rows.take_warnings(needs_keys), std::mem::take(&mut self.overlap).warning());
         self.schema.take_warnings().into_iter().chain(overlap).chain(rows).collect()
+    }
+
+    /// Returns a warning if the query has read reverse directions, and uses a field that describes only one end.
+    pub fn one_sided_warning(&self, one_sided: &[String]) -> Option<String> {
+        let name = one_sided.iter().find(|name| self.schema.names().any(|used| used == *name))?;
+        self.observed.has_reverse.then(|| one_sided_message(name))
     }
 
     /// Returns whether a summary had too many keys for its memory. Its totals are exact, but its rows can be too low.

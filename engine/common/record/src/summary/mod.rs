@@ -27,7 +27,7 @@ pub use self::held::{HeldMerger, HeldTables};
 pub use self::merge::{Ranking, SummaryMerger};
 pub(crate) use self::prefix::Prefix;
 use self::reverse::Reversal;
-pub(crate) use self::reverse::{REVERSE_COUNTERS, has_traffic, opposite_direction, opposite_name};
+pub(crate) use self::reverse::{REVERSE_COUNTERS, has_traffic, one_sided_message, opposite_direction, opposite_name};
 use self::spread::Spread;
 pub(crate) use self::summands::Summands;
 pub use self::table::SummaryTable;

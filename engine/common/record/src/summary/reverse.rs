@@ -31,6 +31,18 @@ pub(crate) fn has_traffic(record: &impl Record, counters: impl IntoIterator<Item
     counters.into_iter().any(|field| record.measure(field).as_f64() > Some(0.0))
 }
 
+pub(crate) fn one_sided_message(name: &str) -> String {
+    let fix = "look up both ends, and start the fields' names with src_ and dst_, or with in_ and out_";
+    format!("`{name}` has no value for the reverse direction; {fix}")
+}
+
+impl Schema {
+    /// Returns the names of the fields that are looked up for only one end of a flow.
+    pub fn one_sided_names(&self) -> Vec<String> {
+        Reversal::with_one_sided(self).1.into_iter().map(|field| self.fields[field].0.clone()).collect()
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Reversal {
     /// For each field, the one that supplies its value. `None` if the record has it only for the forward direction.
@@ -43,6 +55,16 @@ impl Reversal {
     /// Fails if one of the `used` fields is looked up for only one end of a flow, because the reverse traffic would
     /// then be counted under the name of the wrong end.
     pub(super) fn new(schema: &Schema, used: &[FieldId]) -> Result<Self, SpecError> {
+        let (reversal, one_sided) = Self::with_one_sided(schema);
+        // Until all tables have been read, the opposite may be among their columns.
+        if let Some(&field) = used.iter().find(|field| schema.extractable.is_empty() && one_sided.contains(field)) {
+            return Err(SpecError::new("both_directions", one_sided_message(&schema.fields[field].0)));
+        }
+        Ok(reversal)
+    }
+
+    /// Also returns the fields that are looked up for only one end.
+    fn with_one_sided(schema: &Schema) -> (Self, Vec<FieldId>) {
         let find = |name: &str| schema.names().position(|known| known == name);
         let opposite = |(field, name): (FieldId, &str)| {
             let mut pairs = OPPOSITES.into_iter().flat_map(|(one, other)| [(one, other), (other, one)]);
@@ -61,13 +83,7 @@ impl Reversal {
                 one_sided.push(field);
             }
         }
-        // Until all tables have been read, the opposite may be among their columns.
-        if let Some(&field) = used.iter().find(|field| schema.extractable.is_empty() && one_sided.contains(field)) {
-            let fix = "look up both ends, and start the fields' names with src_ and dst_, or with in_ and out_";
-            let message = format!("`{}` has no value for the reverse direction; {fix}", schema.fields[field].0);
-            return Err(SpecError::new("both_directions", message));
-        }
-        Ok(Self { fields, counters: REVERSE_COUNTERS.map(find), direction })
+        (Self { fields, counters: REVERSE_COUNTERS.map(find), direction }, one_sided)
     }
 
     /// Returns the reverse direction, if it had traffic.
