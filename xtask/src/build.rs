@@ -52,7 +52,7 @@ pub fn release(installer: Installer, tools: Tools, is_verbose: bool) -> Result<B
     }
     installer.ensure(if tools == Tools::All { &[Purpose::Run, Purpose::Xdp] } else { &[Purpose::Run] })?;
     let binaries = in_directory(target_directory()?.join("release"));
-    let estimate = " The first build takes about 14 minutes on two 2 GHz cores.";
+    let estimate = " The first build takes about 15 minutes on two 2 GHz cores.";
     println!(
         "Building the engine and the load generator.{}",
         if binaries.eventstream.exists() { "" } else { estimate }
