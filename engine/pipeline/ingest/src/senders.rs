@@ -210,6 +210,8 @@ impl Gate {
 
     /// Applies the sender limits to a message, which may contain several coalesced datagrams. Returns the number of
     /// datagrams to accept from the start of the message. The rest are counted as refused.
+    // If this is inlined, the caller splits every address into single bytes, even while the gate is open.
+    #[inline(never)]
     pub fn admit(&mut self, message: &Message, arrived_ns: Nanos, counters: &mut Counters) -> usize {
         let count = message.datagrams();
         let source = &message.peer.address;
