@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// A shorter run of messages is only a burst, such as that of a booting host.
 const OBSERVED_MIN_S: f32 = 60.0;
+/// A shorter pause does not end such a run.
+const BURST_END_S: f32 = 10.0;
 /// Number of nearly equal pauses that make a rhythm regular.
 const BEATS_MIN: f32 = 5.0;
 /// The limit of a regular sender, in periods. It tolerates the loss of two messages in a row.
@@ -84,7 +86,7 @@ impl Rhythm {
             let earlier_s = std::mem::take(&mut self.outage_s);
             if pause_s > OUTAGE_FACTOR * earlier_s {
                 (self.outage_s, self.outage_memory_s) = (pause_s, EPOCH_MIN_S.max(10.0 * pause_s));
-                if !self.is_steady {
+                if !self.is_steady && pause_s > BURST_END_S {
                     self.observed_s = 0.0;
                 }
                 return false;

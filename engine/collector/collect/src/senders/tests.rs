@@ -82,6 +82,7 @@ fn a_sender_that_stops_is_judged_by_its_own_rhythm() {
         ("a router", every(0.2, 310), Some(9.0..11.0)),
         ("one a second", every(1.0, 62), Some(9.0..11.0)),
         ("a probe, then a router", [vec![0.0, 6.0], every(0.2, 310)].concat(), Some(9.0..11.0)),
+        ("an early flap", [every(0.2, 250), vec![6.0], every(0.2, 250)].concat(), Some(9.0..11.0)),
         ("every 5 s", every(5.0, 14), Some(16.0..19.0)),
         ("every minute", every(60.0, 6), Some(205.0..215.0)),
         ("a batch every minute", burst(57.0, 30).repeat(7), Some(195.0..215.0)),
