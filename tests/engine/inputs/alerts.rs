@@ -108,6 +108,25 @@ fn each_key_starts_and_ends_once_across_restarts_and_reloads() {
 }
 
 #[test]
+fn the_windows_that_spread_holds_at_shutdown_can_start_an_alert() {
+    let (dir, [port]) = (DataDir::new(), free_ports());
+    let summary = "{topic: rows, every: 1s, spread: 1m, sum: [bytes], alerts: [{name: busy, when: 'bytes > 9'}]}";
+    let inputs = format!("inputs: [{{udp_port: {port}, decode: flow, keep: none, summaries: [{summary}]}}]\n");
+    let engine = Setup::default().config(&(dir.storage("") + &inputs)).start();
+    // A NetFlow 5 record with 5,000 bytes in the last 5 seconds.
+    let now_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as u32;
+    let words = [0x5_0001, 9000, now_s, 0, 0, 0, 1, 2, 0, 0, 5, 5000, 4000, 9000, 0, 0, 0, 0];
+    UdpSocket::bind("127.0.0.1:0")
+        .unwrap()
+        .send_to(&words.map(u32::to_be_bytes).concat(), ("127.0.0.1", port))
+        .unwrap();
+    engine.drain().assert_balanced();
+    let is_alert = |record: &RecordView<'_>| record.event().topic().starts_with("alerts");
+    let found = map_records(&dir.path().join("log/default"), Trust::Nothing, is_alert).0;
+    assert_eq!(found.iter().filter(|is_alert| **is_alert).count(), 1);
+}
+
+#[test]
 fn an_event_that_a_crash_kept_out_of_the_log_is_published_by_the_next_run() {
     let (dir, traffic) = (DataDir::new(), Traffic::start(&["a"]));
     // The batch window holds the event in memory.

@@ -83,9 +83,11 @@ impl Alerting {
 
     /// Evaluates the alerts of the summary at `index`, and takes their rows from the report.
     pub fn observe(&mut self, input: &InputDecoder, index: usize, report: &mut Report) {
-        let Some(summary) = input.plan.spec().summaries.get(index).filter(|_| !input.is_retired(&self.hub)) else {
+        let Some(summary) = input.plan.spec().summaries.get(index) else { return };
+        // A decoder's last window is too short to judge, but those that `spread` has held can contain a whole flood.
+        if input.is_retired(&self.hub) && summary.spread.is_none() {
             return;
-        };
+        }
         let columns = input.plan.aggregations()[index].alert_columns();
         for (spec, found) in summary.alerts.iter().zip(std::mem::take(&mut report.alerts)) {
             for warning in &found.warnings {
