@@ -138,7 +138,7 @@ impl Viewer {
             let matches = |own: IpAddr, is_silent: bool| {
                 address.unwrap_or(own) == own && (is_silent || !silent) && self.may_read(&filters, own)
             };
-            entry.totals.senders.list().forget(matches, unix_now_ns())
+            entry.totals.senders.list().forget(&entry.totals.senders.table, matches, unix_now_ns())
         };
         let count = table.configured().iter().filter(is_named).map(forget).sum();
         match (count, address) {

@@ -164,6 +164,10 @@ impl Sender {
     }
 }
 
+fn key_of(address: IpAddr) -> [u8; 16] {
+    Peer::from(std::net::SocketAddr::new(address, 0)).address
+}
+
 fn seconds(duration_ns: i64) -> f32 {
     duration_ns as f32 / 1e9
 }
@@ -295,9 +299,15 @@ impl SenderList {
     }
 
     /// Removes the senders for which `matches` returns `true`, given their address and whether they are silent.
-    /// Returns their number.
-    pub fn forget(&mut self, matches: impl Fn(IpAddr, bool) -> bool, unix_ns: i64) -> u64 {
-        let count = self.senders.extract_if(|address, sender| matches(*address, sender.is_silent)).count() as u64;
+    /// Returns their number. Their latest counts in `table` are discarded, or the next update would list them again.
+    pub fn forget(&mut self, table: &SenderTable, matches: impl Fn(IpAddr, bool) -> bool, unix_ns: i64) -> u64 {
+        let mut count = 0;
+        for (address, _) in self.senders.extract_if(|address, sender| matches(*address, sender.is_silent)) {
+            if let Some(slot) = table.slot(&key_of(address)) {
+                slot.take();
+            }
+            count += 1;
+        }
         self.version += count;
         self.summarize(unix_ns);
         count
@@ -325,8 +335,7 @@ impl SenderList {
         self.senders = saved.senders.into_iter().collect();
         self.evict();
         // Claim the slots before a flood can. A sender without one could never be heard again.
-        self.senders
-            .retain(|address, _| table.slot(&Peer::from(std::net::SocketAddr::new(*address, 0)).address).is_some());
+        self.senders.retain(|address, _| table.slot(&key_of(*address)).is_some());
         self.version += 1;
         self.summarize(unix_ns);
     }

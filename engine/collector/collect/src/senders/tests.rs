@@ -183,3 +183,13 @@ fn private_counts_are_passed_on_exactly_once() {
     recent.flush(u64::MAX, |run| counts[run.input as usize] += run.count);
     assert_eq!(counts, [4500; 2]);
 }
+
+#[test]
+fn an_earlier_message_does_not_bring_back_a_forgotten_sender() {
+    let mut input = Simulation::new(1);
+    input.play([0.0]);
+    input.send(1, input.now_s);
+    assert_eq!(input.senders.list().forget(&input.senders.table, |_, _| true, input.now_ns()), 1);
+    input.step(STEP_S);
+    assert!(input.sender(1).is_none());
+}

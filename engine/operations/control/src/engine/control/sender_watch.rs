@@ -83,7 +83,7 @@ impl SenderWatch {
             let mut earlier = before.iter().flat_map(|before| before.configured());
             let earlier = earlier.find(|entry| Arc::ptr_eq(&entry.totals, totals)).map(|entry| &*entry.input);
             if earlier.is_none_or(|earlier| earlier.allow != input.allow) {
-                list.forget(|address, _| !input.allow.contains(address), unix_ns);
+                list.forget(&totals.senders.table, |address, _| !input.allow.contains(address), unix_ns);
             }
             let (listening_s, grace_s) = if input.udp_port.is_some() { (udp_s, 0.0) } else { (tcp_s, RECONNECT_S) };
             let has_listened = earlier.map(Input::port) == Some(input.port());
