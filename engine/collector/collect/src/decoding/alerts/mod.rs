@@ -85,15 +85,17 @@ impl Alerting {
     pub fn observe(&mut self, input: &InputDecoder, index: usize, report: &mut Report) {
         let Some(summary) = input.plan.spec().summaries.get(index) else { return };
         // A decoder's last window is too short to judge, but those that `spread` has held can contain a whole flood.
-        if input.is_retired(&self.hub) && summary.spread.is_none() {
+        let is_retired = input.is_retired(&self.hub);
+        if is_retired && summary.spread.is_none() {
             return;
         }
+        let is_edge = summary.spread.is_some() && (is_retired || report.window.start_ns < input.created_ns);
         let columns = input.plan.aggregations()[index].alert_columns();
         for (spec, found) in summary.alerts.iter().zip(std::mem::take(&mut report.alerts)) {
             for warning in &found.warnings {
                 tracing::warn!(target: LOG_TARGET, alert = %spec.name, "{warning}");
             }
-            lock(&self.hub.alerts.tracker).observe(spec, report.window, columns, found);
+            lock(&self.hub.alerts.tracker).observe(spec, report.window, is_edge, columns, found);
         }
     }
 
@@ -117,7 +119,7 @@ impl Alerting {
                         self.silent_until_ns.get(&spec.name).map_or(first_ns, |until_ns| first_ns.max(*until_ns));
                     if !has_windows(input) && now_ns.saturating_sub(start_ns) >= summary.every.as_nanos() as i64 {
                         let window = eventstream_record::Window { start_ns, end_ns: now_ns, is_partial: false };
-                        tracker.observe(spec, window, &[], AlertRows::default());
+                        tracker.observe(spec, window, false, &[], AlertRows::default());
                         self.silent_until_ns.insert(spec.name.clone(), now_ns);
                     }
                 }

@@ -5,6 +5,9 @@
 //! A partial window may lack records, so a key that does not match in it proves nothing. It may also have records that
 //! were held up, so it starts no alert alone. It can confirm an earlier match, because during a flood, when alerts matter
 //! most, every window can be partial. Nor does a missing row prove anything if the summary's table was too full.
+//!
+//! With `spread`, the many windows at the *edge* of a decoder's life are partial without any overload. Only adjacent
+//! matches count there, or separate spikes would add up.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -82,6 +85,9 @@ pub(super) struct Rule {
     /// The time for which each other key has matched.
     #[serde(skip)]
     pending_ns: HashMap<String, i64>,
+    /// The end of the latest window.
+    #[serde(skip)]
+    observed_ns: i64,
     #[serde(skip)]
     counts: AlertCounts,
 }
@@ -169,7 +175,7 @@ impl Tracker {
     }
 
     /// Accounts for one window, given the rows that meet a condition.
-    pub fn observe(&mut self, spec: &AlertSpec, window: Window, columns: &[Column], found: AlertRows) {
+    pub fn observe(&mut self, spec: &AlertSpec, window: Window, is_edge: bool, columns: &[Column], found: AlertRows) {
         let (length_ns, known_count) = (window.end_ns - window.start_ns, self.unstored.len());
         let rule = self.rules.entry(spec.name.clone()).or_default();
         let keys = || columns.iter().take_while(|column| column.role == Role::Key).map(|column| &column.name);
@@ -198,12 +204,15 @@ impl Tracker {
         }
 
         let mut earlier = std::mem::take(&mut rule.pending_ns);
+        if std::mem::replace(&mut rule.observed_ns, window.end_ns) != window.start_ns && is_edge {
+            earlier.clear();
+        }
         rule.counts.suppressed = 0;
         for (key, row, starts) in rows {
             if let Some(active) = rule.active.get_mut(&key) {
                 active.update(columns, &row);
             } else if starts {
-                let before_ns = earlier.remove(&key).or((!window.is_partial).then_some(0));
+                let before_ns = earlier.remove(&key).or((!window.is_partial || is_edge).then_some(0));
                 let held_ns = before_ns.map_or(0, |before_ns| before_ns + length_ns);
                 let is_due = before_ns.is_some() && held_ns as u128 >= spec.hold.as_nanos();
                 if !is_due || rule.active.len() >= spec.max_active || self.unstored.len() >= UNSTORED_MAX {
@@ -216,7 +225,7 @@ impl Tracker {
                     id: format!("{:032x}", fastrand::u128(..) ^ window.end_ns as u128),
                     topic: row.topic.clone(),
                     key: keys().cloned().zip(row.cells.iter().map(key_text)).collect(),
-                    start_ms: window.end_ns / 1_000_000,
+                    start_ms: window.end_ns.min(unix_now_ns()) / 1_000_000,
                     ..ActiveAlert::default()
                 };
                 let mut active = Activation { alert, row: String::new(), weight: 0.0, quiet_ns: 0 };
@@ -226,7 +235,7 @@ impl Tracker {
                 rule.counts.started += 1;
             }
         }
-        if !is_complete && rule.pending_ns.len() + earlier.len() <= PENDING_MAX {
+        if !is_complete && !is_edge && rule.pending_ns.len() + earlier.len() <= PENDING_MAX {
             rule.pending_ns.extend(earlier);
         }
         self.is_changed |= self.unstored.len() > known_count;
@@ -258,18 +267,21 @@ mod tests {
     /// Plays one window of a second for each letter, and returns `S` or `E` where an event was created. The key meets
     /// `when` in `x`, only `while` in `w`, and neither in `.`. The windows `X` and `?` are partial `x` and `.`.
     /// In `f`, the table is too full for any key that matches, and in `b` for one as small as this.
+    /// `E` and `-` are `X` and `?` at an edge, where an empty window, a space, is not reported.
     fn play(hold: u64, clear_after: u64, windows: &str) -> String {
         let [hold, clear_after] = [hold, clear_after].map(Duration::from_secs);
         let (spec, mut tracker) =
             (AlertSpec { hold, clear_after, max_active: 1, ..AlertSpec::default() }, Tracker::default());
         let step = |(second, letter): (i64, char)| {
             let start_ns = second * 1_000_000_000;
-            let window = Window { start_ns, end_ns: start_ns + 1_000_000_000, is_partial: "X?".contains(letter) };
+            let window = Window { start_ns, end_ns: start_ns + 1_000_000_000, is_partial: "X?E-".contains(letter) };
             let row = Row { topic: "t".into(), payload: br#"{"count":1}"#.into(), cells: Vec::new(), is_other: false };
             let mut found = AlertRows::default();
-            found.rows.extend("xXw".contains(letter).then_some((row, letter != 'w')));
+            found.rows.extend("xXEw".contains(letter).then_some((row, letter != 'w')));
             (found.may_lack_keys, found.error_bound) = (letter == 'f', (letter == 'b').then_some(1.0));
-            tracker.observe(&spec, window, &[], found);
+            if letter != ' ' {
+                tracker.observe(&spec, window, "E-".contains(letter), &[], found);
+            }
             let event = tracker.unstored.pop().map(|event| serde_json::from_str::<Value>(&event.payload).unwrap());
             event.map_or(' ', |event| if event["alert_state"] == "started" { 'S' } else { 'E' })
         };
@@ -285,6 +297,8 @@ mod tests {
             (0, 0, ["X.X.x???.", "    S   E"]),
             (2, 2, ["x?x.?.", "  S  E"]),
             (2, 0, ["XXXX?", "  S  "]),
+            (2, 0, ["E-E E EE-", "       S "]),
+            (2, 0, ["xE", " S"]),
             (2, 0, ["xfxfbx.", "  S   E"]),
         ] {
             assert_eq!(play(hold, clear_after, windows), events, "{windows}");
