@@ -78,9 +78,12 @@ impl Bucket {
         let put = |has_checksum| {
             let store = if has_checksum { &self.store } else { &self.plain_store };
             let result = self.run(store.put_opts(key, content.clone().into(), mode.clone().into()));
-            result.map(|_| self.sends_checksums.set(has_checksum))
+            if result.is_ok() && self.sends_checksums.replace(has_checksum) && !has_checksum {
+                tracing::warn!(target: LOG_TARGET, bucket = self.config.bucket, "the server refuses checksums; uploading without them");
+            }
+            result.map(drop)
         };
-        let is_invalid = |error: &_| matches!(refusal(error), Some(Refusal { status: 400 | 501, .. }));
+        let is_invalid = |error: &_| refusal(error).is_some_and(Refusal::is_invalid_request);
         match put(self.sends_checksums.get()) {
             Err(first) if is_invalid(&first) => {
                 put(!self.sends_checksums.get()).map_err(|second| if is_invalid(&second) { first } else { second })

@@ -111,6 +111,13 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// Returns whether the server refuses the form of the request, so that repeating it cannot help.
+    pub fn is_invalid_request(&self) -> bool {
+        const TRANSIENT: [&str; 5] =
+            ["BadDigest", "ExpiredToken", "IncompleteBody", "RequestTimeout", "TokenRefreshRequired"];
+        matches!(self.status, 400 | 501) && !TRANSIENT.contains(&self.code.as_str())
+    }
+
     /// Reads a response. `service` introduces the message, and is empty for the bucket itself.
     fn new(response: &Response<Vec<u8>>, service: String) -> Self {
         let (status, body) = (response.status().as_u16(), String::from_utf8_lossy(response.body()));
