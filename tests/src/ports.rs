@@ -2,6 +2,8 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU16, Ordering};
 
@@ -20,11 +22,19 @@ pub fn reserved() -> u16 {
     address.port()
 }
 
-/// Returns ports that are free for both UDP and TCP. No port is returned twice. The ports are below the ephemeral
-/// range, which starts at 32768, so the kernel cannot assign them to a socket that binds port 0.
+/// Locks a port number against other test processes until this one exits. Like ports, abstract socket names are unique
+/// within a network namespace.
+fn lock(port: u16) -> bool {
+    let name = SocketAddr::from_abstract_name(format!("eventstream-test-port-{port}")).expect("a short name");
+    let socket = UnixDatagram::bind_addr(&name);
+    socket.map(|socket| RESERVED.lock().expect("pushing does not panic").push(socket.into())).is_ok()
+}
+
+/// Returns ports that are free for both UDP and TCP, and that no other running test has been given. They are below the
+/// ephemeral range, which starts at 32768, so the kernel cannot assign them to a socket that binds port 0.
 pub fn free_ports<const N: usize>() -> [u16; N] {
     static TRIED: AtomicU16 = AtomicU16::new(0);
-    // Derive the range from the PID, so that concurrent test runs rarely collide.
+    // Derive the range from the PID, so that a port is rarely reused while its connections are closing.
     let first = 20_000 + (std::process::id() % 100) as u16 * 100;
     let is_free = |port: &u16| {
         let tcp = TcpListener::bind(("::", *port)).or_else(|_| TcpListener::bind(("0.0.0.0", *port)));
@@ -32,6 +42,6 @@ pub fn free_ports<const N: usize>() -> [u16; N] {
     };
     std::array::from_fn(|_| {
         let ports = std::iter::repeat_with(|| first + TRIED.fetch_add(1, Ordering::Relaxed));
-        ports.take_while(|port| *port < 32_768).find(is_free).expect("a free port")
+        ports.take_while(|port| *port < 32_768).filter(|port| lock(*port)).find(is_free).expect("a free port")
     })
 }
