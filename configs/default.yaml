@@ -158,7 +158,9 @@ tcp:
   # true | false
   enabled: true
 
-  # Number of agents that share the connections. One agent can serve thousands of connections.
+  # Number of agents that share the connections. One agent can serve thousands of connections. If an input uses TCP, the
+  # `auto` layout defaults to one for every 8 cores, up to 4, unless there is a memory limit. Inputs get as many threads
+  # for TLS.
   # 1..=16 (agents)
   agents: 1
 
@@ -475,6 +477,11 @@ storage:
   # With compression, the engine closes a segment this long after its first event, once it has at least 1 MiB.
   # 100..=31536000000 (ms)
   compress_after_ms: 600000
+
+  # Number of threads that encode the blocks of a busy stream. The automatic number is half of the CPUs without a data
+  # thread, from 1 to 16. Up to four more decode blocks for a subscriber that is far behind.
+  # 0..=64 (threads, 0: automatic)
+  threads: 0
 
   # Rate at which the engine reads closed segments to detect corruption, after startup and then once a day.
   # 0..=1099511627776 (bytes per second, 0: off)

@@ -37,6 +37,8 @@ pub struct Engine<'a> {
     pub iface: &'a str,
     /// The CPU of the data thread.
     pub cpu: usize,
+    /// Whether the other threads must use that CPU too.
+    pub is_confined: bool,
     /// The UDP or TCP port that receives the load.
     pub port: u16,
     pub candidate: &'a Candidate,
@@ -62,7 +64,7 @@ impl Engine<'_> {
     fn run_command(&self) -> Result<Command> {
         let path = self.directory.join(LOG_FILE);
         let log = fs::File::options().create(true).append(true).open(&path);
-        let mut command = child_command(self.program);
+        let mut command = child::pinned(&self.program.to_string_lossy(), self.is_confined.then_some(self.cpu))?;
         command.args(["run", "--quiet", "--cpus", &self.cpu.to_string(), "--config"]).arg(self.config_file());
         command.stderr(log.map_err(|error| Error::of_io(&path.to_string_lossy(), &error))?);
         Ok(command)

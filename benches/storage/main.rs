@@ -3,9 +3,11 @@
 //! Run it with `cargo xtask bench storage`. As a test, it runs each case once with a small log.
 
 mod data;
+mod months;
 mod peers;
 mod size;
 mod speed;
+mod stages;
 
 use std::process::ExitCode;
 
@@ -25,12 +27,14 @@ struct Scale {
 /// A name, and the function that measures the case.
 type Case = (&'static str, fn(&str, Scale) -> Vec<Row>);
 
-const CASES: [Case; 9] = [
+const CASES: [Case; 11] = [
     ("size_raw_syslog", size::raw_syslog),
     ("size_decoded_syslog", size::decoded_syslog),
     ("size_decoded_flows", size::decoded_flows),
     ("flows", peers::flows),
     ("flights", peers::flights),
+    ("stages", stages::flows),
+    ("months", months::measure),
     ("ingest", speed::ingest),
     ("replay", speed::replay),
     ("startup", speed::startup),

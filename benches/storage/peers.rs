@@ -23,7 +23,7 @@ use crate::Scale;
 use crate::size::directory_bytes;
 use crate::speed::run;
 
-const FLOWS_PER_SECOND: f64 = 200_000.0;
+pub const FLOWS_PER_SECOND: f64 = 200_000.0;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const DUCKDB: &str = "duckdb==2.0.1";
 /// All flights from New York's airports in 2013, from the US Bureau of Transportation Statistics (CC0).
@@ -75,11 +75,11 @@ fn run_script(package: &Package, arguments: &[&str]) -> String {
 }
 
 /// Sends flows at a steady rate, and returns their number.
-fn send_flows(port: u16, count: usize) -> u64 {
+pub fn send_flows(port: u16, count: usize, per_second: f64) -> u64 {
     let (socket, began) = (UdpSocket::bind("127.0.0.1:0").unwrap(), Instant::now());
     let mut routers = Generator::new(Traffic::Flows(Flows::default()), 1);
     while routers.totals().records < count as u64 {
-        while routers.totals().records as f64 > began.elapsed().as_secs_f64() * FLOWS_PER_SECOND {
+        while routers.totals().records as f64 > began.elapsed().as_secs_f64() * per_second {
             std::thread::sleep(Duration::from_millis(1));
         }
         socket.send_to(routers.next(unix_now()).0, ("127.0.0.1", port)).unwrap();
@@ -101,7 +101,7 @@ fn time_rounds(scale: Scale, command: String) -> Vec<f64> {
     (0..scale.rounds).map(|_| run(&command).1 * 1e6).collect()
 }
 
-fn search(dir: &DataDir, options: &str) -> String {
+pub fn search(dir: &DataDir, options: &str) -> String {
     format!("{} search '#' --directory {} {options}", binaries::engine().display(), dir.path().display())
 }
 
@@ -137,7 +137,7 @@ fn of_nfdump(scale: Scale, count: u64) -> Option<Costs> {
     let mut nfcapd = Process::spawn(&mut command).unwrap();
     // It creates its first file after it has bound the port.
     assert!(wait::until(TIMEOUT, 10, || scratch.path().read_dir().unwrap().next().is_some()));
-    send_flows(port, count as usize);
+    send_flows(port, count as usize, FLOWS_PER_SECOND);
     std::thread::sleep(Duration::from_millis(300));
     let took = nfcapd.cpu_time();
     nfcapd.terminate(TIMEOUT);
@@ -185,7 +185,7 @@ pub fn flows(case: &str, scale: Scale) -> Vec<Row> {
     let input = format!("inputs: [{{udp_port: {port}, decode: flow, topic: flows}}]\n");
     let setup = Setup::default().config(&dir.storage("")).config(&input);
     let engine = setup.start();
-    let count = send_flows(port, if scale.is_measured { 20 * scale.events } else { scale.events });
+    let count = send_flows(port, if scale.is_measured { 20 * scale.events } else { scale.events }, FLOWS_PER_SECOND);
     let ours = of_engine(scale, (&setup, engine), &dir, count, &FLOW_QUERIES);
     let peers = [("nfdump", of_nfdump(scale, count)), ("DuckDB", of_duckdb(scale, &dir, &FLOW_QUERIES))];
     peers.into_iter().flat_map(|peer| compare(case, count, &FLOW_QUERIES, &ours, peer)).collect()

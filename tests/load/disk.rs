@@ -47,8 +47,10 @@ impl Disk {
     }
 
     /// Returns the `storage` section of a configuration that uses this disk.
+    /// `STORAGE_THREADS` sets the size of the pools.
     pub fn storage(&self) -> String {
-        format!("storage: {{directory: {}}}\n", self.data_directory().display())
+        let threads: u64 = eventstream_tests::chosen("STORAGE_THREADS", 0);
+        format!("storage: {{directory: {}, threads: {threads}}}\n", self.data_directory().display())
     }
 
     /// Returns the loop device's number, as `major:minor`.

@@ -84,8 +84,17 @@ impl<'a> Receiver<'a> {
         let candidate = &Candidate { input, ..Candidate::new("engine", candidate::Receiver::Engine(backend)) };
         let (program, directory) = (&self.programs.eventstream, self.directory.0.clone());
         let Self { iface, cpu, port, .. } = *self;
-        let engine =
-            Engine { program, directory, iface, cpu, port, candidate, cluster: String::new(), other_input: None };
+        let engine = Engine {
+            program,
+            directory,
+            iface,
+            cpu,
+            port,
+            candidate,
+            cluster: String::new(),
+            other_input: None,
+            is_confined: false,
+        };
         let process = engine.start(stop)?;
         let napi = Napi::pin(iface, cpu)?;
         control.send(&json!({"mode": xdp_mode(&engine.status()?).unwrap_or("socket")}))?;

@@ -77,6 +77,7 @@ impl Environment<'_> {
             candidate,
             cluster: String::new(),
             other_input: None,
+            is_confined: false,
         }
     }
 }

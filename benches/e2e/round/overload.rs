@@ -1,8 +1,8 @@
 //! Measurements of what a receiver stores while it is flooded or stalled. Only what can be read back counts.
 //!
 //! The senders use sockets and sleep between their batches. The kernel's receive work runs on their CPU, so the link
-//! has no queue that a pause could overflow, and every loss is the receiver's. Collectors may use all CPUs, as the
-//! engine's log threads do.
+//! has no queue that a pause could overflow, and every loss is the receiver's. All threads of a receiver share the other
+//! CPU, so that they cannot slow the senders down.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -40,8 +40,11 @@ impl Environment<'_> {
             flood_port = free_udp_port()?;
         }
         let is_flooded = matches!(overload.disturbance, Disturbance::Flood { .. });
-        let engine =
-            Engine { other_input: is_flooded.then_some((flood_port, STORE.input)), ..self.engine(candidate, port) };
+        let engine = Engine {
+            other_input: is_flooded.then_some((flood_port, STORE.input)),
+            is_confined: true,
+            ..self.engine(candidate, port)
+        };
         let data = engine.data_directory();
         create_private_directory(&data)?;
         let disk = matches!(overload.disturbance, Disturbance::DiskPause(_)).then(|| Disk::mount(&data)).transpose()?;
@@ -51,8 +54,8 @@ impl Environment<'_> {
             Receiver::Collector(collector) => {
                 let flood_data = self.directory.join("flood");
                 create_private_directory(&flood_data)?;
-                let receiver = self.start_unpinned(collector, port, &data)?;
-                let other = is_flooded.then(|| self.start_unpinned(FLOOD_COLLECTOR, flood_port, &flood_data));
+                let receiver = self.start_collector(collector, port, &data)?;
+                let other = is_flooded.then(|| self.start_collector(FLOOD_COLLECTOR, flood_port, &flood_data));
                 let other = other.transpose()?;
                 let meter = Meter::start([&receiver].into_iter().chain(&other), None, self.stop)?;
                 let (sent, flood) = send(&receiver)?;
@@ -88,9 +91,9 @@ impl Environment<'_> {
         })
     }
 
-    fn start_unpinned(&self, collector: &Collector, port: u16, directory: &Path) -> Result<Process> {
+    fn start_collector(&self, collector: &Collector, port: u16, directory: &Path) -> Result<Process> {
         let setup = Setup { address: (self.link.engine_ip, port).into(), directory, stores: true };
-        collector.start(None, &setup, self.stop)
+        collector.start(Some(self.cpus.receiver), &setup, self.stop)
     }
 
     /// Sends the load and applies the disturbance. Returns the counts of the sender and of the flood, if any.

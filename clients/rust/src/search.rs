@@ -53,6 +53,9 @@ pub struct Search {
     /// Omitted unless it is set, for the same reason.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub both_directions: bool,
+    /// Omitted unless it is set, for the same reason.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub words: Vec<String>,
 }
 
 fn names(fields: impl IntoIterator<Item: Into<String>>) -> Vec<String> {
@@ -89,6 +92,13 @@ impl Search {
     /// Makes [`text`](Self::text) ignore the case of letters.
     pub fn ignore_case(self) -> Self {
         Self { ignore_case: true, ..self }
+    }
+
+    /// Selects the events that have this word in a value, in any case. Repeat it to require several.
+    #[must_use]
+    pub fn word(mut self, word: impl Into<String>) -> Self {
+        self.words.push(word.into());
+        self
     }
 
     /// Returns only the newest `count` events. They still arrive oldest first.

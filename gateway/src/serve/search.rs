@@ -31,6 +31,7 @@ pub struct SearchParameters {
     until: Option<String>,
     #[serde(rename = "where")]
     condition: Option<String>,
+    words: Option<String>,
     text: Option<String>,
     #[serde(default)]
     ignore_case: bool,
@@ -53,6 +54,7 @@ pub struct SearchParameters {
 impl SearchParameters {
     fn into_search(self) -> Result<Search, Problem> {
         check_text("filter", &self.filter)?;
+        check_text("words", self.words.as_deref().unwrap_or_default())?;
         check_text("text", self.text.as_deref().unwrap_or_default())?;
         let list =
             |fields: Option<String>| fields.iter().flat_map(|fields| fields.split(',')).map(String::from).collect();
@@ -63,6 +65,7 @@ impl SearchParameters {
         (search.last, search.limit, search.top, search.count) = (self.last, self.limit, self.top, self.count);
         [search.by, search.sum, search.min, search.max, search.distinct] =
             [self.by, self.sum, self.min, self.max, self.distinct].map(list);
+        search.words.extend(self.words.iter().flat_map(|words| words.split_whitespace()).map(String::from));
         Ok(search)
     }
 }

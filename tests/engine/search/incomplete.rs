@@ -34,7 +34,8 @@ fn limits_and_unstored_topics_make_a_result_incomplete() {
         assert!(line_count.contains(&printed.stdout.lines().count()), "{options:?}");
     }
     let groups = run(&["--by", "n", "--top", "1", "--csv"]);
-    assert_incomplete(&groups, "search.memory_bytes");
+    assert_eq!(groups.code, Some(0));
+    assert_incomplete(&run(&["--by", "n"]), "search.memory_bytes");
     assert!(groups.stdout.ends_with(",1,\n,19999,true\n"), "the total is exact: {}", groups.stdout);
     // More keys than one table holds, but few enough for the memory.
     let groups = run(&["--by", "n", "--where", "n < 2000", "--json"]);

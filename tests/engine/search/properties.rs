@@ -9,7 +9,7 @@ use eventstream::search::{Catalog, Limits, Plan};
 use eventstream::storage::TopicFilter;
 use eventstream::storage::disk::RealDisk;
 use eventstream::storage::format::Record;
-use eventstream::storage::log::{EventLog, Fsync, LogOptions};
+use eventstream::storage::log::{EventLog, Fsync, Item, LogOptions, Start, Survey, Trust, View};
 use eventstream_client::{Search, SearchEnd, SearchItem};
 use eventstream_tests::client::event;
 use fastrand::Rng;
@@ -26,12 +26,13 @@ const WORDS: [&str; 8] = ["timed out", "say \"hi\"", "C:\\tmp", "Zürich", "温�
 
 /// A filter, and the same condition in Rust.
 type Condition = (&'static str, fn(&Stored) -> bool);
-const CONDITIONS: [Condition; 3] = [
+const CONDITIONS: [Condition; 4] = [
     ("port >= 2", |event| event.port >= Some(2)),
     ("not port == 1", |event| event.port.is_some_and(|port| port != 1)),
     (r#"port in {0, 3} or message contains "Zü""#, |event| {
         event.port.is_some_and(|port| port % 3 == 0 || event.message.contains("Zü"))
     }),
+    (r#"message == "ok a/b""#, |event| event.port.is_some() && event.message == "ok a/b"),
 ];
 
 struct Stored {
@@ -83,6 +84,30 @@ fn store(scratch: &TempDir, events: &[Stored], random: &mut Rng) -> [EventLog; 3
     logs
 }
 
+/// Returns a stream that a release has stored in the given segment format, and adds its events. They are like the
+/// random ones, but some lack `bytes` or have it as text.
+fn released(format: u32, events: &mut Vec<Stored>) -> Arc<View> {
+    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("engine/search/format-{format}"));
+    let survey = Survey::of(&RealDisk, &directory, "default", Trust::Nothing).unwrap();
+    let (view, findings) = survey.into_view(Arc::new(RealDisk), directory, "default");
+    assert!(!findings.is_damage() && view.end_offset() == 1000, "{findings}");
+    let view = Arc::new(view);
+    let mut reader = view.reader(Start::Earliest, None).unwrap();
+    while let Some(Item::Record(record)) = reader.read().unwrap() {
+        let payload = String::from_utf8(record.event().payload().to_vec()).unwrap();
+        let fields: Value = serde_json::from_str(&payload).unwrap_or_default();
+        events.push(Stored {
+            time_ns: record.time_ns,
+            topic: TOPICS.into_iter().find(|topic| *topic == record.event().topic()).unwrap(),
+            message: fields["message"].as_str().unwrap_or(&payload).to_owned(),
+            port: fields["port"].as_u64(),
+            scaled_bytes: fields["bytes"].as_u64().unwrap_or(0),
+            payload,
+        });
+    }
+    view
+}
+
 fn run(catalog: &Catalog, search: &Search) -> (Vec<SearchItem>, SearchEnd) {
     let plan = Plan::new(search, Limits { memory_bytes: 64 << 20, max_results: u64::MAX }).unwrap();
     let mut items = Vec::new();
@@ -107,13 +132,16 @@ fn assert_events(catalog: &Catalog, search: &Search, expected: &[&Stored], is_co
 }
 
 fn assert_rows(catalog: &Catalog, search: Search, expected: &[&Stored], every_seconds: u64) {
-    let mut groups = BTreeMap::new();
+    // Without a maximum, the rows are added up a column at a time.
+    let (mut groups, has_max) = (BTreeMap::new(), every_seconds.is_multiple_of(4));
     for event in expected {
         let start_ns = event.time_ns - event.time_ns % (every_seconds * SECOND_NS);
         let [count, sum, max] = groups.entry((start_ns, event.topic.to_owned(), event.port)).or_insert([0; 3]);
-        (*count, *sum, *max) = (*count + 1, *sum + event.scaled_bytes, event.scaled_bytes.max(*max));
+        (*count, *sum, *max) =
+            (*count + 1, *sum + event.scaled_bytes, event.scaled_bytes.max(*max) * u64::from(has_max));
     }
-    let search = search.every(format!("{every_seconds}s")).by(["topic", "port"]).sum(["bytes"]).max(["bytes"]);
+    let search =
+        search.every(format!("{every_seconds}s")).by(["topic", "port"]).sum(["bytes"]).max(has_max.then_some("bytes"));
     let (items, end) = run(catalog, &search);
     let row = |item: SearchItem| {
         let SearchItem::Row(row) = item else { panic!("{item:?}") };
@@ -132,9 +160,12 @@ fn results_equal_a_naive_scan() {
     println!("the events have the seed {seed}");
     let mut random = Rng::with_seed(seed);
     let time_ns = |index| (START_SECONDS + index) * SECOND_NS;
-    let events: Vec<_> = (0..EVENT_COUNT).map(|index| random_event(&mut random, time_ns(index))).collect();
+    let mut events: Vec<_> = (0..EVENT_COUNT).map(|index| random_event(&mut random, time_ns(index))).collect();
     let logs = store(&scratch, &events, &mut random);
-    let catalog = Catalog::of_views(logs.iter().map(EventLog::view).collect());
+    let catalog = Catalog::of_views(
+        logs.iter().map(EventLog::view).chain([4, 5].map(|format| released(format, &mut events))).collect(),
+    );
+    events.sort_by_key(|event| event.time_ns);
 
     let filters = prop::sample::select(&["#", "syslog/#", "syslog/+", "flows", "+/a", "$sys/#", "none"][..]);
     let texts = prop::sample::select(&["timed out", "\"hi\" ", "C:\\t", "Zür", "温", "a/b ok", "e\nb", "absent"][..]);
@@ -147,10 +178,16 @@ fn results_equal_a_naive_scan() {
         [search.since, search.until] = [since, until].map(|index| index.map(|index| format!("@{}", time_ns(index))));
         (search.text, search.condition) = (text.map(String::from), condition.map(|(text, _)| text.into()));
         let filter = TopicFilter::parse(filter).unwrap();
+        let word = ["TIMED", "time", "zÜrich", "温度", "break", "message"].get(count as usize % 13);
+        search.words.extend(word.map(|word| word.to_string()));
+        let has = |text: &str, word: &str| {
+            text.to_lowercase().split(|letter: char| !letter.is_alphanumeric()).any(|it| it == word.to_lowercase())
+        };
         let is_match = |event: &&Stored| {
             (since.map_or(0, time_ns)..until.map_or(u64::MAX, time_ns)).contains(&event.time_ns)
                 && filter.matches(event.topic.as_bytes())
                 && text.is_none_or(|text| event.message.contains(text) || event.payload.contains(text))
+                && word.is_none_or(|word| has(&event.message, word))
                 && condition.is_none_or(|(_, holds)| holds(event))
         };
         let expected: Vec<_> = events.iter().filter(is_match).collect();
@@ -170,7 +207,7 @@ fn a_long_search_of_a_flood_keeps_the_order_and_the_totals() {
     let (scratch, mut random) = (TempDir::new().unwrap(), Rng::with_seed(1));
     let time_ns = |index: u64| START_SECONDS * SECOND_NS + index * 1_000_000;
     let events: Vec<_> = (0..100_000).map(|index| random_event(&mut random, time_ns(index))).collect();
-    let options = LogOptions { segment_bytes: 2 << 20, fsync: Fsync::Never, ..LogOptions::new("flood") };
+    let options = LogOptions { segment_bytes: 1 << 20, fsync: Fsync::Never, ..LogOptions::new("flood") };
     let (mut log, _) = EventLog::open(Arc::new(RealDisk), scratch.path(), options).unwrap();
     log.compress_floods();
     for (index, stored) in events.iter().enumerate() {

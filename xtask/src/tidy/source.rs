@@ -1,7 +1,7 @@
 //! Rules for source files.
 
-/// Paths in which unsafe code is allowed: the kernel interface, memory management, the lock-free structures, the clock
-/// and prefetching. Tests, benchmarks and the XDP program are exempt because they are not part of the engine.
+/// Paths in which unsafe code is allowed: the kernel interface, memory management, the lock-free structures, the clock,
+/// prefetching and vector instructions. Tests, benchmarks and the XDP program are not part of the engine, and are exempt.
 const UNSAFE_ALLOWED: &[&str] = &[
     "engine/pipeline/nic/",
     "engine/pipeline/core/src/clock.rs",
@@ -12,6 +12,7 @@ const UNSAFE_ALLOWED: &[&str] = &[
     "engine/pipeline/core/examples/",
     "engine/pipeline/core/tests/",
     "engine/common/record/src/prefetch.rs",
+    "engine/common/record/src/vector.rs",
     "tests/",
     "benches/",
     "ebpf/program/",

@@ -2,7 +2,8 @@
 //!
 //! - **Overload**: a frame that does not fit into the caller's buffer waits here. There is space for one.
 
-use eventstream_protocol::{HEADER_BYTES, LENGTH_BYTES};
+use eventstream_protocol::{FLAG_ROW, HEADER_BYTES, LENGTH_BYTES};
+use eventstream_record::columns::RowBuilder;
 use eventstream_record::scalars::HourCache;
 use eventstream_record::value::Record;
 use eventstream_record::writer::SLACK_BYTES;
@@ -20,6 +21,10 @@ pub(crate) struct Target<'a> {
 
 pub(crate) struct FrameWriter {
     pub(crate) priority: u8,
+    /// Whether a frame may have a typed row instead of JSON.
+    pub(crate) keeps_rows: bool,
+    /// The latest record.
+    pub(crate) row: Box<RowBuilder>,
     cache: HourCache,
     spill: Box<[u8]>,
     /// Size of the frame that is waiting in `spill`, or zero.
@@ -29,7 +34,14 @@ pub(crate) struct FrameWriter {
 impl FrameWriter {
     pub(crate) fn new(event_bytes_max: usize) -> Self {
         let spill = vec![0; FRAME_HEADER_BYTES + event_bytes_max + SLACK_BYTES].into();
-        Self { priority: 0, cache: HourCache::default(), spill, pending_bytes: 0 }
+        Self {
+            priority: 0,
+            keeps_rows: false,
+            row: RowBuilder::new(event_bytes_max),
+            cache: HourCache::default(),
+            spill,
+            pending_bytes: 0,
+        }
     }
 
     pub(crate) fn pending_bytes(&self) -> usize {
@@ -41,26 +53,62 @@ impl FrameWriter {
         self.pending_bytes > 0
     }
 
-    /// Appends a frame to `target`, or else keeps it pending. Returns `false` if the event is too large.
-    ///
-    /// `payload` writes to the start of a buffer and returns the length, or `None` if the buffer is too small.
+    /// Appends a frame with the [`row`](Self::row) to `target`, or else keeps it pending. Returns `false` if the event is
+    /// too large.
     #[inline(always)]
-    pub(crate) fn write(
+    pub(crate) fn write_row(&mut self, plan: &Plan, record: &impl Record, target: &mut Target<'_>) -> bool {
+        // The limit applies to the printed size, so a row that may exceed it is printed now.
+        let is_typed = self.keeps_rows && self.row.bytes_max() + plan.spec.topic_bytes_max <= plan.spec.event_bytes_max;
+        self.write(plan, record, if is_typed { FLAG_ROW } else { 0 }, target, |row, buffer, cache| {
+            if is_typed { row.row()?.write(buffer) } else { row.row()?.print(buffer, cache) }
+        })
+    }
+
+    /// Like [`write_row`](Self::write_row), for a JSON object to which the row's members are added.
+    pub(crate) fn write_extended(
         &mut self,
         plan: &Plan,
         record: &impl Record,
+        object: &[u8],
         target: &mut Target<'_>,
-        mut payload: impl FnMut(&mut [u8], &mut HourCache) -> Option<usize>,
     ) -> bool {
-        if let Some(bytes) =
-            frame(plan, record, self.priority, &mut self.cache, &mut target.buffer[target.used..], &mut payload)
+        self.write(plan, record, 0, target, |row, buffer, cache| row.row()?.print_after(object, buffer, cache))
+    }
+
+    /// Like [`write_row`](Self::write_row), for a payload that stays as it is.
+    #[inline(always)]
+    pub(crate) fn write_copy(
+        &mut self,
+        plan: &Plan,
+        record: &impl Record,
+        payload: &[u8],
+        target: &mut Target<'_>,
+    ) -> bool {
+        self.write(plan, record, 0, target, |_, buffer, _| {
+            buffer.get_mut(..payload.len())?.copy_from_slice(payload);
+            Some(payload.len())
+        })
+    }
+
+    /// `payload` writes to the start of a buffer and returns the length, or `None` if the buffer is too small.
+    #[inline(always)]
+    fn write(
+        &mut self,
+        plan: &Plan,
+        record: &impl Record,
+        flags: u8,
+        target: &mut Target<'_>,
+        payload: impl Fn(&RowBuilder, &mut [u8], &mut HourCache) -> Option<usize>,
+    ) -> bool {
+        let (head, mut payload) =
+            (self.priority | flags, |buffer: &mut [u8], cache: &mut HourCache| payload(&self.row, buffer, cache));
+        if let Some(bytes) = frame(plan, record, head, &mut self.cache, &mut target.buffer[target.used..], &mut payload)
         {
             target.used += bytes;
             return true;
         }
         std::hint::cold_path();
-        self.pending_bytes =
-            frame(plan, record, self.priority, &mut self.cache, &mut self.spill, &mut payload).unwrap_or(0);
+        self.pending_bytes = frame(plan, record, head, &mut self.cache, &mut self.spill, &mut payload).unwrap_or(0);
         self.has_pending()
     }
 
@@ -75,9 +123,14 @@ impl FrameWriter {
         true
     }
 
-    /// Removes the pending frame, and returns its topic and payload.
+    /// Removes the pending frame, and returns its topic and its JSON payload.
     pub(crate) fn take_pending(&mut self) -> Option<(&[u8], &[u8])> {
-        events(&self.spill[..std::mem::take(&mut self.pending_bytes)]).next()
+        let (topic, payload) = events(&self.spill[..std::mem::take(&mut self.pending_bytes)]).next()?;
+        let (start, mut length) = (FRAME_HEADER_BYTES + topic.len(), payload.len());
+        if self.spill[LENGTH_BYTES] & FLAG_ROW != 0 {
+            length = self.row.row()?.print(&mut self.spill[start..], &mut self.cache)?;
+        }
+        Some((&self.spill[FRAME_HEADER_BYTES..start], &self.spill[start..][..length]))
     }
 }
 
@@ -86,7 +139,7 @@ impl FrameWriter {
 fn frame(
     plan: &Plan,
     record: &impl Record,
-    priority: u8,
+    head: u8,
     cache: &mut HourCache,
     buffer: &mut [u8],
     payload: &mut impl FnMut(&mut [u8], &mut HourCache) -> Option<usize>,
@@ -95,7 +148,7 @@ fn frame(
     let topic_bytes = plan.topic.render(record, body, cache)?;
     let event_bytes = topic_bytes + payload(&mut body[topic_bytes..], cache)?;
     header[..LENGTH_BYTES].copy_from_slice(&((HEADER_BYTES + event_bytes) as u32).to_be_bytes());
-    header[LENGTH_BYTES] = priority;
+    header[LENGTH_BYTES] = head;
     header[LENGTH_BYTES + 1..].copy_from_slice(&(topic_bytes as u16).to_be_bytes());
     (event_bytes <= plan.spec.event_bytes_max).then_some(FRAME_HEADER_BYTES + event_bytes)
 }

@@ -1,10 +1,9 @@
 //! The record that `invalid: keep` makes of a payload that is not JSON.
 
-use eventstream_record::scalars::HourCache;
+use eventstream_record::columns::{Key, RowBuilder, RowPrefix};
 use eventstream_record::scan::floor_char_boundary;
 use eventstream_record::schema::Schema;
 use eventstream_record::value::{Address, FieldId, Flag, Record, SOURCE, Value};
-use eventstream_record::writer::{Writer, key};
 
 pub(crate) struct InvalidJson<'a> {
     pub(crate) schema: &'a Schema,
@@ -13,14 +12,12 @@ pub(crate) struct InvalidJson<'a> {
 }
 
 impl InvalidJson<'_> {
-    /// Renders the record. With `bytes_max`, the text is cut and marked as truncated.
-    pub(crate) fn render(&self, buffer: &mut [u8], cache: &mut HourCache, bytes_max: Option<usize>) -> Option<usize> {
+    /// Builds the row of the record. With `bytes_max`, the text is cut and marked as truncated.
+    pub(crate) fn build(&self, row: &mut RowBuilder, bytes_max: Option<usize>) {
         let text = bytes_max.map_or(self.text, |bytes| &self.text[..floor_char_boundary(self.text, bytes)]);
-        let mut out = Writer::new(buffer);
-        out.member(b"{\"message\":", Value::Text(text), cache);
-        out.member(key!("truncated"), bytes_max.map_or(Value::Absent, |_| Value::Bool(true)), cache);
-        out.raw(b"}");
-        out.finish()
+        row.start(RowPrefix::default());
+        row.push(const { Key::of("message") }, Value::Text(text));
+        row.push(const { Key::of("truncated") }, bytes_max.map_or(Value::Absent, |_| Value::Bool(true)));
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! 1. The control thread compiles an input's [`Spec`] into a [`Plan`].
 //! 2. Each ingest agent runs a [`Processor`] for the plan. It decodes a datagram, adds fields, applies the filter,
-//!    updates the agent's [`Partial`] tables, samples, and writes the kept records as frames with JSON payloads.
+//!    updates the agent's [`Partial`] tables, samples, and writes the kept records as frames with typed rows or JSON.
 //! 3. At the end of an interval, the agents swap their tables for empty ones, and a [`Merger`] off the data path
 //!    combines them into a [`Report`](eventstream_record::Report).
 //!

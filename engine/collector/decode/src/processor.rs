@@ -112,6 +112,12 @@ impl Processor {
         self
     }
 
+    /// Lets [`fill`](Self::fill) write frames with typed rows instead of JSON.
+    pub fn with_rows(mut self, keeps_rows: bool) -> Self {
+        self.stages.frames.keeps_rows = keeps_rows;
+        self
+    }
+
     /// Starts a datagram or line. The previous one must have reached [`Step::Done`].
     ///
     /// `source` is the sender's address, IPv6-mapped if it is IPv4. `now_ns` is the arrival time since the Unix epoch.
@@ -345,9 +351,7 @@ impl Output<'_> {
             let (message, one_in) =
                 (syslog::Message::new(text, source, &steps.plan.syslog, now_ns), steps.sampler.one_in);
             steps.counts.count(Counter::Decoded);
-            steps.text((&message, text.len()), &mut self.target, |out, cache, max| {
-                message.render(out, cache, one_in, max)
-            });
+            steps.text((&message, text.len()), &mut self.target, |row, max| message.build(row, one_in, max));
             return true;
         }
         let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
@@ -355,9 +359,8 @@ impl Output<'_> {
         counts.count(Counter::Decoded);
         if admit(plan, tables, (sampler, *shed), counts, &message) {
             write_or_shorten(plan, counts, text.len(), |text_bytes_max| {
-                frames.write(plan, &message, &mut self.target, |buffer, cache| {
-                    message.render(buffer, cache, sampler.one_in, text_bytes_max)
-                })
+                message.build(&mut frames.row, sampler.one_in, text_bytes_max);
+                frames.write_row(plan, &message, &mut self.target)
             });
         }
         true
@@ -368,13 +371,14 @@ impl Output<'_> {
         let (line, one_in) = (Line::new(text, source), self.stages.sampler.one_in);
         self.stages.counts.count(Counter::Decoded);
         if let Some((mut steps, _)) = self.stages.extended() {
-            steps.text((&line, text.len()), &mut self.target, |out, cache, max| line.render(out, cache, one_in, max));
+            steps.text((&line, text.len()), &mut self.target, |row, max| line.build(row, one_in, max));
             return true;
         }
         let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
         if admit(plan, tables, (sampler, *shed), counts, &line) {
             write_or_shorten(plan, counts, text.len(), |max| {
-                frames.write(plan, &line, &mut self.target, |out, cache| line.render(out, cache, one_in, max))
+                line.build(&mut frames.row, one_in, max);
+                frames.write_row(plan, &line, &mut self.target)
             });
         }
         true
@@ -404,7 +408,7 @@ impl Output<'_> {
             steps.counts.count(Counter::Decoded);
             with_utf8(text, |text| {
                 let record = InvalidJson { schema: &steps.plan.schema, source, text };
-                steps.text((&record, text.len()), &mut self.target, |out, cache, max| record.render(out, cache, max));
+                steps.text((&record, text.len()), &mut self.target, |row, max| record.build(row, max));
             });
             return true;
         }
@@ -414,7 +418,8 @@ impl Output<'_> {
         // Filters must see the text as it will be stored.
         if with_utf8(text, |text| admit(plan, tables, (sampler, *shed), counts, &InvalidJson { text, ..record })) {
             write_or_shorten(plan, counts, text.len(), |bytes_max| {
-                frames.write(plan, &record, &mut self.target, |buffer, cache| record.render(buffer, cache, bytes_max))
+                record.build(&mut frames.row, bytes_max);
+                frames.write_row(plan, &record, &mut self.target)
             });
         }
         true
@@ -428,11 +433,7 @@ impl Output<'_> {
         }
         let Stages { plan, counts, tables, sampler, shed, frames, .. } = self.stages;
         if admit(plan, tables, (sampler, *shed), counts, record) {
-            let is_kept = frames.write(plan, record, &mut self.target, |buffer, _| {
-                buffer.get_mut(..payload.len())?.copy_from_slice(payload);
-                Some(payload.len())
-            });
-            count_rendered(counts, is_kept);
+            count_rendered(counts, frames.write_copy(plan, record, payload, &mut self.target));
         }
         true
     }
@@ -442,10 +443,8 @@ impl Output<'_> {
     fn keep_flow(&mut self, flow: &Flow<'_>) -> bool {
         let Stages { plan, counts, sampler, origin, frames, .. } = self.stages;
         let rendered = if sampler.one_in > 1 { &flow.sampled(sampler.one_in) } else { flow };
-        let is_kept = frames.write(plan, flow, &mut self.target, |buffer, cache| {
-            rendered.render(buffer, cache, origin, &plan.element_keys)
-        });
-        count_rendered(counts, is_kept);
+        rendered.build(&mut frames.row, origin, &plan.element_keys);
+        count_rendered(counts, frames.write_row(plan, flow, &mut self.target));
         !frames.has_pending()
     }
 }

@@ -1,10 +1,9 @@
 //! The decoder for lines of text that have no header.
 
-use eventstream_record::scalars::HourCache;
+use eventstream_record::columns::{Key, RowBuilder, RowPrefix};
 use eventstream_record::scan::{BYTE_ORDER_MARK, floor_char_boundary};
 use eventstream_record::schema::{Declaration, Kind, SOURCE_FIELD, names_and_kinds};
 use eventstream_record::value::{Address, FieldId, Record, SOURCE, Value};
-use eventstream_record::writer::{Writer, key};
 
 pub(crate) const DECLARED: [Declaration; 2] =
     [SOURCE_FIELD, ("message", Kind::Text, "The line, without a byte order mark, or a trailing NUL or line break.")];
@@ -23,22 +22,14 @@ impl<'a> Line<'a> {
         Self { source, text: text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text) }
     }
 
-    /// Renders the line. With `bytes_max`, the text is cut and marked as truncated.
-    pub(crate) fn render(
-        &self,
-        buffer: &mut [u8],
-        cache: &mut HourCache,
-        one_in: u64,
-        bytes_max: Option<usize>,
-    ) -> Option<usize> {
-        let mut out = Writer::new(buffer);
+    /// Builds the row of the line. With `bytes_max`, the text is cut and marked as truncated.
+    pub(crate) fn build(&self, row: &mut RowBuilder, one_in: u64, bytes_max: Option<usize>) {
+        row.start(RowPrefix::default());
         let length = bytes_max.map_or(self.text.len(), |bytes| floor_char_boundary(self.text, bytes));
-        out.member(b"{\"source\":", Value::Address(self.source), cache);
-        out.member(key!("message"), Value::Text(&self.text[..length]), cache);
-        out.member(key!("sampling_rate"), if one_in > 1 { Value::Unsigned(one_in) } else { Value::Absent }, cache);
-        out.member(key!("truncated"), bytes_max.map_or(Value::Absent, |_| Value::Bool(true)), cache);
-        out.raw(b"}");
-        out.finish()
+        row.push(const { Key::of("source") }, Value::Address(self.source));
+        row.push(const { Key::of("message") }, Value::Text(&self.text[..length]));
+        row.push(const { Key::of("sampling_rate") }, if one_in > 1 { Value::Unsigned(one_in) } else { Value::Absent });
+        row.push(const { Key::of("truncated") }, bytes_max.map_or(Value::Absent, |_| Value::Bool(true)));
     }
 }
 

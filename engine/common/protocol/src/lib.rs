@@ -34,6 +34,9 @@ pub const FLAG_ACK: u8 = 0x20;
 pub const FLAG_DELIVERY: u8 = 0x10;
 /// Flags that make a published frame malformed.
 pub const FLAGS_RESERVED: u8 = 0x18;
+/// Marks a frame whose payload is a typed row. It is reserved on the wire, so only a decoder can set it.
+#[doc(hidden)]
+pub const FLAG_ROW: u8 = 0x08;
 /// Bits of the flags byte that hold the priority.
 pub const PRIORITY_MASK: u8 = 0x07;
 

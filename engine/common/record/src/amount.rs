@@ -88,6 +88,11 @@ impl StoredCounters {
         self.fields.iter().flatten().copied()
     }
 
+    /// Returns the delta, `format`, `sampling_rate` and `sampling_ratio` that belong to a field, if it is a counter.
+    pub(crate) fn inputs_of(&self, field: FieldId) -> Option<[FieldId; 4]> {
+        self.fields.iter().find(|fields| fields[0] == field)?.last_chunk().copied()
+    }
+
     #[inline(always)]
     pub(crate) fn is_flow(&self, record: &impl Fields) -> bool {
         let format = self.fields.first().map(|&[_, _, format, ..]| record.get(format));

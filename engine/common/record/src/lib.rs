@@ -6,7 +6,7 @@
 //! | [`value`], [`schema`] | the values of a record, and the names and types of its fields |
 //! | [`json`], [`writer`] | reading and writing a record as JSON |
 //! | [`filter`], [`summary`] | the filter language, and sums by key |
-//! | [`columns`] | JSON payloads as the event log stores them |
+//! | [`columns`] | typed rows, and the columns in which the event log stores them |
 //! | [`quota`] | the rule for tables that senders fill |
 //!
 //! Decoders implement [`value::Record`]. Subscriptions and bridges use [`PayloadFilter`]. Searches use [`PayloadQuery`],
@@ -34,15 +34,17 @@ pub mod summary;
 pub mod time;
 pub mod topic;
 pub mod value;
+mod vector;
 pub mod vocabulary;
+mod words;
 pub mod writer;
 
 pub use error::SpecError;
 pub use filter::{FilterError, PayloadFilter};
 pub use json::{Field, FieldReader, Fields};
-pub use query::{Matched, Matcher, PayloadQuery, SeenRows, TextFilter};
+pub use query::{Block, Matched, Matcher, PayloadQuery, Screened, SeenRows, TextFilter, WordFilter};
 pub use rows::{AlertRows, Cell, Column, Report, Role, Row, Window};
 pub use spec::{AlertSpec, SummarySpec};
 pub use stored::row_window;
-pub use summary::{Chart, Ranking, Timeline};
+pub use summary::{Ranking, Scope, Tally};
 pub use time::{date, rfc3339 as parse_time};

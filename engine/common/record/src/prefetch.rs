@@ -1,4 +1,4 @@
-//! The crate's only unsafe code. `eventstream-core` has the same function, but depending on it would link its counting
+//! Prefetches memory. `eventstream-core` has the same function, but depending on it would link its counting
 //! allocator into the gateway, which has an allocator of its own.
 
 #![allow(unsafe_code)]

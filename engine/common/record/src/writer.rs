@@ -90,7 +90,7 @@ impl<'a> Writer<'a> {
     }
 
     #[inline(always)]
-    pub fn ipv4(&mut self, key: &[u8], quote: &[u8], address: u32) {
+    fn ipv4(&mut self, key: &[u8], quote: &[u8], address: u32) {
         self.scalar(
             key,
             quote,
@@ -124,7 +124,7 @@ impl<'a> Writer<'a> {
 
     /// Writes the inside of a JSON string. Bytes that are not valid UTF-8 are read as Latin-1.
     #[inline(never)]
-    fn escaped(&mut self, mut text: &[u8]) {
+    pub(crate) fn escaped(&mut self, mut text: &[u8]) {
         while let Some((chunk, rest)) = text.split_first_chunk().filter(|(chunk, _)| is_plain(chunk)) {
             self.raw(chunk);
             text = rest;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use eventstream_data_cli::{LogCommand, Verdict, accept_loss, decompress};
+use eventstream_data_cli::{LogCommand, Verdict, accept_loss, decompress_newer_than};
 
 #[derive(clap::Subcommand)]
 pub enum LogAction {
@@ -10,6 +10,9 @@ pub enum LogAction {
     Released(LogCommand),
     /// Converts compressed segments to the plain format, so that a release without compression can open the directory.
     Decompress {
+        /// Keep the segments up to this format version, because the release that you go back to reads them.
+        #[arg(long, value_name = "VERSION", default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=4))]
+        keep_format: u32,
         /// The data directory (storage.directory). It must not be in use by an engine.
         #[arg(long)]
         directory: PathBuf,
@@ -26,7 +29,7 @@ impl LogAction {
     pub fn run(&self) -> Result<Verdict, String> {
         match self {
             Self::Released(command) => command.run(),
-            Self::Decompress { directory } => decompress(directory),
+            Self::Decompress { directory, keep_format } => decompress_newer_than(directory, *keep_format),
             Self::AcceptLoss { directory } => accept_loss(directory),
         }
     }

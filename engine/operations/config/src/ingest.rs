@@ -203,7 +203,9 @@ settings! {
     pub struct Tcp: Default, Serialize {
         /// Whether to listen for TCP connections.
         pub enabled: bool = true => Boolean;
-        /// Number of agents that share the connections. One agent can serve thousands of connections.
+        /// Number of agents that share the connections. One agent can serve thousands of connections. If an input
+        /// uses TCP, the `auto` layout defaults to one for every 8 cores, up to 4, unless there is a memory limit. Inputs
+        /// get as many threads for TLS.
         pub agents: u32 = 1 => range(1, 16, "agents");
         /// Maximum number of open connections, across all agents. Further connections are closed immediately. Each
         /// connection needs a file descriptor, so the engine raises its open file limit as far as it is allowed to.
@@ -254,5 +256,27 @@ settings! {
         pub frame_bytes: u32 = 1 << 20 => range(64, FRAME_BYTES_MAX as u64, "bytes");
         /// Maximum length of a topic.
         pub topic_bytes: u16 = 255 => range(1, 65_535, "bytes");
+    }
+}
+
+impl crate::Config {
+    /// Raises the default of `tcp.agents` on a large host. The limits that the agents divide must have their defaults too.
+    #[doc(hidden)]
+    pub fn choose_tcp_agents(&mut self, core_count: usize) {
+        let is_default = !self.places.has("tcp.agents")
+            && self.tcp.agents == 1
+            && self.tcp.max_connections >= Tcp::default().max_connections
+            && self.queues.spsc_depth >= Self::default().queues.spsc_depth;
+        if is_default
+            && self.layout.mode == crate::LayoutMode::Auto
+            && self.inputs.iter().any(|input| input.tcp_port.is_some())
+        {
+            (self.tcp.agents, self.places.has_chosen_tcp_agents) = ((core_count as u32 / 8).clamp(1, 4), true);
+        }
+    }
+
+    /// Returns the `tcp` section as it was before [`choose_tcp_agents`](Self::choose_tcp_agents).
+    pub(crate) fn tcp_as_configured(&self) -> Tcp {
+        Tcp { agents: if self.places.has_chosen_tcp_agents { 1 } else { self.tcp.agents }, ..self.tcp.clone() }
     }
 }

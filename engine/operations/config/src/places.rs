@@ -17,6 +17,8 @@ pub struct Places {
     /// The values that have replaced `auto` in `xdp.frames` and `xdp.rx_ring`.
     pub(super) chosen_frames: Option<u32>,
     pub(super) chosen_rx_ring: Option<u32>,
+    /// Whether `tcp.agents` has been raised for the host.
+    pub(super) has_chosen_tcp_agents: bool,
     /// The configured `xdp.frame_bytes`, if the driver needs larger frames.
     pub(super) raised_frame_bytes: Option<u32>,
 }

@@ -41,8 +41,12 @@ impl Config {
 pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     // Compare the topics directly, because they can be far larger than the rest when written out.
     let mut live = Vec::from_iter((old.topics != new.topics).then(|| "topics".to_owned()));
-    let [mut running, new] =
-        [old, new].map(|config| Config { topics: Vec::new(), xdp: config.xdp_as_configured(), ..config.clone() });
+    let [mut running, new] = [old, new].map(|config| Config {
+        topics: Vec::new(),
+        xdp: config.xdp_as_configured(),
+        tcp: config.tcp_as_configured(),
+        ..config.clone()
+    });
     let before = Written::of(&running);
     running.apply_live_keys(&new);
     let after = Written::of(&running);

@@ -12,9 +12,16 @@ use super::{Verdict, printed, read_only};
 /// Creates or updates a backup of the data directory `source` in `target`.
 #[doc(hidden)]
 pub fn back_up(source: &Path, target: &Path, json: bool) -> Result<Verdict, String> {
+    back_up_with(source, target, false, json)
+}
+
+/// Like [`back_up`]. With `only_new`, the segments that an earlier run has verified are not read again.
+#[doc(hidden)]
+pub fn back_up_with(source: &Path, target: &Path, only_new: bool, json: bool) -> Result<Verdict, String> {
     let source = read_only(source)?;
     let progress = Progress::show(false, |bytes, seconds| format!("{} MB copied in {seconds} s", bytes / 1_000_000));
-    let report = backup::back_up(&disk::for_process()?, &source, target, &|bytes| progress.set(bytes));
+    let copy = if only_new { backup::back_up_new } else { backup::back_up };
+    let report = copy(&disk::for_process()?, &source, target, &|bytes| progress.set(bytes));
     drop(progress);
     let report = report.map_err(|error| error.to_string())?;
     let BackupReport { copied_bytes, total_bytes, corruption, repaired } = &report;

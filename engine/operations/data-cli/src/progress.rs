@@ -46,6 +46,10 @@ impl Progress {
         Self { done, writer }
     }
 
+    pub fn add(&self, done: u64) {
+        self.done.fetch_add(done, Ordering::Relaxed);
+    }
+
     pub fn set(&self, done: u64) {
         self.done.store(done, Ordering::Relaxed);
     }

@@ -108,6 +108,8 @@ pub(super) fn find(bytes: &[u8], connection: &mut Connection, context: Context<'
         subscriptions,
         ..
     } = context;
+    let own_parser = connection.lines.is_some().then(|| parser.with_rows());
+    let parser = own_parser.as_ref().unwrap_or(parser);
     frames.clear();
     let limit = frames.capacity().min(usize::try_from(credit).unwrap_or(usize::MAX));
     let (mut at, mut ack_requests, mut cluster_ack_requests) = (0, 0, 0);

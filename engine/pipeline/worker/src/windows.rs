@@ -18,6 +18,7 @@ use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, FramePool, Frames, Slab};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_dispatch::{SpillPool, WindowLimits, WindowProfiles, topic_word};
+use eventstream_storage::rows::printed_bytes;
 
 use super::backlog::{Backlog, BacklogSlot};
 use super::deadlines::Deadlines;
@@ -153,10 +154,11 @@ impl Windows {
     }
 
     /// Returns the open window for the event's topic, if the event would exceed that window's limits.
-    pub(super) fn outgrown_by(&self, event: &Event) -> Option<u32> {
+    pub(super) fn outgrown_by(&self, event: &Event, frames: &Frames) -> Option<u32> {
         let window = self.open.find(key_of(event.topic()))?;
         let Window { bytes, limits, .. } = self.windows[window as usize];
-        let fits = self.spill.can_hold(event) && bytes + u64::from(event.length()) <= u64::from(limits.max_bytes);
+        let fits = self.spill.can_hold(event)
+            && bytes + printed_bytes(frames.bytes(event)) as u64 <= u64::from(limits.max_bytes);
         (!fits).then_some(window)
     }
 
@@ -185,7 +187,7 @@ impl Windows {
         let Some(number) = found.or_else(|| self.open(word, now)) else { return Err(token) };
         let entry = self.free_entry;
         self.free_entry = self.entries[entry as usize].next;
-        let length = u64::from(copy.length());
+        let length = printed_bytes(frames.bytes(event)) as u64;
         self.entries[entry as usize] = Entry { event: Some(copy), token, next: NONE, ..Entry::default() };
         self.link(number, entry);
         self.held += 1;

@@ -25,6 +25,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_metrics::{Counter, Counters, DeadLetterReason};
+use eventstream_storage::rows::{FramePrinter, printed_bytes};
 use eventstream_storage::{DeadLetterSender, Sent};
 
 use super::batch::{BATCH_BYTES, EXPIRED, Statuses, frame_bytes, frames_of, push_frame};
@@ -101,6 +102,7 @@ struct ClosedBatch {
 pub struct Forwarding {
     spec: ForwardingSpec,
     releaser: Releaser,
+    printer: FramePrinter,
     filling: Batch,
     /// Batches that the node has not accepted yet, oldest first.
     queued: VecDeque<ClosedBatch>,
@@ -139,6 +141,7 @@ impl Forwarding {
             unanswered: 0,
             abandoned: VecDeque::new(),
             held_bytes: 0,
+            printer: FramePrinter::default(),
             held_events: 0,
             held: Arc::default(),
             give_up_at: None,
@@ -165,7 +168,7 @@ impl Forwarding {
                     break;
                 }
                 let Some(event) = self.spec.rings[ring].take() else { break };
-                let bytes = frame_bytes(event.length() as usize);
+                let bytes = frame_bytes(printed_bytes(self.spec.frames.bytes(&event)));
                 let date = date.no_later_than(self.spec.frames.arrival_ns(&event) + BATCH_SPAN_NS);
                 let is_over = self.filling.frames.len() + bytes > BATCH_BYTES
                     || date.clock_ns.abs_diff(self.filling.date.clock_ns) > BATCH_SPAN_NS;
@@ -177,7 +180,7 @@ impl Forwarding {
                 }
                 self.filling.requests.push(self.spec.acks.request(&event, &self.spec.frames));
                 self.filling.without_id += u32::from(!event.shape().has(FLAG_ID));
-                push_frame(&mut self.filling.frames, self.spec.frames.bytes(&event));
+                push_frame(&mut self.filling.frames, self.printer.body(self.spec.frames.bytes(&event)));
                 self.releaser.release(event);
                 (self.held_bytes, self.held_events, count) = (self.held_bytes + bytes, self.held_events + 1, count + 1);
             }

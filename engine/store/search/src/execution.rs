@@ -1,5 +1,6 @@
 //! Runs a search on the calling thread, which blocks on the disk and on the receiver of the result.
 
+mod aggregate;
 mod late_rows;
 
 use std::collections::BTreeMap;
@@ -8,18 +9,19 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use eventstream_client::{Event, SearchEnd, SearchItem, SearchProgress};
-use eventstream_core::runtime::clock::unix_now;
+
 use eventstream_protocol::control::SEARCH_SUB;
-use eventstream_record::{Matcher, Ranking, Role, Timeline, Window};
+use eventstream_record::Matcher;
+use eventstream_storage::StorageError;
 use eventstream_storage::format::RecordView;
 use eventstream_storage::inventory::AcceptedOffsets;
-use eventstream_storage::log::{Gap, Query, Search, Searched};
-use serde_json::{Map, Value};
+use eventstream_storage::log::{Gap, Query, Searched};
+use serde_json::Value;
 
 use super::catalog::{Catalog, omission};
 use super::chart;
 use super::paging::Page;
-use super::plan::{Output, Plan, ROWS_MAX, signed};
+use super::plan::{Output, Plan};
 use super::scan::{Scan, Step};
 use crate::time;
 
@@ -39,10 +41,16 @@ struct Execution<'a, E> {
     /// The events for `last`, newest first, and their size.
     newest: Vec<Event>,
     newest_bytes: usize,
-    /// The window of the rows that are being added up, once it has an event.
-    window: Option<Window>,
-    /// The number of unreadable records and the first of their offsets, by reason and stream.
-    gaps: BTreeMap<(&'static str, usize), (u64, u64)>,
+    /// The time that the events of an aggregate cover, once it has one.
+    span: Option<Range<i64>>,
+    /// The offsets to search in each stream. They are fixed at the start, so that every pass sees the same events.
+    offsets: Vec<Range<u64>>,
+    /// The scans so far. A window that needs its events again names them by scan and stream.
+    scans: Vec<(Query, Matcher)>,
+    reported_at: Instant,
+    progress: SearchProgress,
+    /// The end of each range of unreadable offsets, by reason, stream and start. Several passes may find the same one.
+    gaps: BTreeMap<(&'static str, usize), BTreeMap<u64, u64>>,
     page: Option<Page>,
     /// Whether a chart is reading the events again.
     is_second_pass: bool,
@@ -69,7 +77,7 @@ impl Plan {
 
     /// Like [`run`](Self::run), but also returns the JSON of a chart, or of a page's position.
     pub(super) fn run_in_form<E>(
-        self,
+        mut self,
         catalog: &Catalog,
         emit: &mut dyn FnMut(SearchItem) -> Result<(), E>,
     ) -> Result<(SearchEnd, Option<Value>), E> {
@@ -80,7 +88,16 @@ impl Plan {
             newest_first: matches!(self.output, Output::Last(_)),
         };
         let page = self.boundary.as_ref().map(|boundary| Page::new(boundary, &catalog.streams, query.newest_first));
-        let mut scan = self.scan(catalog, &query, &self.query.matcher(), page.as_ref());
+        let range = |stream: usize| {
+            page.as_ref().map_or_else(|| 0..catalog.streams[stream].view.end_offset(), |page| page.range(stream))
+        };
+        let offsets = Vec::from_iter((0..catalog.streams.len()).map(range));
+        let ranks_first = self.chart.as_ref().is_some_and(|chart| chart.has_keys);
+        if ranks_first {
+            self.query.regroup(None, None);
+        }
+        let scans = vec![(query.clone(), self.query.matcher())];
+        let scan = Scan::new(&catalog.streams, &query, &scans[0].1, &offsets, self.limits.memory_bytes);
         // Check retention after starting the scan, because the scan reports all later deletions.
         let expired = if self.has_range() { catalog.expired(&self.topics, query.times.start) } else { Vec::new() };
         let mut execution = Execution {
@@ -94,20 +111,22 @@ impl Plan {
             unconfirmed_count: 0,
             newest: Vec::new(),
             newest_bytes: 0,
-            window: None,
+            span: None,
+            offsets,
+            scans,
+            reported_at: Instant::now(),
+            progress: SearchProgress::default(),
             gaps: BTreeMap::new(),
             page,
             is_second_pass: false,
         };
-        let is_exhausted = execution.scan(&mut scan, catalog)?.is_continue()
-            && execution.scan_late_rows(&query, catalog)?.is_continue();
-        execution.end.scanned += scan.progress().scanned_records;
-        if execution.plan.timeline.as_mut().is_some_and(Timeline::start_second_pass) {
-            (execution.is_second_pass, execution.end.matched, execution.unconfirmed_count) = (true, 0, 0);
-            execution.gaps.clear();
-            scan = execution.plan.scan(catalog, &query, &execution.plan.query.matcher(), None);
-            let _ = (execution.scan(&mut scan, catalog)?, execution.scan_late_rows(&query, catalog)?);
-            execution.end.scanned += scan.progress().scanned_records;
+        let is_exhausted =
+            execution.scan(scan, catalog)?.is_continue() && execution.scan_late_rows(&query, catalog)?.is_continue();
+        if is_exhausted {
+            execution.emit_last_rows(catalog)?;
+        }
+        if ranks_first {
+            execution.fill_chart(&query, catalog)?;
         }
         // Once `last` has its events, older ones do not matter.
         let needed_ns = execution.newest.last().filter(|_| !is_exhausted).map(|oldest| oldest.received_time_ns);
@@ -122,100 +141,83 @@ impl Plan {
         }
         execution.add_warnings(catalog);
         let appendix = execution.finish_chart().or_else(|| execution.finish_page(catalog));
-        if is_exhausted {
-            execution.emit_last_rows()?;
-        }
-        Ok((execution.finish(catalog)?, appendix))
-    }
 
-    fn scan(&self, catalog: &Catalog, query: &Query, matcher: &Matcher, page: Option<&Page>) -> Scan {
-        Scan::new(&catalog.streams, query, matcher, page, self.limits.memory_bytes)
+        Ok((execution.finish(catalog)?, appendix))
     }
 }
 
 impl<E> Execution<'_, E> {
-    /// Processes records until the scan ends, or until no more are wanted.
-    fn scan(&mut self, scan: &mut Scan, catalog: &Catalog) -> Result<ControlFlow<()>, E> {
-        let mut reported_at = Instant::now();
-        while let Some(step) = scan.step() {
-            let (stream, searched) = match step {
+    fn start_scan(&mut self, query: Query, matcher: Matcher, catalog: &Catalog) -> Scan {
+        let scan = Scan::new(&catalog.streams, &query, &matcher, &self.offsets, self.plan.limits.memory_bytes);
+        self.scans.push((query, matcher));
+        scan
+    }
+
+    /// Processes records until the latest scan ends, or until no more are wanted.
+    fn scan(&mut self, mut scan: Scan, catalog: &Catalog) -> Result<ControlFlow<()>, E> {
+        let mut flow = Continue(());
+        while flow.is_continue()
+            && let Some(step) = scan.step()
+        {
+            match step {
                 Step::Matches(stream, search, matches) => {
-                    if let Some(timeline) = &mut self.plan.timeline {
-                        for (index, &(_, time_ns)) in matches.clone().zip(&search.places()[matches]) {
-                            self.end.matched += u64::from(search.matched().add_to(timeline, index, signed(time_ns)));
-                        }
-                        continue;
-                    }
-                    for (index, &(offset, time_ns)) in matches.clone().zip(&search.places()[matches]) {
-                        let (matched, flow) = (self.end.matched, self.process(search, index, signed(time_ns))?);
-                        if offset >= catalog.streams[stream].committed_offset {
+                    let mut records = matches.filter_map(|index| search.record(index));
+                    while flow.is_continue()
+                        && let Some(record) = records.next()
+                    {
+                        let matched = self.end.matched;
+                        flow = self.process_event(event(&record))?;
+                        if record.offset >= catalog.streams[stream].committed_offset {
                             self.unconfirmed_count += self.end.matched - matched;
                         }
                         if let Some(page) = &mut self.page {
                             page.streams.resize(self.end.matched as usize, stream);
                         }
-                        if flow.is_break() {
-                            return Ok(flow);
-                        }
                     }
-                    continue;
                 }
                 Step::Read(stream, search, searched) => {
                     if !self.is_second_pass {
                         self.plan.query.observe(search.matched());
                         self.row_delay_ns = self.row_delay_ns.max(self.seen_delay_ns());
                     }
-                    (stream, searched)
+                    self.note_problem(stream, searched, catalog);
+                    if let Output::Rows { .. } = self.plan.output {
+                        self.add_sums(stream, search, catalog);
+                        flow = self.emit_closed(scan.time_ns().min(i64::MAX as u64 - 1) as i64, catalog)?;
+                    }
+                    let progress = scan.progress();
+                    (self.progress.done, self.progress.total) = (progress.done_records, progress.total_records);
+                    self.report_progress()?;
                 }
-            };
-            let accepted = || AcceptedOffsets::of(&catalog.streams[stream].view.directory);
-            match searched {
-                Ok(Some(Searched::Block) | None) => {}
-                Ok(Some(Searched::Corrupt(gap)))
-                    if !self.plan.has_range() && accepted().covers(&(gap.from..gap.until)) => {}
-                Ok(Some(Searched::Corrupt(gap))) => self.add_gap("corruption", stream, gap),
-                Ok(Some(Searched::Expired(gap))) => self.add_gap("retention", stream, gap),
-                Err(error) => {
-                    let stream = &catalog.streams[stream].view.stream;
-                    tracing::warn!(target: LOG_TARGET, %stream, %error, "a search cannot read the event log");
-                    let cause = if self.plan.shows_paths { error.to_string() } else { "see the engine's log".into() };
-                    self.omit("unreadable", format!("cannot read the rest of stream {stream}: {cause}"));
-                }
-            }
-            if reported_at.elapsed() >= PROGRESS_INTERVAL {
-                let (progress, matched) = (scan.progress(), self.end.matched);
-                let (done, total) = (progress.done_records, progress.total_records);
-                (self.emit)(SearchItem::Progress(SearchProgress { done, total, matched }))?;
-                reported_at = Instant::now();
             }
         }
-        Ok(Continue(()))
+        self.end.scanned += scan.progress().scanned_records;
+        Ok(flow)
     }
 
-    /// Processes the match with the given index.
-    #[inline]
-    fn process(&mut self, search: &Search, index: usize, time_ns: i64) -> Result<ControlFlow<()>, E> {
-        let Output::Rows { every, .. } = self.plan.output else {
-            return search.record(index).map_or(Ok(Continue(())), |record| self.process_event(event(&record)));
-        };
-        let own = search.matched().window(index);
-        self.has_late_row |= own.as_ref().is_some_and(|own| own.start < self.emitted_ns);
-        let Range { start: start_ns, end: end_ns } = own.unwrap_or(time_ns..time_ns.saturating_add(1));
-        match every {
-            _ if self.window.is_some_and(|window| window.start_ns <= start_ns && end_ns <= window.end_ns) => {}
-            None => {
-                let window = self.window.get_or_insert(Window { start_ns, end_ns, is_partial: false });
-                (window.start_ns, window.end_ns) = (window.start_ns.min(start_ns), window.end_ns.max(end_ns));
+    fn report_progress(&mut self) -> Result<(), E> {
+        if self.reported_at.elapsed() >= PROGRESS_INTERVAL {
+            (self.emit)(SearchItem::Progress(SearchProgress { matched: self.end.matched, ..self.progress }))?;
+            self.reported_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    fn note_problem(&mut self, stream: usize, searched: Result<Option<Searched>, StorageError>, catalog: &Catalog) {
+        let accepted = || AcceptedOffsets::of(&catalog.streams[stream].view.directory);
+        match searched {
+            Ok(Some(Searched::Block) | None) => {}
+            Ok(Some(Searched::Corrupt(gap))) if !self.plan.has_range() && accepted().covers(&(gap.from..gap.until)) => {
             }
-            Some(every) => {
-                let entered = self.plan.spread.is_none().then(|| Window::at(start_ns, every));
-                if self.emit_closed(time_ns, entered)?.is_break() {
-                    return Ok(Break(()));
-                }
+            Ok(Some(Searched::Corrupt(gap))) => self.add_gap("corruption", stream, gap),
+            Ok(Some(Searched::Expired(gap))) => self.add_gap("retention", stream, gap),
+            Err(error) => {
+                let stream = &catalog.streams[stream].view.stream;
+                tracing::warn!(target: LOG_TARGET, %stream, %error, "a search cannot read the event log");
+                let cause = if self.plan.shows_paths { error.to_string() } else { "see the engine's log".into() };
+                self.omit("unreadable", format!("cannot read the rest of stream {stream}: {cause}"));
             }
         }
-        self.end.matched += u64::from(self.plan.query.add(search.matched(), index));
-        Ok(Continue(()))
     }
 
     fn process_event(&mut self, event: Event) -> Result<ControlFlow<()>, E> {
@@ -238,57 +240,6 @@ impl<E> Execution<'_, E> {
         self.newest.push(event);
         self.end.matched += 1;
         if self.end.matched == count { Break(()) } else { Continue(()) }
-    }
-
-    /// Continues with the window `entered`, and emits those to which an event at `time_ns` cannot add.
-    fn emit_closed(&mut self, time_ns: i64, entered: Option<Window>) -> Result<ControlFlow<()>, E> {
-        if let Some(left) = std::mem::replace(&mut self.window, entered) {
-            self.plan.query.switch(left, entered);
-        }
-        while let Some((window, ranking)) = self.plan.query.take_closed(time_ns, self.row_wait_ns()) {
-            self.emitted_ns = self.emitted_ns.max(window.end_ns);
-            if self.emit_rows(window, &ranking)?.is_break() {
-                return Ok(Break(()));
-            }
-        }
-        Ok(Continue(()))
-    }
-
-    fn emit_rows(&mut self, mut window: Window, ranking: &Ranking) -> Result<ControlFlow<()>, E> {
-        let (since_ns, until_ns) = (self.plan.since_ns.map(signed), self.plan.until_ns.map(signed));
-        let Output::Rows { every, has_top } = self.plan.output else { return Ok(Continue(())) };
-        if every.is_some() {
-            window.is_partial = since_ns.is_some_and(|since_ns| since_ns > window.start_ns)
-                || until_ns.unwrap_or(i64::MAX).min(signed(unix_now())) < window.end_ns;
-        } else {
-            (window.start_ns, window.end_ns) = (since_ns.unwrap_or(window.start_ns), until_ns.unwrap_or(window.end_ns));
-        }
-        if !has_top && ranking.row_count() as u64 > ROWS_MAX {
-            self.omit("rows", format!("the groups beyond the first {ROWS_MAX} are added up in the row `other`"));
-        }
-        for row in ranking.rows(window) {
-            let row = serde_json::from_slice(&row.payload).unwrap_or_default();
-            if self.emit_result(SearchItem::Row(row))?.is_break() {
-                return Ok(Break(()));
-            }
-        }
-        Ok(Continue(()))
-    }
-
-    fn emit_last_rows(&mut self) -> Result<(), E> {
-        if self.window.is_some() || self.plan.spread.is_some() {
-            return self.emit_closed(i64::MAX, None).map(drop);
-        }
-        // A total over no events is 0 rather than missing.
-        let columns = self.plan.query.columns();
-        if let Output::Rows { every: None, .. } = self.plan.output
-            && columns.iter().all(|column| column.role != Role::Key)
-        {
-            let totals = columns.iter().filter(|column| column.role == Role::Total);
-            let row: Map<_, _> = totals.map(|column| (column.name.clone(), Value::from(0))).collect();
-            (self.emit)(SearchItem::Row(row))?;
-        }
-        Ok(())
     }
 
     fn emit_result(&mut self, item: SearchItem) -> Result<ControlFlow<()>, E> {
@@ -314,8 +265,7 @@ impl<E> Execution<'_, E> {
     }
 
     fn add_gap(&mut self, reason: &'static str, stream: usize, Gap { from, until }: Gap) {
-        let (count, first) = self.gaps.entry((reason, stream)).or_insert((0, from));
-        (*count, *first) = (*count + until.saturating_sub(from), from.min(*first));
+        self.gaps.entry((reason, stream)).or_default().insert(from, until);
     }
 
     fn omit(&mut self, reason: &str, message: String) {
@@ -325,14 +275,8 @@ impl<E> Execution<'_, E> {
         }
     }
 
-    fn finish_chart(&mut self) -> Option<Value> {
-        let chart = self.plan.timeline.take()?.finish();
-        if chart.is_uncertain {
-            let message = "the groups do not fit into search.memory_bytes, so `other` may contain larger groups than those \
-                           listed; narrow the search";
-            self.omit("memory", message.to_owned());
-        }
-        Some(chart::to_json(&chart, self.plan.query.columns(), self.seen_delay_ns().unwrap_or(0)))
+    fn finish_chart(&self) -> Option<Value> {
+        Some(chart::to_json(self.plan.chart.as_ref()?, self.plan.query.columns(), self.seen_delay_ns().unwrap_or(0)))
     }
 
     fn finish_page(&mut self, catalog: &Catalog) -> Option<Value> {
@@ -347,16 +291,17 @@ impl<E> Execution<'_, E> {
         while let Some(event) = self.newest.pop() {
             (self.emit)(SearchItem::Event(event))?;
         }
-        for ((reason, stream), (count, first)) in std::mem::take(&mut self.gaps) {
+        for ((reason, stream), gaps) in std::mem::take(&mut self.gaps) {
+            let first = gaps.keys().next().copied().unwrap_or(0);
+            let add = |(count, end): (u64, u64), (from, until): (u64, u64)| {
+                (count + until.saturating_sub(from.max(end)), until.max(end))
+            };
+            let (count, _) = gaps.into_iter().fold((0, 0), add);
             let stream = &catalog.streams[stream].view.stream;
             let cause = if reason == "retention" { "were deleted during the search" } else { "are corrupt or missing" };
             self.omit(reason, format!("{count} records of stream {stream}, the first at offset {first}, {cause}"));
         }
-        if self.plan.query.has_overflowed() {
-            let message = "the groups do not fit into search.memory_bytes, so some of their events were counted in the row \
-                 `other`; narrow the search";
-            self.omit("memory", message.to_owned());
-        }
+
         self.end.complete = self.end.incomplete.is_empty();
         Ok(self.end)
     }
@@ -367,7 +312,7 @@ impl<E> Execution<'_, E> {
         let query = &self.plan.query;
         self.end.warnings.extend(query.one_sided_warning(&catalog.one_sided_fields(&self.plan.topics)));
         // The web page spreads by default, also events that have no times.
-        let is_asked = |name: &&str| self.plan.timeline.is_none() || !matches!(*name, "start" | "end");
+        let is_asked = |name: &&str| self.plan.chart.is_none() || !matches!(*name, "start" | "end");
         self.end.warnings.extend(
             query.unseen_fields().filter(is_asked).map(|name| format!("no searched event has the field `{name}`")),
         );

@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use eventstream_client::{Search, SearchError, SearchStart};
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_record::{PayloadQuery, SummarySpec, TextFilter, Timeline};
+use eventstream_record::{PayloadQuery, SummarySpec, TextFilter, WordFilter};
 use eventstream_storage::TopicFilter;
 use eventstream_text::units;
+use eventstream_text::yaml::shown;
 
+use super::chart::Chart;
 use super::paging::Boundary;
 use crate::time;
 
 /// Maximum number of rows per interval. They are all in memory when they are ranked.
 pub(super) const ROWS_MAX: u64 = 100_000;
+const WORDS_MAX: usize = 32;
 const PAGE_EVENTS_MAX: u64 = 10_000;
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(366 * 86_400);
 
@@ -65,8 +68,8 @@ pub struct Plan {
     pub(super) limits: Limits,
     /// Whether messages may contain the server's paths.
     pub(super) shows_paths: bool,
-    /// Takes the matches in place of the query's summary, if the result is a chart.
-    pub(super) timeline: Option<Timeline>,
+    /// Takes the rows, if the result is a chart.
+    pub(super) chart: Option<Chart>,
     pub(super) boundary: Option<Boundary>,
 }
 
@@ -129,6 +132,14 @@ impl Plan {
         let text = search.text.as_deref().map(|text| TextFilter::new(text, search.ignore_case));
         let literal = text.as_ref().map(|text| text.literal().to_vec()).unwrap_or_default();
         text.into_iter().for_each(|text| query.set_text(text));
+        if search.words.len() > WORDS_MAX {
+            return Err(invalid("words", format!("must be at most {WORDS_MAX}")));
+        }
+        let word = |word: &String| {
+            WordFilter::new(word)
+                .ok_or_else(|| invalid("words", format!("`{}` has no letter or digit; use `text`", shown(word))))
+        };
+        query.set_words(search.words.iter().map(word).collect::<Result<_, _>>()?);
         Ok(Self {
             topics,
             since_ns,
@@ -140,7 +151,7 @@ impl Plan {
             limit: search.limit,
             limits,
             shows_paths: true,
-            timeline: None,
+            chart: None,
             boundary: None,
         })
     }
@@ -152,7 +163,7 @@ impl Plan {
         }
         match (form, self.output) {
             (Form::Plain, _) => Ok(self),
-            (Form::Chart, _) => Ok(Self { timeline: Some(self.new_timeline(search)?), ..self }),
+            (Form::Chart, _) => Ok(Self { chart: Some(self.new_chart(search)?), ..self }),
             (Form::Page(_), Output::Rows { .. }) => Err(invalid("page", "cannot be combined with an aggregate")),
             (Form::Page(_), _) if search.last.or(search.limit).is_none_or(|count| count > PAGE_EVENTS_MAX) => {
                 Err(invalid("page", format!("needs `last` or `limit`, of at most {PAGE_EVENTS_MAX}")))

@@ -7,22 +7,24 @@ use eventstream_storage::StorageError;
 use eventstream_storage::log::{Query, Search, SearchProgress, Searched};
 
 use super::catalog::Stream;
-use super::paging::Page;
 
 /// Maximum number of threads that read ahead for one search. Beyond that, its own thread limits the speed.
 const THREADS_MAX: usize = 8;
-/// Part of `search.memory_bytes` that allows one such thread. Its buffers take at most about half as much.
+/// Part of `search.memory_bytes` that allows one such thread. Its buffers take about as much at most.
 const THREAD_BYTES: usize = 16 << 20;
 
 pub(super) struct Scan {
     cursors: Vec<Cursor>,
     newest_first: bool,
+    /// Whether the matches are sums, which are consumed as they are read.
+    is_aggregate: bool,
 }
 
 struct Cursor {
     search: Search,
-    offsets: Range<u64>,
-    /// Indexes of the remaining matches that have these offsets.
+    /// The time of the last match that has been read.
+    time_ns: u64,
+    /// Indexes of the remaining matches.
     remaining: Range<usize>,
     is_done: bool,
 }
@@ -39,32 +41,40 @@ impl Scan {
         streams: &[Stream],
         query: &Query,
         matcher: &Matcher,
-        page: Option<&Page>,
+        offsets: &[Range<u64>],
         memory_bytes: usize,
     ) -> Self {
-        let searches = Vec::from_iter(streams.iter().map(|stream| stream.view.search(query.clone())));
+        let searches = Vec::from_iter(
+            streams
+                .iter()
+                .zip(offsets)
+                .map(|(stream, offsets)| stream.view.search_within(query.clone(), offsets.clone())),
+        );
         let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
         let thread_count = cpu_count.min(THREADS_MAX).min(memory_bytes / THREAD_BYTES);
         let total_count: u64 = searches.iter().map(|search| search.progress().total_records).sum();
-        let cursor = |(stream, search): (usize, Search)| {
+        let cursor = |search: Search| {
             let share = search.progress().total_records as f64 / total_count.max(1) as f64;
             let search = search.with_matcher(matcher.clone(), (share * thread_count as f64).round() as usize);
-            let offsets = page.map_or(0..u64::MAX, |page| page.range(stream));
-            Cursor { search: search.near(offsets.clone()), offsets, remaining: 0..0, is_done: false }
+            Cursor { search, time_ns: 0, remaining: 0..0, is_done: false }
         };
-        Self { cursors: searches.into_iter().enumerate().map(cursor).collect(), newest_first: query.newest_first }
+        Self {
+            cursors: searches.into_iter().map(cursor).collect(),
+            is_aggregate: matcher.has_summary(),
+            newest_first: query.newest_first,
+        }
     }
 
     /// Returns the next matches or reads a few blocks, so that the caller can stop at any time. Returns `None` at the end.
     pub(super) fn step(&mut self) -> Option<Step<'_>> {
         let needs_read = |cursor: &Cursor| cursor.remaining.is_empty() && !cursor.is_done;
-        if let Some(stream) = self.cursors.iter().position(needs_read) {
+        let waiting = (0..self.cursors.len()).filter(|stream| needs_read(&self.cursors[*stream]));
+        if let Some(stream) = waiting.min_by_key(|stream| self.cursors[*stream].time_ns) {
             let cursor = &mut self.cursors[stream];
             let searched = cursor.search.advance();
             cursor.is_done = !matches!(searched, Ok(Some(_)));
-            let index = |limit| cursor.search.places().partition_point(|place| (place.0 < limit) != self.newest_first);
-            let (one, other) = (index(cursor.offsets.start), index(cursor.offsets.end));
-            cursor.remaining = one.min(other)..one.max(other);
+            cursor.time_ns = cursor.search.places().last().map_or(cursor.time_ns, |(_, time_ns)| *time_ns);
+            cursor.remaining = 0..if self.is_aggregate { 0 } else { cursor.search.record_count() };
             return Some(Step::Read(stream, &cursor.search, searched));
         }
         // Inverting the bits reverses the order, also of streams whose matches have the same time.
@@ -81,6 +91,11 @@ impl Scan {
         let matches = cursor.remaining.start..cursor.remaining.start + count.unwrap_or(places.len());
         cursor.remaining.start = matches.end;
         Some(Step::Matches(stream, &cursor.search, matches))
+    }
+
+    /// Returns the time that all unfinished streams have reached.
+    pub(super) fn time_ns(&self) -> u64 {
+        self.cursors.iter().filter(|cursor| !cursor.is_done).map(|cursor| cursor.time_ns).min().unwrap_or(0)
     }
 
     pub(super) fn progress(&self) -> SearchProgress {

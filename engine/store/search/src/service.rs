@@ -160,10 +160,15 @@ impl Searches {
         sender
     }
 
-    fn prepare(&self, Job { search, topics, user, form }: Job, kind: Use) -> Result<(Plan, Slot), SearchError> {
+    fn prepare(&self, Job { mut search, topics, user, form }: Job, kind: Use) -> Result<(Plan, Slot), SearchError> {
         if kind != Use::Live && self.catalog.load().streams.is_empty() {
             let message = "this engine has no event log to search, because storage.directory is not set";
             return Err(SearchError::refused("no_log", message));
+        }
+        if matches!(form, Form::Chart) {
+            // A chart shows only the amounts.
+            (search.min, search.max, search.distinct) = Default::default();
+            search.top = search.top.or((!search.by.is_empty()).then_some(1));
         }
         let (shows_paths, slot) = (user.is_none(), self.slots.take(kind, user)?);
         let limits =

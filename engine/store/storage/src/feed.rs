@@ -71,7 +71,9 @@ impl Batch {
     fn checksum_bodies(&mut self) {
         while let Some(prefix) = Prefix::parse(&self.bytes[self.checksummed..]) {
             let end = self.checksummed + prefix.bytes;
-            format::checksum_body(&mut self.bytes[self.checksummed..end]);
+            if !super::rows::has_row(&self.bytes[self.checksummed..end]) {
+                format::checksum_body(&mut self.bytes[self.checksummed..end]);
+            }
             self.checksummed = end;
         }
     }
@@ -376,7 +378,7 @@ mod tests {
         let (mut sender, mut inlet) = feed(Class::Batch, 100, None, None);
         let (mut sent, mut received) = (Vec::new(), Vec::new());
         for number in 0..60_000_u32 {
-            let body = vec![number as u8; number as usize % 101];
+            let body = vec![number as u8 & !eventstream_core::frame::FLAG_ROW; number as usize % 101];
             while sender.fits([body.len() as u32].into_iter()) == 0 {
                 received.extend(taken(&mut inlet));
                 sender.publish();

@@ -36,6 +36,7 @@ use super::letter_control::{LetterCommand, LetterCommands, Purge};
 use super::letters::{Letter, LetterCounts, Letters};
 use super::log::{Position, Refused};
 use super::replay::{Queues, ReplaySource, Replayer, Replays};
+use super::rows::FramePrinter;
 use super::spool::Spool;
 
 const LOG_TARGET: &str = "eventstream::storage::letter_agent";
@@ -92,6 +93,7 @@ pub struct LetterAgent {
     gauges: Arc<DeadLetterGauges>,
     /// Scratch buffer for one frame, including its length prefix.
     frame: Vec<u8>,
+    printer: FramePrinter,
     /// Number of dead letters that were too large for a segment.
     refused: u64,
     segments_begun: u64,
@@ -119,6 +121,7 @@ impl LetterAgent {
             unsettled: Default::default(),
             counters: Counters::default(),
             gauges,
+            printer: FramePrinter::default(),
             frame: Vec::with_capacity(LENGTH_BYTES + spec.frame_bytes),
             refused: 0,
             segments_begun: 0,
@@ -195,8 +198,7 @@ impl LetterAgent {
         let LetterAgentSpec { links, failed, shed, frames, claims, .. } = &mut self.spec;
         let DeadLetter { event, class, reason, rejection, .. } = links[link].peek(0..1).next()?;
         self.frame.clear();
-        self.frame.extend_from_slice(&event.length().to_be_bytes());
-        self.frame.extend_from_slice(frames.bytes(event));
+        self.printer.push_frame(frames.bytes(event), &mut self.frame);
         // The wall clock is read once per cycle. Subtract the event's age on the engine's monotonic clock.
         let arrival_ns = time_ns.saturating_sub(self.now.saturating_sub(frames.arrival_ns(event)));
         let number = is_replay(event.connection()).then(|| frames.ordinal(event));

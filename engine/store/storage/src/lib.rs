@@ -50,6 +50,8 @@ mod maintenance;
 mod replay;
 mod retainer;
 mod retention_file;
+#[doc(hidden)]
+pub mod rows;
 mod run_file;
 #[doc(hidden)]
 pub mod run_loader;

@@ -44,6 +44,10 @@ impl SpoolControl {
         self.is_serving.store(true, Ordering::Relaxed);
     }
 
+    pub fn is_serving(&self) -> bool {
+        self.is_serving.load(Ordering::Relaxed)
+    }
+
     /// Announces a restart. Events that cannot be written go to their spool while it is smaller than `limit_bytes`.
     pub fn start_restart(&self, limit_bytes: u64) {
         self.limit_bytes.store(limit_bytes, Ordering::Relaxed);

@@ -17,6 +17,7 @@ use eventstream_core::memory::{Event, Frames};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Clock;
 use eventstream_core::runtime::waker::Waker;
+use eventstream_storage::rows::{FramePrinter, printed_bytes};
 
 use super::frames::{self, DELIVERY_BYTES, Made, NO_OFFSET, Origin};
 use super::interest::Interest;
@@ -72,6 +73,7 @@ pub struct LiveProducer {
     /// Wakes the delivery agent's runner.
     waker: Option<Waker>,
     last: LastTopic,
+    printer: FramePrinter,
     /// The offset that converts an arrival time to nanoseconds since the Unix epoch.
     to_unix: i64,
 }
@@ -125,6 +127,7 @@ pub fn live_link(
         waker,
         last: LastTopic { topic: Vec::with_capacity(usize::from(u16::MAX)), ..LastTopic::default() },
         to_unix: 0,
+        printer: FramePrinter::default(),
     };
     (producer, LiveConsumer { class, full: filled, empty: back, overflowed, is_held_back, worker })
 }
@@ -142,7 +145,7 @@ impl LiveProducer {
             return;
         }
         let body = frames.bytes(event);
-        let bytes = LENGTH_BYTES + DELIVERY_BYTES + body.len();
+        let bytes = LENGTH_BYTES + DELIVERY_BYTES + printed_bytes(body);
         let fits = |batch: &Batch| batch.frames.capacity() - batch.frames.len() >= bytes;
         if self.current.as_ref().is_some_and(|batch| !fits(batch)) {
             self.hand_over();
@@ -157,7 +160,7 @@ impl LiveProducer {
         };
         let received_ns = frames.arrival_ns(event).saturating_add_signed(self.to_unix);
         let origin = Origin { class: self.class, epoch: 0, offset: NO_OFFSET, received_ns };
-        frames::event(&mut batch.frames, 0, 1, &origin, body);
+        frames::event(&mut batch.frames, 0, 1, &origin, self.printer.body(body));
     }
 
     #[inline]

@@ -1,4 +1,4 @@
-//! Bounds the memory in the buffers of all subscribers' log readers. A reader of a compressed segment has up to 2 MiB.
+//! Bounds the memory in the buffers of all subscribers' log readers. A reader of a compressed segment has up to 3 MiB.
 //!
 //! - **Thread**: the delivery agent's runner.
 //! - **Overload**: a reader whose buffers do not fit frees them after each use. It keeps its position and its file, so

@@ -6,6 +6,7 @@
 //!   lock.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use eventstream_core::memory::{Peer, off_data_path};
 use eventstream_core::runtime::clock::Nanos;
@@ -54,7 +55,9 @@ impl AgentDecoders {
         let (hub, exchange) = (input.hub.upgrade()?, Arc::new(Exchange::new()));
         lock(&hub.new_exchanges).push((input.clone(), exchange.clone()));
         hub.wake_thread();
-        let mut processor = Processor::new(&input.plan, &input.state.exporters).with_priority(input.priority as u8);
+        let mut processor = Processor::new(&input.plan, &input.state.exporters)
+            .with_priority(input.priority as u8)
+            .with_rows(hub.keeps_rows.load(Ordering::Relaxed));
         let now_ns = exchange.created_ns;
         if let Some(since_ns) = hub.queued_since_ns(input, now_ns) {
             processor.set_stall(since_ns..now_ns + catch_up_ns(now_ns.abs_diff(since_ns)) as i64);

@@ -79,6 +79,8 @@ pub struct DecodingHub {
     keeps_held_data: AtomicBool,
     /// Whether the last attempt to save the templates failed.
     pub has_unsaved_templates: AtomicBool,
+    /// Whether records stay typed instead of being printed at ingest. It is set before the first message.
+    pub keeps_rows: AtomicBool,
 }
 
 /// The counters and templates of a decoding input, which are preserved across reloads.
@@ -146,6 +148,7 @@ impl DecodingHub {
             accepting_since_ns: AtomicI64::new(0),
             queued_since_ns: OnceLock::new(),
             started_ns: OnceLock::new(),
+            keeps_rows: AtomicBool::new(false),
             is_closing: AtomicBool::new(false),
             keeps_held_data: AtomicBool::new(false),
             has_unsaved_templates: AtomicBool::new(false),

@@ -1,12 +1,11 @@
-//! Holds the fields that have been added to the current record, and appends them to its payload.
+//! Holds the fields that have been added to the current record, and appends them to its row.
 
 use std::sync::Arc;
 
+use eventstream_record::columns::RowBuilder;
 use eventstream_record::json::{members, unescape};
-use eventstream_record::scalars::HourCache;
 use eventstream_record::schema::{Schema, Warnings};
 use eventstream_record::value::{FieldId, Flag, Record, Value};
-use eventstream_record::writer::Writer;
 
 use super::names::{Names, Stored};
 
@@ -24,7 +23,7 @@ enum Origin {
 
 pub(crate) struct AddedFields {
     origins: Vec<Origin>,
-    /// The rendered key and the value of each declared field.
+    /// The name and the value of each declared field.
     declared: Vec<(Box<[u8]>, Stored)>,
     declared_text: Vec<u8>,
     /// The first reserved names are those of the declared fields.
@@ -44,7 +43,7 @@ impl AddedFields {
             None => Origin::Decoder,
         };
         let declared = schema.declared.iter().map(|&field| schema.fields[field].0.as_str());
-        let member = |name| (format!(",\"{name}\":").into_bytes().into(), Stored::ABSENT);
+        let member = |name: &str| (name.as_bytes().into(), Stored::ABSENT);
         Self {
             origins: schema.names().enumerate().map(origin).collect(),
             declared: declared.clone().map(member).collect(),
@@ -125,36 +124,20 @@ impl AddedFields {
         &self.object
     }
 
-    /// Appends the fields to the JSON object in the first `length` bytes of `buffer`, and returns its new length.
-    /// Fields that the sender has named are omitted unless their text is shorter than `text_bytes_end`.
+    /// Appends the fields to a row. Those that the sender has named are omitted unless their text is shorter than
+    /// `text_bytes_end`.
     #[inline(never)]
-    pub(crate) fn append(
-        &self,
-        buffer: &mut [u8],
-        length: usize,
-        cache: &mut HourCache,
-        text_bytes_end: usize,
-    ) -> Option<usize> {
-        // In an empty object, the first comma takes the place of the opening brace.
-        let start = if length == "{}".len() { 0 } else { length - 1 };
-        let mut out = Writer::new(&mut buffer[start..]);
-        for (key, value) in &self.declared {
-            out.member(key, value.value(&self.declared_text), cache);
+    pub(crate) fn append(&self, row: &mut RowBuilder, text_bytes_end: usize) {
+        for (name, value) in &self.declared {
+            row.push_named(name, value.value(&self.declared_text));
         }
         for (name, stored) in self.names.iter() {
             let value = stored.value(&self.names.values);
             let text = if let Value::Text(text) = value { text } else { b"" };
-            if !value.is_absent() && !matches!(stored, Stored::Temporary(_)) && text.len() < text_bytes_end {
-                out.raw(b",\"");
-                out.raw(name);
-                out.raw(b"\":");
-                if matches!(stored, Stored::Json(_)) { out.raw(text) } else { out.member(b"", value, cache) }
+            if !matches!(stored, Stored::Temporary(_)) && text.len() < text_bytes_end {
+                if matches!(stored, Stored::Json(_)) { row.push_json(name, text) } else { row.push_named(name, value) }
             }
         }
-        out.raw(b"}");
-        let end = start + out.finish()?;
-        buffer[0] = b'{';
-        Some(end.max(length))
     }
 }
 

@@ -1,10 +1,9 @@
-//! The fields of a flow, and their JSON form.
+//! The fields of a flow, and its row.
 
 use eventstream_record::amount::{COUNTERS, Rate, amount};
-use eventstream_record::scalars::HourCache;
+use eventstream_record::columns::{Key, RowBuilder, RowPrefix};
 use eventstream_record::schema::{Declaration, Kind, SOURCE_FIELD, names_and_kinds};
 use eventstream_record::value::{Address, FieldId, Record, Value, split_before};
-use eventstream_record::writer::{Writer, key};
 
 use super::layout::{Element, ElementType, Slot, View};
 use super::times::scaled;
@@ -21,10 +20,10 @@ pub(crate) struct Flow<'a> {
     pub(super) delta: Option<&'a Delta>,
 }
 
-/// The effect of the configured elements on a flow's JSON.
+/// The effect of the configured elements on a flow's row.
 #[derive(Debug)]
 pub(crate) struct ElementKeys {
-    /// The rendered key of each element.
+    /// The name of each element.
     keys: Vec<Box<[u8]>>,
     /// One bit for each built-in field that an element or a lookup replaces.
     replaced: u64,
@@ -34,26 +33,18 @@ impl ElementKeys {
     pub(crate) fn new(elements: &[Element], replaced: u64) -> Self {
         let field = |element: &Element| FIELDS.iter().position(|(name, _)| *name == element.name);
         Self {
-            keys: elements.iter().map(|element| format!(",\"{}\":", element.name).into_bytes().into()).collect(),
+            keys: elements.iter().map(|element| element.name.as_bytes().into()).collect(),
             replaced: elements.iter().filter_map(field).fold(replaced, |bits, field| bits | 1 << field),
         }
     }
 }
 
-/// The JSON of the most recent flow's origin: the leading fields, which the flows of a datagram normally share.
-#[derive(Debug)]
+/// The most recent flow's origin: the leading fields, which the flows of a datagram normally share.
+#[derive(Debug, Default)]
 pub(crate) struct OriginCache {
     /// The flow's exporter, with the `exporter` field in place of the agent address.
     key: Option<ExporterKey>,
-    /// Fits two IPv6 addresses and the largest domain.
-    text: [u8; 192],
-    length: usize,
-}
-
-impl Default for OriginCache {
-    fn default() -> Self {
-        Self { key: None, text: [0; _], length: 0 }
-    }
+    prefix: RowPrefix,
 }
 
 /// The content of a field.
@@ -61,8 +52,8 @@ trait Member: Sized {
     fn value(self) -> Value<'static>;
 
     #[inline(always)]
-    fn write(self, key: &[u8], out: &mut Writer<'_>, cache: &mut HourCache) {
-        out.member(key, self.value(), cache);
+    fn write(self, key: Key, row: &mut RowBuilder) {
+        row.push(key, self.value());
     }
 }
 
@@ -85,22 +76,22 @@ impl Member for AddressBytes<'_> {
 
     /// Separates IPv4 by its length, so that the compiler need not widen it to 128 bits and test for it again.
     #[inline(always)]
-    fn write(self, key: &[u8], out: &mut Writer<'_>, cache: &mut HourCache) {
+    fn write(self, key: Key, row: &mut RowBuilder) {
         match <[u8; 4]>::try_from(self.0) {
-            Ok(v4) => out.ipv4(key, b"\"", u32::from_be_bytes(v4)),
-            Err(_) => self.value().write(key, out, cache),
+            Ok(v4) => row.push_ipv4(key, u32::from_be_bytes(v4)),
+            Err(_) => self.value().write(key, row),
         }
     }
 }
 
-/// Defines the schema, lookup by id, rendering and reference from one list, so that they cannot disagree.
+/// Defines the schema, lookup by id, the row and the reference from one list, so that they cannot disagree.
 macro_rules! fields {
     ($flow:ident; origin { $($origin:tt)* } common { $($common:tt)* } rare { $($rare:tt)* }) => {
         fields!(@schema $flow; $($origin)* $($common)* $($rare)*);
         impl Flow<'_> {
-            fields!(@render render_origin $flow; $($origin)*);
-            fields!(@render render_common $flow; $($common)*);
-            fields!(@render render_rare $flow; $($rare)*);
+            fields!(@push push_origin $flow; $($origin)*);
+            fields!(@push push_common $flow; $($common)*);
+            fields!(@push push_rare $flow; $($rare)*);
         }
     };
     (@schema $flow:ident; $(#[doc = $doc:literal] $name:ident: $kind:ident = $value:expr,)*) => {
@@ -123,12 +114,12 @@ macro_rules! fields {
             }
         }
     };
-    (@render $function:ident $flow:ident; $(#[doc = $doc:literal] $name:ident: $kind:ident = $value:expr,)*) => {
+    (@push $function:ident $flow:ident; $(#[doc = $doc:literal] $name:ident: $kind:ident = $value:expr,)*) => {
         #[inline(always)]
-        fn $function(&self, out: &mut Writer<'_>, cache: &mut HourCache, replaced: u64) {
+        fn $function(&self, row: &mut RowBuilder, replaced: u64) {
             let $flow = self;
             $(if replaced >> Id::$name as u32 & 1 == 0 {
-                $value.write(key!(stringify!($name)), out, cache);
+                $value.write(const { Key::of(stringify!($name)) }, row);
             })*
         }
     };
@@ -267,54 +258,39 @@ impl Flow<'_> {
         Self { rate: self.rate.times(Rate::whole(one_in)), ..*self }
     }
 
-    /// Renders the flow.
+    /// Builds the row of the flow.
     #[inline(never)]
-    pub(crate) fn render(
+    pub(crate) fn build(
         &self,
-        buffer: &mut [u8],
-        cache: &mut HourCache,
+        row: &mut RowBuilder,
         origin: &mut OriginCache,
         &ElementKeys { ref keys, replaced }: &ElementKeys,
-    ) -> Option<usize> {
+    ) {
         let key = Some(ExporterKey { agent: self.exporter(), ..self.header.key });
         if origin.key != key {
-            (origin.key, origin.length) = (key, self.write_origin(&mut origin.text, cache, replaced));
+            row.start(RowPrefix::default());
+            row.push(const { Key::of("source") }, Value::Address(self.header.key.source));
+            self.push_origin(row, replaced);
+            *origin = OriginCache { key, prefix: row.prefix() };
         }
-        let mut out = Writer::new(buffer);
-        out.raw(&origin.text[..origin.length]);
+        row.start(origin.prefix);
         // The constant removes the test from each field.
         if replaced.trailing_zeros() >= Id::delta_bytes as u32 {
-            self.render_common(&mut out, cache, 0);
+            self.push_common(row, 0);
         } else {
-            out = self.render_remaining(out, cache, replaced);
+            std::hint::cold_path();
+            self.push_common(row, replaced);
         }
         if self.view.spans.has_rare_fields
             || self.delta.is_some()
             || self.rate.ratio().is_some()
             || self.is_discarded_by_router()
         {
-            self.render_rare(&mut out, cache, replaced);
+            self.push_rare(row, replaced);
         }
         for (index, key) in keys.iter().enumerate() {
-            out.member(key, self.configured(index), cache);
+            row.push_named(key, self.configured(index));
         }
-        out.raw(b"}");
-        out.finish()
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn render_remaining<'a>(&self, mut out: Writer<'a>, cache: &mut HourCache, replaced: u64) -> Writer<'a> {
-        self.render_common(&mut out, cache, replaced);
-        out
-    }
-
-    #[inline(never)]
-    fn write_origin(&self, buffer: &mut [u8], cache: &mut HourCache, replaced: u64) -> usize {
-        let mut out = Writer::new(buffer);
-        out.member(b"{\"source\":", Value::Address(self.header.key.source), cache);
-        self.render_origin(&mut out, cache, replaced);
-        out.finish().expect("the buffer fits the longest origin")
     }
 
     /// Returns the new part of one of the [`COUNTERS`], if that is not all of it.

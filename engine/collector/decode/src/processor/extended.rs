@@ -1,13 +1,13 @@
 //! The steps after decoding for an input that [adds fields](crate::added). They are out of line, so that other inputs
 //! only pay for a branch.
 
-use eventstream_record::scalars::HourCache;
+use eventstream_record::columns::{RowBuilder, RowPrefix};
 use eventstream_record::schema::Phase;
 use eventstream_record::value::Record;
 
 use super::adder::Adder;
 use super::{Sampler, Shed, Stages, count_rendered, is_kept, passes_filter, summarize, write_or_shorten};
-use crate::added::AddedFields;
+
 use crate::aggregation::Partial;
 use crate::counts::{Counter, Counts, Dropped};
 use crate::flow::{Flow, OriginCache};
@@ -64,16 +64,16 @@ fn prepare(plan: &Plan, phase: Phase, counts: &mut Counts, adder: &mut Adder, (b
 }
 
 impl Steps<'_> {
-    /// Processes a record whose text `render` can cut.
+    /// Processes a record whose text `build` can cut.
     #[inline(never)]
     pub(super) fn text(
         &mut self,
         (base, text_bytes): (&impl Record, usize),
         target: &mut Target<'_>,
-        render: impl Fn(&mut [u8], &mut HourCache, Option<usize>) -> Option<usize>,
+        build: impl Fn(&mut RowBuilder, Option<usize>),
     ) {
         if self.admit(base, &[]) {
-            self.write(base, text_bytes, target, |_, buffer, cache, bytes_max| render(buffer, cache, bytes_max));
+            self.write(base, text_bytes, target, false, build);
         }
     }
 
@@ -83,15 +83,11 @@ impl Steps<'_> {
         if !self.admit(base, object.unwrap_or_default()) {
             return;
         }
-        let copy = |json: &[u8], buffer: &mut [u8]| {
-            buffer.get_mut(..json.len())?.copy_from_slice(json);
-            Some(json.len())
-        };
         if object.is_some() {
-            self.write(base, 0, target, |fields, buffer, _, _| copy(fields.object(), buffer));
+            self.write(base, 0, target, true, |row, _| row.start(RowPrefix::default()));
         } else {
             let record = self.adder.fields.on(base);
-            count_rendered(self.counts, self.frames.write(self.plan, &record, target, |out, _| copy(payload, out)));
+            count_rendered(self.counts, self.frames.write_copy(self.plan, &record, payload, target));
         }
     }
 
@@ -101,7 +97,7 @@ impl Steps<'_> {
         if self.admit(flow, &[]) {
             let rendered = if self.sampler.one_in > 1 { &flow.sampled(self.sampler.one_in) } else { flow };
             let keys = &self.plan.element_keys;
-            self.write(flow, 0, target, |_, buffer, cache, _| rendered.render(buffer, cache, origin, keys));
+            self.write(flow, 0, target, false, |row, _| rendered.build(row, origin, keys));
         }
         !self.frames.has_pending()
     }
@@ -126,14 +122,17 @@ impl Steps<'_> {
         base: &impl Record,
         text_bytes: usize,
         target: &mut Target<'_>,
-        mut render: impl FnMut(&AddedFields, &mut [u8], &mut HourCache, Option<usize>) -> Option<usize>,
+        has_object: bool,
+        mut build: impl FnMut(&mut RowBuilder, Option<usize>),
     ) {
         let Self { plan, counts, frames, adder, .. } = self;
         let mut write = |bytes_max: Option<usize>, text_bytes_end: usize| {
-            frames.write(plan, &adder.fields.on(base), target, |buffer, cache| {
-                let length = render(&adder.fields, buffer, cache, bytes_max)?;
-                adder.fields.append(buffer, length, cache, text_bytes_end)
-            })
+            build(&mut frames.row, bytes_max);
+            adder.fields.append(&mut frames.row, text_bytes_end);
+            match has_object {
+                true => frames.write_extended(plan, &adder.fields.on(base), adder.fields.object(), target),
+                false => frames.write_row(plan, &adder.fields.on(base), target),
+            }
         };
         // The first of these attempts only omits `raw`.
         let ends = &TEXT_BYTES_ENDS[usize::from(!plan.spec.raw)..];

@@ -12,12 +12,11 @@ mod zone;
 
 use std::cell::OnceCell;
 
-use eventstream_record::scalars::HourCache;
+use eventstream_record::columns::{Key, RowBuilder, RowPrefix};
 use eventstream_record::scan::{BYTE_ORDER_MARK, floor_char_boundary};
 use eventstream_record::schema::{Declaration, Kind, SOURCE_FIELD, names_and_kinds};
 use eventstream_record::time::SECOND_NS;
 use eventstream_record::value::{Address, FieldId, Record, Value, decimal};
-use eventstream_record::writer::{Writer, key};
 
 use self::header::Header;
 use self::timestamp::DeviceTime;
@@ -90,39 +89,32 @@ impl<'a> Message<'a> {
         })
     }
 
-    /// Renders the message. With `text_bytes_max`, its two unbounded fields are cut, `raw` is omitted, and it is marked
-    /// as truncated.
+    /// Builds the row of the message. With `text_bytes_max`, its two unbounded fields are cut, `raw` is omitted, and it
+    /// is marked as truncated.
     #[inline(never)]
-    pub(crate) fn render(
-        &self,
-        buffer: &mut [u8],
-        cache: &mut HourCache,
-        one_in: u64,
-        text_bytes_max: Option<usize>,
-    ) -> Option<usize> {
-        let (header, mut out) = (self.header(), Writer::new(buffer));
+    pub(crate) fn build(&self, row: &mut RowBuilder, one_in: u64, text_bytes_max: Option<usize>) {
+        let header = self.header();
+        row.start(RowPrefix::default());
         let cut = |text: &'a [u8]| text_bytes_max.map_or(text, |bytes| &text[..floor_char_boundary(text, bytes)]);
-        out.member(b"{\"source\":", Value::Address(self.source), cache);
-        out.member(key!("time"), self.time(header), cache);
-        out.member(key!("facility"), Value::Unsigned(self.priority / 8), cache);
-        out.member(key!("severity"), Value::Unsigned(self.priority % 8), cache);
+        row.push(const { Key::of("source") }, Value::Address(self.source));
+        row.push(const { Key::of("time") }, self.time(header));
+        row.push(const { Key::of("facility") }, Value::Unsigned(self.priority / 8));
+        row.push(const { Key::of("severity") }, Value::Unsigned(self.priority % 8));
         let own = |field: FieldId, text: &'a [u8]| if self.options.replaced >> field & 1 == 0 { text } else { b"" };
-        out.member(key!("hostname"), optional(own(4, header.hostname)), cache);
-        out.member(key!("app"), optional(own(5, header.app)), cache);
-        out.member(key!("procid"), optional(header.procid), cache);
-        out.member(key!("msgid"), optional(header.msgid), cache);
-        out.member(key!("structured_data"), optional(cut(header.structured_data)), cache);
-        out.member(key!("message"), Value::Text(cut(header.message)), cache);
+        row.push(const { Key::of("hostname") }, optional(own(4, header.hostname)));
+        row.push(const { Key::of("app") }, optional(own(5, header.app)));
+        row.push(const { Key::of("procid") }, optional(header.procid));
+        row.push(const { Key::of("msgid") }, optional(header.msgid));
+        row.push(const { Key::of("structured_data") }, optional(cut(header.structured_data)));
+        row.push(const { Key::of("message") }, Value::Text(cut(header.message)));
         if one_in > 1 {
-            out.member(key!("sampling_rate"), Value::Unsigned(one_in), cache);
+            row.push(const { Key::of("sampling_rate") }, Value::Unsigned(one_in));
         }
         if text_bytes_max.is_some() {
-            out.member(key!("truncated"), Value::Bool(true), cache);
+            row.push(const { Key::of("truncated") }, Value::Bool(true));
         } else if self.options.keeps_raw {
-            out.member(key!("raw"), Value::Text(self.raw), cache);
+            row.push_repetition(const { Key::of("raw") }, self.raw);
         }
-        out.raw(b"}");
-        out.finish()
     }
 
     /// Returns the host name, which may be empty, and the timestamp.

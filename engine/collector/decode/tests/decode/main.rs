@@ -1,7 +1,6 @@
 //! Tests of the decoders, filters and summaries through the crate's public interface.
 
 mod alerts;
-mod charts;
 mod columns;
 mod equivalence;
 mod extract;
@@ -10,6 +9,7 @@ mod flow_exporters;
 mod flow_sums;
 mod flows;
 mod lookups;
+mod many_keys;
 mod packets;
 mod queries;
 mod robustness;
@@ -48,6 +48,16 @@ struct Input {
     now_ns: i64,
 }
 
+/// Reads a payload, which is either JSON or a typed row.
+fn parse(payload: &[u8]) -> Value {
+    serde_json::from_slice(payload).unwrap_or_else(|_| {
+        let row = eventstream_record::columns::TypedRow::parse(payload).unwrap();
+        let mut json = vec![0; row.json_bytes() + eventstream_record::writer::SLACK_BYTES];
+        assert_eq!(row.print(&mut json, &mut Default::default()), Some(row.json_bytes()));
+        serde_json::from_slice(&json[..row.json_bytes()]).unwrap()
+    })
+}
+
 impl Input {
     fn of(decoder: Decoder) -> Self {
         Self::new(Spec::new(decoder, "events"))
@@ -59,7 +69,7 @@ impl Input {
 
     fn with_exporters(spec: Spec, exporters: Exporters) -> Self {
         let plan = Plan::new(spec).unwrap();
-        let agents = (0..3).map(|_| Processor::new(&plan, &exporters)).collect();
+        let agents = (0..3).map(|_| Processor::new(&plan, &exporters).with_rows(true)).collect();
         let mergers = plan.aggregations().iter().map(|aggregation| aggregation.merger()).collect();
         Self {
             plan,
@@ -89,7 +99,7 @@ impl Input {
             let oversized = if bytes == 0 { agent.take_pending() } else { None };
             for (topic, json) in eventstream_decode::events(&buffer[..bytes]).chain(oversized) {
                 self.topics.push(String::from_utf8(topic.to_vec()).unwrap());
-                events.push(serde_json::from_slice(json).unwrap());
+                events.push(parse(json));
             }
             if step != Step::Full {
                 break;

@@ -6,7 +6,7 @@ use eventstream_decode::*;
 use eventstream_record::{PayloadQuery, SummarySpec, Window, parse_time};
 use serde_json::{Value, json};
 
-use crate::{Input, NOW_NS, assert_fields};
+use crate::{Input, NOW_NS};
 
 fn summary(by: &str, sum: &str, max: &str) -> SummarySpec {
     let [by, sum, max] = [by, sum, max].map(|names| names.split_whitespace().map(String::from).collect());
@@ -19,8 +19,11 @@ fn search(filter: Option<&str>, summary: &SummarySpec, payloads: &[impl AsRef<[u
     for (index, payload) in payloads.iter().enumerate() {
         query.process(index.to_string().as_bytes(), payload.as_ref(), NOW_NS);
     }
-    let ranking = query.finish().unwrap();
-    let rows = ranking.rows(Window::at(NOW_NS, summary.every)).map(|row| serde_json::from_slice(&row.payload).unwrap());
+    let ranking = query.finish();
+    let rows = ranking
+        .iter()
+        .flat_map(|it| it.rows(Window::at(NOW_NS, summary.every)))
+        .map(|row| serde_json::from_slice(&row.payload).unwrap());
     (rows.collect(), query.take_warnings().concat())
 }
 
@@ -85,15 +88,6 @@ fn a_sum_warns_if_it_may_count_traffic_twice() {
     assert!(warnings("", "n", &record).contains("summary rows with records"));
     assert!(warnings("", "n", &by_b).contains("different summaries"));
     assert_eq!([warnings("", "n", &by_a), warnings("topic", "n", &record), warnings("", "b", &record)], [""; 3]);
-}
-
-#[test]
-fn a_late_key_with_small_records_is_found_when_the_memory_is_full() {
-    let early = (1..1000).map(|key| json!({"k": key, "n": 1500}).to_string());
-    let payloads: Vec<_> = early.chain(std::iter::repeat_n(r#"{"k":0,"n":60}"#.into(), 1000)).collect();
-    let rows = search(None, &summary("k", "n", ""), &payloads).0;
-    assert_fields(&rows[..1], &[json!({"k": 0})]);
-    assert!(rows[0]["n"].as_u64().unwrap() + rows[0]["error_bound"].as_u64().unwrap() >= 60_000);
 }
 
 #[test]

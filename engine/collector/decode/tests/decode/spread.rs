@@ -53,7 +53,8 @@ fn run(flows: &[[i64; 4]], is_stalled: bool) -> [Sums; 2] {
     reports.extend(merger.finish(window, true));
     assert!(reports.is_sorted_by(|a, b| a.window.end_ns <= b.window.start_ns), "windows overlap");
     reports.into_iter().for_each(|report| add(&mut sums[0], report.window, report.rows));
-    while let Some((window, ranking)) = query.take_closed(i64::MAX, 0) {
+    while let Some(tally) = query.take_closed(i64::MAX, 0) {
+        let (window, (ranking, _)) = (tally.window, tally.finish());
         add(&mut sums[1], window, ranking.rows(window));
     }
     sums

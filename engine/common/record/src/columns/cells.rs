@@ -47,13 +47,13 @@ impl Cells {
             return Some(());
         }
         for (column, kind) in &self.columns {
-            let start = reader.load(*column)?;
-            let stored = &reader.values[start..][..reader.columns[*column].count];
-            self.values.resize(reader.shapes.len(), 0);
-            if stored.len() == self.values.len() && self.kinds.iter().flatten().all(|found| found == kind) {
-                self.values.copy_from_slice(stored);
+            reader.load(*column)?;
+            let stored = reader.values_of(*column);
+            if stored.len() == reader.shapes.len() && self.columns.len() == 1 {
+                self.values.extend_from_slice(stored);
                 continue;
             }
+            self.values.resize(reader.shapes.len(), 0);
             let rows = self.values.iter_mut().zip(&reader.shapes);
             let mut stored = stored.iter();
             for (value, _) in rows.filter(|(_, shape)| self.kinds[**shape as usize] == Some(*kind)) {
@@ -67,6 +67,24 @@ impl Cells {
     #[inline(always)]
     pub(crate) fn stored(&self, row: u32) -> u64 {
         self.values[row as usize]
+    }
+
+    /// Returns the [`stored`](Self::stored) value of each row.
+    pub(crate) fn all(&self) -> &[u64] {
+        &self.values
+    }
+
+    /// Returns the type of the value, if it is the same in all rows that were split.
+    pub(crate) fn uniform_kind(&self, reader: &ColumnReader) -> Option<Kind> {
+        let [(_, kind)] = self.columns[..] else { return None };
+        reader.used_shapes().all(|shape| self.kinds[shape].is_some()).then_some(kind)
+    }
+
+    /// Returns bounds on the loaded values in the rows of a shape, if it has the key.
+    pub(crate) fn bounds(&self, reader: &ColumnReader, shape: usize) -> Option<RangeInclusive<u64>> {
+        let &(column, kind) = self.columns.iter().find(|(_, kind)| Some(*kind) == self.kinds[shape])?;
+        let entries = reader.entries_of(column);
+        Some(if kind.is_numeric() { reader.range(column) } else { entries.start..=entries.end.checked_sub(1)? })
     }
 
     /// Returns the value in a row of the given shape. Addresses and times have their own types.

@@ -1,17 +1,26 @@
 //! The building blocks of the format: numbers, packed bytes, and lists of numbers as byte planes.
 
-use std::io;
 use std::ops::{Range, RangeInclusive};
 
-use zstd::bulk::{Compressor, Decompressor};
-use zstd::zstd_safe::{CParameter, compress_bound, get_frame_content_size};
+use zstd::bulk::Decompressor;
+use zstd::zstd_safe::get_frame_content_size;
 
-const ZSTD_LEVEL: i32 = 1;
-/// Size below which a zstd frame's own overhead exceeds what it can save.
-const COMPRESSED_BYTES_MIN: usize = 48;
-/// Shortest match in a byte plane, which is the most that zstd allows. Shorter ones are mostly chance, and cost more
-/// space and time than entropy coding.
-const PLANE_MATCH_BYTES: u32 = 7;
+use super::{BODY_VERSION, PREAMBLE_BYTES};
+use crate::vector::vectorized;
+
+/// Fills a buffer from a position in a body, or returns `None`.
+pub type PartSource = Box<dyn Fn(usize, &mut [u8]) -> Option<()> + Send + Sync>;
+
+/// Returns the end of a body's head, and its checksum.
+pub(super) fn preamble(body: &[u8]) -> Option<(usize, u32)> {
+    let &[BODY_VERSION, a, b, c, d, e, f, g, h] = body.first_chunk()? else { return None };
+    Some((PREAMBLE_BYTES + u32::from_be_bytes([a, b, c, d]) as usize, u32::from_be_bytes([e, f, g, h])))
+}
+
+/// Returns the size of a body without its parts, given its start. Returns `None` if it can only be read whole.
+pub fn head_bytes(start: &[u8]) -> Option<usize> {
+    preamble(start).filter(|(_, checksum)| *checksum != 0).map(|(end, _)| end)
+}
 
 /// Appends a number as LEB128.
 #[inline]
@@ -33,12 +42,18 @@ pub(super) fn put_sized(out: &mut Vec<u8>, bytes: &[u8]) {
 pub struct Cursor<'b> {
     bytes: &'b [u8],
     position: usize,
+    /// The position of the next part, in a format that has parts.
+    part_position: Option<usize>,
 }
 
 impl<'b> Cursor<'b> {
     /// Creates a cursor at the start of `bytes`.
     pub const fn new(bytes: &'b [u8]) -> Self {
-        Self { bytes, position: 0 }
+        Self::at(bytes, 0, None)
+    }
+
+    pub(super) const fn at(bytes: &'b [u8], position: usize, part_position: Option<usize>) -> Self {
+        Self { bytes, position, part_position }
     }
 
     /// Returns whether all bytes have been read.
@@ -79,21 +94,40 @@ impl<'b> Cursor<'b> {
     }
 
     pub(super) fn packed(&mut self) -> Option<Packed> {
-        let tag = self.count(usize::MAX)?;
-        Some(Packed { bytes: self.take(tag / 2)?, is_compressed: tag % 2 == 1 })
+        let tag = self.count(u32::MAX as usize)?;
+        let (bytes, checksum) = match self.part_position {
+            None => (self.take(tag / 2)?, None),
+            Some(_) if tag & 2 == 0 => (self.take(tag / 4)?, None),
+            Some(start) => {
+                self.part_position = Some(start + tag / 4);
+                (start..start + tag / 4, Some(u32::from_be_bytes(*self.bytes[self.take(4)?].first_chunk()?)))
+            }
+        };
+        Some(Packed { bytes, is_compressed: tag % 2 == 1, checksum })
     }
 
     pub(super) fn numbers(&mut self) -> Option<Numbers> {
         let (min, span) = (self.number()?, self.number()?);
         let unit = if span == 0 { 1 } else { self.number()? };
         let (max, start) = (span.checked_mul(unit)?.checked_add(min)?, self.position);
+        let part_position = self.part_position;
         (0..plane_count(span)).try_for_each(|_| self.packed().map(drop))?;
-        Some(Numbers { range: min..=max, unit, planes: start..self.position })
+        Some(Numbers { range: min..=max, unit, planes: start..self.position, part_position })
     }
 }
 
-const fn plane_count(span: u64) -> u32 {
+pub(super) const fn plane_count(span: u64) -> u32 {
     (u64::BITS - span.leading_zeros()).div_ceil(8)
+}
+
+/// Returns the bits per value in a plane, given the largest value of this and all higher planes.
+pub(super) const fn plane_bits(largest: u64) -> usize {
+    match largest {
+        0..2 => 1,
+        2..4 => 2,
+        4..16 => 4,
+        _ => 8,
+    }
 }
 
 /// The location of bytes that may be compressed.
@@ -101,6 +135,8 @@ const fn plane_count(span: u64) -> u32 {
 pub(super) struct Packed {
     pub(super) bytes: Range<usize>,
     pub(super) is_compressed: bool,
+    /// Set for a part.
+    pub(super) checksum: Option<u32>,
 }
 
 /// The location of a list of numbers.
@@ -110,103 +146,82 @@ pub(super) struct Numbers {
     pub(super) range: RangeInclusive<u64>,
     unit: u64,
     planes: Range<usize>,
+    part_position: Option<usize>,
 }
 
-pub(super) struct Packer {
-    text_zstd: Compressor<'static>,
-    plane_zstd: Compressor<'static>,
-    plane: Vec<u8>,
-    frame: Vec<u8>,
-}
-
-impl Packer {
-    pub(super) fn new() -> io::Result<Self> {
-        let mut plane_zstd = Compressor::new(ZSTD_LEVEL)?;
-        plane_zstd.set_parameter(CParameter::MinMatch(PLANE_MATCH_BYTES))?;
-        Ok(Self { text_zstd: Compressor::new(ZSTD_LEVEL)?, plane_zstd, plane: Vec::new(), frame: Vec::new() })
-    }
-
-    pub(super) fn put_text(&mut self, out: &mut Vec<u8>, text: &[u8]) -> io::Result<()> {
-        put_packed(out, text, &mut self.text_zstd, &mut self.frame)
-    }
-
-    /// Appends a list of numbers, and overwrites them. They must differ by multiples of `unit`.
-    pub(super) fn put_numbers(&mut self, out: &mut Vec<u8>, values: &mut [u64], unit: u64) -> io::Result<()> {
-        let first = values.first().copied().unwrap_or(0);
-        let (min, max) = values.iter().fold((first, first), |(min, max), &value| (min.min(value), max.max(value)));
-        let span = (max - min) / unit;
-        put_number(out, min);
-        put_number(out, span);
-        if span == 0 {
-            return Ok(());
-        }
-        put_number(out, unit);
-        values.iter_mut().for_each(|value| *value -= min);
-        if unit > 1 {
-            values.iter_mut().for_each(|value| *value /= unit);
-        }
-        for shift in (0..plane_count(span)).map(|plane| 8 * plane) {
-            self.plane.clear();
-            self.plane.extend(values.iter().map(|value| (value >> shift) as u8));
-            put_packed(out, &self.plane, &mut self.plane_zstd, &mut self.frame)?;
-        }
-        Ok(())
-    }
-}
-
-fn put_packed(out: &mut Vec<u8>, bytes: &[u8], zstd: &mut Compressor<'_>, frame: &mut Vec<u8>) -> io::Result<()> {
-    frame.clear();
-    frame.reserve(compress_bound(bytes.len()));
-    let is_compressed = bytes.len() >= COMPRESSED_BYTES_MIN && zstd.compress_to_buffer(bytes, frame)? < bytes.len();
-    let stored = if is_compressed { &frame[..] } else { bytes };
-    put_number(out, 2 * stored.len() as u64 + u64::from(is_compressed));
-    out.extend_from_slice(stored);
-    Ok(())
-}
-
+/// Decompresses the contents of one body.
 #[derive(Default)]
 pub(super) struct Unpacker {
+    /// The body. With a `source`, it ends after the head.
+    pub(super) bytes: Vec<u8>,
+    pub(super) source: Option<PartSource>,
     zstd: Decompressor<'static>,
+    part: Vec<u8>,
     plane: Vec<u8>,
 }
 
 impl Unpacker {
     /// Appends packed bytes to `out`, unless that would make it longer than `max`.
-    pub(super) fn text(&mut self, bytes: &[u8], packed: &Packed, out: &mut Vec<u8>, max: usize) -> Option<()> {
-        unpack(bytes, packed, out, max, &mut self.zstd)
+    pub(super) fn text(&mut self, packed: &Packed, out: &mut Vec<u8>, max: usize) -> Option<()> {
+        let stored = match self.source.as_ref().zip(packed.checksum) {
+            Some((source, checksum)) => {
+                self.part.resize(Some(packed.bytes.len()).filter(|bytes| *bytes <= max)?, 0);
+                source(packed.bytes.start, &mut self.part)?;
+                Some(&self.part[..]).filter(|part| crc32c::crc32c(part) == checksum)?
+            }
+            None => self.bytes.get(packed.bytes.clone())?,
+        };
+        let size = if packed.is_compressed { get_frame_content_size(stored).ok()?? } else { stored.len() as u64 };
+        let start = out.len();
+        let end = usize::try_from(size).ok()?.checked_add(start).filter(|end| *end <= max)?;
+        if !packed.is_compressed {
+            out.extend_from_slice(stored);
+            return Some(());
+        }
+        out.resize(end, 0);
+        self.zstd
+            .decompress_to_buffer(stored, &mut out[start..])
+            .ok()
+            .filter(|written| start + written == end)
+            .map(drop)
     }
 
     /// Appends a list of `count` numbers to `out`.
-    pub(super) fn numbers(&mut self, bytes: &[u8], numbers: &Numbers, count: usize, out: &mut Vec<u64>) -> Option<()> {
-        let (start, min) = (out.len(), *numbers.range.start());
-        out.resize(start + count, min);
-        let (bytes, values) = (&bytes[numbers.planes.clone()], &mut out[start..]);
-        let (mut planes, mut weight) = (Cursor::new(bytes), numbers.unit);
-        while !planes.is_at_end() {
-            self.plane.clear();
-            unpack(bytes, &planes.packed()?, &mut self.plane, count, &mut self.zstd)?;
-            let pairs = values.iter_mut().zip(Some(&self.plane).filter(|plane| plane.len() == count)?);
-            // Unlike the multiplication, the shift is vectorized.
-            if weight.is_power_of_two() {
-                let shift = weight.trailing_zeros();
-                pairs.for_each(|(value, byte)| *value = value.wrapping_add(u64::from(*byte) << shift));
+    pub(super) fn numbers(&mut self, numbers: &Numbers, count: usize, out: &mut Vec<u64>) -> Option<()> {
+        let (start, mut plane) = (out.len(), std::mem::take(&mut self.plane));
+        out.resize(start + count, *numbers.range.start());
+        let (mut position, mut part_position, mut weight) = (numbers.planes.start, numbers.part_position, numbers.unit);
+        while position < numbers.planes.end {
+            let mut cursor = Cursor::at(&self.bytes, position, part_position);
+            let packed = cursor.packed()?;
+            (position, part_position) = (cursor.position, cursor.part_position);
+            plane.clear();
+            let bits = if part_position.is_some() {
+                plane_bits((numbers.range.end() - numbers.range.start()).checked_div(weight)?)
             } else {
-                pairs.for_each(|(value, byte)| *value = value.wrapping_add(u64::from(*byte).wrapping_mul(weight)));
+                8
+            };
+            self.text(&packed, &mut plane, count).filter(|()| plane.len() == count.div_ceil(8 / bits))?;
+            for (stripe, skipped) in out[start..].chunks_mut(plane.len().max(1)).zip((0..8).step_by(bits)) {
+                add_plane(stripe, plane.iter().map(move |byte| byte >> skipped & u8::MAX >> (8 - bits)), weight);
             }
             weight <<= 8;
         }
+        self.plane = plane;
         Some(())
     }
 }
 
-fn unpack(bytes: &[u8], packed: &Packed, out: &mut Vec<u8>, max: usize, zstd: &mut Decompressor<'_>) -> Option<()> {
-    let (stored, start) = (&bytes[packed.bytes.clone()], out.len());
-    let size = if packed.is_compressed { get_frame_content_size(stored).ok()?? } else { stored.len() as u64 };
-    let end = usize::try_from(size).ok()?.checked_add(start).filter(|end| *end <= max)?;
-    if !packed.is_compressed {
-        out.extend_from_slice(stored);
-        return Some(());
-    }
-    out.resize(end, 0);
-    zstd.decompress_to_buffer(stored, &mut out[start..]).ok().filter(|written| start + written == end).map(drop)
+fn add_plane(values: &mut [u64], plane: impl Iterator<Item = u8>, weight: u64) {
+    vectorized(
+        #[inline(always)]
+        move || {
+            // The shift is cheaper than the multiplication.
+            let (is_shift, shift) = (weight.is_power_of_two(), weight.trailing_zeros());
+            for (value, byte) in values.iter_mut().zip(plane) {
+                let byte = u64::from(byte);
+                *value = value.wrapping_add(if is_shift { byte << shift } else { byte.wrapping_mul(weight) });
+            }
+        },
+    );
 }

@@ -4,56 +4,87 @@
 //! `,"bytes":`. There is one column for each key and type. A value becomes a number only if printing that number gives
 //! the same text. An object that is nested, invalid, or beyond a limit is not split, and the caller stores it whole.
 //!
+//! The objects come from JSON text, from a decoder's [typed rows](TypedRow), or from the columns of smaller blocks.
+//!
 //! ```text
-//!   columns                                       layout
-//!     u8      1                                     number of columns, then the type of each as a u8
-//!     packed  layout                                number of shapes, then for each:
-//!     number  total size of the objects               number of members
-//!     numbers the shape of each row, from 1;          for each: size and text of its fragment, and its column
-//!             0 if the row was not split              size and text of the closing fragment
-//!     for each column that a row has:
-//!       of a numeric type: numbers                numbers
-//!       otherwise:                                  number  minimum
-//!         number  size of the dictionary            number  (maximum - minimum) / unit; if it is 0, nothing follows
-//!         packed  its entries, each with a newline  number  unit
-//!         numbers 0 for the next unused entry, or   packed  one byte plane of (value - minimum) / unit for each byte
-//!                 an entry's index plus 1; omitted          of the largest one, least significant first
-//!                 if there is one entry, or one
-//!                 for each value                  packed
-//!                                                   number  2 × size, plus 1 if the bytes are a zstd frame
-//!                                                   the bytes
+//!   body                                          layout
+//!     u8      5                                     number of columns, then the type of each as a u8
+//!     u32     size of the head                      number of shapes, then for each:
+//!     u32     its CRC32C; 0 if no parts follow        number of members
+//!     head                                            for each: size and text of its fragment, and its column
+//!       number  number of the caller's lists          size and text of the closing fragment
+//!       packed  each list
+//!       columns, if a row was split               numbers
+//!     parts, in the order of the head               number  minimum
+//!                                                   number  (maximum - minimum) / unit; if it is 0, nothing follows
+//!   columns                                         number  unit
+//!     u8      1                                     packed  one byte plane of (value - minimum) / unit for each byte
+//!     packed  layout                                        of the largest one, least significant first
+//!     number  bound on the size of the objects
+//!     numbers the shape of each row, from 1;      packed
+//!             0 if the row was not split            number  4 × size, plus 1 if the bytes are a zstd frame, plus 2 if
+//!     for each column that a row has:                       they are a part
+//!       of a numeric type: numbers                  the bytes; for a part, only their CRC32C
+//!       otherwise:
+//!         number  size of the dictionary
+//!         packed  its entries, each with a newline
+//!         numbers 0 for the next unused entry, or an entry's index plus 1; omitted if there is one entry, or one for
+//!                 each value
 //! ```
 //!
-//! A number is LEB128. A column has values only for the rows whose shape includes it.
+//! A number is LEB128, and a u32 is big-endian. A column has values only for the rows whose shape includes it. The head
+//! has all statistics, so a search reads it first, and then only the parts that it needs.
 //!
-//! - **Threads**: any thread off the data path.
+//! The last plane has only 1, 2 or 4 bits per value if that is enough. If it has `n` bytes, byte `i` holds the values `i`,
+//! `i + n` and so on, from its lowest bits.
+//!
+//! In segment formats 3 and 4, a body is one zstd frame for each list, and then the columns. There are no parts, each
+//! plane has 8 bits, and the size of packed bytes is multiplied by 2.
+//!
+//! - **Threads**: any thread off the data path. Typed rows are built and printed without allocating.
 //! - **Invariant**: malformed columns cause neither a panic nor an allocation beyond the limits below.
 
+mod block_filter;
 mod cells;
+mod digest;
 mod encoding;
 mod layout;
+mod packer;
 mod parse;
 mod print;
 mod reader;
+mod shapes;
 mod splitter;
 #[cfg(test)]
 mod tests;
+mod typed;
 mod writer;
 
+pub(crate) use self::block_filter::address_key;
+pub use self::block_filter::{BlockFilter, FilterBuilder};
 pub(crate) use self::cells::{Cells, as_in_json};
-pub use self::encoding::{Cursor, put_number};
+pub use self::digest::Digest;
+pub use self::encoding::{Cursor, PartSource, head_bytes, put_number};
+pub use self::packer::Packing;
 pub(crate) use self::parse::{TimeParser, typed_text};
 pub use self::reader::ColumnReader;
+pub use self::typed::{Key, RowBuilder, RowPrefix, TypedRow};
 pub use self::writer::ColumnWriter;
 
 /// Maximum number of rows, whether they are split or not.
 pub const ROWS_MAX: usize = 1 << 15;
 /// Maximum total size of the split objects.
+pub const JSON_BYTES_MAX: usize = 8 << 20;
+/// Maximum total size of the dictionaries.
 const TEXT_BYTES_MAX: usize = 3 << 19;
 const COLUMNS_MAX: usize = 512;
 const SHAPES_MAX: usize = 1024;
 const LAYOUT_BYTES_MAX: usize = 256 << 10;
 
+/// The first byte of a body, which tells it from the zstd frame of an earlier format.
+pub const BODY_VERSION: u8 = 5;
+/// Size of the fields before the head.
+const PREAMBLE_BYTES: usize = 9;
 /// The first byte, which tells columns from padding.
 const MARKER: u8 = 1;
 /// Stands for the previous text in an entry of the type [`Kind::Extension`]. A JSON string cannot contain it.

@@ -1,4 +1,4 @@
-//! Prints objects from their columns.
+//! Prints objects from their columns. Typed rows use the same [`Output`].
 
 use std::ops::Range;
 
@@ -12,8 +12,13 @@ pub(super) struct Printed {
     /// It is never shortened, so that it need not be initialized for each block.
     buffer: Vec<u8>,
     end: usize,
-    /// The size of all objects in the block.
-    total_bytes: usize,
+    /// The part of `buffer` that has ever been written, and so takes memory.
+    touched_bytes: usize,
+    /// A bound on the size of all objects in the block.
+    pub(super) total_bytes: usize,
+    /// For each column, the number of its values before `next_row`.
+    passed: Vec<usize>,
+    next_row: usize,
     /// The location of each row's object. It is empty until the object is printed.
     rows: Vec<Range<u32>>,
     /// One cache for each column, because the times of different columns can be hours apart.
@@ -24,10 +29,11 @@ impl Printed {
     pub(super) fn reset(&mut self, total_bytes: usize) {
         (self.end, self.total_bytes) = (0, total_bytes);
         self.rows.clear();
+        self.passed.clear();
     }
 
     pub(super) fn buffer_bytes(&self) -> usize {
-        self.buffer.capacity() + size_of::<Range<u32>>() * self.rows.capacity()
+        self.touched_bytes + size_of::<Range<u32>>() * self.rows.capacity()
     }
 }
 
@@ -50,6 +56,12 @@ impl ColumnReader {
         outcome
     }
 
+    /// Discards the printed payloads, so that the next ones reuse their memory.
+    pub fn discard_printed(&mut self) {
+        self.printed.end = 0;
+        self.printed.rows.clear();
+    }
+
     /// Returns the payload of a row. It is empty unless it has been printed.
     #[inline]
     pub fn payload(&self, row: u32) -> &[u8] {
@@ -59,12 +71,18 @@ impl ColumnReader {
 
     fn print_into(&self, printed: &mut Printed, rows: &[u32]) -> Option<()> {
         let room = printed.total_bytes + PADDING_BYTES + WINDOW_BYTES;
-        printed.buffer.resize(room.max(printed.buffer.len()), 0);
+        if printed.buffer.len() < room {
+            (printed.buffer, printed.touched_bytes) = (vec![0; room.next_power_of_two()], 0);
+        }
         printed.rows.resize(self.shapes.len(), 0..0);
         printed.hours.resize_with(self.columns.len(), HourCache::default);
+        if printed.passed.is_empty() || (*rows.first()? as usize) < printed.next_row {
+            (printed.passed, printed.next_row) = (vec![0; self.columns.len()], 0);
+        }
         // The index of each column's next value.
-        let mut cursors: Vec<usize> = self.columns.iter().map(|column| column.start.unwrap_or(0)).collect();
-        let mut next_row = 0;
+        let starts = self.columns.iter().map(|column| column.start.unwrap_or(0));
+        let mut cursors = Vec::from_iter(starts.clone().zip(&printed.passed).map(|(start, passed)| start + passed));
+        let mut next_row = printed.next_row;
         for row in rows.iter().map(|row| *row as usize) {
             if self.shapes[row] == 0 || !printed.rows[row].is_empty() {
                 continue;
@@ -78,59 +96,84 @@ impl ColumnReader {
             printed.rows[row] = printed.end as u32..out.end as u32;
             (printed.end, next_row) = (out.end, row + 1);
         }
+        printed.passed = cursors.into_iter().zip(starts).map(|(cursor, start)| cursor - start).collect();
+        (printed.next_row, printed.touched_bytes) = (next_row, printed.touched_bytes.max(printed.end));
         Some(())
     }
 
     #[inline(always)]
     fn print_row(&self, shape: &Shape, cursors: &mut [usize], hours: &mut [HourCache], out: &mut Output) -> Option<()> {
-        let stored = |entry: u64| {
-            let range = &self.entries[entry as usize][0];
-            range.start as usize..range.end as usize
-        };
         let mut previous_text = 0..0;
         for (fragment, column) in &shape.members {
             out.copy(&self.layout.text, fragment.clone())?;
             let value = self.values[cursors[*column]];
             cursors[*column] += 1;
             let kind = self.layout.columns[*column].0;
-            if kind == Kind::Unsigned {
-                out.scalar(|window| scalars::unsigned(window, value))?;
-                continue;
+            if kind.is_numeric() {
+                out.number(kind, value, &mut hours[*column])?;
+            } else {
+                out.entry(kind, &self.text, self.stored_entry(value), &mut previous_text)?;
             }
-            if kind == Kind::Literal {
-                out.copy(&self.text, stored(value))?;
-                continue;
-            }
-            out.quote()?;
-            match kind {
-                Kind::Ipv4 => out.scalar(|window| scalars::ipv4(window, value as u32))?,
-                Kind::Time => out.scalar(|window| hours[*column].time(window, value as i64))?,
-                Kind::Extension => {
-                    let entry = stored(value);
-                    let gap = entry.start + memchr::memrchr(PREVIOUS_TEXT, &self.text[entry.clone()])?;
-                    let parts = [entry.start..gap, previous_text.clone(), gap + 1..entry.end];
-                    parts.into_iter().try_for_each(|part| out.copy(&self.text, part))?;
-                }
-                _ => {
-                    previous_text = stored(value);
-                    out.copy(&self.text, previous_text.clone())?;
-                }
-            }
-            out.quote()?;
         }
         out.copy(&self.layout.text, shape.closing.clone())
     }
 }
 
 /// Writes whole words, and then overwrites what it has written too much. Each method fails if the buffer is full.
-struct Output<'b> {
-    buffer: &'b mut [u8],
-    end: usize,
+pub(super) struct Output<'b> {
+    pub(super) buffer: &'b mut [u8],
+    pub(super) end: usize,
 }
 
 impl Output<'_> {
+    /// Prints a value of a numeric type.
     #[inline(always)]
-    fn copy(&mut self, source: &[u8], range: Range<usize>) -> Option<()> {
+    pub(super) fn number(&mut self, kind: Kind, number: u64, hours: &mut HourCache) -> Option<()> {
+        if kind == Kind::Unsigned {
+            return self.scalar(|window| scalars::unsigned(window, number));
+        }
+        self.quote()?;
+        match kind {
+            Kind::Ipv4 => self.scalar(|window| scalars::ipv4(window, number as u32))?,
+            _ => self.scalar(|window| hours.time(window, number as i64))?,
+        }
+        self.quote()
+    }
+
+    /// Prints a value of any other type. `previous` is the location of the row's last [`Kind::Text`].
+    #[inline(always)]
+    pub(super) fn entry(
+        &mut self,
+        kind: Kind,
+        text: &[u8],
+        entry: Range<usize>,
+        previous: &mut Range<usize>,
+    ) -> Option<()> {
+        if kind == Kind::Literal {
+            return self.copy(text, entry);
+        }
+        self.quote()?;
+        if kind == Kind::Extension {
+            let gap = entry.start + memchr::memrchr(PREVIOUS_TEXT, &text[entry.clone()])?;
+            [entry.start..gap, previous.clone(), gap + 1..entry.end]
+                .into_iter()
+                .try_for_each(|part| self.copy(text, part))?;
+        } else {
+            *previous = entry.clone();
+            self.copy(text, entry)?;
+        }
+        self.quote()
+    }
+
+    #[inline(always)]
+    pub(super) fn raw(&mut self, bytes: &[u8]) -> Option<()> {
+        self.buffer.get_mut(self.end..self.end + bytes.len())?.copy_from_slice(bytes);
+        self.end += bytes.len();
+        Some(())
+    }
+
+    #[inline(always)]
+    pub(super) fn copy(&mut self, source: &[u8], range: Range<usize>) -> Option<()> {
         let (free, count) = (self.buffer.get_mut(self.end..)?, range.len());
         match source[range.start..].first_chunk::<PADDING_BYTES>().filter(|_| count <= PADDING_BYTES) {
             Some(padded) => *free.first_chunk_mut()? = *padded,

@@ -2,11 +2,17 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use super::encoding::{Cursor, Numbers, Packed, Unpacker};
+use memchr::memmem::Finder;
+use zstd::zstd_safe::{MAGICNUMBER, find_frame_compressed_size};
+
+use super::encoding::{Cursor, Numbers, Packed, PartSource, Unpacker, preamble};
 use super::layout::Layout;
 use super::print::Printed;
-use super::{Kind, LAYOUT_BYTES_MAX, MARKER, ROWS_MAX, TEXT_BYTES_MAX};
+use super::{JSON_BYTES_MAX, Kind, LAYOUT_BYTES_MAX, MARKER, PREAMBLE_BYTES, ROWS_MAX, TEXT_BYTES_MAX};
 use crate::json::unescape;
+use crate::vector::vectorized;
+
+const CODES_AT_ONCE: usize = 128;
 
 #[derive(Default)]
 pub(super) struct Column {
@@ -18,13 +24,16 @@ pub(super) struct Column {
     dictionary: (usize, Packed),
     /// The index of the column's first value in `values`, once it is loaded.
     pub(super) start: Option<usize>,
+    /// The indexes of its entries, once it is loaded.
+    pub(super) entries: Range<u64>,
 }
 
 /// Reads the columns of one block after another. Each method that returns `None` has found the block to be malformed.
 #[derive(Default)]
 pub struct ColumnReader {
     unpacker: Unpacker,
-    bytes: Vec<u8>,
+    /// The caller's lists.
+    lists: Vec<Packed>,
     /// The packed form of `layout`, which the next block is likely to repeat.
     packed_layout: (Vec<u8>, bool),
     pub(super) layout: Layout,
@@ -42,29 +51,37 @@ pub struct ColumnReader {
 }
 
 impl ColumnReader {
-    /// Starts a block of `row_count` rows. `bytes` is the output of [`ColumnWriter::finish`](super::ColumnWriter::finish),
-    /// which may be followed by zeros.
+    /// Starts a block of `row_count` rows. `bytes` is a body whose checksum has been verified, and may end with zeros.
     pub fn open(&mut self, bytes: &[u8], row_count: usize) -> Option<()> {
+        self.open_head(bytes, row_count, None)
+    }
+
+    /// Like [`open`](Self::open). With a `source` for the parts, `bytes` need only reach the end of the
+    /// [head](super::head_bytes), and the reader verifies what it uses.
+    pub fn open_head(&mut self, bytes: &[u8], row_count: usize, source: Option<PartSource>) -> Option<()> {
         [&mut self.shapes, &mut self.values].into_iter().for_each(Vec::clear);
-        [&mut self.bytes, &mut self.text].into_iter().for_each(Vec::clear);
+        self.text.clear();
         self.shape_counts.clear();
         self.columns.clear();
         self.entries.clear();
         self.printed.reset(0);
-        let bytes = match bytes {
-            [] | [0, ..] => return Some(()),
-            [MARKER, rest @ ..] if row_count <= ROWS_MAX => rest,
-            _ => return None,
-        };
-        self.bytes.extend_from_slice(bytes);
-        let mut cursor = Cursor::new(bytes);
+        bytes.clone_into(&mut self.unpacker.bytes);
+        self.unpacker.source = source;
+        let mut cursor = self.read_lists(bytes)?;
+        match cursor.take(1).map(|at| bytes[at.start]) {
+            None | Some(0) => return Some(()),
+            Some(MARKER) if row_count <= ROWS_MAX => {}
+            Some(_) => return None,
+        }
         self.read_layout(&cursor.packed()?)?;
-        let text_bytes = cursor.count(TEXT_BYTES_MAX)?;
+        let text_bytes = cursor.count(JSON_BYTES_MAX)?;
         self.printed.reset(text_bytes);
-        self.unpacker.numbers(bytes, &cursor.numbers()?, row_count, &mut self.shapes)?;
+        let shapes = cursor.numbers()?;
+        self.unpacker.numbers(&shapes, row_count, &mut self.shapes)?;
         self.shape_counts.resize(self.layout.shapes.len(), 0);
-        for run in self.shapes.chunk_by(|a, b| a == b) {
-            *self.shape_counts.get_mut(usize::try_from(run[0]).ok()?)? += run.len();
+        let run_length = if shapes.range.start() == shapes.range.end() { row_count.max(1) } else { 1 };
+        for shape in self.shapes.iter().step_by(run_length) {
+            *self.shape_counts.get_mut(usize::try_from(*shape).ok()?)? += run_length;
         }
         self.columns.resize_with(self.layout.columns.len(), Column::default);
         let mut value_count = 0;
@@ -87,12 +104,40 @@ impl ColumnReader {
         Some(())
     }
 
+    /// Locates the caller's lists, and returns a cursor at the columns.
+    fn read_lists<'b>(&mut self, bytes: &'b [u8]) -> Option<Cursor<'b>> {
+        self.lists.clear();
+        let Some((end, checksum)) = preamble(bytes) else {
+            let mut start = 0;
+            while bytes.get(start..)?.starts_with(&MAGICNUMBER.to_le_bytes()) {
+                let end = start + find_frame_compressed_size(&bytes[start..]).ok()?;
+                self.lists.push(Packed { bytes: start..end, is_compressed: true, checksum: None });
+                start = end;
+            }
+            return self.unpacker.source.is_none().then(|| Cursor::at(bytes, start, None));
+        };
+        bytes
+            .get(PREAMBLE_BYTES..end)
+            .filter(|head| self.unpacker.source.is_none() || crc32c::crc32c(head) == checksum)?;
+        let mut cursor = Cursor::at(&bytes[..end], PREAMBLE_BYTES, Some(end));
+        for _ in 0..cursor.count(u8::MAX.into())? {
+            self.lists.push(cursor.packed()?);
+        }
+        Some(cursor)
+    }
+
+    /// Replaces the contents of `out` with one of the caller's lists, unless that is longer than `max`.
+    pub fn list(&mut self, index: usize, out: &mut Vec<u8>, max: usize) -> Option<()> {
+        out.clear();
+        self.unpacker.text(self.lists.get(index)?, out, max)
+    }
+
     fn read_layout(&mut self, packed: &Packed) -> Option<()> {
-        let (stored, (known, is_compressed)) = (&self.bytes[packed.bytes.clone()], &self.packed_layout);
+        let (stored, (known, is_compressed)) = (self.unpacker.bytes.get(packed.bytes.clone())?, &self.packed_layout);
         if self.layout.shapes.is_empty() || stored != known || packed.is_compressed != *is_compressed {
-            let mut text = Vec::new();
-            self.unpacker.text(&self.bytes, packed, &mut text, LAYOUT_BYTES_MAX)?;
-            (self.layout, self.packed_layout) = (Layout::parse(text)?, (stored.to_vec(), packed.is_compressed));
+            let (mut text, stored) = (Vec::new(), stored.to_vec());
+            self.unpacker.text(packed, &mut text, LAYOUT_BYTES_MAX)?;
+            (self.layout, self.packed_layout) = (Layout::parse(text)?, (stored, packed.is_compressed));
         }
         Some(())
     }
@@ -100,7 +145,11 @@ impl ColumnReader {
     /// Returns the approximate size of the reader's buffers.
     pub fn buffer_bytes(&self) -> usize {
         let lists = 8 * (self.shapes.capacity() + self.values.capacity()) + 16 * self.entries.capacity();
-        lists + self.bytes.capacity() + self.text.capacity() + 4 * self.layout.text.len() + self.printed.buffer_bytes()
+        lists
+            + self.unpacker.bytes.capacity()
+            + self.text.capacity()
+            + 4 * self.layout.text.len()
+            + self.printed.buffer_bytes()
     }
 
     /// Returns whether any row's payload is in the columns.
@@ -124,6 +173,40 @@ impl ColumnReader {
         self.shape_counts.len()
     }
 
+    /// Returns whether the payloads of all rows are in the columns.
+    pub fn is_all_split(&self) -> bool {
+        self.shape_counts.first() == Some(&0)
+    }
+
+    /// Returns the shapes of the rows that were split.
+    pub(crate) fn used_shapes(&self) -> impl Iterator<Item = usize> + Clone {
+        (1..self.shape_count()).filter(|shape| self.shape_counts[*shape] > 0)
+    }
+
+    /// Returns the columns that have values, and their types.
+    pub(crate) fn used_columns(&self) -> Vec<(usize, Kind)> {
+        (0..self.columns.len())
+            .filter(|at| self.columns[*at].count > 0)
+            .map(|at| (at, self.layout.columns[at].0))
+            .collect()
+    }
+
+    /// Returns the text around the values of a shape.
+    pub(crate) fn fragments(&self, shape: usize) -> impl Iterator<Item = &[u8]> {
+        let shape = &self.layout.shapes[shape];
+        shape
+            .members
+            .iter()
+            .map(|member| &member.0)
+            .chain([&shape.closing])
+            .map(|range| &self.layout.text[range.clone()])
+    }
+
+    /// Returns whether a shape has a value that only printing puts together.
+    pub(crate) fn has_extension(&self, shape: usize) -> bool {
+        self.layout.shapes[shape].members.iter().any(|(_, column)| self.layout.columns[*column].0 == Kind::Extension)
+    }
+
     /// Returns the text before the first value of a shape.
     pub(crate) fn first_fragment(&self, shape: usize) -> &[u8] {
         self.layout.shapes[shape].members.first().map_or(&[], |(fragment, _)| &self.layout.text[fragment.clone()])
@@ -143,7 +226,7 @@ impl ColumnReader {
     }
 
     /// Returns the minimum and the maximum of a numeric column.
-    pub(super) fn range(&self, column: usize) -> RangeInclusive<u64> {
+    pub(crate) fn range(&self, column: usize) -> RangeInclusive<u64> {
         self.columns[column].numbers.as_ref().map_or(0..=u64::MAX, |numbers| numbers.range.clone())
     }
 
@@ -154,52 +237,126 @@ impl ColumnReader {
 
     /// Returns an entry of a dictionary, without its escapes.
     #[inline(always)]
-    pub(super) fn entry(&self, index: u64) -> &[u8] {
+    pub(crate) fn entry(&self, index: u64) -> &[u8] {
         let range = &self.entries[index as usize][1];
         &self.text[range.start as usize..range.end as usize]
     }
 
+    /// Returns the location of an entry with its escapes.
+    #[inline(always)]
+    pub(super) fn stored_entry(&self, index: u64) -> Range<usize> {
+        let range = &self.entries[index as usize][0];
+        range.start as usize..range.end as usize
+    }
+
+    /// Returns an entry with its escapes.
+    pub(crate) fn escaped_entry(&self, index: u64) -> &[u8] {
+        &self.text[self.stored_entry(index)]
+    }
+
+    /// Returns the indexes of a loaded column's entries.
+    pub(crate) fn entries_of(&self, column: usize) -> Range<u64> {
+        self.columns[column].entries.clone()
+    }
+
+    /// Returns the entries of a loaded column that may contain a text, with or without their escapes. It searches the whole
+    /// dictionary at once, in lower case if it `ignores_case`.
+    pub(crate) fn candidates(&self, column: usize, finder: &Finder<'_>, ignores_case: bool) -> Vec<u64> {
+        let indexes = self.entries_of(column);
+        let entries = &self.entries[indexes.start as usize..indexes.end as usize];
+        let start = entries.first().map_or(0, |[stored, _]| stored.start as usize);
+        let text = &self.text[start..entries.iter().map(|[_, plain]| plain.end as usize).max().unwrap_or(0)];
+        let text = if ignores_case { &text.to_ascii_lowercase() } else { text };
+        let (is_folded, mut next_hits) = (!ignores_case || text.is_ascii(), [None; 2]);
+        let mut has_hit = |side: usize, range: &Range<u32>| {
+            let range = range.start as usize - start..range.end as usize - start;
+            if next_hits[side] < Some(range.start) {
+                next_hits[side] = Some(finder.find(&text[range.start..]).map_or(usize::MAX, |at| range.start + at));
+            }
+            next_hits[side] <= Some(range.end) || !is_folded && !text[range].is_ascii()
+        };
+        let found = indexes
+            .zip(entries)
+            .filter(|(_, [stored, plain])| has_hit(0, stored) || stored != plain && has_hit(1, plain));
+        found.map(|(index, _)| index).collect()
+    }
+
+    /// Returns the values of a loaded column.
+    pub(super) fn values_of(&self, column: usize) -> &[u64] {
+        self.columns[column].start.map_or(&[], |start| &self.values[start..][..self.columns[column].count])
+    }
+
+    /// Sets `marks` for the rows whose value in a loaded column passes `test`.
+    pub(crate) fn mark(&self, column: usize, marks: &mut [bool], mut test: impl FnMut(u64) -> bool) {
+        let mut has_column = vec![false; self.shape_count()];
+        self.shapes_with(column).for_each(|shape| has_column[shape] = true);
+        let marks = marks.iter_mut().zip(&self.shapes).filter(|(_, shape)| has_column[**shape as usize]);
+        marks.zip(self.values_of(column)).for_each(|((mark, _), value)| *mark |= test(*value));
+    }
+
+    /// Decompresses all columns.
+    pub fn load_all(&mut self) -> Option<()> {
+        self.used_columns().into_iter().try_for_each(|(column, _)| self.load(column).map(drop))
+    }
+
     /// Decompresses a column unless that has been done, and returns the index of its first value.
-    pub(super) fn load(&mut self, index: usize) -> Option<usize> {
+    pub(crate) fn load(&mut self, index: usize) -> Option<usize> {
         let (column, start) = (&self.columns[index], self.values.len());
         if column.start.is_some() {
             return column.start;
         }
         let ((entry_count, packed), first_entry) = (column.dictionary.clone(), self.entries.len() as u64);
+        let entries = first_entry..first_entry + entry_count as u64;
         match &column.numbers {
-            Some(numbers) => self.unpacker.numbers(&self.bytes, numbers, column.count, &mut self.values)?,
-            None => self.values.resize(start + column.count, u64::from(entry_count == 1)),
+            Some(numbers) => self.unpacker.numbers(numbers, column.count, &mut self.values)?,
+            None if entry_count == 1 => self.values.resize(start + column.count, first_entry),
+            None => self.values.extend(entries.clone()),
+        }
+        if entry_count > 0 && column.numbers.is_some() {
+            let (mut unused, mut highest) = (0, 0);
+            for values in self.values[start..].chunks_mut(CODES_AT_ONCE) {
+                // Most codes refer to earlier entries, and then do not depend on each other.
+                if vectorized(
+                    #[inline(always)]
+                    || values.iter().fold(true, |all, value| all & (value.wrapping_sub(1) < unused)),
+                ) {
+                    values.iter_mut().for_each(|value| *value = first_entry + *value - 1);
+                    continue;
+                }
+                for value in values {
+                    let entry = std::hint::select_unpredictable(*value == 0, unused, value.wrapping_sub(1));
+                    (unused, highest) = (unused + u64::from(*value == 0), entry.max(highest));
+                    *value = first_entry.wrapping_add(entry);
+                }
+            }
+            (highest < entry_count as u64).then_some(())?;
         }
         if entry_count > 0 {
             self.load_entries(entry_count, &packed)?;
-            let mut unused = 0..;
-            for value in &mut self.values[start..] {
-                let entry = value.checked_sub(1).or_else(|| unused.next())?;
-                *value = first_entry + Some(entry).filter(|entry| *entry < entry_count as u64)?;
-            }
         }
+        self.columns[index].entries = entries;
         self.columns[index].start = Some(start);
         Some(start)
     }
 
     fn load_entries(&mut self, count: usize, packed: &Packed) -> Option<()> {
         let (first_byte, first_entry) = (self.text.len(), self.entries.len());
-        // The text of all dictionaries is shorter than that of the objects, with and without its escapes.
-        self.unpacker.text(&self.bytes, packed, &mut self.text, 2 * TEXT_BYTES_MAX)?;
+        // The text is kept with and without its escapes.
+        self.unpacker.text(packed, &mut self.text, 2 * TEXT_BYTES_MAX)?;
         let mut start = first_byte as u32;
         for end in memchr::memchr_iter(b'\n', &self.text[first_byte..]).take(count).map(|at| (first_byte + at) as u32) {
             self.entries.push([start..end, start..end]);
             start = end + 1;
         }
         (self.entries.len() == first_entry + count).then_some(())?;
-        if memchr::memchr(b'\\', &self.text[first_byte..]).is_some() {
-            let mut buffer = Vec::new();
-            for [stored, unescaped] in &mut self.entries[first_entry..] {
-                if unescape(&self.text[stored.start as usize..stored.end as usize], &mut buffer) {
-                    *unescaped = self.text.len() as u32..(self.text.len() + buffer.len()) as u32;
-                    self.text.extend_from_slice(&buffer);
-                }
-            }
+        let (mut buffer, mut entries, mut from) = (Vec::new(), self.entries[first_entry..].iter_mut(), first_byte);
+        while let Some(at) = memchr::memchr(b'\\', &self.text[from..start as usize]) {
+            let [stored, unescaped] = entries.find(|[stored, _]| from + at < stored.end as usize)?;
+            from = stored.end as usize;
+            unescape(&self.text[stored.start as usize..from], &mut buffer);
+            *unescaped = self.text.len() as u32..(self.text.len() + buffer.len()) as u32;
+            self.text.extend_from_slice(&buffer);
+            self.text.push(b'\n');
         }
         Some(())
     }

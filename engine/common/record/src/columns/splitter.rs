@@ -5,11 +5,9 @@
 
 use std::ops::Range;
 
-use foldhash::HashMap;
-
-use super::encoding::{put_number, put_sized};
+use super::Kind;
 use super::parse::{TimeParser, bytes_at, ipv4, unsigned};
-use super::{COLUMNS_MAX, Kind, LAYOUT_BYTES_MAX, SHAPES_MAX};
+use super::shapes::ShapeTable;
 use crate::json::{number_end, skip_space, string_end};
 
 /// Limits that keep objects with ever new keys from taking more than linear time.
@@ -67,18 +65,11 @@ pub(super) struct Member {
 
 pub(super) struct Splitter {
     nodes: Vec<Node>,
-    columns: HashMap<(Box<[u8]>, Kind), u16>,
-    /// The type of each column.
-    pub(super) kinds: Vec<Kind>,
-    pub(super) shape_count: usize,
-    /// The shapes, as the layout stores them.
-    shapes: Vec<u8>,
+    pub(super) table: ShapeTable,
     /// The values of the last object.
     pub(super) members: Vec<Member>,
     /// The first bytes of the last object.
     start: [u8; START_BYTES],
-    /// Whether an object had a new fragment, column or shape that exceeded a limit.
-    pub(super) is_exhausted: bool,
     times: TimeParser,
 }
 
@@ -86,13 +77,9 @@ impl Default for Splitter {
     fn default() -> Self {
         Self {
             nodes: vec![Node::default()],
-            columns: HashMap::default(),
-            kinds: Vec::new(),
-            shape_count: 0,
-            shapes: Vec::new(),
+            table: ShapeTable::default(),
             members: Vec::new(),
             start: [0; START_BYTES],
-            is_exhausted: false,
             times: TimeParser::default(),
         }
     }
@@ -201,7 +188,8 @@ impl Splitter {
         }
         let sibling = self.nodes[usize::from(parent)].edges[kind as usize].1;
         let siblings = std::iter::successors(Some(sibling), |node| Some(self.nodes[usize::from(*node)].sibling));
-        self.admit(self.nodes.len() < NODES_MAX && siblings.take_while(|node| *node != ROOT).count() < SIBLINGS_MAX)?;
+        self.table
+            .admit(self.nodes.len() < NODES_MAX && siblings.take_while(|node| *node != ROOT).count() < SIBLINGS_MAX)?;
         let shape = if key.is_none() { self.add_shape(fragment)? } else { 0 };
         let node = self.nodes.len() as u16;
         self.nodes.push(Node {
@@ -227,57 +215,27 @@ impl Splitter {
 
     #[cold]
     fn add_column(&mut self, node: u16, kind: Kind) -> Option<u16> {
-        let name = (Box::from(self.key(node)), kind);
-        if !self.columns.contains_key(&name) {
-            self.admit(self.kinds.len() < COLUMNS_MAX)?;
-            self.columns.insert(name.clone(), self.kinds.len() as u16);
-            self.kinds.push(kind);
-        }
-        let column = self.columns[&name];
+        let Node { fragment, key, .. } = &self.nodes[usize::from(node)];
+        let column = self.table.column(&fragment[key.clone()], kind)?;
         self.nodes[usize::from(node)].edges[kind as usize].0 = column;
         Some(column)
     }
 
     /// Adds the shape of `members`, and returns its number.
     fn add_shape(&mut self, closing: &[u8]) -> Option<u16> {
-        let mut shape = Vec::new();
-        put_number(&mut shape, self.members.len() as u64);
-        for member in &self.members {
-            put_sized(&mut shape, &self.nodes[usize::from(member.node)].fragment);
-            put_number(&mut shape, member.column.into());
-        }
-        put_sized(&mut shape, closing);
-        // The rest of the layout takes a byte for each column, and two numbers.
-        let layout_bytes = self.shapes.len() + shape.len() + COLUMNS_MAX + 4;
-        self.admit(self.shape_count < SHAPES_MAX && layout_bytes <= LAYOUT_BYTES_MAX)?;
-        self.shapes.extend(shape);
-        self.shape_count += 1;
-        Some(self.shape_count as u16)
-    }
-
-    fn admit(&mut self, is_within_limit: bool) -> Option<()> {
-        self.is_exhausted |= !is_within_limit;
-        is_within_limit.then_some(())
+        let members = self.members.iter().map(|member| (&self.nodes[usize::from(member.node)].fragment, member.column));
+        self.table.shape(&Vec::from_iter(members), closing)
     }
 
     fn key(&self, node: u16) -> &[u8] {
         let node = &self.nodes[usize::from(node)];
         &node.fragment[node.key.clone()]
     }
-
-    /// Returns the layout of the shapes so far.
-    pub(super) fn layout(&self) -> Vec<u8> {
-        let mut layout = Vec::new();
-        put_sized(&mut layout, &Vec::from_iter(self.kinds.iter().map(|kind| *kind as u8)));
-        put_number(&mut layout, self.shape_count as u64);
-        layout.extend_from_slice(&self.shapes);
-        layout
-    }
 }
 
 /// Returns the position at which `text` repeats `previous`, if it does so near its end.
 #[inline(always)]
-fn find_repetition(previous: &[u8], text: &[u8]) -> Option<usize> {
+pub(super) fn find_repetition(previous: &[u8], text: &[u8]) -> Option<usize> {
     let last =
         text.len().checked_sub(previous.len()).filter(|last| *last > 0 && previous.len() >= REPEATED_BYTES_MIN)?;
     let is_repetition = |at: &usize| text[*at..][..8] == previous[..8] && text[*at..].starts_with(previous);

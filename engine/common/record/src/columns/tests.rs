@@ -2,11 +2,15 @@ use proptest::prelude::*;
 
 use super::parse::{ipv4, unsigned};
 use super::*;
+use crate::scalars::HourCache;
+use crate::value::{Address, Value};
+use crate::vector::in_all_variants;
+use crate::writer::Writer;
 
 /// Returns the columns of `payloads`, and whether each was split.
 fn written(writer: &mut ColumnWriter, payloads: &[impl AsRef<[u8]>]) -> (Vec<u8>, Vec<bool>) {
     let (mut bytes, split) = (Vec::new(), payloads.iter().map(|payload| writer.push(payload.as_ref())).collect());
-    writer.finish(&mut bytes).unwrap();
+    writer.finish(&[], Packing::Compressed, &mut bytes).unwrap();
     (bytes, split)
 }
 
@@ -80,7 +84,7 @@ proptest! {
             let length = bytes.len();
             position.checked_rem(length).into_iter().for_each(|position| bytes[position] = byte);
             let _ = reader.open(&bytes, payloads.len()).and_then(|()| reader.print(&Vec::from_iter(0..payloads.len() as u32)));
-            prop_assert!(reader.buffer_bytes() < 4 * TEXT_BYTES_MAX);
+            prop_assert!(reader.buffer_bytes() < 2 * JSON_BYTES_MAX);
         }
     }
 }
@@ -132,4 +136,105 @@ fn stored_columns_keep_their_meaning() {
     let mut reader = ColumnReader::default();
     reader.open(stored, 3).and_then(|()| reader.print(&[0, 1, 2])).unwrap();
     assert_eq!([0, 1, 2].map(|row| reader.payload(row)), [payloads[0].as_bytes(), b"", payloads[2].as_bytes()]);
+}
+
+fn random_value<'t>(random: &mut fastrand::Rng, text: &'t mut Vec<u8>) -> Value<'t> {
+    let pieces: [&[u8]; 9] =
+        [b"a", b"\"", b"\\", b"\n", b"\t", b"\xe4", "ü".as_bytes(), b"10.0.0.1", b"0123456789abcdef"];
+    let number = random.u64(..) >> random.u32(..64);
+    match random.u8(..10) {
+        0 => Value::Absent,
+        1 => Value::Unsigned(number),
+        2 => Value::integer((number as i64).wrapping_neg()),
+        3 => Value::number(number as f64 / 7.0),
+        4 => Value::Address(if random.bool() {
+            Address::of_v4(number as u32)
+        } else {
+            Address(u128::from(number) << 40)
+        }),
+        5 => {
+            if random.bool() {
+                Value::Mac(number >> 16)
+            } else {
+                Value::Bool(random.bool())
+            }
+        }
+        6 => {
+            let time_ns = random.i64(..);
+            Value::Time(time_ns - time_ns % 1000_i64.pow(random.u32(..4)))
+        }
+        _ => {
+            *text = (0..random.usize(..5)).flat_map(|_| pieces[random.usize(..pieces.len())].to_vec()).collect();
+            Value::Text(text)
+        }
+    }
+}
+
+/// Returns a typed row, and the JSON that the writer of summaries makes of the same values.
+fn random_row(random: &mut fastrand::Rng, builder: &mut RowBuilder) -> (Vec<u8>, Vec<u8>) {
+    let (mut json, mut bytes, mut text, hours) = ([0; 1024], [0; 1024], Vec::new(), &mut HourCache::default());
+    let mut out = Writer::new(&mut json);
+    builder.start(RowPrefix::default());
+    builder.push(Key::of("domain"), Value::Unsigned(7));
+    out.raw(br#"{"domain":7"#);
+    for name in ["own", "bytes", "message"] {
+        let value = random_value(random, &mut text);
+        if name == "own" {
+            builder.push_named(name.as_bytes(), value)
+        } else {
+            builder.push(Key::of(name), value)
+        }
+        out.member(format!(",\"{name}\":").as_bytes(), value, hours);
+    }
+    let raw = [b"<13>", &text[..], b"\n"].concat();
+    builder.push_repetition(Key::of("raw"), &raw);
+    out.member(br#","raw":"#, Value::Text(&raw), hours);
+    out.raw(b"}");
+    let (length, row) = (out.finish().unwrap(), builder.row().unwrap());
+    assert_eq!((row.print(&mut bytes, hours), row.json_bytes()), (Some(length), length));
+    assert_eq!(bytes[..length].escape_ascii().to_string(), json[..length].escape_ascii().to_string());
+    let row_bytes = row.write(&mut bytes).unwrap();
+    assert!(row_bytes.max(length) <= builder.bytes_max());
+    (bytes[..row_bytes].to_vec(), json[..length].to_vec())
+}
+
+/// Returns the body of a block that was merged from small ones, and its payloads.
+fn merged_rows(seed: u64) -> (Vec<u8>, Vec<Vec<u8>>) {
+    let (mut random, mut builder, mut reader) =
+        (fastrand::Rng::with_seed(seed), RowBuilder::new(1000), ColumnReader::default());
+    let ([mut small, mut large], mut payloads, mut body) =
+        ([(); 2].map(|()| ColumnWriter::new().unwrap()), Vec::new(), Vec::new());
+    for count in [1, 300, 7, 90] {
+        for _ in 0..count {
+            let (row, json) = random_row(&mut random, &mut builder);
+            assert!(if random.u8(..4) == 0 { small.push(&json) } else { small.push_row(&row).is_some() });
+            payloads.push(json);
+        }
+        small.finish(&[], Packing::Quick, &mut body).unwrap();
+        reader.open(&std::mem::take(&mut body), count).and_then(|()| reader.load_all()).unwrap();
+        large.append(&reader, count).unwrap();
+    }
+    large.finish(&[], Packing::Compressed, &mut body).unwrap();
+    (body, payloads)
+}
+
+/// Reads a body as a search does: the head first, and then each part.
+fn read_in_parts(body: Vec<u8>, count: usize) -> Option<Vec<Vec<u8>>> {
+    let (mut reader, rows, head) =
+        (ColumnReader::default(), Vec::from_iter(0..count as u32), body.get(..head_bytes(&body)?)?.to_vec());
+    let source: PartSource =
+        Box::new(move |at, part| body.get(at..at + part.len()).map(|found| part.copy_from_slice(found)));
+    reader.open_head(&head, count, Some(source)).and_then(|()| reader.print(&rows))?;
+    Some(rows.iter().map(|row| reader.payload(*row).to_vec()).collect())
+}
+
+#[test]
+fn typed_rows_print_the_same_in_every_form_and_corrupt_parts_are_refused() {
+    for seed in 0..20 {
+        let (mut body, payloads) = in_all_variants(|| merged_rows(seed));
+        assert_eq!(in_all_variants(|| read_in_parts(body.clone(), payloads.len())).as_ref(), Some(&payloads), "{seed}");
+        let position = body.len() * seed as usize / 20;
+        body[position] ^= 4;
+        assert_eq!(read_in_parts(body, payloads.len()), None, "{seed}");
+    }
 }

@@ -1,119 +1,45 @@
 //! Collects the values of objects in columns, and encodes them.
 
-use std::hash::BuildHasher;
+mod column;
+mod rows;
+
 use std::io;
-use std::ops::Range;
 
-use foldhash::fast::FixedState;
-
-use super::encoding::{Packer, put_number};
+use self::column::{Column, Slots};
+use self::rows::Routes;
+use super::encoding::put_number;
+use super::packer::{Packer, Packing};
 use super::splitter::Splitter;
-use super::{Kind, MARKER, PREVIOUS_TEXT, ROWS_MAX, TEXT_BYTES_MAX};
+use super::{ColumnReader, JSON_BYTES_MAX, Kind, MARKER, PREVIOUS_TEXT, ROWS_MAX, TEXT_BYTES_MAX};
 
-/// Number of entries that a dictionary can look up. An entry that loses its slot to another is added again.
-const SLOT_COUNT: usize = 4096;
+/// The size at which a block is full. Larger blocks compress little better, and need more memory in each reader.
+const FULL: Size = Size { json_bytes: 9 << 19, text_bytes: 1 << 20 };
 /// Size above which the columns' buffers are freed instead of reused.
-const KEPT_BYTES_MAX: usize = 4 << 20;
+const KEPT_BYTES_MAX: usize = 8 << 20;
 /// Number of unused shapes that the layout keeps in any case, because rare shapes tend to return.
 const UNUSED_SHAPES_KEPT: usize = 8;
 
-/// The latest entry for each hash. A slot can be stale, so the text is always compared.
-type Slots = [u16; SLOT_COUNT];
-
-#[derive(Default)]
-struct Column {
-    /// The numbers, or the codes of the entries.
-    values: Vec<u64>,
-    /// The entries of the dictionary, each followed by a newline.
-    text: Vec<u8>,
-    /// The position after each entry's newline.
-    ends: Vec<u32>,
+/// Bounds on the size of a block's printed objects, and of its dictionaries.
+#[derive(Clone, Copy, Default)]
+struct Size {
+    json_bytes: usize,
+    text_bytes: usize,
 }
 
-impl Column {
-    /// Returns the location of an entry, without its newline.
+impl Size {
+    /// Returns the sum, unless it exceeds the limits of the format.
     #[inline(always)]
-    fn entry(&self, index: usize) -> Range<usize> {
-        index.checked_sub(1).map_or(0, |previous| self.ends[previous] as usize)..self.ends[index] as usize - 1
+    fn plus(self, json_bytes: usize, text_bytes: usize) -> Option<Self> {
+        let sum = Self { json_bytes: self.json_bytes + json_bytes, text_bytes: self.text_bytes + text_bytes };
+        (sum.json_bytes <= JSON_BYTES_MAX && sum.text_bytes <= TEXT_BYTES_MAX).then_some(sum)
     }
-
-    /// Adds an entry, unless the text repeats the last one.
-    #[inline(always)]
-    fn push_text(&mut self, text: &[u8]) {
-        let count = self.ends.len();
-        if count > 0 && self.text[self.entry(count - 1)] == *text {
-            return self.values.push(count as u64);
-        }
-        self.values.push(0);
-        self.text.extend_from_slice(text);
-        self.text.push(b'\n');
-        self.ends.push(self.text.len() as u32);
-    }
-
-    /// Removes the entries that repeat earlier ones. Doing this one column at a time keeps the slots in the L1 cache.
-    fn deduplicate(&mut self, slots: &mut Slots) {
-        let (mut values, mut read_count, mut start) = (std::mem::take(&mut self.values), 0, 0);
-        let (mut kept_count, mut kept_bytes, mut code) = (0, 0, 0);
-        for value in &mut values {
-            if *value != 0 {
-                *value = code;
-                continue;
-            }
-            let end = self.ends[read_count] as usize;
-            let text = &self.text[start..end - 1];
-            let slot = &mut slots[FixedState::default().hash_one(text) as usize % SLOT_COUNT];
-            if usize::from(*slot) < kept_count && self.text[self.entry(usize::from(*slot))] == *text {
-                *value = u64::from(*slot) + 1;
-            } else {
-                if kept_bytes < start {
-                    self.text.copy_within(start..end, kept_bytes);
-                }
-                kept_bytes += end - start;
-                (*slot, self.ends[kept_count]) = (kept_count as u16, kept_bytes as u32);
-                kept_count += 1;
-            }
-            (code, read_count, start) = (u64::from(*slot) + 1, read_count + 1, end);
-        }
-        self.values = values;
-        self.text.truncate(kept_bytes);
-        self.ends.truncate(kept_count);
-    }
-
-    /// Appends the column to `out`, and empties it.
-    fn finish(&mut self, kind: Kind, slots: &mut Slots, packer: &mut Packer, out: &mut Vec<u8>) -> io::Result<()> {
-        if !kind.is_numeric() {
-            self.deduplicate(slots);
-            put_number(out, self.ends.len() as u64);
-            packer.put_text(out, &self.text)?;
-        }
-        if self.ends.len() != 1 && self.ends.len() != self.values.len() {
-            let unit = if kind == Kind::Time { time_unit(&self.values) } else { 1 };
-            packer.put_numbers(out, &mut self.values, unit)?;
-        }
-        self.values.clear();
-        self.text.clear();
-        self.ends.clear();
-        Ok(())
-    }
-
-    fn buffer_bytes(&self) -> usize {
-        8 * self.values.capacity() + self.text.capacity() + 4 * self.ends.capacity()
-    }
-}
-
-/// Returns the precision of times, in nanoseconds.
-fn time_unit(times_ns: &[u64]) -> u64 {
-    fn divides<const UNIT: u64>(times_ns: &[u64]) -> Option<u64> {
-        times_ns.iter().all(|time_ns| time_ns.is_multiple_of(UNIT)).then_some(UNIT)
-    }
-    let unit = divides::<1_000_000_000>(times_ns).or_else(|| divides::<1_000_000>(times_ns));
-    unit.or_else(|| divides::<1000>(times_ns)).unwrap_or(1)
 }
 
 /// Splits the payloads of one block after another into columns.
 pub struct ColumnWriter {
     /// Keeps its shapes from one block to the next, so that their layout is usually compressed and parsed only once.
     splitter: Splitter,
+    routes: Routes,
     packer: Packer,
     /// The packed layout, and the number of shapes in it.
     layout: (Vec<u8>, usize),
@@ -121,7 +47,7 @@ pub struct ColumnWriter {
     slots: Box<Slots>,
     /// The shape of each row.
     shapes: Vec<u64>,
-    text_bytes: usize,
+    size: Size,
     extension: Vec<u8>,
 }
 
@@ -130,12 +56,13 @@ impl ColumnWriter {
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             splitter: Splitter::default(),
+            routes: Routes::default(),
             packer: Packer::new()?,
             layout: (Vec::new(), 0),
             columns: Vec::new(),
-            slots: Box::new([0; SLOT_COUNT]),
+            slots: Box::new([0; _]),
             shapes: Vec::new(),
-            text_bytes: 0,
+            size: Size::default(),
             extension: Vec::new(),
         })
     }
@@ -144,15 +71,15 @@ impl ColumnWriter {
     /// must be stored elsewhere.
     pub fn push(&mut self, payload: &[u8]) -> bool {
         debug_assert!(self.shapes.len() < ROWS_MAX);
-        let is_candidate = payload.first() == Some(&b'{') && self.text_bytes + payload.len() <= TEXT_BYTES_MAX;
+        let is_candidate = payload.first() == Some(&b'{') && self.size.plus(payload.len(), payload.len()).is_some();
         let shape = is_candidate.then(|| self.splitter.split(payload)).flatten();
         self.shapes.push(shape.unwrap_or(0).into());
         if shape.is_none() {
             return false;
         }
-        self.text_bytes += payload.len();
-        if self.columns.len() < self.splitter.kinds.len() {
-            self.columns.resize_with(self.splitter.kinds.len(), Column::default);
+        self.size.json_bytes += payload.len();
+        if self.columns.len() < self.splitter.table.kinds.len() {
+            self.columns.resize_with(self.splitter.table.kinds.len(), Column::default);
         }
         let mut previous_bytes = 0;
         for member in &self.splitter.members {
@@ -171,40 +98,103 @@ impl ColumnWriter {
                 text = &self.extension;
             }
             column.push_text(text);
+            self.size.text_bytes += text.len() + 1;
         }
         true
     }
 
-    /// Appends the columns to `out`, and starts the next block. Appends nothing if no payload was split. After an
-    /// error, the writer must not be used again.
-    pub fn finish(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
-        let mut is_used = vec![false; self.splitter.shape_count + 1];
+    /// Adds the `row_count` rows of a block whose columns are [loaded](ColumnReader::load_all). Returns `None`, and adds
+    /// nothing, if they do not fit.
+    pub fn append(&mut self, source: &ColumnReader, row_count: usize) -> Option<()> {
+        let (layout, used) = (&source.layout, source.used_columns());
+        let text_bytes = |&(column, _): &(usize, Kind)| {
+            let runs = source.values_of(column).chunk_by(|a, b| a == b);
+            runs.map(|run| source.stored_entry(run[0]).len() + 1).sum::<usize>()
+        };
+        let size = self
+            .size
+            .plus(source.printed.total_bytes, used.iter().filter(|it| !it.1.is_numeric()).map(text_bytes).sum())?;
+        if self.shapes.is_empty() {
+            self.forget_shapes();
+        }
+        let (table, mut columns, mut shapes) =
+            (&mut self.splitter.table, vec![0; source.columns.len()], vec![0; source.shape_count()]);
+        for &(column, kind) in &used {
+            columns[column] = table.column(layout.key(column), kind)?;
+        }
+        for number in source.used_shapes() {
+            let shape = &layout.shapes[number];
+            let members =
+                shape.members.iter().map(|(fragment, column)| (&layout.text[fragment.clone()], columns[*column]));
+            shapes[number] = table.shape(&Vec::from_iter(members), &layout.text[shape.closing.clone()])?.into();
+        }
+        self.columns.resize_with(table.kinds.len().max(self.columns.len()), Column::default);
+        for (column, kind) in used {
+            let (target, values) = (&mut self.columns[usize::from(columns[column])], source.values_of(column));
+            if kind.is_numeric() {
+                target.values.extend_from_slice(values);
+                continue;
+            }
+            for run in values.chunk_by(|a, b| a == b) {
+                target.push_text(source.escaped_entry(run[0]));
+                target.repeat_text(run.len() - 1);
+            }
+        }
+        let end = self.shapes.len() + row_count;
+        self.shapes.extend(source.shapes.iter().map(|shape| shapes[*shape as usize]));
+        self.shapes.resize(end, 0);
+        self.size = size;
+        Some(())
+    }
+
+    /// Returns whether any row's payload is in the columns.
+    pub fn has_columns(&self) -> bool {
+        self.size.json_bytes > 0
+    }
+
+    #[inline]
+    pub fn is_full(&self) -> bool {
+        self.size.json_bytes >= FULL.json_bytes || self.size.text_bytes >= FULL.text_bytes
+    }
+
+    /// Appends a body with `lists` and the columns to `out`, and starts the next block. After an error, the writer must
+    /// not be used again.
+    pub fn finish(&mut self, lists: &[&[u8]], packing: Packing, out: &mut Vec<u8>) -> io::Result<()> {
+        let mut is_used = vec![false; self.splitter.table.shape_count() + 1];
         self.shapes.iter().for_each(|shape| is_used[*shape as usize] = true);
         let used_count = is_used[1..].iter().filter(|is_used| **is_used).count();
+        self.packer.packing = packing;
+        put_number(&mut self.packer.head, lists.len() as u64);
+        lists.iter().try_for_each(|list| self.packer.put_text(list))?;
         if used_count > 0 {
-            self.encode(out)?;
+            self.encode()?;
         }
+        self.packer.finish(out);
         self.shapes.clear();
-        self.text_bytes = 0;
-        if self.splitter.is_exhausted
-            || self.splitter.shape_count > 2 * used_count + UNUSED_SHAPES_KEPT
-            || self.columns.iter().map(Column::buffer_bytes).sum::<usize>() > KEPT_BYTES_MAX
-        {
-            (self.splitter, self.layout, self.columns) = Default::default();
+        self.size = Size::default();
+        if self.splitter.table.is_exhausted || self.splitter.table.shape_count() > 2 * used_count + UNUSED_SHAPES_KEPT {
+            self.forget_shapes();
+        }
+        if self.columns.iter().map(Column::buffer_bytes).sum::<usize>() > KEPT_BYTES_MAX {
+            self.columns.clear();
         }
         Ok(())
     }
 
-    fn encode(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
-        if self.layout.1 != self.splitter.shape_count {
-            self.layout = (Vec::new(), self.splitter.shape_count);
-            self.packer.put_text(&mut self.layout.0, &self.splitter.layout())?;
+    fn forget_shapes(&mut self) {
+        (self.splitter, self.routes, self.layout) = Default::default();
+    }
+
+    fn encode(&mut self) -> io::Result<()> {
+        let (table, packer) = (&self.splitter.table, &mut self.packer);
+        if self.layout.1 != table.shape_count() {
+            self.layout = (packer.reusable(&table.layout())?, table.shape_count());
         }
-        out.push(MARKER);
-        out.extend_from_slice(&self.layout.0);
-        put_number(out, self.text_bytes as u64);
-        self.packer.put_numbers(out, &mut self.shapes, 1)?;
-        let columns = self.columns.iter_mut().zip(&self.splitter.kinds).filter(|(column, _)| !column.values.is_empty());
-        columns.into_iter().try_for_each(|(column, kind)| column.finish(*kind, &mut self.slots, &mut self.packer, out))
+        packer.head.push(MARKER);
+        packer.head.extend_from_slice(&self.layout.0);
+        put_number(&mut packer.head, self.size.json_bytes as u64);
+        packer.put_numbers(&self.shapes, 1)?;
+        let mut columns = self.columns.iter_mut().zip(&table.kinds).filter(|(column, _)| !column.values.is_empty());
+        columns.try_for_each(|(column, kind)| column.finish(*kind, &mut self.slots, packer))
     }
 }

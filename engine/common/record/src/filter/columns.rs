@@ -63,6 +63,11 @@ impl Filter {
         if verdicts.iter().any(|verdict| matches!(verdict, Verdict::Within(_) | Verdict::Unknown)) {
             cells.load(reader)?;
         }
+        match cells.uniform_kind(reader).map(|kind| &verdicts[kind as usize]) {
+            Some(Verdict::Always) => return Some(rows.to_vec()),
+            Some(Verdict::Within(ranges)) => return Some(rows_within(ranges, cells.all(), rows)),
+            _ => {}
+        }
         let (mut selected, mut count, mut undecided) = (vec![0; rows.len()], 0, Vec::new());
         let mut known = vec![None; reader.entry_count()];
         let probe =
@@ -171,6 +176,17 @@ impl Literal {
     }
 }
 
+/// Returns the rows whose value is in one of the ranges. It does not branch on the result, which is unpredictable.
+fn rows_within(ranges: &[RangeInclusive<u64>], values: &[u64], rows: &[u32]) -> Vec<u32> {
+    let (mut selected, mut count) = (vec![0; rows.len()], 0);
+    for &row in rows {
+        selected[count] = row;
+        count += usize::from(is_within(ranges, values[row as usize]));
+    }
+    selected.truncate(count);
+    selected
+}
+
 #[inline(always)]
 fn is_within(ranges: &[RangeInclusive<u64>], value: u64) -> bool {
     match ranges {
@@ -183,6 +199,9 @@ fn is_within(ranges: &[RangeInclusive<u64>], value: u64) -> bool {
 
 /// Returns the rows that are not in `removed`, which is a subsequence of them.
 fn without(rows: &[u32], removed: &[u32]) -> Vec<u32> {
+    if removed.is_empty() {
+        return rows.to_vec();
+    }
     let mut removed = removed.iter().peekable();
     rows.iter().filter(|row| removed.next_if_eq(row).is_none()).copied().collect()
 }

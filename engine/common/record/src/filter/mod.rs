@@ -120,7 +120,7 @@ pub enum Test {
     Matches(Regex),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Literal {
     Scalar(Value<'static>),
     Text(Box<[u8]>),
@@ -203,6 +203,11 @@ impl Filter {
 }
 
 impl Quoted {
+    /// Returns the tests, of which one applies to each value.
+    pub(crate) fn tests(&self) -> [&Test; 2] {
+        [&self.as_written, &self.typed]
+    }
+
     #[inline(never)]
     fn holds(&self, record: &impl Record, field: FieldId) -> bool {
         let value = record.get(field);

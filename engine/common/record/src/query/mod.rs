@@ -1,31 +1,41 @@
 //! Filters and summarizes stored payloads, for searches. Unlike the decoders, it allocates as it runs.
 //!
-//! - **Threads**: each thread of a search has a [`Matcher`], which does the work for a block that is independent of
-//!   other blocks. One thread then passes the results to the [`PayloadQuery`] in the order of the events, so the rows
-//!   do not depend on the number of threads.
+//! - **Threads**: each thread of a search has a [`Matcher`], which filters and adds up a run of blocks. One thread
+//!   then passes the results to the [`PayloadQuery`] in the order of the events, so the rows do not depend on the number
+//!   of threads.
 
+mod matched;
 mod matcher;
 mod record;
 mod rows;
+mod screen;
 mod text;
+mod totals;
+mod word;
 
 use std::ops::Range;
 use std::time::Duration;
 
-use self::matcher::{Compiled, Observations};
-pub use self::matcher::{Matched, Matcher};
+pub use self::matched::Matched;
+use self::matched::Observations;
+use self::matcher::Compiled;
+pub use self::matcher::{Block, Matcher};
 use self::record::SpecialFields;
 use self::rows::Intervals;
 pub use self::rows::SeenRows;
+use self::screen::Requirement;
+pub use self::screen::Screened;
 pub use self::text::TextFilter;
+pub use self::word::WordFilter;
 use crate::error::SpecError;
 use crate::filter::{Filter, compile_filter};
-use crate::rows::{Column, Window};
+use crate::rows::Column;
 use crate::schema::{JSON_FIELDS_MAX, Schema};
 use crate::spec::SummarySpec;
 use crate::stored::Overlap;
-use crate::summary::{Distortion, GrowingSummary, Ranking, Timeline, one_sided_message};
+use crate::summary::{Aggregator, Distortion, Ranking, Tally, one_sided_message};
 use crate::value::SOURCE;
+use crate::vocabulary::TAG_PREFIX;
 
 /// Maximum number of fields that the amounts of flows and the warnings about them add to a query.
 const FLOW_FIELDS_MAX: usize = 12;
@@ -35,7 +45,7 @@ pub struct PayloadQuery {
     schema: Schema,
     matcher: Matcher,
     matched: Matched,
-    summary: Option<GrowingSummary>,
+    summary: Option<Aggregator>,
     observed: Observations,
     overlap: Overlap,
 }
@@ -57,8 +67,8 @@ impl PayloadQuery {
         let has_spread = spec.is_some_and(|spec| spec.spread.is_some());
         let mut schema = Schema::json();
         let filter = compile_filter(filter, &mut schema)?;
-        let summary = spec.map(|spec| GrowingSummary::new(spec, &mut schema, memory_bytes)).transpose()?;
-        let shared = summary.as_ref().map(GrowingSummary::shared);
+        let summary = spec.map(|spec| Aggregator::new(spec, &mut schema, memory_bytes)).transpose()?;
+        let shared = summary.as_ref().map(|it| it.summary.clone());
         let mut special = SpecialFields::new(shared.as_ref().map_or(&[], |it| &it.by), filter.as_ref(), &mut schema)?;
         let is_expected = |field: &usize| {
             let is_optional = special.is_derived(*field) || has_spread && schema.fields[*field].0 == "delta_start";
@@ -76,11 +86,14 @@ impl PayloadQuery {
         let uses_fields = filter.is_some()
             || has_spread
             || both_directions && summary.is_some()
-            || summary.as_ref().is_some_and(|it| it.columns().len() > 1);
+            || summary.as_ref().is_some_and(|it| it.summary.columns.len() > 1);
         let (tested, warnings) = (filter.iter().flat_map(Filter::fields).collect(), schema.warnings.clone());
-        let compiled = Compiled { filter, tested, warnings, summary: shared, special, expected };
+        let is_stored = |field: usize| !special.is_derived(field) && !schema.fields[field].0.starts_with(TAG_PREFIX);
+        let requirement = filter.as_ref().map(|filter| Requirement::of(filter, &is_stored)).unwrap_or_default();
+        let compiled = Compiled { filter, requirement, tested, warnings, summary: shared, special, expected };
         let mut matcher = Matcher::new(compiled, &schema, uses_fields);
         matcher.distortion = distortion;
+        matcher.scope.every = spec.filter(|_| has_spread).map(|spec| spec.every);
         let (matched, observed, overlap) = Default::default();
         Ok(Self { schema, matcher, matched, summary, observed, overlap })
     }
@@ -88,6 +101,11 @@ impl PayloadQuery {
     /// Selects only the payloads that `text` matches.
     pub fn set_text(&mut self, text: TextFilter) {
         self.matcher.text = Some(text);
+    }
+
+    /// Selects only the payloads that have all of these words, of which there must be at most 64.
+    pub fn set_words(&mut self, words: Vec<WordFilter>) {
+        self.matcher.words = words;
     }
 
     /// Returns a matcher for another thread.
@@ -102,53 +120,52 @@ impl PayloadQuery {
         matched.clear();
         let is_match = self.matcher.has_text(payload) && self.matcher.accept(topic, payload, time_ns, &mut matched);
         self.observe(&matched);
-        let is_added = is_match && self.add(&matched, 0);
+        self.add(&matched, 0, 0..0);
         self.matched = matched;
-        is_added
+        is_match
     }
 
     /// Takes note of what a matcher has seen besides its matches. Call this once for each result.
     pub fn observe(&mut self, matched: &Matched) {
         self.observed.add(&matched.observed);
+        self.observed.has_cut_keys |= matched.summands.has_cut_keys;
         self.overlap.has_records |= matched.sums_records;
         matched.summed_rows.iter().for_each(|(topic, payload)| self.overlap.add_row(topic, payload));
     }
 
-    /// Adds the match with the given index to the summary, if there is one. Returns `false` if it is a flow that
-    /// `spread` places outside of the range.
-    #[inline]
-    pub fn add(&mut self, matched: &Matched, index: usize) -> bool {
-        self.summary.as_mut().is_none_or(|summary| {
-            matched.summands_of(index).filter(|index| summary.add(&matched.summands, *index)).count() > 0
-        })
+    /// Adds the sums of a matcher to the summary, if there is one. A window records the `offsets` of each `source`, in case
+    /// it needs them again.
+    pub fn add(&mut self, matched: &Matched, source: usize, offsets: Range<u64>) {
+        if let Some(summary) = &mut self.summary {
+            summary.add(&matched.summands, &self.matcher.scope, source, offsets);
+        }
     }
 
-    /// Returns a timeline of the summary's `top` keys, to which the matches can be added instead. It has one value for
-    /// each interval of `range`, and otherwise uses about `memory_bytes` at most.
-    pub fn timeline(&self, range: Range<i64>, every: Duration, top: usize, memory_bytes: usize) -> Option<Timeline> {
-        Some(Timeline::new(self.summary.as_ref()?.shared(), range, every, top, memory_bytes))
+    /// Changes the length of the windows, before a pass over the events. Only the keys of `listed` then get rows.
+    pub fn regroup(&mut self, every: Option<Duration>, listed: Option<&Ranking>) {
+        self.matcher.scope.every = every;
+        listed.into_iter().for_each(|ranking| self.matcher.scope.list(ranking));
     }
 
     /// Returns the columns of the summary. Without a summary, there are none.
     pub fn columns(&self) -> &[Column] {
-        self.summary.as_ref().map_or(&[], GrowingSummary::columns)
+        self.summary.as_ref().map_or(&[], |it| &it.summary.columns)
     }
 
-    /// Returns the summary's rows for the events since the last call, if there is a summary.
+    /// Returns the rows of the summary's oldest window, if an event has matched. They must have fit into the memory.
     pub fn finish(&mut self) -> Option<Ranking> {
-        self.summary.as_mut().map(GrowingSummary::finish)
+        Some(self.take_closed(i64::MAX, 0)?.finish().0)
     }
 
     /// Sets the times of an aggregate. The rows of summaries then count in their own windows. Only those in `range`
     /// count, and with `spread`, only the parts of flows that are in it.
     pub fn set_times(&mut self, range: Range<i64>, every: Option<Duration>, spread: Option<Duration>, now_ns: i64) {
-        let Some(summary) = &mut self.summary else { return };
         if let Some(distortion) = &mut self.matcher.distortion {
             let length_ns =
                 if range.start == i64::MIN { u64::MAX } else { range.end.min(now_ns).abs_diff(range.start) };
             distortion.interval_ns = every.map_or(u64::MAX, |every| every.as_nanos() as u64).min(length_ns);
         }
-        summary.range = range.clone();
+        (self.matcher.scope.range, self.matcher.scope.every) = (range.clone(), every);
         self.matcher.intervals =
             Some(Intervals { range, every, spread_ns: spread.unwrap_or_default().as_nanos() as i64 });
     }
@@ -163,14 +180,9 @@ impl PayloadQuery {
         self.matcher.intervals.as_ref().map(|_| &self.observed.rows)
     }
 
-    /// Without `spread`, assigns the events since the last call to `left`, and continues with `entered`.
-    pub fn switch(&mut self, left: Window, entered: Option<Window>) {
-        self.summary.iter_mut().for_each(|summary| summary.switch(left, entered));
-    }
-
     /// Returns the oldest window, unless an event that is stored at `time_ns` could add to it. The rows of summaries
     /// are expected up to `delay_ns` after it.
-    pub fn take_closed(&mut self, time_ns: i64, delay_ns: i64) -> Option<(Window, Ranking)> {
+    pub fn take_closed(&mut self, time_ns: i64, delay_ns: i64) -> Option<Tally> {
         self.summary.as_mut()?.take_closed(time_ns, delay_ns)
     }
 
@@ -188,11 +200,6 @@ impl PayloadQuery {
     pub fn one_sided_warning(&self, one_sided: &[String]) -> Option<String> {
         let name = one_sided.iter().find(|name| self.schema.names().any(|used| used == *name))?;
         self.observed.has_reverse.then(|| one_sided_message(name))
-    }
-
-    /// Returns whether a summary had too many keys for its memory. Its totals are exact, but its rows can be too low.
-    pub fn has_overflowed(&self) -> bool {
-        self.summary.as_ref().is_some_and(GrowingSummary::has_overflowed)
     }
 
     /// Returns whether a summary has cut a long value, so that different values may share a row.

@@ -20,7 +20,7 @@ pub(super) struct SpecialFields {
     networks: Vec<(FieldId, FieldId, Prefix)>,
     /// The networks that the filter tests as text, such as with `contains`.
     printed: Vec<(FieldId, Prefix)>,
-    counters: StoredCounters,
+    pub(super) counters: StoredCounters,
     /// Empty unless both directions count.
     reverse_counters: Vec<FieldId>,
     pub(super) direction: Option<FieldId>,
@@ -60,6 +60,11 @@ impl SpecialFields {
 
     pub(super) fn is_derived(&self, field: FieldId) -> bool {
         self.topic == Some(field) || self.networks.iter().any(|(key, ..)| *key == field)
+    }
+
+    /// Returns the stored fields that determine the value of a key, besides the event's topic.
+    pub(super) fn inputs_of(&self, key: FieldId) -> impl Iterator<Item = FieldId> {
+        self.networks.iter().filter(move |network| network.0 == key).map(|(_, address, _)| *address).chain([key])
     }
 
     /// Returns the fields that can stand in for `field`, including itself.

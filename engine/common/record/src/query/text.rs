@@ -2,7 +2,9 @@
 
 use memchr::memmem::Finder;
 
+use crate::columns::{ColumnReader, Kind};
 use crate::json;
+use crate::words::fold;
 
 /// Selects the payloads that contain a text.
 #[derive(Clone, Debug)]
@@ -36,28 +38,73 @@ impl TextFilter {
         let is_json = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
         contains(payload) || is_json && json::unescape(payload, unescaped) && contains(unescaped)
     }
+
+    fn is_in(&mut self, text: &[u8]) -> bool {
+        text.len() * 3 >= self.finder.needle().len()
+            && self.finder.find(if self.ignores_case { fold(text, &mut self.folded) } else { text }).is_some()
+    }
+
+    /// Returns whether the text can occur only within one key or within one string that is stored as text.
+    fn is_only_in_strings(&self) -> bool {
+        let text = String::from_utf8_lossy(self.finder.needle());
+        let inner = text.trim_matches(|letter| "{}:, \t\r\n".contains(letter));
+        let is_in_literal = ["true", "false", "null"].iter().any(|literal| literal.contains(inner));
+        !text.contains('"') && !is_in_literal && !inner.chars().all(|letter| "0123456789.:+-eEtTzZ".contains(letter))
+    }
+
+    /// Removes the split rows that lack the text. Returns `None` if the columns are malformed.
+    pub(super) fn select(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>) -> Option<()> {
+        let mut marks = vec![false; *rows.last()? as usize + 1];
+        let is_in_key = reader.used_shapes().flat_map(|shape| reader.fragments(shape)).any(|text| self.is_in(text));
+        let uses_entries = self.is_only_in_strings() && !is_in_key;
+        for (column, _) in reader.used_columns().into_iter().filter(|(_, kind)| uses_entries && *kind == Kind::Text) {
+            mark_entries(reader, column, (&self.finder.clone(), self.ignores_case), &mut marks, |reader, entry| {
+                let (plain, escaped) = (reader.entry(entry), reader.escaped_entry(entry));
+                self.is_in(plain) || plain.len() < escaped.len() && self.is_in(escaped)
+            })?;
+        }
+        let needs_printing = |reader: &ColumnReader, shape| !uses_entries || reader.has_extension(shape);
+        retain_marked(reader, rows, marks, needs_printing, |payload| self.matches(payload))
+    }
 }
 
-/// Returns `text` with one case for all letters. Bytes that are not valid UTF-8 stay as they are.
-fn fold<'b>(text: &[u8], buffer: &'b mut Vec<u8>) -> &'b [u8] {
-    buffer.clear();
-    if text.is_ascii() {
-        buffer.extend(text.iter().map(u8::to_ascii_lowercase));
-        return buffer;
+/// Tests each entry of a column's dictionary that may have a text, and marks the rows whose entry passes.
+pub(super) fn mark_entries(
+    reader: &mut ColumnReader,
+    column: usize,
+    (finder, ignores_case): (&Finder<'_>, bool),
+    marks: &mut [bool],
+    mut test: impl FnMut(&ColumnReader, u64) -> bool,
+) -> Option<()> {
+    reader.load(column)?;
+    let entries = reader.entries_of(column);
+    let mut passes = vec![false; (entries.end - entries.start) as usize];
+    for entry in reader.candidates(column, finder, ignores_case) {
+        passes[(entry - entries.start) as usize] = test(reader, entry);
     }
-    for chunk in text.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            if letter.is_ascii() {
-                buffer.push(letter.to_ascii_lowercase() as u8);
-                continue;
-            }
-            // Going through upper case unites letters that have several lower cases, such as the Greek sigma.
-            let folded = letter.to_lowercase().flat_map(char::to_uppercase).flat_map(char::to_lowercase);
-            folded.for_each(|letter| buffer.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()));
-        }
-        buffer.extend_from_slice(chunk.invalid());
+    if passes.contains(&true) {
+        reader.mark(column, marks, |entry| passes[(entry - entries.start) as usize]);
     }
-    buffer
+    Some(())
+}
+
+/// Keeps the rows that are marked or were not split. In the shapes that need it, the other rows are printed and tested.
+pub(super) fn retain_marked(
+    reader: &mut ColumnReader,
+    rows: &mut Vec<u32>,
+    mut marks: Vec<bool>,
+    needs_printing: impl Fn(&ColumnReader, usize) -> bool,
+    mut test: impl FnMut(&[u8]) -> bool,
+) -> Option<()> {
+    let is_printed = Vec::from_iter((0..reader.shape_count()).map(|shape| shape > 0 && needs_printing(reader, shape)));
+    if is_printed.contains(&true) {
+        let undecided =
+            Vec::from_iter(rows.iter().copied().filter(|row| is_printed[reader.shape(*row)] && !marks[*row as usize]));
+        reader.print(&undecided)?;
+        undecided.into_iter().for_each(|row| marks[row as usize] = test(reader.payload(row)));
+    }
+    rows.retain(|row| marks[*row as usize] || !reader.is_split(*row));
+    Some(())
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ impl HeldTables {
                 Some(time_ns) => time_ns..time_ns + 1,
                 None => spread.period(record, self.now_ns, self.closed_ns),
             };
-            for (window, share) in spread.shares(period, i64::MIN..i64::MAX) {
+            for (window, share) in spread.shares(period) {
                 let mut index = open.partition_point(|(known, _)| known.end_ns <= window.start_ns);
                 if open.get(index).is_none_or(|(known, _)| known.start_ns > window.start_ns) {
                     if let Some(table) = free.pop() {

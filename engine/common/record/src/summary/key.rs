@@ -4,6 +4,7 @@ use crate::canonical::{with_sorted_tags, with_utf8};
 use crate::scan::floor_char_boundary;
 use crate::schema::Kind;
 use crate::value::{Address, Value};
+use crate::words::mix;
 
 /// Longer text is cut, so values with the same beginning share a row.
 pub(super) const TEXT_BYTES_MAX: usize = 255;
@@ -78,12 +79,17 @@ pub(super) fn decode<'a>(key: &[u64], bytes: &'a [u8], count: usize) -> Vec<Valu
     (0..count).map(value).collect()
 }
 
+/// Returns whether a key with these types may have text.
+#[inline(always)]
+pub(super) fn has_text(types: &[u64]) -> bool {
+    types.iter().any(|types| types & 0x8888_8888_8888_8888 != 0)
+}
+
 /// Returns the key with its text as a row shows it, so that keys that look the same share a row. `tag_list` is the
 /// position of statsd tags among the `count` values.
 pub(super) fn canonical(key: &[u64], count: usize, tag_list: Option<usize>) -> Vec<u64> {
     let (types, values) = key.split_at(type_words(count).min(key.len()));
-    let has_text = types.iter().any(|types| types & 0x8888_8888_8888_8888 != 0);
-    if !has_text || tag_list.is_none() && values.iter().all(|word| word.to_le_bytes().is_ascii()) {
+    if !has_text(types) || tag_list.is_none() && values.iter().all(|word| word.to_le_bytes().is_ascii()) {
         return key.to_vec();
     }
     let bytes: Vec<u8> = key.iter().flat_map(|word| word.to_le_bytes()).collect();
@@ -102,9 +108,5 @@ pub(super) fn canonical(key: &[u64], count: usize, tag_list: Option<usize>) -> V
 
 #[inline(always)]
 pub(super) fn hash(words: &[u64], seed: [u64; 2]) -> u64 {
-    let mix = |state: u64, word: &u64| {
-        let product = u128::from(state ^ word) * 0x9e37_79b9_7f4a_7c15;
-        (product >> 64) as u64 ^ product as u64
-    };
-    mix(words.iter().fold(seed[0], mix), &seed[1])
+    mix(words.iter().copied().fold(seed[0], mix), seed[1])
 }

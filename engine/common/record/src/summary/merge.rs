@@ -9,13 +9,13 @@ use super::{Summary, SummaryTable, distinct, extreme_value, key, sum_value};
 use crate::rows::{Report, Role, Row, RowWriter, Window};
 use crate::value::{FieldId, Record, Value, finite};
 
-struct Measures {
+pub(super) struct Measures {
     words: Vec<u64>,
     sketches: Vec<u8>,
 }
 
 impl Measures {
-    fn new(summary: &Summary) -> Self {
+    pub(super) fn new(summary: &Summary) -> Self {
         Self { words: vec![0; summary.measure_words()], sketches: vec![0; summary.sketch_bytes()] }
     }
 
@@ -23,7 +23,7 @@ impl Measures {
         self.words.iter().all(|word| *word == 0) && self.sketches.iter().all(|register| *register == 0)
     }
 
-    fn add(&mut self, summary: &Summary, words: &[u64], sketches: &[u8]) {
+    pub(super) fn add(&mut self, summary: &Summary, words: &[u64], sketches: &[u8]) {
         summary.combine(&mut self.words, words);
         distinct::combine(&mut self.sketches, sketches);
     }
@@ -50,7 +50,19 @@ impl Measures {
     }
 
     fn rank(&self, summary: &Summary) -> f64 {
-        self.values(summary).nth(summary.sums.len().min(1)).and_then(Value::as_f64).unwrap_or(0.0)
+        summary.rank(&self.words)
+    }
+}
+
+impl Summary {
+    /// Returns the value by which a row is ranked: its first sum, or else its count.
+    #[inline(always)]
+    pub(super) fn rank(&self, measures: &[u64]) -> f64 {
+        match *measures {
+            [_, whole, 0, ..] if !self.sums.is_empty() => whole as f64,
+            [_, whole, rest, ..] if !self.sums.is_empty() => sum_value(&[whole, rest]).as_f64().unwrap_or(0.0),
+            _ => measures[0] as f64,
+        }
     }
 }
 
@@ -59,21 +71,12 @@ pub struct SummaryMerger {
     /// The `other` row has the empty key.
     rows: HashMap<Vec<u64>, Measures>,
     /// The sum of the tables' error bounds.
-    error_bound: f64,
+    pub(super) error_bound: f64,
 }
 
 impl SummaryMerger {
     pub fn new(summary: Arc<Summary>) -> Self {
         Self { summary, rows: HashMap::default(), error_bound: 0.0 }
-    }
-
-    pub(super) fn row_count(&self) -> usize {
-        self.rows.len()
-    }
-
-    /// Returns whether a table had no row for some records.
-    pub(super) fn has_overflowed(&self) -> bool {
-        self.rows.get(&Vec::new()).is_some_and(|other| !other.is_empty())
     }
 
     /// Estimates the row of the largest key that a full table has left out. Only the value that ranks it has a bound.
@@ -93,11 +96,23 @@ impl SummaryMerger {
         table.apply_queue();
         self.error_bound += table.error_bound();
         for (key, words, sketches) in table.rows() {
-            let key = key::canonical(key, self.summary.by.len(), self.summary.tag_list);
-            let row = self.rows.entry(key).or_insert_with(|| Measures::new(&self.summary));
-            row.add(&self.summary, words, sketches);
+            self.row(key).add(&table.summary, words, sketches);
         }
         table.clear();
+    }
+
+    /// Returns the row of a key. That of `other` is empty.
+    pub(super) fn row(&mut self, key: &[u64]) -> &mut Measures {
+        let key = key::canonical(key, self.summary.by.len(), self.summary.tag_list);
+        self.rows.entry(key).or_insert_with(|| Measures::new(&self.summary))
+    }
+
+    /// Adds the rows beyond the `top` ones to `other`. Returns the rank of the last row, unless there are fewer.
+    pub(super) fn trim(&mut self, top: usize) -> Option<f64> {
+        let Ranking { ranked, other, .. } = self.rank(top);
+        let last = ranked.get(top - 1).map(|(rank, ..)| *rank);
+        self.rows.extend(ranked.into_iter().map(|(_, key, row)| (key, row)).chain(other.map(|row| (Vec::new(), row))));
+        last
     }
 
     pub fn finish(&mut self, window: Window) -> Report {
@@ -105,16 +120,20 @@ impl SummaryMerger {
         for (key, row) in self.rows.iter().filter(|(key, _)| !key.is_empty() && !self.summary.alerts.is_empty()) {
             row.with_values(&self.summary, key, |values| matcher.add(values, row.rank(&self.summary)));
         }
-        Report { window, alerts: matcher.finish(self.error_bound), rows: self.rank().rows(window).collect() }
+        Report {
+            window,
+            alerts: matcher.finish(self.error_bound),
+            rows: self.rank(self.summary.top).rows(window).collect(),
+        }
     }
 
     /// Takes the merged rows, and adds those beyond the top ones to `other`.
-    pub(super) fn rank(&mut self) -> Ranking {
+    pub(super) fn rank(&mut self, top: usize) -> Ranking {
         let summary = &*self.summary;
         let mut other = self.rows.remove(&Vec::new()).unwrap_or_else(|| Measures::new(summary));
         let mut ranked: Vec<_> = self.rows.drain().map(|(key, row)| (row.rank(summary), key, row)).collect();
         ranked.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then_with(|| a.1.cmp(&b.1)));
-        for (_, _, row) in ranked.drain(summary.top.min(ranked.len())..) {
+        for (_, _, row) in ranked.drain(top.min(ranked.len())..) {
             other.add(summary, &row.words, &row.sketches);
         }
         let (other, error_bound) =
@@ -133,10 +152,21 @@ pub struct Ranking {
 }
 
 impl Ranking {
-    /// Creates rows with these keys, and with empty measures.
-    pub(super) fn of_keys(summary: Arc<Summary>, keys: impl Iterator<Item = Vec<u64>>) -> Self {
-        let ranked = keys.map(|key| (0.0, key, Measures::new(&summary))).collect();
-        Self { summary, ranked, other: None, error_bound: 0.0 }
+    /// Returns the hashes of the keys that have a row.
+    pub(super) fn hashes(&self) -> impl Iterator<Item = u64> {
+        self.ranked.iter().map(|(_, key, _)| key::hash(key, self.summary.seed))
+    }
+
+    /// Returns the value that ranks a row, for each key of `listed` in its order.
+    pub fn amounts_of(&self, listed: &Self) -> Vec<f64> {
+        let amounts = HashMap::from_iter(self.ranked.iter().map(|(amount, key, _)| (key, *amount)));
+        listed.ranked.iter().map(|(_, key, _)| amounts.get(key).copied().unwrap_or(0.0)).collect()
+    }
+
+    /// Returns the sum of that value over all rows.
+    pub fn total(&self) -> f64 {
+        let other = self.other.as_ref().map_or(0.0, |other| other.rank(&self.summary));
+        self.ranked.iter().fold(other, |total, (amount, ..)| total + amount)
     }
 
     /// Returns the number of rows, including `other`.

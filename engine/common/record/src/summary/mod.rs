@@ -3,10 +3,11 @@
 //! A row's measures are plain words, so that tables can be preallocated. Zeros are the empty state, and
 //! [`Summary::combine`] merges two rows.
 
+mod aggregator;
 mod alerts;
 mod distinct;
 mod distortion;
-mod growing;
+mod groups;
 mod held;
 mod key;
 mod merge;
@@ -15,23 +16,24 @@ mod reverse;
 mod spread;
 mod summands;
 mod table;
-mod timeline;
+mod tally;
 
 use std::cmp::Ordering;
 
+pub(crate) use self::aggregator::Aggregator;
 pub use self::alerts::ALERT_DECLARED;
 use self::alerts::Alerts;
 pub(crate) use self::distortion::Distortion;
-pub(crate) use self::growing::GrowingSummary;
 pub use self::held::{HeldMerger, HeldTables};
 pub use self::merge::{Ranking, SummaryMerger};
 pub(crate) use self::prefix::Prefix;
 use self::reverse::Reversal;
 pub(crate) use self::reverse::{REVERSE_COUNTERS, has_traffic, one_sided_message, opposite_direction, opposite_name};
 use self::spread::Spread;
-pub(crate) use self::summands::Summands;
+pub use self::summands::Scope;
+pub(crate) use self::summands::{Place, Summands};
 pub use self::table::SummaryTable;
-pub use self::timeline::{Chart, Timeline};
+pub use self::tally::Tally;
 use crate::error::{SpecError, check_interval, check_range};
 use crate::filter::{Filter, compile_filter};
 use crate::rows::{Column, Role};
@@ -59,10 +61,10 @@ pub struct Summary {
     has_plain_key: bool,
     /// The position of the statsd tags in `by`.
     tag_list: Option<usize>,
-    spread: Option<Spread>,
+    pub(crate) spread: Option<Spread>,
     reversal: Option<Reversal>,
     distortion: Option<Distortion>,
-    sums: Vec<FieldId>,
+    pub(crate) sums: Vec<FieldId>,
     /// The minimums and maximums, each with the order in which a new value replaces the old one.
     extremes: Vec<(FieldId, Ordering)>,
     distinct: Vec<FieldId>,
@@ -201,7 +203,9 @@ impl Summary {
         let mut pairs = target[1..].as_chunks_mut().0.iter_mut().zip(source[1..].as_chunks::<2>().0);
         for (sum, [whole, rest]) in pairs.by_ref().take(self.sums.len()) {
             add(sum, Value::Unsigned(*whole));
-            add(sum, Value::Float(f64::from_bits(*rest)));
+            if *rest != 0 {
+                add(sum, Value::Float(f64::from_bits(*rest)));
+            }
         }
         for ((extreme, other), (_, order)) in pairs.zip(&self.extremes) {
             improve(extreme, extreme_value(other), *order);

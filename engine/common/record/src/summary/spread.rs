@@ -16,7 +16,7 @@ use crate::value::{FieldId, Flag, Record, Value};
 const WINDOWS_MAX: u32 = 3600;
 
 #[derive(Debug)]
-pub(super) struct Spread {
+pub(crate) struct Spread {
     pub(super) every: Duration,
     pub(super) length_ns: i64,
     times: FlowTimes,
@@ -64,6 +64,12 @@ pub(super) struct Share {
 }
 
 impl Share {
+    /// Returns the share of `period` that `part` covers.
+    pub(super) fn new(period: &Range<i64>, part: Range<i64>) -> Self {
+        let [from, until, total] = [part.start, part.end, period.end].map(|time_ns| time_ns.abs_diff(period.start));
+        Self { from, until, total }
+    }
+
     /// Returns this share of a sum.
     pub(super) fn of(self, [whole, rest]: [u64; 2]) -> [u64; 2] {
         let before = |time: u64| (u128::from(whole) * u128::from(time) / u128::from(self.total)) as u64;
@@ -104,7 +110,7 @@ impl Spread {
 
     /// Returns the time in which a record counts. It is not empty, and is neither before `closed_ns` nor after the
     /// arrival at `now_ns`. A flow outside of these limits is moved, because shortening it would raise its rate.
-    pub(super) fn period(&self, record: &impl Record, now_ns: i64, closed_ns: i64) -> Range<i64> {
+    pub(crate) fn period(&self, record: &impl Record, now_ns: i64, closed_ns: i64) -> Range<i64> {
         // The agent's clock can be slightly behind that of the thread that closes windows.
         let now_ns = now_ns.max(closed_ns).min(i64::MAX - 1);
         let Range { start: start_ns, end: end_ns } = self.times.of(record, now_ns);
@@ -118,14 +124,13 @@ impl Spread {
         start_ns..start_ns + duration_ns.max(1)
     }
 
-    /// Returns each window's share of `period`. Omits the time outside of `range`.
-    pub(super) fn shares(&self, period: Range<i64>, range: Range<i64>) -> impl Iterator<Item = (Window, Share)> {
-        let (mut next_ns, end_ns) = (period.start.max(range.start), period.end.min(range.end));
-        let elapsed = move |time_ns: i64| time_ns.abs_diff(period.start);
+    /// Returns each window's share of `period`.
+    pub(super) fn shares(&self, period: Range<i64>) -> impl Iterator<Item = (Window, Share)> {
+        let mut next_ns = period.start;
         std::iter::from_fn(move || {
-            let window = (next_ns < end_ns).then(|| Window::at(next_ns, self.every))?;
-            let from = elapsed(std::mem::replace(&mut next_ns, window.end_ns.min(end_ns)));
-            Some((window, Share { from, until: elapsed(next_ns), total: elapsed(period.end) }))
+            let window = (next_ns < period.end).then(|| Window::at(next_ns, self.every))?;
+            let from_ns = std::mem::replace(&mut next_ns, window.end_ns.min(period.end));
+            Some((window, Share::new(&period, from_ns..next_ns)))
         })
     }
 }

@@ -85,17 +85,7 @@ impl Summary {
         }
         let (row, rest) = encoded.split_at_mut(HEAD_WORDS + self.measure_words());
         let (key, hashes) = rest.split_at_mut(self.key_words);
-        let (mut tags, mut length) = (0, 1);
-        if self.has_plain_key {
-            for (index, &field) in self.by.iter().enumerate() {
-                let (tag, words) = key::encode(record.get(field), &mut key[length..]);
-                tags |= tag << (4 * index);
-                length += words;
-            }
-            key[0] = tags;
-        } else {
-            length = self.encode_any_key(record, key);
-        }
+        let length = self.encode_key(record, key);
         let (head, measures) = row.split_at_mut(HEAD_WORDS + 1);
         let (sums, extremes) = measures.as_chunks_mut().0.split_at_mut(self.sums.len());
         for (sum, &field) in sums.iter_mut().zip(&self.sums) {
@@ -127,11 +117,27 @@ impl Summary {
         true
     }
 
-    /// Returns the hash, the key and the first sum of an encoded record.
+    /// Returns the measures, the key and the hashes for distinct counts of an encoded record.
     #[inline(always)]
-    pub(super) fn parts<'a>(&self, encoded: &'a [u64]) -> (u64, &'a [u64], Option<[u64; 2]>) {
-        let key = &encoded[HEAD_WORDS + self.measure_words()..][..encoded[KEY_LENGTH] as usize];
-        (encoded[BUCKET], key, (!self.sums.is_empty()).then(|| [encoded[HEAD_WORDS + 1], encoded[HEAD_WORDS + 2]]))
+    pub(super) fn parts<'a>(&self, encoded: &'a [u64]) -> [&'a [u64]; 3] {
+        let (measures, rest) = encoded[HEAD_WORDS..self.record_words()].split_at(self.measure_words());
+        [measures, &rest[..encoded[KEY_LENGTH] as usize], &rest[self.key_words..]]
+    }
+
+    /// Writes the key of a record, and returns its length.
+    #[inline(always)]
+    pub(super) fn encode_key(&self, record: &impl Record, key: &mut [u64]) -> usize {
+        if !self.has_plain_key {
+            return self.encode_any_key(record, key);
+        }
+        let (mut tags, mut length) = (0, 1);
+        for (index, &field) in self.by.iter().enumerate() {
+            let (tag, words) = key::encode(record.get(field), &mut key[length..]);
+            tags |= tag << (4 * index);
+            length += words;
+        }
+        key[0] = tags;
+        length
     }
 
     /// Writes a key that has networks or many fields, and returns its length.
@@ -151,16 +157,6 @@ impl Summary {
         }
         length
     }
-
-    /// Removes the unused words from the key of an encoded record. Returns the lengths of the key and of the record.
-    #[inline(always)]
-    pub(super) fn shorten(&self, encoded: &mut [u64]) -> (usize, usize) {
-        let (key_offset, key_words) = (HEAD_WORDS + self.measure_words(), encoded[KEY_LENGTH] as usize);
-        if !self.distinct.is_empty() {
-            encoded.copy_within(key_offset + self.key_words..self.record_words(), key_offset + key_words);
-        }
-        (key_words, key_offset + key_words + self.distinct.len())
-    }
 }
 
 #[inline(always)]
@@ -173,7 +169,7 @@ impl SummaryTable {
         let (key_offset, row_count) = (HEAD_WORDS + summary.measure_words(), summary.max_keys + 1);
         let row_words = key_offset + summary.key_words;
         let record_words = summary.record_words();
-        // A search with `spread` has many small tables, which would otherwise consist mostly of their queues.
+        // A summary with `spread` has many small tables, which would otherwise consist mostly of their queues.
         let queued_count_max = if summary.has_spread() { summary.max_keys.min(QUEUE_RECORDS) } else { QUEUE_RECORDS };
         Self {
             buckets: vec![0; summary.bucket_count()],
@@ -215,27 +211,10 @@ impl SummaryTable {
         }
     }
 
-    /// Adds an encoded record, which may have been shortened. It bypasses the queue.
-    #[inline]
-    pub(super) fn add_encoded(&mut self, encoded: &[u64]) {
-        let hashes = &encoded[encoded.len() - self.summary.distinct.len()..];
-        self.apply(encoded[BUCKET] as usize & (self.buckets.len() - 1), encoded, hashes);
-    }
-
-    /// Prefetches the bucket of the encoded record `far`, and the row of `near`, which will be added earlier.
-    #[inline(always)]
-    pub(super) fn prefetch_encoded(&self, near: &[u64], far: &[u64]) {
-        prefetch(&self.buckets[far[BUCKET] as usize & (self.buckets.len() - 1)]);
-        self.prefetch_row(near);
-    }
-
     /// Adds a share of the sums of an encoded record. The record itself counts with its last share.
     pub(super) fn add_share(&mut self, encoded: &[u64], share: Share) {
         let queued = &mut self.queue[self.queued_count * self.record_words..][..self.record_words];
-        // The record may have been shortened.
-        let (row, hashes) = encoded.split_at(encoded.len() - self.summary.distinct.len());
-        queued[..row.len()].copy_from_slice(row);
-        queued[self.row_words..].copy_from_slice(hashes);
+        queued.copy_from_slice(encoded);
         let (head, measures) = queued.split_at_mut(HEAD_WORDS + 1);
         let (sums, count) = (&mut measures.as_chunks_mut().0[..self.summary.sums.len()], share.is_last().into());
         sums.iter_mut().for_each(|sum| *sum = share.of(*sum));
@@ -258,7 +237,7 @@ impl SummaryTable {
         }
     }
 
-    /// Prefetches the first row in the bucket of a queued or encoded record.
+    /// Prefetches the first row in the bucket of a queued record.
     #[inline(always)]
     fn prefetch_row(&self, record: &[u64]) {
         let bucket = record[BUCKET] as usize & (self.buckets.len() - 1);
@@ -382,11 +361,6 @@ impl SummaryTable {
 
     pub(super) fn rows(&self) -> impl Iterator<Item = (&[u64], &[u64], &[u8])> {
         (0..=self.key_count).map(|index| self.row(index))
-    }
-
-    /// Returns whether another record might find no free row.
-    pub(super) fn is_full(&self) -> bool {
-        self.key_count + self.queued_count >= self.summary.max_keys
     }
 
     pub(super) fn clear(&mut self) {

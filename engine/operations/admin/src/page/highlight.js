@@ -1,7 +1,9 @@
 // Marks the text that a search matched.
 
 import { element } from './dom.js';
+import { termsOf } from './query.js';
 
+const WORD_EDGE = String.raw`(?!(?<=[\p{L}\p{N}])[\p{L}\p{N}])`;
 const TEXT_CONDITION = /(\bnot\s+)?([\w.]+)\s+(contains|matches)\s+(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\.)*)')/gi;
 /** Number of characters that are kept before a match, if the start of a long text is cut. */
 const LEAD_CHARACTERS = 60;
@@ -29,12 +31,13 @@ function regex(source) {
  * Returns a function that shows up to `lengthMax` characters of a field's text, or of a payload if `field` is undefined.
  * @param {import('./query.js').Query} query
  */
-export function highlighter({ text, where, ignoresCase }) {
+export function highlighter({ words, text, where, ignoresCase }) {
   /** @type {{field?: string, pattern?: RegExp}[]} */
   const patterns = [...where.matchAll(TEXT_CONDITION)].filter((match) => !match[1]).map(([, , field, operator, double, single]) => {
     const value = (double ?? single).replace(/\\([nrt\\"'])/g, (_, letter) => ESCAPES[letter] ?? letter);
     return { field, pattern: operator.toLowerCase() === 'matches' ? regex(value) : new RegExp(escaped(value), 'g') };
   });
+  for (const term of termsOf(words)) patterns.push({ pattern: new RegExp(`${WORD_EDGE}${escaped(term)}${WORD_EDGE}`, 'giu') });
   if (text) patterns.push({ pattern: new RegExp(escaped(text), ignoresCase ? 'giu' : 'g') });
 
   return (/** @type {string | undefined} */ field, /** @type {string} */ value, /** @type {number} */ lengthMax) => {

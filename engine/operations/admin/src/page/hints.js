@@ -37,15 +37,18 @@ function misspelling(where, fields) {
  * @returns {Promise<Hint>}
  */
 async function diagnose(query, suggestions, newest) {
-  const { topic, where, text, sinceMs, untilMs } = query;
+  const { topic, where, words, text, sinceMs, untilMs } = query;
   if (topic.includes('*')) {
     const meant = topic.split('/').map((level, at, all) => (!level.includes('*') ? level : at === all.length - 1 ? '#' : '+')).join('/');
     return ['In a topic, * is not a wildcard: + matches one level, and # matches the rest.', `Search ${meant}`, { topic: meant }];
   }
   const [all, range] = [selection(query), times(query)];
-  if ((where || text) && await newest({ filter: topic, ...range })) {
+  if ((where || words || text) && await newest({ filter: topic, ...range })) {
     const misspelled = misspelling(where, await suggestions.fields(topic));
     if (misspelled) return misspelled;
+    if (words && (!(where || text) || await newest({ ...all, ...range, words: [] }))) {
+      return ['No event in this time range has all of these as whole words.', 'Search for them as text', { words: null, text: words, case: 'ignore' }];
+    }
     if (text && !query.ignoresCase && await newest({ ...all, ...range, ignore_case: true })) return ['The text occurs only in another case.', 'Match any case', { case: 'ignore' }];
     if (text && (!where || await newest({ filter: topic, where, ...range }))) return ['No event in this time range contains the text.', 'Remove the text', { text: null }];
     return ['The topics have events in this time range, but none matches the filter.', 'Remove the filter', { where: null }];

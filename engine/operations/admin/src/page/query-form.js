@@ -35,7 +35,8 @@ export class QueryForm {
   #query;
   #topic = textInput('topic', '#');
   #where = textInput('where', '');
-  #text = textInput('text', 'timed out');
+  #words = textInput('words', 'timeout 10.0.0.7');
+  #text = textInput('text', 'part of a word');
   #ignoresCase = element('input', { id: 'case', type: 'checkbox' });
   #both = element('input', { id: 'both', type: 'checkbox', onchange: () => this.submit({ both: Number(!this.#query.bothDirections) }) });
   #bothLabel = element('label', { class: 'option', title: "Also use each flow's reverse direction, such as a firewall's downloads" }, this.#both, 'both directions');
@@ -59,6 +60,7 @@ export class QueryForm {
     this.node = element('form', { id: 'query', class: 'card', role: 'search', onsubmit }, this.#inputs, element('div', { class: 'fields' },
       field('Topic', this.#topic, completions(this.#topic, (before) => this.suggestions.forTopic(before))),
       field('Filter', this.#where, completions(this.#where, (before) => this.suggestions.forFilter(this.topic(), before)), this.#bothLabel),
+      field('Words', this.#words),
       field('Text', this.#text, element('label', { class: 'option' }, this.#ignoresCase, 'any case')),
       field('Time', this.#range),
       element('button', { id: 'search', class: 'primary' }, 'Search')), this.#timeFields, this.extras);
@@ -71,9 +73,9 @@ export class QueryForm {
 
   /** @param {Query} query @param {AbortSignal} signal */
   show(query, signal) {
-    const { topic, where, text, ignoresCase, range, sinceMs, untilMs, sources } = this.#query = query;
+    const { topic, where, words, text, ignoresCase, range, sinceMs, untilMs, sources } = this.#query = query;
     this.suggestions = new Suggestions(query, signal);
-    [this.#topic.value, this.#where.value, this.#text.value, this.#ignoresCase.checked] = [topic, where, text, ignoresCase];
+    [this.#topic.value, this.#where.value, this.#words.value, this.#text.value, this.#ignoresCase.checked] = [topic, where, words, text, ignoresCase];
     [this.#both.checked, this.#bothLabel.hidden] = [query.bothDirections, query.kind !== 'flow' && !query.bothDirections && !parameters().has('both')];
     this.#where.placeholder = EXAMPLES[query.kind];
     const ranges = { ...RANGES, ...(range in RANGES ? {} : { [range]: `Last ${range}` }), custom: 'Custom' };
@@ -82,7 +84,7 @@ export class QueryForm {
     this.#showTimes();
     const inputs = sources.flatMap((source) => (source.topic === null ? [] : [[source.input, source.topic]]));
     this.#inputs.replaceChildren(...(inputs.length ? [...inputs, ['everything', '#']] : []).map(([name, filter]) => (
-      chip(name, changed({ ...NO_PAGE, ...NO_FIELDS, topic: filter, where: null, text: null }), filter === topic))));
+      chip(name, changed({ ...NO_PAGE, ...NO_FIELDS, topic: filter, where: null, words: null, text: null }), filter === topic))));
   }
 
   #showTimes() {
@@ -105,6 +107,7 @@ export class QueryForm {
       ...(this.topic() === this.#query.topic ? {} : NO_FIELDS),
       topic: this.topic(),
       where: this.#where.value.trim(),
+      words: this.#words.value.trim(),
       text: this.#text.value,
       case: this.#ignoresCase.checked ? 'ignore' : null,
       ...(this.#range.value === 'custom' ? between(sinceMs, untilMs) : { range: this.#range.value, since: null, until: null }),

@@ -17,6 +17,7 @@ import { DAY_MS, fromAddress, toAddress } from './time.js';
  * @typedef {object} Query
  * @property {string} topic
  * @property {string} where
+ * @property {string} words separated by spaces
  * @property {string} text
  * @property {boolean} ignoresCase
  * @property {boolean} bothDirections Whether the reverse direction of a flow is a record of its own.
@@ -34,6 +35,12 @@ const DEFAULT_RANGE = '15m';
 const UNIT_MS = { s: 1000, m: 60_000, h: 3_600_000, d: DAY_MS };
 /** The parameters that locate a page of events. They lose their meaning when the selection changes. */
 export const NO_PAGE = { before: null, after: null, around: null };
+
+/**
+ * Splits words at spaces, except within double quotes.
+ * @param {string} words
+ */
+export const termsOf = (words) => [...words.matchAll(/"([^"]+)"|\S+/g)].map(([term, quoted]) => quoted ?? term);
 
 /** @param {string} text */
 export const durationMs = (text) => parseInt(text, 10) * UNIT_MS[text.slice(-1)];
@@ -68,6 +75,7 @@ export function readQuery(sources = knownSources, nowMs = Date.now()) {
   return {
     topic,
     where: values.get('where')?.trim() ?? '',
+    words: values.get('words') ?? '',
     text: values.get('text') ?? '',
     ignoresCase: values.get('case') === 'ignore',
     bothDirections: values.get('both') === '1',
@@ -95,16 +103,16 @@ export async function loadQuery(kinds, signal) {
  * Returns the parameters with which another view shows the same events.
  * @param {Query} query
  */
-export function shared({ topic, where, text, ignoresCase, bothDirections, range, sinceMs, untilMs }) {
-  return { topic, where, text, case: ignoresCase ? 'ignore' : null, both: bothDirections ? 1 : null, ...(range === 'custom' ? between(sinceMs, untilMs) : { range }) };
+export function shared({ topic, where, words, text, ignoresCase, bothDirections, range, sinceMs, untilMs }) {
+  return { topic, where, words, text, case: ignoresCase ? 'ignore' : null, both: bothDirections ? 1 : null, ...(range === 'custom' ? between(sinceMs, untilMs) : { range }) };
 }
 
 /**
  * Returns the keys of a search that select events by their content.
  * @param {Query} query
  */
-export const selection = ({ topic, where, text, ignoresCase, bothDirections }) => (
-  { filter: topic, where: where || null, text: text || null, ignore_case: ignoresCase && text !== '', both_directions: bothDirections });
+export const selection = ({ topic, where, words, text, ignoresCase, bothDirections }) => (
+  { filter: topic, where: where || null, words: termsOf(words), text: text || null, ignore_case: ignoresCase && text !== '', both_directions: bothDirections });
 
 /**
  * Returns the keys of a search that select events by their time.

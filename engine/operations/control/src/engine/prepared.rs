@@ -86,6 +86,7 @@ impl<F: Handlers> EngineBuilder<F> {
                     .into(),
             ));
         }
+        Plan::choose_defaults(config, &machine);
         let mut prepared = self.load_files(machine)?;
         let config = &prepared.builder.config;
         // Reject an invalid layout before changing anything on the interface.
@@ -159,6 +160,7 @@ impl<F: Handlers> PreparedEngine<F> {
         // Each descriptor that is handed over is duplicated, and each agent and each thread has one to wait on.
         check_free_descriptors(2 * offer.names.len() + plan.agents().count() + plan.runners.len() + OTHER_DESCRIPTORS)?;
         self.reserved = Reserved::allocate(config, &plan)?;
+        config.storage.directory.iter().for_each(|path| eventstream_storage::log::survey_ahead(path));
         self.follows_another = true;
         Ok(())
     }

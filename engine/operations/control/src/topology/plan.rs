@@ -67,6 +67,27 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Chooses the settings whose defaults depend on the number of cores. Each TCP agent needs memory of its own, so a
+    /// memory limit keeps them as they are.
+    pub(crate) fn choose_defaults(config: &mut Config, machine: &Machine) {
+        let is_listed = |cpu: u32| config.layout.cpus.is_empty() || config.layout.cpus.contains(&cpu);
+        let core_count =
+            machine.cpus.iter().filter(|cpu| cpu.is_usable && cpu.thread == 0 && is_listed(cpu.number)).count();
+        if config.share_of_limit(1, u64::MAX) == u64::MAX {
+            config.choose_tcp_agents(core_count);
+        }
+    }
+
+    /// Returns the number of threads that encode the blocks of a stream. With one CPU, the log's own thread does that.
+    pub(crate) fn storage_threads(&self, config: &Config) -> usize {
+        let is_only_cpu = |only: u32| self.runners.iter().all(|runner| runner.cpu == Some(only));
+        match (config.storage.threads, &self.control_cpus[..]) {
+            (0, [only]) if is_only_cpu(*only) => 0,
+            (0, cpus) => (cpus.len() / 2).min((config.share_of_limit(1, u64::MAX) >> 30) as usize).clamp(1, 16),
+            (count, _) => count as usize,
+        }
+    }
+
     /// Derives the plan and checks it.
     pub fn derive(config: &Config, machine: &Machine, nic: &Nic) -> Result<Self, PlanError> {
         check::configured_cpus(config, machine)?;
@@ -90,6 +111,7 @@ impl Plan {
     pub fn for_host(config: &Config, machine: &Machine) -> Result<Self, PlanError> {
         let (config, (nic, assumed)) = (&mut config.clone(), Nic::wanted(config)?);
         nic.size_umems(config);
+        Self::choose_defaults(config, machine);
         let mut plan = Self::derive(config, machine, &nic)?;
         plan.notes.extend(assumed);
         let interface = config.xdp.interface.as_deref().and_then(|name| Interface::named(name).ok());

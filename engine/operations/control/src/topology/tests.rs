@@ -387,3 +387,16 @@ fn the_cpu_that_the_disk_interrupts_is_left_to_the_log_writer() {
     assert_eq!((cpus(&listed), listed.log_cpu), (vec![Some(1)], Some(0)));
     assert!(listed.notes.iter().any(|note| note.contains("CPU 1, which handles IRQs")), "{:?}", listed.notes);
 }
+
+#[test]
+fn thread_counts_grow_with_the_host_unless_memory_is_limited() {
+    let (machine, mut config) =
+        (machine("package:1 core:32 pu:1"), config("inputs: [{tcp_port: 514, decode: syslog, topic: t}]"));
+    let counts = |config: &Config| {
+        let plan = Plan::for_host(config, &machine).unwrap();
+        (plan.agents().filter(|agent| agent.role == Role::Tcp).count(), plan.storage_threads(config))
+    };
+    assert!(matches!(counts(&config), (4, 4..)), "{:?}", counts(&config));
+    config.shrink_default_buffers(0, 512 << 20);
+    assert_eq!(counts(&config), (1, 1));
+}

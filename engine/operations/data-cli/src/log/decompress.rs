@@ -10,13 +10,19 @@ use crate::{Verdict, locked, printed};
 /// Decompresses every segment in a data directory that no engine is using.
 #[doc(hidden)]
 pub fn decompress(directory: &Path) -> Result<Verdict, String> {
+    decompress_newer_than(directory, 2)
+}
+
+/// Like [`decompress`], but keeps the segments whose format is at most `version`.
+#[doc(hidden)]
+pub fn decompress_newer_than(directory: &Path, version: u32) -> Result<Verdict, String> {
     let directory = locked(directory, "log decompress")?;
     let progress = Progress::shown_unless(false, "segments decompressed");
     let (mut segments, mut lost) = (0, 0);
     for stream in directory.streams().map_err(|error| error.to_string())? {
         let (view, findings) = local_view(&directory, &stream)?;
         lost += findings.missing.iter().map(|lost| lost.until - lost.from).sum::<u64>();
-        let converted = view.decompress(|index| {
+        let converted = view.decompress_newer_than(version, |index| {
             segments += 1;
             lost += index.quarantined.iter().map(|range| range.until - range.from).sum::<u64>();
             progress.set(segments);

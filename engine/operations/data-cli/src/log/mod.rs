@@ -22,7 +22,7 @@ use eventstream_storage::inventory::{AcceptedOffsets, faulty_files, lost_directo
 use eventstream_storage::log::{Findings, Survey, Trust, View};
 
 pub use self::accept::accept_loss;
-pub use self::decompress::decompress;
+pub use self::decompress::{decompress, decompress_newer_than};
 use self::export::Export;
 use self::import::Import;
 use self::replicated::Replicated;
@@ -120,7 +120,19 @@ struct Summary {
 impl Summary {
     fn of(name: String, dir: &Path, trust: Trust) -> Result<Self, String> {
         let disk = disk::for_process()?;
-        let survey = Survey::of_live(&*disk, dir, &name, trust).map_err(|error| error.to_string())?;
+        let sizes = dir
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .take_while(|_| trust == Trust::Nothing)
+            .filter_map(|file| file.ok()?.metadata().ok());
+        let (shown, total_mb) = (name.clone(), sizes.map(|file| file.len()).sum::<u64>() / 1_000_000);
+        let text = move |bytes: u64, seconds| {
+            format!("{shown}: {} of {total_mb} MB verified in {seconds} s", bytes / 1_000_000)
+        };
+        let progress = Progress::show(trust != Trust::Nothing, text);
+        let survey = Survey::with_progress(&*disk, dir, &name, trust, &|bytes| progress.add(bytes))
+            .map_err(|error| error.to_string())?;
         let (closed, epoch, next_offset) = (survey.ended_cleanly(), survey.epoch(), survey.next_offset());
         let indexes = || survey.segments.iter().map(|found| &found.index);
         let with_records = || indexes().filter(|index| index.records > 0);

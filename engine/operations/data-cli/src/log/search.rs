@@ -8,7 +8,7 @@ use eventstream_storage::backup::known_differences;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::disk;
 use eventstream_storage::inventory::AcceptedOffsets;
-use eventstream_storage::log::{Survey, Trust};
+use eventstream_storage::log::Survey;
 
 use super::replicated::{self, Replicated};
 use super::{local_streams, read_only};
@@ -27,7 +27,7 @@ pub fn search_catalog(directory: &Path) -> Result<Catalog, String> {
 
 fn local_stream(directory: &DataDirectory, name: &str) -> Result<Stream, String> {
     let (disk, dir) = (disk::for_process()?, directory.stream(name));
-    let survey = Survey::of_live(&*disk, &dir, name, Trust::Indexes).map_err(|error| error.to_string())?;
+    let survey = Survey::with_catalog(&*disk, &dir, name, true).map_err(|error| error.to_string())?;
     let (view, findings) = survey.into_view(disk, dir, name);
     let findings = AcceptedOffsets::of(&view.directory).filter(findings);
     let end = view.end_offset();

@@ -41,6 +41,9 @@ pub struct SearchOptions {
     /// Select JSON payloads by their fields, such as 'hostname == "web-7" and severity <= err'.
     #[arg(long = "where", value_name = "FILTER")]
     condition: Option<String>,
+    /// Select payloads with this whole word in a value, in any case. Much faster than --text. Repeat it to require several.
+    #[arg(long = "word", value_name = "WORD", allow_hyphen_values = true)]
+    words: Vec<String>,
     /// Select payloads that contain this text.
     #[arg(long, allow_hyphen_values = true)]
     text: Option<String>,
@@ -149,6 +152,7 @@ impl SearchOptions {
         (search.condition, search.text, search.spread) =
             (self.condition.clone(), self.text.clone(), self.spread.clone());
         (search.last, search.limit, search.top, search.count) = (self.last, self.limit, self.top, self.count);
+        search.words.clone_from(&self.words);
         (search.ignore_case, search.both_directions) = (self.ignore_case, self.both_directions);
         search.distinct(&self.distinct)
     }

@@ -27,7 +27,7 @@ mod view;
 
 pub use encode::{FrameHeader, encode};
 pub use eventstream_protocol::{
-    Class, FLAG_ACK, FLAG_ID, FLAG_TIME, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, PRIORITY_MASK, Priority,
+    Class, FLAG_ACK, FLAG_ID, FLAG_ROW, FLAG_TIME, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, PRIORITY_MASK, Priority,
     RESERVED_PREFIX,
 };
 pub use parse::{Incomplete, Limits, Malformed, ParsedFrame, Parser, StreamStep, Transport};

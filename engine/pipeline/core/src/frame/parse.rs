@@ -9,7 +9,7 @@
 
 use super::append::append_while;
 use super::topic_hash::TopicHash;
-use super::{FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, PRIORITY_MASK, Priority, RESERVED_PREFIX, Shape};
+use super::{FLAG_ROW, FLAGS_RESERVED, HEADER_BYTES, LENGTH_BYTES, PRIORITY_MASK, Priority, RESERVED_PREFIX, Shape};
 use crate::counters::MalformedReason;
 
 /// A parse error, with its reason and position.
@@ -85,12 +85,36 @@ pub struct Parser {
     transport: Transport,
     max_priority: Priority,
     hash: TopicHash,
+    /// The reserved flags that are accepted. They stay in the bytes, but are not part of the shape.
+    ignored_flags: u8,
 }
 
 impl Parser {
     /// Creates a parser. `hash_seed` is the per-process random seed, which all parsers and the topic table must share.
     pub fn new(limits: Limits, transport: Transport, max_priority: Priority, hash_seed: u64) -> Self {
-        Self { limits, transport, max_priority, hash: TopicHash::new(hash_seed) }
+        Self { limits, transport, max_priority, hash: TopicHash::new(hash_seed), ignored_flags: 0 }
+    }
+
+    /// Returns a parser for a stream of frames that the engine itself has written, which may have typed rows.
+    #[doc(hidden)]
+    pub fn with_rows(&self) -> Self {
+        Self { ignored_flags: FLAG_ROW, ..self.clone() }
+    }
+
+    /// Like [`datagram`](Self::datagram), for the frames of a decoder, which need no checks and may have typed rows.
+    #[doc(hidden)]
+    pub fn decoded(&self, bytes: &[u8], frames: &mut Vec<ParsedFrame>) {
+        frames.clear();
+        let (mut at, mut last_topic, mut topic_hash) = (0, &[][..], 0);
+        while let Some((length, shape)) = header_at(bytes, at) {
+            let (offset, shape) = (at + LENGTH_BYTES, Shape::new(shape.head() & !FLAG_ROW, shape.topic_length()));
+            let topic = &bytes[offset + shape.topic_start()..offset + shape.payload_start()];
+            if topic != last_topic {
+                (last_topic, topic_hash) = (topic, self.hash.of(topic));
+            }
+            frames.push(ParsedFrame { offset: offset as u32, length, topic_hash, shape: self.capped(shape) });
+            at = offset + length as usize;
+        }
     }
 
     /// Validates a datagram and replaces the contents of `frames` with its frames. One malformed frame rejects the
@@ -287,7 +311,7 @@ impl Parser {
         let whole = LENGTH_BYTES + length;
         let until = |end: usize| Incomplete { needed: LENGTH_BYTES + end, whole, control: false };
         let Some(head) = body.first() else { return Ok(until(1)) };
-        check_flags(*head).map_err(fail)?;
+        check_flags(*head & !self.ignored_flags).map_err(fail)?;
         let Some(header) = body.first_chunk() else { return Ok(until(HEADER_BYTES)) };
         let shape = self.check_header(*header, length).map_err(fail)?;
         let (topic_start, topic_end) = (shape.topic_start(), shape.payload_start());
@@ -300,7 +324,8 @@ impl Parser {
     }
 
     /// Validates the header of a `length`-byte body. Does not check that the topic fits in the body.
-    fn check_header(&self, header: [u8; HEADER_BYTES], length: usize) -> Result<Shape, Fault> {
+    fn check_header(&self, mut header: [u8; HEADER_BYTES], length: usize) -> Result<Shape, Fault> {
+        header[0] &= !self.ignored_flags;
         check_flags(header[0])?;
         let shape = Shape::from_header(header);
         if shape.topic_length() == 0 {

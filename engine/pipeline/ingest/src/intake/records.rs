@@ -104,8 +104,7 @@ impl Intake {
             return 0;
         };
         let frames = &self.pool.bytes(&slot)[..used];
-        let parsed = inputs.parser.datagram(frames, &mut self.frames);
-        debug_assert!(parsed.is_ok(), "{parsed:?}");
+        inputs.parser.decoded(frames, &mut self.frames);
         inputs.count(split.index).events += self.frames.len() as u64;
         self.accept(slot, 0, split.arrival, (split.peer, input_number(split.index)))
     }

@@ -1,8 +1,8 @@
 //! Reads the PROXY header and performs the TLS handshake for an input's connection, then returns the connection to the
 //! agent that accepted it.
 //!
-//! - **Thread**: `tcp-inputs`, which runs on the CPUs that the data threads do not use. It is started when the first
-//!   input needs it, and also decrypts the inputs' TLS connections.
+//! - **Threads**: one `tcp-inputs` for each TCP agent, on the CPUs that the data threads do not use. They start when the
+//!   first input needs them, take connections in turns, and also decrypt the inputs' TLS connections.
 //! - **Overload**: TLS handshakes have the same limits as on the client port. There is no timeout for a PROXY header,
 //!   because only trusted proxies send one, and some of them wait for the sender's first bytes.
 
@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 
@@ -36,7 +37,8 @@ pub struct Handshakes(Arc<HandshakeState>);
 
 #[derive(Default)]
 struct HandshakeState {
-    runtime: OnceLock<Handle>,
+    runtimes: OnceLock<Vec<Handle>>,
+    started_count: AtomicUsize,
     tls_by_port: ArcSwap<HashMap<u16, Arc<InputTls>>>,
 }
 
@@ -45,7 +47,7 @@ pub struct HandshakeThread {
     handshakes: Handshakes,
     cpus: Vec<u32>,
     counters: Arc<Mutex<Counters>>,
-    thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+    threads: Vec<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
 /// The certificates of all TLS inputs, by port.
@@ -64,7 +66,7 @@ impl InputCertificates {
 
 impl HandshakeThread {
     pub fn new(handshakes: Handshakes, cpus: &[u32]) -> Self {
-        Self { handshakes, cpus: cpus.to_vec(), counters: Arc::default(), thread: None }
+        Self { handshakes, cpus: cpus.to_vec(), counters: Arc::default(), threads: Vec::new() }
     }
 
     pub fn counters(&self) -> Arc<CounterBlock> {
@@ -75,11 +77,15 @@ impl HandshakeThread {
     pub fn prepare(&mut self, config: &Config) -> Result<InputCertificates, String> {
         let certificates = InputCertificates::load(config)?;
         let is_needed = |input: &Input| input.stream.tls.is_some() || input.stream.proxies.is_some();
-        if self.thread.is_none() && config.inputs.iter().any(is_needed) {
-            let (stop, stopped) = oneshot::channel();
-            let (runtime, thread) = tls::spawn_thread("tcp-inputs", &self.cpus, async { _ = stopped.await })?;
-            self.handshakes.0.runtime.get_or_init(|| runtime);
-            self.thread = Some((stop, thread));
+        if self.threads.is_empty() && config.inputs.iter().any(is_needed) {
+            let spawn = |_| {
+                let (stop, stopped) = oneshot::channel();
+                let spawned = tls::spawn_thread("tcp-inputs", &self.cpus, async { _ = stopped.await });
+                spawned.map(|(runtime, thread)| (runtime, (stop, thread)))
+            };
+            let (runtimes, threads) = (0..config.tcp.agents).map(spawn).collect::<Result<_, _>>()?;
+            self.handshakes.0.runtimes.get_or_init(|| runtimes);
+            self.threads = threads;
         }
         Ok(certificates)
     }
@@ -99,7 +105,7 @@ impl HandshakeThread {
 
     /// Closes the remaining connections and joins the thread.
     pub fn stop(&mut self) {
-        if let Some((stop, thread)) = self.thread.take() {
+        for (stop, thread) in self.threads.drain(..) {
             drop(stop);
             // If the thread panicked, the panic hook has already logged it.
             let _ = thread.join();
@@ -116,7 +122,9 @@ impl Drop for HandshakeThread {
 impl Handshakes {
     /// Starts the PROXY and TLS handshakes for a connection from `peer`.
     pub(super) fn start(&self, socket: OwnedFd, peer: SocketAddr, header: Vec<u8>, entry: InputEntry, ticket: Ticket) {
-        let Some(runtime) = self.0.runtime.get() else {
+        // Relaxed: the count guards no data.
+        let turn = self.0.started_count.fetch_add(1, Ordering::Relaxed);
+        let Some(runtime) = self.0.runtimes.get().map(|runtimes| &runtimes[turn % runtimes.len()]) else {
             return entry.refuse_connection(peer.into(), Refusal::TooManyConnections);
         };
         let tls = self.0.tls_by_port.load().get(&entry.input.port()).cloned();

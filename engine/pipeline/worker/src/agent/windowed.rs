@@ -26,7 +26,9 @@ impl<H: Handler> Worker<H> {
             // This retry started before the topic was configured to use windows.
             return self.hold(event, token, now);
         }
-        if let Some(outgrown) = self.spec.windows.as_ref().and_then(|windows| windows.outgrown_by(&event)) {
+        if let Some(outgrown) =
+            self.spec.windows.as_ref().and_then(|windows| windows.outgrown_by(&event, &self.spec.frames))
+        {
             self.close_window(outgrown, Cause::Bytes, now);
         }
         while let Some(windows) = self.spec.windows.as_mut().filter(|windows| windows.can_hold(&event)) {

@@ -4,15 +4,13 @@
 //! delay of any summary on its topics: the configured ones, those in the range, and those right after it.
 
 use std::ops::ControlFlow::{self, Continue};
-use std::time::Instant;
 
-use eventstream_client::{SearchItem, SearchProgress};
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_record::row_window;
 use eventstream_record::time::{DAY_SECONDS, SECOND_NS};
 use eventstream_storage::log::Query;
 
-use super::{Execution, PROGRESS_INTERVAL};
+use super::Execution;
 use crate::catalog::Catalog;
 use crate::plan::signed;
 
@@ -41,23 +39,16 @@ impl<E> Execution<'_, E> {
         if query.times.is_empty() {
             return Ok(Continue(()));
         }
-        let mut scan = self.plan.scan(catalog, &query, &self.plan.query.matcher().only_rows(), None);
-        let flow = self.scan(&mut scan, catalog)?;
-        self.end.scanned += scan.progress().scanned_records;
-        Ok(flow)
+        let scan = self.start_scan(query, self.plan.query.matcher().only_rows(), catalog);
+        self.scan(scan, catalog)
     }
 
     /// Examines each stream's first block with matches, because a summary need not be in the configuration.
     fn learn_delay(&mut self, query: &Query, catalog: &Catalog) -> Result<(), E> {
-        let mut reported_at = Instant::now();
         for stream in &catalog.streams {
             let mut search = stream.view.search(query.clone());
             while search.record_count() == 0 && matches!(search.advance(), Ok(Some(_))) {
-                if reported_at.elapsed() >= PROGRESS_INTERVAL {
-                    let (done, total) = (search.progress().done_records, search.progress().total_records);
-                    (self.emit)(SearchItem::Progress(SearchProgress { done, total, matched: self.end.matched }))?;
-                    reported_at = Instant::now();
-                }
+                self.report_progress()?;
             }
             for record in search.records() {
                 let delay_ns = row_window(record.event().payload()).map(|it| signed(record.time_ns) - it.start_ns);
@@ -74,7 +65,7 @@ impl<E> Execution<'_, E> {
         let needs_rows = seen.delay_ns.is_some() || self.end.matched == 0;
         let is_open = seen.end_ns < until_ns && now_ns - until_ns < delay_ns;
         // A chart reports the delay instead.
-        if needs_rows && is_open && self.plan.has_range() && self.plan.timeline.is_none() {
+        if needs_rows && is_open && self.plan.has_range() && self.plan.chart.is_none() {
             self.end.warnings.push("a summary has not yet published its rows for the end of the time range".into());
         }
         if self.has_late_row {

@@ -1,6 +1,6 @@
 //! The manifest, which names the log that a backup belongs to and lists the files that the backup must have.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 
@@ -41,6 +41,8 @@ pub(super) struct Manifest {
     pub files: BTreeMap<String, u32>,
     /// The modification time of the source's positions file when it was copied.
     pub positions_modified_ns: Option<u64>,
+    /// The copies that the last run left corrupt, if that was complete. Earlier releases do not write this.
+    pub corrupt: Option<BTreeSet<String>>,
     checksum: Option<u32>,
 }
 

@@ -70,6 +70,21 @@ pub fn back_up(
     progress: &dyn Fn(u64),
 ) -> Result<BackupReport, StorageError> {
     let mut target = Target::open(&**disk, source.path(), target, progress)?;
+    target.suspects = None;
+    update(disk, source, target)
+}
+
+/// Like [`back_up`], but of the segments that an earlier run found intact, it checks only the size and the summary.
+pub fn back_up_new(
+    disk: &Arc<dyn Disk>,
+    source: &DataDirectory,
+    target: &Path,
+    progress: &dyn Fn(u64),
+) -> Result<BackupReport, StorageError> {
+    update(disk, source, Target::open(&**disk, source.path(), target, progress)?)
+}
+
+fn update(disk: &Arc<dyn Disk>, source: &DataDirectory, mut target: Target) -> Result<BackupReport, StorageError> {
     let copied = copy_all(disk, source, &mut target);
     // Save the manifest even after an error, so that the next run need not start over.
     let report = target.finish(copied.is_ok());

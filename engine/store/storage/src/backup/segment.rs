@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use super::super::disk::DiskFile;
 use super::super::error::StorageError;
 use super::super::format::{Form, HEADER_BYTES, SegmentName};
-use super::super::log::{Index, Segment, inspect_segment, write_index};
+use super::super::log::{Index, Segment, inspect_segment, summarize_segment, write_index};
 use super::manifest::Extent;
 use super::target::{SourceFile, Target};
 
@@ -38,6 +38,15 @@ impl SegmentCopy {
     /// Verifies a segment that an earlier run has copied.
     pub fn audit(directory: &str, name: SegmentName, target: &mut Target) -> Result<Self, StorageError> {
         let missing = Self::missing(directory, name);
+        let is_trusted = target.suspects.as_ref().is_some_and(|suspects| !suspects.contains(&missing.file()));
+        let listed = target.manifest.segments.get(&missing.file()).filter(|_| is_trusted);
+        if let Some(&extent) = listed
+            && let Some(index) = summarize_segment(target.disk, &target.path(directory), name)
+            && extent == (Extent { bytes: index.end, is_compressed: index.is_compressed })
+        {
+            let readable = Vec::from_iter((index.records > 0).then_some(name.base_offset..index.next_offset));
+            return Ok(Self { extent, readable, corruption: None, ..missing });
+        }
         let this = missing.inspect(&target.path(&missing.file()), target)?;
         target.faulty.extend(this.corruption.is_some().then(|| this.file()));
         Ok(this)
@@ -175,6 +184,7 @@ impl SegmentCopy {
     /// Writes the index file if necessary, and reports the corruption that remains.
     pub fn complete(&mut self, target: &mut Target) -> Result<(), StorageError> {
         target.manifest.segments.entry(self.file()).or_insert(self.extent);
+        target.corrupt_copies.extend(self.corruption.is_some().then(|| self.file()));
         match (&self.corruption, &self.unwritten_index) {
             (Some(corruption), _) if !target.has_reported(&self.file()) || target.faulty.contains(&self.file()) => {
                 target.report(&self.file(), format!("in the backup, {corruption}, and the source has no intact copy"));

@@ -46,6 +46,9 @@ pub(super) struct Target<'t> {
     pub findings: BTreeSet<(String, String)>,
     /// Whether a segment may be deleted to free the space for its replacement. This is the last resort.
     pub replaces_in_place: bool,
+    /// If set, these are the only copies from earlier runs whose records are read again.
+    pub suspects: Option<BTreeSet<String>>,
+    pub corrupt_copies: BTreeSet<String>,
     copied_bytes: u64,
     progress: &'t dyn Fn(u64),
 }
@@ -84,8 +87,18 @@ impl<'t> Target<'t> {
             return refuse("an engine has run on it, so it is no longer a backup; use a new directory");
         }
         let (manifest, faulty, findings) = Default::default();
-        let mut this =
-            Self { disk, directory, manifest, faulty, findings, replaces_in_place: false, copied_bytes: 0, progress };
+        let mut this = Self {
+            disk,
+            directory,
+            manifest,
+            faulty,
+            findings,
+            replaces_in_place: false,
+            suspects: None,
+            corrupt_copies: BTreeSet::new(),
+            copied_bytes: 0,
+            progress,
+        };
         match Manifest::read(path)? {
             Some(manifest) if manifest.identity == identity => this.manifest = manifest,
             // An imported log has no identity until an engine starts on it.
@@ -111,6 +124,7 @@ impl<'t> Target<'t> {
             None => return refuse("its file `backup` is not a valid manifest; use a new directory"),
         }
         this.manifest.identity = identity;
+        this.suspects = this.manifest.corrupt.take();
         this.faulty.extend(this.manifest.differences(path).into_iter().map(|(name, _)| name));
         this.remove_partial_files();
         if is_new {
@@ -136,6 +150,7 @@ impl<'t> Target<'t> {
             for (name, difference) in self.manifest.differences(self.directory.path()) {
                 self.report(&name, format!("the backup's copy {difference}, and the source cannot replace it"));
             }
+            self.manifest.corrupt = Some(std::mem::take(&mut self.corrupt_copies));
         }
         self.save_manifest()?;
         let is_repaired = |name: &&String| self.path(name).exists() && !self.has_reported(name);

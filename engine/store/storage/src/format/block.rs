@@ -3,12 +3,13 @@
 //! ```text
 //!   compressed segment                              block header, 136 bytes
 //!     segment header                                  8   magic
-//!     for each block: its header, then its body       u64 first offset
+//!     for each block: its header, body and filter     u64 first offset
 //!     table: a copy of every block header             u64 next offset
 //!     trailer                                         u64 time of the first record
 //!                                                     u64 earliest time
 //!                                                     u64 latest time
-//!                                                     u64 size of the body
+//!                                                     u32 size of the filter; 0 before version 5
+//!                                                     u32 size of the body
 //!                                                     u32 CRC32C of the body
 //!                                                     u32 epoch
 //!                                                     u32 contents     whether there are event ids or references
@@ -16,7 +17,10 @@
 //!                                                     u32 checksum     CRC32C of the above, seeded with the salt
 //! ```
 //!
-//! The body is described in [`body`](super::body). The trailer is a block header with a different magic. It
+//! The body is described in [`body`](super::body), and the filter in `eventstream_record::columns`. The filter has its
+//! own checksums, so its corruption loses nothing.
+//!
+//! The trailer is a block header with a different magic. It
 //! summarizes the whole segment, and its body is the table.
 //!
 //! Startup reads only the segment header and the trailer, and a reader adds the table. If these are corrupt, the blocks
@@ -62,6 +66,7 @@ pub(crate) struct BlockHeader {
     pub earliest_ns: u64,
     pub latest_ns: u64,
     pub body_bytes: u64,
+    pub filter_bytes: u32,
     pub body_checksum: u32,
     pub epoch: u32,
     pub contents: Contents,
@@ -71,6 +76,11 @@ pub(crate) struct BlockHeader {
 impl BlockHeader {
     pub const fn record_count(&self) -> u64 {
         self.next_offset - self.first_offset
+    }
+
+    /// Returns the size of the block with its header and its filter.
+    pub const fn block_bytes(&self) -> u64 {
+        BLOCK_HEADER_BYTES as u64 + self.body_bytes + self.filter_bytes as u64
     }
 
     /// Returns a header that summarizes this block and a later one. It has no valid body.
@@ -86,7 +96,7 @@ impl BlockHeader {
     }
 
     pub fn with_body(self, body: &[u8]) -> Self {
-        Self { body_bytes: body.len() as u64, body_checksum: crc32c::crc32c(body), ..self }
+        Self { body_bytes: body.len() as u64, filter_bytes: 0, body_checksum: crc32c::crc32c(body), ..self }
     }
 
     pub fn has_body(&self, body: &[u8]) -> bool {
@@ -96,7 +106,14 @@ impl BlockHeader {
     pub fn encode(&self, magic: [u8; 8], salt: u32) -> Vec<u8> {
         let Self { first_offset, next_offset, first_time_ns, earliest_ns, latest_ns, body_bytes, .. } = *self;
         let mut bytes = magic.to_vec();
-        let words = [first_offset, next_offset, first_time_ns, earliest_ns, latest_ns, body_bytes];
+        let words = [
+            first_offset,
+            next_offset,
+            first_time_ns,
+            earliest_ns,
+            latest_ns,
+            u64::from(self.filter_bytes) << 32 | body_bytes,
+        ];
         bytes.extend(words.into_iter().flat_map(u64::to_be_bytes));
         bytes.extend([self.body_checksum, self.epoch, self.contents.0].into_iter().flat_map(u32::to_be_bytes));
         bytes.extend(self.topics.0);
@@ -106,7 +123,8 @@ impl BlockHeader {
 
     /// Splits a block whose checksums have been verified into its header and its body.
     pub fn split(block: &[u8], salt: u32) -> Option<(Self, &[u8])> {
-        Some((Self::decode(block, BLOCK_MAGIC, salt)?, &block[BLOCK_HEADER_BYTES..]))
+        let header = Self::decode(block, BLOCK_MAGIC, salt)?;
+        Some((header, block[BLOCK_HEADER_BYTES..].get(..header.body_bytes as usize)?))
     }
 
     /// Decodes the header at the start of `bytes`. Returns `None` if it is truncated or corrupt.
@@ -118,21 +136,24 @@ impl BlockHeader {
         }
         let (words, rest) = fields.split_at(6 * 8);
         let (halves, topics) = rest.split_last_chunk()?;
-        let [first_offset, next_offset, first_time_ns, earliest_ns, latest_ns, body_bytes] =
+        let [first_offset, next_offset, first_time_ns, earliest_ns, latest_ns, sizes] =
             std::array::from_fn(|index| u64::from_be_bytes(words.as_chunks().0[index]));
         let [body_checksum, epoch, contents] =
             std::array::from_fn(|index| u32::from_be_bytes(halves.as_chunks().0[index]));
-        (first_offset < next_offset && (magic != BLOCK_MAGIC || body_bytes <= BODY_BYTES_MAX)).then_some(Self {
-            first_offset,
-            next_offset,
-            first_time_ns,
-            earliest_ns,
-            latest_ns,
-            body_bytes,
-            body_checksum,
-            epoch,
-            contents: Contents(contents),
-            topics: BlockTopics(*topics),
-        })
+        let (filter_bytes, body_bytes) = ((sizes >> 32) as u32, u64::from(sizes as u32));
+        (first_offset < next_offset && (magic != BLOCK_MAGIC || body_bytes.max(filter_bytes.into()) <= BODY_BYTES_MAX))
+            .then_some(Self {
+                first_offset,
+                next_offset,
+                first_time_ns,
+                earliest_ns,
+                latest_ns,
+                filter_bytes,
+                body_bytes,
+                body_checksum,
+                epoch,
+                contents: Contents(contents),
+                topics: BlockTopics(*topics),
+            })
     }
 }

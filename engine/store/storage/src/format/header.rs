@@ -10,8 +10,10 @@ const MAGIC: [u8; 8] = *b"esc-seg\n";
 const VERSION: u32 = 2;
 /// The compressed form without columns, which is only read.
 const TEXT_BLOCKS_VERSION: u32 = 3;
-const BLOCKS_VERSION: u32 = 4;
-/// In version 4, this bit in the length of the stream's name marks the compressed form.
+/// Blocks without parts or filters, which are only read.
+const WHOLE_BLOCKS_VERSION: u32 = 4;
+const BLOCKS_VERSION: u32 = 5;
+/// From version 4 on, this bit in the length of the stream's name marks the compressed form.
 const COMPRESSED_BIT: u8 = 0x80;
 const CHECKED_BYTES: usize = HEADER_BYTES - 4;
 const _: () = assert!(8 + 4 + 4 + 8 + 8 + 8 + 4 + 1 + STREAM_NAME_BYTES_MAX + 4 == HEADER_BYTES);
@@ -75,7 +77,10 @@ impl SegmentName {
             salt: u32::from_str_radix(salt, 16).ok()?,
         };
         // Accept only the canonical spelling, so that each segment has exactly one name.
-        (this.to_string() == name.strip_suffix(ending)?).then_some(this)
+        let is_canonical = |part: &str, length| {
+            part.len() == length && part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        };
+        (is_canonical(number, 20) && is_canonical(base, 20) && is_canonical(salt, 8)).then_some(this)
     }
 }
 
@@ -127,8 +132,8 @@ impl SegmentHeader {
         let (stream_bytes, rest) = rest.split_first()?;
         let form = match (*magic, u32::from_be_bytes(*version), stream_bytes & COMPRESSED_BIT) {
             (MAGIC, VERSION, 0) => Form::Plain,
-            (MAGIC, BLOCKS_VERSION, 0) => Form::Mixed,
-            (MAGIC, BLOCKS_VERSION, _) | (MAGIC, TEXT_BLOCKS_VERSION, 0) => Form::Compressed,
+            (MAGIC, WHOLE_BLOCKS_VERSION..=BLOCKS_VERSION, 0) => Form::Mixed,
+            (MAGIC, WHOLE_BLOCKS_VERSION..=BLOCKS_VERSION, _) | (MAGIC, TEXT_BLOCKS_VERSION, 0) => Form::Compressed,
             _ => return None,
         };
         let header = Self {
@@ -142,6 +147,11 @@ impl SegmentHeader {
             stream: std::str::from_utf8(rest.get(..usize::from(stream_bytes & !COMPRESSED_BIT))?).ok()?.to_owned(),
         };
         Some((header, form))
+    }
+
+    /// Returns the format version in a header, unless that is corrupt or unknown.
+    pub(crate) fn version(bytes: &[u8]) -> Option<u32> {
+        Self::decode_any(bytes).and_then(|_| bytes[MAGIC.len()..].first_chunk().copied().map(u32::from_be_bytes))
     }
 
     /// Returns whether `bytes` holds an intact header of any format other than the plain one.

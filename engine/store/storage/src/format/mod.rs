@@ -26,7 +26,7 @@
 //! random, so a sender cannot craft a payload that would be mistaken for a record. The salt is stored in both the
 //! header and the file name, as is everything else needed to read a segment whose header is corrupt.
 //!
-//! In version 2, a segment has only records. In version 4, a compressed *block* of records can stand wherever a record
+//! In version 2, a segment has only records. From version 4 on, a *block* of records can stand wherever a record
 //! can; see `block.rs`. A closed segment may be replaced by a compressed one with the same name, which has only blocks
 //! and a table of them. The top bit of the name's length then marks it. Version 3 is the earlier compressed form.
 
@@ -47,6 +47,6 @@ pub use record::{
 };
 
 pub(super) use block::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockHeader, TRAILER_MAGIC};
-pub(super) use body::{BLOCK_RECORD_BYTES, BLOCK_RECORDS_MAX, BlockDecoder, BlockEncoder, Records};
+pub(super) use body::{BLOCK_RECORDS_FULL, BLOCK_RECORDS_MAX, BlockDecoder, BlockEncoder, Records};
 pub(super) use header::Form;
 pub(super) use record::{HEAD_BYTES, Place, Prefix, checksum, checksum_body, encode_unplaced, place, topic_of};

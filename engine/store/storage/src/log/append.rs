@@ -10,6 +10,7 @@ use super::super::topics::TopicSet;
 use super::event_log::EventLog;
 use super::index::RecordRange;
 use super::pending::Pending;
+use crate::rows::has_row;
 
 /// The reason why a record could not be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,8 +108,8 @@ impl EventLog {
 
     fn placer(&mut self, time_ns: u64) -> (&mut Pending, Placer<'_>) {
         let (largest, to) = (self.largest(), Place { offset: 0, epoch: self.view.epoch, time_ns, salt: self.salt });
-        let Self { pending, next_offset, topics, contents, .. } = self;
-        (pending, Placer { to, largest, next_offset, topics, contents })
+        let Self { pending, next_offset, topics, contents, rows_end, .. } = self;
+        (pending, Placer { to, largest, next_offset, topics, contents, rows_end })
     }
 }
 
@@ -119,6 +120,7 @@ struct Placer<'a> {
     next_offset: &'a mut u64,
     topics: &'a mut TopicSet,
     contents: &'a mut Contents,
+    rows_end: &'a mut u64,
 }
 
 impl Placer<'_> {
@@ -132,6 +134,9 @@ impl Placer<'_> {
             self.contents.add(&record[RECORD_BYTES_MIN..], false);
             range.bytes += prefix.bytes;
             range.records += 1;
+            if has_row(record) {
+                *self.rows_end = *self.next_offset + u64::from(range.records);
+            }
         }
         *self.next_offset += u64::from(range.records);
         range

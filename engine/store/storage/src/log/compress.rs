@@ -14,18 +14,18 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 
 use super::super::disk::DiskFile;
 use super::super::error::StorageError;
-use super::super::format::{BLOCK_MAGIC, BlockHeader, Form, HEADER_BYTES, TRAILER_MAGIC, encode};
+use super::super::format::{BLOCK_MAGIC, BlockHeader, Form, HEADER_BYTES, SegmentHeader, TRAILER_MAGIC, encode};
 use super::closing::EARLY_CLOSE_BYTES;
 use super::files::{REPLACEMENT, write_index};
 use super::index::Index;
-use super::merge::{MergeJob, Merger, invalid, is_worth_keeping};
+use super::merge::{MergeJob, Merger, invalid};
 use super::pool::Pool;
 use super::reader::{Item, Reader};
 use super::scan::{Scan, Step, Window};
 use super::view::{Segment, View};
 
-/// Maximum number of threads that compress a segment. Each needs about 8 MiB.
-const THREADS_MAX: usize = 4;
+/// Maximum number of threads that compress a segment. Each needs about 20 MiB.
+const THREADS_MAX: usize = 16;
 /// Number of bytes written between two syncs. Small steps keep the log's own syncs and a shutdown from waiting long.
 const SYNC_BYTES: u64 = 4 << 20;
 
@@ -33,7 +33,7 @@ impl View {
     /// Returns the segments that are waiting for compression, oldest first. A small last segment is left as it is, so
     /// that an older engine can still open a directory that has hardly been used.
     pub(crate) fn compressible(&self) -> Vec<Arc<Segment>> {
-        let segments = self.segments();
+        let segments = &self.outline().changing;
         let small_last = segments.last().is_some_and(|last| last.end() < EARLY_CLOSE_BYTES);
         let is_compressible = |segment: &&Arc<Segment>| {
             let is_plain =
@@ -63,7 +63,7 @@ impl View {
             output.replace(&path)?;
             let bytes = index.end;
             self.count_saved(segment.end().saturating_sub(bytes));
-            let _ = segment.replacement.set(Arc::new(Segment::closed(index)));
+            self.replace_later(segment, index);
             // Until the rename is durable, a crash can bring back the plain segment, which needs its index file.
             self.disk.sync_directory(&self.directory)?;
             let _ = self.disk.remove(&self.directory.join(segment.header.name.index_file()));
@@ -90,13 +90,22 @@ impl View {
 
     /// Converts the segments that may have blocks to the plain format, and calls `converted` after each. The log must
     /// not be open for writing. The records of corrupt blocks become gaps.
-    pub fn decompress(&self, mut converted: impl FnMut(&Index)) -> Result<(), StorageError> {
+    pub fn decompress(&self, converted: impl FnMut(&Index)) -> Result<(), StorageError> {
+        self.decompress_newer_than(2, converted)
+    }
+
+    /// Like [`decompress`](Self::decompress), but keeps the segments whose format is at most `version`.
+    pub fn decompress_newer_than(&self, version: u32, mut converted: impl FnMut(&Index)) -> Result<(), StorageError> {
+        self.remove_catalog();
         let (disk, stop) = (&*self.disk, AtomicBool::new(false));
         let sync_directory = || disk.sync_directory(&self.directory).map_err(StorageError::at(&self.directory, "sync"));
         for segment in self.segments().iter() {
             let path = self.directory.join(segment.file());
-            let form = disk.open_to_read(&path).and_then(|file| segment.form_in(&*file));
-            if form.map_err(StorageError::at(&path, "read"))? == Form::Plain {
+            let mut header = [0; HEADER_BYTES];
+            disk.open_to_read(&path)
+                .and_then(|file| file.pread(&mut header, 0))
+                .map_err(StorageError::at(&path, "read"))?;
+            if segment.entries.is_some() || SegmentHeader::version(&header).is_some_and(|found| found <= version) {
                 continue;
             }
             let mut output = Output::create(self, &stop).map_err(StorageError::at(&path, "decompress"))?;
@@ -120,30 +129,33 @@ fn write_compressed(source: &dyn DiskFile, segment: &Segment, out: &mut Output) 
     let mut scan = Scan { file: source, salt, epoch, end, limit_offset, has_blocks: true };
     out.write(&header.encode_as(Form::Compressed))?;
     let mut blocks = BlockWriter { segment, out, pool: Pool::new(Merger::default()), table: Vec::new(), summary: None };
-    blocks.pool.start_threads("compress", std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX));
+    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
+    blocks.pool.start_threads(
+        "compress",
+        cpu_count.min(blocks.out.view.pool.get().map_or(THREADS_MAX, |(count, _)| 2 * count)).min(THREADS_MAX),
+    );
     let (mut window, mut job) = (Window::default(), MergeJob::default());
     let (mut position, mut offset) = (HEADER_BYTES as u64, segment.base_offset());
     while offset < limit_offset {
         let corrupt = || invalid(format!("the record at offset {offset} is corrupt"));
         let (bytes, next_offset) = match scan.step(&mut window, position, offset)? {
             Step::Record { bytes, .. } => {
-                blocks.pool.local.add_record(&mut job, window.peek(position, bytes))?;
+                job.add_record(window.peek(position, bytes));
                 (bytes, offset + 1)
             }
             Step::Block { bytes, next_offset } => {
                 let (header, body) = BlockHeader::split(window.peek(position, bytes), salt).ok_or_else(corrupt)?;
-                let is_kept = is_worth_keeping(&header);
-                blocks.submit_if(is_kept, &mut job)?;
-                blocks.pool.local.add_block(&mut job, (header, body.to_vec()))?;
-                blocks.submit_if(is_kept, &mut job)?;
+                job.add_block(header, body);
                 (bytes, next_offset)
             }
             _ => return Err(corrupt()),
         };
-        blocks.submit_if(job.is_full(), &mut job)?;
+        if job.is_full() || next_offset >= limit_offset {
+            blocks.submit(std::mem::take(&mut job))?;
+        }
         (position, offset) = (position + bytes as u64, next_offset);
     }
-    blocks.submit_if(true, &mut job)?;
+
     blocks.finish()
 }
 
@@ -157,18 +169,17 @@ struct BlockWriter<'a, 'd> {
 }
 
 impl BlockWriter<'_, '_> {
-    /// Submits `job` if it `is_due` and has records, and leaves an empty job in its place.
-    fn submit_if(&mut self, is_due: bool, job: &mut MergeJob) -> io::Result<()> {
-        if is_due && !job.is_empty() {
-            let spare = if self.pool.is_full() { self.write_next()? } else { None };
-            self.pool.submit(std::mem::replace(job, spare.unwrap_or_default()));
+    fn submit(&mut self, job: MergeJob) -> io::Result<()> {
+        if self.pool.is_full() {
+            self.write_next()?;
         }
+        self.pool.submit(job);
         Ok(())
     }
 
-    /// Writes the blocks of the oldest job, and returns it for reuse.
-    fn write_next(&mut self) -> io::Result<Option<MergeJob>> {
-        let Some(mut job) = self.pool.take() else { return Ok(None) };
+    /// Writes the blocks of the oldest job. Returns whether there was one.
+    fn write_next(&mut self) -> io::Result<bool> {
+        let Some(mut job) = self.pool.take() else { return Ok(false) };
         job.error.take().map_or(Ok(()), Err)?;
         if self.out.stop.load(Ordering::Relaxed) || !self.out.view.has(self.segment) {
             return Err(ErrorKind::Interrupted.into());
@@ -179,11 +190,11 @@ impl BlockWriter<'_, '_> {
             self.table.extend(encoded);
             self.summary = Some(self.summary.map_or(header, |summary| summary.followed_by(&header)));
         }
-        Ok(Some(job))
+        Ok(true)
     }
 
     fn finish(mut self) -> io::Result<Index> {
-        while self.write_next()?.is_some() {}
+        while self.write_next()? {}
         let trailer = self.summary.ok_or_else(|| invalid("it has no records".to_owned()))?.with_body(&self.table);
         self.table.extend(trailer.encode(TRAILER_MAGIC, self.segment.header.name.salt));
         self.out.write(&self.table)?;

@@ -7,6 +7,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use eventstream_record::columns::BlockFilter;
+
 use super::super::disk::DiskFile;
 use super::super::format::{
     BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockDecoder, BlockHeader, Form, HEADER_BYTES, Records, SegmentHeader,
@@ -27,7 +29,22 @@ pub(super) struct Block {
 
 impl Block {
     pub const fn end(&self) -> u64 {
-        self.position + BLOCK_HEADER_BYTES as u64 + self.header.body_bytes
+        self.position + self.header.block_bytes()
+    }
+
+    pub const fn filter_position(&self) -> u64 {
+        self.end() - self.header.filter_bytes as u64
+    }
+
+    /// Returns the block's filter, whose bytes come from `read`.
+    pub fn filter<'r>(&self, read: &'r dyn Fn(usize, &mut [u8]) -> Option<()>) -> BlockFilter<'r> {
+        BlockFilter { bytes: self.header.filter_bytes as usize, seed: self.header.body_checksum, read }
+    }
+
+    fn has_intact_filter(&self, file: &dyn DiskFile) -> io::Result<bool> {
+        let mut bytes = vec![0; self.header.filter_bytes as usize];
+        file.pread(&mut bytes, self.filter_position())?;
+        Ok(self.filter(&|at, page| bytes.get(at..at + page.len()).map(|found| page.copy_from_slice(found))).is_intact())
     }
 
     /// Reads the block's body into `body`. It is shorter than expected if the file has been truncated.
@@ -39,11 +56,11 @@ impl Block {
     }
 }
 
-/// Returns the form that a file's header states. If that is corrupt, the file may have both records and blocks.
-pub(crate) fn form_of(file: &dyn DiskFile) -> io::Result<Form> {
+/// Returns the form that a file's header states, unless that is corrupt.
+pub(crate) fn form_of(file: &dyn DiskFile) -> io::Result<Option<Form>> {
     let mut bytes = [0; HEADER_BYTES];
     file.pread(&mut bytes, 0)?;
-    Ok(SegmentHeader::decode_any(&bytes).map_or(Form::Mixed, |(_, form)| form))
+    Ok(SegmentHeader::decode_any(&bytes).map(|(_, form)| form))
 }
 
 /// Reads the trailer, which summarizes the segment. Returns `None` if it is corrupt or missing.
@@ -70,9 +87,9 @@ impl BlockTable {
         })
     }
 
-    /// Returns the block that contains `offset`, or else the first one after it.
-    pub fn find(&self, offset: u64) -> Option<&Block> {
-        self.blocks.get(self.blocks.partition_point(|block| block.header.next_offset <= offset))
+    /// Returns the block that contains `offset`, and all later ones.
+    pub fn from(&self, offset: u64) -> &[Block] {
+        &self.blocks[self.blocks.partition_point(|block| block.header.next_offset <= offset)..]
     }
 
     /// Returns a header that summarizes all blocks.
@@ -116,6 +133,8 @@ impl BlockTable {
                 // The table has a copy of the header, so no records are lost.
                 let bytes = block.position..block.position + BLOCK_HEADER_BYTES as u64;
                 report(bytes, header.first_offset, header.first_offset);
+            } else if !block.has_intact_filter(file)? {
+                report(block.filter_position()..block.end(), header.next_offset, header.next_offset);
             }
             (position, offset) = (block.end(), header.next_offset);
         }
@@ -175,30 +194,43 @@ pub(super) struct BlockCursor {
     pub decoder: BlockDecoder,
     pub records: Arc<Records>,
     first_offset: u64,
+    /// The offsets of the block in the decoder, of which `records` may have only some.
+    decoded: Range<u64>,
 }
 
 impl BlockCursor {
+    /// Number of rows that are printed at a time. Their text is several times as large as their columns.
+    const SLICE_ROWS: u64 = 512;
+
     pub fn buffer_bytes(&self) -> usize {
         self.records.buffer_bytes() + self.decoder.buffer_bytes()
     }
 
-    /// Decodes the body in the decoder. Returns `false` if it is corrupt.
-    pub fn decode(&mut self, header: &BlockHeader) -> bool {
+    /// Decodes the body in the decoder, from `offset` on. Returns `false` if it is corrupt.
+    pub fn decode(&mut self, header: &BlockHeader, offset: u64) -> bool {
+        self.decoded = self.decoder.open(header).map_or(0..0, |()| header.first_offset..header.next_offset);
+        self.rebuild_from(offset).is_some()
+    }
+
+    #[cold]
+    fn rebuild_from(&mut self, offset: u64) -> Option<Range<usize>> {
+        let Range { start, end } = Some(self.decoded.clone()).filter(|decoded| decoded.contains(&offset))?;
+        let end = if self.decoder.columns.has_columns() { end.min(offset + Self::SLICE_ROWS) } else { end };
         let mut records = Arc::into_inner(std::mem::take(&mut self.records)).unwrap_or_default();
-        let is_intact = self.decoder.decode(header, &mut records).is_some();
-        if is_intact {
-            self.enter(header, Arc::new(records));
-        }
-        is_intact
+        records.clear();
+        self.decoder.append(&Vec::from_iter((offset - start) as u32..(end - start) as u32), &mut records)?;
+        (self.first_offset, self.records) = (offset, Arc::new(records));
+        self.records.ranges.first().cloned()
     }
 
     pub fn enter(&mut self, header: &BlockHeader, records: Arc<Records>) {
         (self.first_offset, self.records) = (header.first_offset, records);
     }
 
-    /// Returns the location of a record within `records`, if it is in the block.
-    #[inline]
-    pub fn locate(&self, offset: u64) -> Option<Range<usize>> {
-        self.records.ranges.get(usize::try_from(offset.checked_sub(self.first_offset)?).ok()?).cloned()
+    pub fn locate(&mut self, offset: u64) -> Option<Range<usize>> {
+        match self.records.ranges.get(offset.wrapping_sub(self.first_offset) as usize) {
+            None if self.decoded.contains(&offset) => self.rebuild_from(offset),
+            found => found.cloned(),
+        }
     }
 }

@@ -12,15 +12,15 @@ use super::super::error::StorageError;
 use super::super::format::{Contents, Form, HEADER_BYTES, Prefix, SegmentHeader, SegmentName, topic_of};
 use super::super::inventory::BoundsFile;
 use super::super::topics::TopicSet;
+use super::encoding::Encoding;
 use super::files::Files;
-use super::flood::FloodEncoder;
 use super::index::Index;
 use super::options::{Fsync, LogOptions};
 use super::pending::Pending;
 use super::presence::CreatedFile;
 use super::recovery::PendingEpoch;
 use super::retention::SegmentDates;
-use super::survey::{Findings, Survey, Trust};
+use super::survey::{Findings, Survey};
 use super::syncer::Syncer;
 use super::syncing::Written;
 use super::unwritten::records_in;
@@ -77,8 +77,9 @@ pub struct EventLog {
     pub(super) syncer: Option<Syncer>,
     /// The written position at the start of the current background sync.
     pub(super) syncing: Option<Written>,
-    /// Set if large batches are written as blocks.
-    pub(super) flood: Option<FloodEncoder>,
+    pub(super) encoding: Encoding,
+    /// The offset after the last record with a typed row, which can only be written in a block.
+    pub(super) rows_end: u64,
     /// Number of failures since records last became durable.
     pub(super) failures: u32,
     /// The time of the next retry after a failure.
@@ -96,7 +97,7 @@ pub(super) struct Active {
     pub(super) created: CreatedFile,
     pub(super) segment: Arc<Segment>,
     pub(super) index: Index,
-    /// The size that the segment would have without blocks. It decides when the segment is full.
+    /// The size that the segment would have without blocks. It decides whether closing it early pays.
     pub(super) plain_bytes: u64,
     /// The state of `index` at the last durable record. The segment is rolled back to it if it is abandoned.
     pub(super) confirmed: Confirmed,
@@ -135,18 +136,18 @@ impl EventLog {
         directory: &Path,
         options: LogOptions,
     ) -> Result<(Self, Recovery), StorageError> {
-        let survey = Survey::of(&*disk, directory, &options.stream, Trust::Indexes)?;
+        let survey = Survey::with_catalog(&*disk, directory, &options.stream, false)?;
         let clean = survey.ended_cleanly() && !options.after_crash;
         let epoch = survey.epoch().map_or(1, |last| last + u32::from(!clean));
         let (next_offset, next_number) = (survey.next_offset(), survey.bounds.number + 1);
-        let files = Files::new(disk.clone(), directory, &options);
+        let files = Files::new(disk.clone(), directory, &options, &survey.listing);
         let pending_epoch = (!clean).then(|| PendingEpoch::of(&survey));
-        let Survey { segments, findings, bounds, .. } = survey;
+        let bounds = survey.bounds;
         // Sealing a segment rebuilds its index file only if there is none.
-        for found in segments.iter().filter(|found| !found.has_index_file && !findings.is_damage()) {
+        for found in survey.segments.iter().filter(|found| !found.has_index_file && !survey.findings.is_damage()) {
             let _ = disk.remove(&directory.join(found.index.header.name.index_file()));
         }
-        let closed = segments.into_iter().map(|found| Arc::new(Segment::closed(found.index))).collect();
+        let (closed, findings) = survey.into_segments();
         let of = (disk, directory.to_owned(), options.stream.clone());
         let log = Self {
             files,
@@ -166,7 +167,8 @@ impl EventLog {
             sync_took_ns: Histogram::default(),
             syncer: None,
             syncing: None,
-            flood: None,
+            encoding: Encoding::default(),
+            rows_end: 0,
             failures: 0,
             retry_at: 0,
             pending_removals: VecDeque::new(),
@@ -248,27 +250,39 @@ impl EventLog {
         if self.pending_epoch.is_some() {
             self.begin_epoch()?;
         }
-        let is_flood = self.begin_flood()?;
+        self.write_blocks(now)?;
         while self.pending.has_unwritten() {
             if self.active.is_none() {
                 self.begin_segment()?;
             }
             let Some(active) = &self.active else { break };
-            let room = self.options.segment_bytes.saturating_sub(active.plain_bytes);
-            let as_block = if is_flood { self.write_block(room)? } else { None };
-            let bytes = as_block.map_or_else(|| self.write_plain(room), Ok)?;
-            let Some(active) = self.active.as_mut().filter(|_| bytes > 0) else {
-                self.roll()?;
-                continue;
-            };
-            active.plain_bytes += bytes as u64;
-            active.write_times = Some((active.write_times.map_or(now, |(first, _)| first), now));
-            self.written_offset = active.index.next_offset;
-            if self.options.fsync == Fsync::Never {
-                self.confirm_all()?;
+            let mut room = self.options.segment_bytes.saturating_sub(active.index.end);
+            if self.has_unwritten_rows() {
+                // Only the record that could not be encoded may be written plain.
+                room = room
+                    .min(self.pending.unwritten().next().and_then(Prefix::parse).map_or(0, |first| first.bytes as u64));
             }
-            self.schedule_sync(now);
+            match self.write_plain(room)? {
+                0 => self.roll()?,
+                bytes => self.note_write(bytes, now)?,
+            }
+            if self.has_unwritten_rows() {
+                self.write_blocks(now)?;
+            }
         }
+        Ok(())
+    }
+
+    /// Applies the fsync policy after records of `plain_bytes` have been written and indexed.
+    pub(super) fn note_write(&mut self, plain_bytes: usize, now: Nanos) -> Result<(), StorageError> {
+        let Some(active) = &mut self.active else { return Ok(()) };
+        active.plain_bytes += plain_bytes as u64;
+        active.write_times = Some((active.write_times.map_or(now, |(first, _)| first), now));
+        self.written_offset = active.index.next_offset;
+        if self.options.fsync == Fsync::Never {
+            self.confirm_all()?;
+        }
+        self.schedule_sync(now);
         Ok(())
     }
 
@@ -291,7 +305,7 @@ impl EventLog {
         let stream = self.options.stream.clone();
         let header = SegmentHeader { name, epoch: self.view.epoch, created_ns, stream };
         self.restore_directory()?;
-        let form = if self.flood.as_ref().is_some_and(|flood| flood.has_started) { Form::Mixed } else { Form::Plain };
+        let form = if self.encoding.has_started() { Form::Mixed } else { Form::Plain };
         let file = Arc::from(self.files.begin(&header, form)?);
         let created = CreatedFile::at(self.files.path(&name))?;
         self.bounds.update(|bounds| (bounds.number, bounds.epoch) = (name.number, header.epoch));
@@ -397,7 +411,7 @@ impl EventLog {
         self.restore_directory()?;
         self.write(now)?;
         self.roll_or_abandon(now)?;
-        for segment in self.view.segments().iter() {
+        for segment in &self.view.outline().changing {
             self.view.seal(segment, &false.into())?;
         }
         self.files.sync_directory()

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::index::Index;
-use super::start_marker::marked_start;
+use super::listing::Listing;
 use super::survey::{Findings, Missing, Survey};
 use crate::disk::Disk;
 use crate::format::SegmentName;
@@ -20,28 +20,26 @@ pub(super) fn read_index(disk: &dyn Disk, directory: &Path, name: SegmentName) -
     Index::decode(&bytes[..read]).filter(|index| index.header.name == name)
 }
 
-fn names<'f>(files: &'f [String], ending: &'f str) -> impl Iterator<Item = SegmentName> + 'f {
-    files.iter().filter_map(move |file| SegmentName::of_file(file, ending))
-}
-
 /// Returns an offset from which retention has deleted nothing, if one is known.
 pub(crate) fn expected_start(disk: &dyn Disk, directory: &Path) -> Option<u64> {
-    let marked = marked_start(disk, directory).filter(|_| !is_outdated(directory));
+    listed_start(disk, directory, &Listing::of(disk, directory).unwrap_or_default())
+}
+
+fn listed_start(disk: &dyn Disk, directory: &Path, listing: &Listing) -> Option<u64> {
+    let marked = listing.start.filter(|_| !is_outdated(directory));
     marked.max(Bounds::read(directory).map(|bounds| bounds.start)).or_else(|| {
         // Retention deletes an index before its segment.
-        let files = disk.list(directory).ok()?;
-        let oldest = names(&files, SegmentName::INDEX).min_by_key(|name| name.number)?;
-        let is_orphan = names(&files, SegmentName::SEGMENT).all(|name| name.number > oldest.number);
+        let oldest = *listing.indexes.first()?;
+        let is_orphan = listing.segments.first().is_none_or(|name| name.number > oldest.number);
         (is_orphan && read_index(disk, directory, oldest).is_some()).then_some(oldest.base_offset)
     })
 }
 
-/// Returns the evidence of a stream's end. Call this before listing its segments, because the end may advance.
-pub(super) fn expected_end(disk: &dyn Disk, directory: &Path) -> Bounds {
-    let (mut bounds, files) = (Bounds::read(directory).unwrap_or_default(), disk.list(directory).unwrap_or_default());
-    let newest = names(&files, SegmentName::INDEX).max_by_key(|name| name.number);
-    let newest = newest.filter(|newest| names(&files, SegmentName::SEGMENT).all(|name| name.number <= newest.number));
-    if let Some(index) = newest.and_then(|name| read_index(disk, directory, name)) {
+/// Returns the evidence of a stream's end. Read `bounds` before the listing, because the end may advance.
+pub(super) fn expected_end(disk: &dyn Disk, directory: &Path, mut bounds: Bounds, listing: &Listing) -> Bounds {
+    let newest =
+        listing.indexes.last().filter(|newest| listing.segments.last().is_none_or(|name| name.number <= newest.number));
+    if let Some(index) = newest.and_then(|name| read_index(disk, directory, *name)) {
         bounds.end = bounds.end.max(index.next_offset);
         bounds.epoch = bounds.epoch.max(index.header.epoch);
         bounds.number = bounds.number.max(index.header.name.number);
@@ -51,10 +49,18 @@ pub(super) fn expected_end(disk: &dyn Disk, directory: &Path) -> Bounds {
 
 impl Survey {
     /// Compares the segments with the `expected` end and with the start, which may have advanced during the survey.
-    pub(super) fn check_ends(mut self, disk: &dyn Disk, directory: &Path, expected: Bounds) -> Self {
-        let first = self.segments.first().map(|first| first.index.header.name.base_offset);
+    /// `first` is the offset at which the oldest segment starts.
+    pub(super) fn check_ends(
+        mut self,
+        disk: &dyn Disk,
+        directory: &Path,
+        first: Option<u64>,
+        expected: Bounds,
+    ) -> Self {
         let is_retired = expected.is_former && first.is_none();
-        let start = expected_start(disk, directory).filter(|_| !is_retired).or(first).unwrap_or(expected.end);
+        let listed = listed_start(disk, directory, &self.listing);
+        let start = if listed.is_some() && listed != first { expected_start(disk, directory) } else { listed };
+        let start = start.filter(|_| !is_retired).or(first).unwrap_or(expected.end);
         let next_offset = self.segments.last().map_or(start, |last| last.index.next_offset);
         let missing = &mut self.findings.missing;
         if let Some(until) = first.filter(|first| start < *first) {

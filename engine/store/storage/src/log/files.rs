@@ -9,9 +9,9 @@ use super::super::disk::{Disk, DiskFile, may_preallocate};
 use super::super::error::{StorageError, is_full};
 use super::super::format::{Form, HEADER_BYTES, SegmentHeader, SegmentName};
 use super::index::Index;
+use super::listing::Listing;
 use super::options::LogOptions;
 use super::prewrite::{self, Prewriter};
-use super::start_marker::marked_start;
 use super::view::{Segment, View};
 
 /// Name of the reserve file, which holds space for one segment in case the disk fills up.
@@ -33,10 +33,12 @@ pub(super) struct Files {
     pub prewriter: Option<Prewriter>,
     /// The offset in the [start marker](super::start_marker), if there is one.
     pub start: Option<u64>,
+    /// The index files that existed at startup.
+    indexes: Vec<SegmentName>,
 }
 
 impl Files {
-    pub fn new(disk: Arc<dyn Disk>, directory: &Path, options: &LogOptions) -> Self {
+    pub fn new(disk: Arc<dyn Disk>, directory: &Path, options: &LogOptions, listing: &Listing) -> Self {
         let segment_bytes = options.segment_bytes;
         let prewriter = options.prewrites.then(|| Prewriter::new(disk.clone(), directory, segment_bytes));
         if prewriter.is_none() {
@@ -45,7 +47,8 @@ impl Files {
         let _ = disk.remove(&directory.join(REPLACEMENT));
         let (directory, keeps_reserve) = (directory.to_owned(), options.keeps_reserve);
         Self {
-            start: marked_start(&*disk, &directory),
+            start: listing.start,
+            indexes: listing.indexes.clone(),
             disk,
             directory,
             segment_bytes,
@@ -159,12 +162,11 @@ impl Files {
     }
 
     /// Deletes the index files that a crash left behind for segments that are compressed or gone.
-    pub fn remove_leftovers(&self, segments: &[Arc<Segment>]) {
-        for file in self.disk.list(&self.directory).unwrap_or_default() {
-            let Some(name) = SegmentName::of_file(&file, SegmentName::INDEX) else { continue };
+    pub fn remove_leftovers(&mut self, segments: &[Arc<Segment>]) {
+        for name in std::mem::take(&mut self.indexes) {
             let found = segments.binary_search_by_key(&name.number, |segment| segment.header.name.number);
             if found.map_or_else(|index| index == 0 && !segments.is_empty(), |found| segments[found].is_compressed()) {
-                let _ = self.disk.remove(&self.directory.join(file));
+                let _ = self.disk.remove(&self.directory.join(name.index_file()));
             }
         }
     }
@@ -212,7 +214,7 @@ pub(crate) fn write_index(disk: &dyn Disk, directory: &Path, index: &Index) -> R
 impl View {
     /// Syncs a closed plain segment that has no index file, and writes the file, so that startup need not scan it.
     pub(crate) fn seal(&self, segment: &Segment, stop: &AtomicBool) -> Result<(), StorageError> {
-        let is_plain = !segment.is_compressed() && segment.replacement.get().is_none();
+        let is_plain = !segment.is_compressed() && !segment.is_listed && segment.replacement.get().is_none();
         let Some(index) = segment.index().filter(|_| is_plain && !segment.is_abandoned()) else { return Ok(()) };
         if self.disk.open_to_read(&self.directory.join(index.header.name.index_file())).is_ok() {
             return Ok(());

@@ -11,6 +11,7 @@ use super::super::topics::TopicSet;
 /// I/O.
 pub const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 
+const INTERVAL_RECORDS: u64 = 256;
 const MAGIC: [u8; 8] = *b"esc-idx\n";
 /// Version 1 lacks `step_back_ns` and `contents`. An engine that knows only that version rebuilds the index.
 const VERSION: u32 = 2;
@@ -156,8 +157,14 @@ impl Index {
 
     /// Adds a block of `bytes` bytes to the end of the index. Does not add its topics.
     pub(super) fn add_block(&mut self, block: &BlockHeader, bytes: usize) {
-        // A block can hold many more records than its size suggests, so each one gets an entry.
-        self.entries.push(Entry { offset: block.first_offset, position: self.end, time_before_ns: self.last_time_ns });
+        // A block can hold many more records than its size suggests, so their number counts too.
+        if self.entries.last().is_some_and(|last| block.first_offset >= last.offset + INTERVAL_RECORDS) {
+            self.entries.push(Entry {
+                offset: block.first_offset,
+                position: self.end,
+                time_before_ns: self.last_time_ns,
+            });
+        }
         self.next_offset = block.first_offset;
         self.add_range(&RecordRange { bytes: 0, records: block.record_count() as u32, time_ns: block.first_time_ns });
         // The order of the times within the block is unknown, so assume the worst.

@@ -43,6 +43,16 @@ pub(crate) fn inspect_segment(
     Ok(inspector.segment(&*file, None, &mut findings)?.map(|surveyed| (surveyed.index, findings)))
 }
 
+/// Returns the index of a closed segment without reading its records, unless its summary shows a fault.
+pub(crate) fn summarize_segment(disk: &dyn Disk, directory: &Path, name: SegmentName) -> Option<Index> {
+    let (file, mut findings) = (disk.open_to_read(&directory.join(name.segment_file())).ok()?, Findings::default());
+    let (stream, trust) = ("", Trust::Indexes);
+    let inspector =
+        SegmentInspector { disk, directory, stream, name, trust, is_live: false, decodes: false, reads_index: true };
+    let Surveyed { index, has_index_file } = inspector.segment(&*file, None, &mut findings).ok()??;
+    (has_index_file && findings == Findings::default() && file.length().ok()? == index.end).then_some(index)
+}
+
 /// Inspects one segment.
 pub(super) struct SegmentInspector<'l> {
     pub disk: &'l dyn Disk,
@@ -214,7 +224,12 @@ impl SegmentInspector<'_> {
                     BlockHeader::split(window.peek(position, bytes), self.name.salt).filter(|(header, body)| {
                         (*body).clone_into(&mut decoder.body);
                         let is_verified = self.trust == Trust::Nothing && self.decodes;
-                        if is_verified { decoder.decode(header, &mut records) } else { decoder.open(header) }.is_some()
+                        if is_verified {
+                            decoder.decode(header, &mut records)
+                        } else {
+                            decoder.open_verified(header, None)
+                        }
+                        .is_some()
                     });
                 match block {
                     Some((header, _)) => {

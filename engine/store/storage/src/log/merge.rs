@@ -1,49 +1,64 @@
-//! Turns the plain records and small blocks of a closed segment into full blocks.
+//! Turns the plain records and small blocks of a closed segment into full, compressed blocks with filters.
 //!
 //! - **Threads**: those of a [`Pool`](super::pool::Pool) that the compression thread has started.
-//! - **Invariant**: each new block has been decoded again, and compared with its records.
+//! - **Invariant**: each new block has been decoded again, and compared with what it was made from.
 
 use std::io::{self, ErrorKind};
 
+use eventstream_record::columns::{BODY_VERSION, Digest, FilterBuilder, Packing, head_bytes};
+
 use super::pool::Worker;
-use crate::format::{BLOCK_RECORD_BYTES, BlockDecoder, BlockEncoder, BlockHeader, RecordView, Records};
+use crate::format::{BLOCK_RECORDS_FULL, BlockDecoder, BlockEncoder, BlockHeader, RecordView, Records};
 
-/// A block with this many records or bytes is kept as it is. Merging it would save at most about a tenth of its size,
-/// for twice the CPU time that writing it has taken.
-const KEPT_RECORDS_MIN: u64 = 750;
-const KEPT_BYTES_MIN: u64 = 16 << 10;
+/// The size of a job. It makes several blocks, because the last one is seldom full.
+const JOB_RECORDS: u64 = 4 * BLOCK_RECORDS_FULL;
+const JOB_BYTES: usize = 4 << 20;
+/// A filter takes at most this fraction of its body's size. If it would need more, it has more false positives.
+const FILTER_DIVISOR: usize = 4;
 
-/// A block's header and body.
+/// A block's header, and its body followed by its filter.
 pub(super) type EncodedBlock = (BlockHeader, Vec<u8>);
 
-pub(super) fn is_worth_keeping(block: &BlockHeader) -> bool {
-    block.record_count() >= KEPT_RECORDS_MIN || block.body_bytes >= KEPT_BYTES_MIN
+enum Source {
+    Records(Records),
+    Block(EncodedBlock),
 }
 
-/// Consecutive records. At most one of `records` and `blocks` has any.
+/// Consecutive records, and the blocks that they have become.
 #[derive(Default)]
 pub(super) struct MergeJob {
-    pub records: Records,
+    sources: Vec<Source>,
+    record_count: u64,
+    bytes: usize,
     pub blocks: Vec<EncodedBlock>,
     pub error: Option<io::Error>,
 }
 
 impl MergeJob {
-    pub fn is_empty(&self) -> bool {
-        self.records.ranges.is_empty() && self.blocks.is_empty()
+    pub fn add_record(&mut self, record: &[u8]) {
+        let mut records = match self.sources.pop_if(|last| matches!(last, Source::Records(_))) {
+            Some(Source::Records(records)) => records,
+            _ => Records::default(),
+        };
+        records.push(record);
+        self.sources.push(Source::Records(records));
+        (self.record_count, self.bytes) = (self.record_count + 1, self.bytes + record.len());
+    }
+
+    /// Adds a block whose checksum has been verified.
+    pub fn add_block(&mut self, header: BlockHeader, body: &[u8]) {
+        self.sources.push(Source::Block((header, body.to_vec())));
+        (self.record_count, self.bytes) = (self.record_count + header.record_count(), self.bytes + body.len());
     }
 
     pub fn is_full(&self) -> bool {
-        self.records.bytes.len() >= BLOCK_RECORD_BYTES
+        self.record_count >= JOB_RECORDS || self.bytes >= JOB_BYTES
     }
 }
 
+/// The buffers are created for the first job, and again after an error.
 #[derive(Default)]
-pub(super) struct Merger {
-    encoder: Option<BlockEncoder>,
-    decoder: BlockDecoder,
-    decoded: Records,
-}
+pub(super) struct Merger(Option<Box<Buffers>>);
 
 impl Worker for Merger {
     type Job = MergeJob;
@@ -53,60 +68,122 @@ impl Worker for Merger {
     }
 
     fn run(&mut self, job: &mut MergeJob) {
-        job.error = self.encode(job).err();
-        job.records.clear();
+        let merged = self.0.take().map_or_else(Buffers::new, Ok).and_then(|mut buffers| {
+            job.sources.drain(..).try_for_each(|source| buffers.add(source, &mut job.blocks))?;
+            buffers.finish(&mut job.blocks).map(|()| self.0 = Some(buffers))
+        });
+        job.error = merged.err();
     }
 }
 
-impl Merger {
-    /// Adds a record to a job.
-    pub fn add_record(&mut self, job: &mut MergeJob, record: &[u8]) -> io::Result<()> {
-        self.unpack(job)?;
-        job.records.push(record);
-        Ok(())
+struct Buffers {
+    /// Turns plain records into blocks, which are then merged like the others.
+    splitter: BlockEncoder,
+    decoded: Records,
+    source: BlockDecoder,
+    merged: BlockEncoder,
+    /// The digest of the sources of `merged`.
+    digest: Digest,
+    result: BlockDecoder,
+    filter: FilterBuilder,
+}
+
+impl Buffers {
+    fn new() -> io::Result<Box<Self>> {
+        let (decoded, source, digest, result, filter) = Default::default();
+        Ok(Box::new(Self {
+            splitter: BlockEncoder::new()?,
+            decoded,
+            source,
+            merged: BlockEncoder::new()?,
+            digest,
+            result,
+            filter,
+        }))
     }
 
-    /// Adds a block to a job. It is decoded only if the job has other records.
-    pub fn add_block(&mut self, job: &mut MergeJob, block: EncodedBlock) -> io::Result<()> {
-        let is_alone = job.is_empty();
-        job.blocks.push(block);
-        if is_alone { Ok(()) } else { self.unpack(job) }
-    }
-
-    fn unpack(&mut self, job: &mut MergeJob) -> io::Result<()> {
-        for (header, body) in job.blocks.drain(..) {
-            self.decoder.body = body;
-            let malformed = || invalid(format!("the block at offset {} is malformed", header.first_offset));
-            self.decoder.decode(&header, &mut self.decoded).ok_or_else(malformed)?;
-            self.decoded.iter().for_each(|record| job.records.push(record));
+    fn add(&mut self, source: Source, out: &mut Vec<EncodedBlock>) -> io::Result<()> {
+        match source {
+            Source::Records(records) => self.add_records(&records, out),
+            Source::Block((header, body)) => {
+                self.source.body = body;
+                self.source.open_verified(&header, None).ok_or_else(|| malformed(&header))?;
+                self.add_source(header, out)
+            }
         }
-        Ok(())
     }
 
-    fn encode(&mut self, MergeJob { records, blocks, .. }: &mut MergeJob) -> io::Result<()> {
-        let mut encoder = self.encoder.take().map_or_else(BlockEncoder::new, Ok)?;
+    fn add_records(&mut self, records: &Records, out: &mut Vec<EncodedBlock>) -> io::Result<()> {
         let mut start = 0;
         for (record, range) in records.iter().zip(&records.ranges) {
             let offset = || RecordView::parse(record).map_or(0, |record| record.offset);
-            encoder
-                .push(record)
+            self.splitter
+                .push(record, false)
                 .ok_or_else(|| invalid(format!("the record at offset {} is not an event", offset())))?;
-            if !encoder.is_full() && range.end < records.bytes.len() {
+            if !self.splitter.is_full() && range.end < records.bytes.len() {
                 continue;
             }
-            self.decoder.body.clear();
-            let is_exact = |header: &BlockHeader, this: &mut Self| {
-                this.decoder.decode(header, &mut this.decoded).is_some()
-                    && this.decoded.bytes == records.bytes[start..range.end]
-            };
-            let header = encoder.finish(&mut self.decoder.body)?.filter(|header| is_exact(header, self));
-            let failed = || io::Error::other(format!("the block that ends at offset {} failed verification", offset()));
-            blocks.push((header.ok_or_else(failed)?, self.decoder.body.clone()));
+            self.source.body.clear();
+            let Some(header) = self.splitter.finish(Packing::Quick, &mut self.source.body)? else { continue };
+            if self.source.decode(&header, &mut self.decoded).is_none()
+                || self.decoded.bytes != records.bytes[start..range.end]
+            {
+                return Err(unequal(&header));
+            }
+            self.add_source(header, out)?;
             start = range.end;
         }
-        self.encoder = Some(encoder);
         Ok(())
     }
+
+    /// Adds the block that is open in `source`.
+    fn add_source(&mut self, header: BlockHeader, out: &mut Vec<EncodedBlock>) -> io::Result<()> {
+        self.source.load_all().ok_or_else(|| malformed(&header))?;
+        let is_compressed = self.source.body.first() != Some(&BODY_VERSION) || head_bytes(&self.source.body).is_some();
+        let is_kept = is_compressed && !self.source.columns.has_columns();
+        if is_kept || self.merged.append(&self.source).is_none() {
+            self.finish(out)?;
+            if is_kept || self.merged.append(&self.source).is_none() {
+                return with_filter(header, &mut self.source, &mut self.filter).map(|block| out.push(block));
+            }
+        }
+        self.source.add_to_digest(&mut self.digest);
+        Ok(())
+    }
+
+    fn finish(&mut self, out: &mut Vec<EncodedBlock>) -> io::Result<()> {
+        self.result.body.clear();
+        let Some(header) = self.merged.finish(Packing::Compressed, &mut self.result.body)? else { return Ok(()) };
+        let mut digest = Digest::default();
+        self.result
+            .open_verified(&header, None)
+            .and_then(|()| self.result.load_all())
+            .ok_or_else(|| unequal(&header))?;
+        self.result.add_to_digest(&mut digest);
+        if digest != std::mem::take(&mut self.digest) {
+            return Err(unequal(&header));
+        }
+        with_filter(header, &mut self.result, &mut self.filter).map(|block| out.push(block))
+    }
+}
+
+/// Returns a loaded block with its filter. A block of binary payloads gets none, because its words are noise.
+fn with_filter(header: BlockHeader, block: &mut BlockDecoder, filter: &mut FilterBuilder) -> io::Result<EncodedBlock> {
+    let (mut bytes, sample) =
+        (block.body.clone(), block.whole_payloads().ok_or_else(|| malformed(&header))?.iter().take(4096));
+    if sample.filter(|byte| **byte < b'\t').count() < 64 {
+        block.add_to_filter(filter).ok_or_else(|| malformed(&header))?;
+        filter.finish(header.body_checksum, bytes.len() / FILTER_DIVISOR, &mut bytes);
+    }
+    Ok((BlockHeader { filter_bytes: (bytes.len() - block.body.len()) as u32, ..header }, bytes))
+}
+
+fn malformed(block: &BlockHeader) -> io::Error {
+    invalid(format!("the block at offset {} is malformed", block.first_offset))
+}
+
+fn unequal(block: &BlockHeader) -> io::Error {
+    io::Error::other(format!("the block at offset {} failed verification", block.first_offset))
 }
 
 pub(super) fn invalid(why: String) -> io::Error {

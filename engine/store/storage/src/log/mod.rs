@@ -13,17 +13,20 @@
 //! - **Invariant**: a record's offset never changes, and within an epoch an offset never refers to two records.
 
 mod append;
+mod catalog;
 mod closing;
 mod compress;
 mod compressed;
+mod encoding;
 mod event_log;
 mod expected;
 mod files;
-mod flood;
 mod index;
 mod inspect;
+mod listing;
 mod merge;
 mod options;
+mod outline;
 mod pending;
 mod pool;
 mod presence;
@@ -47,11 +50,13 @@ mod unwritten;
 mod view;
 
 pub use append::{Appended, Refused};
+#[doc(hidden)]
+pub use catalog::survey_ahead;
 pub use event_log::{EventLog, LogCounts, Recovery};
 pub(crate) use expected::expected_start;
 pub(crate) use files::write_index;
 pub use index::{INDEX_INTERVAL_BYTES, Index, Quarantined};
-pub(crate) use inspect::{inspect_segment, verify_segment};
+pub(crate) use inspect::{inspect_segment, summarize_segment, verify_segment};
 pub use options::{Fsync, LogOptions};
 pub use reader::{Gap, Item, Reader, Start, Truncated};
 pub use replicated::{EventRecords, ReplicatedView, entries_of, survey_replicated};
@@ -60,7 +65,7 @@ pub(crate) use retention::{Limit, OldestSegment};
 pub use search::{Query, Search, SearchProgress, Searched};
 pub(crate) use start_marker::remove_start_markers;
 pub use survey::{Cut, Damaged, Findings, Missing, Survey, Surveyed, Trust};
-pub(crate) use unwritten::records_in;
+pub(crate) use unwritten::{encoded_records, records_in};
 pub use view::{Segment, View};
 
 pub use crate::format::Position;

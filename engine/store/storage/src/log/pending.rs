@@ -13,6 +13,8 @@
 //! reflects the peak demand. A worker's large batch becomes a chunk without being copied.
 
 use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
 
 use super::super::format::Prefix;
 use super::index::RecordRange;
@@ -22,11 +24,15 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Minimum size of a batch that becomes a chunk. A smaller one would leave most of its buffer unused until the sync.
 const ADOPTED_BYTES_MIN: usize = 128 << 10;
 
+/// Consecutive records, as parts of chunks.
+pub(super) type Run = Vec<(Arc<Vec<u8>>, Range<usize>)>;
+
 #[derive(Debug)]
 pub(super) struct Pending {
-    chunks: VecDeque<Vec<u8>>,
+    /// The encoders share them during a write.
+    chunks: VecDeque<Arc<Vec<u8>>>,
     /// Empty chunks available for reuse.
-    spare: Vec<Vec<u8>>,
+    spare: Vec<Arc<Vec<u8>>>,
     /// Total number of bytes in all chunks.
     end: usize,
     /// Position of the first record that is not durable, relative to the start of the first chunk.
@@ -84,7 +90,7 @@ impl Pending {
         if is_new {
             self.open_chunk(first);
         }
-        let chunk = self.chunks.back_mut()?;
+        let chunk = Arc::make_mut(self.chunks.back_mut()?);
         let before = chunk.len();
         let records = encode(chunk);
         let range = RecordRange { bytes: chunk.len() - before, records, time_ns };
@@ -96,7 +102,7 @@ impl Pending {
     /// Returns whether [`adopt`](Self::adopt) may take `records`, and is cheaper than a copy. Counting the capacity of
     /// the chunks keeps those that are partly empty from more than doubling the memory use.
     pub fn should_adopt(&self, records: &Vec<u8>) -> bool {
-        let capacity = || self.chunks.iter().map(Vec::capacity).sum::<usize>() + records.capacity();
+        let capacity = || self.chunks.iter().map(|chunk| chunk.capacity()).sum::<usize>() + records.capacity();
         records.len() >= ADOPTED_BYTES_MIN && capacity() <= self.bound
     }
 
@@ -111,23 +117,24 @@ impl Pending {
         }
         self.end += at;
         let capacity = records.capacity();
-        let empty = self.take_spare(|spare| spare == capacity).unwrap_or_else(|| {
+        let mut chunk = self.take_spare(|spare| spare == capacity).unwrap_or_else(|| {
             // Take the page faults here instead of on the worker's thread.
             let mut chunk = Vec::with_capacity(capacity);
             chunk.resize(at, 0);
             std::hint::black_box(&mut chunk).clear();
-            chunk
+            Arc::new(chunk)
         });
-        self.chunks.push_back(std::mem::replace(records, empty));
+        std::mem::swap(records, Arc::make_mut(&mut chunk));
+        self.chunks.push_back(chunk);
     }
 
     #[cold]
     fn open_chunk(&mut self, bytes: usize) {
         let chunk = self.take_spare(|capacity| capacity >= bytes);
-        self.chunks.push_back(chunk.unwrap_or_else(|| Vec::with_capacity(bytes.max(CHUNK_BYTES))));
+        self.chunks.push_back(chunk.unwrap_or_else(|| Arc::new(Vec::with_capacity(bytes.max(CHUNK_BYTES)))));
     }
 
-    fn take_spare(&mut self, is_suitable: impl Fn(usize) -> bool) -> Option<Vec<u8>> {
+    fn take_spare(&mut self, is_suitable: impl Fn(usize) -> bool) -> Option<Arc<Vec<u8>>> {
         let index = self.spare.iter().rposition(|chunk| is_suitable(chunk.capacity()))?;
         Some(self.spare.remove(index))
     }
@@ -153,6 +160,27 @@ impl Pending {
             begin += chunk.len();
             Some(&chunk[written..]).filter(|part| !part.is_empty())
         })
+    }
+
+    /// Divides the unwritten records into runs of about `bytes`.
+    pub fn unwritten_runs(&self, bytes: usize) -> Vec<Run> {
+        let (mut runs, mut run, mut run_bytes, mut chunk, mut at) = (Vec::new(), Run::new(), 0, 0, self.written);
+        for range in self.ranges.range(self.written_ranges..) {
+            while at >= self.chunks[chunk].len() {
+                (at, chunk) = (at - self.chunks[chunk].len(), chunk + 1);
+            }
+            if run_bytes >= bytes {
+                runs.push(std::mem::take(&mut run));
+                run_bytes = 0;
+            }
+            match run.last_mut().filter(|_| at > 0) {
+                Some((_, part)) => part.end += range.bytes,
+                None => run.push((self.chunks[chunk].clone(), at..at + range.bytes)),
+            }
+            (at, run_bytes) = (at + range.bytes, run_bytes + range.bytes);
+        }
+        runs.push(run);
+        runs
     }
 
     /// Returns the timestamp of the first unwritten record.
@@ -227,8 +255,10 @@ impl Pending {
         self.end -= chunk.len();
         self.start -= chunk.len();
         self.written -= chunk.len();
-        chunk.clear();
-        self.spare.push(chunk);
+        if let Some(bytes) = Arc::get_mut(&mut chunk) {
+            bytes.clear();
+            self.spare.push(chunk);
+        }
     }
 
     /// Discards all records that are not durable.

@@ -5,6 +5,7 @@
 //! - **Overload**: the caller submits jobs only while the pool is not [full](Pool::is_full).
 
 use std::collections::VecDeque;
+use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 /// One job that runs and one that waits, so that a thread stays busy while its result is consumed.
@@ -27,7 +28,8 @@ enum Submitted<J> {
 
 struct Thread<J> {
     jobs: Sender<J>,
-    results: Receiver<J>,
+    /// The lock is never taken. It only lets the owner of a pool be `Sync`.
+    results: Mutex<Receiver<J>>,
 }
 
 pub(super) struct Pool<W: Worker> {
@@ -45,9 +47,18 @@ impl<W: Worker> Pool<W> {
 
     /// Starts up to `count` threads, unless that is only one.
     pub fn start_threads(&mut self, name: &str, count: usize) {
-        for _ in (0..count).filter(|_| count > 1) {
+        self.start_threads_on(name, if count > 1 { count } else { 0 }, &[]);
+    }
+
+    /// Starts up to `count` threads. Unless `cpus` is empty, they run on these.
+    pub fn start_threads_on(&mut self, name: &str, count: usize, cpus: &[u32]) {
+        for cpus in std::iter::repeat_n(cpus.to_vec(), count) {
             let ((jobs, waiting), (finished, results), mut worker) = (channel(), channel(), self.local.fork());
             let serve = move || {
+                if !cpus.is_empty() {
+                    // The control thread uses the same CPUs, and warns if this fails.
+                    let _ = eventstream_core::runtime::confine(&cpus);
+                }
                 for mut job in waiting {
                     worker.run(&mut job);
                     if finished.send(job).is_err() {
@@ -57,13 +68,13 @@ impl<W: Worker> Pool<W> {
             };
             // With fewer threads, the work only takes longer.
             if std::thread::Builder::new().name(name.to_owned()).spawn(serve).is_ok() {
-                self.threads.push(Thread { jobs, results });
+                self.threads.push(Thread { jobs, results: Mutex::new(results) });
             }
         }
     }
 
-    pub fn has_threads(&self) -> bool {
-        !self.threads.is_empty()
+    pub fn thread_count(&self) -> usize {
+        self.threads.len()
     }
 
     pub fn is_full(&self) -> bool {
@@ -85,7 +96,12 @@ impl<W: Worker> Pool<W> {
     pub fn take(&mut self) -> Option<W::Job> {
         Some(match self.submitted.pop_front()? {
             Submitted::Done(job) => job,
-            Submitted::Running(thread) => self.threads[thread].results.recv().expect("a worker thread has panicked"),
+            Submitted::Running(thread) => self.threads[thread]
+                .results
+                .get_mut()
+                .ok()
+                .and_then(|results| results.recv().ok())
+                .expect("a worker thread has panicked"),
         })
     }
 }

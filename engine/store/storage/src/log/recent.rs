@@ -1,6 +1,6 @@
 //! Keeps the plain records of the newest blocks in memory, so that readers who have caught up need not decode them.
 //!
-//! - **Threads**: the writer adds blocks, and never waits for the lock. Any reader may look for one.
+//! - **Threads**: the encoders add blocks, and never wait for the lock. Any reader may look for one.
 //! - **Overload**: the oldest blocks are dropped, and their readers decode them from the file.
 
 use std::collections::VecDeque;
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::format::{BlockHeader, Records};
 
-/// Number of blocks for which the writer continues to copy records after a reader has asked for some.
+/// Number of blocks for which the encoders continue to copy records after a reader has asked for some.
 const DEMAND_BLOCKS: u32 = 64;
 /// The records take at most about this fraction of the log's buffer size.
 const BUFFER_DIVISOR: usize = 8;
@@ -29,8 +29,8 @@ impl RecentBlocks {
         blocks.iter().find(|(known, _)| known == header).map(|(_, records)| records.clone())
     }
 
-    /// Keeps the leading `records` that form a block, if a reader is following.
-    pub fn offer<'r>(&self, header: &BlockHeader, records: impl Iterator<Item = &'r [u8]>, buffer_bytes: usize) {
+    /// Keeps the records of a block, which `fill` supplies, if a reader is following.
+    pub fn offer(&self, header: &BlockHeader, buffer_bytes: usize, fill: impl FnOnce(&mut Records)) {
         if self.demand.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |demand| demand.checked_sub(1)).is_err() {
             return self.clear();
         }
@@ -39,10 +39,11 @@ impl RecentBlocks {
         while blocks.iter().map(|(_, kept)| kept.buffer_bytes()).sum::<usize>() > buffer_bytes / BUFFER_DIVISOR {
             evicted = blocks.pop_front();
         }
+        drop(blocks);
         let mut copy = evicted.and_then(|(_, records)| Arc::into_inner(records)).unwrap_or_default();
         copy.clear();
-        records.take(header.record_count() as usize).for_each(|record| copy.push(record));
-        blocks.push_back((*header, Arc::new(copy)));
+        fill(&mut copy);
+        let _ = self.blocks.try_lock().map(|mut blocks| blocks.push_back((*header, Arc::new(copy))));
     }
 
     pub fn clear(&self) {

@@ -15,6 +15,7 @@
 mod dates;
 mod space;
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
@@ -71,13 +72,14 @@ impl EventLog {
     pub(crate) fn advance_clock(&mut self, clock: Option<AgeClock>, now: Nanos) -> Option<AgeClock> {
         let wall_ns = unix_now();
         let advanced_ns = clock.map(|mut clock| clock.advance(wall_ns, now).min(wall_ns));
-        let mut dates = self.date_segments(advanced_ns.unwrap_or(wall_ns), wall_ns);
-        dates.retain(|date| *date > 0);
+        let age_ns = self.age_ns();
+        let dates = self.date_segments(advanced_ns.unwrap_or(wall_ns), wall_ns);
+        let dates = &dates[dates.partition_point(|date| *date == 0)..];
         let (oldest_ns, newest_ns) = (*dates.first()?, *dates.last()?);
         let time_ns = advanced_ns.unwrap_or_else(|| {
             // A segment that is still here, but expired when the newest was written, shows that the wall clock jumped.
-            let has_expired = |date: &u64| self.age_ns().is_some_and(|age| date.saturating_add(age) < newest_ns);
-            dates.into_iter().rfind(has_expired).unwrap_or(newest_ns)
+            let has_expired = |date: &u64| age_ns.is_some_and(|age| date.saturating_add(age) < newest_ns);
+            dates.iter().copied().rfind(has_expired).unwrap_or(newest_ns)
         });
         Some(AgeClock::new(wall_ns, Some(time_ns.max(oldest_ns)), now))
     }
@@ -114,7 +116,8 @@ impl EventLog {
     /// Puts the segments that have been compressed into the list, so that retention counts their new size.
     fn adopt_replacements(&self) {
         let segments = self.view.segments();
-        if segments.iter().any(|segment| segment.replacement.get().is_some()) {
+        // Acquire: pairs with the Release in `replace_later`.
+        if self.view.has_replacements.swap(false, Ordering::Acquire) {
             let current = segments.iter().map(|segment| segment.replacement.get().unwrap_or(segment).clone());
             self.view.replace_segments(current.collect());
         }
@@ -134,11 +137,11 @@ impl EventLog {
         let last_old = segments[..old_count].last().map(|segment| segment.header.name.number);
         let is_old = |segment: &Segment| last_old.is_some_and(|last| segment.header.name.number <= last);
         let retention_bytes = self.options.retention_bytes;
-        let mut bytes: u64 = segments.iter().map(|segment| segment.end()).sum();
+        let (view, mut bytes) = (self.view.clone(), self.view.outline().bytes(Segment::end));
         let goes = |segment: &Segment| {
             let goes = is_old(segment) || bytes > retention_bytes;
             bytes -= segment.end();
-            goes
+            goes && !view.is_listed_wrongly(segment)
         };
         self.remove_oldest(goes, |segment| removed(segment, if is_old(segment) { Limit::Age } else { Limit::Size }))?;
         Ok(old_count > 0 && old_count == segments.len())
@@ -211,13 +214,14 @@ impl EventLog {
         mut goes: impl FnMut(&Segment) -> bool,
         mut removed: impl FnMut(&Segment),
     ) -> Result<(), StorageError> {
-        let mut kept = self.view.segments().to_vec();
-        let closed = kept.iter().take(kept.len().saturating_sub(1)).take_while(|segment| segment.index().is_some());
+        let segments = self.view.segments();
+        let closed =
+            segments.iter().take(segments.len().saturating_sub(1)).take_while(|segment| segment.index().is_some());
         let count = closed.take_while(|segment| goes(segment)).count();
         if count > 0 {
-            let going: Vec<Arc<Segment>> = kept.drain(..count).collect();
-            self.advance_start(&going, &kept[0]);
-            self.view.replace_segments(kept);
+            let (going, kept) = segments.split_at(count);
+            self.advance_start(going, &kept[0]);
+            self.view.replace_segments(kept.to_vec());
             going.iter().for_each(|segment| removed(segment));
             self.counts.segments_removed += count as u64;
             self.pending_removals.extend(going.iter().map(|segment| segment.header.name));

@@ -98,7 +98,7 @@ impl Scan<'_> {
             return Ok(if found >= self.limit_offset { Step::End } else { Step::Record { bytes, offset: found } });
         }
         if let Some(block) = self.block_at(window, position, offset, offset)? {
-            let bytes = BLOCK_HEADER_BYTES + block.body_bytes as usize;
+            let bytes = block.block_bytes() as usize;
             return Ok(Step::Block { bytes, next_offset: block.next_offset });
         }
         self.search(window, position, offset)
@@ -117,14 +117,16 @@ impl Scan<'_> {
         }
         let header = window.get(self.file, position, BLOCK_HEADER_BYTES, self.end)?;
         let Some(header) = BlockHeader::decode(header, BLOCK_MAGIC, self.salt).filter(|header| {
-            position + BLOCK_HEADER_BYTES as u64 + header.body_bytes <= self.end
+            position + header.block_bytes() <= self.end
                 && self.epoch.is_none_or(|epoch| epoch == header.epoch)
                 && (lowest..=highest).contains(&header.first_offset)
         }) else {
             return Ok(None);
         };
-        let block = window.get(self.file, position, BLOCK_HEADER_BYTES + header.body_bytes as usize, self.end)?;
-        if !block.get(BLOCK_HEADER_BYTES..).is_some_and(|body| header.has_body(body)) {
+        let block = window.get(self.file, position, header.block_bytes() as usize, self.end)?;
+        if (block.len() as u64) < header.block_bytes()
+            || !header.has_body(&block[BLOCK_HEADER_BYTES..][..header.body_bytes as usize])
+        {
             return Ok(None);
         }
         self.epoch = Some(header.epoch);

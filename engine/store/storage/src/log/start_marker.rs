@@ -11,9 +11,9 @@ use super::files::Files;
 
 const ENDING: &str = ".start";
 
-/// Returns the offset in the marker of a stream's directory.
-pub(super) fn marked_start(disk: &dyn Disk, directory: &Path) -> Option<u64> {
-    disk.list(directory).ok()?.iter().filter_map(|file| file.strip_suffix(ENDING)?.parse().ok()).max()
+/// Returns the offset in the marker among a stream's files.
+pub(super) fn marked_start(files: &[String]) -> Option<u64> {
+    files.iter().filter_map(|file| file.strip_suffix(ENDING)?.parse().ok()).max()
 }
 
 pub(crate) fn remove_start_markers(directory: &Path) {

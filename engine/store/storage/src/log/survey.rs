@@ -8,15 +8,18 @@
 use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use super::super::disk::Disk;
 use super::super::error::StorageError;
 use super::super::format::SegmentName;
 use super::super::inventory::Bounds;
+use super::catalog::{self, UNLISTED_COUNT};
 use super::expected::expected_end;
 use super::index::{Index, Quarantined};
 use super::inspect::SegmentInspector;
+use super::listing::Listing;
 use super::view::{Segment, View};
 
 /// A torn tail: data at the end of a segment that a crash left partially written.
@@ -59,6 +62,14 @@ pub struct Findings {
 }
 
 impl Findings {
+    /// Adds the findings of one segment.
+    fn add(&mut self, other: Self) {
+        self.cut.extend(other.cut);
+        self.quarantined.extend(other.quarantined);
+        self.missing.extend(other.missing);
+        self.headers.extend(other.headers);
+    }
+
     /// Returns whether any previously written data is corrupt or missing.
     pub fn is_damage(&self) -> bool {
         !(self.quarantined.is_empty() && self.missing.is_empty() && self.headers.is_empty())
@@ -134,65 +145,47 @@ pub struct Survey {
     pub last_number: Option<u64>,
     /// The extent of the stream, including the records that are missing at its ends.
     pub(crate) bounds: Bounds,
+    pub(super) listing: Listing,
+    /// The segments that the catalog has supplied, which `segments` lacks, newest first.
+    listed: Vec<Arc<Segment>>,
 }
 
 impl Survey {
     pub fn of(disk: &dyn Disk, directory: &Path, stream: &str, trust: Trust) -> Result<Self, StorageError> {
-        let (expected, names) = (expected_end(disk, directory), segment_names(disk, directory)?);
-        Ok(Self::of_names(disk, directory, stream, trust, names, false)?.check_ends(disk, directory, expected))
+        Surveyor { disk, directory, stream, trust, is_live: false, progress: &drop }.run(Vec::new())
     }
 
     /// Like [`of`](Self::of), but tolerates an engine that writes, compresses and deletes segments meanwhile.
     pub fn of_live(disk: &dyn Disk, directory: &Path, stream: &str, trust: Trust) -> Result<Self, StorageError> {
-        let expected = expected_end(disk, directory);
-        // A listing can miss a file that is created or renamed while it is taken.
-        let mut names = segment_names(disk, directory)?;
-        for _ in 0..LISTINGS_MAX {
-            if std::mem::replace(&mut names, segment_names(disk, directory)?) == names {
-                break;
-            }
-        }
-        Ok(Self::of_names(disk, directory, stream, trust, names, true)?.check_ends(disk, directory, expected))
+        Self::with_progress(disk, directory, stream, trust, &drop)
     }
 
-    fn of_names(
+    /// Like [`of_live`](Self::of_live), and passes the size of each segment that it has examined to `progress`.
+    #[doc(hidden)]
+    pub fn with_progress(
         disk: &dyn Disk,
         directory: &Path,
         stream: &str,
         trust: Trust,
-        names: Vec<SegmentName>,
-        is_live: bool,
+        progress: &(dyn Fn(u64) + Sync),
     ) -> Result<Self, StorageError> {
-        let mut this = Self { last_number: names.last().map(|name| name.number), ..Self::default() };
-        let mut next_base = None;
-        for name in names.into_iter().rev() {
-            if next_base.is_some_and(|next| next <= name.base_offset) {
-                this.findings.superseded.push(name.segment_file());
-                continue;
-            }
-            let path = directory.join(name.segment_file());
-            let file = match disk.open_to_read(&path) {
-                // Retention deletes the oldest segments first. The last one can be deleted after a write error.
-                Err(error) if is_live && error.kind() == ErrorKind::NotFound && next_base.is_some() => break,
-                Err(error) if is_live && error.kind() == ErrorKind::NotFound => continue,
-                opened => opened.map_err(StorageError::at(&path, "open"))?,
-            };
-            let inspector =
-                SegmentInspector { disk, directory, stream, name, trust, is_live, decodes: true, reads_index: true };
-            if let Some(surveyed) = inspector.segment(&*file, next_base, &mut this.findings)? {
-                this.segments.push(surveyed);
-                next_base = Some(name.base_offset);
-            } else {
-                this.findings.discarded.push(name.segment_file());
-            }
+        Surveyor { disk, directory, stream, trust, is_live: true, progress }.run(Vec::new())
+    }
+
+    /// Opens only the segments that the stream's catalog lacks. The others are only in the [view](Self::into_view).
+    #[doc(hidden)]
+    pub fn with_catalog(disk: &dyn Disk, directory: &Path, stream: &str, is_live: bool) -> Result<Self, StorageError> {
+        Surveyor { disk, directory, stream, trust: Trust::Indexes, is_live, progress: &drop }
+            .run(catalog::load(disk, directory, stream))
+    }
+
+    pub(super) fn into_segments(self) -> (Vec<Arc<Segment>>, Findings) {
+        let (mut listed, mut segments) = (self.listed, Vec::new());
+        for Surveyed { index, .. } in self.segments {
+            segments.extend(std::iter::from_fn(|| listed.pop_if(|oldest| oldest.number() < index.header.name.number)));
+            segments.push(Arc::new(Segment::closed(index)));
         }
-        this.segments.reverse();
-        let Findings { cut, quarantined, missing, headers, discarded, superseded } = &mut this.findings;
-        cut.reverse();
-        quarantined.sort_by_key(|corrupt| corrupt.range.from);
-        missing.reverse();
-        [headers, discarded, superseded].into_iter().for_each(|files| files.reverse());
-        Ok(this)
+        (segments, self.findings)
     }
 
     /// Returns whether the last segment was closed cleanly and no later segment was started.
@@ -214,43 +207,103 @@ impl Survey {
     /// Converts the result into a read-only view that has no writer.
     pub fn into_view(self, disk: Arc<dyn Disk>, directory: PathBuf, stream: &str) -> (View, Findings) {
         let (epoch, end) = (self.epoch().unwrap_or_default(), self.next_offset());
-        let segments = self.segments.into_iter().map(|surveyed| Arc::new(Segment::closed(surveyed.index))).collect();
-        let mut view = View::new((disk, directory, stream.to_owned()), epoch, segments, end)
-            .surveyed(&self.bounds, &self.findings);
+        let (bounds, (segments, findings)) = (self.bounds, self.into_segments());
+        let mut view =
+            View::new((disk, directory, stream.to_owned()), epoch, segments, end).surveyed(&bounds, &findings);
         view.is_detached = true;
-        (view, self.findings)
+        (view, findings)
     }
 }
 
-/// Maximum number of times that a changing directory is listed again.
-const LISTINGS_MAX: usize = 20;
+/// The result for one segment, which is `None` if it has neither a header nor records.
+type Inspected = Result<(Option<Surveyed>, Findings), StorageError>;
 
-/// Returns the names of the segments in a directory, oldest first.
-fn segment_names(disk: &dyn Disk, directory: &Path) -> Result<Vec<SegmentName>, StorageError> {
-    let files = match disk.list(directory) {
-        Err(error) if error.kind() == ErrorKind::NotFound && Bounds::read(directory).is_some() => Vec::new(),
-        listed => listed.map_err(StorageError::at(directory, "list"))?,
-    };
-    let mut names: Vec<_> = files.iter().filter_map(|file| SegmentName::of_file(file, SegmentName::SEGMENT)).collect();
-    names.sort_by_key(|name| name.number);
-    names.dedup();
-    Ok(names)
+struct Surveyor<'a> {
+    disk: &'a dyn Disk,
+    directory: &'a Path,
+    stream: &'a str,
+    trust: Trust,
+    is_live: bool,
+    progress: &'a (dyn Fn(u64) + Sync),
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Surveyor<'_> {
+    /// `known` are the segments of the catalog, oldest first.
+    fn run(&self, mut known: Vec<Arc<Segment>>) -> Result<Survey, StorageError> {
+        let (disk, directory, bounds) = (self.disk, self.directory, Bounds::read(self.directory).unwrap_or_default());
+        let listing = if self.is_live { Listing::of_live(disk, directory) } else { Listing::of(disk, directory) }?;
+        let (expected, names) = (expected_end(disk, directory, bounds, &listing), &listing.segments);
+        let mut this = Survey { last_number: names.last().map(|name| name.number), ..Survey::default() };
+        let mut verified = if self.trust == Trust::Nothing { self.inspect_in_parallel(names) } else { Vec::new() };
+        let mut next_base = None;
+        for (at, &name) in names.iter().enumerate().rev() {
+            let verified = verified.pop().filter(|_| next_base == names.get(at + 1).map(|next| next.base_offset));
+            if next_base.is_some_and(|next| next <= name.base_offset) {
+                this.findings.superseded.push(name.segment_file());
+                continue;
+            }
+            let listed = std::iter::from_fn(|| known.pop_if(|newest| newest.number() >= name.number)).last();
+            let listed = listed.filter(|listed| {
+                let is_unchanged = listed.header.name == name && listed.is_compressed() != listing.has_index(&name);
+                is_unchanged && Some(listed.next_offset()) == next_base && this.segments.len() >= UNLISTED_COUNT
+            });
+            if let Some(listed) = listed {
+                this.listed.push(listed);
+                next_base = Some(name.base_offset);
+                continue;
+            }
+            let is_deleted = |failed: &StorageError| self.is_live && failed.error.kind() == ErrorKind::NotFound;
+            let (surveyed, findings) =
+                match verified.and_then(OnceLock::into_inner).unwrap_or_else(|| self.inspect(name, next_base)) {
+                    // Retention deletes the oldest segments first. The last one can be deleted after a write error.
+                    Err(failed) if is_deleted(&failed) && next_base.is_some() => break,
+                    Err(failed) if is_deleted(&failed) => continue,
+                    inspected => inspected?,
+                };
+            this.findings.add(findings);
+            if let Some(surveyed) = surveyed {
+                this.segments.push(surveyed);
+                next_base = Some(name.base_offset);
+            } else {
+                this.findings.discarded.push(name.segment_file());
+            }
+        }
+        this.segments.reverse();
+        let Findings { cut, quarantined, missing, headers, discarded, superseded } = &mut this.findings;
+        cut.reverse();
+        quarantined.sort_by_key(|corrupt| corrupt.range.from);
+        missing.reverse();
+        [headers, discarded, superseded].into_iter().for_each(|files| files.reverse());
+        Ok(Survey { listing, ..this }.check_ends(disk, directory, next_base, expected))
+    }
 
-    #[test]
-    fn findings_display_has_bounded_length() {
-        assert_eq!(Findings::default().to_string(), "nothing");
-        let discarded = (1..=5).map(|number| format!("{number}.segment")).collect();
-        let cut = vec![Cut { segment: "c".to_owned(), position: 128, bytes: 9, offset: 7 }];
-        let findings = Findings { cut, discarded, headers: vec!["h".to_owned()], ..Findings::default() };
-        assert_eq!(
-            findings.to_string(),
-            "the header of h is corrupt; 9 bytes at 128 of c are an incomplete write (from offset 7); 1.segment is \
-             unused; 2.segment is unused; 3.segment is unused; and 2 more"
-        );
+    fn inspect(&self, name: SegmentName, next_base: Option<u64>) -> Inspected {
+        let Self { disk, directory, stream, trust, is_live, progress } = *self;
+        let (path, mut findings) = (directory.join(name.segment_file()), Findings::default());
+        let file = disk.open_to_read(&path).map_err(StorageError::at(&path, "open"))?;
+        let inspector =
+            SegmentInspector { disk, directory, stream, name, trust, is_live, decodes: true, reads_index: true };
+        let surveyed = inspector.segment(&*file, next_base, &mut findings)?;
+        surveyed.iter().for_each(|surveyed| progress(surveyed.index.end));
+        Ok((surveyed, findings))
+    }
+
+    /// Inspects the segments on all CPUs, assuming that each ends where the next file starts.
+    fn inspect_in_parallel(&self, names: &[SegmentName]) -> Vec<OnceLock<Inspected>> {
+        let (results, taken) = (Vec::from_iter(names.iter().map(|_| OnceLock::new())), AtomicUsize::new(0));
+        let work = || {
+            // Relaxed: the end of the scope publishes the results.
+            while let Some(at) = names.len().checked_sub(1 + taken.fetch_add(1, Ordering::Relaxed)) {
+                results[at].get_or_init(|| self.inspect(names[at], names.get(at + 1).map(|next| next.base_offset)));
+            }
+        };
+        std::thread::scope(|scope| {
+            for _ in 1..std::thread::available_parallelism().map_or(1, usize::from).min(names.len()) {
+                // With fewer threads, the work only takes longer.
+                let _ = std::thread::Builder::new().spawn_scoped(scope, work);
+            }
+            work();
+        });
+        results
     }
 }

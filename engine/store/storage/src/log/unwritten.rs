@@ -6,7 +6,7 @@ use super::super::format::{Prefix, RecordView};
 use super::{EventLog, Item, Position, Start};
 
 /// Returns the bytes of each record in a buffer that this process has encoded.
-pub(super) fn encoded_records(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn encoded_records(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || bytes.split_off(..Prefix::parse(bytes)?.bytes))
 }
 
@@ -31,7 +31,7 @@ impl EventLog {
     pub(crate) fn discard_unwritten(&mut self) -> u64 {
         let count = self.next_offset - self.durable_offset();
         self.pending.discard();
-        self.next_offset = self.durable_offset();
+        (self.next_offset, self.rows_end) = (self.durable_offset(), 0);
         count
     }
 

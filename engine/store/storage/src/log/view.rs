@@ -16,6 +16,7 @@ use super::super::inventory::Bounds;
 use super::compressed::form_of;
 use super::expected::expected_start;
 use super::index::{Entry, Index, Wanted};
+use super::outline::Outline;
 use super::recent::RecentBlocks;
 use super::survey::{Findings, Missing};
 pub(super) use crate::format::Position;
@@ -37,6 +38,8 @@ pub struct Segment {
     pub(super) replacement: OnceLock<Arc<Segment>>,
     /// Whether a write or sync has failed, in which case the file must not be synced again.
     abandoned: AtomicBool,
+    /// Whether the index comes from the [catalog](super::catalog), and so lacks entries and topics.
+    pub(super) is_listed: bool,
     /// Cloned by each reader that has the file open.
     pub(super) readers: Arc<()>,
     /// Set only for segments of the replicated stream.
@@ -67,6 +70,7 @@ impl Segment {
             replacement: OnceLock::new(),
             abandoned: AtomicBool::new(false),
             readers: Arc::default(),
+            is_listed: false,
             entries: None,
         }
     }
@@ -153,8 +157,8 @@ impl Segment {
     pub(crate) fn form_in(&self, file: &dyn DiskFile) -> std::io::Result<Form> {
         match self.entries {
             Some(_) => Ok(Form::Plain),
-            None if self.is_compressed() => Ok(Form::Compressed),
-            None => form_of(file),
+            // A file with a corrupt header may have both records and blocks.
+            None => Ok(form_of(file)?.unwrap_or(if self.is_compressed() { Form::Compressed } else { Form::Mixed })),
         }
     }
 
@@ -200,7 +204,13 @@ pub struct View {
     /// [`View::last_epoch`].
     pub epoch: u32,
     last_epoch: AtomicU32,
-    segments: ArcSwap<Vec<Arc<Segment>>>,
+    outline: ArcSwap<Outline>,
+    /// Whether a segment has a replacement that is not in the list yet.
+    pub(super) has_replacements: AtomicBool,
+    /// The number of threads that encode blocks, and their CPUs.
+    pub(super) pool: OnceLock<(usize, Vec<u32>)>,
+    /// Cloned by each reader that has threads of its own.
+    pub(super) readers_ahead: Arc<()>,
     end_offset: AtomicU64,
     /// See [`View::start_offset`]. `u64::MAX` stands for `None`.
     start_offset: AtomicU64,
@@ -224,7 +234,7 @@ pub struct View {
 
 impl std::fmt::Debug for View {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "View({}, {} segments)", self.stream, self.segments.load().len())
+        write!(f, "View({}, {} segments)", self.stream, self.segments().len())
     }
 }
 
@@ -246,7 +256,10 @@ impl View {
             initial_findings: Findings::default(),
             newly_missing: Mutex::default(),
             last_deleted_ns: AtomicU64::new(0),
-            segments: ArcSwap::from_pointee(segments),
+            outline: ArcSwap::from_pointee(Outline::of(segments)),
+            has_replacements: AtomicBool::new(false),
+            pool: OnceLock::new(),
+            readers_ahead: Arc::default(),
             end_offset,
             names: Mutex::default(),
             is_recovering: AtomicBool::new(false),
@@ -283,12 +296,29 @@ impl View {
 
     /// Returns the segments, oldest first.
     pub fn segments(&self) -> Arc<Vec<Arc<Segment>>> {
-        self.segments.load_full()
+        self.outline.load().segments.clone()
+    }
+
+    pub(crate) fn outline(&self) -> Arc<Outline> {
+        self.outline.load_full()
+    }
+
+    /// Lets the stream use threads on `cpus` for its blocks. They start when they are first needed.
+    #[doc(hidden)]
+    pub fn set_pool(&self, thread_count: usize, cpus: Vec<u32>) {
+        let _ = self.pool.set((thread_count, cpus));
+    }
+
+    /// Asks the writer to replace a segment whose file now has this index.
+    pub(super) fn replace_later(&self, segment: &Segment, index: Index) {
+        let _ = segment.replacement.set(Arc::new(Segment::closed(index)));
+        // Release: pairs with the Acquire in `adopt_replacements`.
+        self.has_replacements.store(true, Ordering::Release);
     }
 
     /// Returns whether the stream still has this segment, in either form.
     pub(crate) fn has(&self, segment: &Segment) -> bool {
-        self.segments.load().binary_search_by_key(&segment.number(), |kept| kept.number()).is_ok()
+        self.segments().binary_search_by_key(&segment.number(), |kept| kept.number()).is_ok()
     }
 
     /// Returns whether retention has deleted `offset`. A view without a writer learns that only from the directory.
@@ -333,12 +363,12 @@ impl View {
     }
 
     pub(super) fn replace_segments(&self, segments: Vec<Arc<Segment>>) {
-        let (old, first) = (self.segments.load(), segments.first().map_or(0, |first| first.base_offset()));
+        let (old, first) = (self.segments(), segments.first().map_or(0, |first| first.base_offset()));
         let deleted = old.iter().take_while(|segment| segment.base_offset() < first);
         let times = deleted.map(|segment| segment.index().map_or(u64::MAX, |index| index.last_time_ns));
         // Relaxed: the store of the list orders this update too.
         self.last_deleted_ns.fetch_max(times.max().unwrap_or(0), Ordering::Relaxed);
-        self.segments.store(Arc::new(segments));
+        self.outline.store(Arc::new(Outline::of(segments)));
     }
 
     /// Returns the time of the newest record that retention has deleted, if it is known.
@@ -379,7 +409,7 @@ impl View {
 
     /// Returns the position of the oldest record, or the end of the stream if it is empty.
     pub fn earliest(&self) -> Position {
-        let segments = self.segments.load();
+        let segments = self.segments();
         let first = segments.iter().find(|segment| segment.next_offset() > segment.base_offset());
         first.map_or_else(
             || self.end(),
@@ -389,7 +419,8 @@ impl View {
 
     /// Returns the first retained position in an epoch after `epoch`, or `None` if there is no later epoch.
     pub(super) fn end_of_epoch(&self, epoch: u32) -> Option<Position> {
-        let segments = self.segments.load();
+        let segments = self.segments();
+        segments.last().filter(|last| last.header.epoch > epoch)?;
         let next = segments.iter().find(|segment| segment.header.epoch > epoch)?;
         Some(Position { epoch: next.header.epoch, offset: next.base_offset() })
     }

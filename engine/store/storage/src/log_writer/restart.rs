@@ -19,7 +19,8 @@ use eventstream_core::frame::Class;
 
 use super::{Health, LOG_TARGET, LogWriter};
 use crate::format::topic_of;
-use crate::log::{EventLog, Refused, records_in};
+use crate::log::{EventLog, Refused, encoded_records, records_in};
+use crate::rows::FramePrinter;
 use crate::spool::Spool;
 
 pub(super) struct Restart {
@@ -133,7 +134,12 @@ impl LogWriter {
                 continue;
             }
             let awaited: HashSet<u64> = self.sources.iter().flat_map(|source| source.awaited_offsets(index)).collect();
-            spool.push(log.unwritten().flat_map(records_in).filter(|record| !awaited.contains(&record.offset)));
+            let (mut printer, mut printed) = (FramePrinter::default(), Vec::new());
+            for records in log.unwritten() {
+                printed.clear();
+                encoded_records(records).for_each(|record| printer.push_record(record, &mut printed));
+                spool.push(records_in(&printed).filter(|record| !awaited.contains(&record.offset)));
+            }
             count += log.discard_unwritten() as usize;
             for source in &mut self.sources {
                 source.feed.progress.set_spooled();

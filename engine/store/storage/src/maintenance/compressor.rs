@@ -13,10 +13,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest pause after consecutive failures. A failed attempt may have compressed most of a segment before it failed.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-pub(super) fn run(status: &MaintenanceStatus, mut watcher: Watcher) {
+pub(super) fn run(status: &MaintenanceStatus, mut watcher: Watcher, is_allowed: impl Fn() -> bool) {
+    while !is_allowed() && status.sleep(POLL_INTERVAL) {}
     let views = &status.spec.views;
     // For each stream, the number of the first segment that may lack an index file.
     let mut unsealed = vec![0; status.all_views().count()];
+    let mut cataloged = vec![0; views.len()];
     let mut pause = Duration::ZERO;
     let mut failure_count = 0;
     while status.sleep(pause) {
@@ -28,6 +30,10 @@ pub(super) fn run(status: &MaintenanceStatus, mut watcher: Watcher) {
                 Err(error) => failure = Some(error),
             }
             seal(status, view, unsealed);
+        }
+        for (view, written) in views.iter().zip(&mut cataloged).filter(|(view, _)| !view.is_recovering()) {
+            // Without a catalog, the next start only takes longer.
+            let _ = view.update_catalog(written, &status.stop);
         }
         let others = status.other_views.iter().zip(&mut unsealed[views.len()..]);
         for (queue, unsealed) in others.filter(|(view, _)| is_queue(view) && !view.is_recovering()) {
@@ -72,7 +78,7 @@ fn compress_next(status: &MaintenanceStatus, view: &View, failure_count: usize) 
 /// Writes the missing index files of the closed segments from number `unsealed` on. A missing file only costs a scan at
 /// the next startup, but a failed sync means that the segment may not be on disk.
 fn seal(status: &MaintenanceStatus, view: &View, unsealed: &mut u64) {
-    let (segments, first) = (view.segments(), *unsealed);
+    let (segments, first) = (&view.outline().changing, *unsealed);
     for segment in segments.iter().filter(|segment| segment.number() >= first && segment.index().is_some()) {
         if status.is_stopping() {
             return;

@@ -3,7 +3,7 @@
 //! - **Threads**: `compress` and `scrub`, both at the lowest priority. The log writer owns them, and stops them before
 //!   it closes the log. `compress` starts further threads for each segment if it has several CPUs.
 //! - **In**: the streams' views, which both threads poll. The write path does not signal them.
-//! - **Out**: compressed segments, missing index files, log messages and a [`StorageReport`].
+//! - **Out**: compressed segments, missing index files, catalogs, log messages and a [`StorageReport`].
 //! - **Overload**: segments wait uncompressed. The newest is compressed first, because it is still in the page cache,
 //!   and because retention may be about to delete the oldest.
 
@@ -139,7 +139,7 @@ impl MaintenanceStatus {
         let descriptions = problems.losses.values().chain(corrupt.clone().map(|(_, found)| &found.description));
         StorageReport {
             directory: self.spec.directory.display().to_string(),
-            log_bytes: views.iter().map(|view| bytes(&view.segments())).sum(),
+            log_bytes: views.iter().map(|view| view.outline().bytes(Segment::current_bytes)).sum(),
             compression_backlog_segments: backlog.len() as u64,
             compression_backlog_bytes: bytes(&backlog),
             compression_saved_bytes: views.iter().map(|view| view.saved_bytes()).sum(),
@@ -222,6 +222,16 @@ impl Maintenance {
 
     /// Like [`start`](Self::start), but also checks `other_views` for corrupt or missing data.
     pub fn start_with(spec: MaintenanceSpec, other_views: Vec<Arc<View>>) -> io::Result<Self> {
+        Self::start_when(spec, other_views, || true)
+    }
+
+    /// Like [`start_with`](Self::start_with), but changes no file until `is_allowed` returns `true`.
+    #[doc(hidden)]
+    pub fn start_when(
+        spec: MaintenanceSpec,
+        other_views: Vec<Arc<View>>,
+        is_allowed: impl Fn() -> bool + Send + 'static,
+    ) -> io::Result<Self> {
         let status = Arc::new(MaintenanceStatus {
             spec,
             other_views,
@@ -233,7 +243,7 @@ impl Maintenance {
         });
         let mut this = Self { status, threads: Vec::new() };
         let watcher = watcher::Watcher::new(&this.status);
-        this.spawn("compress", |status| compressor::run(status, watcher))?;
+        this.spawn("compress", |status| compressor::run(status, watcher, is_allowed))?;
         if this.status.spec.scrub_bytes_per_s > 0 {
             this.spawn("scrub", scrubber::run)?;
         }

@@ -169,3 +169,35 @@ fn the_reverse_direction_is_a_record_of_its_own() {
         assert!(found.contains(expected), "{filter:?}: {found}");
     }
 }
+
+#[test]
+fn words_are_whole_in_values_and_in_any_case() {
+    let payloads = [
+        r#"{"message":"Timed out at 10.0.0.12:443\nZÜRICH","n":4430,"on":true}"#,
+        r#"{"src":"10.0.0.1","port":443,"t":"2026-03-14T10:30:00Z","x":-1.5}"#,
+        r#"{"a":{"b":["z\u00fcrich",443]},"timed":null}"#,
+        r#"[warn] "port": timedout_a"#,
+        r#"{"message":"a long enough text","raw":"<13>xa long enough texts"}"#,
+    ];
+    for (term, expected) in [
+        ("timed", &[0][..]),
+        ("TIMED OUT", &[0]),
+        ("443", &[0, 1, 2]),
+        ("10.0.0.1", &[1]),
+        ("10.0.0", &[0, 1]),
+        ("zürich", &[0, 2]),
+        ("rich", &[]),
+        ("port", &[3]),
+        ("timedout", &[3]),
+        ("2026-03", &[1]),
+        ("xa", &[4]),
+        ("texts", &[4]),
+    ] {
+        assert_eq!(compare::assert_same_terms(&payloads, term).unwrap(), expected, "{term}");
+    }
+    let (letters, mut random) = (Vec::from_iter(payloads.concat().chars()), fastrand::Rng::with_seed(1));
+    for start in 0..letters.len() {
+        let term = String::from_iter(letters[start..].iter().take(random.usize(1..9)));
+        compare::assert_same_terms(&payloads, &term);
+    }
+}

@@ -217,6 +217,8 @@ impl Logging {
             if context.config.storage.compression != Compression::None {
                 log.compress_floods();
             }
+            log.view()
+                .set_pool(context.run.plan.storage_threads(context.config), context.run.plan.control_cpus.clone());
             if let Err(error) = log.sync_beside(Some(waker.clone())) {
                 let stream = log.stream();
                 tracing::warn!(
@@ -243,7 +245,8 @@ impl Logging {
         })
         .with_troubles(observers.disk.clone());
         observers.retention.send((&context.config.storage).into());
-        let maintenance = maintenance::start(context, &streams, other_views, &directory)?;
+        let maintenance =
+            maintenance::start(context, &streams, other_views, &directory, observers.spools.control.clone())?;
         observers.maintenance = Some(maintenance.status());
         let mut log = LogWriter::new(LogWriterSpec {
             streams,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use eventstream_config::Compression;
 use eventstream_storage::directory::DataDirectory;
 use eventstream_storage::log::{EventLog, View};
-use eventstream_storage::{Maintenance, MaintenanceSpec, Streams};
+use eventstream_storage::{Maintenance, MaintenanceSpec, SpoolControl, Streams};
 
 use super::Context;
 use crate::engine::EngineError;
@@ -15,6 +15,7 @@ pub(super) fn start(
     streams: &Streams,
     other_views: Vec<Arc<View>>,
     directory: &DataDirectory,
+    restart: Arc<SpoolControl>,
 ) -> Result<Maintenance, EngineError> {
     let spec = MaintenanceSpec {
         directory: directory.path().to_owned(),
@@ -23,6 +24,8 @@ pub(super) fn start(
         scrub_bytes_per_s: context.config.storage.scrub_bytes_per_s,
         cpus: context.run.plan.control_cpus.clone(),
     };
-    Maintenance::start_with(spec, other_views)
+    // Until a takeover is confirmed, the predecessor may resume, and it may not know the format of new blocks.
+    let is_restart = context.run.is_restart;
+    Maintenance::start_when(spec, other_views, move || !is_restart || restart.is_serving())
         .map_err(|error| EngineError(format!("cannot start the event log's background threads: {error}")))
 }

@@ -174,6 +174,10 @@ pub(crate) fn build(
     let mut subscribing = requests.map(open).transpose()?;
     let readers = subscribing.as_ref().and_then(|subscribing| subscribing.readers.clone());
     let searches = subscriptions::searches(context, log.as_ref(), clustering.as_ref());
+    // An application's handler borrows its payloads, and a log without compression stores them as JSON.
+    let keeps_rows =
+        !handlers.are_custom() && log.is_some() && config.storage.compression != eventstream_config::Compression::None;
+    inputs.decoding().keeps_rows.store(keeps_rows, std::sync::atomic::Ordering::Relaxed);
     inputs.open(config).map_err(EngineError)?;
     let summaries = decoding::start(context, &inputs, log.as_ref(), &searches)?;
     let senders = log.as_ref().map(|log| SenderFile::restore(log.directory(), &inputs.cell));

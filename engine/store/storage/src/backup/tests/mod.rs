@@ -85,6 +85,30 @@ fn a_corrupt_segment_is_reported_each_time_and_does_not_replace_an_intact_copy()
 }
 
 #[test]
+fn a_backup_of_only_what_is_new_leaves_old_records_to_a_full_one() {
+    let fixture = Fixture::new();
+    let view = fixture.log.borrow().view();
+    view.compress_closed().unwrap();
+    fixture.back_up(&|_| {});
+    let [flipped, cut] = [0, 1].map(|index| fixture.target().join("log/s").join(view.segments()[index].file()));
+    let mut bytes = std::fs::read(&flipped).unwrap();
+    bytes[300] ^= 1;
+    std::fs::write(&flipped, &bytes).and_then(|()| std::fs::write(cut, "")).unwrap();
+    fixture.append(100);
+    let report = back_up_new(&view.disk, &fixture.source, &fixture.target(), &|_| {}).unwrap();
+    assert!(report.repaired.len() == 1 && std::fs::read(&flipped).unwrap() == bytes, "{report:?}");
+    assert_eq!((fixture.back_up(&|_| {}).repaired.len(), fixture.offsets()), (1, 0..300));
+
+    // Corruption that a run has found is reported until it is repaired.
+    for path in [flipped, view.directory.join(view.segments()[0].file())] {
+        std::fs::write(path, &bytes).unwrap();
+    }
+    let found = fixture.back_up(&|_| {}).corruption;
+    let report = back_up_new(&view.disk, &fixture.source, &fixture.target(), &|_| {}).unwrap();
+    assert!(!found.is_empty() && report.corruption == found, "{report:?}");
+}
+
+#[test]
 fn a_power_cut_at_any_step_leaves_the_earlier_backup_usable() {
     for steps in 0.. {
         let fixture = Fixture::new();

@@ -4,35 +4,30 @@
 use std::ops::Range;
 
 use eventstream_core::frame::{FLAG_ID, FLAG_TIME, HEADER_BYTES, LENGTH_BYTES, Shape};
-use eventstream_record::columns::{ColumnReader, Cursor};
-use zstd::bulk::Decompressor;
-use zstd::zstd_safe::{find_frame_compressed_size, get_frame_content_size};
+use eventstream_record::columns::{BODY_VERSION, ColumnReader, Cursor, Digest, FilterBuilder, PartSource};
+use eventstream_record::{Block, Matched, Matcher};
 
-use super::{BLOCK_RECORDS_MAX, CODES_BYTES, DECODED_BYTES_MAX, ID_BYTES, Lists, Records};
+use super::{BLOCK_RECORDS_MAX, CODES_BYTES, DECODED_BYTES_MAX, Extras, ID_BYTES, Lists, Records};
 use crate::format::block::BlockHeader;
 use crate::format::record::{CLASS_AT, PREFIX_BYTES, RECORD_ALIGN, RECORD_BYTES_MIN};
 
-/// The parts of a record that are in the list of extras.
-struct Extras {
-    optional: Range<usize>,
-    id: Range<usize>,
-    sent_ns: Option<u64>,
-}
+/// Number of rows that are printed at a time, so that their text stays in the cache.
+const PRINTED_ROWS: usize = 512;
 
 /// Each method that returns `None` has found the block to be corrupt or malformed.
 #[derive(Default)]
 pub(crate) struct BlockDecoder {
-    zstd: Decompressor<'static>,
-    header: BlockHeader,
+    pub(super) header: BlockHeader,
     /// The compressed body. Fill it before calling [`open`](Self::open).
     pub body: Vec<u8>,
-    /// The location of each list in the body, until it has been decompressed.
-    frames: [Option<Range<usize>>; Lists::COUNT],
+    is_loaded: [bool; Lists::COUNT],
     lists: Lists,
     pub columns: ColumnReader,
     templates: Vec<Range<usize>>,
-    /// For each row, the index of its template and its time.
-    rows: Vec<(u32, u64)>,
+    /// For each row, the index of its template. It is empty if there is only one.
+    keys: Vec<u32>,
+    times_ns: Vec<u64>,
+    is_in_order: bool,
     /// For each row, the location of its payload if that is not in the columns.
     payloads: Vec<Range<u32>>,
 }
@@ -40,27 +35,29 @@ pub(crate) struct BlockDecoder {
 impl BlockDecoder {
     /// Returns the approximate size of the decoder's buffers.
     pub fn buffer_bytes(&self) -> usize {
-        /// Size of two zstd decompression contexts, rounded up.
-        const CONTEXT_BYTES: usize = 320 << 10;
+        /// Size of a zstd decompression context, rounded up.
+        const CONTEXT_BYTES: usize = 160 << 10;
         let Lists { templates, keys, lengths, times, extras, payloads } = &self.lists;
         let buffers = [&self.body, templates, keys, lengths, times, extras, payloads].map(Vec::capacity);
-        let rows = 16 * self.rows.capacity() + 8 * self.payloads.capacity();
+        let rows = 12 * self.times_ns.capacity() + 8 * self.payloads.capacity();
         CONTEXT_BYTES + buffers.into_iter().sum::<usize>() + rows + self.columns.buffer_bytes()
     }
 
     /// Verifies the body's checksum, and decompresses the topics.
     pub fn open(&mut self, header: &BlockHeader) -> Option<()> {
-        (header.has_body(&self.body) && header.record_count() <= BLOCK_RECORDS_MAX).then_some(())?;
-        self.header = *header;
-        let mut start = 0;
-        for frame in &mut self.frames {
-            let end = start + find_frame_compressed_size(self.body.get(start..)?).ok()?;
-            *frame = Some(std::mem::replace(&mut start, end)..end);
-        }
-        self.columns.open(self.body.get(start..)?, header.record_count() as usize)?;
+        header.has_body(&self.body).then_some(())?;
+        self.open_verified(header, None)
+    }
+
+    /// Like [`open`](Self::open), for a body that has been verified, or for its head and a source of its parts.
+    pub fn open_verified(&mut self, header: &BlockHeader, source: Option<PartSource>) -> Option<()> {
+        (header.record_count() <= BLOCK_RECORDS_MAX).then_some(())?;
+        (self.header, self.is_loaded) = (*header, Default::default());
+        self.columns.open_head(&self.body, header.record_count() as usize, source)?;
         self.decompress(Lists::TEMPLATES)?;
         self.templates.clear();
-        self.rows.clear();
+        self.keys.clear();
+        self.times_ns.clear();
         self.payloads.clear();
         let mut cursor = Cursor::new(&self.lists.templates);
         while !cursor.is_at_end() && self.templates.len() < self.row_count() {
@@ -72,40 +69,42 @@ impl BlockDecoder {
     }
 
     fn decompress(&mut self, index: usize) -> Option<()> {
-        let Some(frame) = self.frames[index].take() else { return Some(()) };
-        let (frame, list) = (&self.body[frame], self.lists.all().into_iter().nth(index)?);
-        let bytes = get_frame_content_size(frame).ok()?.filter(|bytes| *bytes <= DECODED_BYTES_MAX as u64)?;
-        list.clear();
-        list.reserve(bytes as usize);
-        self.zstd.decompress_to_buffer(frame, list).ok().map(drop)
+        if std::mem::replace(&mut self.is_loaded[index], true) {
+            return Some(());
+        }
+        self.columns.list(index, self.lists.all().into_iter().nth(index)?, DECODED_BYTES_MAX)
     }
 
-    fn row_count(&self) -> usize {
+    pub(super) fn row_count(&self) -> usize {
         self.header.record_count() as usize
+    }
+
+    pub(super) fn templates(&self) -> impl Iterator<Item = &[u8]> {
+        self.templates.iter().map(|template| &self.lists.templates[template.clone()])
     }
 
     /// Returns the topic of each template.
     pub fn topics(&self) -> impl Iterator<Item = &[u8]> {
-        (0..self.templates.len()).map(|key| self.topic(key))
-    }
-
-    #[inline(always)]
-    pub fn topic(&self, key: usize) -> &[u8] {
-        let template = &self.templates[key];
-        &self.lists.templates[template.start + CODES_BYTES + HEADER_BYTES..template.end]
+        self.templates().map(|template| &template[CODES_BYTES + HEADER_BYTES..])
     }
 
     /// Prepares [`row`](Self::row).
     pub fn load_rows(&mut self) -> Option<()> {
-        if !self.rows.is_empty() {
+        if !self.times_ns.is_empty() {
             return Some(());
         }
         self.decompress(Lists::KEYS).and_then(|()| self.decompress(Lists::TIMES))?;
         let (mut keys, mut times, mut time_ns) = (Cursor::new(&self.lists.keys), Cursor::new(&self.lists.times), 0);
-        self.rows.resize(self.row_count(), (0, 0));
-        for row in &mut self.rows {
-            let key = keys.number().filter(|key| *key < self.templates.len() as u64)?;
-            *row = (key as u32, add_difference(&mut times, &mut time_ns)?);
+        let (row_count, has_runs) = (self.row_count(), self.body.first() == Some(&BODY_VERSION));
+        for _ in 0..if self.templates.len() == 1 { 0 } else { row_count } {
+            self.keys.push(keys.number().filter(|key| *key < self.templates.len() as u64)? as u32);
+        }
+        self.is_in_order = true;
+        while let left @ 1.. = row_count - self.times_ns.len() {
+            let previous_ns = time_ns;
+            self.is_in_order &= add_difference(&mut times, &mut time_ns)? >= previous_ns;
+            let length = if has_runs { times.number().filter(|length| *length <= left as u64)? } else { 1 };
+            self.times_ns.extend(std::iter::repeat_n(time_ns, length as usize));
         }
         Some(())
     }
@@ -113,8 +112,7 @@ impl BlockDecoder {
     /// Returns the index of a row's template, and the row's time.
     #[inline(always)]
     pub fn row(&self, row: u32) -> (usize, u64) {
-        let (key, time_ns) = self.rows[row as usize];
-        (key as usize, time_ns)
+        (self.keys.get(row as usize).map_or(0, |key| *key as usize), self.times_ns[row as usize])
     }
 
     /// Returns the payloads that are not in the columns, concatenated.
@@ -125,7 +123,10 @@ impl BlockDecoder {
 
     /// Prepares [`payload`](Self::payload) for those of `rows` that are not in the columns.
     pub fn load_whole(&mut self, rows: &[u32]) -> Option<()> {
-        if !self.payloads.is_empty() || rows.iter().all(|row| self.columns.is_split(*row)) {
+        if !self.payloads.is_empty()
+            || self.columns.is_all_split()
+            || rows.iter().all(|row| self.columns.is_split(*row))
+        {
             return Some(());
         }
         self.decompress(Lists::LENGTHS).and_then(|()| self.decompress(Lists::PAYLOADS))?;
@@ -151,29 +152,83 @@ impl BlockDecoder {
         &self.lists.payloads[payload.start as usize..payload.end as usize]
     }
 
-    /// Appends the records of `rows`, which must be in ascending order.
-    pub fn append(&mut self, rows: &[u32], out: &mut Records) -> Option<()> {
-        self.load_rows().and_then(|()| self.load_payloads(rows)).and_then(|()| self.decompress(Lists::EXTRAS))?;
-        let (mut cursor, mut sent_ns, mut next_row) = (Cursor::new(&self.lists.extras), 0, 0);
-        let mut read_extras = |row| {
-            let template = &self.lists.templates[self.templates[self.row(row).0].start..];
-            let (record_flags, frame_flags) = (template[CODES_BYTES - 1], template[CODES_BYTES]);
+    /// Returns the extras of each row, once they are decompressed. It stops early if they are malformed.
+    #[inline(always)]
+    pub(super) fn extras(&self) -> impl Iterator<Item = Extras<'_>> {
+        let (list, mut sent_ns) = (&self.lists.extras[..], 0);
+        let flags = |template: &[u8]| (template[CODES_BYTES - 1], template[CODES_BYTES] & (FLAG_ID | FLAG_TIME));
+        let (mut cursor, has_any) = (Cursor::new(list), self.templates().any(|template| flags(template) != (0, 0)));
+        (0..self.row_count() as u32).map_while(move |row| {
+            if !has_any {
+                return Some(Extras::default());
+            }
+            let (record_flags, frame_flags) = flags(&self.lists.templates[self.templates[self.row(row).0].start..]);
             let optional_bytes = if record_flags == 0 { 0 } else { cursor.number()? as usize };
             Some(Extras {
-                optional: cursor.take(optional_bytes)?,
-                id: cursor.take(if frame_flags & FLAG_ID == 0 { 0 } else { ID_BYTES })?,
+                optional: &list[cursor.take(optional_bytes)?],
+                id: &list[cursor.take(if frame_flags & FLAG_ID == 0 { 0 } else { ID_BYTES })?],
                 sent_ns: if frame_flags & FLAG_TIME == 0 {
                     None
                 } else {
                     Some(add_difference(&mut cursor, &mut sent_ns)?)
                 },
             })
-        };
+        })
+    }
+
+    /// Decompresses everything, but prints nothing.
+    pub fn load_all(&mut self) -> Option<()> {
+        self.load_rows().and_then(|()| self.decompress(Lists::EXTRAS))?;
+        self.load_whole(&Vec::from_iter(0..self.row_count() as u32)).and_then(|()| self.columns.load_all())?;
+        (self.extras().count() == self.row_count()).then_some(())
+    }
+
+    /// Returns the payloads of a loaded block that are not in the columns.
+    fn each_whole(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.payloads.len() as u32).filter(|row| !self.columns.is_split(*row)).map(|row| self.payload(row))
+    }
+
+    /// Adds the records of a loaded block to a digest.
+    pub fn add_to_digest(&self, digest: &mut Digest) {
+        let templates = Vec::from_iter(self.templates().map(Digest::hash));
+        let extras = self.extras().take_while(|_| !self.lists.extras.is_empty()).filter(|it| *it != Extras::default());
+        digest.add(Lists::KEYS, (0..self.row_count() as u32).map(|row| templates[self.row(row).0]));
+        digest.add(Lists::TIMES, self.times_ns.iter().copied());
+        digest.add(Lists::EXTRAS, extras.map(Digest::hash));
+        digest.add(Lists::PAYLOADS, self.each_whole().map(Digest::hash));
+        digest.add_columns(&self.columns, self.row_count());
+    }
+
+    /// Adds the payloads of a loaded block to a filter.
+    pub fn add_to_filter(&mut self, filter: &mut FilterBuilder) -> Option<()> {
+        self.each_whole().for_each(|payload| filter.add_payload(payload));
+        filter.add_columns(&mut self.columns)
+    }
+
+    /// Passes the rows that `matcher` has selected to [`Matcher::accept_rows`].
+    pub fn offer(&mut self, matcher: &mut Matcher, rows: &mut Vec<u32>, out: &mut Matched) -> Option<()> {
+        self.load_rows().and_then(|()| self.load_whole(rows))?;
+        let Self { columns: reader, keys: topic_keys, times_ns, payloads, .. } = &*self;
+        let (topics, whole) = (&Vec::from_iter(self.topics()), &self.lists.payloads);
+        let block = Block { reader, topics, topic_keys, times_ns, is_in_order: self.is_in_order, payloads, whole };
+        matcher.accept_rows(&block, rows, out);
+        Some(())
+    }
+
+    /// Appends the records of `rows`, which must be in ascending order.
+    pub fn append(&mut self, rows: &[u32], out: &mut Records) -> Option<()> {
+        self.load_rows().and_then(|()| self.decompress(Lists::EXTRAS))?;
+        // Extras can only be read from their start.
+        let step = if self.lists.extras.is_empty() { PRINTED_ROWS } else { self.row_count() };
         let bytes_max = out.bytes.len() + DECODED_BYTES_MAX;
-        for &row in rows {
-            (std::mem::replace(&mut next_row, row + 1)..row).try_for_each(|skipped| read_extras(skipped).map(drop))?;
-            self.append_record(row, read_extras(row)?, out);
-            (out.bytes.len() <= bytes_max).then_some(())?;
+        for rows in rows.chunks(step) {
+            self.columns.discard_printed();
+            self.load_payloads(rows)?;
+            let (mut extras, mut next_row) = (self.extras(), if self.lists.extras.is_empty() { rows[0] } else { 0 });
+            for &row in rows {
+                self.append_record(row, extras.nth((row - std::mem::replace(&mut next_row, row + 1)) as usize)?, out);
+                (out.bytes.len() <= bytes_max).then_some(())?;
+            }
         }
         Some(())
     }
@@ -187,7 +242,7 @@ impl BlockDecoder {
 
     /// Rebuilds a record as a plain segment stores it, except that its checksum is zero.
     #[inline(always)]
-    fn append_record(&self, row: u32, Extras { optional, id, sent_ns }: Extras, out: &mut Records) {
+    fn append_record(&self, row: u32, Extras { optional, id, sent_ns }: Extras<'_>, out: &mut Records) {
         let ((key, time_ns), payload) = (self.row(row), self.payload(row));
         let (codes, rest) = self.lists.templates[self.templates[key].clone()].split_at(CODES_BYTES);
         let (frame_header, topic) = rest.split_at(HEADER_BYTES);
@@ -203,12 +258,12 @@ impl BlockDecoder {
         buffer.reserve(bytes + RECORD_ALIGN);
         buffer.extend_from_slice(&head);
         if !optional.is_empty() {
-            buffer.extend_from_slice(&self.lists.extras[optional]);
+            buffer.extend_from_slice(optional);
         }
         buffer.extend_from_slice(&(frame_bytes as u32).to_be_bytes());
         buffer.extend_from_slice(frame_header);
         if !id.is_empty() {
-            buffer.extend_from_slice(&self.lists.extras[id]);
+            buffer.extend_from_slice(id);
         }
         if let Some(sent_ns) = sent_ns {
             buffer.extend_from_slice(&sent_ns.to_be_bytes());

@@ -1,58 +1,108 @@
-//! Collects records with consecutive offsets, and compresses them as a block.
+//! Collects records or smaller blocks with consecutive offsets, and encodes them as one block.
 
 use std::io;
 
-use eventstream_core::frame::{LENGTH_BYTES, Shape};
-use eventstream_record::columns::{ColumnWriter, put_number};
+use eventstream_core::frame::{FLAG_ROW, HEADER_BYTES, LENGTH_BYTES, Shape};
+use eventstream_record::columns::{ColumnWriter, Packing, put_number};
 use foldhash::HashMap;
-use zstd::bulk::Compressor;
 
-use super::{BLOCK_RECORD_BYTES, Lists};
+use super::{BLOCK_RECORDS_FULL, BlockDecoder, CODES_BYTES, ENVELOPE_BYTES_FULL, Extras, Lists};
 use crate::format::block::BlockHeader;
 use crate::format::record::{CLASS_AT, RECORD_ALIGN, RECORD_BYTES_MIN, RecordView};
+use crate::rows::{FramePrinter, has_row};
 
 /// Total size of the payloads outside of the columns at which a block is full. Larger blocks gain little on such text.
 const PAYLOAD_BYTES_FULL: usize = 256 << 10;
-const ZSTD_LEVEL: i32 = 1;
+/// Size from which a block without columns is compressed at once, because merging it would gain little.
+const FINAL_BYTES_MIN: usize = 64 << 10;
 
 /// After an error, an encoder must not be used again.
 pub(crate) struct BlockEncoder {
-    zstd: Compressor<'static>,
-    lists: Lists,
     columns: ColumnWriter,
+    envelopes: Envelopes,
     header: Option<BlockHeader>,
-    keys: HashMap<Vec<u8>, u64>,
+    printer: FramePrinter,
     /// The template of the previous record, and its key.
     template: (Vec<u8>, u64),
-    record_bytes: usize,
+}
+
+/// Everything about the records that is not in the columns.
+#[derive(Default)]
+struct Envelopes {
+    lists: Lists,
+    keys: HashMap<Vec<u8>, u64>,
+    /// A bound on the size of the records without their payloads in columns.
+    bytes: usize,
     last_time_ns: u64,
+    /// Number of records that have had that time in a row.
+    run_length: u64,
     last_sent_ns: u64,
+}
+
+impl Envelopes {
+    fn key(&mut self, template: &[u8], header: &mut BlockHeader) -> u64 {
+        self.keys.get(template).copied().unwrap_or_else(|| {
+            let key = self.keys.len() as u64;
+            self.keys.insert(template.to_vec(), key);
+            self.lists.templates.extend_from_slice(template);
+            header.topics.add(&template[CODES_BYTES + HEADER_BYTES..]);
+            key
+        })
+    }
+
+    #[inline(always)]
+    fn push(&mut self, (key, template_bytes): (u64, usize), time_ns: u64, extras: Extras<'_>, whole: Option<&[u8]>) {
+        let lists = &mut self.lists;
+        put_number(&mut lists.keys, key);
+        if time_ns != self.last_time_ns || self.run_length == 0 {
+            if self.run_length > 0 {
+                put_number(&mut lists.times, std::mem::take(&mut self.run_length));
+            }
+            put_difference(&mut lists.times, &mut self.last_time_ns, time_ns);
+        }
+        self.run_length += 1;
+        if !extras.optional.is_empty() {
+            put_number(&mut lists.extras, extras.optional.len() as u64);
+            lists.extras.extend_from_slice(extras.optional);
+        }
+        if !extras.id.is_empty() {
+            lists.extras.extend_from_slice(extras.id);
+        }
+        if let Some(sent_ns) = extras.sent_ns {
+            put_difference(&mut lists.extras, &mut self.last_sent_ns, sent_ns);
+        }
+        if let Some(payload) = whole {
+            put_number(&mut lists.lengths, payload.len() as u64);
+            lists.payloads.extend_from_slice(payload);
+        }
+        let variable_bytes = template_bytes + extras.optional.len() + extras.id.len() + whole.map_or(0, <[u8]>::len);
+        self.bytes += RECORD_BYTES_MIN + size_of::<u64>() + RECORD_ALIGN + variable_bytes;
+    }
 }
 
 impl BlockEncoder {
     pub fn new() -> io::Result<Self> {
-        Ok(Self {
-            zstd: Compressor::new(ZSTD_LEVEL)?,
-            lists: Lists::default(),
-            columns: ColumnWriter::new()?,
-            header: None,
-            keys: HashMap::default(),
-            template: (Vec::new(), 0),
-            record_bytes: 0,
-            last_time_ns: 0,
-            last_sent_ns: 0,
-        })
+        let (envelopes, header, printer, template) = Default::default();
+        Ok(Self { columns: ColumnWriter::new()?, envelopes, header, printer, template })
     }
 
     /// Adds an encoded record to a block that is not full. Returns `None`, and adds nothing, if the record does not
-    /// contain a well-formed frame.
-    pub fn push(&mut self, bytes: &[u8]) -> Option<()> {
+    /// contain a well-formed frame. Only records that come from a worker can have rows.
+    pub fn push(&mut self, bytes: &[u8], may_have_row: bool) -> Option<()> {
         let record = RecordView::parse(bytes)?;
-        let (frame_header, event) = (record.frame.get(LENGTH_BYTES..)?.first_chunk()?, record.event());
-        let (topic, payload) = (event.topic_bytes(), event.payload());
-        if LENGTH_BYTES + Shape::from_header(*frame_header).payload_start() > record.frame.len() {
-            return None;
+        let (body, event) = (record.frame.get(LENGTH_BYTES..)?, record.event());
+        let mut frame_header = *body.first_chunk()?;
+        let payload_start =
+            Some(Shape::from_header(frame_header).payload_start()).filter(|start| *start <= body.len())?;
+        let mut whole = Some(event.payload());
+        if may_have_row && has_row(bytes) {
+            frame_header[0] &= !FLAG_ROW;
+            whole = whole
+                .filter(|row| self.columns.push_row(row).is_none())
+                .map(|_| &self.printer.body(body)[payload_start..]);
         }
+        let whole = whole.filter(|payload| !self.columns.push(payload));
+
         let (first_offset, epoch, time_ns) = (record.offset, record.epoch, record.time_ns);
         let header = self.header.get_or_insert_with(|| BlockHeader {
             first_offset,
@@ -63,60 +113,63 @@ impl BlockEncoder {
         });
         header.next_offset = record.offset + 1;
         (header.earliest_ns, header.latest_ns) = (header.earliest_ns.min(time_ns), header.latest_ns.max(time_ns));
-        header.contents.add(record.frame, record.reference.is_some());
-
-        let Lists { templates, keys, lengths, times, extras, payloads } = &mut self.lists;
-        let (codes, (template, key)) = (&bytes[CLASS_AT..RECORD_BYTES_MIN], &mut self.template);
-        if template.strip_prefix(codes).and_then(|rest| rest.strip_prefix(frame_header)) != Some(topic) {
+        let (codes, topic, (template, key)) =
+            (&bytes[CLASS_AT..RECORD_BYTES_MIN], event.topic_bytes(), &mut self.template);
+        if template.strip_prefix(codes).and_then(|rest| rest.strip_prefix(&frame_header)) != Some(topic) {
             template.clear();
-            [codes, frame_header, topic].into_iter().for_each(|part| template.extend_from_slice(part));
-            *key = self.keys.get(template).copied().unwrap_or_else(|| {
-                let key = self.keys.len() as u64;
-                self.keys.insert(template.clone(), key);
-                templates.extend_from_slice(template);
-                header.topics.add(topic);
-                key
-            });
+            [codes, &frame_header, topic].into_iter().for_each(|part| template.extend_from_slice(part));
+            *key = self.envelopes.key(template, header);
+            header.contents.add(record.frame, record.reference.is_some());
         }
-        put_number(keys, *key);
-        put_difference(times, &mut self.last_time_ns, time_ns);
-        let optional = &bytes[RECORD_BYTES_MIN..bytes.len() - record.frame.len().next_multiple_of(RECORD_ALIGN)];
-        if !optional.is_empty() {
-            put_number(extras, optional.len() as u64);
-            extras.extend_from_slice(optional);
+        let (optional, id) =
+            (&bytes[RECORD_BYTES_MIN..bytes.len() - record.frame.len().next_multiple_of(RECORD_ALIGN)], event.id());
+        let extras = Extras { optional, id: id.as_ref().map_or(&[], |id| id), sent_ns: event.sent_time_ns() };
+        self.envelopes.push((*key, template.len()), time_ns, extras, whole);
+        Some(())
+    }
+
+    /// Adds the records of a [loaded](BlockDecoder::load_all) block, without printing them. Returns `None`, and adds
+    /// nothing, if they do not fit.
+    pub fn append(&mut self, source: &BlockDecoder) -> Option<()> {
+        let header = self.header.map_or(source.header, |header| header.followed_by(&source.header));
+        (self.header.is_none() || !self.is_full() && header.record_count() <= BLOCK_RECORDS_FULL * 3 / 2)
+            .then_some(())?;
+        self.columns.append(&source.columns, source.row_count())?;
+        let header = self.header.insert(header);
+        let keys =
+            Vec::from_iter(source.templates().map(|template| (self.envelopes.key(template, header), template.len())));
+        for (row, extras) in (0..).zip(source.extras()) {
+            let ((key, time_ns), whole) =
+                (source.row(row), (!source.columns.is_split(row)).then(|| source.payload(row)));
+            self.envelopes.push(keys[key], time_ns, extras, whole);
         }
-        if let Some(id) = event.id() {
-            extras.extend_from_slice(&id);
-        }
-        if let Some(sent_ns) = event.sent_time_ns() {
-            put_difference(extras, &mut self.last_sent_ns, sent_ns);
-        }
-        if !self.columns.push(payload) {
-            put_number(lengths, payload.len() as u64);
-            payloads.extend_from_slice(payload);
-        }
-        self.record_bytes += bytes.len();
         Some(())
     }
 
     pub fn is_full(&self) -> bool {
-        self.lists.payloads.len() >= PAYLOAD_BYTES_FULL || self.record_bytes >= BLOCK_RECORD_BYTES
+        self.header.as_ref().is_some_and(|header| header.record_count() >= BLOCK_RECORDS_FULL)
+            || self.envelopes.lists.payloads.len() >= PAYLOAD_BYTES_FULL
+            || self.envelopes.bytes >= ENVELOPE_BYTES_FULL
+            || self.columns.is_full()
     }
 
     /// Appends the body of the block to `out`, returns its header, and starts a new block. Returns `None` if there are
     /// no records.
-    pub fn finish(&mut self, out: &mut Vec<u8>) -> io::Result<Option<BlockHeader>> {
+    pub fn finish(&mut self, packing: Packing, out: &mut Vec<u8>) -> io::Result<Option<BlockHeader>> {
         let Some(header) = self.header.take() else { return Ok(None) };
-        let start = out.len();
-        for list in self.lists.all() {
-            out.extend_from_slice(&self.zstd.compress(list)?);
-            list.clear();
+        let (start, Envelopes { mut lists, mut keys, bytes, run_length, .. }) =
+            (out.len(), std::mem::take(&mut self.envelopes));
+        put_number(&mut lists.times, run_length);
+        if keys.len() == 1 {
+            lists.keys.clear();
         }
-        self.columns.finish(out)?;
+        let packing =
+            if !self.columns.has_columns() && bytes >= FINAL_BYTES_MIN { Packing::Compressed } else { packing };
+        self.columns.finish(&lists.all().map(|list| &list[..]), packing, out)?;
         out.resize(start + (out.len() - start).next_multiple_of(RECORD_ALIGN), 0);
-        self.keys.clear();
-        self.template.0.clear();
-        (self.record_bytes, self.last_time_ns, self.last_sent_ns) = (0, 0, 0);
+        lists.all().into_iter().chain([&mut self.template.0]).for_each(Vec::clear);
+        keys.clear();
+        (self.envelopes.lists, self.envelopes.keys) = (lists, keys);
         Ok(Some(header.with_body(&out[start..])))
     }
 }

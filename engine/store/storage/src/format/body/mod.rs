@@ -1,43 +1,55 @@
-//! The body of a block: six lists that are each compressed as one zstd frame, and then the columns of its JSON payloads.
+//! The body of a block: six lists, which `eventstream_record::columns` packs together with the columns of the payloads.
 //!
 //! ```text
 //!   templates   for each distinct combination: class, kind, reason, flags, the frame's header, and the topic
-//!   keys        for each record: the index of its template
+//!   keys        for each record: the index of its template; empty if there is only one
 //!   lengths     for each payload that is not in the columns: its size
-//!   times       for each record: the difference from the previous record's time
+//!   times       for each run of records with the same time: the difference from the previous time, and its length
 //!   extras      for each record that has them: the size and bytes of the record's optional fields, the event id, and
 //!               the difference from the previous sent time
 //!   payloads    the payloads that are not in the columns, concatenated
-//!   columns     see `eventstream_record::columns`; absent if no payload is a flat JSON object
-//!   padding     zeros up to a multiple of 8 bytes
 //! ```
 //!
-//! Version 3 has neither columns nor padding. Numbers are LEB128, and differences are zigzag-encoded. Offsets are
-//! implicit. Records have no checksums of their own, because the block header has one for the whole body.
+//! Numbers are LEB128, and differences are zigzag-encoded. Offsets are implicit. Records have no checksums of their own,
+//! because the block header has one for the whole body. Zeros pad the body to a multiple of 8 bytes.
+//!
+//! Before version 5, `keys` is never empty, and `times` has only a difference for each record. Version 3 has neither
+//! columns nor padding.
 
 mod decoder;
 mod encoder;
 
 use std::ops::Range;
 
+use eventstream_record::columns::{JSON_BYTES_MAX, ROWS_MAX};
+
 pub(crate) use self::decoder::BlockDecoder;
 pub(crate) use self::encoder::BlockEncoder;
 use super::record::{CLASS_AT, PREFIX_BYTES, RECORD_BYTES_MAX, RECORD_BYTES_MIN, RecordView};
 
-/// Total record size at which a block is full. Larger blocks compress slightly better, but need more memory in each
+/// Number of records at which a block is full. Larger blocks compress slightly better, but need more memory in each
 /// reader, make seeks slower, and lose more records to corruption.
-pub(crate) const BLOCK_RECORD_BYTES: usize = 1 << 20;
-/// Maximum total size of a block's records, and thus of each of its lists.
-const DECODED_BYTES_MAX: usize = BLOCK_RECORD_BYTES + RECORD_BYTES_MAX;
+pub(crate) const BLOCK_RECORDS_FULL: u64 = 8192;
+/// Size of the records, without the payloads in columns, at which a block is full.
+const ENVELOPE_BYTES_FULL: usize = 1 << 20;
+/// Maximum total size of a block's records, and thus of each of its lists. One that is not full can take in a full one.
+const DECODED_BYTES_MAX: usize = JSON_BYTES_MAX + 3 * ENVELOPE_BYTES_FULL + RECORD_BYTES_MAX;
 /// Maximum size of a body. It allows for data that grows when it is encoded.
 pub(crate) const BODY_BYTES_MAX: u64 = 2 * DECODED_BYTES_MAX as u64;
 /// Maximum number of records in a block.
-pub(crate) const BLOCK_RECORDS_MAX: u64 = (BLOCK_RECORD_BYTES / RECORD_BYTES_MIN) as u64;
-const _: () = assert!(BLOCK_RECORDS_MAX <= eventstream_record::columns::ROWS_MAX as u64);
+pub(crate) const BLOCK_RECORDS_MAX: u64 = ROWS_MAX as u64;
 
 const ID_BYTES: usize = 16;
 /// Size of the class, kind, reason and flags at the start of a template.
 const CODES_BYTES: usize = RECORD_BYTES_MIN - CLASS_AT;
+
+/// The parts of a record that are in the list of extras.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Extras<'a> {
+    optional: &'a [u8],
+    id: &'a [u8],
+    sent_ns: Option<u64>,
+}
 
 /// The uncompressed lists of one block.
 #[derive(Default)]
@@ -79,8 +91,14 @@ impl Records {
     }
 
     pub fn push(&mut self, record: &[u8]) {
+        self.push_with(|bytes| bytes.extend_from_slice(record));
+    }
+
+    /// Adds the record that `write` appends.
+    #[inline]
+    pub fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let start = self.bytes.len();
-        self.bytes.extend_from_slice(record);
+        write(&mut self.bytes);
         self.bytes[start + 4..start + PREFIX_BYTES].fill(0);
         self.ranges.push(start..self.bytes.len());
     }

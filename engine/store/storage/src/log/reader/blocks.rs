@@ -1,5 +1,8 @@
 //! A reader's steps through blocks, both in a compressed segment and between plain records.
 
+use std::sync::Arc;
+
+use super::ahead::ReadAhead;
 use super::{Located, OpenSegment, ReadStep, Reader, gap};
 use crate::error::StorageError;
 use crate::format::{BLOCK_HEADER_BYTES, BlockHeader};
@@ -20,7 +23,7 @@ impl Reader {
         if table.is_none() {
             *table = Some(BlockTable::read(&*file, segment.header.name.salt).map_err(StorageError::at(&path, "read"))?);
         }
-        let block = match table.as_ref().and_then(|table| table.find(self.offset)) {
+        let block = match table.as_ref().and_then(|table| table.from(self.offset).first()) {
             Some(block) if block.header.first_offset <= self.offset => *block,
             later => {
                 let until = later.map_or(next_offset, |block| block.header.first_offset.min(next_offset));
@@ -28,12 +31,28 @@ impl Reader {
             }
         };
         let until = block.header.next_offset.min(next_offset);
-        if self.skips(&block.header, until.min(end)) {
+        if self.skips(&block.header, until.min(end)) || self.enter_decoded(&block.header).is_some() {
             return Ok(ReadStep::Nothing);
         }
         let cursor = self.block.get_or_insert_default();
         block.read(&*file, &mut cursor.decoder.body).map_err(StorageError::at(&path, "read"))?;
-        Ok(if cursor.decode(&block.header) { ReadStep::Nothing } else { gap(&mut self.offset, until) })
+        Ok(if cursor.decode(&block.header, self.offset) { ReadStep::Nothing } else { gap(&mut self.offset, until) })
+    }
+
+    /// Enters a block that another thread has decoded, once the reader has shown that it reads one block after another.
+    fn enter_decoded(&mut self, header: &BlockHeader) -> Option<()> {
+        let (OpenSegment { file, table, ahead, .. }, cursor) = (self.open.as_mut()?, self.block.as_mut()?);
+        if ahead.is_none() && self.may_read_ahead {
+            *ahead = ReadAhead::start(&self.view, file);
+        }
+        let wanted = table.as_ref()?.from(self.offset).iter().filter(|block| {
+            block.header.contents.includes(self.needs)
+                && self.filter.as_ref().is_none_or(|filter| block.header.topics.may_match(filter))
+        });
+        let records =
+            ahead.as_mut()?.take(wanted, Arc::into_inner(std::mem::take(&mut cursor.records)).unwrap_or_default())?;
+        cursor.enter(header, Arc::new(records));
+        Some(())
     }
 
     /// Handles the block that a scan has found. The scan stays at the block until all its records have been passed, so
@@ -57,7 +76,7 @@ impl Reader {
             return ReadStep::Nothing;
         }
         self.window.peek(position, bytes)[BLOCK_HEADER_BYTES..].clone_into(&mut cursor.decoder.body);
-        if cursor.decode(&header) { ReadStep::Nothing } else { gap(&mut self.offset, next_offset) }
+        if cursor.decode(&header, self.offset) { ReadStep::Nothing } else { gap(&mut self.offset, next_offset) }
     }
 
     /// Skips to the offset `until` if the header shows that the block has no wanted record. Returns whether it did.

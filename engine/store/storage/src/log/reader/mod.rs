@@ -5,6 +5,7 @@
 //! - **Invariant**: every returned record has been verified. Offsets only increase, and every skipped offset is either
 //!   reported in a gap or excluded by the filter.
 
+mod ahead;
 mod blocks;
 
 use std::io;
@@ -72,6 +73,8 @@ pub struct Reader {
     is_in_block: bool,
     /// Whether the blocks of a segment that is not compressed are returned instead of their records.
     returns_blocks: bool,
+    /// Cleared once the buffers have been freed, which shows that memory is short.
+    may_read_ahead: bool,
     /// The next offset to return or to report in a gap.
     offset: u64,
     /// Records are skipped until one has a timestamp in this range.
@@ -94,6 +97,7 @@ struct OpenSegment {
     form: Form,
     /// The table of a compressed file, once it has been read.
     table: Option<BlockTable>,
+    ahead: Option<Box<ahead::ReadAhead>>,
 }
 
 /// The result of one read step within a segment.
@@ -139,7 +143,8 @@ impl View {
             Start::Time(time_ns) => {
                 // Starting at a record dated in the future would return all the older records that follow it.
                 let times = time_ns..=if time_ns <= latest_ns { latest_ns } else { u64::MAX };
-                let segments = self.segments();
+                let outline = self.outline();
+                let segments = &outline.segments;
                 let is_older = |(at, segment): (usize, &Arc<Segment>)| {
                     let Some(index) = segment.index() else { return false };
                     // If a future timestamp masks the segment's real end time, use the next segment's creation time
@@ -148,7 +153,7 @@ impl View {
                     let is_hidden = index.last_time_ns > *times.end() && next.is_some_and(|next| next <= time_ns);
                     index.records == 0 || index.last_time_ns < time_ns || is_hidden
                 };
-                let first = segments.iter().enumerate().position(|segment| !is_older(segment));
+                let first = (outline.count_before(time_ns)..segments.len()).find(|at| !is_older((*at, &segments[*at])));
                 begins_in = Some(times);
                 first.map_or_else(|| self.end_offset(), |first| segments[first].base_offset())
             }
@@ -180,6 +185,7 @@ impl Reader {
             block,
             is_in_block,
             returns_blocks,
+            may_read_ahead: true,
             offset,
             begins_in: None,
             repair,
@@ -218,6 +224,7 @@ impl Reader {
             file: open.file.clone(),
             _registration: open.segment.readers.clone(),
             table: None,
+            ahead: None,
             ..*open
         });
         Self { filter: Some(filter), open, ..Self::at(self.view.clone(), offset) }
@@ -227,13 +234,16 @@ impl Reader {
     pub fn buffer_bytes(&self) -> usize {
         let table = self.open.as_ref().and_then(|open| open.table.as_ref());
         let table_bytes = table.map_or(0, |table| size_of_val(&table.blocks[..]));
-        self.window.buffer_bytes() + table_bytes + self.block.as_ref().map_or(0, |block| block.buffer_bytes())
+        let block_count = 1 + self.open.as_ref().and_then(|open| open.ahead.as_ref()).map_or(0, |it| it.block_count());
+        self.window.buffer_bytes()
+            + table_bytes
+            + block_count * self.block.as_ref().map_or(0, |block| block.buffer_bytes())
     }
 
     /// Frees the buffers. The segment stays open, so the reader can finish it even if retention deletes it.
     pub fn free_buffers(&mut self) {
-        (self.window, self.block) = Default::default();
-        self.open.iter_mut().for_each(|open| open.table = None);
+        (self.window, self.block, self.may_read_ahead) = Default::default();
+        self.open.iter_mut().for_each(|open| (open.table, open.ahead) = (None, None));
     }
 
     /// Returns the next offset to be read.
@@ -289,7 +299,7 @@ impl Reader {
 
     pub(super) fn find_before(&mut self, end: u64) -> Result<Option<Located>, StorageError> {
         while self.offset < end {
-            let decoded = self.block.as_ref().and_then(|block| block.locate(self.offset));
+            let decoded = self.block.as_mut().and_then(|block| block.locate(self.offset));
             self.is_in_block = decoded.is_some();
             let found = match (&self.open, decoded) {
                 (None, _) => self.open_segment()?,
@@ -314,7 +324,9 @@ impl Reader {
     fn open_segment(&mut self) -> Result<ReadStep, StorageError> {
         let segments = self.view.segments();
         // Of several segments with the same base offset, only the last has records.
-        let Some(segment) = segments.iter().find(|segment| segment.next_offset() > self.offset).or(segments.last())
+        let start = segments.partition_point(|segment| segment.base_offset() <= self.offset).saturating_sub(1);
+        let Some(segment) =
+            segments[start..].iter().find(|segment| segment.next_offset() > self.offset).or(segments.last())
         else {
             return Ok(ReadStep::EndOfSegment);
         };
@@ -350,6 +362,8 @@ impl Reader {
             Err(error) => return Err(StorageError::new(&path, "open", error)),
         };
         let form = segment.form_in(&*file).map_err(StorageError::at(&path, "read"))?;
+        let _registration = segment.readers.clone();
+        let segment = self.view.with_index(segment);
         let (position, offset) = match &self.begins_in {
             _ if form == Form::Compressed => (0, self.offset),
             Some(times) if self.offset == segment.base_offset() => segment.before(Wanted::Time(*times.start())),
@@ -358,9 +372,10 @@ impl Reader {
         self.window.clear();
         self.block = None;
         self.offset = self.offset.max(offset);
-        let (segment, _registration) = (segment.clone(), segment.readers.clone());
+
         let (entry_end, table) = (position, None);
-        self.open = Some(OpenSegment { segment, file, _registration, position, offset, entry_end, form, table });
+        self.open =
+            Some(OpenSegment { segment, file, _registration, position, offset, entry_end, form, table, ahead: None });
         Ok(ReadStep::Nothing)
     }
 

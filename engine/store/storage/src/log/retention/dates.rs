@@ -10,24 +10,30 @@
 //! ```
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use super::super::event_log::EventLog;
 use super::super::index::Index;
+use super::super::view::Segment;
 
-/// Tracks segments that contain future timestamps. For each segment number, stores the segment's next offset and the
-/// time at which retention first observed that offset.
 #[derive(Debug, Default)]
-pub struct SegmentDates(HashMap<u64, (u64, u64)>);
+pub struct SegmentDates {
+    /// The segments with future timestamps, by number: the next offset, and the time at which retention first saw it.
+    future: HashMap<u64, (u64, u64)>,
+    /// The last result, and the list of segments that it describes.
+    dates: Vec<u64>,
+    segments: Arc<Vec<Arc<Segment>>>,
+}
 
 impl SegmentDates {
     /// Estimates when a segment was last written. If the segment contains future timestamps, `behind_ns` is an upper
     /// bound for the estimate.
     fn date(&mut self, index: &Index, behind_ns: u64, (time_ns, wall_ns): (u64, u64)) -> u64 {
         if index.last_time_ns <= wall_ns {
-            self.0.remove(&index.header.name.number);
+            self.future.remove(&index.header.name.number);
             return index.last_time_ns;
         }
-        let seen = self.0.entry(index.header.name.number).or_insert((index.next_offset, time_ns));
+        let seen = self.future.entry(index.header.name.number).or_insert((index.next_offset, time_ns));
         if seen.0 != index.next_offset {
             *seen = (index.next_offset, time_ns);
         }
@@ -38,11 +44,16 @@ impl SegmentDates {
 impl EventLog {
     /// Estimates when each segment was last written, oldest segment first. The returned timestamps never decrease, even
     /// if the wall clock went backward.
-    pub(super) fn date_segments(&mut self, time_ns: u64, wall_ns: u64) -> Vec<u64> {
+    pub(super) fn date_segments(&mut self, time_ns: u64, wall_ns: u64) -> &[u64] {
         let segments = self.view.segments();
+        // Unless the list or the clock has changed, only the last segments can get another date.
+        let is_unchanged = Arc::ptr_eq(&segments, &self.dates.segments)
+            && self.dates.future.is_empty()
+            && self.dates.dates.last().is_some_and(|latest| *latest <= wall_ns);
+        let kept_count = if is_unchanged { segments.len().saturating_sub(2) } else { 0 };
         let active = self.active.as_ref().map(|active| &active.index);
         let (mut behind_ns, mut next_base) = (time_ns, 0);
-        let mut dates: Vec<u64> = segments
+        let dates: Vec<u64> = segments[kept_count..]
             .iter()
             .rev()
             .map(|segment| {
@@ -59,13 +70,11 @@ impl EventLog {
                 date
             })
             .collect();
-        dates.reverse();
-        self.dates.0.retain(|number, _| segments.iter().any(|segment| segment.header.name.number == *number));
-        let mut latest = 0;
-        dates.iter_mut().for_each(|date| {
-            latest = latest.max(*date);
-            *date = latest;
-        });
-        dates
+        self.dates.future.retain(|number, _| segments.binary_search_by_key(number, |segment| segment.number()).is_ok());
+        self.dates.segments = segments;
+        let all = &mut self.dates.dates;
+        all.truncate(kept_count);
+        dates.into_iter().rev().for_each(|date| all.push(date.max(all.last().copied().unwrap_or(0))));
+        all
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::super::event_log::EventLog;
 use super::super::files::REPLACEMENT;
 use super::super::prewrite::{PREWRITING, PREWRITTEN};
+use super::super::view::Segment;
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
@@ -43,7 +44,10 @@ impl EventLog {
 
     /// Returns the size of all segments except the last one.
     pub(crate) fn removable_bytes(&self) -> u64 {
-        self.view.segments().iter().rev().skip(1).map(|segment| segment.current_bytes()).sum()
+        let outline = self.view.outline();
+        outline
+            .bytes(Segment::current_bytes)
+            .saturating_sub(outline.segments.last().map_or(0, |last| last.current_bytes()))
     }
 
     /// Returns the size of all segments, including preallocated space and temporary files.

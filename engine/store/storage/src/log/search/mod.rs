@@ -29,6 +29,8 @@ use crate::topics::TopicFilter;
 const PLAIN_STEP_ENTRIES: usize = 4;
 /// Number of records that a thread searches at a time. Passing them on then costs little, and they stay in the cache.
 const JOB_RECORDS: u64 = 8192;
+/// The same for an aggregate, with any number of threads, so that its sums are always rounded alike.
+const SUM_RECORDS: u64 = 32 * JOB_RECORDS;
 /// Number of records that a search reads before it starts threads, so that a short one does not read ahead.
 const ALONE_RECORDS: u64 = 4 * JOB_RECORDS;
 
@@ -125,11 +127,25 @@ pub struct Search {
 impl View {
     /// Starts a search of the records that are readable now.
     pub fn search(self: &Arc<Self>, query: Query) -> Search {
+        self.search_within(query, 0..u64::MAX)
+    }
+
+    /// Like [`search`](Self::search), for only these offsets.
+    #[doc(hidden)]
+    pub fn search_within(self: &Arc<Self>, query: Query, offsets: Range<u64>) -> Search {
         let (mut tasks, mut total_records) = (Vec::new(), 0);
-        let (end_offset, segments) = (self.end_offset(), self.segments());
+        let (end_offset, outline) = (self.end_offset().min(offsets.end), self.outline());
+        let segments = &outline.segments;
+        let skipped_count = segments
+            .partition_point(|segment| segment.base_offset() <= offsets.start)
+            .saturating_sub(1)
+            .max(outline.count_before(query.times.start));
         // The end of the previous segment, and the latest time in it.
-        let mut previous = self.start_offset().map(|start| (start, self.last_deleted_ns().unwrap_or(0)));
-        for (position, segment) in segments.iter().enumerate() {
+        let mut previous = self
+            .start_offset()
+            .filter(|_| skipped_count == 0)
+            .map(|start| (start, self.last_deleted_ns().unwrap_or(0)));
+        for (position, segment) in segments.iter().enumerate().skip(skipped_count) {
             let (base, next_offset) = (segment.base_offset(), segment.next_offset().min(end_offset));
             let (earliest_ns, latest_ns) = segment.index().map_or((0, u64::MAX), |index| index.time_bounds());
             if let Some((from, from_ns)) = previous.filter(|(from, _)| *from < base)
@@ -150,6 +166,9 @@ impl View {
                 tasks.push(Pending::Segment(segment.clone(), next_offset));
             }
             previous = Some((segment.next_offset(), latest_ns));
+            if base >= offsets.end {
+                break;
+            }
         }
         if let Some((from, from_ns)) = previous.filter(|(from, _)| *from < end_offset && self.start_offset().is_some())
             && query.overlaps(from_ns, u64::MAX)
@@ -169,7 +188,7 @@ impl View {
             current: Job::default(),
         };
         search.schedule(tasks);
-        search
+        search.near(offsets)
     }
 }
 
@@ -182,10 +201,10 @@ impl Search {
         self
     }
 
-    /// Skips the blocks that have none of these offsets. The others can still give matches outside of them.
+    /// Selects only the records with these offsets.
     #[doc(hidden)]
     pub fn near(mut self, offsets: Range<u64>) -> Self {
-        self.offsets = offsets;
+        (self.pool.local.offsets, self.offsets) = (offsets.clone(), offsets);
         self
     }
 
@@ -220,7 +239,7 @@ impl Search {
         (0..self.record_count()).filter_map(|index| self.record(index))
     }
 
-    /// Returns the offset and the time of each current match.
+    /// Returns the offset and the time of each current match. With a summary, a block has only its first and its last.
     #[doc(hidden)]
     pub fn places(&self) -> &[(u64, u64)] {
         &self.current.matches.places
@@ -249,7 +268,11 @@ impl Search {
         if self.progress.scanned_records >= ALONE_RECORDS {
             self.pool.start_threads("search", std::mem::take(&mut self.thread_count));
         }
-        let wanted_count = if self.pool.has_threads() { JOB_RECORDS } else { 1 };
+        let wanted_count = match self.pool.thread_count() {
+            _ if self.pool.local.matcher.merges_matches() => SUM_RECORDS,
+            0 if !self.pool.local.matcher.has_summary() => 1,
+            _ => JOB_RECORDS,
+        };
         while !self.pool.is_full() && !self.pending.is_empty() {
             let mut count = 0;
             while let Some(next) = self.pending.pop_if(|_| count < wanted_count) {
@@ -277,7 +300,7 @@ impl Search {
     }
 
     /// Returns the tasks for a segment, oldest first.
-    fn plan(&self, segment: &Segment, next_offset: u64) -> Result<Vec<Task>, StorageError> {
+    fn plan(&self, segment: &Arc<Segment>, next_offset: u64) -> Result<Vec<Task>, StorageError> {
         let (path, mut offset) = (self.view.directory.join(segment.file()), segment.base_offset());
         let file = match self.view.disk.open_to_read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -286,7 +309,7 @@ impl Search {
             opened => opened.map_err(StorageError::at(&path, "open"))?,
         };
         if segment.form_in(&*file).map_err(StorageError::at(&path, "read"))? != Form::Compressed {
-            return Ok(plain_tasks(segment, next_offset, &self.query));
+            return Ok(plain_tasks(&self.view.with_index(segment), next_offset, &self.query));
         }
         let table = BlockTable::read(&*file, segment.header.name.salt).map_err(StorageError::at(&path, "read"))?;
         let (open, mut tasks) = (Arc::new(OpenFile { path, file }), Vec::new());

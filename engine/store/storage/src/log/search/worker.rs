@@ -1,6 +1,6 @@
 //! Reads the blocks and plain records of a search, and finds the matches.
 //!
-//! In a block, each step narrows down the rows, and only the lists and columns that a step needs are decompressed.
+//! In a block, each step narrows down the rows, and only the lists and columns that a step needs are read.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -8,25 +8,34 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use eventstream_record::{Matched, Matcher};
+use eventstream_record::columns::{PartSource, head_bytes};
+use eventstream_record::{Matched, Matcher, Screened};
 use memchr::memmem::Finder;
 
 use super::{Query, Searched};
 use crate::disk::DiskFile;
 use crate::error::StorageError;
-use crate::format::{BlockDecoder, BlockHeader, RecordView, Records};
+use crate::format::{BLOCK_HEADER_BYTES, BlockDecoder, BlockHeader, RecordView, Records};
 use crate::log::compressed::Block;
 use crate::log::pool::Worker;
 use crate::log::reader::{Gap, Located, Reader};
 use crate::log::view::View;
 
 /// Size of the matches at which a job stops, and leaves its other tasks for later.
-const MATCHES_BYTES_FULL: usize = 2 << 20;
+const MATCHES_BYTES_FULL: usize = 3 << 20;
+/// Number of bytes that are read first. They contain the head of most blocks, and all of a small one.
+const FIRST_READ_BYTES: usize = 4 << 10;
 
 /// An open compressed segment.
 pub(super) struct OpenFile {
     pub path: PathBuf,
     pub file: Box<dyn DiskFile>,
+}
+
+impl OpenFile {
+    fn fill(&self, buffer: &mut [u8], position: u64) -> Option<()> {
+        self.file.pread(buffer, position).ok().filter(|read| *read == buffer.len()).map(drop)
+    }
 }
 
 pub(super) enum Task {
@@ -76,6 +85,7 @@ pub(super) struct SearchWorker {
     query: Arc<Query>,
     finder: Finder<'static>,
     pub matcher: Matcher,
+    pub offsets: Range<u64>,
     decoder: BlockDecoder,
     /// Reads the segments that are not compressed.
     reader: Reader,
@@ -85,7 +95,11 @@ impl Worker for SearchWorker {
     type Job = Job;
 
     fn fork(&self) -> Self {
-        Self { matcher: self.matcher.clone(), ..Self::new(self.view.clone(), self.query.clone()) }
+        Self {
+            matcher: self.matcher.clone(),
+            offsets: self.offsets.clone(),
+            ..Self::new(self.view.clone(), self.query.clone())
+        }
     }
 
     fn run(&mut self, job: &mut Job) {
@@ -114,7 +128,15 @@ impl Worker for SearchWorker {
 impl SearchWorker {
     pub fn new(view: Arc<View>, query: Arc<Query>) -> Self {
         let (finder, reader) = (Finder::new(&query.text).into_owned(), Reader::for_search(view.clone()));
-        Self { view, query, finder, matcher: Matcher::default(), decoder: BlockDecoder::default(), reader }
+        Self {
+            view,
+            query,
+            finder,
+            matcher: Matcher::default(),
+            offsets: 0..u64::MAX,
+            decoder: BlockDecoder::default(),
+            reader,
+        }
     }
 
     fn perform(&mut self, task: Task, job: &mut Job) -> Result<(), StorageError> {
@@ -127,14 +149,45 @@ impl SearchWorker {
                 job.problem = Some(Ok(if has_expired { Searched::Expired(gap) } else { Searched::Corrupt(gap) }));
             }
             Task::Compressed(open, block, end) => {
-                block.read(&*open.file, &mut self.decoder.body).map_err(StorageError::at(&open.path, "read"))?;
-                if self.search_block(&block.header, end, job).is_none() {
+                let read_filter = |at, page: &mut [u8]| open.fill(page, block.filter_position() + at as u64);
+                let Some(screened) = self.matcher.screen(&block.filter(&read_filter)) else {
+                    job.done_records += end - block.header.first_offset;
+                    return Ok(());
+                };
+                if self
+                    .open_block(&open, &block)
+                    .and_then(|()| self.search_block(&block.header, end, screened, job))
+                    .is_none()
+                {
+                    // This tells an error of the disk from corruption.
+                    block.read(&*open.file, &mut self.decoder.body).map_err(StorageError::at(&open.path, "read"))?;
                     job.tasks.push_front(Task::Report(Gap { from: block.header.first_offset, until: end }));
                 }
             }
             Task::Plain(offsets) => return self.search_plain(offsets, job),
         }
         Ok(())
+    }
+
+    /// Opens a block in the decoder. If its format allows that, only its head is read.
+    fn open_block(&mut self, open: &Arc<OpenFile>, block: &Block) -> Option<()> {
+        let (start, body_bytes, body) =
+            (block.position + BLOCK_HEADER_BYTES as u64, block.header.body_bytes as usize, &mut self.decoder.body);
+        body.resize(body_bytes.min(FIRST_READ_BYTES), 0);
+        open.fill(body, start)?;
+        let (read_bytes, wanted_bytes) =
+            (body.len(), head_bytes(body).map_or(body_bytes, |bytes| bytes.min(body_bytes)));
+        if read_bytes < wanted_bytes {
+            body.resize(wanted_bytes, 0);
+            open.fill(&mut body[read_bytes..], start + read_bytes as u64)?;
+        }
+        if body.len() == body_bytes {
+            return self.decoder.open(&block.header);
+        }
+        // A weak reference does not keep the space of a deleted segment in use.
+        let open = Arc::downgrade(open);
+        let source: PartSource = Box::new(move |at, part| open.upgrade()?.fill(part, start + at as u64));
+        self.decoder.open_verified(&block.header, Some(source))
     }
 
     fn search_plain(&mut self, offsets: Range<u64>, job: &mut Job) -> Result<(), StorageError> {
@@ -152,7 +205,12 @@ impl SearchWorker {
                     body.clone_into(&mut self.decoder.body);
                     if !self.query.may_match(&header) {
                         job.done_records += end - header.first_offset;
-                    } else if self.search_block(&header, end, job).is_none() {
+                    } else if self
+                        .decoder
+                        .open_verified(&header, None)
+                        .and_then(|()| self.search_block(&header, end, Screened::default(), job))
+                        .is_none()
+                    {
                         break Gap { from: header.first_offset, until: end };
                     }
                 }
@@ -181,6 +239,7 @@ impl SearchWorker {
         let Some(record) = RecordView::parse(bytes) else { return };
         let (topic, payload) = (record.event().topic_bytes(), record.event().payload());
         if query.times.contains(&record.time_ns)
+            && self.offsets.contains(&record.offset)
             && finder.find(payload).is_some()
             && query.any_filter(|filter| filter.matches(topic))
             && matcher.has_text(payload)
@@ -194,9 +253,10 @@ impl SearchWorker {
     }
 
     /// Adds the matches before the offset `end` of the block in the decoder. Returns `None` if it is corrupt.
-    fn search_block(&mut self, header: &BlockHeader, end: u64, job: &mut Job) -> Option<()> {
+    fn search_block(&mut self, header: &BlockHeader, end: u64, screened: Screened, job: &mut Job) -> Option<()> {
         let (count, first_match) = (end - header.first_offset, job.matches.places.len());
-        let found = self.candidates(header, count).and_then(|rows| self.collect(header, rows, &mut job.matches));
+        let found =
+            self.candidates(header, count).and_then(|rows| self.collect(header, rows, screened, &mut job.matches));
         match found {
             Some(()) => {
                 (job.done_records, job.scanned_records) = (job.done_records + count, job.scanned_records + count)
@@ -209,45 +269,45 @@ impl SearchWorker {
     /// Returns those of the first `count` rows that have the topic, the time and the text of the query.
     fn candidates(&mut self, header: &BlockHeader, count: u64) -> Option<Vec<u32>> {
         let Self { query, finder, matcher, decoder, .. } = self;
-        decoder.open(header)?;
         let topics = Vec::from_iter(decoder.topics().map(|topic| query.any_filter(|filter| filter.matches(topic))));
         let is_searchable = !query.text.is_empty() && !decoder.columns.has_columns();
         if !topics.contains(&true) || is_searchable && finder.find(decoder.whole_payloads()?).is_none() {
             return Some(Vec::new());
         }
-        let mut rows = Vec::from_iter(0..count as u32);
+        let [first, end] = [self.offsets.start, self.offsets.end]
+            .map(|offset| offset.saturating_sub(header.first_offset).min(count) as u32);
+        let mut rows = Vec::from_iter(first..end);
         if topics.contains(&false) || ![header.earliest_ns, header.latest_ns].iter().all(|ns| query.times.contains(ns))
         {
             decoder.load_rows()?;
             rows.retain(|row| topics[decoder.row(*row).0] && query.times.contains(&decoder.row(*row).1));
         }
-        if !query.text.is_empty() || matcher.filters_by_text() {
+        if !query.text.is_empty() && !matcher.filters_by_text() {
             decoder.load_payloads(&rows)?;
-            rows.retain(|row| finder.find(decoder.payload(*row)).is_some() && matcher.has_text(decoder.payload(*row)));
+            rows.retain(|row| finder.find(decoder.payload(*row)).is_some());
         }
         Some(rows)
     }
 
     /// Adds those of `rows` that the matcher accepts.
-    fn collect(&mut self, header: &BlockHeader, mut rows: Vec<u32>, matches: &mut Matches) -> Option<()> {
+    fn collect(
+        &mut self,
+        header: &BlockHeader,
+        mut rows: Vec<u32>,
+        screened: Screened,
+        matches: &mut Matches,
+    ) -> Option<()> {
         let Self { matcher, decoder, .. } = self;
         if !rows.is_empty() {
-            matcher.select(&mut decoder.columns, &mut rows, &mut matches.matched)?;
+            matcher.select(&mut decoder.columns, &mut rows, screened, &mut matches.matched)?;
         }
         if rows.is_empty() {
             return Some(());
         }
-        decoder.load_rows().and_then(|()| decoder.load_whole(&rows))?;
-        rows.retain(|&row| {
-            let (key, time_ns) = decoder.row(row);
-            let (topic, payload) = (decoder.topic(key), || decoder.payload(row));
-            let is_match =
-                matcher.accept_row((&decoder.columns, row), topic, payload, signed(time_ns), &mut matches.matched);
-            if is_match {
-                matches.places.push((header.first_offset + u64::from(row), time_ns));
-            }
-            is_match
-        });
+        let ends = [rows[0], rows[rows.len() - 1]];
+        decoder.offer(matcher, &mut rows, &mut matches.matched)?;
+        let placed = if matcher.has_summary() { &ends[..] } else { &rows };
+        matches.places.extend(placed.iter().map(|row| (header.first_offset + u64::from(*row), decoder.row(*row).1)));
         if matcher.has_summary() || rows.is_empty() { Some(()) } else { decoder.append(&rows, &mut matches.records) }
     }
 }

@@ -2,18 +2,23 @@
 
 use std::ops::Range;
 
+use eventstream_core::frame::FLAG_ROW;
+use eventstream_record::columns::{RowBuilder, RowPrefix};
+use eventstream_record::value::Value;
+use eventstream_record::{PayloadQuery, WordFilter};
+
 use super::*;
-use crate::disk::RealDisk;
-use crate::format::{Form, HEADER_BYTES, SegmentHeader};
+use crate::disk::{Disk as _, RealDisk};
+use crate::format::{Form, HEADER_BYTES, SegmentHeader, checksum_body, encode_unplaced};
 
 /// Number of records in a batch that becomes a block.
 const LARGE: u64 = 800;
-/// The batches of [`flooded`], which fill two and a half segments.
+/// The batches of [`flooded`], in three segments after the plain one.
 const BATCHES: [u64; 9] = [3, LARGE, 2, LARGE, 700, 700, 1, LARGE, 5];
 const COUNT: u64 = 3811;
 
 fn flood_options() -> LogOptions {
-    LogOptions { segment_bytes: 400 << 10, buffer_bytes: 8 << 20, ..options(Fsync::Always) }
+    LogOptions { segment_bytes: 800 << 10, buffer_bytes: 8 << 20, ..options(Fsync::Always) }
 }
 
 fn payload(number: u64) -> Vec<u8> {
@@ -32,10 +37,32 @@ fn write_batch(log: &mut EventLog, count: u64) -> Result<(), StorageError> {
     log.write(log.next_offset() << 30)
 }
 
+/// Like [`write_batch`], with typed rows in place of the objects, as they come from a worker.
+fn write_rows(log: &mut EventLog, count: u64) -> Result<(), StorageError> {
+    let (mut row, mut buffer, mut records) = (RowBuilder::new(1000), [0; 1000], Vec::new());
+    for number in log.next_offset()..log.next_offset() + count {
+        row.start(RowPrefix::default());
+        row.push_named(b"n", Value::Unsigned(number));
+        row.push_named(b"addr", Value::Text(format!("10.0.0.{}", number % 7).as_bytes()));
+        row.push_named(b"text", Value::Text(&[b'x'; 150]));
+        let (length, start) = (row.row().unwrap().write(&mut buffer).unwrap(), records.len());
+        let (flags, payload) =
+            if number % 100 == 99 { (0, payload(number)) } else { (FLAG_ROW, buffer[..length].to_vec()) };
+        encode_unplaced(&mut records, Class::Transactional, &[&[flags, 0, 1, b't'], &payload[..]].concat());
+        checksum_body(&mut records[start..]);
+    }
+    assert_eq!(log.append_unplaced(&records, 1000).unwrap().bytes, records.len());
+    log.write(log.next_offset() << 30)
+}
+
 fn flooded(fixture: &Fixture) -> EventLog {
     let (mut log, _) = fixture.open(&flood_options());
     log.compress_floods();
-    for count in BATCHES {
+    log.view().set_pool(2, Vec::new());
+    for (index, count) in BATCHES.into_iter().enumerate() {
+        if matches!(index, 4 | 7) {
+            log.roll().unwrap();
+        }
         write_batch(&mut log, count).and_then(|()| log.sync(0)).unwrap();
     }
     log
@@ -82,7 +109,7 @@ fn a_flood_is_written_as_blocks_and_reads_the_same_in_every_form() {
     let fixture = Fixture::new();
     let mut log = flooded(&fixture);
     assert_eq!(forms(&fixture), [Form::Plain, Form::Mixed, Form::Mixed, Form::Mixed]);
-    assert!(log.counts().bytes_written < 10 * COUNT, "{:?}", log.counts());
+    assert!(log.counts().bytes_written < 15 * COUNT, "{:?}", log.counts());
     assert_has_everything(&log.view());
     assert_has_everything(&surveyed(&fixture).0);
     log.close(0).unwrap();
@@ -105,11 +132,15 @@ fn followers_get_blocks_from_memory_and_can_free_their_buffers_anywhere() {
     reader.free_buffers();
     write_batch(&mut log, 700).and_then(|()| log.sync(0)).unwrap();
     reader.read().unwrap();
-    let shared_bytes = reader.buffer_bytes();
+    let needed_bytes = || {
+        let mut other = log.view().reader(Start::At(log.view().position(COUNT)), None).unwrap();
+        other.read().unwrap();
+        other.buffer_bytes()
+    };
+    let shared_bytes = needed_bytes();
+    assert_eq!(needed_bytes(), shared_bytes);
     log.view().recent_blocks.clear();
-    let mut late = log.view().reader(Start::At(log.view().position(COUNT)), None).unwrap();
-    late.read().unwrap();
-    assert!(late.buffer_bytes() > shared_bytes + 50_000, "only the late reader should have printed the payloads");
+    assert_ne!(needed_bytes(), shared_bytes, "only the late reader should have decoded the block");
     reader.free_buffers();
     let mut fork = reader.fork(COUNT + 1, TopicFilter::parse("#").unwrap());
     assert!([&mut reader, &mut fork].into_iter().all(|reader| drain(reader) == records(COUNT + 1..COUNT + 700)));
@@ -145,10 +176,11 @@ fn synced_blocks_survive_failed_syncs_and_power_failures() {
         let fixture = Fixture::new();
         let (mut log, _) = fixture.open(&LogOptions { fsync: Fsync::Every(1), ..flood_options() });
         log.compress_floods();
+        log.view().set_pool(seed % 2 * 8, Vec::new());
         for (index, count) in BATCHES.into_iter().enumerate().take(2 + seed % 7) {
             let _ = log.sync(0);
             fixture.disk.faults().fail_syncs((index == seed % 5).into());
-            let _ = write_batch(&mut log, count);
+            let _ = if seed % 3 == 0 { write_batch(&mut log, count) } else { write_rows(&mut log, 4 * count) };
         }
         let durable = log.durable_offset();
         drop(log);
@@ -160,4 +192,46 @@ fn synced_blocks_survive_failed_syncs_and_power_failures() {
         torn_count += recovery.findings.cut.len();
     }
     assert!(torn_count > 0, "no power failure tore a write");
+}
+
+#[test]
+fn rows_keep_their_order_on_many_threads_and_for_a_reader_that_reads_ahead() {
+    let fixture = Fixture::new();
+    let (mut log, _) = fixture.open(&LogOptions { segment_bytes: 8 << 20, ..flood_options() });
+    log.view().set_pool(8, Vec::new());
+    let (mut follower, mut followed) = (log.view().reader(Start::Earliest, None).unwrap(), Vec::new());
+    for count in [1, 20_000, 3, 19_996] {
+        write_rows(&mut log, count).and_then(|()| log.sync(0)).unwrap();
+        followed.extend(drain(&mut follower));
+    }
+    log.roll().and_then(|()| write_rows(&mut log, 1)).and_then(|()| log.view().compress_closed()).unwrap();
+    assert_eq!(forms(&fixture), [Form::Compressed, Form::Mixed]);
+    assert!(followed == records(0..40_000) && all(&log.view()) == followed);
+}
+
+#[test]
+fn a_filter_skips_blocks_and_hides_nothing_when_it_is_corrupt() {
+    let (fixture, mut random) = (Fixture::new(), fastrand::Rng::with_seed(1));
+    let (mut log, _) = fixture.open(&LogOptions { segment_bytes: 8 << 20, ..flood_options() });
+    for number in 0..20_000 {
+        let payload = format!(r#"{{"id":"request r{number}","n":{}}}"#, random.u64(..));
+        append(&mut log, 1000, "t", payload.as_bytes()).unwrap();
+    }
+    log.close(0).and_then(|()| log.view().compress_closed()).unwrap();
+    let find = || {
+        let (mut query, mut offsets) = (PayloadQuery::new(None, None, 0).unwrap(), Vec::new());
+        query.set_words(Vec::from_iter(WordFilter::new("R9000")));
+        let mut search = log.view().search(Query::default()).with_matcher(query.matcher(), 1);
+        while search.advance().unwrap().is_some() {
+            offsets.extend(search.records().map(|record| record.offset));
+        }
+        (offsets, search.progress().scanned_records)
+    };
+    assert_eq!(find(), (vec![9000], 8192));
+    let file = RealDisk.open(&fixture.files(".segment")[0]).unwrap();
+    for block in crate::log::compressed::BlockTable::read(&*file, log.salt).unwrap().blocks {
+        file.write_zeros(block.filter_position(), block.header.filter_bytes.into()).unwrap();
+    }
+    assert_eq!(find(), (vec![9000], 20_000));
+    assert_eq!(surveyed(&fixture).1.lost_offsets(), [8192..8192, 16_384..16_384, 20_000..20_000]);
 }

@@ -1,5 +1,6 @@
 //! Tests the log's guarantees on healthy and faulty disks.
 
+mod catalog;
 mod compression;
 mod failing;
 mod floods;

@@ -83,8 +83,7 @@ proptest! {
                 log.sync_beside(None).unwrap();
             }
             if let Some(flood_bytes) = flood_bytes {
-                log.compress_floods();
-                log.flood.as_mut().unwrap().min_bytes = flood_bytes;
+                log.encoding.flood_bytes = flood_bytes;
             }
             (log, recovery)
         };

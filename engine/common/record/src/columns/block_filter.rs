@@ -1,0 +1,193 @@
+//! A Bloom filter of the words and addresses in a block, with which a search can skip the block without reading it.
+//!
+//! ```text
+//!   page, 256 bytes
+//!     31 × u64   cells, little-endian; a key sets five bits in one cell
+//!     u8         1 if the block has exceptions
+//!     3 × u8     the version of Unicode that defined the words
+//!     u32        CRC32C of the above, seeded with the caller's seed plus the page's index
+//! ```
+//!
+//! It has the words of all values that are not in a numeric column, and the values that are addresses. *Exceptions* are
+//! rows that a condition on a field must see in any case: the rows of summaries, JSON that was not split, and
+//! [extensions](Kind::Extension) that may be addresses.
+//!
+//! **Invariant**: a page that cannot be read or verified contains every key.
+
+use super::{ColumnReader, Kind, PREVIOUS_TEXT};
+use crate::json::unescape;
+use crate::stored::ROW_START;
+use crate::value::Address;
+use crate::words::{Words, mix};
+
+const PAGE_BYTES: usize = 256;
+const PAGE_CELLS: usize = 31;
+/// This gives about 1 % of false positives.
+const KEYS_PER_CELL: usize = 5;
+const RECENT_COUNT: usize = 1 << 15;
+const UNICODE: [u8; 3] = [char::UNICODE_VERSION.0, char::UNICODE_VERSION.1, char::UNICODE_VERSION.2];
+
+#[inline(always)]
+pub(crate) fn address_key(address: Address) -> u64 {
+    mix(mix(1, (address.0 >> 64) as u64), address.0 as u64)
+}
+
+/// Returns the bits of a key that the filter uses. They are never zero.
+#[inline(always)]
+fn shortened(key: u64) -> u32 {
+    (key >> 32) as u32 | 1
+}
+
+/// Returns the page, the cell and the bits of a key.
+#[inline(always)]
+fn locate(key: u32, page_count: usize) -> (usize, usize, u64) {
+    let hash = mix(0, u64::from(key) << 32 | u64::from(key));
+    let cell = (((hash >> 32) * (page_count * PAGE_CELLS) as u64) >> 32) as usize;
+    (cell / PAGE_CELLS, cell % PAGE_CELLS, (0..5).fold(0, |bits, index| bits | 1 << (hash >> (6 * index) & 63)))
+}
+
+/// A list of keys with few duplicates, so that the size of a filter can follow from its length.
+struct Keys {
+    list: Vec<u32>,
+    count: usize,
+    recent: Box<[u32; RECENT_COUNT]>,
+}
+
+impl Default for Keys {
+    fn default() -> Self {
+        Self { list: Vec::new(), count: 0, recent: Box::new([0; _]) }
+    }
+}
+
+impl Keys {
+    /// Whether a key is new is unpredictable, so this does not branch on it.
+    #[inline(always)]
+    fn add(&mut self, key: u64) {
+        if self.count >= self.list.len() {
+            self.list.resize(2 * self.count + 1024, 0);
+        }
+        let (recent, key) = (&mut self.recent[(key >> 49) as usize], shortened(key));
+        self.list[self.count] = key;
+        self.count += usize::from(std::mem::replace(recent, key) != key);
+    }
+}
+
+#[derive(Default)]
+pub struct FilterBuilder {
+    keys: Keys,
+    words: Words,
+    unescaped: Vec<u8>,
+    has_exceptions: bool,
+}
+
+impl FilterBuilder {
+    /// Adds a payload that is not in the columns.
+    pub fn add_payload(&mut self, payload: &[u8]) {
+        self.words.push(payload);
+        if matches!(payload.trim_ascii_start().first(), Some(b'{' | b'[' | b'"')) {
+            self.has_exceptions = true;
+            if unescape(payload, &mut self.unescaped) {
+                self.words.push(&self.unescaped);
+            }
+        }
+    }
+
+    /// Adds the columns of a block. Returns `None` if they are malformed.
+    pub fn add_columns(&mut self, reader: &mut ColumnReader) -> Option<()> {
+        reader.load_all()?;
+        self.words.push(&reader.text);
+        self.has_exceptions |= reader.used_shapes().any(|shape| reader.first_fragment(shape) == ROW_START);
+        let mut needs_printing = false;
+        for (column, kind) in reader.used_columns() {
+            let (values, range, mut entries) =
+                (reader.values_of(column), reader.range(column), reader.entries_of(column));
+            match kind {
+                Kind::Ipv4 => {
+                    let values = if range.start() == range.end() { &values[..1] } else { values };
+                    values.iter().for_each(|value| self.keys.add(address_key(Address::of_v4(*value as u32))));
+                }
+                Kind::Text => {
+                    let candidates = entries.map(|entry| reader.entry(entry)).filter(|text| may_be_address(text));
+                    candidates.filter_map(Address::parse).for_each(|address| self.keys.add(address_key(address)));
+                }
+                Kind::Extension => {
+                    needs_printing |=
+                        entries.any(|it| may_join_words(reader.escaped_entry(it)) || may_be_address(reader.entry(it)));
+                }
+                _ => {}
+            }
+        }
+        if needs_printing {
+            let rows = Vec::from_iter(0..reader.shapes.len() as u32);
+            reader.print(&rows)?;
+            rows.into_iter().for_each(|row| self.add_payload(reader.payload(row)));
+        }
+        Some(())
+    }
+
+    /// Appends a filter of at most `bytes_max` bytes to `out`, and starts the next one.
+    pub fn finish(&mut self, seed: u32, bytes_max: usize, out: &mut Vec<u8>) {
+        let keys = &mut self.keys;
+        self.words.drain(|key| keys.add(key));
+        let page_count = (keys.count / (KEYS_PER_CELL * PAGE_CELLS) + 1).min(bytes_max / PAGE_BYTES);
+        let mut pages = vec![[0_u64; PAGE_CELLS]; page_count];
+        for (page, cell, bits) in keys.list[..keys.count].iter().map(|key| locate(*key, page_count)) {
+            pages.get_mut(page).into_iter().for_each(|page| page[cell] |= bits);
+        }
+        for (index, cells) in (0..).zip(pages) {
+            let start = out.len();
+            out.extend_from_slice(cells.map(u64::to_le_bytes).as_flattened());
+            out.push(self.has_exceptions.into());
+            out.extend(UNICODE);
+            out.extend(crc32c::crc32c_append(seed.wrapping_add(index), &out[start..]).to_be_bytes());
+        }
+        keys.recent.fill(0);
+        (keys.count, self.has_exceptions) = (0, false);
+    }
+}
+
+fn may_be_address(text: &[u8]) -> bool {
+    text.iter().all(|byte| byte.is_ascii_hexdigit() || matches!(*byte, b'.' | b':' | PREVIOUS_TEXT))
+}
+
+/// Returns whether a word or an escape may extend from an extension into the text that it repeats.
+fn may_join_words(entry: &[u8]) -> bool {
+    let Some(gap) = memchr::memrchr(PREVIOUS_TEXT, entry) else { return true };
+    let separates = |byte: &u8| byte.is_ascii() && !byte.is_ascii_alphanumeric() && *byte != b'\\';
+    let is_line_end = matches!(&entry[gap + 1..], b"\\n" | b"\\r\\n" | b"\\u0000");
+    !(entry[..gap].last().is_none_or(separates) && (is_line_end || entry.get(gap + 1).is_none_or(separates)))
+}
+
+/// A stored filter, of which only the needed pages are read.
+pub struct BlockFilter<'a> {
+    pub bytes: usize,
+    pub seed: u32,
+    /// Fills a buffer from a position in the filter.
+    pub read: &'a dyn Fn(usize, &mut [u8]) -> Option<()>,
+}
+
+impl BlockFilter<'_> {
+    fn page(&self, index: usize) -> Option<[u8; PAGE_BYTES]> {
+        let mut page = Some([0; PAGE_BYTES]).filter(|_| index < self.bytes / PAGE_BYTES)?;
+        (self.read)(index * PAGE_BYTES, &mut page)?;
+        let (checked, checksum) = page.split_last_chunk()?;
+        (crc32c::crc32c_append(self.seed.wrapping_add(index as u32), checked).to_be_bytes() == *checksum)
+            .then_some(page)
+    }
+
+    pub fn is_intact(&self) -> bool {
+        (0..self.bytes / PAGE_BYTES).all(|index| self.page(index).is_some())
+    }
+
+    /// Returns `false` if the block certainly lacks a key. `is_ascii` tells whether it comes from ASCII text, whose words
+    /// are the same in every version of Unicode.
+    pub(crate) fn may_have(&self, key: u64, is_ascii: bool) -> bool {
+        let (page, cell, bits) = locate(shortened(key), self.bytes / PAGE_BYTES);
+        let page = self.page(page).filter(|page| is_ascii || page[8 * PAGE_CELLS + 1..].starts_with(&UNICODE));
+        page.is_none_or(|page| u64::from_le_bytes(page.as_chunks().0[cell]) & bits == bits)
+    }
+
+    pub(crate) fn may_have_exceptions(&self) -> bool {
+        self.page(0).is_none_or(|page| page[8 * PAGE_CELLS] != 0)
+    }
+}

@@ -1,0 +1,133 @@
+//! Writes the head and the parts of a body.
+
+use std::io;
+
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::{CParameter, compress_bound};
+
+use super::BODY_VERSION;
+use super::encoding::{plane_bits, plane_count, put_number};
+use crate::vector::vectorized;
+
+const ZSTD_LEVEL: i32 = 1;
+/// Size below which a zstd frame's own overhead exceeds what it can save.
+const COMPRESSED_BYTES_MIN: usize = 48;
+/// Shortest match in a byte plane, which is the most that zstd allows. Shorter ones are mostly chance, and cost more
+/// space and time than entropy coding.
+const PLANE_MATCH_BYTES: u32 = 7;
+/// Size from which bytes become a part. Fewer are not worth a read of their own.
+const PART_BYTES_MIN: usize = 128;
+
+/// The effort that goes into the size of a body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Packing {
+    /// Nothing is compressed, because the block will be merged with others.
+    Quick,
+    /// Everything is compressed, and can be read alone.
+    Compressed,
+}
+
+pub(super) struct Packer {
+    pub(super) packing: Packing,
+    pub(super) head: Vec<u8>,
+    parts: Vec<u8>,
+    text_zstd: Compressor<'static>,
+    plane_zstd: Compressor<'static>,
+    plane: Vec<u8>,
+    frame: Vec<u8>,
+}
+
+impl Packer {
+    pub(super) fn new() -> io::Result<Self> {
+        let (text_zstd, mut plane_zstd) = (Compressor::new(ZSTD_LEVEL)?, Compressor::new(ZSTD_LEVEL)?);
+        plane_zstd.set_parameter(CParameter::MinMatch(PLANE_MATCH_BYTES))?;
+        let (head, parts, plane, frame) = Default::default();
+        Ok(Self { packing: Packing::Quick, head, parts, text_zstd, plane_zstd, plane, frame })
+    }
+
+    /// Returns text in a packed form that can be copied to the head of any body.
+    pub(super) fn reusable(&mut self, text: &[u8]) -> io::Result<Vec<u8>> {
+        let (frame, mut packed) = (self.text_zstd.compress(text)?, Vec::new());
+        put_number(&mut packed, 4 * frame.len() as u64 + 1);
+        packed.extend(frame);
+        Ok(packed)
+    }
+
+    pub(super) fn put_text(&mut self, text: &[u8]) -> io::Result<()> {
+        self.put(text, false)
+    }
+
+    /// Appends a list of numbers, which are in multiples of `unit`.
+    pub(super) fn put_numbers(&mut self, values: &[u64], unit: u64) -> io::Result<()> {
+        let (min, max) = vectorized(
+            #[inline(always)]
+            || {
+                let (mut min, mut max) = (u64::MAX, 0);
+                for value in values {
+                    (min, max) = (min.min(*value), max.max(*value));
+                }
+                (min.min(max), max)
+            },
+        );
+        put_number(&mut self.head, min * unit);
+        put_number(&mut self.head, max - min);
+        if min == max {
+            return Ok(());
+        }
+        put_number(&mut self.head, unit);
+        let mut plane = std::mem::take(&mut self.plane);
+        plane.resize(values.len(), 0);
+        for shift in (0..plane_count(max - min)).map(|plane| 8 * plane) {
+            let bytes = &mut plane[..];
+            vectorized(
+                #[inline(always)]
+                move || {
+                    for (byte, value) in bytes.iter_mut().zip(values) {
+                        *byte = (value.wrapping_sub(min) >> shift) as u8;
+                    }
+                },
+            );
+            let bits = plane_bits((max - min) >> shift);
+            let (packed, rest) = plane.split_at_mut(values.len().div_ceil(8 / bits));
+            for (stripe, shift) in rest.chunks(packed.len()).zip((bits..8).step_by(bits)) {
+                packed.iter_mut().zip(stripe).for_each(|(byte, value)| *byte |= value << shift);
+            }
+            self.put(packed, true)?;
+        }
+        self.plane = plane;
+        Ok(())
+    }
+
+    fn put(&mut self, bytes: &[u8], is_plane: bool) -> io::Result<()> {
+        let (is_final, mut stored) = (self.packing == Packing::Compressed, bytes);
+        if is_final && bytes.len() >= COMPRESSED_BYTES_MIN {
+            self.frame.clear();
+            self.frame.reserve(compress_bound(bytes.len()));
+            let zstd = if is_plane { &mut self.plane_zstd } else { &mut self.text_zstd };
+            if zstd.compress_to_buffer(bytes, &mut self.frame)? < bytes.len() {
+                stored = &self.frame;
+            }
+        }
+        let is_part = is_final && stored.len() >= PART_BYTES_MIN;
+        put_number(
+            &mut self.head,
+            4 * stored.len() as u64 + 2 * u64::from(is_part) + u64::from(stored.len() < bytes.len()),
+        );
+        if is_part {
+            self.head.extend(crc32c::crc32c(stored).to_be_bytes());
+            self.parts.extend_from_slice(stored);
+        } else {
+            self.head.extend_from_slice(stored);
+        }
+        Ok(())
+    }
+
+    /// Moves the body to the end of `out`.
+    pub(super) fn finish(&mut self, out: &mut Vec<u8>) {
+        let checksum = if self.parts.is_empty() { 0 } else { crc32c::crc32c(&self.head) };
+        out.push(BODY_VERSION);
+        out.extend([self.head.len() as u32, checksum].into_iter().flat_map(u32::to_be_bytes));
+        out.append(&mut self.head);
+        out.append(&mut self.parts);
+    }
+}

@@ -1,0 +1,230 @@
+//! Counts and adds up the rows of a block one column at a time.
+//!
+//! Rows whose fields have the same types form a *class*. Within a class, the numbers and dictionary codes of the keys
+//! are combined into an index, if their ranges are small. Only one row for each index then has its key encoded.
+//!
+//! **Invariant**: the result is the same as for one row at a time.
+
+use super::Matched;
+use super::matcher::{Block, Compiled, instant};
+use super::record::ColumnFields;
+use crate::columns::{Cells, Kind, ROWS_MAX};
+use crate::summary::{Place, Scope, Summary};
+use crate::value::{FieldId, Record, Value};
+
+/// Maximum number of indexes. Their totals then fit into the L2 cache.
+const INDEXES_MAX: u64 = 1 << 15;
+/// Largest amount of which a block's total cannot overflow.
+const AMOUNT_MAX: u64 = u64::MAX / ROWS_MAX as u64;
+
+/// Buffers that are reused.
+#[derive(Clone, Default)]
+pub(super) struct Totals {
+    /// The amount of each row, for one sum after another.
+    amounts: Vec<u64>,
+    indexes: Vec<u32>,
+    /// For each index, the count or one sum. All are zero between two calls.
+    totals: Vec<u64>,
+    /// The first row of each group.
+    firsts: Vec<u32>,
+    /// The measures of each group, in the form of a summary.
+    measures: Vec<u64>,
+}
+
+/// The rows of one class.
+pub(super) struct Class<'a> {
+    pub(super) compiled: &'a Compiled,
+    pub(super) summary: &'a Summary,
+    pub(super) scope: &'a Scope,
+    pub(super) block: &'a Block<'a>,
+    pub(super) cells: &'a [Cells],
+    /// Any shape of the class.
+    pub(super) shape: usize,
+}
+
+impl Class<'_> {
+    #[inline(always)]
+    fn record(&self, row: u32) -> impl Record {
+        let fields = ColumnFields { reader: self.block.reader, cells: self.cells, shape: self.shape, row };
+        self.compiled.record(self.block.topic(row), fields, false)
+    }
+
+    /// Appends the amount of each row for one sum. Returns `None` unless all are small whole numbers.
+    fn amounts(&self, field: FieldId, rows: &[u32], out: &mut Vec<u64>) -> Option<()> {
+        let (start, bounds) = (out.len(), |field: FieldId| self.cells[field].bounds(self.block.reader, self.shape));
+        let is_constant = |field| bounds(field).is_none_or(|bounds| bounds.start() == bounds.end());
+        let is_plain =
+            self.cells[field].kind_in(self.shape) == Some(Kind::Unsigned) && !self.compiled.special.is_derived(field);
+        let values = self.cells[field].all();
+        let is_proportional =
+            self.compiled.special.counters.inputs_of(field).is_none_or(|[delta, format, rate, ratio]| {
+                let has_one_rate = bounds(rate).is_none() || is_constant(format) && is_constant(rate);
+                bounds(delta).is_none() && bounds(ratio).is_none() && has_one_rate
+            });
+        if is_plain && is_proportional {
+            // All rows have the same sampling rate, so any of them shows the factor.
+            let sample = rows.iter().find(|row| values[**row as usize] > 0).unwrap_or(rows.first()?);
+            let Value::Unsigned(amount) = self.record(*sample).measure(field) else { return None };
+            let factor = amount / values[*sample as usize].max(1);
+            bounds(field)?.end().checked_mul(factor).filter(|most| *most <= AMOUNT_MAX)?;
+            out.extend(rows.iter().map(|row| values[*row as usize].wrapping_mul(factor)));
+            return Some(());
+        }
+        out.extend(rows.iter().map_while(|row| match self.record(*row).measure(field) {
+            Value::Unsigned(amount @ ..=AMOUNT_MAX) => Some(amount),
+            Value::Absent => Some(0),
+            _ => None,
+        }));
+        (out.len() == start + rows.len()).then_some(())
+    }
+
+    /// Returns the stored values of the key's fields that are present, if all are numeric.
+    fn numeric_key(&self) -> Option<Vec<&[u64]>> {
+        self.summary.by.iter().all(|field| !self.compiled.special.is_derived(*field)).then_some(())?;
+        let values = |field: &FieldId| {
+            Some(self.cells[*field].kind_in(self.shape)?.is_numeric().then(|| self.cells[*field].all()))
+        };
+        self.summary.by.iter().filter_map(values).collect()
+    }
+
+    /// Computes an index for each row, such that rows with the same index have the same key. Returns the number of
+    /// possible indexes, or `None` if there are too many.
+    fn index(&self, rows: &[u32], indexes: &mut Vec<u32>) -> Option<usize> {
+        let (special, mut count) = (&self.compiled.special, 1_u64);
+        indexes.clear();
+        if special.topic.is_some() && !self.block.topic_keys.is_empty() {
+            indexes.extend(rows.iter().map(|row| self.block.topic_keys[*row as usize]));
+            count = self.block.topics.len() as u64;
+        }
+        indexes.resize(rows.len(), 0);
+        for cells in self.summary.by.iter().flat_map(|key| special.inputs_of(*key)).map(|field| &self.cells[field]) {
+            let Some((min, max)) = cells.bounds(self.block.reader, self.shape).map(|it| it.into_inner()) else {
+                continue;
+            };
+            let (stride, values) = (count as u32, cells.all());
+            count = (max - min).checked_add(1)?.checked_mul(count).filter(|count| *count <= INDEXES_MAX)?;
+            for (index, row) in indexes.iter_mut().zip(rows) {
+                // The statistics of a malformed block may be wrong.
+                *index += values[*row as usize].wrapping_sub(min).min(max - min) as u32 * stride;
+            }
+        }
+        Some(count as usize)
+    }
+}
+
+impl Totals {
+    /// Adds `rows` to `out`, except those that must be added one at a time, which it appends to `rest`.
+    pub(super) fn add(&mut self, class: &Class<'_>, rows: &[u32], rest: &mut Vec<u32>, out: &mut Matched) {
+        let (stored, scope) = (class.block.span(rows), class.scope);
+        out.sums_records |= class.summary.sums_across(class.compiled.special.topic, &class.record(rows[0]));
+        if let (None, Some(Place::Window(start_ns))) = (&class.summary.spread, scope.place(stored.clone())) {
+            out.cover(stored);
+            return self.add_window(class, rows, start_ns, rest, out);
+        }
+        let mut placed = Vec::with_capacity(rows.len());
+        for &row in rows {
+            let time_ns = class.block.time_ns(row);
+            let period =
+                class.summary.spread.as_ref().map(|spread| spread.period(&class.record(row), time_ns, i64::MIN));
+            let period = period.unwrap_or_else(|| instant(time_ns));
+            out.spread_delay_ns = out.spread_delay_ns.max(time_ns.saturating_sub(period.start));
+            match scope.place(period) {
+                Some(Place::Window(start_ns)) => placed.push((start_ns, row)),
+                Some(Place::Divided(_)) => rest.push(row),
+                None => {}
+            }
+        }
+        placed.sort_by_key(|(start_ns, _)| *start_ns);
+        for window in placed.chunk_by(|a, b| a.0 == b.0) {
+            let rows = Vec::from_iter(window.iter().map(|(_, row)| *row));
+            out.cover(class.block.span(&rows));
+            self.add_window(class, &rows, window[0].0, rest, out);
+        }
+    }
+
+    fn add_window(&mut self, class: &Class<'_>, rows: &[u32], start_ns: i64, rest: &mut Vec<u32>, out: &mut Matched) {
+        let (sums, context) = (&class.summary.sums, (class.summary, class.scope));
+        self.amounts.clear();
+        if sums.iter().try_for_each(|field| class.amounts(*field, rows, &mut self.amounts)).is_none() {
+            return rest.extend(rows);
+        }
+        out.count += rows.len() as u64;
+        let width = 1 + 2 * sums.len();
+        self.measures.clear();
+        let firsts = match class.index(rows, &mut self.indexes) {
+            Some(1) => {
+                let total = |amounts: &[u64]| [amounts.iter().fold(0, |total, amount| amount.wrapping_add(total)), 0];
+                self.measures.push(rows.len() as u64);
+                self.measures.extend(self.amounts.chunks(rows.len()).flat_map(total));
+                &rows[..1]
+            }
+            Some(index_count) => {
+                self.group(rows, index_count, width);
+                &self.firsts
+            }
+            None => {
+                self.measures.resize(rows.len() * width, 0);
+                self.measures.iter_mut().step_by(width).for_each(|count| *count = 1);
+                for (sum, amounts) in self.amounts.chunks(rows.len()).enumerate() {
+                    self.measures
+                        .chunks_exact_mut(width)
+                        .zip(amounts)
+                        .for_each(|(measures, amount)| measures[1 + 2 * sum] = *amount);
+                }
+                rows
+            }
+        };
+        if let Some(columns) = class.numeric_key() {
+            return out.summands.push_numeric(
+                context,
+                &class.record(firsts[0]),
+                start_ns,
+                &columns,
+                firsts,
+                &self.measures,
+            );
+        }
+        for (row, measures) in firsts.iter().zip(self.measures.chunks_exact(width)) {
+            out.summands.push(context, &class.record(*row), &Place::Window(start_ns), Some(measures));
+        }
+    }
+
+    /// Fills `firsts` and `measures` for the rows with equal indexes.
+    fn group(&mut self, rows: &[u32], index_count: usize, width: usize) {
+        self.totals.resize(self.totals.len().max(index_count), 0);
+        let (indexes, totals) = (&self.indexes[..], &mut self.totals[..]);
+        // Going backwards leaves the first position of each index, beside its count.
+        for (position, index) in indexes.iter().enumerate().rev() {
+            let total = &mut totals[*index as usize];
+            *total = (*total | u64::from(u32::MAX)) + 1 + position as u64;
+        }
+        self.firsts.resize(rows.len() + 1, 0);
+        let (firsts, mut count) = (&mut self.firsts[..], 0);
+        let mut note = |position: u32, is_first: bool| {
+            firsts[count] = position;
+            count += usize::from(is_first);
+        };
+        match index_count <= rows.len() {
+            true => totals[..index_count].iter().for_each(|total| note(*total as u32, *total > 0)),
+            false => (0..)
+                .zip(indexes)
+                .for_each(|(position, index)| note(position, totals[*index as usize] as u32 == position)),
+        }
+        self.firsts.truncate(count);
+        self.measures.resize(count * width, 0);
+        let mut take = |totals: &mut [u64], at: usize, shift: u32| {
+            for (measures, position) in self.measures.chunks_exact_mut(width).zip(&self.firsts) {
+                measures[at] = std::mem::take(&mut totals[indexes[*position as usize] as usize]) >> shift;
+            }
+        };
+        take(totals, 0, u32::BITS);
+        for (sum, amounts) in self.amounts.chunks(rows.len()).enumerate() {
+            indexes
+                .iter()
+                .zip(amounts)
+                .for_each(|(index, amount)| totals[*index as usize] = totals[*index as usize].wrapping_add(*amount));
+            take(totals, 1 + 2 * sum, 0);
+        }
+        self.firsts.iter_mut().for_each(|first| *first = rows[*first as usize]);
+    }
+}

@@ -1,0 +1,137 @@
+//! Finds whole words in the values of a payload, in any case.
+
+use memchr::memmem::Finder;
+
+use super::text::{mark_entries, retain_marked};
+use crate::columns::{BlockFilter, ColumnReader, Kind, address_key, as_in_json};
+use crate::json::{Scanner, skip_space, string_end, unescape};
+use crate::scalars::Window;
+use crate::schema::Schema;
+use crate::value::{Address, Value, decimal};
+use crate::words::{Words, fold};
+
+/// Selects the payloads with a value that contains a term, without a letter or digit continuing it at either end. A
+/// payload that is not JSON is one value.
+#[derive(Clone, Debug)]
+pub struct WordFilter {
+    finder: Finder<'static>,
+    keys: Vec<u64>,
+    /// The only number and the only IPv4 address that contain the term.
+    number: Option<u64>,
+    address: Option<u32>,
+    is_part_of_address: bool,
+    is_part_of_time: bool,
+    scanner: Scanner,
+    folded: Vec<u8>,
+}
+
+impl WordFilter {
+    /// Returns `None` if the term has no letter or digit.
+    pub fn new(term: &str) -> Option<Self> {
+        let keys = Some(Words::keys_of(term.as_bytes())).filter(|keys| !keys.is_empty())?;
+        let text = fold(term.as_bytes(), &mut Vec::new()).to_vec();
+        let address = term.parse::<std::net::Ipv4Addr>().ok().map(u32::from);
+        let is_in_time = |word: &[u8]| match word.iter().all(u8::is_ascii_digit) {
+            true => matches!(word.len(), 0 | 2 | 4),
+            false => word.iter().all(|byte| b"0123456789tz".contains(byte)),
+        };
+        let is_in_address = |word: &[u8]| word.is_empty() || decimal(word).is_some_and(|octet| octet < 256);
+        Some(Self {
+            number: decimal(&text).filter(|number| number.to_string() == term),
+            is_part_of_address: address.is_none() && text.split(|byte| *byte == b'.').all(is_in_address),
+            is_part_of_time: address.is_none() && text.split(|byte| b"-:.".contains(byte)).all(is_in_time),
+            finder: Finder::new(&text).into_owned(),
+            keys,
+            address,
+            scanner: Scanner::new(&Schema::json(), 0),
+            folded: Vec::new(),
+        })
+    }
+
+    /// Returns whether a block may have the term outside of its numeric columns.
+    pub(crate) fn may_be_in_text(&self, filter: &BlockFilter<'_>) -> bool {
+        self.keys.iter().all(|key| filter.may_have(*key, self.finder.needle().is_ascii()))
+    }
+
+    /// Returns whether a block may have the term in its numeric columns.
+    pub(crate) fn may_be_in_numbers(&self, filter: &BlockFilter<'_>) -> bool {
+        let may_have = |address| filter.may_have(address_key(Address::of_v4(address)), true);
+        self.number.is_some() || self.is_part_of_address || self.is_part_of_time || self.address.is_some_and(may_have)
+    }
+
+    fn is_in(&mut self, value: &[u8]) -> bool {
+        let (text, mut from) = (fold(value, &mut self.folded), 0);
+        while let Some(start) = self.finder.find(&text[from..]).map(|at| from + at) {
+            if !is_inside_word(text, start) && !is_inside_word(text, start + self.finder.needle().len()) {
+                return true;
+            }
+            from = start + 1;
+        }
+        false
+    }
+
+    /// Returns whether `payload` has the term.
+    pub fn matches(&mut self, payload: &[u8]) -> bool {
+        let is_anywhere = self.is_in(payload);
+        if !is_anywhere && !payload.contains(&b'\\') || !self.scanner.is_valid(payload) {
+            return is_anywhere;
+        }
+        let (mut at, mut unescaped) = (0, Vec::new());
+        while let Some(first) = payload.get(at) {
+            let (value, end) = match (*first == b'"').then(|| string_end(payload, at + 1)).flatten() {
+                Some(end) => (&payload[at + 1..end], end + 1),
+                None => {
+                    let length = payload[at..].iter().take_while(|byte| !b"{}[],: \t\r\n".contains(byte)).count();
+                    (&payload[at..at + length], at + length.max(1))
+                }
+            };
+            at = skip_space(payload, end);
+            let is_key = payload.get(at) == Some(&b':');
+            if !is_key && self.is_in(if unescape(value, &mut unescaped) { &unescaped } else { value }) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Removes the split rows that lack the term. Returns `None` if the columns are malformed.
+    pub(super) fn select(
+        &mut self,
+        reader: &mut ColumnReader,
+        rows: &mut Vec<u32>,
+        may_be_in_text: bool,
+    ) -> Option<()> {
+        let mut marks = vec![false; *rows.last()? as usize + 1];
+        for (column, kind) in reader.used_columns() {
+            let (only, is_part) = match kind {
+                Kind::Unsigned => (self.number, false),
+                Kind::Ipv4 => (self.address.map(u64::from), self.is_part_of_address),
+                Kind::Time => (None, self.is_part_of_time),
+                Kind::Text | Kind::Literal if may_be_in_text => {
+                    mark_entries(reader, column, (&self.finder.clone(), true), &mut marks, |reader, entry| {
+                        self.is_in(reader.entry(entry))
+                    })?;
+                    continue;
+                }
+                _ => continue,
+            };
+            if is_part || only.is_some_and(|only| reader.range(column).contains(&only)) {
+                reader.load(column)?;
+                reader.mark(column, &mut marks, |value| match only {
+Some(only) => value == only,
+None => matches!(as_in_json(reader, kind, value, &mut Window::default()), Value::Text(text) if self.is_in(text)),
+});
+            }
+        }
+        let needs_printing = |reader: &ColumnReader, shape| may_be_in_text && reader.has_extension(shape);
+        retain_marked(reader, rows, marks, needs_printing, |payload| self.matches(payload))
+    }
+}
+
+/// Returns whether there are letters or digits on both sides of a position.
+fn is_inside_word(text: &[u8], at: usize) -> bool {
+    let before = text[at.saturating_sub(4)..at].utf8_chunks().last().filter(|chunk| chunk.invalid().is_empty());
+    let after = text[at..text.len().min(at + 4)].utf8_chunks().next();
+    before.is_some_and(|chunk| chunk.valid().ends_with(char::is_alphanumeric))
+        && after.is_some_and(|chunk| chunk.valid().starts_with(char::is_alphanumeric))
+}

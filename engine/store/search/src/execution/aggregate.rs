@@ -1,0 +1,142 @@
+//! Adds up the sums of a scan, and emits the rows of each window once it is complete.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::Range;
+
+use eventstream_client::SearchItem;
+use eventstream_core::runtime::clock::unix_now;
+use eventstream_record::{Ranking, Role, Tally, Window};
+use eventstream_storage::log::{Gap, Query, Search};
+use serde_json::{Map, Value};
+
+use super::Execution;
+use crate::catalog::Catalog;
+use crate::chart::Chart;
+use crate::plan::{Output, ROWS_MAX, signed};
+use crate::scan::{Scan, Step};
+
+impl<E> Execution<'_, E> {
+    pub(super) fn add_sums(&mut self, stream: usize, search: &Search, catalog: &Catalog) {
+        let (matched, places) = (search.matched(), search.places());
+        let (Some(first), Some(last), Some(own)) = (places.first(), places.last(), &matched.span) else { return };
+        self.plan.query.add(matched, (self.scans.len() - 1) * catalog.streams.len() + stream, first.0..last.0 + 1);
+        let span = self.span.get_or_insert(own.clone());
+        *span = span.start.min(own.start)..span.end.max(own.end);
+        self.has_late_row |= matched.earliest_row_ns.is_some_and(|start_ns| start_ns < self.emitted_ns);
+        self.plan.chart.iter_mut().for_each(|chart| chart.delay_ns = chart.delay_ns.max(matched.spread_delay_ns));
+        if !self.is_second_pass {
+            self.end.matched += matched.count;
+            let committed_count =
+                places.partition_point(|(offset, _)| *offset < catalog.streams[stream].committed_offset);
+            self.unconfirmed_count += (places.len() - committed_count) as u64;
+        }
+    }
+
+    /// Emits the windows to which an event at `time_ns` cannot add.
+    pub(super) fn emit_closed(&mut self, time_ns: i64, catalog: &Catalog) -> Result<ControlFlow<()>, E> {
+        while let Some(tally) = self.plan.query.take_closed(time_ns, self.row_wait_ns()) {
+            if let Some(chart) = self.plan.chart.as_mut().filter(|chart| chart.keys.is_none()) {
+                chart.sources.clone_from(&tally.sources);
+            }
+            let (window, ranking) = (tally.window, self.rank(tally, catalog)?);
+            if let Some(chart) = &mut self.plan.chart {
+                chart.add(window, ranking);
+                continue;
+            }
+            self.emitted_ns = self.emitted_ns.max(window.end_ns);
+            if self.emit_rows(window, &ranking)?.is_break() {
+                return Ok(Break(()));
+            }
+        }
+        Ok(Continue(()))
+    }
+
+    /// Returns the rows of a window, after reading its events again as often as it needs.
+    fn rank(&mut self, mut tally: Tally, catalog: &Catalog) -> Result<Ranking, E> {
+        while let Some(scope) = tally.next_pass() {
+            for (source, offsets) in tally.sources.clone() {
+                let ((query, matcher), stream) =
+                    (&self.scans[source / catalog.streams.len()], source % catalog.streams.len());
+                let (streams, matcher) = (&catalog.streams[stream..=stream], matcher.clone().within(scope.clone()));
+                let mut scan =
+                    Scan::new(streams, query, &matcher, std::slice::from_ref(&offsets), self.plan.limits.memory_bytes);
+                self.note_expiry(stream, offsets, catalog);
+                while let Some(Step::Read(_, search, searched)) = scan.step() {
+                    search.matched().add_to(&mut tally);
+                    self.note_problem(stream, searched, catalog);
+                    self.report_progress()?;
+                }
+                self.end.scanned += scan.progress().scanned_records;
+            }
+        }
+        let (ranking, is_exact) = tally.finish();
+        if !is_exact {
+            let message = "the groups do not fit into search.memory_bytes, so the row `other` contains groups that may belong \
+                           in the list; narrow the search, or ask for fewer with `top`";
+            self.omit("memory", message.to_owned());
+        }
+        Ok(ranking)
+    }
+
+    /// Reports the offsets that an earlier pass has read, and that retention has deleted since.
+    fn note_expiry(&mut self, stream: usize, offsets: Range<u64>, catalog: &Catalog) {
+        let until = catalog.streams[stream].view.earliest().offset.min(offsets.end);
+        if offsets.start < until {
+            self.add_gap("retention", stream, Gap { from: offsets.start, until });
+        }
+    }
+
+    /// Adds up the amounts of a chart's keys in each interval.
+    pub(super) fn fill_chart(&mut self, query: &Query, catalog: &Catalog) -> Result<(), E> {
+        let (Some(Chart { keys: Some(keys), sources, .. }), Output::Rows { every, .. }) =
+            (&self.plan.chart, self.plan.output)
+        else {
+            return Ok(());
+        };
+        self.plan.query.regroup(every, Some(keys));
+        self.is_second_pass = true;
+        let (sources, scan) = (sources.clone(), self.start_scan(query.clone(), self.plan.query.matcher(), catalog));
+        sources
+            .into_iter()
+            .for_each(|(source, offsets)| self.note_expiry(source % catalog.streams.len(), offsets, catalog));
+        let _ = (self.scan(scan, catalog)?, self.scan_late_rows(query, catalog)?);
+        self.emit_last_rows(catalog)
+    }
+
+    fn emit_rows(&mut self, mut window: Window, ranking: &Ranking) -> Result<ControlFlow<()>, E> {
+        let (since_ns, until_ns) = (self.plan.since_ns.map(signed), self.plan.until_ns.map(signed));
+        let Output::Rows { every, has_top } = self.plan.output else { return Ok(Continue(())) };
+        if every.is_some() {
+            window.is_partial = since_ns.is_some_and(|since_ns| since_ns > window.start_ns)
+                || until_ns.unwrap_or(i64::MAX).min(signed(unix_now())) < window.end_ns;
+        } else if let Some(span) = &self.span {
+            (window.start_ns, window.end_ns) = (since_ns.unwrap_or(span.start), until_ns.unwrap_or(span.end));
+        }
+        if !has_top && ranking.row_count() as u64 > ROWS_MAX {
+            self.omit("rows", format!("the groups beyond the first {ROWS_MAX} are added up in the row `other`"));
+        }
+        for row in ranking.rows(window) {
+            let row = serde_json::from_slice(&row.payload).unwrap_or_default();
+            if self.emit_result(SearchItem::Row(row))?.is_break() {
+                return Ok(Break(()));
+            }
+        }
+        Ok(Continue(()))
+    }
+
+    pub(super) fn emit_last_rows(&mut self, catalog: &Catalog) -> Result<(), E> {
+        if self.span.is_some() {
+            return self.emit_closed(i64::MAX, catalog).map(drop);
+        }
+        // A total over no events is 0 rather than missing.
+        let columns = self.plan.query.columns();
+        if let Output::Rows { every: None, .. } = self.plan.output
+            && columns.iter().all(|column| column.role != Role::Key)
+        {
+            let totals = columns.iter().filter(|column| column.role == Role::Total);
+            let row: Map<_, _> = totals.map(|column| (column.name.clone(), Value::from(0))).collect();
+            (self.emit)(SearchItem::Row(row))?;
+        }
+        Ok(())
+    }
+}

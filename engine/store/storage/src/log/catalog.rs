@@ -1,0 +1,176 @@
+//! The file `catalog`, which summarizes a stream's older segments so that a start or a search need not open them.
+//!
+//! It is a magic, eleven big-endian u64 for each segment, and the CRC32C of all that.
+//!
+//! - **Thread**: the compression thread writes it, without a sync.
+//! - **Invariant**: it is only a cache. An entry is used only if the directory has its segment in the same form. The
+//!   scrub compares each entry with its file, and so does retention before it deletes one.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+
+use eventstream_core::runtime::lock;
+
+use super::expected::read_index;
+use super::index::Index;
+use super::inspect::summarize_segment;
+use super::survey::{Findings, Survey};
+use super::view::{Segment, View};
+use crate::disk::{Disk, RealDisk};
+use crate::format::{Contents, SegmentHeader, SegmentName};
+
+const FILE: &str = "catalog";
+const MAGIC: [u8; 8] = *b"esc-cat\n";
+/// Number of newest segments that are always opened. The catalog is also written again after this many.
+pub(super) const UNLISTED_COUNT: usize = 64;
+
+type Entry = [u64; 11];
+
+/// The results of [`survey_ahead`], until their streams are opened.
+static SURVEYED: Mutex<BTreeMap<PathBuf, Vec<Arc<Segment>>>> = Mutex::new(BTreeMap::new());
+
+/// Returns the entry of a closed segment without faults.
+fn entry(index: &Index) -> Option<Entry> {
+    let Index { end, next_offset, first_time_ns, last_time_ns, step_back_ns, .. } = *index;
+    let SegmentHeader { name, epoch, created_ns, .. } = index.header;
+    let (origin, contents, form) =
+        (u64::from(name.salt) << 32 | u64::from(epoch), index.contents.0.into(), index.is_compressed.into());
+    (index.quarantined.is_empty() && name.base_offset + index.records == next_offset).then_some([
+        name.number,
+        name.base_offset,
+        origin,
+        created_ns,
+        end,
+        next_offset,
+        first_time_ns,
+        last_time_ns,
+        step_back_ns,
+        contents,
+        form,
+    ])
+}
+
+fn segment(entry: Entry, stream: &str) -> Arc<Segment> {
+    let [
+        number,
+        base_offset,
+        origin,
+        created_ns,
+        end,
+        next_offset,
+        first_time_ns,
+        last_time_ns,
+        step_back_ns,
+        contents,
+        form,
+    ] = entry;
+    let name = SegmentName { number, base_offset, salt: (origin >> 32) as u32 };
+    let empty = Index::of_compressed(
+        SegmentHeader { name, epoch: origin as u32, created_ns, stream: stream.to_owned() },
+        None,
+        end,
+    );
+    let (records, contents, is_compressed) =
+        (next_offset.saturating_sub(base_offset), Contents(contents as u32), form == 1);
+    let mut segment = Segment::closed(Index {
+        next_offset,
+        records,
+        first_time_ns,
+        last_time_ns,
+        step_back_ns,
+        contents,
+        is_compressed,
+        ..empty
+    });
+    segment.is_listed = true;
+    Arc::new(segment)
+}
+
+/// Returns the entries of the segments that have no faults.
+fn entries<'a>(segments: &'a [Arc<Segment>], findings: &'a Findings) -> impl Iterator<Item = Entry> {
+    let has_header = |segment: &Segment| findings.headers.is_empty() || !findings.headers.contains(&segment.file());
+    let intact = segments.iter().filter(move |segment| !segment.is_abandoned() && has_header(segment));
+    intact.filter_map(|segment| entry(segment.index()?))
+}
+
+/// Returns the listed segments, oldest first. There are none if the file is missing or corrupt.
+pub(super) fn load(disk: &dyn Disk, directory: &Path, stream: &str) -> Vec<Arc<Segment>> {
+    let read = || {
+        let file = disk.open_to_read(&directory.join(FILE)).ok()?;
+        let mut bytes = vec![0; file.length().ok().filter(|length| *length < 1 << 30)? as usize];
+        file.pread(&mut bytes, 0).ok()?;
+        let (checked, _) =
+            bytes.split_last_chunk().filter(|(checked, sum)| crc32c::crc32c(checked).to_be_bytes() == **sum)?;
+        let entries = checked.strip_prefix(&MAGIC)?.as_chunks::<8>().0.as_chunks().0;
+        Some(entries.iter().map(|words| segment(words.map(u64::from_be_bytes), stream)).collect())
+    };
+    let surveyed = lock(&SURVEYED).remove(directory);
+    surveyed.or_else(read).unwrap_or_default()
+}
+
+/// Surveys the streams of a data directory that another engine is still using, so that opening them takes little time.
+/// Errors are left for then.
+pub fn survey_ahead(data_directory: &Path) {
+    let parent = data_directory.join("log");
+    for stream in RealDisk.list(&parent).unwrap_or_default() {
+        let directory = parent.join(&stream);
+        let Ok((segments, findings)) =
+            Survey::with_catalog(&RealDisk, &directory, &stream, true).map(Survey::into_segments)
+        else {
+            continue;
+        };
+        let list = |found: Arc<Segment>| match found.is_listed {
+            true => Some(found),
+            false => entries(&[found], &findings).next().map(|entry| segment(entry, &stream)),
+        };
+        let closed_count = segments.len().saturating_sub(1);
+        lock(&SURVEYED).insert(directory, segments.into_iter().take(closed_count).filter_map(list).collect());
+    }
+}
+
+impl View {
+    /// Writes the catalog if it lacks many segments. `written` is the newest segment's number at the last time.
+    pub(crate) fn update_catalog(&self, written: &mut u64, stop: &AtomicBool) -> io::Result<()> {
+        let segments = self.segments();
+        let is_due = |newest: &u64| segments.len() > 2 * UNLISTED_COUNT && *newest >= *written + UNLISTED_COUNT as u64;
+        let Some(newest) = segments.last().map(|last| last.number()).filter(is_due) else { return Ok(()) };
+        *written = newest;
+        let mut bytes = MAGIC.to_vec();
+        entries(&segments, &self.initial_findings)
+            .for_each(|entry| bytes.extend(entry.map(u64::to_be_bytes).as_flattened()));
+        bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+        self.write_cache(FILE, &bytes, stop)
+    }
+
+    /// Replaces a file whose loss costs only time.
+    pub(crate) fn write_cache(&self, name: &str, bytes: &[u8], stop: &AtomicBool) -> io::Result<()> {
+        let (new, _names) = (self.directory.join(format!("{name}.new")), self.lock_names(stop)?);
+        let _ = self.disk.remove(&new);
+        let written = self.disk.create(&new).and_then(|file| file.pwrite_all(bytes, 0));
+        written
+            .and_then(|()| self.disk.rename(&new, &self.directory.join(name)))
+            .inspect_err(|_| drop(self.disk.remove(&new)))
+    }
+
+    pub(super) fn remove_catalog(&self) {
+        let _ = self.disk.remove(&self.directory.join(FILE));
+    }
+
+    /// Returns the segment with the entries and topics of its index file, if the catalog has left them out.
+    pub(super) fn with_index(&self, segment: &Arc<Segment>) -> Arc<Segment> {
+        let read = (segment.is_listed && !segment.is_compressed())
+            .then(|| read_index(&*self.disk, &self.directory, segment.header.name));
+        read.flatten().map_or_else(|| segment.clone(), |index| Arc::new(Segment::closed(index)))
+    }
+
+    /// Returns whether an intact file contradicts its entry in the catalog, and if so, has the segment replaced.
+    pub(crate) fn is_listed_wrongly(&self, segment: &Segment) -> bool {
+        let found =
+            segment.is_listed.then(|| summarize_segment(&*self.disk, &self.directory, segment.header.name)).flatten();
+        let other = found.filter(|found| entry(found) != segment.index().and_then(|index| entry(index)));
+        other.map(|index| self.replace_later(segment, index)).is_some()
+    }
+}
