@@ -281,6 +281,18 @@ access:
 # a list of up to 64 inputs
 inputs: []
 
+# Outputs, each of which writes the stored events of some topics to files or to another system. They need the binary
+# eventstream-gateway. See docs/bridges.md, and docs/reference/gateway-bridge.md for their keys.
+# Can be reloaded.
+# a list of bridges
+# bridges:
+
+# The keys `engine`, `status` and `log` of the process that runs the bridges. Its address for the engine defaults to
+# that under `listen`.
+# Can be reloaded.
+# a mapping
+# gateway:
+
 # Size limits. A frame that exceeds them is counted as malformed.
 limits:
   # Maximum value of a frame's length field. Over UDP, the datagram size is the tighter limit. The spill pools and both

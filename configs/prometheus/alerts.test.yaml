@@ -592,6 +592,24 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="bridge_failing", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="bridge_failing", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamBridgeFailing", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="field_never_seen", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="field_never_seen", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamFieldNeverSeen", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="delivery_overloaded", instance="bad"}', values: '1x1'}
       - {series: 'eventstream_condition{condition="delivery_overloaded", instance="good"}', values: '0 1x1'}
     promql_expr_test:

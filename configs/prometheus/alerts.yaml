@@ -489,6 +489,22 @@ groups:
           summary: "A consumer is stalled."
           description: "Check the client: it has received events but is not acknowledging them. `eventstream status` shows the details."
 
+      - alert: EventStreamBridgeFailing
+        expr: eventstream_condition{condition="bridge_failing"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A bridge is not delivering."
+          description: "Correct the error, which the gateway also logs. Events wait for as long as retention allows. `eventstream status` shows the details."
+
+      - alert: EventStreamFieldNeverSeen
+        expr: eventstream_condition{condition="field_never_seen"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A condition tests a field that no event has had."
+          description: "Check the name and the input's `decode`. `eventstream decode` shows the fields of a message. `eventstream status` shows the details."
+
       - alert: EventStreamDeliveryOverloaded
         expr: eventstream_condition{condition="delivery_overloaded"} == 1
         for: 1m

@@ -42,6 +42,10 @@ fn documented_configurations_are_valid() {
     for (location, example) in examples {
         failures.extend(Config::parse(&example).err().map(|error| format!("{location}: {error}\n{example}")));
     }
+    for (location, example) in configurations(&root(), FileKind::EngineWithBridges) {
+        let parsed = Config::of_engine_file(location.as_ref(), &example, &Default::default(), &|_| None);
+        failures.extend(parsed.err().map(|error| format!("{location}: {error}\n{example}")));
+    }
     for (location, example) in configurations(&root(), FileKind::Serve) {
         failures.extend(ServeConfig::parse(&example).err().map(|error| format!("{location}: {error}\n{example}")));
     }

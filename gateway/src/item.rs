@@ -35,6 +35,9 @@ pub struct Shaped {
     pub was_summary_row: Option<bool>,
     /// The index of the file target's rule that applies.
     pub rule_index: u16,
+    /// The lines of rules with `continue`, with which the payload starts.
+    earlier_lines: Vec<EarlierLine>,
+    is_last_line_written: AtomicBool,
     /// Whether the file target's rules discard the event.
     pub is_discarded: bool,
     /// Whether values in the route or in a series were replaced because of `max_field_values`.
@@ -43,6 +46,34 @@ pub struct Shaped {
     pub is_over_name_limit: bool,
     /// The sorted hashes of the event's series that become `other`.
     pub other_series: Vec<u128>,
+}
+
+#[derive(Debug)]
+struct EarlierLine {
+    path: Arc<str>,
+    rule_index: u16,
+    /// The position after it in the payload.
+    end: usize,
+    is_written: AtomicBool,
+}
+
+/// One of the lines that the file target writes for an event.
+#[derive(Clone, Copy)]
+pub struct FileLine<'a> {
+    pub path: &'a str,
+    pub rule_index: u16,
+    pub text: &'a [u8],
+    /// Whether the line is in its file, although the event must be retried for another.
+    pub is_written: &'a AtomicBool,
+}
+
+impl Shaped {
+    /// Starts the line of a file rule at a position in the payload. The current route becomes that of an earlier line.
+    pub fn start_line(&mut self, rule_index: u16, position: usize) {
+        let rule_index = std::mem::replace(&mut self.rule_index, rule_index);
+        let earlier = |path| EarlierLine { path, rule_index, end: position, is_written: AtomicBool::new(false) };
+        self.earlier_lines.extend(self.route.take().map(earlier));
+    }
 }
 
 /// Assigns each event a distinct timestamp, because the engine uses one timestamp for all events that it logs together.
@@ -98,6 +129,18 @@ impl Item {
             key: self.shaped.route.as_deref().unwrap_or(topic),
             topic: (!self.shaped.is_over_name_limit).then_some(topic),
         }
+    }
+
+    pub fn file_lines(&self) -> impl Iterator<Item = FileLine<'_>> {
+        let (shaped, payload, mut start) = (&self.shaped, &self.event.payload, 0);
+        let earlier = shaped.earlier_lines.iter().map(|it| (&*it.path, it.rule_index, it.end, &it.is_written));
+        let last = (self.route().key, shaped.rule_index, payload.len(), &shaped.is_last_line_written);
+        earlier.chain((!shaped.is_discarded).then_some(last)).map(move |(path, rule_index, end, is_written)| FileLine {
+            path,
+            rule_index,
+            text: &payload[std::mem::replace(&mut start, end)..end],
+            is_written,
+        })
     }
 
     /// Returns the epoch and offset, which order the events of a stream.

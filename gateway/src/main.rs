@@ -23,14 +23,17 @@
 //! bridge    reads events, writes them to the target, and acks them
 //! serve     the HTTP, WebSocket and gRPC server
 //! check     --check-config
+//! attached  the bridges in the engine's file
 //! ```
 //!
-//! **Invariant**: a bridge acks an event only after the target has confirmed it, and rejects an event only after the
-//! target has refused that particular event. All other events wait, and are redelivered if the gateway exits.
+//! **Invariant**: a bridge acks an event only after the target has confirmed it or a condition has left it out, and
+//! rejects an event only after the target has refused that particular event. All other events wait, and are redelivered
+//! if the gateway exits.
 #![forbid(unsafe_code)]
 // The configuration of a part that is not compiled in is still parsed, so that it can be refused with a clear error.
 #![cfg_attr(not(feature = "default"), allow(dead_code, unused_imports))]
 
+mod attached;
 mod bridge;
 mod check;
 mod config;
@@ -124,6 +127,17 @@ enum Command {
         /// The shell to generate completions for.
         shell: clap_complete::Shell,
     },
+    /// Serves one request of the engine, which starts this process.
+    #[command(hide = true)]
+    Attached,
+    /// Runs the bridges in the engine's file until the engine accepts others, for eventstream-bridges.service.
+    #[command(hide = true)]
+    Follow {
+        /// The engine's configuration file.
+        config: PathBuf,
+        /// The file in the engine's variable EVENTSTREAM_BRIDGES_NOTICE.
+        notice: PathBuf,
+    },
     /// Writes the man pages for all commands to a directory, for packaging.
     #[command(hide = true)]
     ManPages {
@@ -156,6 +170,8 @@ fn main() -> ExitCode {
         Command::Serve { config, check } => serve(&config, check),
         #[cfg(not(feature = "serve"))]
         Command::Serve { .. } => Err((INVALID, config::missing_feature("serve"))),
+        Command::Attached => attached::serve().map_err(|error| (FAILED, error)),
+        Command::Follow { config, notice } => attached::follow(&config, &notice).map_err(|error| (FAILED, error)),
         Command::Schema { records, database, table } => {
             let definition = records.definition(database, table.as_deref().unwrap_or(records.default_table()));
             let written = std::io::stdout().write_all(definition.as_bytes());
@@ -198,7 +214,7 @@ fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     }
     config.warnings().iter().chain(&config.mistakes()).for_each(|warning| print_warning(path, warning));
     start_log(&config.log);
-    run(path, config).map_err(|error| (FAILED, error))
+    run(path, config, true).map_err(|error| (FAILED, error))
 }
 
 /// Runs the `serve` command. On failure, returns the exit code and an error message.
@@ -283,7 +299,7 @@ fn signalled(writes_files: bool) -> Result<impl Future<Output = ()>, String> {
 
 /// Runs the bridges until a signal arrives or one of them fails.
 #[tokio::main(flavor = "current_thread")]
-async fn run(path: &Path, config: Config) -> Result<(), String> {
+async fn run(path: &Path, config: Config, prints_ready: bool) -> Result<(), String> {
     let signalled = signalled(config.bridges.iter().any(|bridge| bridge.target.is_file()))?;
     let stop = Arc::new(Stop::default());
     let address = config.status.as_ref().map(|status| status.address);
@@ -292,7 +308,9 @@ async fn run(path: &Path, config: Config) -> Result<(), String> {
         Some(address) => format!(", status on http://{}", status::serve(address, bridges.statuses()).await?),
         None => String::new(),
     };
-    println!("READY {} bridges{bound}", bridges.statuses().len());
+    if prints_ready {
+        println!("READY {} bridges{bound}", bridges.statuses().len());
+    }
     notify_supervisor(&[NotifyState::Ready]);
     let ended = tokio::select! {
         () = signalled => Ok(()),

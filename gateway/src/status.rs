@@ -108,6 +108,11 @@ pub struct Status {
     pub rejected: AtomicU64,
     /// Number of events that a file target's rules have discarded. They also count as delivered.
     pub discarded: AtomicU64,
+    /// Number of events that the gateway has acked because of `where`. They do not count as read.
+    pub filtered: AtomicU64,
+    /// Whether the subscription lacks the bridge's `where`, which the gateway then evaluates.
+    pub filters_in_gateway: AtomicBool,
+    pub last_error: Mutex<Option<String>>,
     /// Number of delivered events whose content the table or one of its views lacks.
     pub incomplete: AtomicU64,
     /// Total payload size of the events that are neither delivered nor rejected.
@@ -148,6 +153,8 @@ impl Status {
     pub fn note_rejected(&self, item: &Item, reason: &str) {
         let total = self.rejected.fetch_add(1, Ordering::Relaxed) + 1;
         if self.rejection_log.allows() {
+            // The reason can quote the event, which not every reader of the status may see.
+            *lock(&self.last_error) = Some("the target rejected an event; see `eventstream dlq list`".to_owned());
             let (topic, offset) = (&item.event.topic, item.offset());
             tracing::warn!(
                 bridge = self.name,
@@ -173,6 +180,7 @@ impl Status {
                         "the target is not accepting events; they are held and will be retried"
                     );
                 }
+                *lock(&self.last_error) = Some(reason.to_owned());
                 lane_errors.insert(lane, reason.to_owned());
             }
             None => {
@@ -235,7 +243,7 @@ pub async fn serve(address: SocketAddr, statuses: Vec<Arc<BridgeStatus>>) -> Res
 /// The name, type, help text and reader of a metric.
 type Metric = (&'static str, &'static str, &'static str, fn(&BridgeStatus) -> u64);
 
-pub fn families() -> [Metric; 14] {
+pub fn families() -> [Metric; 15] {
     [
         ("events_read_total", "counter", "Events received from the engine.", |s| s.total(|reader| &reader.read)),
         ("events_delivered_total", "counter", "Events that the target has confirmed.", |s| {
@@ -244,6 +252,12 @@ pub fn families() -> [Metric; 14] {
         ("events_discarded_total", "counter", "Delivered events that the rules of a file target discarded.", |s| {
             s.total(|reader| &reader.discarded)
         }),
+        (
+            "events_filtered_total",
+            "counter",
+            "Events that `where` left out in the gateway; not counted as read.",
+            |s| s.total(|reader| &reader.filtered),
+        ),
         ("events_incomplete_total", "counter", "Delivered events that a table, view or series lacks in part.", |s| {
             s.total(|reader| &reader.incomplete)
         }),
@@ -310,7 +324,7 @@ mod tests {
         let text = metrics(&statuses);
         assert!(text.contains("\neventstream_gateway_events_read_total{bridge=\"a\"} 3\n"), "{text}");
         assert!(text.contains("\neventstream_gateway_target_up{bridge=\"b\\\"c\"} 0\n"), "{text}");
-        assert_eq!((text.matches("# HELP").count(), text.lines().count()), (14, 14 * 4));
+        assert_eq!((text.matches("# HELP").count(), text.lines().count()), (15, 15 * 4));
         assert_eq!(statuses[1].problems().len(), 2, "both the engine and the target should be reported");
         readers[2].note(0, None);
         assert_eq!(statuses[1].problems().len(), 1);

@@ -69,6 +69,17 @@ pub fn build(contents: &Contents, out: &Path) -> Result<PathBuf> {
     Ok(package)
 }
 
+/// Writes the binaries, recipes and manual of some packages to a gzipped tar file, in the directory `eventstream`.
+pub fn archive(packages: &[PathBuf], out: &Path) -> Result<()> {
+    let tree = Tree::new(out.with_extension("tree"))?;
+    for package in packages {
+        capture(tool("dpkg-deb").arg("--extract").arg(package).arg(tree.root()))?;
+    }
+    let mut command = tool("tar");
+    command.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--transform=s/^usr/eventstream/"]);
+    capture(command.arg("--file").arg(out).arg("--directory").arg(tree.root()).args(["usr/bin", "usr/share"])).map(drop)
+}
+
 /// Fails if a tool that [`build`] needs is missing.
 pub fn check_tools() -> Result<()> {
     let missing = ["dpkg-deb", "dpkg-shlibdeps", "strip"].into_iter().find(|name| find_program(name).is_none());

@@ -58,7 +58,10 @@ pub const GATEWAY: Product = Product {
         "schemas/gateway-bridge.json",
         "schemas/gateway-serve.json",
     ],
-    files: &[("usr/lib/systemd/system/eventstream-gateway-serve.service", "eventstream-gateway-serve.service")],
+    files: &[
+        ("usr/lib/systemd/system/eventstream-bridges.service", "eventstream-bridges.service"),
+        ("usr/lib/systemd/system/eventstream-gateway-serve.service", "eventstream-gateway-serve.service"),
+    ],
     has_recipes: false,
 };
 

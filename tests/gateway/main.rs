@@ -2,4 +2,5 @@
 
 mod bridges;
 mod clients;
+mod one_file;
 mod recipes;

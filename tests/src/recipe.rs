@@ -13,13 +13,14 @@ use std::fs;
 use std::net::UdpSocket;
 use std::ops::Deref;
 
-use eventstream_support::recipe::{ENGINE_FILE, GATEWAY_FILE, Installed, directory};
+use eventstream_support::recipe::{ENGINE_FILE, Installed, directory};
+use eventstream_support::wait;
 use tempfile::TempDir;
 
-use crate::bridge::Gateway;
+use crate::bridge::{StatusPort, WAIT_TIMEOUT};
 use crate::certificates::TestCa;
 use crate::engine_process::{Engine, Setup};
-use crate::ports::free_ports;
+use crate::ports::{free_ports, reserved};
 
 pub struct Recipe {
     installed: Installed,
@@ -28,6 +29,7 @@ pub struct Recipe {
     /// The CA that signed the engine's certificate, which is for `localhost`.
     pub ca: TestCa,
     socket: UdpSocket,
+    status_port: u16,
     _root: TempDir,
 }
 
@@ -59,19 +61,21 @@ impl Recipe {
             let port = ports.entry(part[..part.len() - rest.len()].parse().unwrap());
             text += &format!("p_port: {}{rest}", port.or_insert_with(|| free_ports::<1>()[0]));
         }
+        let status_port = reserved();
+        if text.contains("\nbridges:") {
+            // Builds it, if necessary.
+            crate::binaries::gateway();
+            text += &format!("gateway: {{status: {{address: '127.0.0.1:{status_port}'}}}}\n");
+        }
         fs::write(installed.file(ENGINE_FILE), text).unwrap();
-        Self { installed, ports, ca, socket: UdpSocket::bind("127.0.0.1:0").unwrap(), _root: root }
+        Self { installed, ports, ca, socket: UdpSocket::bind("127.0.0.1:0").unwrap(), status_port, _root: root }
     }
 
-    /// Replaces text, such as the address of a server, in the two configuration files. It must occur in one of them.
+    /// Replaces text, such as the address of a server, in the configuration. It must occur there.
     pub fn replace(&self, from: &str, to: &str) -> &Self {
-        let mut is_found = false;
-        for file in [ENGINE_FILE, GATEWAY_FILE].map(|name| self.file(name)) {
-            let Ok(text) = fs::read_to_string(&file) else { continue };
-            is_found |= text.contains(from);
-            fs::write(file, text.replace(from, to)).unwrap();
-        }
-        assert!(is_found, "the recipe has no `{from}`");
+        let text = fs::read_to_string(self.file(ENGINE_FILE)).unwrap();
+        assert!(text.contains(from), "the recipe has no `{from}`");
+        fs::write(self.file(ENGINE_FILE), text.replace(from, to)).unwrap();
         self
     }
 
@@ -85,11 +89,12 @@ impl Recipe {
         self.socket.send_to(datagram, ("127.0.0.1", self.port(in_recipe))).unwrap();
     }
 
-    /// Returns the settings that start the recipe's engine. Every start uses the same data and ports.
+    /// Returns the settings that start the recipe, with its bridges. Every start uses the same data and ports.
     ///
     /// The admin port is on. An `admin` section in the recipe must be on one line, in braces.
     pub fn engine(&self) -> Setup {
-        let mut setup = Setup::default().with_http().beside(&self.file("")).same_tcp_port();
+        let mut setup =
+            Setup::default().with_http().beside(&self.file("")).same_tcp_port().environment("no_proxy", "127.0.0.1");
         for line in fs::read_to_string(self.file(ENGINE_FILE)).unwrap().split_inclusive('\n') {
             setup = match line.strip_prefix("admin: {").and_then(|rest| rest.rsplit_once('}')) {
                 Some((keys, _)) => setup.admin(keys),
@@ -99,13 +104,10 @@ impl Recipe {
         setup
     }
 
-    /// Starts the recipe's gateway, with a status port. Its `engine` must be absent or have the default address.
-    pub fn gateway(&self, engine: &Engine) -> Gateway {
-        let address = format!("127.0.0.1:{}", engine.tcp_port());
-        let mut config = fs::read_to_string(self.file(GATEWAY_FILE)).unwrap().replace("127.0.0.1:8081", &address);
-        if !config.contains(&address) {
-            config += &format!("\nengine: {{address: '{address}'}}\n");
-        }
-        Gateway::with_config(&(config + "\nstatus: {address: '127.0.0.1:0'}\n"))
+    /// Waits for the gateway that the engine has started.
+    pub fn gateway(&self, engine: &Engine) -> StatusPort {
+        let is_up = wait::until(WAIT_TIMEOUT, 20, || crate::http::get(self.status_port, "/metrics").is_ok());
+        assert!(is_up, "{:#?}", engine.log());
+        StatusPort(self.status_port)
     }
 }

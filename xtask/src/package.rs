@@ -1,10 +1,10 @@
-//! `cargo xtask package`: builds the engine or the gateway, and packages it.
+//! `cargo xtask package`: builds the engine and the gateway, and packages them.
 
 use std::path::PathBuf;
 
-use eventstream_packaging::{Contents, ENGINE, GATEWAY, build, check_tools, container, version};
-use eventstream_support::Result;
-use eventstream_support::process::target_directory;
+use eventstream_packaging::{Contents, ENGINE, GATEWAY, archive, build, check_tools, container, version};
+use eventstream_support::process::{find_program, target_directory};
+use eventstream_support::{Error, Result};
 
 use crate::build::{Tools, WHOLE_GATEWAY, gateway, release};
 use crate::setup::Installer;
@@ -21,27 +21,43 @@ pub struct Arguments {
     /// Package the gateway instead of the engine.
     #[arg(long, conflicts_with = "container")]
     gateway: bool,
+    /// Build the files of a release: both packages, an archive, and a container image, which needs buildah.
+    #[arg(long, conflicts_with_all = ["container", "gateway"])]
+    all: bool,
 }
 
 pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
     if !arguments.container {
         check_tools()?;
     }
-    let (product, program) = if arguments.gateway {
-        (&GATEWAY, gateway(installer, WHOLE_GATEWAY, true)?)
-    } else {
-        (&ENGINE, release(installer, Tools::Blast, true)?.eventstream)
-    };
+    if arguments.all && find_program("buildah").is_none() {
+        return Err(Error::Prerequisites("buildah is missing. On Debian or Ubuntu, run: apt install buildah".into()));
+    }
+    let engine = || release(installer, Tools::Blast, true).map(|binaries| binaries.eventstream);
+    let gateway = || gateway(installer, WHOLE_GATEWAY, true);
     let out = arguments.out.clone().map_or_else(|| target_directory().map(|target| target.join("package")), Ok)?;
+    let package = |product, program: PathBuf| {
+        build(&Contents { product, documented_by: program.clone(), program, version: version() }, &out)
+    };
+    if arguments.all {
+        let (engine, gateway) = (engine()?, gateway()?);
+        let name = format!("eventstream-{}-{}", version(), std::env::consts::ARCH);
+        let [image, tar] = ["image.tar", "tar.gz"].map(|ending| out.join(format!("{name}.{ending}")));
+        container::archive(&container::fill(&engine, &gateway, out.join("container"))?, &image)?;
+        let packages = [package(&ENGINE, engine)?, package(&GATEWAY, gateway)?];
+        archive(&packages, &tar)?;
+        packages.iter().chain([&tar, &image]).for_each(|file| println!("{}", file.display()));
+        return Ok(());
+    }
     if arguments.container {
-        let directory = container::fill(&program, out.join("container"))?;
+        let directory = container::fill(&engine()?, &gateway()?, out.join("container"))?;
         println!(
             "{0}\nTo build the image: podman build --tag eventstream --file configs/kubernetes/Containerfile {0}",
             directory.display()
         );
         return Ok(());
     }
-    let package = build(&Contents { product, documented_by: program.clone(), program, version: version() }, &out)?;
+    let package = if arguments.gateway { package(&GATEWAY, gateway()?) } else { package(&ENGINE, engine()?) }?;
     println!(
         "{}\nTo install it, as root: apt install {}",
         package.display(),

@@ -377,6 +377,15 @@ impl Handle {
         Ok(())
     }
 
+    /// Sends the state of the gateway's bridge, if the engine is connected and accepts it.
+    #[doc(hidden)]
+    pub fn report_bridge(&self, state: &serde_json::Value) -> Result<(), Error> {
+        let mut shared = self.lock();
+        shared.state.report_bridge(state)?;
+        shared.send();
+        Ok(())
+    }
+
     /// Returns whether the subscription is active on a connection. Returns false while the subscriber is reconnecting.
     pub fn is_subscribed(&self) -> bool {
         self.lock().state.is_granted()

@@ -52,6 +52,8 @@ struct Connection {
     is_granted: bool,
     /// Whether all of the subscription's topics are replicated, so that any node can serve it.
     is_replicated: bool,
+    /// Whether the engine accepts a bridge's state for this subscription.
+    takes_bridge_reports: bool,
     /// Maximum frame size that the engine accepts, in bytes.
     max_frame: usize,
     /// The features that the engine advertised.
@@ -295,6 +297,18 @@ impl Subscribing {
         Ok(())
     }
 
+    /// Queues a bridge's state, if the engine accepts it.
+    pub fn report_bridge(&mut self, state: &Value) -> Result<(), Error> {
+        /// The engine refuses larger requests.
+        const REQUEST_BYTES_MAX: usize = 4096;
+        let (payload, mut frame) = (serde_json::json!({"sub": SUB, "bridge": state}).to_string(), Vec::new());
+        wire::encode_control(&mut frame, eventstream_protocol::control::WORKING, payload.as_bytes())?;
+        if self.connection.takes_bridge_reports && frame.len() <= self.connection.max_frame.min(REQUEST_BYTES_MAX) {
+            self.connection.output.append(&mut frame);
+        }
+        Ok(())
+    }
+
     /// Handles received bytes.
     pub fn receive(&mut self, data: &[u8]) -> Result<(), Failure> {
         self.connection.decoder.append(data);
@@ -408,6 +422,7 @@ impl Subscribing {
         let missing = self.positions.granted(payload).or(is_live.then_some(false)).filter(|_| self.was_granted);
         self.deliveries.extend(missing.map(|is_truncated| Delivery::Reconnected { is_truncated }));
         self.connection.is_replicated = payload.get("replicated").is_some_and(|flag| *flag == true);
+        self.connection.takes_bridge_reports = payload.contains_key("bridge_reports");
         self.connection.is_granted = true;
         self.was_granted = true;
         Ok(())

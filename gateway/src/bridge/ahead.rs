@@ -281,8 +281,9 @@ impl<'a> ReadAhead<'a> {
             let is_open = pass.sources.iter().any(|source| source.stream == Some(index));
             if let Some((epoch, offset)) = cursor.scan_start().filter(|_| !is_open) {
                 let start = Start::At(Position { stream: self.stream.clone(), epoch, offset });
+                let selection = self.config.selection(self.status.filters_in_gateway.load(Ordering::Relaxed));
                 // A failure affects only its own stream, which may have been deleted.
-                result = result.and(self.connect(pass, Some(index), self.config.selection().start(start)));
+                result = result.and(self.connect(pass, Some(index), selection.start(start)));
             }
         }
         result

@@ -7,6 +7,7 @@
 //! cursor    tracks how far both subscriptions have read a stream
 //! router    distributes events to the lanes
 //! progress  reports the outcomes of events to the engine
+//! report    reports the bridge's state to the engine
 //! ```
 //!
 //! - **Ordering**: all events of a topic from one log go through the same lane, one batch at a time.
@@ -18,6 +19,7 @@ mod cursor;
 mod nodes;
 mod progress;
 mod reader;
+mod report;
 mod router;
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};

@@ -25,7 +25,8 @@ use crate::{config, targets};
 
 /// Returns a reader's durable or group subscription.
 pub fn subscription(config: &config::Bridge, status: &Status) -> Subscription {
-    status.pinned_stream.get().into_iter().fold(config.subscription(), |all, stream| all.stream(stream))
+    let subscription = config.subscription(status.filters_in_gateway.load(Ordering::Relaxed));
+    status.pinned_stream.get().into_iter().fold(subscription, |all, stream| all.stream(stream))
 }
 
 /// Returns whether a node's own subscription has followed the event's topic to the replicated stream.

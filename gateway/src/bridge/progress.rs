@@ -5,20 +5,23 @@
 //!
 //! - **Threads**: the reader passes in deliveries, and the writers pass in outcomes.
 //! - **Overload**: an event that awaits its delivery takes a few bits, plus the reason if it was rejected.
-//! - **Invariant**: an event is acked only after the target has confirmed that position in that log. All state here may
-//!   be dropped, at the price of writing events twice.
+//! - **Invariant**: an event is acked only after the target has confirmed that position in that log, or if the
+//!   bridge's `where` leaves it out. All state here may be dropped, at the price of writing events twice.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use eventstream_client::{Event, Handle, LogIds};
 use foldhash::HashMap;
 
 use super::router::payload_bytes;
+use crate::config::Bridge;
 use crate::item::Item;
 use crate::policy::Outcomes;
 use crate::positions::{LogPosition, PositionSet, position};
-use crate::status::Status;
+use crate::shape::Selector;
+use crate::status::{Status, lock};
 use crate::targets::Receipt;
 
 /// Maximum number of ack deadlines that are extended at once, so that the requests fit in the socket buffer.
@@ -27,6 +30,8 @@ const EXTEND_BATCH_MAX: usize = 512;
 pub struct Progress {
     status: Arc<Status>,
     is_buffering: bool,
+    /// Only the reader uses it.
+    selector: Mutex<Option<Selector>>,
     state: Mutex<State>,
 }
 
@@ -70,8 +75,22 @@ impl State {
 }
 
 impl Progress {
-    pub fn new(status: Arc<Status>, is_buffering: bool) -> Self {
-        Self { status, is_buffering, state: Mutex::default() }
+    pub fn new(status: Arc<Status>, bridge: &Bridge) -> Self {
+        let selector = Mutex::new(Selector::new(bridge));
+        Self { status, is_buffering: bridge.target.is_buffering(), selector, state: Mutex::default() }
+    }
+
+    /// Removes and returns the events that do not match `where`.
+    fn take_unselected(&self, events: &mut Vec<Event>) -> Vec<Event> {
+        match lock(&self.selector).as_mut().filter(|_| self.status.filters_in_gateway.load(Ordering::Relaxed)) {
+            Some(selector) => events.extract_if(.., |event| !selector.selects(event)).collect(),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the fields in `where` that no event has had.
+    pub fn unseen_fields(&self, now: Instant) -> Vec<String> {
+        lock(&self.selector).iter().flat_map(|selector| selector.condition.watch.overdue(now)).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -114,6 +133,8 @@ impl Progress {
     /// Handles events that the engine has delivered to the group or durable subscription, and keeps those that must be
     /// written. They `are_reserved` if they came through the second subscription.
     pub fn accept(&self, events: &mut Vec<Event>, are_reserved: bool) {
+        let unselected = self.take_unselected(events);
+        self.status.filtered.fetch_add(unselected.len() as u64, Ordering::Relaxed);
         let (state, mut stored) = (&mut *self.lock(), Vec::new());
         events.retain_mut(|event| {
             let position = position(event);
@@ -140,7 +161,7 @@ impl Progress {
                 !state.taken.remove(position)
             }
         });
-        self.ack(if are_reserved { &state.member } else { &state.engine }.as_ref(), &stored);
+        self.ack(if are_reserved { &state.member } else { &state.engine }.as_ref(), stored.iter().chain(&unselected));
         if are_reserved {
             // A scan must still skip them.
             stored.iter().for_each(|event| _ = state.stored.insert(position(event)));
@@ -153,6 +174,7 @@ impl Progress {
 
     /// Keeps those events from a scan of the log that no earlier scan has taken.
     pub fn accept_scanned(&self, events: &mut Vec<Event>) {
+        self.take_unselected(events);
         let state = &mut *self.lock();
         events.retain(|event| {
             let position = position(event);

@@ -17,6 +17,7 @@ use eventstream_text::throttle::Throttle;
 use super::ahead::{Limits, ReadAhead};
 use super::nodes::{is_followed_replica, subscription};
 use super::progress::Progress;
+use super::report::Reporter;
 use super::router::Router;
 use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE, Stop, spawn};
 use crate::config;
@@ -68,7 +69,7 @@ impl<'a> Reader<'a> {
         Self {
             endpoints: std::iter::once(engine.endpoint(status.node.as_deref())).chain(others).collect(),
             is_secondary: status.node.as_deref().is_some_and(|node| nodes.first() != Some(&node)),
-            progress: Arc::new(Progress::new(status.clone(), config.target.is_buffering())),
+            progress: Arc::new(Progress::new(status.clone(), config)),
             writers: Vec::new(),
             refusal_log: Throttle::default(),
             config,
@@ -115,6 +116,20 @@ impl<'a> Reader<'a> {
     }
 
     fn subscribe(&self, endpoint: &Endpoint) -> Result<Subscriber, Error> {
+        self.status.filters_in_gateway.store(self.config.filters_in_gateway(), Ordering::Relaxed);
+        match self.join(endpoint) {
+            // The engine continues to evaluate a `where` that it has stored with the group.
+            Err(Error::SubscriptionRefused { code, .. })
+                if matches!(&*code, "group_mismatch" | "durable_mismatch")
+                    && self.status.filters_in_gateway.swap(false, Ordering::Relaxed) =>
+            {
+                self.join(endpoint)
+            }
+            subscriber => subscriber,
+        }
+    }
+
+    fn join(&self, endpoint: &Endpoint) -> Result<Subscriber, Error> {
         let request = || subscription(self.config, &self.status);
         if self.config.is_exclusive() {
             return Subscriber::connect(endpoint, request(), Some(GIVE_UP_AFTER));
@@ -167,6 +182,13 @@ impl<'a> Reader<'a> {
                     (first, refusal_count) = ((first + 1) % self.endpoints.len(), refusal_count + 1);
                     ahead.endpoint = &self.endpoints[first];
                 }
+                // An exit would interrupt the other bridges again at each restart.
+                Err(error @ Error::SubscriptionRefused { .. }) if self.config.is_in_engine_file => {
+                    if self.refusal_log.allows() {
+                        tracing::error!(bridge, %error, "the engine refuses the bridge; retrying");
+                    }
+                    self.stop.wait(RETRY_DELAY);
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -182,7 +204,7 @@ impl<'a> Reader<'a> {
     ) -> Result<Option<Exit>, Error> {
         let (limits, mut events) = (Limits::of(self.config), Vec::new());
         let (mut ids, mut stream) = (Arc::<LogIds>::default(), String::new());
-        let mut idle_since: Option<Instant> = None;
+        let (mut idle_since, mut reporter) = (None::<Instant>, Reporter::default());
         while !self.is_stopping() {
             if !Arc::ptr_eq(&ids, &subscriber.log_ids()) {
                 ids = subscriber.log_ids();
@@ -201,7 +223,12 @@ impl<'a> Reader<'a> {
                 }
                 self.warn_of_other_streams(&subscriber);
                 ahead.switch_to(ids.clone(), stream.clone(), subscriber.handle());
+                reporter.repeat();
             }
+            reporter.report(&subscriber, &self.status, |now| {
+                let in_rules = router.shaper.iter().flat_map(|shaper| shaper.unseen_fields(now));
+                in_rules.chain(self.progress.unseen_fields(now)).collect()
+            });
             if self.is_secondary
                 && events.iter().any(|event| is_followed_replica(&ids, event))
                 && self.status.pinned_stream.set(stream.clone()).is_ok()

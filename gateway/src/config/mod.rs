@@ -1,17 +1,21 @@
 //! The configuration file, which specifies the engine and where to forward its events.
 
 mod database;
+mod engine_file;
 mod files;
 mod kinds;
 mod link;
 mod log;
 mod metrics;
 mod mistakes;
+mod outline;
 mod serve;
 mod shape;
 mod stores;
 mod syslog;
 mod target;
+#[cfg(test)]
+mod tests;
 mod text_files;
 mod tls;
 
@@ -23,8 +27,8 @@ use std::time::Duration;
 use eventstream_client::{Endpoint, Start, Subscription};
 use eventstream_record::PayloadFilter;
 use eventstream_settings::{
-    Boolean, Computed, Dialect, Limit, Reference, Settings, list, nullable, optional, parse_lenient, range, section,
-    settings, words,
+    Boolean, Computed, Limit, Reference, Settings, list, nullable, optional, parse_redacted, range, section, settings,
+    words,
 };
 use eventstream_text::topic::star_warning;
 use eventstream_text::yaml;
@@ -47,6 +51,7 @@ pub use self::target::{Compression, Format, HttpTarget, KafkaTarget, NatsTarget,
 pub use self::text_files::{FileRule, FileTarget, LineFormat};
 pub use self::tls::TlsFiles;
 use crate::lane::Batch;
+use crate::template::Source;
 
 /// Maximum size of a configuration file, so that passing the wrong file cannot exhaust memory.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -97,11 +102,11 @@ settings! {
     pub struct Bridge {
         /// The name used in log messages and metrics. It is also the default consumer group name.
         pub name: String => STRING, required;
-        /// Topic filter. `+` matches one level, and `#` matches all remaining levels.
+        /// Topic filter. `+` matches one level, and `#` matches all remaining levels. To change it, use a new `group`.
         pub filter: String => STRING, required;
-        /// A filter on the fields of JSON payloads, which the engine evaluates. To change it, use a new `group`. See
+        /// A condition on the fields of events. To change it in a gateway's own file, use a new `group`. See
         /// docs/filters.md.
-        payload_filter as "where": Option<String> => optional(STRING);
+        pub payload_filter as "where": Option<String> => optional(STRING);
         /// The consumer group under which the engine stores the position.
         group: Option<String> => nullable(STRING), defaults_to("`name`");
         /// The stream to read, if the filter matches topics in several streams.
@@ -135,6 +140,8 @@ settings! {
         pub shape: Shape => section();
         /// The destination of the events.
         pub target: Target = Target::Http(HttpTarget::initial().into()) => OneTarget, required;
+        /// Whether the bridge is in the engine's file.
+        pub is_in_engine_file: bool => Computed;
     }
 }
 
@@ -182,9 +189,24 @@ impl Bridge {
         self.group.as_ref().unwrap_or(&self.name)
     }
 
+    pub fn condition(&self) -> Option<PayloadFilter> {
+        PayloadFilter::new(self.payload_filter.as_ref()?).ok()
+    }
+
+    /// Returns whether the gateway evaluates `where`. Otherwise the engine does, which spares the network, but it knows
+    /// only JSON fields, and stores the condition with the group, so that a reload could not change it.
+    pub fn filters_in_gateway(&self) -> bool {
+        let is_built_in = |(_, name): &(_, String)| match Source::parse(name) {
+            Ok(Source::Field(field)) => field != *name || ["message", "raw"].contains(&&*field),
+            other => other.is_ok(),
+        };
+        self.condition().is_some_and(|filter| self.is_in_engine_file || filter.tested_fields().iter().any(is_built_in))
+    }
+
     /// Returns a subscription to the bridge's events, outside its consumer group.
-    pub fn selection(&self) -> Subscription {
-        self.payload_filter.iter().fold(Subscription::new(&self.filter), |all, text| all.where_(text))
+    pub fn selection(&self, filters_in_gateway: bool) -> Subscription {
+        let condition = self.payload_filter.iter().filter(|_| !filters_in_gateway);
+        condition.fold(Subscription::new(&self.filter), |all, text| all.where_(text))
     }
 
     /// Returns whether the bridge uses a durable subscription, which only one gateway can hold, instead of a group.
@@ -192,12 +214,13 @@ impl Bridge {
         matches!(self.target, Target::Parquet(_))
     }
 
-    pub fn subscription(&self) -> Subscription {
+    pub fn subscription(&self, filters_in_gateway: bool) -> Subscription {
         let start = match self.start {
             From::Earliest => Start::Earliest,
             From::Latest => Start::Latest,
         };
-        let subscription = self.selection().start(start).max_in_flight(self.in_flight() as u32).with_runs();
+        let subscription =
+            self.selection(filters_in_gateway).start(start).max_in_flight(self.in_flight() as u32).with_runs();
         let subscription = subscription.hold_ms((self.batch().wait + self.target.hold_time()).as_millis() as u64);
         let subscription = match self.is_exclusive() {
             true => subscription.durable(self.group()),
@@ -290,7 +313,7 @@ fn within(key: &str, value: u64, (least, most): (u64, u64)) -> Result<(), String
 
 /// Describes the keys of a file.
 pub fn reference<T: Settings>() -> Reference {
-    Reference::of::<T>(Dialect::Lenient)
+    Reference::of::<T>()
 }
 
 /// Reads and parses a file. Errors are prefixed with the path.
@@ -309,7 +332,7 @@ fn load<T>(path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, 
 
 /// Reads YAML with units and environment variables. Returns the value and any warnings.
 fn from_yaml<T: Settings>(text: &str) -> Result<(T, Vec<String>), String> {
-    let (value, warnings) = parse_lenient(text, &yaml::environment).map_err(|error| error.to_string())?;
+    let (value, warnings) = parse_redacted(text, &yaml::environment).map_err(|error| error.to_string())?;
     Ok((value, warnings.iter().map(ToString::to_string).collect()))
 }
 
@@ -337,7 +360,10 @@ impl Config {
     }
 
     pub fn parse(text: &str) -> Result<Self, String> {
-        let (config, yaml_warnings) = from_yaml(text)?;
+        from_yaml(text).and_then(Self::complete)
+    }
+
+    fn complete((config, yaml_warnings): (Self, Vec<String>)) -> Result<Self, String> {
         let mut config = Self { yaml_warnings, ..config };
         config.bridges.iter_mut().for_each(|bridge| bridge.shape.configure(&mut bridge.target));
         config.engine.tls.as_ref().map_or(Ok(()), TlsFiles::check).map_err(|error| format!("engine.{error}"))?;
@@ -353,153 +379,5 @@ impl Config {
             }
         }
         Ok(config)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const VALID: &str = "engine: {address: '127.0.0.1:8081'}\nbridges:\n- name: a\n  filter: logs/#\n  lanes: 2\n  target:\n    http: {url: 'http://127.0.0.1:1'}\n";
-
-    #[test]
-    fn a_short_file_is_enough() {
-        let config = Config::parse(VALID).unwrap();
-        let batch = config.bridges[0].batch();
-        assert_eq!((config.bridges[0].lanes(), batch.events, config.status.is_none()), (2, 1000, true));
-    }
-
-    #[test]
-    fn the_generated_files_are_current() {
-        let (bridge, serve) = (reference::<Config>(), reference::<ServeConfig>());
-        let files = [
-            ("configs/schemas/gateway-bridge.json", bridge.schema()),
-            ("configs/schemas/gateway-serve.json", serve.schema()),
-            ("docs/reference/gateway-bridge.md", bridge.page()),
-            ("docs/reference/gateway-serve.md", serve.page()),
-        ];
-        eventstream_settings::keep_current(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &files);
-    }
-
-    #[test]
-    fn the_examples_are_valid() {
-        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../configs/gateway");
-        let examples: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
-        assert!(!examples.is_empty());
-        for path in examples {
-            match path.file_name().is_some_and(|name| name == "serve.yaml") {
-                true => _ = ServeConfig::load(&path).unwrap(),
-                false => _ = Config::load(&path).unwrap(),
-            }
-        }
-    }
-
-    #[test]
-    fn errors_identify_the_invalid_setting() {
-        for (from, to, named) in [
-            ("lanes: 2", "lanes: 0", "line 5, column 10: bridges[0].lanes: value 0 is outside the range 1..=64"),
-            ("lanes: 2", "lane: 2", "lane"),
-            ("lanes: 2", "where: a = 1", "bridge a: where: column 3: unknown operator `=`; did you mean `==`?"),
-            ("http://127", "127", "must start with http:// or https://"),
-            ("http: {url: 'http://127.0.0.1:1'}", "postgres: {url: 'x=', table: a}", "invalid database address"),
-            ("http: {url: 'http://127.0.0.1:1'}", "http: {url: 'http://a', index: 'a-{host:low}'}", "{host:low}"),
-            ("lanes: 2", "time_zone: Europe/Berlim", "time_zone: expected a name such as"),
-            ("lanes: 2", "shape: {rename: {a: b}, add: {b.c: 1}}", "`b` and `b.c`"),
-            ("lanes: 2", "shape: {text: '{a}', keep: [a]}", "shape.text"),
-            ("http: {url: 'http://127.0.0.1:1'}", "file: {path: '{app}.log'}", "absolute"),
-            ("http: {url: 'http://127.0.0.1:1'}", "file: {path: '/a/{app}/../b'}", "`..`"),
-            ("http: {url: 'http://127.0.0.1:1'}", "file: {path: /a, mode: 999}", "octal"),
-            ("http: {url: 'http://127.0.0.1:1'}", "file: {path: /a, format: csv}", "columns"),
-            ("http: {url: 'http://127.0.0.1:1'}", "file: {rules: [{where: a = 1, path: /a}]}", "column 3"),
-            ("http: {url: 'http://127.0.0.1:1'}", "file: {path: /a, rules: [{discard: true}]}", "rules[0]"),
-            ("8081'}", "8081', tls: {key_file: k}}", "engine.tls: cert_file and key_file must be set together"),
-            ("filter: logs/#", "", "filter"),
-            (
-                "http: {url: 'http://127.0.0.1:1'}",
-                "clickhouse: {url: 'a:8123', table: a}",
-                "clickhouse.url: the value must",
-            ),
-            (
-                "http: {url: 'http://127.0.0.1:1'}",
-                "parquet: {directory: a, s3: {bucket: b}}",
-                "either this key or `s3`",
-            ),
-            ("http: {url: 'http://127.0.0.1:1'}", "parquet: {directory: a, columns: {Hour: text}}", "reserved"),
-            (
-                "http: {url: 'http://127.0.0.1:1'}",
-                "parquet: {directory: a, schema: flow, columns: {Bytes: text}}",
-                "case",
-            ),
-            ("http: {url: 'http://127.0.0.1:1'}", "parquet: {directory: a, columns: {a: int}}", "int8 to int64"),
-            ("http: {url: 'http://127.0.0.1:1'}", "parquet: {s3: {bucket: a/b}}", "parquet.s3.bucket"),
-            (
-                "http: {url: 'http://127.0.0.1:1'}",
-                "parquet: {s3: {bucket: a, role_arn: b}}",
-                "s3.role_arn: this key requires",
-            ),
-            ("http: {url: 'http://127.0.0.1:1'}", "parquet: {s3: {bucket: a, kms_key_id: b}}", "s3.kms_key_id"),
-            ("http: {url: 'http://127.0.0.1:1'}", "syslog: {address: 'a:1', transport: tcp, tls: {}}", "transport tls"),
-            ("http: {url: 'http://127.0.0.1:1'}", "kafka: {brokers: 'a:1', key: app}", "{payload.NAME}"),
-        ] {
-            assert!(VALID.contains(from), "{from}");
-            let error = Config::parse(&VALID.replace(from, to)).unwrap_err();
-            assert!(error.contains(named), "{to}: {error}");
-        }
-        let none = Config::parse("engine: {address: 'a:1'}\nbridges: []\n").unwrap_err();
-        assert!(none.contains("at least one bridge"), "{none}");
-    }
-
-    #[test]
-    fn sizes_durations_and_variables_are_read() {
-        let text =
-            VALID.replace("lanes: 2", "lanes: ${LANES}\n  batch: {bytes: 2MiB, wait_ms: 1.5s}\n  ack_wait_ms: 2m");
-        let text = text.replace(":1'}", ":1', json: '${JSON}', headers: {A: 'Bearer ${LANES}', B: '$${LANES}'}}");
-        let lookup = |name: &str| Some(if name == "JSON" { "true" } else { "3" }.to_owned());
-        let (config, _) = parse_lenient::<Config>(&text, &lookup).unwrap();
-        let (bridge, batch) = (&config.bridges[0], config.bridges[0].batch());
-        assert_eq!(
-            (bridge.lanes(), batch.bytes, batch.wait.as_millis(), bridge.ack_wait_ms),
-            (3, 2 << 20, 1500, 120_000)
-        );
-        let Target::Http(http) = &bridge.target else { panic!("{bridge:?}") };
-        assert!(http.json && http.headers.values().eq(["Bearer 3", "${LANES}"]), "{http:?}");
-        let unset = parse_lenient::<Config>(&text, &|_| None).unwrap_err().to_string();
-        assert!(unset.starts_with("line 5, column 10: bridges[0].lanes: the environment variable LANES"), "{unset}");
-    }
-
-    #[test]
-    fn anchors_merge_keys_tags_and_unquoted_scalars_keep_their_meaning() {
-        let text = "engine: {address: 'a:1'}\nlog:\nbridges:\n- &first\n  name: 007\n  filter: a\n  target: !http\n    url: http://a\n    \
-                    json: yes\n    headers: {A: &hex 0x1F, B: 1.10, C: True, D: 12e45678, E: *hex}\n- {<<: *first, name: b}";
-        let config = Config::parse(text).unwrap();
-        assert!(config.bridges.iter().map(|bridge| &bridge.name).eq(["007", "b"]));
-        for bridge in &config.bridges {
-            let Target::Http(http) = &bridge.target else { panic!("{bridge:?}") };
-            assert!(http.json && http.headers.values().eq(["0x1F", "1.10", "True", "12e45678", "0x1F"]), "{http:?}");
-        }
-    }
-
-    #[test]
-    fn errors_never_contain_passwords() {
-        for (target, named) in [
-            ("postgres: {url: 'postgresql://u:geheim@h:x/d', table: a}", "invalid database address"),
-            ("postgres:\n      url: postgresql://u:geheim@h/d\n      tabel: t", "postgres.tabel: unknown key"),
-            ("postgres: {url: postgresql://u:a,geheim,b@h/d, table: a}", "line 7"),
-            ("postgres: {url: 'postgresql://u:geheim@h/d', table: }", "postgres.table: expected a string"),
-            ("postgres: postgresql://u:geheim@h/d", "expected a mapping"),
-            ("postgres: {url: 'postgresql://u:geheim@h/d, table: a}", "invalid YAML"),
-            ("http: {url: 'u:geheim@h'}", "must start with http://"),
-            ("http: {url: 'http://h', timeout_ms: geheim}", "write a duration"),
-            ("http: {url: 'http://h', format: geheim}", "expected one of lines"),
-            ("http: {url: 'http://h', headers: Bearer geheim}", "expected a mapping"),
-            ("http: {url: 'http://h', headers: {A:geheim}}", "expected a string"),
-            ("http: {url: 'http://h', headers: {geheim: a, geheim: b}}", "repeated"),
-            ("http: {url: 'http://h', headers: {A: *geheim}}", "quotes"),
-            ("http: {url: http://u:geheim@h, index: logs-{topic}}", "quotes around a value with braces"),
-            ("http:\n      url:\u{a0}http://u:geheim@h\n      json: true", "no-break space"),
-        ] {
-            let error = Config::parse(&VALID.replace("http: {url: 'http://127.0.0.1:1'}", target)).unwrap_err();
-            assert!(error.contains(named) && !error.contains("geheim"), "{target}: {error}");
-        }
     }
 }

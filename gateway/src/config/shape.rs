@@ -9,7 +9,7 @@ use jiff::tz::{Offset, TimeZone, TimeZoneDatabase};
 
 use super::kinds::{STRING, TEMPLATE};
 use super::{Format, LineFormat, SYSLOG_FIELDS, Target};
-use crate::template::{Placeholder, Template};
+use crate::template::{Placeholder, Template, placeholder};
 
 /// Maximum number of entries in each list of fields.
 pub(super) const FIELDS_MAX: usize = 1000;
@@ -18,7 +18,7 @@ const DEPTH_MAX: usize = 16;
 
 pub(super) const TIME_ZONE: Text<TimeZone> = text_with("a time zone", time_zone, |_| Written::Absent);
 const TIME_FIELDS: Text<Placeholder> =
-    text_with("a field name", |text| Placeholder::parse(text.trim_matches(['{', '}'])), |_| Written::Absent);
+    text_with("a field name", |text| placeholder(text.trim_matches(['{', '}'])), |_| Written::Absent);
 
 settings! {
     #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 #[cfg(feature = "nats")]
 use async_nats::ServerAddr;
 use eventstream_settings::{
-    Boolean, Computed, Dialect, Item, Kind, Shape, Written, lenient, map, nullable, optional, range, section, settings,
+    Boolean, Computed, Item, Kind, Shape, Written, lenient, map, nullable, optional, range, section, settings,
     text_with, words,
 };
 use ureq::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
@@ -94,8 +94,8 @@ impl Kind<Target> for OneTarget {
         Written::Absent
     }
 
-    fn shape(&self, _: Option<&Target>, dialect: Dialect) -> Shape {
-        section::<TargetKeys>().shape(None, dialect).single()
+    fn shape(&self, _: Option<&Target>) -> Shape {
+        section::<TargetKeys>().shape(None).single()
     }
 }
 
@@ -269,7 +269,16 @@ impl HttpTarget {
             Format::Elasticsearch => endpoint("/_bulk"),
             Format::Loki => endpoint("/loki/api/v1/push"),
             Format::Victorialogs => {
-                endpoint("/insert/jsonline?_stream_fields=topic&_time_field=time&_msg_field=payload")
+                // The server prefers the first parameter to later ones, and to the header.
+                let is_set = |name: &str| {
+                    let header = format!("vl{}", name.replace('_', "-"));
+                    query.split('&').any(|pair| pair.split('=').next() == Some(name))
+                        || self.headers.keys().any(|own| own.eq_ignore_ascii_case(&header))
+                };
+                let defaults = [("_stream_fields", "topic"), ("_time_field", "time"), ("_msg_field", "payload")];
+                let unset = defaults.iter().filter(|(name, _)| !is_set(name));
+                let pairs = Vec::from_iter(unset.map(|(name, value)| format!("{name}={value}")));
+                endpoint(format!("/insert/jsonline?{}", pairs.join("&")).trim_end_matches('?'))
             }
         };
         web_address(&url).map_err(|error| format!("url: {error}"))

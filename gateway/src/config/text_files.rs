@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use eventstream_record::PayloadFilter;
 use eventstream_settings::{
-    Boolean, Dialect, Item, Kind, Settings as _, Shape, Text, Written, list, optional, section, settings, text_with,
-    words,
+    Boolean, Item, Kind, Settings as _, Shape, Text, Written, list, optional, section, settings, text_with, words,
 };
 use eventstream_text::yaml::Value;
 
@@ -17,8 +16,11 @@ const RULES_MAX: usize = 1000;
 
 const FILE_PATH: Text<Template> = text_with("a template", file_path, |_| Written::Absent);
 const MODE: Text<u32> = text_with("an octal number", mode, |mode| Written::plain(&format!("{mode:04o}")));
-const CONDITION: Text<PayloadFilter> =
-    text_with("a filter", |text| PayloadFilter::new(text).map_err(|error| error.to_string()), |_| Written::Absent);
+const CONDITION: Text<(String, PayloadFilter)> = text_with(
+    "a filter",
+    |text| Ok((text.to_owned(), PayloadFilter::new(text).map_err(|error| error.to_string())?)),
+    |_| Written::Absent,
+);
 
 settings! {
     #[derive(Clone, Debug)]
@@ -35,7 +37,7 @@ settings! {
         pub header: bool = true => Boolean;
         /// Whether CSV text that a spreadsheet would run as a formula gets a leading apostrophe.
         pub escape_formulas: bool = true => Boolean;
-        /// Exceptions to `path`. The first rule that matches an event applies.
+        /// Exceptions to `path`. The first rule that matches an event applies, and the next too if it has `continue`.
         rules: Vec<FileRule> => list(RULES_MAX, "rules", section());
         /// Whether tabs are escaped like other control characters.
         pub escape_tabs: bool = true => Boolean;
@@ -59,11 +61,13 @@ settings! {
     #[derive(Clone, Debug)]
     pub struct FileRule {
         /// The condition. See docs/filters.md.
-        pub condition as "where": Option<PayloadFilter> => optional(CONDITION), defaults_to("all events");
+        pub condition as "where": Option<(String, PayloadFilter)> => optional(CONDITION), defaults_to("all events");
         /// The absolute path for the matching events.
         pub path: Option<Template> => optional(FILE_PATH);
         /// Whether the matching events are discarded instead.
         discard: bool => Boolean;
+        /// Whether the matching events also reach the later rules and the target's `path`.
+        pub continues as "continue": bool => Boolean;
         /// The format of a line.
         pub format: Option<LineFormat> => optional(LineFormat::WORDS), defaults_to("the target's");
         /// A template for the line, instead of `format`.
@@ -99,8 +103,8 @@ impl Kind<Vec<(String, Template)>> for Columns {
         Written::Absent
     }
 
-    fn shape(&self, _: Option<&Vec<(String, Template)>>, dialect: Dialect) -> Shape {
-        list(FIELDS_MAX, "fields", STRING).shape(None, dialect).or(in_order(TEMPLATE).shape(None, dialect))
+    fn shape(&self, _: Option<&Vec<(String, Template)>>) -> Shape {
+        list(FIELDS_MAX, "fields", STRING).shape(None).or(in_order(TEMPLATE).shape(None))
     }
 }
 
@@ -160,7 +164,11 @@ impl FileTarget {
             let mistakes = [
                 (rule.discard == rule.path.is_some(), "set either `path` or `discard: true`"),
                 (rule.format.is_some() && rule.line.is_some(), "set either `format` or `line`"),
-                (rule.condition.is_none() && !is_last, "a rule without `where` hides the later rules and `path`"),
+                (rule.discard && rule.continues, "set either `discard` or `continue`"),
+                (
+                    rule.condition.is_none() && !is_last && !rule.continues,
+                    "a rule without `where` or `continue` hides the later rules and `path`",
+                ),
             ];
             if let Some((_, mistake)) = mistakes.iter().find(|(is_made, _)| *is_made) {
                 return Err(format!("rules[{index}]: {mistake}"));

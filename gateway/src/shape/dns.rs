@@ -47,6 +47,8 @@ pub struct Resolver {
     failure_log: Throttle<60>,
     /// Number of lookups that have failed, were refused or took too long, until the reader takes it.
     pub failure_count: u64,
+    /// Whether addresses stay as they are, without a lookup.
+    pub is_offline: bool,
 }
 
 impl Resolver {
@@ -63,6 +65,7 @@ impl Resolver {
             last_wait: now,
             failure_log,
             failure_count: 0,
+            is_offline: false,
         }
     }
 
@@ -70,7 +73,7 @@ impl Resolver {
     pub fn write_name(&mut self, text: &[u8], out: &mut Vec<u8>) {
         let entry = self.cache.get(text);
         out.extend_from_slice(entry.and_then(|entry| entry.name.as_deref()).map_or(text, str::as_bytes));
-        if entry.is_none_or(|entry| entry.refresh_at <= self.now) {
+        if entry.is_none_or(|entry| entry.refresh_at <= self.now) && !self.is_offline {
             self.request(text);
         }
     }

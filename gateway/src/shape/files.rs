@@ -1,51 +1,26 @@
 //! Applies the file target's rules, and turns an event into a path and a line.
 //!
 //! **Invariant**: whatever the sender puts into an event, each value stays within its level of the path, and the event
-//! becomes exactly one line.
+//! becomes exactly one line for each rule that writes it.
 
-use eventstream_record::PayloadFilter;
 use eventstream_text::csv;
 
 use super::clock::{Clock, read_time};
+use super::condition::Condition;
 use super::object::Object;
-use super::record::{Catalog, Record, Slot};
+use super::record::{Catalog, Record};
 use super::reserved::Reserved;
 use super::routes::{Pass, Routes, write_name};
 use super::syslog::{Header, MONTHS, Stamp, trim_end};
 use super::value::{Appended, Expansion, Piece, replace_text};
 use crate::config::{FileRule, FileTarget, LineFormat, Shape};
-use crate::item::{Shaped, without_trailing_nuls};
+use crate::item::Shaped;
 use crate::targets::text::escape_controls;
 use crate::targets::{write_after_timestamp, write_rfc5424};
-use crate::template::{Source, TimeFormat, truncate};
+use crate::template::{TimeFormat, truncate};
 
 /// `NAME_MAX` of Linux.
 const LEVEL_BYTES_MAX: usize = 255;
-
-struct Condition {
-    filter: PayloadFilter,
-    /// `None` if the filter must scan the payload itself.
-    slots: Option<Vec<Slot>>,
-}
-
-impl Condition {
-    fn new(filter: PayloadFilter, catalog: &mut Catalog) -> Self {
-        let slot = |name: &str| catalog.slot(Source::of_field(name));
-        Self { slots: filter.field_names().map(|names| names.into_iter().map(slot).collect()), filter }
-    }
-
-    fn holds(&mut self, record: &Record<'_>) -> bool {
-        let payload = without_trailing_nuls(&record.event.payload);
-        let holds = match &self.slots {
-            Some(slots) => self.filter.matches_fields(payload, |index| record.get(&slots[index])),
-            None => self.filter.matches(payload),
-        };
-        if self.filter.has_warnings() {
-            self.filter.take_warnings().iter().for_each(|warning| tracing::warn!("in a rule for files: {warning}"));
-        }
-        holds
-    }
-}
 
 struct Rule {
     condition: Option<Condition>,
@@ -54,6 +29,7 @@ struct Rule {
     format: LineFormat,
     /// A template that replaces the format.
     line: Option<Expansion>,
+    continues: bool,
 }
 
 pub struct Rules {
@@ -80,7 +56,8 @@ impl Rules {
                 text.truncate(text.strip_suffix('\n').map_or(text.len(), str::len));
             }
             Rule {
-                condition: rule.condition.map(|filter| Condition::new(filter, catalog)),
+                condition: rule.condition.map(|(_, filter)| Condition::new(filter, true, catalog)),
+                continues: rule.continues,
                 path: rule.path.map(|path| (Expansion::new(&path, catalog), Reserved::new(&path, paths.iter()))),
                 format: rule.format.unwrap_or(LineFormat::Traditional),
                 line,
@@ -96,18 +73,38 @@ impl Rules {
         }
     }
 
-    /// Sets the event's rule and route, and writes its line to the empty buffer `out`.
+    pub fn conditions(&self) -> impl Iterator<Item = &Condition> {
+        self.rules.iter().filter_map(|rule| rule.condition.as_ref())
+    }
+
+    /// Sets the event's rule and route, and writes its lines to the empty buffer `out`.
     pub fn apply(&mut self, record: &Record<'_>, routes: &mut Routes, shaped: &mut Shaped, out: &mut Vec<u8>) {
+        // The last rule has no condition, and does not continue.
+        for index in 0..self.rules.len() {
+            let rule = &mut self.rules[index];
+            if rule.condition.as_mut().is_some_and(|condition| !condition.holds(record)) {
+                continue;
+            }
+            let Some(path) = &mut rule.path else {
+                if out.is_empty() {
+                    (shaped.is_discarded, shaped.rule_index) = (true, index as u16);
+                }
+                return;
+            };
+            let was_over_limit = shaped.is_over_value_limit;
+            shaped.start_line(index as u16, out.len());
+            routes.choose(record, shaped, |pass, out| write_path(path, record, pass, out));
+            shaped.is_over_value_limit |= was_over_limit;
+            self.write_line(index, record, out);
+            if !self.rules[index].continues {
+                return;
+            }
+        }
+    }
+
+    fn write_line(&mut self, rule_index: usize, record: &Record<'_>, out: &mut Vec<u8>) {
         let Self { rules, object, columns, clock, escapes_tabs, escapes_formulas } = self;
-        let matches = |rule: &mut Rule| rule.condition.as_mut().is_none_or(|condition| condition.holds(record));
-        // The last rule has no condition.
-        let index = rules.iter_mut().position(matches).unwrap_or_default();
-        let Rule { path: Some(path), format, line, .. } = &mut rules[index] else {
-            shaped.is_discarded = true;
-            return;
-        };
-        shaped.rule_index = index as u16;
-        routes.choose(record, shaped, |pass, out| write_path(path, record, pass, out));
+        let (Rule { format, line, .. }, line_start) = (&mut rules[rule_index], out.len());
         let escape = |out: &mut Vec<u8>, start| escape_controls(out, start, *escapes_tabs);
         if let Some(line) = line {
             line.write(record, out, escape);
@@ -129,12 +126,12 @@ impl Rules {
                 }
                 out.pop();
                 // Readers skip an empty line.
-                if out.is_empty() {
+                if out.len() == line_start {
                     out.extend_from_slice(b"\"\"");
                 }
             }
         }
-        escape(out, 0);
+        escape(out, line_start);
         out.push(b'\n');
     }
 }
@@ -176,9 +173,9 @@ fn write_clock(stamp: &Stamp<'_>, out: &mut Vec<u8>) {
 /// Writes the message's timestamp as its sender wrote it. Without one, writes the decoded time or the arrival time.
 fn write_stamp(record: &Record<'_>, format: LineFormat, clock: &mut Clock, out: &mut Vec<u8>) {
     let (start, received_ns, own) = (out.len(), record.event.received_time_ns as i64, record.header().stamp);
+    let decoded = || record.decoded().and_then(|[_, _, _, time, ..]| read_time(time, record.zone()));
     if own.is_none() {
-        let decoded = record.decoded().and_then(|[_, _, _, time, ..]| read_time(time, record.zone()));
-        clock.write(decoded.unwrap_or(received_ns), out);
+        clock.write(decoded().unwrap_or(received_ns), out);
     }
     if format == LineFormat::Traditional {
         let Some(stamp) = own.or_else(|| Some(Stamp::rfc3339(&out[start..])?.0)) else { return };
@@ -190,11 +187,14 @@ fn write_stamp(record: &Record<'_>, format: LineFormat, clock: &mut Clock, out: 
     } else if let Some(mut stamp) = own {
         let now = clock.rfc3339_parts(received_ns).0;
         let number = |digits: &[u8]| digits.iter().fold(0, |all, digit| all * 10 + u32::from(digit & 15));
-        let year = stamp.year.unwrap_or_else(|| match (number(&now[..4]), number(&now[5..7]), stamp.month) {
-            (year, 1, 12) => year - 1,
-            (year, 12, 1) => year + 1,
-            (year, ..) => year,
-        });
+        // The decoder knows the sender's time zone.
+        let (decoded_year, offset) = decoded().and_then(|time_ns| stamp.year_and_offset(time_ns)).unzip();
+        let year =
+            stamp.year.or(decoded_year).unwrap_or_else(|| match (number(&now[..4]), number(&now[5..7]), stamp.month) {
+                (year, 1, 12) => year - 1,
+                (year, 12, 1) => year + 1,
+                (year, ..) => year,
+            });
         if format == LineFormat::Rfc5424 {
             // Section 6.2.3 allows no leap second, and at most six digits after the dot.
             stamp.clock[2] = stamp.clock[2].min(59);
@@ -207,20 +207,22 @@ fn write_stamp(record: &Record<'_>, format: LineFormat, clock: &mut Clock, out: 
             out.extend_from_slice(stamp.fraction);
         }
         let local = [year, stamp.month, stamp.day, stamp.clock[0], stamp.clock[1]];
-        out.extend_from_slice(if stamp.offset.is_empty() { clock.offset_at(local, received_ns) } else { stamp.offset });
+        match (stamp.offset, offset) {
+            ([], Some(minutes)) => {
+                let [[a, b], [c, d]] = [minutes / 60, minutes % 60].map(|part| two_digits(part.unsigned_abs() as u32));
+                out.extend_from_slice(&[if minutes < 0 { b'-' } else { b'+' }, a, b, b':', c, d]);
+            }
+            ([], None) => out.extend_from_slice(clock.offset_at(local, received_ns)),
+            (own, _) => out.extend_from_slice(own),
+        }
     }
 }
 
 fn write_traditional(record: &Record<'_>, format: LineFormat, clock: &mut Clock, out: &mut Vec<u8>) {
     let header = record.header();
     write_stamp(record, format, clock, out);
-    [b" ", record.host(), b" ", header.tag].iter().for_each(|part| out.extend_from_slice(part));
-    if !header.procid.is_empty() {
-        [b"[", header.procid, b"]"].iter().for_each(|part| out.extend_from_slice(part));
-    }
-    if header.lacks_colon {
-        out.push(b':');
-    }
+    [b" ", record.host(), b" "].iter().for_each(|part| out.extend_from_slice(part));
+    header.write_tag(out);
     // A decoded record without an application starts with the word that would be the tag.
     if !header.tag.is_empty() || record.raw().is_some() {
         out.push(b' ');

@@ -6,6 +6,7 @@
 //! syslog    splits a syslog message as traditional daemons do
 //! record    the values of one event
 //! value     expands templates
+//! condition evaluates filters
 //! object    builds a JSON object from kept, renamed and added fields
 //! members   copies the payload's members by their paths
 //! names     the names that each sender has created
@@ -20,6 +21,7 @@
 //! - **Invariant**: a payload is parsed once, and every template and condition sees the original. Shaping never fails.
 
 mod clock;
+mod condition;
 mod dns;
 mod files;
 mod members;
@@ -35,11 +37,13 @@ mod tests;
 mod value;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use eventstream_client::Event;
 use eventstream_record::Field;
 use eventstream_text::throttle::Throttle;
 
+pub use self::condition::Selector;
 use self::files::Rules;
 use self::object::Object;
 use self::record::{Catalog, RecordReader, Slot};
@@ -54,6 +58,17 @@ use crate::template::{FIELD_SEPARATOR, Placeholder, Source};
 
 /// The fields by which the Graphite target recognizes the parts of a summary's window. They never become points.
 const WINDOW_FIELDS: [&str; 2] = ["whole_start", "whole_end"];
+
+/// Returns the `syslog.*` fields of an event as a JSON object, unless its payload is some other JSON.
+pub fn syslog_fields(event: &Event) -> Option<String> {
+    let parts = ["source", "facility", "severity", "host", "tag", "program", "message"];
+    let mut shape = config::Shape { nested: false, ..config::Shape::default() };
+    shape.keep = Some(parts.map(|part| format!("syslog.{part}")).into());
+    let (mut catalog, mut json) = (Catalog::new(jiff::tz::TimeZone::UTC), Vec::new());
+    let (mut object, mut reader) = (Object::new(&shape, &mut catalog), catalog.into_reader());
+    object.write(&Some(reader.read(event)).filter(|record| record.may_be_syslog())?, &mut json);
+    String::from_utf8(json).ok()
+}
 
 enum Payload {
     Unchanged,
@@ -92,7 +107,10 @@ impl Shaper {
         let topic_parts = Vec::from_iter(fields.extract_if(.., |field| field.in_topic("").is_some()).cloned());
         fields.sort_by_key(|field| &field.text);
         fields.dedup();
-        let names: Vec<_> = fields.iter().map(|field| (field.text.clone(), Value::new(field, &mut catalog))).collect();
+        let mut names: Vec<_> =
+            fields.iter().map(|field| (field.text.clone(), Value::new(field, &mut catalog))).collect();
+        let has_labels = matches!(&bridge.target, Target::Http(http) if http.format == Format::Loki);
+        names.iter_mut().for_each(|(_, value)| value.is_label = has_labels);
         let record_key = match &bridge.target {
             Target::Kafka(kafka) => match &kafka.key {
                 RecordKey::Template(template) => Some(Expansion::new(template, &mut catalog)),
@@ -160,6 +178,17 @@ impl Shaper {
             shaped.is_over_value_limit |= !shaped.other_series.is_empty();
             results.push(shaped);
         }
+    }
+
+    pub fn without_dns(mut self) -> Self {
+        self.reader.resolver().is_offline = true;
+        self
+    }
+
+    /// Returns the fields in file rules that no event has had.
+    pub fn unseen_fields(&self, now: Instant) -> Vec<String> {
+        let Payload::Line(rules) = &self.payload else { return Vec::new() };
+        rules.conditions().flat_map(|condition| condition.watch.overdue(now)).collect()
     }
 
     /// Returns the number of DNS lookups that have failed since the last call.

@@ -3,6 +3,8 @@
 use std::cell::{OnceCell, RefCell};
 
 use eventstream_client::Event;
+use eventstream_record::canonical::tag_value;
+use eventstream_record::vocabulary::TAG_PREFIX;
 use eventstream_record::{Field, FieldReader, Fields};
 use jiff::tz::TimeZone;
 
@@ -12,6 +14,7 @@ use super::syslog::{Header, trim_end};
 use crate::config::SYSLOG_FIELDS;
 use crate::item::without_trailing_nuls;
 use crate::targets::is_syslog_record;
+use crate::targets::text::write_time;
 use crate::template::{Source, SyslogPart};
 
 /// The field in which a payload that is not a JSON object appears. It is also in `raw`.
@@ -28,6 +31,14 @@ pub type SyslogFields<'a> = [Field<'a>; SYSLOG_FIELDS.len()];
 pub struct Slot {
     pub source: Source,
     index: usize,
+    fallback: Option<Fallback>,
+}
+
+/// The meaning of a name if the payload has no such field.
+enum Fallback {
+    /// One of the statsd tags in the field with this index.
+    Tag(usize),
+    Other(Box<Slot>),
 }
 
 /// Collects the fields that a bridge reads.
@@ -58,7 +69,22 @@ impl Catalog {
         if let Source::Syslog(_) = source {
             self.read_syslog();
         }
-        Slot { index: if let Source::Field(name) = &source { self.index(name) } else { 0 }, source }
+        let index = if let Source::Field(name) = &source { self.index(name) } else { 0 };
+        let slot = Slot { index, source, fallback: None };
+        // Released templates read this name as a field.
+        if slot.source == Source::Syslog(SyslogPart::Tag) { self.field_or("syslog.tag", slot) } else { slot }
+    }
+
+    /// Like [`slot`](Self::slot), for a template or a condition, in which `tags.env` can also be a statsd tag.
+    pub fn value_slot(&mut self, source: Source) -> Slot {
+        let is_tag = matches!(&source, Source::Field(name) if name.starts_with(TAG_PREFIX));
+        let slot = self.slot(source);
+        if is_tag { Slot { fallback: Some(Fallback::Tag(self.index("tags"))), ..slot } } else { slot }
+    }
+
+    /// Returns the slot of a payload's field, which `other` replaces where it is absent.
+    pub fn field_or(&mut self, name: &str, other: Slot) -> Slot {
+        Slot { fallback: Some(Fallback::Other(Box::new(other))), ..self.slot(Source::Field(name.to_owned())) }
     }
 
     pub fn read_syslog(&mut self) {
@@ -82,7 +108,8 @@ impl RecordReader {
     pub fn read<'a>(&'a mut self, event: &'a Event) -> Record<'a> {
         let Self { catalog, fields, resolver } = self;
         let fields = if catalog.ignores_payload { None } else { fields.read(without_trailing_nuls(&event.payload)) };
-        Record { event, fields, catalog, resolver, header: OnceCell::new(), sender_name: OnceCell::new() }
+        let (header, sender_name, tag, received) = Default::default();
+        Record { event, fields, catalog, resolver, header, sender_name, tag, received }
     }
 
     pub fn resolver(&mut self) -> &mut Resolver {
@@ -98,6 +125,8 @@ pub struct Record<'a> {
     pub resolver: &'a RefCell<Resolver>,
     header: OnceCell<Header<'a>>,
     sender_name: OnceCell<Vec<u8>>,
+    tag: OnceCell<Vec<u8>>,
+    received: OnceCell<Vec<u8>>,
 }
 
 fn bytes(field: Field<'_>) -> &[u8] {
@@ -110,12 +139,38 @@ impl<'a> Record<'a> {
     }
 
     pub fn get<'r>(&'r self, slot: &'r Slot) -> Field<'r> {
+        match (self.get_own(slot), &slot.fallback, &slot.source) {
+            (Field::Absent, Some(Fallback::Tag(index)), Source::Field(name)) => {
+                let tags = self.fields.map_or(&[][..], |fields| bytes(fields.get(*index)));
+                let range = tag_value(tags, &name.as_bytes()[TAG_PREFIX.len()..]);
+                range.map_or(Field::Absent, |range| Field::Text(&tags[range]))
+            }
+            (Field::Absent, Some(Fallback::Other(other)), _)
+                if !matches!(other.source, Source::Syslog(_)) || self.may_be_syslog() =>
+            {
+                self.get(other)
+            }
+            (field, ..) => field,
+        }
+    }
+
+    /// Returns whether the payload is plain text, or a record of the syslog decoder.
+    pub fn may_be_syslog(&self) -> bool {
+        self.fields.is_none() || self.decoded().is_some()
+    }
+
+    fn get_own<'r>(&'r self, slot: &'r Slot) -> Field<'r> {
         let text = |text: &'r [u8]| if text.is_empty() { Field::Absent } else { Field::Text(text) };
         let number = |number: u8| Field::Number(NUMBERS[usize::from(number)].as_bytes());
         match (&slot.source, self.fields) {
             (Source::Field(_), Some(fields)) => fields.get(slot.index),
             (Source::Field(name), None) if name == MESSAGE || name == "raw" => text(trim_end(&self.event.payload)),
-            (Source::Field(_) | Source::Received, _) => Field::Absent,
+            (Source::Field(_), _) => Field::Absent,
+            (Source::Received, _) => Field::Text(self.received.get_or_init(|| {
+                let mut time = Vec::new();
+                write_time(self.event.received_time_ns as i64, &mut time);
+                time
+            })),
             (Source::Topic, _) => text(self.event.topic.as_bytes()),
             (Source::Level(level), _) => text(self.event.topic.split('/').nth(level - 1).unwrap_or("").as_bytes()),
             (Source::Payload, _) => text(trim_end(&self.event.payload)),
@@ -125,6 +180,11 @@ impl<'a> Record<'a> {
             (Source::Syslog(SyslogPart::Severity), _) => number(self.header().priority % 8),
             (Source::Syslog(SyslogPart::Host), _) => text(self.host()),
             (Source::Syslog(SyslogPart::Program), _) => text(self.header().program()),
+            (Source::Syslog(SyslogPart::Tag), _) => text(self.tag.get_or_init(|| {
+                let mut tag = Vec::new();
+                self.header().write_tag(&mut tag);
+                tag
+            })),
             (Source::Syslog(SyslogPart::Message), _) => Field::Text(self.header().text()),
         }
     }

@@ -15,6 +15,7 @@ use super::record::Record;
 use super::value::{Value, replace_text};
 use crate::config::Bridge;
 use crate::item::Shaped;
+use crate::targets::LOKI_LABEL_BYTES_MAX;
 use crate::template::{OTHER, truncate};
 
 /// The value of a field that is absent or empty.
@@ -37,7 +38,7 @@ pub enum Pass {
     FullOverflow,
 }
 
-/// Appends a value as a part of a name. Only the format of a date can add a level.
+/// Appends a value as a part of a name. Only the format of a date can add a level to a path.
 pub fn write_name(value: &mut Value, record: &Record<'_>, pass: Pass, out: &mut Vec<u8>) {
     let start = out.len();
     let is_distant = |time_ns: i64| time_ns.abs_diff(record.event.received_time_ns as i64) > 24 * HOUR_NS;
@@ -51,7 +52,10 @@ pub fn write_name(value: &mut Value, record: &Record<'_>, pass: Pass, out: &mut 
         (_, false) => {
             value.write(record, out);
             let is_plain = |all, byte: &u8| all & (b' '..0x7f).contains(byte) & (*byte != b'/');
-            if out.len() - start > VALUE_BYTES_MAX || !out[start..].iter().fold(true, is_plain) {
+            let needs_cleaning = out.len() - start > VALUE_BYTES_MAX || !out[start..].iter().fold(true, is_plain);
+            if needs_cleaning && value.is_label {
+                replace_text(out, start, |text| text[..text.floor_char_boundary(LOKI_LABEL_BYTES_MAX)].to_owned());
+            } else if needs_cleaning {
                 out[start..].iter_mut().filter(|byte| **byte == 0).for_each(|byte| *byte = ABSENT);
                 replace_text(out, start, |text| {
                     let clean = |letter: char| if letter == '/' || letter.is_control() { '_' } else { letter };

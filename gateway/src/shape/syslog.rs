@@ -103,6 +103,18 @@ impl<'a> Stamp<'a> {
         word(&mut text).is_empty().then_some((stamp, text))
     }
 
+    /// Returns the year, and the offset in minutes, with which this timestamp denotes `time_ns`.
+    pub fn year_and_offset(&self, time_ns: i64) -> Option<(u32, i64)> {
+        let minutes = time_ns.div_euclid(60_000_000_000);
+        let utc_day = minutes.div_euclid(1440);
+        (utc_day - 1..=utc_day + 1).find_map(|days| {
+            let (year, month, day) = eventstream_record::date(days);
+            let offset = days * 1440 + i64::from(self.clock[0] * 60 + self.clock[1]) - minutes;
+            ([month, day] == [self.month, self.day].map(i64::from) && offset.abs() < 1440)
+                .then_some((year as u32, offset))
+        })
+    }
+
     fn with_clock(mut self, text: &mut &'a [u8]) -> Option<Self> {
         self.clock = [number_before(text, b':')?, number_before(text, b':')?, number(text)?];
         if let [b'.', rest @ ..] = text {
@@ -169,6 +181,15 @@ impl<'a> Header<'a> {
         }
         let length = split_while(text, |byte| byte != b':' && byte != b' ').0.len().min(TAG_BYTES_MAX);
         (self.tag, self.message) = text.split_at(length + usize::from(text.get(length) == Some(&b':')));
+    }
+
+    /// Appends the tag with its process id, such as `postfix/smtpd[7]:`.
+    pub fn write_tag(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(self.tag);
+        if !self.procid.is_empty() {
+            [b"[", self.procid, b"]"].iter().for_each(|part| out.extend_from_slice(part));
+        }
+        out.extend(self.lacks_colon.then_some(b':'));
     }
 
     /// Returns the start of the tag: `postfix` for `postfix/smtpd[7]:`.

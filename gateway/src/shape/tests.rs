@@ -330,3 +330,50 @@ fn the_first_matching_rule_applies() {
         assert_eq!((shaped.route.as_deref(), shaped.is_discarded), (path, path.is_none()), "{payload}");
     }
 }
+
+#[test]
+fn a_name_has_the_same_value_in_where_in_a_rule_and_in_a_template() {
+    let line = "<22>Mar 14 09:26:53 mx1 postfix/smtpd[8]: hi";
+    for (payload, name, value) in [
+        (line, "syslog.host", "mx1"),
+        (line, "syslog.tag", "postfix/smtpd[8]:"),
+        (line, "message", line),
+        (line, "topic", "logs/192.0.2.9"),
+        (line, "2", "192.0.2.9"),
+        (line, "received", "2023-11-14T22:13:20.123456Z"),
+        (RECORD, "syslog.tag", "Sshd[7]:"),
+        (RECORD, "payload.app", "Sshd"),
+        (r#"{"tags":"a:b,env:prod"}"#, "tags.env", "prod"),
+        (r#"{"syslog":{"tag":"own"}}"#, "syslog.tag", "own"),
+    ] {
+        for (operator, holds) in [("==", true), ("!=", false)] {
+            let condition = format!("where: '`{name}` {operator} \"{value}\"'");
+            let target = format!("{{file: {{rules: [{{{condition}, path: /a, line: '{{{name}}}'}}]}}}}");
+            let text =
+                format!("engine: {{address: a}}\nbridges: [{{name: a, filter: a, {condition}, target: {target}}}]");
+            let mut bridge = Config::parse(&text).unwrap().bridges.remove(0);
+            bridge.is_in_engine_file = true;
+            let is_selected =
+                Selector::new(&bridge).unwrap().selects(&item(0, "logs/192.0.2.9", payload.as_bytes()).event);
+            let written = apply(&mut Shaper::new(&bridge).unwrap(), payload).1;
+            assert_eq!((is_selected, written.trim_end()), (holds, if holds { value } else { "" }), "{condition}");
+        }
+    }
+}
+
+#[test]
+fn a_label_keeps_any_text() {
+    let (mut shaper, app) =
+        (shaper("", "http: {url: 'http://a', format: loki, labels: {a: '{app}'}}"), "a/\tü".repeat(99));
+    let key = apply(&mut shaper, json!({"app": app}).to_string()).0.route.unwrap();
+    assert_eq!(Template::built_in("{app}").of(Route { key: &key, topic: None }), app);
+}
+
+#[test]
+fn a_file_has_the_offset_that_the_decoder_has_applied() {
+    let mut shaper = shaper("time_zone: Europe/Berlin", "file: {path: /a, format: rfc3339}");
+    for (sent, written) in [("15 08:26", "2026-03-15T08:26:53+09:00"), ("14 19:56", "2026-03-14T19:56:53-03:30")] {
+        let record = RECORD.replace('}', &format!(r#","raw":"<35>Mar {sent}:53 h su: x"}}"#));
+        assert_eq!(apply(&mut shaper, record).1, format!("{written} h su: x\n"));
+    }
+}

@@ -7,13 +7,6 @@ use super::record::{Catalog, Record, Slot};
 use crate::targets::text::{text, write_time};
 use crate::template::{Case, Conversion, Part, Placeholder, Source, Template};
 
-const SEVERITIES: [&str; 8] = ["emerg", "alert", "crit", "err", "warning", "notice", "info", "debug"];
-#[rustfmt::skip]
-const FACILITIES: [&str; 24] = [
-    "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv", "ftp", "ntp", "audit",
-    "alert", "clock", "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7",
-];
-
 /// The type of the bytes that were appended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Appended {
@@ -46,14 +39,16 @@ pub struct Value {
     alternatives: Vec<(Slot, Option<Conversion>)>,
     case: Option<Case>,
     clock: Option<Clock>,
+    /// Whether it is part of a Loki label, which unlike other names can hold any text.
+    pub is_label: bool,
 }
 
 impl Value {
     pub fn new(placeholder: &Placeholder, catalog: &mut Catalog) -> Self {
         let clock = placeholder.time_format.clone().map(|format| Clock::new(format, catalog.zone.clone()));
         let alternatives = placeholder.alternatives.iter().cloned();
-        let alternatives = alternatives.map(|(source, conversion)| (catalog.slot(source), conversion)).collect();
-        Self { alternatives, case: placeholder.case, clock }
+        let alternatives = alternatives.map(|(source, conversion)| (catalog.value_slot(source), conversion)).collect();
+        Self { alternatives, case: placeholder.case, clock, is_label: false }
     }
 
     pub fn is_date(&self) -> bool {
@@ -103,19 +98,18 @@ impl Value {
     fn write_first(&self, record: &Record<'_>, out: &mut Vec<u8>) -> Appended {
         let mut appended = Appended::Nothing;
         for (slot, conversion) in &self.alternatives {
+            if matches!(slot.source, Source::Received) {
+                write_time(record.event.received_time_ns as i64, out);
+                return Appended::Text;
+            }
             match (record.get(slot), conversion) {
-                _ if matches!(slot.source, Source::Received) => {
-                    write_time(record.event.received_time_ns as i64, out);
-                    return Appended::Text;
-                }
                 (Field::Absent, _) => {}
                 (Field::Text([]), _) => appended = Appended::Text,
                 (Field::Text(address), Some(Conversion::Dns)) => {
                     record.resolver.borrow_mut().write_name(address, out);
                     return Appended::Text;
                 }
-                (field, Some(Conversion::SeverityName)) => return write_field(named(field, &SEVERITIES), out),
-                (field, Some(Conversion::FacilityName)) => return write_field(named(field, &FACILITIES), out),
+                (field, Some(conversion)) => return write_field(named(field, *conversion), out),
                 (field, _) => return write_field(field, out),
             }
         }
@@ -124,9 +118,9 @@ impl Value {
 }
 
 /// Returns the name of a number, or the field itself if it has none.
-fn named<'a>(field: Field<'a>, names: &[&'a str]) -> Field<'a> {
+fn named(field: Field<'_>, conversion: Conversion) -> Field<'_> {
     let (Field::Number(digits) | Field::Text(digits)) = field else { return field };
-    let name = str::from_utf8(digits).ok().and_then(|digits| names.get(digits.parse::<usize>().ok()?));
+    let name = str::from_utf8(digits).ok().and_then(|digits| conversion.name_of(digits.parse().ok()?));
     name.map_or(field, |name| Field::Text(name.as_bytes()))
 }
 

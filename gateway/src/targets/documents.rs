@@ -30,7 +30,7 @@ const LOKI_PUSH_SPAN_NS: u64 = 600_000_000_000;
 /// The same for the records' own times. Senders' clocks differ, so a short span would leave few lines in each push.
 const LOKI_OWN_TIME_SPAN_NS: u64 = 3_590_000_000_000;
 /// Loki's default `max_label_value_length`.
-const LOKI_LABEL_BYTES_MAX: usize = 2048;
+pub const LOKI_LABEL_BYTES_MAX: usize = 2048;
 
 /// The way in which an event becomes a document.
 #[derive(Clone, Copy)]

@@ -40,17 +40,6 @@ impl Http {
         Ok(Self { config: config.clone(), client, headers, indexes: Names::new(Naming::Elasticsearch) })
     }
 
-    fn body(&mut self, items: &[Arc<Item>]) -> Result<Vec<u8>, String> {
-        let HttpTarget { format, index, labels, json, max_line_bytes, has_envelope, .. } = &*self.config;
-        let form = Form { is_json: *json, has_envelope: *has_envelope };
-        match format {
-            Format::Lines => documents::lines(items, form),
-            Format::Victorialogs => documents::entries(items, form, *max_line_bytes),
-            Format::Elasticsearch => documents::bulk(items, index, &mut self.indexes, form),
-            Format::Loki => documents::streams(items, labels),
-        }
-    }
-
     /// Posts a request, and returns the response body on success.
     fn post(&self, body: &[u8]) -> Result<String, Failure> {
         let mut request = Request::post(self.client.uri());
@@ -76,7 +65,7 @@ impl Http {
 
 impl Target for Http {
     fn send(&mut self, items: &[Arc<Item>]) -> Response {
-        let body = self.body(items).map_err(|reason| Fault::Content.because(reason));
+        let body = body(&self.config, &mut self.indexes, items).map_err(|reason| Fault::Content.because(reason));
         match body.and_then(|body| self.post(&body)) {
             Ok(text) if self.config.format == Format::Elasticsearch => documents::bulk_response(&text, items.len()),
             Ok(_) => Response::Stored,
@@ -86,6 +75,17 @@ impl Target for Http {
 
     fn fitting(&self, items: &[Arc<Item>]) -> usize {
         if self.config.format == Format::Loki { documents::push_len(items, &self.config.labels) } else { items.len() }
+    }
+}
+
+pub fn body(config: &HttpTarget, indexes: &mut Names, items: &[Arc<Item>]) -> Result<Vec<u8>, String> {
+    let HttpTarget { format, index, labels, json, max_line_bytes, has_envelope, .. } = config;
+    let form = Form { is_json: *json, has_envelope: *has_envelope };
+    match format {
+        Format::Lines => documents::lines(items, form),
+        Format::Victorialogs => documents::entries(items, form, *max_line_bytes),
+        Format::Elasticsearch => documents::bulk(items, index, indexes, form),
+        Format::Loki => documents::streams(items, labels),
     }
 }
 

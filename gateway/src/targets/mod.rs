@@ -18,6 +18,7 @@ mod nats;
 mod parquet;
 #[cfg(feature = "postgres")]
 mod postgres;
+mod preview;
 mod redact;
 mod stream;
 mod syslog;
@@ -29,7 +30,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+pub use self::documents::LOKI_LABEL_BYTES_MAX;
+pub use self::file::Permissions;
 pub use self::metrics::{Merger, ROW_FIELDS, series_of_lines};
+pub use self::preview::preview;
 pub use self::syslog::{is_syslog_record, write_after_timestamp, write_rfc5424};
 use crate::config;
 use crate::item::Item;
@@ -199,7 +203,7 @@ pub fn check(target: &config::Target, has_files: bool) -> Result<(), String> {
 /// Returns a problem that may exist only on the host where the configuration is checked.
 pub fn warning(target: &config::Target) -> Option<String> {
     match target {
-        config::Target::File(file) => file::Permissions::of(file).err(),
+        config::Target::File(file) => Permissions::of(file).err(),
         #[cfg(feature = "parquet")]
         config::Target::Parquet(parquet) => parquet::missing_credentials(parquet),
         _ => None,

@@ -83,7 +83,7 @@ fn a_capture_is_decoded_filtered_and_summarized() {
 fn an_invalid_capture_is_an_error() {
     let oversized = [&pcap()[..32], &[0xff; 8]].concat();
     for (capture, expected) in [
-        (&b"this is not a capture"[..], "capture: not a pcap or pcapng file"),
+        (&b"\x28\xb5\x2f\xfd is compressed with zstd"[..], "capture: not a pcap or pcapng file"),
         (&pcap()[..50], "at byte 24: the file is truncated"),
         (&pcapng()[..40], "at byte 28: the file is truncated"),
         (&oversized[..], "at byte 24: record length"),

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use eventstream_support::process::{capture, workspace_root};
+use eventstream_support::process::workspace_root;
 use eventstream_support::recipe::{ENGINE_FILE, GATEWAY_FILE, directory, names};
 use eventstream_tests::binaries;
 use eventstream_tests::recipe::Recipe;
@@ -13,19 +13,17 @@ fn every_recipe_is_short_valid_and_in_the_manual() {
     let manual = fs::read_to_string(workspace_root().join("docs/recipes.md")).unwrap();
     for name in names() {
         let text = |file| fs::read_to_string(directory().join(&name).join(file)).unwrap_or_default();
-        let line_count = text(ENGINE_FILE).lines().count() + text(GATEWAY_FILE).lines().count();
+        let line_count = text(ENGINE_FILE).lines().count();
+        assert_eq!(text(GATEWAY_FILE), "", "{name} has a second configuration file");
         assert!(line_count <= 40, "{name} has {line_count} lines");
         assert!(manual.contains(&format!("`{name}`")), "docs/recipes.md does not list {name}");
         assert!(text(ENGINE_FILE).contains("\nudp: {allow: "), "{name} leaves the native UDP port open");
         let recipe = Recipe::install(&name);
-        for (binary, verb, file) in
-            [(binaries::engine(), "run", ENGINE_FILE), (binaries::gateway(), "bridge", GATEWAY_FILE)]
-        {
-            if recipe.file(file).exists() {
-                let mut command = Command::new(binary);
-                let checked = capture(command.args([verb, "--check-config", "--config"]).arg(recipe.file(file)));
-                checked.unwrap_or_else(|error| panic!("{name}: {error}"));
-            }
-        }
+        let output =
+            Command::new(binaries::engine()).args(["check", "--config"]).arg(recipe.file(ENGINE_FILE)).output();
+        let output = output.unwrap();
+        let warnings = String::from_utf8_lossy(&output.stderr);
+        let is_suspect = ["cannot exist", "no input feeds"].iter().any(|text| warnings.contains(text));
+        assert!(output.status.success() && !is_suspect, "{name}: {warnings}");
     }
 }

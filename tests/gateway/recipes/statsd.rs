@@ -38,7 +38,6 @@ fn graphite_gets_the_flushes_that_it_has_missed() {
         assert_eq!(Vec::from_iter(carbon.values(path).into_iter().take(2)), expected, "{path}");
     }
     wait_until("the acks", || !gateway.metrics().contains("events_delivered_total{bridge=\"graphite\"} 0\n"));
-    assert!(gateway.stop().status.success());
     engine.drain().assert_balanced();
 }
 
@@ -78,7 +77,6 @@ fn a_partial_write_to_influxdb_rejects_only_the_bad_lines() {
     let series = Vec::from_iter(points.iter().map(|point| point.rsplit_once(' ').unwrap().0));
     let counter = "api_hits,env=prod,metric_type=counter,region=eu value=3i";
     assert_eq!(series, [&[counter][..], &["cpu,host=a v=1"; 20]].concat());
-    assert!(gateway.stop().status.success());
     engine.drain().assert_balanced();
 }
 

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use eventstream_support::process::capture;
 use eventstream_tests::bridge::files::read_tree;
 use eventstream_tests::bridge::web::{Reply, Server};
-use eventstream_tests::bridge::{WAIT_TIMEOUT, wait_until};
+use eventstream_tests::bridge::{WAIT_TIMEOUT, child_of, wait_until};
 use eventstream_tests::recipe::Recipe;
 use eventstream_tests::{dns, ports};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::process::{Signal, kill_process};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
@@ -25,7 +26,7 @@ fn firewall_archive() {
     }
     let recipe = Recipe::install("firewall-archive");
     let engine = recipe.engine().environment("TZ", "UTC").start();
-    let gateway = recipe.replace("time_zone: local", "time_zone: UTC").gateway(&engine);
+    let gateway = recipe.gateway(&engine);
     let hour = || capture(Command::new("date").args(["-u", "+%Y-%m-%d/%H"])).unwrap().trim().to_owned();
     let first_hour = hour();
     let named = UdpSocket::bind("127.0.0.2:0").unwrap();
@@ -65,11 +66,12 @@ fn syslog_to_siem() {
     let gateway = recipe.gateway(&engine);
     messages.iter().for_each(|message| recipe.send(514, message));
     wait_until("a readiness error", || gateway.readiness().contains("the target is failing"));
-    gateway.kill();
+    let killed = child_of(&engine);
+    kill_process(killed.unwrap(), Signal::KILL).unwrap();
+    wait_until("the gateway's exit", || child_of(&engine) != killed);
 
     let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
     set_socket_timeout(&listener, Timeout::Recv, Some(WAIT_TIMEOUT)).unwrap();
-    let _gateway = recipe.gateway(&engine);
     let signed = recipe.ca.sign("127.0.0.1");
     let chain = vec![CertificateDer::from_pem_file(signed.certificate).unwrap()];
     #[allow(deprecated)] // the alternative takes far longer to build

@@ -29,7 +29,6 @@ fn the_webhook_is_called_once_at_the_start_and_once_at_the_end() {
         .replace("spread: 90s", "spread: 200ms");
     let webhook = webhook.answer(|_| Reply { status: 200, body: String::new() });
     let engine = recipe.engine().start();
-    let _gateway = recipe.gateway(&engine);
 
     // At most 400 Mbit/s each: above the limit of a small network, below the general one, and to a foreign address.
     let mut sequence = 0;

@@ -14,6 +14,7 @@ const TARGETS: [&str; 10] =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileKind {
     Engine,
+    EngineWithBridges,
     Users,
     Bridge,
     Serve,
@@ -53,6 +54,8 @@ fn complete(example: &str) -> (FileKind, String) {
     let engine = if has("engine") { "" } else { ENGINE };
     if has("users") {
         (FileKind::Users, example.to_owned())
+    } else if has("bridges") && has("storage") {
+        (FileKind::EngineWithBridges, example.to_owned())
     } else if has("bridges") {
         (FileKind::Bridge, [engine, example].concat())
     } else if has("engine") || has("origins") {

@@ -7,15 +7,19 @@ pub mod mocks;
 pub mod parquet;
 mod process;
 pub mod relay;
+mod status;
 pub mod web;
 
+use std::fs;
 use std::time::Duration;
 
 use eventstream_client::{Message, Options, Publisher};
 use eventstream_support::wait;
+use rustix::process::Pid;
 use serde_json::Value;
 
 pub use self::process::{Gateway, check, check_with, schema};
+pub use self::status::StatusPort;
 use crate::chosen;
 use crate::data_directory::DataDir;
 use crate::engine_process::{Engine, Setup};
@@ -69,6 +73,18 @@ pub fn publish_to(engine: &Engine, events: impl IntoIterator<Item = (String, Vec
 
 pub fn wait_until(what: &str, is_so: impl FnMut() -> bool) {
     assert!(wait::until(WAIT_TIMEOUT, 20, is_so), "timed out after {WAIT_TIMEOUT:?} waiting for {what}");
+}
+
+/// Returns the engine's child process, which runs the bridges in its file. Fails if it has several.
+pub fn child_of(engine: &Engine) -> Option<Pid> {
+    let parent = format!("\nPPid:\t{}\n", engine.pid().as_raw_nonzero());
+    let processes = fs::read_dir("/proc").unwrap().flatten();
+    let own = processes.filter(|it| fs::read_to_string(it.path().join("status")).is_ok_and(|it| it.contains(&parent)));
+    let mut children = Vec::from_iter(own.filter_map(|it| Pid::from_raw(it.file_name().to_str()?.parse().ok()?)));
+    // One can have been replaced during the scan.
+    children.retain(|child| rustix::process::test_kill_process(*child).is_ok());
+    assert!(children.len() <= 1, "{children:?}");
+    children.pop()
 }
 
 /// Returns the bridge's consumer group from `subscriptions list`.

@@ -1,18 +1,19 @@
 //! The gateway as a child process that runs bridges.
 
+use std::ops::Deref;
 use std::process::{Command, ExitStatus, Stdio};
 
 use eventstream_support::process::{Process, capture, child_command};
 use rustix::process::Signal;
 use tempfile::NamedTempFile;
 
-use super::WAIT_TIMEOUT;
+use super::{StatusPort, WAIT_TIMEOUT};
+use crate::binaries;
 use crate::engine_process::Engine;
-use crate::{binaries, http};
 
 pub struct Gateway {
     process: Process,
-    port: u16,
+    status: StatusPort,
     _config_file: NamedTempFile,
     /// Unlike a captured pipe, a file has each message as soon as the gateway has written it.
     log_file: NamedTempFile,
@@ -73,9 +74,9 @@ impl Gateway {
         command.args(["bridge", "--config"]).arg(file.path()).env_remove("http_proxy").env_remove("HTTP_PROXY");
         let log_file = NamedTempFile::new().unwrap();
         let process = Process::spawn(command.stdout(Stdio::piped()).stderr(log_file.reopen().unwrap())).unwrap();
-        let mut gateway = Self { process, port: 0, _config_file: file, log_file };
+        let mut gateway = Self { process, status: StatusPort(0), _config_file: file, log_file };
         let ready = gateway.process.ready(WAIT_TIMEOUT).unwrap();
-        gateway.port = ready.rsplit(':').next().and_then(|port| port.parse().ok()).expect(&ready);
+        gateway.status.0 = ready.rsplit(':').next().and_then(|port| port.parse().ok()).expect(&ready);
         gateway
     }
 
@@ -88,27 +89,6 @@ impl Gateway {
         self.process.signal(Signal::HUP);
     }
 
-    pub fn metrics(&self) -> String {
-        http::get(self.port, "/metrics").unwrap().body
-    }
-
-    pub fn metric(&self, name: &str) -> u64 {
-        self.metric_of("archive", name)
-    }
-
-    pub fn metric_of(&self, bridge: &str, name: &str) -> u64 {
-        let metrics = self.metrics();
-        let line = metrics
-            .lines()
-            .find_map(|line| line.strip_prefix(&format!("eventstream_gateway_{name}{{bridge=\"{bridge}\"}} ")));
-        line.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("no {name} in {metrics}"))
-    }
-
-    /// Returns the body of `/readyz`, which explains why events are not flowing.
-    pub fn readiness(&self) -> String {
-        http::get(self.port, "/readyz").unwrap().body
-    }
-
     pub fn kill(mut self) {
         self.process.kill();
     }
@@ -117,6 +97,14 @@ impl Gateway {
     pub fn stop(mut self) -> Exited {
         self.process.signal(Signal::TERM);
         Exited { status: self.process.wait() }
+    }
+}
+
+impl Deref for Gateway {
+    type Target = StatusPort;
+
+    fn deref(&self) -> &StatusPort {
+        &self.status
     }
 }
 

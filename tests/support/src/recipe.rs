@@ -7,6 +7,7 @@ use crate::process::workspace_root;
 use crate::{Error, Result};
 
 pub const ENGINE_FILE: &str = "eventstream.yaml";
+/// The bridges for a gateway that is started separately.
 pub const GATEWAY_FILE: &str = "eventstream-gateway.yaml";
 /// The paths that the services own. An installed recipe has them below its root.
 const MOVED_PATHS: [&str; 3] = ["/etc/eventstream", "/var/lib/eventstream", "/var/log/"];
@@ -52,6 +53,11 @@ impl Installed {
             }
             let to = installed.file("").join(from.file_name().unwrap_or_default());
             fs::write(&to, content).map_err(failed(&to))?;
+        }
+        // Benchmarks start the gateway themselves, to measure it. A recipe's bridges are its last section.
+        let (text, to) = (fs::read_to_string(installed.file(ENGINE_FILE)), installed.file(GATEWAY_FILE));
+        if let Some((_, bridges)) = text.unwrap_or_default().split_once("\nbridges:").filter(|_| !to.exists()) {
+            fs::write(&to, format!("engine: {{address: 127.0.0.1:8081}}\nbridges:{bridges}")).map_err(failed(&to))?;
         }
         Ok(installed)
     }

@@ -37,7 +37,7 @@ impl Container {
             return Err(Error::NotPermitted("only root can mount file systems".into()));
         }
         let directory = TempDir::new().map_err(|error| Error::of_io("a temporary directory", &error))?;
-        let root = package::container::fill(binaries::engine(), directory.path().join("root"))?;
+        let root = package::container::fill(binaries::engine(), binaries::gateway(), directory.path().join("root"))?;
         let list = |value: &Value| {
             let items = value.as_array().expect("a list").iter();
             items.map(|item| item.as_str().expect("text").to_owned()).collect::<Vec<_>>()

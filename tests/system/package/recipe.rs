@@ -1,13 +1,13 @@
-//! Under real systemd, the two packaged services run a recipe's own files.
+//! Under real systemd, one command installs a recipe, which then survives restarts, reloads and kills.
 
 use std::fs;
 
+use eventstream::storage::log::Trust;
 use eventstream_packaging::{Contents, GATEWAY};
 use eventstream_support::wait;
 use eventstream_tests::binaries;
-use eventstream_tests::certificates::TestCa;
 use eventstream_tests::client::WAIT_TIMEOUT;
-use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::data_directory::{DataDir, map_records};
 
 use super::package;
 use super::root::Root;
@@ -15,10 +15,25 @@ use super::systemd::Systemd;
 use crate::bridges::full_run::in_full_run;
 
 const INSTALL: &str = "set -e
-    install -m 644 /usr/share/eventstream/recipes/syslog-to-files/* /etc/eventstream/
-    mkdir -p /etc/eventstream-gateway; mv /etc/eventstream/eventstream-gateway.yaml /etc/eventstream-gateway/
-    chmod -R a+rX /etc/eventstream/tls; systemctl restart eventstream eventstream-gateway
+    umask 077; OPENSSL_CONF=/dev/null eventstream recipe install syslog-to-files
     printf '<14>Mar 14 09:26:53 db1 Demo[7]: hello' > /dev/udp/127.0.0.1/514";
+
+/// Sends numbered messages during each fault, and waits after it until the file grows again.
+const FAULTS: &str = r#"set -e; file=/var/log/eventstream-gateway/hosts/db1/load.log
+    send() { printf "<14>Mar 14 09:26:53 db1 load: n=$1" > /dev/udp/127.0.0.1/514; }
+    (for ((n = 0; ; n++)); do send $n; ((n % 20)) || sleep 0.01; done) &> /dev/null & sender=$!
+    trap 'kill $sender 2> /dev/null || true' EXIT
+    main() { systemctl show --property MainPID --value $1; }
+    resume() {
+        while [ -e /proc/$old ]; do sleep 0.05; done
+        until grep -qs "n=$1" $file; do send $1; sleep 0.2; done; old=$(main eventstream-bridges)
+    }
+    old=none; resume started
+    systemctl restart eventstream; resume restarted
+    sed -i s/sudo.log/root.log/ /etc/eventstream/eventstream.yaml; systemctl reload eventstream; resume reloaded
+    kill -KILL $old; resume gateway
+    kill -KILL $(main eventstream); resume engine
+    kill $sender; wait; send last; until grep -q n=last $file; do sleep 0.1; done"#;
 
 #[test]
 fn the_services_run_a_recipe() {
@@ -27,12 +42,8 @@ fn the_services_run_a_recipe() {
     let gateway = Contents { product: &GATEWAY, documented_by: program.clone(), program, version: "0.1.0".into() };
     root.install(&package(binaries::engine(), "0.1.0", &directory));
     root.install(&eventstream_packaging::build(&gateway, directory.path().parent().unwrap()).unwrap());
-    let ca = TestCa::new();
-    let signed = ca.sign("localhost");
-    fs::create_dir(root.path("etc/eventstream/tls")).unwrap();
-    for (from, name) in [(signed.certificate, "cert.pem"), (signed.key, "key.pem")] {
-        fs::copy(from, root.path("etc/eventstream/tls").join(name)).unwrap();
-    }
+    // The root is of the host's release, and has OpenSSL's libraries.
+    fs::copy("/usr/bin/openssl", root.path("usr/bin/openssl")).unwrap();
     let systemd = Systemd::boot(&root).unwrap();
     systemd.run(&["bash", "-c", INSTALL]);
 
@@ -44,4 +55,15 @@ fn the_services_run_a_recipe() {
     // systemd has copies of the engine's sockets. The exit code depends on the host, so it is ignored.
     let checks = systemd.run(&["sh", "-c", "eventstream doctor --config /etc/eventstream/eventstream.yaml || true"]);
     assert!(checks.contains("no other process is using"), "{checks}");
+
+    systemd.run(&["timeout", "120", "bash", "-c", FAULTS]);
+    let refusal = systemd.try_run(&["eventstream", "recipe", "install", "firewall-archive"]).unwrap_err();
+    assert!(refusal.to_string().contains("has been edited"), "{refusal}");
+    systemd.run(&["systemctl", "stop", "eventstream"]);
+    assert!(!systemd.run(&["sh", "-c", "cat /proc/[0-9]*/comm || true"]).contains("eventstream"));
+    let line = |payload: &[u8]| String::from_utf8_lossy(payload).replace("<14>", "") + "\n";
+    let log = root.path("var/lib/eventstream/log/default");
+    let (stored, _) = map_records(&log, Trust::Nothing, |record| line(record.event().payload()));
+    let written = text() + &fs::read_to_string(root.path(&file.replace("demo", "load"))).unwrap();
+    assert!(written == stored.concat(), "{} lines for {} events", written.lines().count(), stored.len());
 }

@@ -38,7 +38,6 @@ fn graphite_series_equal_those_of_the_reference() {
             (Recipe::install("statsd-to-graphite"), [(); 2].map(|()| ports::reserved()), ports::free_ports());
         recipe.replace(":2003", &format!(":{our_port}")).replace("legacy_namespace: true", keys);
         let (ours, theirs, engine) = (Carbon::listen(our_port), Carbon::listen(their_port), recipe.engine().start());
-        let _gateway = recipe.gateway(&engine);
         let config = json!({"flushInterval": 5000, "percentThreshold": [50, 90, 99.9], "graphite": graphite,
             "graphiteHost": "127.0.0.1", "graphitePort": their_port});
         let mut reference = Process::spawn(&mut statsd_command(&statsd, &recipe.file(""), port, config)).unwrap();

@@ -27,6 +27,7 @@ const MESSAGES: &[&[u8]] = &[
     b"<30>Mar 14 09:26:53 db1 /usr/sbin/cron[55]: a path as the tag",
     b"<30>Mar 14 09:26:53 dnsmasq[811]: no host",
     b"<164>Mar 14 2026 09:26:53: %ASA-4-106023: Deny tcp",
+    b"<189>Mar 14 09:26:53 sw1 4711: *Mar 14 09:26:52.123: %LINK-3-UPDOWN: down",
     b"<30>2026-03-14T09:26:53.123456+01:00 db1 app[2]:",
     b"Mar 14 09:26:53 db1 app: no priority",
     b"<165>1 2026-03-14T09:26:53.3-07:00 192.0.2.1 App 8710 ID47 [a@1 b=\"x\\] y\"][c] \xef\xbb\xbftext",
@@ -44,9 +45,11 @@ fn start_rsyslog(programs: &Programs, root: &Path, port: u16) -> Daemon {
         template(name="host" type="string"
             string="{0}/hosts/%hostname:::secpath-replace%/%programname:::secpath-replace,lowercase%.log")
         template(name="program" type="string" string="{0}/programs/%programname%.log")
+        template(name="cisco" type="string" string="{0}/hosts/%hostname:::secpath-replace%/messages.log")
         ruleset(name="remote") {{
             if $syslogseverity == 7 or $msg contains "Connection from UDP: [" then stop
             if $programname == ["sshd", "sudo"] then action(type="omfile" dynaFile="program")
+            else if re_match($programname, '^([0-9]+$|[%*])') then action(type="omfile" dynaFile="cisco")
             else action(type="omfile" dynaFile="host")
         }}
         *.* /dev/null"#,

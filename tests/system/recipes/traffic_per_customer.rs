@@ -25,7 +25,6 @@ fn traffic_is_summed_per_customer_and_as_pair() {
     recipe.replace("spread: 2m", "spread: 200ms");
     database.ask(&fs::read_to_string(recipe.file("tables.sql")).unwrap());
     let engine = recipe.engine().start();
-    let gateway = recipe.gateway(&engine);
     let (acme, baker, transit, unknown) = ([192, 0, 2, 1], [192, 0, 2, 200], [198, 51, 100, 1], [10, 0, 0, 1]);
     let flows =
         [(acme, transit, 100), (acme, transit, 20), (transit, baker, 3000), (baker, acme, 4), (unknown, acme, 50)];
@@ -41,7 +40,6 @@ fn traffic_is_summed_per_customer_and_as_pair() {
     assert_eq!(customers, "Acme||120|2\nBaker, Inc.||4|1\n|Acme|54|2\n|Baker, Inc.|3000|1");
     let pairs = sums("src_as, dst_as", "as_traffic");
     assert_eq!(pairs, "0|64500|50|1\n64500|64510|120|2\n64501|64500|4|1\n64510|64501|3000|1");
-    assert!(gateway.stop().status.success());
     let exited = engine.drain();
     exited.assert_balanced();
     assert_eq!(exited.report["ledger"]["inputs"][0]["records"]["summarized_only"], 5);

@@ -6,9 +6,9 @@ use eventstream::storage::checked_line;
 use eventstream_support::scenes::{FLOWS_PER_DATAGRAM, Router, SILENT_ROUTER};
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
-use eventstream_tests::http;
 use eventstream_tests::ports::free_ports;
 use eventstream_tests::users::Users;
+use eventstream_tests::{binaries, http};
 use serde_json::json;
 
 use super::{open, search, wait_until_stored};
@@ -27,7 +27,9 @@ fn which_device_went_silent() {
     let saved = json!({"format": 1, "inputs": [{"input": {"name": format!("udp-{flows}")}, "list": list}]});
     std::fs::create_dir_all(dir.path()).unwrap();
     std::fs::write(dir.path().join("senders"), checked_line::encode(&saved)).unwrap();
-    let engine = Setup::default().config(&(config + &inputs)).with_http().start();
+    let bridges = "bridges: [{name: idle, filter: unused, target: {http: {url: 'http://127.0.0.1:1'}}}]\n";
+    binaries::gateway();
+    let engine = Setup::default().config(&(config + &inputs + bridges)).with_http().start();
     let line = format!("<14>1 2001-01-01T00:00:00Z {MARKUP} app - - - an occasional message");
     UdpSocket::bind("127.0.0.1:0").unwrap().send_to(line.as_bytes(), ("127.0.0.1", syslog)).unwrap();
     let mut router = Router::new(SILENT_ROUTER, flows).unwrap();
@@ -73,5 +75,6 @@ fn which_device_went_silent() {
     browser.wait_for_text("#status", "1 sender, 0 silent");
     browser.click("#view-overview");
     browser.wait_for_text("#findings", "Nothing is wrong");
+    browser.wait_for_text("#bridges", "running");
     engine.drain().assert_balanced();
 }

@@ -25,9 +25,10 @@ const SOAK_SECONDS: &str = "60";
 const SOAK_SECONDS_FULL: &str = "1800";
 
 const CHAOS_TESTS: &str = "cluster::chaos::";
-/// Tests that take half a minute or more each.
-const SLOW_TESTS: [&str; 4] = [
+/// Tests that take ten seconds or more each.
+const SLOW_TESTS: [&str; 5] = [
     "a_dead_clients_subscription_is_released",
+    "a_field_that_never_occurs",
     "hysteresis_halves_the_transitions",
     "members_that_stop_in_turn",
     "the_topic_table_has_a_size_limit",
@@ -121,7 +122,7 @@ pub const VERIFY: &[Step] = &[
 pub const FULL: &[Step] = &[
     step("ebpf", "rebuilds the committed XDP programs from their sources", &[Purpose::Ebpf], ebpf_objects),
     step("fuzz", "the frame parser, decoders, filters and columns", &[Purpose::Nightly, Purpose::Fuzz], fuzz),
-    step("slow", "tests that take half a minute or more each", &[], slow_tests),
+    step("slow", "tests that take ten seconds or more each", &[], slow_tests),
     step("overload", "fair shedding, memory limits and shutdowns on a slow disk", &[], overload),
     step("restarts", "twenty takeovers at 100,000 datagrams per second", &[], restarts),
     step("embedding", "the library and the gateway without their optional features", &[], embedding),

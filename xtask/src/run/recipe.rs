@@ -21,12 +21,11 @@ const GATEWAY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) fn run(name: &str, arguments: &Arguments, installer: Installer) -> Result<()> {
     let source = find(name)?;
     let binaries = build::release(installer, Tools::Blast, arguments.verbose)?;
-    let bridges = source.join(GATEWAY_FILE);
-    let build_gateway = || {
-        let text = fs::read(&bridges).map_err(|error| Error::of_io(&bridges.display().to_string(), &error))?;
-        build::gateway(installer, &optional_targets(&text), arguments.verbose)
-    };
-    let gateway = bridges.exists().then(build_gateway).transpose()?;
+    let text = [ENGINE_FILE, GATEWAY_FILE].map(|name| fs::read(source.join(name)).unwrap_or_default()).join(&b'\n');
+    let build_gateway = || build::gateway(installer, &optional_targets(&text), arguments.verbose);
+    // The engine starts the gateway itself for the bridges in its own file.
+    let gateway = has_key(&text, "bridges").then(build_gateway).transpose()?;
+    let gateway = gateway.filter(|_| source.join(GATEWAY_FILE).exists());
     let root = target_directory()?.join("recipes").join(source.file_name().unwrap_or_default());
     let installed = Installed::new(&source, &root)?;
     if let Some([certificate, key]) = installed.certificate_and_key().filter(|[certificate, _]| !certificate.exists()) {
@@ -79,12 +78,15 @@ fn find(name: &str) -> Result<PathBuf> {
     })
 }
 
-/// Returns the optional targets whose keys occur in a gateway's file. A false match only lengthens the build.
-fn optional_targets(file: &[u8]) -> Vec<&'static str> {
+/// Returns whether a key occurs in a configuration file. A false match only lengthens the build.
+fn has_key(file: &[u8], key: &str) -> bool {
     // Without its zero bytes, a key in UTF-16 reads as ASCII.
     let text = String::from_utf8_lossy(file).replace(['\0', ' ', '\t', '"', '\''], "");
-    let has_key = |key: &str| text.split(['\n', '\r']).any(|line| !line.starts_with('#') && line.contains(key));
-    build::OPTIONAL_TARGETS.into_iter().filter(|name| has_key(&format!("{name}:"))).collect()
+    text.split(['\n', '\r']).any(|line| !line.starts_with('#') && line.contains(&format!("{key}:")))
+}
+
+fn optional_targets(file: &[u8]) -> Vec<&'static str> {
+    build::OPTIONAL_TARGETS.into_iter().filter(|name| has_key(file, name)).collect()
 }
 
 /// Creates a self-signed certificate for `localhost`.
@@ -117,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_recipe_builds_only_the_targets_that_it_uses() {
-        let of = |name| optional_targets(&fs::read(find(name).unwrap().join(GATEWAY_FILE)).unwrap());
+        let of = |name| optional_targets(&fs::read(find(name).unwrap().join(ENGINE_FILE)).unwrap());
         assert_eq!(of("syslog-to-files"), [""; 0]);
         assert_eq!(of("flows-to-kafka"), ["kafka"]);
         let text = "  # kafka: {}\r\n- {filter: a/#, target: {\"nats\" : {}}}\r\n- target:\r\n    parquet:";

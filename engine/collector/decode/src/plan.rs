@@ -108,6 +108,11 @@ impl Plan {
         self.schema.take_warnings()
     }
 
+    /// Returns the fields of the input's records.
+    pub fn schema(&self) -> &Schema {
+        &self.schema
+    }
+
     /// Returns the settings.
     pub fn spec(&self) -> &Spec {
         &self.spec

@@ -31,6 +31,7 @@ pub mod schema;
 pub mod spec;
 mod stored;
 pub mod summary;
+pub mod template;
 pub mod time;
 pub mod topic;
 pub mod value;

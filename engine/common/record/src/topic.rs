@@ -5,6 +5,7 @@ use crate::scalars::HourCache;
 use crate::scan::floor_char_boundary;
 use crate::schema::{Kind, shown};
 use crate::spec::InputContext;
+use crate::template::{self, Case, Conversion, Part, Placeholder, Source};
 use crate::value::{FieldId, Record, Value};
 use crate::writer::{Writer, utf8_sequence};
 
@@ -14,10 +15,56 @@ const VALUE_BYTES_MIN: usize = 39;
 
 #[derive(Clone, Debug)]
 pub struct Topic {
-    /// Literal text, the field that follows it, and the fields to try if that is absent or empty.
-    parts: Vec<(Vec<u8>, FieldId, Vec<FieldId>)>,
+    /// Literal text, and the placeholder that follows it.
+    parts: Vec<(Vec<u8>, Choice)>,
     suffix: Vec<u8>,
     value_bytes_max: usize,
+}
+
+/// A compiled placeholder.
+#[derive(Clone, Debug)]
+struct Choice {
+    /// The first of these fields that is neither absent nor empty is used.
+    fields: Vec<(FieldId, Option<Conversion>)>,
+    default: Vec<u8>,
+    case: Option<Case>,
+}
+
+impl Choice {
+    fn compile(
+        Placeholder { alternatives, names, case, time_format, .. }: Placeholder,
+        resolve: &mut impl FnMut(&str) -> Result<(FieldId, Kind), String>,
+    ) -> Result<Self, String> {
+        if time_format.is_some() {
+            return Err("a topic cannot have a date; put it into the path or name of a bridge's target".to_owned());
+        }
+        let mut fields = Vec::new();
+        for ((source, conversion), name) in alternatives.into_iter().zip(names) {
+            let (field, _) = match source {
+                _ if conversion == Some(Conversion::Dns) => Err("for a DNS name, add a lookup with `from: dns`".into()),
+                Source::Literal(text) => return Ok(Self { fields, default: text.into(), case }),
+                Source::Field(short) if short != name => resolve(&name).or_else(|_| resolve(&short)),
+                // The record has no topic yet, so names such as `topic` and `1` can only be its fields.
+                _ => resolve(&name),
+            }?;
+            fields.push((field, conversion));
+        }
+        Ok(Self { fields, default: Vec::new(), case })
+    }
+
+    #[inline(always)]
+    fn value<'a>(&'a self, record: &'a impl Record) -> Value<'a> {
+        for &(field, conversion) in &self.fields {
+            match (record.get(field), conversion) {
+                (Value::Absent | Value::Text(b""), _) => {}
+                (value @ Value::Unsigned(number), Some(conversion)) => {
+                    return conversion.name_of(number as usize).map_or(value, |name| Value::Text(name.as_bytes()));
+                }
+                (value, _) => return value,
+            }
+        }
+        Value::Text(&self.default)
+    }
 }
 
 impl Topic {
@@ -27,23 +74,26 @@ impl Topic {
         mut resolve: impl FnMut(&str) -> Result<(FieldId, Kind), String>,
     ) -> Result<Self, SpecError> {
         let error = |problem: String| SpecError::new("topic", format!("topic `{}`: {problem}", shown(pattern)));
-        let (mut parts, mut literal, mut rest) = (Vec::new(), Vec::new(), pattern);
-        while let Some(brace) = rest.find(['{', '}']) {
-            literal.extend_from_slice(&rest.as_bytes()[..brace]);
-            let placeholder = rest[brace..].strip_prefix('{').and_then(|rest| rest.split_once('}'));
-            let name;
-            (name, rest) = placeholder.ok_or_else(|| error("its braces do not match".into()))?;
-            match name {
-                "port" => literal.extend_from_slice(input.port.to_string().as_bytes()),
-                "input" => literal.extend_from_slice(input.name.as_bytes()),
-                _ => {
-                    let fields = name.split('|').map(|name| resolve(name).map(|(field, _)| field));
-                    let mut fields = fields.collect::<Result<Vec<_>, _>>().map_err(error)?;
-                    parts.push((std::mem::take(&mut literal), fields.remove(0), fields));
+        let parsed = template::parse(pattern, |text| {
+            Placeholder::parse(text).or_else(|problem| {
+                // The name of a JSON field can have spaces and colons.
+                let names = Vec::from_iter(text.split('|').map(str::to_owned));
+                let field = |name: &String| resolve(name).map(|_| (Source::Field(name.clone()), None));
+                let alternatives = names.iter().map(field).collect::<Result<_, _>>().map_err(|_| problem)?;
+                Ok(Placeholder { alternatives, names, ..Placeholder::default() })
+            })
+        });
+        let (mut parts, mut literal) = (Vec::new(), Vec::new());
+        for part in parsed.map_err(error)? {
+            match part {
+                Part::Text(text) => literal.extend(text.bytes()),
+                Part::Value(value) if value.text == "port" => literal.extend(input.port.to_string().bytes()),
+                Part::Value(value) if value.text == "input" => literal.extend(input.name.bytes()),
+                Part::Value(value) => {
+                    parts.push((std::mem::take(&mut literal), Choice::compile(value, &mut resolve).map_err(error)?));
                 }
             }
         }
-        literal.extend_from_slice(rest.as_bytes());
         let literal_bytes = literal.len() + parts.iter().map(|(text, ..)| text.len()).sum::<usize>();
         let needed = literal_bytes + parts.len() * VALUE_BYTES_MIN;
         if !(1..=input.topic_bytes_max).contains(&needed) {
@@ -54,30 +104,23 @@ impl Topic {
     }
 
     pub fn fields(&self) -> impl Iterator<Item = FieldId> {
-        self.parts.iter().flat_map(|(_, field, fallbacks)| fallbacks.iter().chain([field])).copied()
+        self.parts.iter().flat_map(|(_, choice)| &choice.fields).map(|(field, _)| *field)
     }
 
     /// Writes the topic to the start of `buffer`. Returns its length, or `None` if it does not fit.
     #[inline(always)]
     pub fn render(&self, record: &impl Record, buffer: &mut [u8], cache: &mut HourCache) -> Option<usize> {
         let mut out = Writer::new(buffer);
-        for (text, field, fallbacks) in &self.parts {
+        for (text, choice) in &self.parts {
             out.raw(text);
-            let (mut field, mut fallbacks) = (field, fallbacks.iter());
-            let value = loop {
-                match (record.get(*field), fallbacks.next()) {
-                    (Value::Absent | Value::Text(b""), Some(next)) => field = next,
-                    (value, _) => break value,
-                }
-            };
-            self.level(value, &mut out, cache);
+            self.level(choice.value(record), choice.case, &mut out, cache);
         }
         out.raw(&self.suffix);
         out.finish()
     }
 
     #[inline(never)]
-    fn level(&self, value: Value<'_>, out: &mut Writer<'_>, cache: &mut HourCache) {
+    fn level(&self, value: Value<'_>, case: Option<Case>, out: &mut Writer<'_>, cache: &mut HourCache) {
         let text = match value {
             Value::Absent | Value::Text(b"" | b"." | b"..") => return out.raw(b"_"),
             Value::Text(text) => text,
@@ -88,7 +131,11 @@ impl Topic {
             let safe: &[u8] = match first {
                 0..=b' ' | 0x7f | b'/' | b'+' | b'#' | b'$' => b"_",
                 0..0x80 => {
-                    out.raw(&[*first]);
+                    out.raw(&[match case {
+                        None => *first,
+                        Some(Case::Lower) => first.to_ascii_lowercase(),
+                        Some(Case::Upper) => first.to_ascii_uppercase(),
+                    }]);
                     rest = &rest[1..];
                     continue;
                 }

@@ -26,7 +26,7 @@ mod macros;
 mod model;
 mod reference;
 
-pub use document::{parse_lenient, read};
+pub use document::{TEXT_BYTES_MAX, parse, parse_redacted, read, read_redacted};
 pub use findings::Findings;
 pub use kinds::adapters::{Computed, convert, custom, nullable, optional, word_or, zero_is_none};
 pub use kinds::collections::{brackets, list, map, section};
@@ -35,6 +35,6 @@ pub use kinds::scalars::{Boolean, Text, Words, decimal, scalar, string, text, te
 pub use model::declare::{Condition, Key, Kind, Settings};
 pub use model::lenient;
 pub use model::reader::{Item, Mapping};
-pub use model::shape::{Described, Dialect, Shape};
+pub use model::shape::{Described, Shape};
 pub use model::written::Written;
 pub use reference::{Reference, keep_current};

@@ -59,11 +59,11 @@ macro_rules! settings {
                     keys
                 }
 
-                fn describe_keys(&self, dialect: $crate::Dialect) -> Vec<$crate::Described> {
+                fn describe_keys(&self) -> Vec<$crate::Described> {
                     let mut keys = Vec::new();
                     $({
                         $($(let $used = &self.$used;)+)?
-                        $crate::Described::add(&mut keys, &KEYS.$field, &$kind, &self.$field, dialect);
+                        $crate::Described::add(&mut keys, &KEYS.$field, &$kind, &self.$field);
                     })+
                     keys
                 }

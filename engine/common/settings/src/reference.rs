@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value as Json;
 
-use crate::{Described, Dialect, Settings, Shape};
+use crate::{Described, Settings, Shape};
 
 const COLUMNS: usize = 120;
 
@@ -12,8 +12,8 @@ const COLUMNS: usize = 120;
 pub struct Reference(Shape);
 
 impl Reference {
-    pub fn of<T: Settings>(dialect: Dialect) -> Self {
-        Self(Shape::section(T::initial().describe_keys(dialect)))
+    pub fn of<T: Settings>() -> Self {
+        Self(Shape::section(T::initial().describe_keys()))
     }
 
     /// Returns a JSON Schema. It covers keys, types and ranges, but not the rules that involve several keys.

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use eventstream_control::health::overview::short;
 use eventstream_control::health::{self};
-use eventstream_metrics::{ByReason, Finding, InputFlow, QueueReport, Report, RunnerReport, Rx};
+use eventstream_metrics::{BridgeReport, ByReason, Finding, InputFlow, QueueReport, Report, RunnerReport, Rx};
 use eventstream_text::escape::{escaped, escaped_json};
 
 /// Prepares JSON for standard output. On a terminal, also escapes the control characters that JSON allows in strings.
@@ -140,6 +140,12 @@ pub fn status_page(report: &Report) -> String {
     }
     if let Some(restart) = &report.restart {
         let _ = writeln!(out, "{restart}");
+    }
+    for BridgeReport { name, state, delivered, skipped, rejected, last_error, .. } in &report.bridges {
+        let error = last_error.as_ref().map(|error| format!("; last error: {error}")).unwrap_or_default();
+        let line =
+            format!("bridge {name} {state}: {delivered} delivered, {skipped} skipped, {rejected} rejected{error}");
+        let _ = writeln!(out, "{}", escaped(line.as_bytes()));
     }
     out += &queue_lines(queues);
     let _ = write!(out, "\n{}", ledger_table(report));

@@ -27,7 +27,7 @@ fn documented_commands_exist() {
 fn documented_configurations_are_valid() {
     let (examples, mut failures) = (configurations(&root(), FileKind::Engine), Vec::new());
     assert!(examples.len() >= 10, "{} examples found", examples.len());
-    for (location, example) in examples {
+    for (location, example) in examples.into_iter().chain(configurations(&root(), FileKind::EngineWithBridges)) {
         failures.extend(Config::parse(&example, &location).err().map(|errors| format!("{errors}\n{example}")));
     }
     for (location, example) in configurations(&root(), FileKind::Users) {

@@ -3,6 +3,7 @@
 
 mod backup;
 mod cgroup;
+mod check;
 mod cluster;
 mod columns;
 mod control_socket;
@@ -13,6 +14,7 @@ mod log;
 mod logging;
 mod options;
 mod output;
+mod recipe;
 mod run;
 mod sandbox;
 mod senders;
@@ -57,8 +59,17 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs the engine. On SIGTERM or SIGINT, shuts down gracefully and prints the ledger.
+    /// Runs the engine and its bridges. On SIGTERM or SIGINT, shuts down gracefully and prints the ledger.
     Run(RunOptions),
+    /// Describes what a configuration receives, stores and forwards, and reports likely mistakes. Contacts nothing.
+    ///
+    /// Exit codes: 0 if the file is valid, 1 if --strict is set and there are warnings, 2 if it is invalid.
+    Check(check::CheckOptions),
+    /// Lists the packaged recipes, or installs one as the service's configuration.
+    Recipe {
+        #[command(subcommand)]
+        command: recipe::RecipeCommand,
+    },
     /// Publishes events.
     Send(SendOptions),
     /// Subscribes to events and prints them.
@@ -67,9 +78,10 @@ enum Command {
     ///
     /// Exit codes: 0 if the result is complete, even if it is empty; 1 if it is incomplete; 2 if the search failed.
     Search(Box<SearchOptions>),
-    /// Runs a packet capture through a configuration's decoders, filters and summaries, without an engine.
+    /// Runs lines of text or a packet capture through a configuration, without an engine or any target.
     ///
-    /// Prints the events to standard output as lines of JSON, and the counts to standard error.
+    /// For text, shows each line's fields and topic, the alerts, and what each bridge would send. For a capture, prints
+    /// the events to standard output as lines of JSON, and the counts to standard error.
     Decode(DecodeOptions),
     /// Prints the JSON Schema of the configuration file, for editors.
     ConfigSchema {
@@ -186,6 +198,8 @@ pub fn main(version: &'static str, handlers: SharedHandlers) -> ExitCode {
     };
     let result = match cli.command {
         Command::Run(options) => run::run(&options, handlers),
+        Command::Check(options) => options.run(),
+        Command::Recipe { command } => command.run().map(|()| ExitCode::SUCCESS),
         Command::Send(options) => options.run(),
         Command::Tail(options) => options.run(),
         Command::Search(options) => options.run(),

@@ -1,6 +1,6 @@
 //! The `id` setting of an input: which part of a payload identifies a message, and how sequence numbers are tracked.
 
-use eventstream_settings::{Boolean, Dialect, Item, Kind, Shape, Written, optional, range, section, settings};
+use eventstream_settings::{Boolean, Item, Kind, Shape, Written, optional, range, section, settings};
 use serde::{Serialize, Serializer};
 
 use super::document::Value;
@@ -132,8 +132,8 @@ impl Kind<InputId> for IdKind {
         Written::of(&IdKeys { at, bytes, payload: at.is_none(), options: self.0 })
     }
 
-    fn shape(&self, _: Option<&InputId>, dialect: Dialect) -> Shape {
-        Shape::words(&["payload"], &[]).or(section::<IdKeys>().shape(None, dialect))
+    fn shape(&self, _: Option<&InputId>) -> Shape {
+        Shape::words(&["payload"], &[]).or(section::<IdKeys>().shape(None))
     }
 }
 

@@ -16,6 +16,7 @@ mod decoding;
 mod document;
 mod error;
 mod extract;
+mod gateway;
 mod ids;
 mod ingest;
 mod inputs;
@@ -65,8 +66,9 @@ pub use copies::{COPY_RECEIVERS_MAX, CopyReceiver};
 pub use decoding::{Decoding, Element, ExporterRate, Keep, NetworkZone, Percentile, Summary, TimeZone};
 pub use error::{ConfigError, ConfigErrors, Position};
 pub use eventstream_protocol::FRAME_BYTES_MAX;
-use eventstream_settings::{Computed, Dialect, Findings, Reference, range, section, settings};
+use eventstream_settings::{Computed, Findings, Reference, range, section, settings};
 pub use extract::{ExtractFormat, ExtractRule, ExtractType};
+pub use gateway::GatewaySection;
 pub use ids::{IdOptions, InputId};
 pub use ingest::{Limits, Listen, SOCKET_SLOT_BYTES, Tcp, Udp, Xdp, XdpQueues};
 pub use inputs::{INPUT_TOPIC_BYTES_MAX, INPUTS_MAX, Input, InputTopics, TopicPattern};
@@ -127,6 +129,12 @@ settings! {
         /// Ports that turn raw datagrams or lines into events, for syslog, flow records, metrics and feeds. See
         /// docs/inputs.md for examples.
         pub inputs using(limits): Vec<Input> => inputs::kind(limits.topic_bytes), live;
+        /// Outputs, each of which writes the stored events of some topics to files or to another system. They need the
+        /// binary eventstream-gateway. See docs/bridges.md, and docs/reference/gateway-bridge.md for their keys.
+        pub bridges: GatewaySection => gateway::ForGateway("a list of bridges"), live;
+        /// The keys `engine`, `status` and `log` of the process that runs the bridges. Its address for the engine
+        /// defaults to that under `listen`.
+        pub gateway: GatewaySection => gateway::ForGateway("a mapping"), live;
         /// Size limits. A frame that exceeds them is counted as malformed.
         pub limits: Limits => section(), early;
         /// Capacity of the rings between stages. Deeper rings absorb longer bursts, but can be slower on CPUs with
@@ -214,10 +222,13 @@ impl Config {
     ) -> Result<Self, ConfigErrors> {
         let refuse = |error| ConfigErrors { file: file_name.to_owned(), errors: vec![error], omitted: 0 };
         let text = text.trim_start_matches('\u{feff}');
-        let mut document = document::parse(text).map_err(refuse)?;
-        let warnings = eventstream_text::yaml::expand(&mut document, lookup);
+        let (mut document, tag_warning) = document::parse(text).map_err(refuse)?;
+        let valueless_lists = reload::valueless_lists(&document);
+        let sections = ["bridges", "gateway"].map(|key| GatewaySection::take(&mut document, key, text));
+        let warnings = eventstream_text::yaml::expand(&mut document, lookup).into_iter().chain(tag_warning);
         let findings = Findings::default();
-        let mut config: Self = eventstream_settings::read(&document, &findings);
+        let mut config: Self = eventstream_settings::read(&document, text, &findings);
+        [config.bridges, config.gateway] = sections;
         // Only run cross-key rules if all values are valid. Otherwise they could blame a default that replaced an
         // invalid value.
         if findings.is_clean() {
@@ -227,8 +238,10 @@ impl Config {
         if !findings.is_clean() {
             return Err(ConfigErrors::of(findings, file_name).with_hints(text));
         }
-        config.places = Places::of_file(file_name, findings.into_positions());
-        config.places.warnings = warnings.into_iter().map(|warning| warnings::located(file_name, &warning)).collect();
+        let mut positions = findings.into_positions();
+        valueless_lists.into_iter().for_each(|key| _ = positions.remove(key));
+        config.places = Places::of_file(file_name, positions);
+        config.places.warnings = warnings.map(|warning| warnings::located(file_name, &warning)).collect();
         config.places.warnings.extend(mapping_warnings);
         Ok(config)
     }
@@ -291,12 +304,12 @@ impl Config {
 
 /// Returns the JSON Schema of the configuration file.
 pub fn json_schema() -> String {
-    Reference::of::<Config>(Dialect::Strict).schema()
+    Reference::of::<Config>().schema()
 }
 
 /// Returns the JSON Schema of the users file.
 pub fn users_json_schema() -> String {
-    Reference::of::<users::UsersFile>(Dialect::Strict).schema()
+    Reference::of::<users::UsersFile>().schema()
 }
 
 /// Reads a file, and calls `parse` with its text and the file name to use in error messages.

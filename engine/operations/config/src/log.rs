@@ -1,6 +1,6 @@
 //! Logging settings: the level of each module, and the output format.
 
-use eventstream_settings::{Computed, Dialect, Item, Kind, Shape, Written, settings};
+use eventstream_settings::{Computed, Item, Kind, Shape, Written, settings};
 
 use super::document::shown;
 use super::words::{LogFormat, LogLevel};
@@ -105,8 +105,8 @@ impl Kind<LogLevel> for Levels<'_> {
         Written::plain(&Log { level: *level, modules: self.0.to_vec(), ..Log::default() }.levels())
     }
 
-    fn shape(&self, _: Option<&LogLevel>, dialect: Dialect) -> Shape {
-        Shape::text(&format!("{}, then any MODULE=LEVEL; modules: {}", LogLevel::WORDS, MODULES.join(", ")), dialect)
+    fn shape(&self, _: Option<&LogLevel>) -> Shape {
+        Shape::text(&format!("{}, then any MODULE=LEVEL; modules: {}", LogLevel::WORDS, MODULES.join(", ")))
     }
 }
 

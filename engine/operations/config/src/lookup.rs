@@ -12,8 +12,8 @@ use eventstream_decode::{
 };
 use eventstream_lookup::{Column, FileSpec, Format, KeyColumn, Loader, Networks, Resolver, TableFile, check_encoding};
 use eventstream_settings::{
-    Boolean, Computed, Dialect, Item, Kind, Shape, Written, decimal, list, map, optional, settings, string, text,
-    text_with, words,
+    Boolean, Computed, Item, Kind, Shape, Written, decimal, list, map, optional, settings, string, text, text_with,
+    words,
 };
 
 use super::Config;
@@ -117,8 +117,8 @@ impl Kind<Vec<String>> for Names {
         names(KEY_PARTS_MAX).write(value)
     }
 
-    fn shape(&self, _: Option<&Vec<String>>, dialect: Dialect) -> Shape {
-        Shape::text("a name", dialect).or(names(KEY_PARTS_MAX).shape(None, dialect))
+    fn shape(&self, _: Option<&Vec<String>>) -> Shape {
+        Shape::text("a name").or(names(KEY_PARTS_MAX).shape(None))
     }
 }
 
@@ -137,9 +137,9 @@ impl Kind<BTreeMap<String, String>> for Fields {
         Written::plain(value)
     }
 
-    fn shape(&self, _: Option<&BTreeMap<String, String>>, dialect: Dialect) -> Shape {
-        let columns = Kind::<BTreeMap<String, String>>::shape(&map(string::<String>("a column")), None, dialect);
-        names(LOOKUP_FIELDS_MAX).shape(None, dialect).or(columns)
+    fn shape(&self, _: Option<&BTreeMap<String, String>>) -> Shape {
+        let columns = Kind::<BTreeMap<String, String>>::shape(&map(string::<String>("a column")), None);
+        names(LOOKUP_FIELDS_MAX).shape(None).or(columns)
     }
 }
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use eventstream_settings::{
-    Boolean, Described, Dialect, Item, Key, Kind, Limit, Mapping, Shape, Written, list, nullable, optional, range,
-    section, settings, text, word_or,
+    Boolean, Described, Item, Key, Kind, Limit, Mapping, Shape, Written, list, nullable, optional, range, section,
+    settings, text, word_or,
 };
 use serde::Serialize;
 
@@ -166,10 +166,10 @@ impl Kind<Threshold> for ThresholdKind {
         Written::Map(vec![("enter", self.0.write(&threshold.enter)), ("leave", self.0.write(&threshold.leave))])
     }
 
-    fn shape(&self, default: Option<&Threshold>, dialect: Dialect) -> Shape {
+    fn shape(&self, default: Option<&Threshold>) -> Shape {
         let mut keys = Vec::new();
-        Described::add(&mut keys, ENTER, &self.0, &default.map_or(0, |default| default.enter), dialect);
-        Described::add(&mut keys, LEAVE, &self.0, &default.map_or(0, |default| default.leave), dialect);
+        Described::add(&mut keys, ENTER, &self.0, &default.map_or(0, |default| default.enter));
+        Described::add(&mut keys, LEAVE, &self.0, &default.map_or(0, |default| default.leave));
         Shape::section(keys)
     }
 }

@@ -52,7 +52,8 @@ enum Key {
 
 fn read_key(text: &str, section: &str, key: &str) -> Key {
     let block = block_of(text, section);
-    let Ok(mut document) = document::parse(text).or_else(|_| document::parse(&block)) else { return Key::Unreadable };
+    let parsed = [text, &block].into_iter().find_map(|source| Some((document::parse(source).ok()?.0, source)));
+    let Some((mut document, source)) = parsed else { return Key::Unreadable };
     keep(&mut document, section);
     yaml::expand(&mut document, &yaml::environment);
     let mut others = Vec::new();
@@ -60,7 +61,7 @@ fn read_key(text: &str, section: &str, key: &str) -> Key {
         others.extend(sections.iter_mut().flat_map(|section| keep(&mut section.node, key)));
     }
     let findings = Findings::default();
-    let config = eventstream_settings::read(&document, &findings);
+    let config = eventstream_settings::read(&document, source, &findings);
     let is_path = |entry: &Entry<'_>| match &entry.node.value {
         Value::Text(text) => text.starts_with('/'),
         value => matches!(value, Value::Unset(_)) && entry.key.starts_with(&key[..2]),

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use eventstream_settings::{Settings, Written};
 
+use super::document::{Node, Value};
 use super::words::TopicOrder;
 use super::{Class, Config, DedupScope, Input, Topic};
 
@@ -41,12 +42,14 @@ impl Config {
 pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     // Compare the topics directly, because they can be far larger than the rest when written out.
     let mut live = Vec::from_iter((old.topics != new.topics).then(|| "topics".to_owned()));
+    live.extend((old.bridges != new.bridges || old.gateway != new.gateway).then(|| "bridges".to_owned()));
     let [mut running, new] = [old, new].map(|config| Config {
         topics: Vec::new(),
         xdp: config.xdp_as_configured(),
         tcp: config.tcp_as_configured(),
         ..config.clone()
     });
+
     let before = Written::of(&running);
     running.apply_live_keys(&new);
     let after = Written::of(&running);
@@ -91,11 +94,21 @@ pub fn refused_move(old: &Config, new: &Config) -> Option<String> {
     })
 }
 
+/// Returns the lists whose key has no value, as in a file that was cut off there. For [`refused_file`], they are missing.
+pub(super) fn valueless_lists(document: &Node<'_>) -> Vec<&'static str> {
+    let Value::Map(entries) = &document.value else { return Vec::new() };
+    let is_null = |key: &&str| entries.iter().any(|entry| entry.key == *key && matches!(entry.node.value, Value::Null));
+    ["topics", "inputs", "bridges"].into_iter().filter(is_null).collect()
+}
+
 /// Returns an error message if a reloaded file looks incomplete or truncated, because applying it would remove every
-/// topic or input.
+/// topic, input or bridge.
 pub fn refused_file(old: &Config, new: &Config) -> Option<String> {
     if new.places.is_empty() {
         return Some("the file is empty or contains only comments; to use the defaults, write `topics: []`".to_owned());
+    }
+    if old.bridges.file_text().is_some() && !new.places.has("bridges") {
+        return Some("the file has no `bridges`, but some are running; to remove them all, write `bridges: []`".into());
     }
     let lists = [("topics", old.topics.len()), ("inputs", old.inputs.len())];
     let (list, removed) = lists.into_iter().find(|(list, count)| *count > 0 && !new.places.has(list))?;

@@ -32,7 +32,8 @@ settings! {
         pub compress_after as "compress_after_ms": Duration = Duration::from_secs(600)
             => range(100, 365 * 86_400_000, "ms");
         /// Number of threads that encode the blocks of a busy stream. The automatic number is half of the CPUs without a
-        /// data thread, from 1 to 16. Up to four more decode blocks for a subscriber that is far behind.
+        /// data thread, from 1 to 16, and at most one per GiB of a memory limit. Up to four more decode blocks for a
+        /// subscriber that is far behind.
         pub threads: u32 = 0 => range(0, 64, "threads, 0: automatic");
         /// Rate at which the engine reads closed segments to detect corruption, after startup and then once a day.
         pub scrub_bytes_per_s: u64 = 16 << 20 => range(0, 1 << 40, "bytes per second, 0: off");

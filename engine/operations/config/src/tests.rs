@@ -84,8 +84,7 @@ fn every_key_is_documented_and_every_documented_key_exists() {
 
 #[test]
 fn the_generated_files_are_current() {
-    let (config, users) =
-        (Reference::of::<Config>(Dialect::Strict), Reference::of::<users::UsersFile>(Dialect::Strict));
+    let (config, users) = (Reference::of::<Config>(), Reference::of::<users::UsersFile>());
     let files = [
         ("configs/default.yaml", config.defaults()),
         ("configs/schemas/eventstream.json", json_schema()),
@@ -199,7 +198,7 @@ fn all_mistakes_of_a_file_are_reported_at_once_in_order() {
         "dir/c.yaml:2:10: udp.batch: value 0 is outside 1..=1024 (datagrams)\n\
          dir/c.yaml:3:8: udp.gro: value `maybe` is not one of auto | on | off\n\
          dir/c.yaml:5:16: limits.frame_bytes: expected a whole number, 64..=16777216 (bytes), found `big`\n\
-         dir/c.yaml:6:1: useless: unknown key; valid keys: limits, batch, listen, xdp, udp, tcp, tls, access, inputs, queues, dispatchers, \
+         dir/c.yaml:6:1: useless: unknown key; valid keys: limits, batch, listen, xdp, udp, tcp, tls, access, inputs, bridges, gateway, queues, dispatchers, \
          topics, workers, retry, spill, dedup, gap_tracking, dlq, storage, cluster, subscriptions, search, senders, layout, control, admin, drain, log, process, tracing"
     );
 }
@@ -299,7 +298,7 @@ fn validate_reports_the_same_errors_as_parsing() {
 fn an_incomplete_file_does_not_remove_topics() {
     let old = parse("topics: [{name: a, class: batch}]").expect("valid");
     let refused = |text: &str| refused_file(&old, &parse(text).expect("valid"));
-    for unfinished in ["", "# topics:\n", "udp: {batch: 1}\n"] {
+    for unfinished in ["", "# topics:\n", "udp: {}\ntopics:\n", "udp: {batch: 1}\n"] {
         assert!(refused(unfinished).is_some_and(|why| why.contains("`topics: []`")), "{unfinished:?}");
     }
     assert_eq!((refused("topics: []"), refused("topics: [{name: b, class: batch}]")), (None, None));

@@ -3,8 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use eventstream_settings::{
-    Boolean, Dialect, Item, Kind, Limit, Settings, Shape, Written, convert, list, optional, range, section, settings,
-    string,
+    Boolean, Item, Kind, Limit, Settings, Shape, Written, convert, list, optional, range, section, settings, string,
 };
 
 use super::batch::{Batch, Window};
@@ -111,8 +110,8 @@ impl Kind<Priority> for PriorityKind {
         PRIORITY.write(priority)
     }
 
-    fn shape(&self, _: Option<&Priority>, dialect: Dialect) -> Shape {
-        PRIORITY.shape(None, dialect).or(WIRE_PRIORITY.shape(None::<&u8>, dialect))
+    fn shape(&self, _: Option<&Priority>) -> Shape {
+        PRIORITY.shape(None).or(WIRE_PRIORITY.shape(None::<&u8>))
     }
 }
 

@@ -158,9 +158,10 @@ pub fn load_users(path: impl AsRef<Path>) -> Result<Vec<User>, ConfigErrors> {
 /// Parses and validates the text of a users file. `file_name` is used in error messages.
 pub fn parse_users(text: &str, file_name: &str) -> Result<Vec<User>, ConfigErrors> {
     let refuse = |error| ConfigErrors { file: file_name.to_owned(), errors: vec![error], omitted: 0 };
-    let document = document::parse(text.trim_start_matches('\u{feff}')).map_err(refuse)?;
+    let text = text.trim_start_matches('\u{feff}');
+    let document = document::parse_without_tags(text).map_err(refuse)?;
     let findings = Findings::default();
-    let UsersFile { users } = eventstream_settings::read(&document, &findings);
+    let UsersFile { users } = eventstream_settings::read(&document, text, &findings);
     if findings.is_clean() { Ok(users) } else { Err(ConfigErrors::of(findings, file_name).with_hints(text)) }
 }
 
@@ -281,7 +282,7 @@ mod tests {
                 "users:\n- {name: a, certificate: a, publish: ['a#']}\n",
                 "users[0].publish[0]: filter `a#`: `#` must be an entire level",
             ),
-            ("users:\n- {name: a, certificate: a, publish: [7]}\n", "expected a topic filter, found 7"),
+            ("users:\n- {name: a, certificate: a, publish: [[]]}\n", "expected a topic filter, found"),
             (
                 "users:\n- {name: a, certificate: a, admin: [all]}\n",
                 "value `all` is not one of health | metrics | report | control",

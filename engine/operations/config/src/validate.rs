@@ -30,7 +30,7 @@ impl Config {
         let mut values = serde_json::to_value(config).map_err(|error| refuse(error.to_string()))?;
         quote_decimals(&mut values);
         let findings = Findings::default();
-        let read = eventstream_settings::read(&node(&values), &findings);
+        let read = eventstream_settings::read(&node(&values), "", &findings);
         if findings.is_clean() {
             rules::check(&read, &findings);
         }

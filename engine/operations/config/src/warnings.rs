@@ -7,7 +7,7 @@ use eventstream_text::topic::star_warning;
 use eventstream_text::yaml;
 
 use super::access::OpenPort;
-use super::{Config, Position, Storage, Stream};
+use super::{Class, Config, Input, Keep, Position, Storage, Stream};
 
 /// Maximum number of warnings about `*` in topics and filters. Without a limit, a large topic table could produce a
 /// million warnings.
@@ -24,6 +24,7 @@ impl Config {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.ineffective_settings();
         warnings.extend(self.id_warnings());
+        warnings.extend(self.unstored_inputs());
         warnings.extend(self.filter_warnings());
         warnings.extend(self.table_warnings());
         warnings.extend(self.places.warnings.iter().cloned().chain(self.stars()));
@@ -55,6 +56,26 @@ impl Config {
             ));
         }
         warnings
+    }
+
+    /// Warns about inputs whose priority keeps their events out of the log, unless their topics have an explicit class.
+    fn unstored_inputs(&self) -> Vec<String> {
+        let is_unstored = |input: &Input| {
+            let has_records = input.decoding.as_ref().is_none_or(|decoding| decoding.keep != Keep::None);
+            let records = has_records.then(|| input.topic.around_source(input.port(), &input.name).join("{source}"));
+            let rows = input.decoding.iter().flat_map(|decoding| &decoding.summaries).map(|it| it.topic.clone());
+            let is_listed = |name: String| self.topics.iter().any(|topic| *topic.name == name);
+            input.priority.class() == Class::Realtime && !rows.chain(records).all(is_listed)
+        };
+        let warning = |(index, Input { name, priority, .. }): (usize, &Input)| {
+            format!(
+                "{}: the events of input {name} are not stored, and reach no bridge, because `{priority}` makes them \
+                 realtime. Use `medium` here and `low` for other inputs, or give the topic a class under `topics`",
+                self.places.of(&format!("inputs[{index}].priority"))
+            )
+        };
+        let inputs = self.inputs.iter().enumerate().filter(|_| self.storage.directory.is_some());
+        inputs.filter(|(_, input)| is_unstored(input)).map(warning).collect()
     }
 
     /// Returns warnings about the conditions of inputs that can never be true.

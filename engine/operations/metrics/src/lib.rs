@@ -6,6 +6,7 @@
 
 mod alerts;
 mod backlog;
+mod bridges;
 mod copies;
 mod exporters;
 mod finding;
@@ -22,6 +23,7 @@ mod senders;
 
 pub use alerts::{AlertCounts, AlertReport};
 pub use backlog::BacklogReport;
+pub use bridges::BridgeReport;
 #[doc(hidden)]
 pub use copies::CopyDrop;
 pub use copies::InputCopies;

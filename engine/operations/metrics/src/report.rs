@@ -312,6 +312,9 @@ pub struct Report {
     /// The alerts on summaries. `None` if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<super::AlertReport>,
+    /// The bridges in the configuration, and those of other connected gateways.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub bridges: Vec<super::BridgeReport>,
     /// Mode of each receive queue.
     pub queues: Vec<QueueReport>,
     /// The queues that no longer meet `xdp.require`, such as `eth0:2`, each with the reason.

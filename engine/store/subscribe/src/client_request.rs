@@ -1,6 +1,7 @@
 //! Parses all subscription requests. This covers the [base protocol](super::request) and the extensions that the engine
 //! advertises in `features`.
 
+use eventstream_metrics::BridgeReport;
 use eventstream_protocol::control;
 use eventstream_storage::format::rejection_text;
 use serde::Deserialize;
@@ -31,6 +32,11 @@ pub enum ClientRequest {
         sub: u32,
         offset: u64,
     },
+    /// Reports the state of the bridge that holds the subscription.
+    Bridge {
+        sub: u32,
+        report: Box<BridgeReport>,
+    },
     /// Searches the event log. The payload is parsed later, off the data threads.
     Search(Box<[u8]>),
 }
@@ -54,6 +60,7 @@ impl ClientRequest {
             }
             Self::Released(Request::Unsubscribe(sub) | Request::Count(sub) | Request::Done { sub, .. })
             | Self::Reject { sub, .. }
+            | Self::Bridge { sub, .. }
             | Self::Working { sub, .. } => *sub,
             Self::Search(_) => control::SEARCH_SUB,
         }
@@ -98,7 +105,12 @@ pub fn read(topic: &[u8], payload: &[u8]) -> Option<Result<ClientRequest, Refuse
             offset,
             reason: rejection_text(&reason),
         }),
-        WORKING => parse(topic, payload).map(|Working { sub, offset }| ClientRequest::Working { sub, offset }),
+        WORKING => parse(topic, payload).map(|Working { sub, offset }| ClientRequest::Working { sub, offset }).or_else(
+            |error| {
+                let request = |WorkingBridge { sub, bridge }| ClientRequest::Bridge { sub, report: bridge };
+                serde_json::from_slice(payload).map(request).map_err(|_| error)
+            },
+        ),
         SEARCH => Ok(ClientRequest::Search(payload.into())),
         _ => return request::read(topic, payload).map(|read| read.map(ClientRequest::Released)),
     })
@@ -118,6 +130,13 @@ struct Reject {
 struct Working {
     sub: u32,
     offset: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WorkingBridge {
+    sub: u32,
+    bridge: Box<BridgeReport>,
 }
 
 fn parse<T: DeserializeOwned>(topic: &[u8], payload: &[u8]) -> Result<T, Refused> {

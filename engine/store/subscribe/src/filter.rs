@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use eventstream_core::memory::off_data_path;
 use eventstream_core::runtime::lock;
 use eventstream_record::PayloadFilter;
+use eventstream_record::filter::watch::FieldWatch;
 use eventstream_text::throttle::Throttle;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -148,6 +149,7 @@ pub struct Withheld {
 #[derive(Clone, Debug)]
 pub struct MeteredFilter {
     filter: PayloadFilter,
+    watch: FieldWatch,
     share: Arc<Share>,
     paused_until: Option<Instant>,
     /// The counts that the caller has not taken yet.
@@ -156,7 +158,7 @@ pub struct MeteredFilter {
 
 impl MeteredFilter {
     pub fn new(filter: PayloadFilter, share: Arc<Share>) -> Self {
-        Self { filter, share, paused_until: None, withheld: Withheld::default() }
+        Self { watch: FieldWatch::new(&filter), filter, share, paused_until: None, withheld: Withheld::default() }
     }
 
     /// Returns whether to deliver a live event.
@@ -177,6 +179,11 @@ impl MeteredFilter {
         !self.is_paused()
     }
 
+    /// Returns the fields that no event has had.
+    pub fn unseen_fields(&self) -> Vec<String> {
+        self.watch.overdue(Instant::now())
+    }
+
     pub fn is_paused(&self) -> bool {
         self.paused_until.is_some()
     }
@@ -188,7 +195,7 @@ impl MeteredFilter {
 
     fn evaluate(&mut self, payload: &[u8], reserve_seconds: f64) -> bool {
         let start = Instant::now();
-        let is_match = self.filter.matches(payload);
+        let is_match = self.filter.matches_watched(payload, &mut self.watch, start);
         let now = Instant::now();
         let seconds = lock(&self.share.pool).cost(start, now);
         self.share.charge(seconds, reserve_seconds, now);

@@ -145,7 +145,7 @@ pub fn subscribed(
 
 /// Appends the success response for joining a durable subscription or group. The response names the stream that will be
 /// read. It also lists any other streams with topics that match the filter.
-pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined) {
+pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined, bridge_reports: bool) {
     #[derive(Serialize)]
     struct Joined<'a> {
         sub: u32,
@@ -154,9 +154,11 @@ pub fn joined(out: &mut Vec<u8>, sub: u32, joined: &super::durable::Joined) {
         left_out: &'a [String],
         #[serde(skip_serializing_if = "Option::is_none")]
         log: Option<&'a str>,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        bridge_reports: bool,
     }
     let super::durable::Joined { stream, left_out, log } = joined;
-    control(out, control::OK.as_bytes(), &Joined { sub, stream, left_out, log: log.as_deref() });
+    control(out, control::OK.as_bytes(), &Joined { sub, stream, left_out, log: log.as_deref(), bridge_reports });
 }
 
 /// Appends the first offset and the log id of each range of a subscription's stream.

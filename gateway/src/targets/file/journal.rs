@@ -18,11 +18,15 @@ use rustix::fs::OFlags;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::IN_FLIGHT_MAX;
-use crate::item::Item;
+use crate::item::{FileLine, Item};
 use crate::positions::LogPosition;
 
 const LOG_TARGET: &str = "eventstream_gateway::target::file::journal";
 
+/// Number of events that a part covers. A killed engine also redelivers those that were acked in its last half second.
+const PART_EVENTS: usize = 4 * IN_FLIGHT_MAX;
+/// Maximum number of lines in a part, which bounds the memory for a restart.
+const PART_LINES_MAX: usize = 4 * PART_EVENTS;
 /// The position of a line that belongs to no event, such as a CSV header.
 const NO_EVENT: LogPosition = (u32::MAX, u64::MAX);
 /// How long after the first batch the lines that were found at startup are trusted to be still there. Events that come
@@ -108,9 +112,9 @@ pub struct History {
 }
 
 impl History {
-    pub fn is_written(&self, item: &Item) -> bool {
-        let line = || Line::new(Some(item.position()), &item.event.payload);
-        self.newest >= Some(item.position()) && self.written.contains(&(line(), xxh3_64(item.route().key.as_bytes())))
+    pub fn is_written(&self, position: LogPosition, line: &FileLine<'_>) -> bool {
+        self.newest >= Some(position)
+            && self.written.contains(&(Line::new(Some(position), line.text), xxh3_64(line.path.as_bytes())))
     }
 
     /// Returns whether an event whose line was not found may be in a rotated file, or be older than the journal.
@@ -128,6 +132,7 @@ pub struct Journal {
     /// The size of the complete entries. A failed write can leave other bytes after them.
     bytes: u64,
     line_count: usize,
+    lines_max: usize,
     histories: HashMap<String, History>,
     first_batch_at: Option<Instant>,
     buffer: Vec<u8>,
@@ -139,7 +144,7 @@ fn open_private(path: &Path) -> io::Result<File> {
 
 impl Journal {
     /// Opens the journal of a consumer group, and compares it with the files.
-    pub fn open(directory: &Path, group: &str) -> io::Result<Self> {
+    pub fn open(directory: &Path, group: &str, lines_per_event: usize) -> io::Result<Self> {
         let [lock, previous, current] =
             ["lock", "journal.old", "journal"].map(|extension| directory.join(format!("{group}.{extension}")));
         let lock = open_private(&lock)?;
@@ -160,6 +165,7 @@ impl Journal {
             paths: [previous, current],
             bytes: (newer.len() - rest.len()) as u64,
             line_count: entries.iter().map(|entry| entry.lines.len()).sum(),
+            lines_max: PART_LINES_MAX.min(PART_EVENTS * lines_per_event),
             histories: recover(older_entries.iter().chain(&entries).rev()),
             first_batch_at: None,
             buffer: Vec::new(),
@@ -205,7 +211,7 @@ impl Journal {
     }
 
     fn append(&mut self, line_count: usize) -> io::Result<()> {
-        if self.line_count >= IN_FLIGHT_MAX {
+        if self.line_count >= self.lines_max {
             match fs::rename(&self.paths[1], &self.paths[0]) {
                 // An earlier attempt renamed it, but could not create the new part.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}

@@ -18,6 +18,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 
 use foldhash::HashMap;
@@ -28,7 +29,7 @@ use self::tree::Tree;
 use super::text::escape_controls;
 use super::{Fault, Response, Target};
 use crate::config::{self, FileRule, FileTarget, LineFormat};
-use crate::item::{Item, count_in_first_log};
+use crate::item::{FileLine, Item, count_in_first_log};
 use crate::positions::LogPosition;
 use crate::status::lock;
 
@@ -53,6 +54,8 @@ struct Writer {
     permissions: Permissions,
     state_directory: PathBuf,
     group: String,
+    /// The most lines that the rules can write for one event.
+    lines_per_event: usize,
     journal: Option<Journal>,
     /// The size of each file after its last write, by device and inode. At that size, it ends with a whole line.
     line_ends: HashMap<(u64, u64), u64>,
@@ -85,6 +88,7 @@ impl Files {
             permissions: Permissions::of(config)?,
             state_directory: config.state_directory(),
             group: bridge.group().to_owned(),
+            lines_per_event: 1 + config.all_rules().iter().filter(|rule| rule.continues).count(),
             journal: None,
             line_ends: HashMap::default(),
             text: Vec::new(),
@@ -144,7 +148,7 @@ impl Writer {
     fn take_journal(&mut self) -> Result<Journal, String> {
         let open = || {
             Tree::new(self.permissions).create_directory(&self.state_directory)?;
-            Journal::open(&self.state_directory, &self.group)
+            Journal::open(&self.state_directory, &self.group, self.lines_per_event)
         };
         self.journal.take().filter(Journal::exists).map_or_else(open, Ok).map_err(|error: io::Error| {
             format!("cannot use the state_directory {}: {error}", self.state_directory.display())
@@ -174,9 +178,13 @@ impl Writer {
         if errors.is_empty() {
             return Response::Stored;
         }
-        let result = |item: &Arc<Item>| match errors.get(item.route().key).filter(|_| !item.shaped.is_discarded) {
-            Some(error) => Err(Fault::Destination.because(error)),
-            None => Ok(()),
+        let result = |item: &Arc<Item>| {
+            let Some(error) = item.file_lines().find_map(|line| errors.get(line.path).filter(|_| is_due(&line))) else {
+                return Ok(());
+            };
+            let written = item.file_lines().filter(|line| !errors.contains_key(line.path));
+            written.for_each(|line| line.is_written.store(true, Ordering::Relaxed));
+            Err(Fault::Destination.because(error))
         };
         Response::Each(items.iter().map(result).collect())
     }
@@ -213,21 +221,25 @@ impl Writer {
     }
 }
 
+fn is_due(line: &FileLine<'_>) -> bool {
+    !line.is_written.load(Ordering::Relaxed)
+}
+
 /// Sorts the lines by file. Files in the same directory become neighbors, so that it is opened only once.
 fn group_by_file<'a>(items: &'a [Arc<Item>], history: &History) -> Vec<Append<'a>> {
     // Events with the same route nearly always share its text, whose address is cheaper to compare.
     let (mut appends, mut by_address, mut by_path) = (Vec::new(), HashMap::default(), HashMap::default());
-    for item in items.iter().filter(|item| !item.shaped.is_discarded) {
-        let path = item.route().key;
+    for (item, line) in items.iter().flat_map(|item| item.file_lines().filter(is_due).map(move |line| (item, line))) {
+        let path = line.path;
         let index = *by_address.entry(std::ptr::from_ref(path)).or_insert_with(|| {
             *by_path.entry(path).or_insert_with(|| {
-                appends.push(Append { path, rule_index: item.shaped.rule_index.into(), ..Append::default() });
+                appends.push(Append { path, rule_index: line.rule_index.into(), ..Append::default() });
                 appends.len() - 1
             })
         });
         // The file of a line that a killed gateway has written must still be synced.
-        if !history.is_written(item) {
-            appends[index].lines.push((item.position(), &item.event.payload));
+        if !history.is_written(item.position(), &line) {
+            appends[index].lines.push((item.position(), line.text));
             appends[index].possible_duplicate_count += u64::from(history.may_be_written(item));
         }
     }

@@ -116,3 +116,18 @@ fn links_and_other_obstacles_fail_only_their_own_file() {
     assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
     assert_eq!(["new", "new/f"].map(|name| fixture.path(name).metadata().unwrap().mode() & 0o7777), [0o777, 0o666]);
 }
+
+#[test]
+fn an_event_with_two_files_is_retried_only_for_the_one_that_failed() {
+    let fixture = Fixture::new();
+    let mut items = fixture.items(&[(0, "f", "a\nb")]);
+    let shaped = &mut Arc::get_mut(&mut items[0]).unwrap().shaped;
+    shaped.start_line(0, 2);
+    shaped.route = fixture.path("g").to_str().map(Arc::from);
+    fs::create_dir(fixture.path("g")).unwrap();
+    let mut files = fixture.start("");
+    assert_ne!(files.send(&items), Response::Stored);
+    fs::remove_dir(fixture.path("g")).unwrap();
+    assert_eq!(files.send(&items), Response::Stored);
+    assert_eq!([fixture.read("f"), fixture.read("g")], ["a\n", "b\n"]);
+}

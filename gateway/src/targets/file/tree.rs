@@ -29,7 +29,7 @@ pub struct Permissions {
     mode: u32,
     directory_mode: u32,
     owner: Option<u32>,
-    group: Option<u32>,
+    pub group: Option<u32>,
 }
 
 impl Permissions {

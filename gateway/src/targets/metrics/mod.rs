@@ -22,4 +22,6 @@ pub use self::graphite::Graphite;
 pub use self::influx::Influx;
 pub use self::lines::series_of_lines;
 pub use self::merge::Merger;
+pub use self::paths::Paths;
+pub use self::points::append as append_points;
 pub use self::record::ROW_FIELDS;

@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use eventstream_settings::{Settings, parse_lenient};
+use eventstream_settings::{Settings, parse_redacted};
 
 use super::merge::{Amount, Merger, Row, Rule};
 use super::paths::Paths;
@@ -9,7 +9,7 @@ use super::points;
 use crate::item::tests::item;
 
 fn config<T: Settings>(keys: &str) -> Arc<T> {
-    Arc::new(parse_lenient(&format!("{{{keys}}}"), &|_| None).unwrap().0)
+    Arc::new(parse_redacted(&format!("{{{keys}}}"), &|_| None).unwrap().0)
 }
 
 /// Returns a statsd row whose window ends 1,000 seconds after 1970.

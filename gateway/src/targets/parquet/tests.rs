@@ -49,7 +49,7 @@ impl Memory {
     /// Starts a writer, and sends it the events with these offsets.
     fn writer(&self, offsets: impl IntoIterator<Item = u64>) -> Parquet {
         let config = r#"{"directory": "unused", "schema": "syslog", "columns": {"n": "uint64", "f": "float"}}"#;
-        let (config, _) = eventstream_settings::parse_lenient(config, &|_| None).unwrap();
+        let (config, _) = eventstream_settings::parse_redacted(config, &|_| None).unwrap();
         let writer = Parquet::new(&config, "archive").unwrap();
         let mut writer = Parquet { store: Box::new(self.clone()), ..writer };
         assert_eq!(writer.send(&offsets.into_iter().map(event).collect::<Vec<_>>()), Response::Stored);

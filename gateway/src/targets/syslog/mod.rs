@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use self::datagrams::Datagrams;
-use self::message::Formatter;
-pub use self::message::{is_syslog_record, write_after_timestamp, write_rfc5424};
+pub use self::message::{Formatter, is_syslog_record, write_after_timestamp, write_rfc5424};
 use self::relp::Relp;
 use super::stream::{Unconfirmed, trust};
 use super::{Failure, Fault, Receipt, Response, Target};

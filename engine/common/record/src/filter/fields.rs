@@ -7,7 +7,6 @@ use crate::json::Field;
 use crate::schema::Schema;
 use crate::stored;
 use crate::value::{FieldId, Flag, Record, Value};
-use crate::vocabulary::TAG_PREFIX;
 
 struct ReadFields<'a, F> {
     payload: &'a [u8],
@@ -44,14 +43,8 @@ impl Filter {
 }
 
 impl PayloadFilter {
-    /// Returns the names of the fields that [`matches_fields`](Self::matches_fields) may request, or `None` if the
-    /// filter uses statsd tags, which only [`matches`](Self::matches) can find.
-    pub fn field_names(&self) -> Option<Vec<&str>> {
-        self.schema.names().map(|name| (!name.starts_with(TAG_PREFIX)).then_some(name)).collect()
-    }
-
     /// Returns whether `payload` matches. `field` returns its value for an index of the
-    /// [`field_names`](Self::field_names).
+    /// filter's field names.
     pub fn matches_fields<'a>(&'a self, payload: &'a [u8], field: impl Fn(usize) -> Field<'a>) -> bool {
         self.filter.matches(&ReadFields { payload, schema: &self.schema, field })
     }

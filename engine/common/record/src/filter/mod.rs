@@ -7,6 +7,7 @@ mod fields;
 mod lexer;
 mod parser;
 mod regex;
+pub mod watch;
 
 use std::cmp::Ordering;
 use std::fmt;

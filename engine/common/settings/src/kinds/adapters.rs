@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 
 use eventstream_text::yaml::Value;
 
-use crate::{Dialect, Item, Kind, Shape, Written};
+use crate::{Item, Kind, Shape, Written};
 
 /// The kind of a field that is not a key. Other code sets it.
 pub struct Computed;
@@ -20,7 +20,7 @@ impl<T: Clone> Kind<T> for Computed {
         Written::Absent
     }
 
-    fn shape(&self, _: Option<&T>, _: Dialect) -> Shape {
+    fn shape(&self, _: Option<&T>) -> Shape {
         Shape::default()
     }
 }
@@ -67,8 +67,8 @@ impl<T: Clone, K: Kind<T>> Kind<Option<T>> for Optional<K> {
         }
     }
 
-    fn shape(&self, default: Option<&Option<T>>, dialect: Dialect) -> Shape {
-        self.kind.shape(default.and_then(Option::as_ref), dialect).optional(self.is_nullable, self.fallback)
+    fn shape(&self, default: Option<&Option<T>>) -> Shape {
+        self.kind.shape(default.and_then(Option::as_ref)).optional(self.is_nullable, self.fallback)
     }
 
     fn reload(&self, running: &mut Option<T>, new: &Option<T>, is_live: bool) {
@@ -96,8 +96,8 @@ impl<T: Clone + PartialEq, K: Kind<T>> Kind<T> for WordOr<T, K> {
         if *value == self.1 { Written::plain(&self.0) } else { self.2.write(value) }
     }
 
-    fn shape(&self, default: Option<&T>, dialect: Dialect) -> Shape {
-        Shape::words(&[self.0], &[]).or(self.2.shape(default, dialect))
+    fn shape(&self, default: Option<&T>) -> Shape {
+        Shape::words(&[self.0], &[]).or(self.2.shape(default))
     }
 }
 
@@ -131,8 +131,8 @@ where
         (self.write)(&self.kind, value)
     }
 
-    fn shape(&self, _: Option<&T>, dialect: Dialect) -> Shape {
-        self.kind.shape(None, dialect)
+    fn shape(&self, _: Option<&T>) -> Shape {
+        self.kind.shape(None)
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use eventstream_text::yaml::Value;
 
-use crate::{Dialect, Item, Kind, Mapping, Settings, Shape, Written};
+use crate::{Item, Kind, Mapping, Settings, Shape, Written};
 
 /// Positions are not recorded in lists that can be longer than this, such as a table of a million topics.
 const TRACKED_ITEMS_MAX: usize = 1024;
@@ -49,8 +49,8 @@ impl<T: Settings> Kind<T> for Section<T> {
         Written::of(value)
     }
 
-    fn shape(&self, default: Option<&T>, dialect: Dialect) -> Shape {
-        Shape::section(self.start(default).describe_keys(dialect))
+    fn shape(&self, default: Option<&T>) -> Shape {
+        Shape::section(self.start(default).describe_keys())
     }
 
     fn reload(&self, running: &mut T, new: &T, is_live: bool) {
@@ -102,13 +102,13 @@ pub const fn brackets(value: &Value<'_>) -> &'static str {
 }
 
 fn read_list(list: &Item<'_>, count_max: usize, what: &str, read: &mut dyn FnMut(&Item<'_>)) -> Option<()> {
-    list.accept(match (list.value(), list.source) {
+    list.accept(match (list.value(), list.hides_values) {
         (Value::List(items), _) if items.len() > count_max => {
             Err(format!("too many {what}: {} (the limit is {count_max})", items.len()))
         }
-        (Value::List(_), _) | (Value::Null, Some(_)) => Ok(()),
-        (_, Some(_)) => Err("expected a list: put the items in brackets, or start each with `- `".to_owned()),
-        (other, None) => Err(format!("expected a list of {what}, found {other}{}", brackets(other))),
+        (Value::List(_) | Value::Null, _) => Ok(()),
+        (_, true) => Err("expected a list: put the items in brackets, or start each with `- `".to_owned()),
+        (other, false) => Err(format!("expected a list of {what}, found {other}{}", brackets(other))),
     })?;
     let mut list = *list;
     list.is_tracked &= count_max <= TRACKED_ITEMS_MAX;
@@ -137,8 +137,8 @@ impl<T: Clone, K: Kind<T>> Kind<Vec<T>> for List<'_, T, K> {
         Written::List(items)
     }
 
-    fn shape(&self, _: Option<&Vec<T>>, dialect: Dialect) -> Shape {
-        self.kind.shape(None, dialect).list(self.count_max, self.what, dialect)
+    fn shape(&self, _: Option<&Vec<T>>) -> Shape {
+        self.kind.shape(None).list(self.count_max, self.what)
     }
 
     /// If only keys within the items are live, their section must pair the items with [`Section::reload_if`].
@@ -165,7 +165,12 @@ impl<T: Clone, K: Kind<T>> Kind<BTreeMap<String, T>> for Map<K> {
         Mapping::open(item)?;
         let mut values = BTreeMap::new();
         for entry in item.entries() {
-            values.insert(entry.key.to_string(), self.0.read(&item.entry(entry).enter()?, None)?);
+            let value = self.0.read(&item.entry(entry).enter()?, None)?;
+            if values.insert(entry.key.to_string(), value).is_some() && item.hides_values {
+                let mut repeated = *item;
+                repeated.at = entry.at;
+                repeated.error("this key is repeated");
+            }
         }
         Some(values)
     }
@@ -174,7 +179,7 @@ impl<T: Clone, K: Kind<T>> Kind<BTreeMap<String, T>> for Map<K> {
         Written::Plain(values.iter().map(|(name, value)| (name, serde_json::json!(self.0.write(value)))).collect())
     }
 
-    fn shape(&self, _: Option<&BTreeMap<String, T>>, dialect: Dialect) -> Shape {
-        self.0.shape(None, dialect).map()
+    fn shape(&self, _: Option<&BTreeMap<String, T>>) -> Shape {
+        self.0.shape(None).map()
     }
 }

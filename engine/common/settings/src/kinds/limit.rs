@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::number;
 use crate::model::shape::VARIABLE;
-use crate::{Dialect, Item, Kind, Shape, Written, lenient};
+use crate::{Item, Kind, Shape, Written, lenient};
 
 /// The allowed values of an integer key.
 #[derive(Clone, Copy)]
@@ -31,10 +31,12 @@ pub const fn power_of_two(min: u64, max: u64, unit: &'static str) -> Limit {
 
 impl Limit {
     fn number(self, item: &Item<'_>) -> Option<u64> {
-        if item.source.is_none() {
-            return item.accept(number::integer(item.value(), self));
+        let value = lenient::integer(item, self.unit());
+        if !item.hides_values {
+            let valid = value.and_then(|value| self.check(value));
+            return item.accept(valid.or_else(|_| number::integer(item.value(), self)));
         }
-        let value = item.accept(lenient::integer(item, self.unit()))?;
+        let value = item.accept(value)?;
         item.accept(
             self.check(value).map_err(|_| format!("value {value} is outside the range {}..={}", self.min, self.max)),
         )
@@ -89,8 +91,8 @@ macro_rules! integers {
                 Written::plain(value)
             }
 
-            fn shape(&self, _: Option<&$type>, dialect: Dialect) -> Shape {
-                Shape::integer(*self, dialect)
+            fn shape(&self, _: Option<&$type>) -> Shape {
+                Shape::integer(*self)
             }
         }
     )+};
@@ -107,16 +109,14 @@ impl Kind<Duration> for Limit {
         Written::plain(&u64::try_from(value.as_micros() / u128::from(self.unit_us())).unwrap_or(u64::MAX))
     }
 
-    fn shape(&self, _: Option<&Duration>, dialect: Dialect) -> Shape {
-        Shape::integer(*self, dialect)
+    fn shape(&self, _: Option<&Duration>) -> Shape {
+        Shape::integer(*self)
     }
 }
 
 impl Shape {
-    pub(crate) fn integer(limit: Limit, dialect: Dialect) -> Self {
-        // Editors use YAML 1.2, in which 1_000 is a string.
-        let digits = if dialect == Dialect::Lenient { "^[0-9_]+$" } else { "^[0-9]+(_[0-9]+)+$" };
-        let pattern = format!("{VARIABLE}|{digits}{}", if limit.unit().is_some() { "|^[0-9].*[A-Za-z]$" } else { "" });
+    pub(crate) fn integer(limit: Limit) -> Self {
+        let pattern = format!("{VARIABLE}|^[0-9_]+${}", if limit.unit().is_some() { "|^[0-9].*[A-Za-z]$" } else { "" });
         let schema = if limit.power_of_two {
             let powers: Vec<u64> = (limit.min.ilog2()..=limit.max.ilog2()).map(|bits| 1 << bits).collect();
             json!({"anyOf": [{"enum": powers}, {"type": "string", "pattern": pattern}]})

@@ -7,7 +7,7 @@ use crate::Limit;
 
 pub(crate) fn integer(value: &Value<'_>, limit: Limit) -> Result<u64, String> {
     if let Value::Text(text) = value {
-        if let Some(number) = units::plain(text).filter(|_| text.has_variables()) {
+        if let Some(number) = units::plain(text) {
             return limit.check(number);
         }
         let has_unit = text.starts_with(|c: char| c.is_ascii_digit()) && text.contains(char::is_alphabetic);
@@ -19,14 +19,6 @@ pub(crate) fn integer(value: &Value<'_>, limit: Limit) -> Result<u64, String> {
     match value {
         Value::Integer(value) => limit.check(*value),
         Value::Number(written) => Err(not_plain(written, limit)),
-        // The value would be a number if it were not quoted.
-        Value::Text(text)
-            if !text.has_variables()
-                && text.contains(|c: char| c.is_ascii_digit())
-                && text.trim().parse::<f64>().is_ok() =>
-        {
-            Err(format!("value `{text}` is quoted, which makes it a string: remove the quotes; allowed: {limit}"))
-        }
         other => {
             let without_separators = digits_of(other).map(|digits| format!(": write {digits}")).unwrap_or_default();
             Err(format!("expected a whole number, {limit}, found {other}{without_separators}"))
@@ -34,7 +26,7 @@ pub(crate) fn integer(value: &Value<'_>, limit: Limit) -> Result<u64, String> {
     }
 }
 
-/// Returns the error message for a number that is not written as plain digits, such as `1.5`, `1e3`, `-1` or `08082`.
+/// Returns the error message for a number that is not written as plain digits, such as `1.5`, `1e3` or `-1`.
 fn not_plain(written: &str, limit: Limit) -> String {
     let digits = written.trim_start_matches(['-', '+']);
     let value = written.parse::<f64>().unwrap_or(f64::NAN);
@@ -43,12 +35,7 @@ fn not_plain(written: &str, limit: Limit) -> String {
         let instead = if is_exponent { format!(": write {value}") } else { String::new() };
         return format!("value {written} is not a whole number in plain digits, {limit}{instead}");
     }
-    match digits.trim_start_matches('0') {
-        plain if plain.len() < digits.len() && !plain.is_empty() && value > 0.0 => {
-            format!("value {written} has a leading zero: write {plain}")
-        }
-        _ => format!("value {written} is outside {limit}"),
-    }
+    format!("value {written} is outside {limit}")
 }
 
 /// Returns the digits of a number written with thousands separators, such as `1.048.576` or `1 048 576`.

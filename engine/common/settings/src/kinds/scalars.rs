@@ -5,26 +5,26 @@ use std::fmt;
 use eventstream_text::yaml::Value;
 use serde::Serialize;
 
-use crate::{Dialect, Item, Kind, Shape, Written, lenient};
+use crate::{Item, Kind, Shape, Written, lenient};
 
 /// `true` or `false`.
 pub struct Boolean;
 
 impl Kind<bool> for Boolean {
     fn read(&self, item: &Item<'_>, _: Option<&bool>) -> Option<bool> {
-        if item.source.is_some() {
-            return item.accept(lenient::boolean(item));
-        }
         let (value, null) = (item.value(), if item.is_nullable { "null | " } else { "" });
-        item.accept(value.boolean().ok_or_else(|| format!("expected {null}true | false, found {value}")))
+        item.accept(lenient::boolean(item).ok_or_else(|| match item.hides_values {
+            true => lenient::mismatch(item, "true | false"),
+            false => format!("expected {null}true | false, found {value}"),
+        }))
     }
 
     fn write(&self, value: &bool) -> Written {
         Written::plain(value)
     }
 
-    fn shape(&self, _: Option<&bool>, dialect: Dialect) -> Shape {
-        Shape::boolean(dialect)
+    fn shape(&self, _: Option<&bool>) -> Shape {
+        Shape::boolean()
     }
 }
 
@@ -60,9 +60,9 @@ fn index_of(word: &str, words: &[&str], aliases: &[(&str, &str)]) -> Option<usiz
 fn read_word(item: &Item<'_>, words: &[&str], aliases: &[(&str, &str)]) -> Option<usize> {
     item.accept(item.text().and_then(|word| index_of(word, words, aliases)).ok_or_else(|| {
         let expected = format!("one of {}", words.join(" | "));
-        match item.source {
-            Some(_) => lenient::mismatch(item, &expected),
-            None => format!("value {} is not {expected}", item.value()),
+        match item.hides_values {
+            true => lenient::mismatch(item, &expected),
+            false => format!("value {} is not {expected}", item.value()),
         }
     }))
 }
@@ -82,7 +82,7 @@ impl<T: Copy + PartialEq> Kind<T> for Words<T> {
         Written::plain(&self.values.iter().position(|known| known == value).map(|index| self.words[index]))
     }
 
-    fn shape(&self, _: Option<&T>, _: Dialect) -> Shape {
+    fn shape(&self, _: Option<&T>) -> Shape {
         Shape::words(self.words, self.aliases)
     }
 }
@@ -129,12 +129,10 @@ pub const fn string<T: Serialize + for<'a> From<&'a str>>(what: &'static str) ->
 
 fn read_text<'a>(item: &Item<'a>, what: &str) -> Option<&'a str> {
     let (value, null) = (item.value(), if item.is_nullable { "null or " } else { "" });
-    item.accept(match item.source {
-        Some(_) => lenient::scalar(item).ok_or_else(|| lenient::mismatch(item, "a string")),
-        None => {
-            item.text().ok_or_else(|| format!("expected {null}{what}, found {value} (quote it to use it as a string)"))
-        }
-    })
+    item.accept(lenient::scalar(item).ok_or_else(|| match item.hides_values {
+        true => lenient::mismatch(item, "a string"),
+        false => format!("expected {null}{what}, found {value}"),
+    }))
 }
 
 impl<T: Clone> Kind<T> for Text<T> {
@@ -155,10 +153,10 @@ impl<T: Clone> Kind<T> for Text<T> {
         (self.write)(value)
     }
 
-    fn shape(&self, _: Option<&T>, dialect: Dialect) -> Shape {
+    fn shape(&self, _: Option<&T>) -> Shape {
         match self.parser {
             Parser::Decimal(_) => Shape::decimal(self.what),
-            _ => Shape::text(self.what, dialect),
+            _ => Shape::text(self.what),
         }
     }
 }

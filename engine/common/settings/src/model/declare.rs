@@ -1,6 +1,6 @@
 //! The parts of a declaration.
 
-use crate::{Described, Dialect, Item, Mapping, Shape, Written};
+use crate::{Described, Item, Mapping, Shape, Written};
 
 /// The allowed values of a key, and their conversion from and to a field of type `T`.
 pub trait Kind<T: Clone> {
@@ -14,7 +14,7 @@ pub trait Kind<T: Clone> {
     fn write(&self, value: &T) -> Written;
 
     /// Describes the allowed values.
-    fn shape(&self, default: Option<&T>, dialect: Dialect) -> Shape;
+    fn shape(&self, default: Option<&T>) -> Shape;
 
     /// Copies the parts of `new` that a reload applies. If the key itself is live, that is all of it.
     fn reload(&self, running: &mut T, new: &T, is_live: bool) {
@@ -30,7 +30,7 @@ pub trait Settings: Clone {
     fn initial() -> Self;
     fn read_keys(&mut self, mapping: &Mapping<'_>);
     fn write_keys(&self) -> Vec<(&'static Key, Written)>;
-    fn describe_keys(&self, dialect: Dialect) -> Vec<Described>;
+    fn describe_keys(&self) -> Vec<Described>;
     /// Copies the live keys from `new`.
     fn reload_keys(&mut self, new: &Self);
 }

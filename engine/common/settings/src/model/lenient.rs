@@ -1,6 +1,6 @@
-//! The gateway's dialect, in which a scalar takes the type of its key, so `007` and `true` need no quotes as strings.
+//! Gives a scalar the type of its key, so `007` and `true` need no quotes as strings, and `'64'` is also a number.
 //!
-//! Any key in such a file may hold a password, so errors include the position and the key but never the text.
+//! Any of the gateway's keys may hold a password, so its errors include the position and the key but never the text.
 
 use eventstream_text::units::{self, Unit};
 use eventstream_text::yaml::{Entry, Value};
@@ -24,16 +24,19 @@ pub fn mismatch(item: &Item<'_>, expected: &str) -> String {
 /// Returns a scalar of any type as a string.
 pub(crate) fn scalar<'a>(item: &Item<'a>) -> Option<&'a str> {
     match item.value() {
-        Value::Boolean(_) | Value::Integer(_) | Value::Number(_) => Some(item.node.source(item.source?)),
+        Value::Boolean(_) | Value::Integer(_) | Value::Number(_) => Some(item.node.source(item.source)),
         _ => item.text(),
     }
 }
 
-pub(crate) fn boolean(item: &Item<'_>) -> Result<bool, String> {
+pub(crate) fn boolean(item: &Item<'_>) -> Option<bool> {
+    if let Value::Boolean(value) = item.value() {
+        return Some(*value);
+    }
     match scalar(item).unwrap_or_default().trim().to_ascii_lowercase().as_str() {
-        "true" | "yes" | "y" | "on" => Ok(true),
-        "false" | "no" | "n" | "off" => Ok(false),
-        _ => Err(mismatch(item, "true | false")),
+        "true" | "yes" | "y" | "on" => Some(true),
+        "false" | "no" | "n" | "off" => Some(false),
+        _ => None,
     }
 }
 

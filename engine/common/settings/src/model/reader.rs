@@ -33,8 +33,10 @@ pub struct Item<'a> {
     pub(crate) node: &'a Node<'a>,
     path: Path<'a>,
     findings: &'a Findings,
-    /// The text of the document, if its dialect is lenient.
-    pub(crate) source: Option<&'a str>,
+    /// The text of the document.
+    pub(crate) source: &'a str,
+    /// Whether error messages must not quote values.
+    pub(crate) hides_values: bool,
     /// Whether error messages list `null` as an alternative.
     pub(crate) is_nullable: bool,
     /// Whether the positions of the values within this one are recorded.
@@ -44,9 +46,19 @@ pub struct Item<'a> {
 }
 
 impl<'a> Item<'a> {
-    pub(crate) fn root(node: &'a Node<'a>, findings: &'a Findings, source: Option<&'a str>) -> Self {
+    pub(crate) fn root(node: &'a Node<'a>, findings: &'a Findings, source: &'a str, hides_values: bool) -> Self {
         let path = Path::Root;
-        Self { at: node.at, node, path, findings, source, is_nullable: false, is_tracked: true, outer: None }
+        Self {
+            at: node.at,
+            node,
+            path,
+            findings,
+            source,
+            hides_values,
+            is_nullable: false,
+            is_tracked: true,
+            outer: None,
+        }
     }
 
     fn child(&self, path: Path<'a>, node: &'a Node<'a>) -> Self {
@@ -87,7 +99,7 @@ impl<'a> Item<'a> {
 
     /// Returns the value of an entry whose key is not declared.
     pub(crate) fn entry(&'a self, entry: &'a Entry<'a>) -> Self {
-        let is_hidden = self.source.is_some() && lenient::may_be_password(entry);
+        let is_hidden = self.hides_values && lenient::may_be_password(entry);
         self.child(if is_hidden { self.path } else { Path::Key(&self.path, &entry.key) }, &entry.node)
     }
 
@@ -135,11 +147,10 @@ pub struct Mapping<'a> {
 impl<'a> Mapping<'a> {
     /// Starts to read `item`, or reports that it is not a mapping.
     pub fn open(item: &Item<'a>) -> Option<Self> {
-        let is_lenient = item.source.is_some();
         item.accept(match (item.value(), item.path) {
             (Value::Map(_), _) | (Value::Null, Path::Root | Path::Key(..)) => Ok(()),
-            (Value::Null, _) if is_lenient => Ok(()),
-            _ if is_lenient => Err(lenient::mismatch(item, "a mapping")),
+            (Value::Null, _) if item.hides_values => Ok(()),
+            _ if item.hides_values => Err(lenient::mismatch(item, "a mapping")),
             (Value::List(_), _) | (_, Path::Key(..) | Path::Index(..)) => {
                 Err(format!("expected a mapping, found {}", item.value()))
             }
@@ -173,7 +184,7 @@ impl<'a> Mapping<'a> {
         known.borrow_mut().push(key);
         let mut found = self.item.entries().iter().filter(|entry| key.matches(&entry.key));
         let Some(first) = found.next() else {
-            self.item.key(key.name).error(key.if_missing.filter(|_| self.item.source.is_none())?);
+            self.item.key(key.name).error(key.if_missing.filter(|_| !self.item.hides_values)?);
             return None;
         };
         for repeated in found {
@@ -197,7 +208,7 @@ impl<'a> Mapping<'a> {
             }
         }
         let Some(key) = self.lacking.get() else { return Some(()) };
-        // The lenient dialect reports one error, and any other, such as a misspelled key, is more useful.
+        // The gateway reports one error, and any other, such as a misspelled key, is more useful.
         if item.findings.is_clean() {
             item.error(format!("the key `{key}` is missing"));
         }

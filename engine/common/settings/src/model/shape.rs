@@ -7,15 +7,6 @@ use crate::{Key, Kind, Written};
 /// Matches a string with an environment variable, which can stand for any scalar.
 pub(crate) const VARIABLE: &str = r"\$\{[A-Z_][A-Z0-9_]*\}";
 
-/// The rules for scalars in a file.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Dialect {
-    /// The engine's: a scalar must have the YAML type of its key.
-    Strict,
-    /// The gateway's: see [`lenient`](crate::lenient).
-    Lenient,
-}
-
 /// The allowed values of a key.
 #[derive(Default)]
 pub struct Shape {
@@ -37,9 +28,9 @@ pub struct Described {
 
 impl Described {
     #[inline(never)]
-    pub fn add<T: Clone, K: Kind<T>>(keys: &mut Vec<Self>, key: &'static Key, kind: &K, default: &T, dialect: Dialect) {
+    pub fn add<T: Clone, K: Kind<T>>(keys: &mut Vec<Self>, key: &'static Key, kind: &K, default: &T) {
         if K::IS_KEY {
-            Self::push(keys, key, kind.write(default), kind.shape(Some(default), dialect));
+            Self::push(keys, key, kind.write(default), kind.shape(Some(default)));
         }
     }
 
@@ -62,9 +53,9 @@ impl Shape {
         Self { allowed: allowed.into(), schema, ..Self::default() }
     }
 
-    pub(crate) fn boolean(dialect: Dialect) -> Self {
+    pub(crate) fn boolean() -> Self {
         let words = "|^([Tt]rue|TRUE|[Ff]alse|FALSE|[Yy](es|ES)?|[Nn][Oo]?|[Oo]([Nn]|ff|FF))$";
-        let pattern = format!("{VARIABLE}{}", if dialect == Dialect::Lenient { words } else { "" });
+        let pattern = format!("{VARIABLE}{words}");
         Self::new("true | false", json!({"type": ["boolean", "string"], "pattern": pattern}))
     }
 
@@ -79,9 +70,13 @@ impl Shape {
     }
 
     /// Describes a string.
-    pub fn text(what: &str, dialect: Dialect) -> Self {
-        let types = if dialect == Dialect::Lenient { json!(["string", "number", "boolean"]) } else { json!("string") };
-        Self::new(what, json!({"type": types}))
+    pub fn text(what: &str) -> Self {
+        Self::new(what, json!({"type": ["string", "number", "boolean"]}))
+    }
+
+    /// Describes a value that another program reads.
+    pub fn any(what: &str) -> Self {
+        Self::new(what, json!({}))
     }
 
     /// Describes a mapping with these keys.
@@ -129,8 +124,8 @@ impl Shape {
         if is_nullable { Self::new("null", json!({"type": "null"})).or(shape) } else { shape }
     }
 
-    pub(crate) fn list(self, count_max: usize, what: &str, dialect: Dialect) -> Self {
-        let types = if dialect == Dialect::Lenient { json!(["array", "null"]) } else { json!("array") };
+    pub(crate) fn list(self, count_max: usize, what: &str) -> Self {
+        let types = ["array", "null"];
         let (mut allowed, mut schema) = (format!("a list of {what}"), json!({"type": types, "items": self.schema}));
         if count_max < usize::MAX {
             allowed = format!("a list of up to {count_max} {what}");

@@ -10,6 +10,7 @@ import { percent, rate, sortableTable } from './table.js';
  * The lists in the response of `/overview`.
  * @typedef {object} Activity
  * @property {Stage[]} stages
+ * @property {{name: string, state: string, delivered: number, skipped: number, rejected: number, last_error: string | null}[]} bridges
  * @property {({input: string} & Record<typeof DECODER_RATES[number], number>)[]} decoders
  * @property {{name: string, input: string, lost_per_s: number, lost: number, unit: string}[]} exporter_losses
  * @property {{name: string, mode: string, datagrams_per_s: number, events_per_s: number, dropped_per_s: number, busy_percent: number}[]} ingest
@@ -28,6 +29,11 @@ const DECODER_RATES = /** @type {const} */ ([
 
 /** @type {{id: string, title: string, columns: string[], rows: (now: Activity) => import('./table.js').Cell[][]}[]} */
 const TABLES = [{
+  id: 'bridges',
+  title: 'Bridges',
+  columns: ['name', 'state', 'delivered', 'skipped', 'rejected', 'last error'],
+  rows: (now) => now.bridges.map((one) => [one.name, one.state, rate(one.delivered), rate(one.skipped), rate(one.rejected), one.last_error ?? '']),
+}, {
   id: 'records',
   title: 'Records',
   columns: ['input', ...DECODER_RATES.map((name) => name.replace('_per_s', '/s').replace('_', ' '))],

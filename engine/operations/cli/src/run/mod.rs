@@ -1,17 +1,20 @@
 //! `eventstream run`: runs the engine as a standalone process.
 
 mod announcement;
+mod bridges;
 pub mod failed_start;
+mod gateway;
 mod process;
 mod reloads;
 mod report_file;
 mod serving;
 mod supervisor;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use bridges::Bridges;
 use eventstream_admin::{ledger_table, time_table};
 use eventstream_config::{Config, LogFormat};
 use eventstream_core::runtime::descriptors;
@@ -75,10 +78,10 @@ pub struct RunOptions {
 }
 
 /// Validates the configuration and prints its thread layout. With `json`, prints the effective configuration instead.
-fn check_config(config: &mut Config, json: bool) -> Result<ExitCode, String> {
+fn check_config(config: &mut Config, path: Option<&Path>, json: bool) -> Result<ExitCode, String> {
     config.load_tables()?;
     let plan = planned(config, &machine_of(config))?;
-    for warning in config.warnings() {
+    for warning in crate::check::examine(config, path, None)?.1 {
         eprintln!("eventstream: warning: {warning}");
     }
     eventstream_control::engine::check_files(config)?;
@@ -99,7 +102,7 @@ fn check_config(config: &mut Config, json: bool) -> Result<ExitCode, String> {
 /// Runs the engine. Once it starts, only the output threads write to the terminal, so no other thread can block on it.
 pub fn run(options: &RunOptions, handlers: SharedHandlers) -> Result<ExitCode, String> {
     if options.check_config {
-        return check_config(&mut configured(&options.layout)?, options.json);
+        return check_config(&mut configured(&options.layout)?, options.layout.config.as_deref(), options.json);
     }
     let failed = |message: String, format| {
         print_error(&message, format);
@@ -117,12 +120,13 @@ pub fn run(options: &RunOptions, handlers: SharedHandlers) -> Result<ExitCode, S
 fn run_configured(options: &RunOptions, config: &Config, handlers: SharedHandlers) -> Result<ExitCode, String> {
     let privileges = Privileges::take(config, options.layout.config.as_deref(), options.report.as_deref())?;
     options.report.as_deref().map_or(Ok(()), report_file::check)?;
+    let bridges = Bridges::prepare(config, options.layout.config.as_deref())?;
     let raised = descriptors::raise_limit();
     let log = Messages::start(&config.log).map_err(|error| format!("cannot start the logging thread: {error}"))?;
     if let Err(error) = raised {
         tracing::warn!(target: LOG_TARGET, %error, "cannot raise the open file limit; fewer TCP clients will be able to connect");
     }
-    let result = run_engine(options, config.clone(), handlers, &log, &privileges);
+    let result = run_engine(options, config.clone(), handlers, &log, &privileges, bridges);
     log.print_rest();
     if let Err(message) = &result {
         log.error(&format!("eventstream: {message}"));
@@ -138,10 +142,11 @@ fn run_engine(
     handlers: SharedHandlers,
     log: &Messages,
     privileges: &Privileges,
+    bridges: Bridges,
 ) -> Result<u8, String> {
     let screen =
         Output::to("stdout", std::io::stdout()).map_err(|error| format!("cannot start the output thread: {error}"))?;
-    let mut process = Process::new(options, log, &screen, privileges);
+    let mut process = Process::new(options, log, &screen, privileges, bridges);
     let report = process.run(config.clone(), handlers)?;
     let saved = report_file::save(&report, options.report.as_deref());
     let _ = log.output.flush(LOG_FLUSH_TIMEOUT);

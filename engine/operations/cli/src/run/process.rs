@@ -17,6 +17,7 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use super::RunOptions;
+use super::bridges::Bridges;
 use super::serving::Outcome;
 use crate::control_socket::socket_paths;
 use crate::logging::Messages;
@@ -34,6 +35,7 @@ pub struct Process<'a> {
     pub log: &'a Messages,
     pub screen: &'a Output,
     pub privileges: &'a Privileges,
+    pub bridges: Bridges,
     /// The signal handlers, which keep a signal that arrives between two runs.
     pub signals: Option<Signals>,
     /// systemd's descriptor store, until the engine takes it.
@@ -51,13 +53,20 @@ pub struct Process<'a> {
 }
 
 impl<'a> Process<'a> {
-    pub fn new(options: &'a RunOptions, log: &'a Messages, screen: &'a Output, privileges: &'a Privileges) -> Self {
+    pub fn new(
+        options: &'a RunOptions,
+        log: &'a Messages,
+        screen: &'a Output,
+        privileges: &'a Privileges,
+        bridges: Bridges,
+    ) -> Self {
         let (signals, store, predecessor, ready_at) = (None, None, None, None);
         Self {
             options,
             log,
             screen,
             privileges,
+            bridges,
             signals,
             store,
             predecessor,

@@ -4,27 +4,26 @@ use eventstream_admin::ReloadRequest;
 use eventstream_control::engine::Control;
 use tokio::sync::mpsc::Receiver;
 
+use super::bridges::Bridges;
 use crate::options::{LayoutOptions, configured};
 
 const LOG_TARGET: &str = "eventstream::run::reloads";
 
 /// Handles requests one at a time. The file is loaded on a blocking thread, because a large file can take seconds.
-pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layout: LayoutOptions) {
+pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layout: LayoutOptions, bridges: Bridges) {
     while let Some(request) = requests.recv().await {
-        let (control, layout) = (control.clone(), layout.clone());
-        let reloaded = tokio::task::spawn_blocking(move || reload(&control, &layout)).await;
+        let (control, layout, bridges) = (control.clone(), layout.clone(), bridges.clone());
+        let reloaded = tokio::task::spawn_blocking(move || reload(&control, &layout, &bridges)).await;
         request.answer(reloaded.unwrap_or_else(|error| Err(error.to_string())));
     }
 }
 
 /// Reloads the configuration. Returns the changed keys that need a restart.
-fn reload(control: &Control, layout: &LayoutOptions) -> Result<Vec<String>, String> {
+fn reload(control: &Control, layout: &LayoutOptions, bridges: &Bridges) -> Result<Vec<String>, String> {
     let reloaded = match &layout.config {
         None => Err("the engine was started without --config, so it has no configuration file to reload".to_owned()),
         // Reapply the command-line overrides, or they would be seen as changes.
-        Some(_) => {
-            configured(layout).and_then(|config| control.reload_from_file(config).map_err(|error| error.to_string()))
-        }
+        Some(_) => configured(layout).and_then(|config| bridges.reload(control, config)),
     };
     let reloaded = reloaded
         .map_err(|error| if control.reload_users() { error + "; only the users file was applied" } else { error });

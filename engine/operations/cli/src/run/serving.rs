@@ -78,6 +78,9 @@ impl Process<'_> {
         let Interfaces { reloads, control_socket, http, takeovers, .. } = interfaces;
         reloads.abort();
         drop(takeovers);
+        // The engine still receives meanwhile. A successor starts its gateway only after the handover.
+        let (bridges, serving) = (self.bridges.clone(), control.clone());
+        notifier.during(move || bridges.stop(&serving)).await?;
         let timeout = control.config().drain.timeout;
         let successor = match ending {
             Ending::Shutdown => {
@@ -128,7 +131,8 @@ impl Process<'_> {
         }
         [&log.output, screen].into_iter().for_each(|output| output.confine(cpus));
         let (reload, requests) = mpsc::channel(1);
-        let reloads = tokio::spawn(reloads::serve(requests, control.clone(), options.layout.clone()));
+        let reloads =
+            tokio::spawn(reloads::serve(requests, control.clone(), options.layout.clone(), self.bridges.clone()));
         if std::mem::take(&mut self.is_reload_pending) {
             drop(reload.try_send(ReloadRequest::by_signal()));
         }
@@ -165,6 +169,7 @@ impl Process<'_> {
         self.predecessor.take().into_iter().for_each(|mut predecessor| predecessor.confirm());
         // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.
         control.start_serving(self.store.take());
+        tokio::spawn(self.bridges.start(control.clone()));
         let _ = log.output.flush(LOG_FLUSH_TIMEOUT);
         screen.print(
             layout(control, privileges, options.verbose)

@@ -11,7 +11,7 @@ use eventstream_core::runtime::threads::ThreadWork;
 use seccompiler::{BpfProgram, sock_filter};
 
 /// System calls that remain allowed on the control thread. It needs them to attach the XDP program, and to spawn the
-/// shell that restores the NAPI threads' settings.
+/// gateway and the shell that restores the NAPI threads' settings.
 const FOR_CONTROL: &[i64] = &[libc::SYS_bpf, libc::SYS_execve, libc::SYS_execveat];
 
 const REFUSED: &[i64] = &[

@@ -4,7 +4,7 @@ use eventstream_admin::{
     ActiveAlert, Consumer, DecoderRates, ExporterLoss, Ingest, LinkLevel, Overview, SummaryRow, SummaryTable,
     ThreadLoad, short,
 };
-use eventstream_metrics::TrafficShare;
+use eventstream_metrics::{BridgeReport, TrafficShare};
 use eventstream_text::escape::escaped;
 use serde_json::Value;
 
@@ -79,9 +79,10 @@ impl Panel {
     }
 }
 
-/// Returns the tables in tab order. Those about decoding come first, and only if they apply.
+/// Returns the tables in tab order. Those about decoding and bridges come first, and only if they apply.
 pub fn all(overview: &Overview, summaries: &[SummaryTable]) -> Vec<Panel> {
-    let mut panels = vec![records(&overview.decoders), exporters(&overview.exporter_losses)];
+    let mut panels =
+        vec![records(&overview.decoders), exporters(&overview.exporter_losses), bridges(&overview.bridges)];
     panels.retain(|panel| !panel.rows.is_empty());
     panels.extend(summaries.iter().map(summary));
     let total = overview.traffic.events_per_s.max(1.0);
@@ -120,6 +121,13 @@ fn records(decoders: &[DecoderRates]) -> Panel {
         row.extend([one.kept_per_s, one.filtered_per_s, one.sampled_out_per_s, one.summarized_only_per_s].map(rate));
         row.extend([one.waiting, one.dropped, one.undecodable].map(count));
         row
+    })
+}
+
+fn bridges(bridges: &[BridgeReport]) -> Panel {
+    Panel::new("Bridges", &["name", "state", "delivered", "skipped", "rejected", "last error"], bridges, |one| {
+        let [name, state, error] = [&*one.name, &one.state, one.last_error.as_deref().unwrap_or("")].map(Cell::from);
+        vec![name, state, count(one.delivered), count(one.skipped), count(one.rejected), error]
     })
 }
 

@@ -55,6 +55,7 @@ fn patterns_that_are_taken_literally_give_a_warning() {
     for (text, warning) in [
         ("storage: {directory: '/d/${NODE:-a}'}", "c.yaml:1:22: `${` is taken literally"),
         ("storage: {directory: /d, streams: [{name: a, topics: [b, c/*]}]}", "1:58: storage.streams[0].topics[1]: `*`"),
+        ("topics: [{name: !a b, class: batch}]", "is a YAML tag"),
         ("topics: [{name: a*, class: batch}]", "topics[0].name: `*` in `a*` is not a wildcard"),
         ("inputs: [{udp_port: 514, format: lines, topic: a/*}]", "inputs[0].topic: `*`"),
     ] {
@@ -69,7 +70,7 @@ fn errors_name_the_likely_cause() {
         ("listen:\n  udp_port:\u{a0}9002\n\n  tcp_port: 9001", "in line 2, there is a no-break space (U+00A0)"),
         ("listen:\n  udp_address:\u{a0}a\n  tcp_port: ${PORT}", "no-break space"),
         ("listen:\n\u{a0}\u{a0}udp_port: 9002", "no-break space"),
-        ("listen:\n  udp_port: 9002\u{202f}", "no-break space (U+202F)"),
+        ("listen:\n  udp_port: 9\u{202f}002", "no-break space (U+202F)"),
         ("listen:\n  udp_address: “::”", "typographic quote"),
         ("listen:\n  tcp_address: ::", "quotes around an IPv6 address"),
         ("listen: {tcp_address: ::, tcp_port: 1}", "quotes around an IPv6 address"),
@@ -95,7 +96,6 @@ fn errors_quote_neither_credentials_nor_variables() {
         "tracing: {endpoint: 'htp://u:hunter2@h'}",
         "tracing: {endpoint: 'http://h/?k=hunter2'}",
         "tracing: u:hunter2@h",
-        "tracing: {endpoint: !hunter2 }",
         "tracing: {password:hunter2}",
         "tracing: {endpoint: '${SECRET}'}",
         "udp: {allow: ['${SECRET}'], batch: '${SECRET}', gro: '${SECRET}'}",
@@ -108,4 +108,24 @@ fn errors_quote_neither_credentials_nor_variables() {
     let token = format!("{}{}", eventstream_protocol::TOKEN_PREFIX, "hunter2".repeat(6));
     let error = parse_users(&format!("users: [{token}, {{name: a {token}}}, {{{token}}}]"), "u").unwrap_err();
     assert!(!error.to_string().contains("hunter2"), "{error}");
+}
+
+#[test]
+fn the_gateways_yaml_is_accepted() {
+    let short = "tcp: {enabled: no}\nudp: {batch: '32'}\nlayout: {cpus: }\n\
+                 inputs: [&first {udp_port: 1, format: lines, topic: 007}, {<<: *first, udp_port: 2}]";
+    let plain = "tcp: {enabled: false}\nudp: {batch: 32}\n\
+                 inputs: [{udp_port: 1, format: lines, topic: '007'}, {udp_port: 2, format: lines, topic: '007'}]";
+    assert_eq!(parse(short).unwrap(), parse(plain).unwrap());
+}
+
+#[test]
+fn bridges_are_compared_but_neither_expanded_nor_printed() {
+    let text = "bridges: [{url: 'hunter2 ${UNSET}', lanes: 1}]";
+    let config = with_variables(text).unwrap();
+    assert!(!format!("{config:?}{}", serde_json::json!(config)).contains("hunter2"));
+    assert_eq!(config, with_variables(&format!("# a comment\n{text}")).unwrap());
+    assert_ne!(config, with_variables(&text.replace('1', "2")).unwrap());
+    let is_refused = |new| super::refused_file(&config, &parse(new).unwrap()).is_some();
+    assert_eq!(["udp: {}", "udp: {}\nbridges:", "bridges: []"].map(is_refused), [true, true, false]);
 }

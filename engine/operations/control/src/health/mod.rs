@@ -9,6 +9,7 @@
 //! - **Threads**: any thread that builds a report. Data threads never run this code.
 //! - **Invariant**: only [`conditions`] decides what is wrong. Everything else renders the findings.
 
+mod bridges;
 mod conditions;
 mod log;
 #[cfg(test)]
@@ -18,6 +19,8 @@ pub mod overview;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use bridges::ExpectedBridge;
 pub use conditions::{hide_largest_sender, silent_sender};
 use eventstream_metrics::{Finding, Report};
 pub(crate) use monitor::Monitor;

@@ -9,6 +9,7 @@ use eventstream_core::runtime::State;
 use eventstream_metrics::{ExporterReport, Finding, Report};
 use eventstream_subscribe::{Listed, SubscriptionLink};
 
+use super::bridges::BridgeWatch;
 use super::conditions;
 use super::log::FindingLog;
 use super::overview::{Overview, Step, Watcher};
@@ -31,6 +32,7 @@ pub(crate) struct Monitor {
     /// The time of the last check, and the engine's state and findings at that time.
     last_check: Option<(Instant, String, Vec<Finding>)>,
     log: FindingLog,
+    pub bridges: BridgeWatch,
 }
 
 impl Monitor {
@@ -52,6 +54,7 @@ impl Monitor {
                 (before, now)
             }
         };
+        let report = Report { bridges: self.bridges.states(&report, &self.consumers), ..report };
         let findings = conditions::detect(&report, &Step::between(&before, &now), &self.overview);
         self.interval = Some((before, now));
         // A drain stops the parts that are monitored, which is neither a fault nor a recovery.

@@ -197,6 +197,8 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
         late_members: 0,
         hold_ms: 0,
         unread_streams: Vec::new(),
+        unseen_fields: Vec::new(),
+        bridges: Vec::new(),
     }];
     assert!(run.after(1.0, |_| {}).findings.is_empty());
     assert!(run.after(4.0, |_| {}).findings.is_empty(), "the consumer may just be slow");

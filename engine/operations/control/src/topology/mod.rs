@@ -34,4 +34,6 @@ pub use nic::Nic;
 pub use plan::{Plan, PlanError, RunnerPlan};
 pub(crate) use pools::{ADMISSION, BACKLOG, CLUSTER_RETRY, DEAD_LETTERS, FORWARDING, cluster_spill};
 pub use pools::{PoolPlan, REPLAY};
+#[doc(hidden)]
+pub use show::size;
 pub use show::{Described, DescribedNic};

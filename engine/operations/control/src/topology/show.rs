@@ -166,7 +166,7 @@ impl fmt::Display for Machine {
 }
 
 /// Formats a size in the largest unit that gives a value of at least 1.
-fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
     let unit = units.into_iter().find(|(shift, _)| bytes >> shift > 0);
     unit.map_or_else(

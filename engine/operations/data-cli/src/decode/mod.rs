@@ -1,86 +1,186 @@
-//! `eventstream decode`: runs a capture through the decoders, filters and summaries of a configuration, offline.
+//! `eventstream decode`: runs lines of text or a capture through the inputs and bridges of a configuration, offline.
 
 mod capture;
 mod datagram;
 mod duplicates;
 mod fragments;
 mod headers;
+mod input;
+mod output;
 mod skipped;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, BufWriter, ErrorKind, IsTerminal as _, StdoutLock, Write as _};
-use std::path::PathBuf;
+use std::io::{BufRead, BufReader, Cursor, IsTerminal as _, Read as _};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
 
-use eventstream_config::{Config, Input, InputFormat, LookupFrom};
-use eventstream_decode::{Aggregation, Exporters, Merger, Partial, Plan, Processor, Step, Totals};
-use eventstream_metrics::{InputRecords, InputRows};
-use eventstream_record::Window;
-use eventstream_text::escape::escaped_json;
+use eventstream_bridging::{Request, Task};
+use eventstream_config::{Config, Decoder, Input, LookupFrom};
+use eventstream_metrics::InputRecords;
 use serde_json::json;
 
 use self::datagram::{Datagram, Receiver};
+use self::input::OfflineInput;
+use self::output::Events;
+
+/// Maximum length of a line, so that a file without line breaks cannot exhaust memory.
+const LINE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(clap::Args)]
 pub struct DecodeOptions {
-    /// The capture file, in pcap or pcapng format, optionally compressed with gzip. If omitted or `-`, standard input
-    /// is read.
-    capture: Option<PathBuf>,
-    /// The configuration file whose inputs decode the capture.
+    /// A text file with one message per line, or a capture in pcap or pcapng format, which may be compressed with gzip.
+    /// If omitted or `-`, standard input is read.
+    file: Option<PathBuf>,
+    /// The configuration file whose inputs and bridges are tried.
     #[arg(long)]
     config: PathBuf,
-    /// Pass all UDP datagrams to this input. By default, each goes to the input that has its destination port.
+    /// Pass everything to this input. By default, a datagram goes to the input that has its destination port, and text
+    /// to the first input that is not for flows.
     #[arg(long, value_name = "NAME")]
     input: Option<String>,
+    /// Read lines of text, whatever the file starts with.
+    #[arg(long)]
+    text: bool,
+    /// The sender of the lines. Default: the first address in the input's `allow`, or else 192.0.2.1.
+    #[arg(long, value_name = "ADDRESS")]
+    source: Option<IpAddr>,
+    /// Explain a capture in the same way as text.
+    #[arg(long)]
+    explain: bool,
+    /// Also show the bridges in a gateway's own file. Implies --explain.
+    #[arg(long, value_name = "FILE")]
+    gateway: Option<PathBuf>,
 }
 
 impl DecodeOptions {
     pub fn run(&self) -> Result<ExitCode, String> {
         let mut config = Config::load(&self.config).map_err(|errors| errors.to_string())?;
         config.load_tables()?;
-        let is_selected =
-            |input: &&Input| self.input.as_deref().map_or(input.udp_port.is_some(), |name| name == &*input.name);
-        let inputs = config.inputs.iter().filter(is_selected).filter_map(|input| OfflineInput::new(input, &config));
-        let mut inputs: Vec<_> = inputs.collect::<Result<_, _>>()?;
+        let (file, is_text) = self.open()?;
+        let explains = is_text || self.explain || self.gateway.is_some();
+        let fits = |input: &&Input| match &input.decoding {
+            _ if self.input.as_deref().is_some_and(|name| name != &*input.name) => false,
+            decoding if is_text => decoding.as_ref().is_none_or(|decoding| decoding.decode != Decoder::Flow),
+            decoding => (explains || decoding.is_some()) && (self.input.is_some() || input.udp_port.is_some()),
+        };
+        let inputs = config.inputs.iter().filter(fits).map(|input| OfflineInput::new(input, &config, is_text));
+        let inputs: Vec<_> = inputs.collect::<Result<_, _>>()?;
         if inputs.is_empty() {
-            let wanted = self.input.as_ref().map_or("UDP input".to_owned(), |name| format!("input `{name}`"));
-            return Err(format!("{} has no {wanted} with a `decode` key", self.config.display()));
+            let (any, path) = (if is_text { "input" } else { "UDP input" }, self.config.display());
+            let wanted = self.input.as_ref().map_or(any.to_owned(), |name| format!("input `{name}`"));
+            return Err(match is_text {
+                true => self.in_file(format!("not a pcap or pcapng file, and {path} has no {wanted} for text")),
+                false => format!("{path} has no {wanted}{}", if explains { "" } else { " with a `decode` key" }),
+            });
         }
-        let path = self.capture.as_deref().filter(|path| path.as_os_str() != "-");
-        let name = path.map_or("standard input".into(), |path| path.to_string_lossy());
-        let in_capture = |error: String| format!("{name}: {error}");
-        let file: Box<dyn BufRead> = match path {
-            Some(path) => Box::new(BufReader::new(File::open(path).map_err(|error| in_capture(error.to_string()))?)),
-            None if std::io::stdin().is_terminal() => return Err("specify a capture file, or pipe one in".to_owned()),
+        let own = config.bridges.file_text().map(|text| (self.config.clone(), Some(text.to_owned())));
+        let files = own.into_iter().chain(self.gateway.clone().map(|path| (path, None)));
+        let bridges =
+            Vec::from_iter(files.map(|(path, text)| Request { task: Task::Preview, path, text, ..Request::default() }));
+        let out = &mut Events::new(&config, explains, &bridges)?;
+        let read = if is_text { Self::read_lines } else { Self::read_capture };
+        read(self, file, inputs, &config, out).map(|()| ExitCode::SUCCESS)
+    }
+
+    fn path(&self) -> Option<&Path> {
+        self.file.as_deref().filter(|path| path.as_os_str() != "-")
+    }
+
+    fn in_file(&self, error: impl std::fmt::Display) -> String {
+        format!("{}: {error}", self.path().unwrap_or(Path::new("standard input")).display())
+    }
+
+    /// Returns the file, and whether it has text.
+    fn open(&self) -> Result<(Box<dyn BufRead>, bool), String> {
+        let mut file: Box<dyn BufRead> = match self.path() {
+            Some(path) => Box::new(BufReader::new(File::open(path).map_err(|error| self.in_file(error))?)),
+            None if std::io::stdin().is_terminal() && !self.text => {
+                return Err("specify a text or capture file, pipe one in, or use --text to type lines".to_owned());
+            }
             None => Box::new(std::io::stdin().lock()),
         };
+        let mut start = Vec::new();
+        file.by_ref().take(4).read_to_end(&mut start).map_err(|error| self.in_file(error))?;
+        // Of the magic numbers of captures and compressors, only those of pcapng and bzip2 are valid text.
+        let is_binary = matches!(start[..], [] | [b'\n', b'\r', b'\r', b'\n'] | [b'B', b'Z', b'h', _])
+            || str::from_utf8(&start).is_err_and(|error| error.error_len().is_some())
+            || start.iter().any(|byte| byte.is_ascii_control() && !b"\t\r\n".contains(byte));
+        let start = start.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&start).to_vec();
+        Ok((Box::new(Cursor::new(start).chain(file)), self.text || !is_binary))
+    }
+
+    fn read_lines(
+        &self,
+        mut file: Box<dyn BufRead>,
+        mut inputs: Vec<OfflineInput<'_>>,
+        config: &Config,
+        out: &mut Events<'_>,
+    ) -> Result<(), String> {
+        let mut chosen = inputs.remove(0);
+        if !inputs.is_empty() {
+            let (name, others) =
+                (&chosen.input.name, Vec::from_iter(inputs.iter().map(|one| &*one.input.name)).join(", "));
+            eprintln!("eventstream: warning: the lines go to input {name}; use --input to try another: {others}");
+        }
+        let allowed = chosen.input.allow.networks().first().map(|network| network.address());
+        let source = match self.source.or(allowed).unwrap_or([192, 0, 2, 1].into()) {
+            IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
+            IpAddr::V6(address) => address.octets(),
+        };
+        let now_ns = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
+        for number in 1_u64.. {
+            let mut line = Vec::new();
+            match file
+                .by_ref()
+                .take(LINE_BYTES_MAX as u64)
+                .read_until(b'\n', &mut line)
+                .map_err(|it| self.in_file(it))?
+            {
+                0 => break,
+                LINE_BYTES_MAX => return Err(self.in_file(format!("line {number} has {LINE_BYTES_MAX} bytes or more"))),
+                _ => {}
+            }
+            let payload = line.strip_suffix(b"\r\n").or(line.strip_suffix(b"\n")).unwrap_or(&line);
+            if !payload.is_empty() {
+                chosen.receive(
+                    &Datagram { source, source_port: 0, payload },
+                    now_ns,
+                    || format!("line {number}"),
+                    out,
+                )?;
+                out.flush()?;
+            }
+        }
+        let mut warnings = Vec::new();
+        finish(vec![chosen], config, &mut warnings, out)?;
+        warnings.iter().for_each(|warning| eprintln!("eventstream: warning: {warning}"));
+        Ok(())
+    }
+
+    fn read_capture(
+        &self,
+        file: Box<dyn BufRead>,
+        mut inputs: Vec<OfflineInput<'_>>,
+        config: &Config,
+        out: &mut Events<'_>,
+    ) -> Result<(), String> {
         // A pipe may come from a running capture, whose next packet can take a long time.
-        let is_live = !path.is_some_and(|path| path.is_file());
-        let mut out = Events(BufWriter::new(std::io::stdout().lock()));
+        let is_live = !self.path().is_some_and(|path| path.is_file());
         let (mut packet_count, mut receiver) = (0_u64, Receiver::default());
         let read = capture::read(file, |packet| {
             packet_count += 1;
             let route = |port| inputs.iter().position(|one| self.input.is_some() || one.input.port() == port);
             if let Some((index, datagram)) = receiver.receive(&packet, route) {
-                inputs[index].decode(&datagram, packet.time_ns, &mut out)?;
+                inputs[index].receive(&datagram, packet.time_ns, || format!("packet {packet_count}"), out)?;
             }
-            if is_live { written(out.0.flush()) } else { Ok(()) }
+            if is_live { out.flush() } else { Ok(()) }
         });
         let (skipped, mut warnings) = receiver.finish();
         let hint = warnings.first().cloned().unwrap_or_else(|| "try --input NAME".to_owned());
-        warnings.extend(inputs.iter().flat_map(|one| {
-            one.plan.take_warnings().into_iter().map(move |text| format!("input {}: {text}", one.input.name))
-        }));
-        warnings.extend(config.table_warnings());
-        if config.lookups().any(|lookup| lookup.from == Some(LookupFrom::Dns)) {
-            warnings.push("this command does not query DNS, so lookups with `from: dns` find nothing".to_owned());
-        }
         // A capture that was interrupted still has results up to that point.
-        let records = inputs.into_iter().map(|one| Ok((&*one.input.name, one.finish(&mut out)?)));
-        let records: BTreeMap<&str, InputRecords> = records.collect::<Result<_, String>>()?;
-        written(out.0.flush())?;
+        let records = finish(inputs, config, &mut warnings, out)?;
         if read.is_ok() || packet_count > 0 {
             let mut counts = json!({"packets": packet_count, "skipped": skipped, "inputs": records});
             if !warnings.is_empty() {
@@ -88,131 +188,29 @@ impl DecodeOptions {
             }
             eprintln!("{counts:#}");
         }
-        read.map_err(in_capture)?;
+        read.map_err(|error| self.in_file(error))?;
         if packet_count > 0 && skipped.0.values().sum::<u64>() == packet_count {
-            return Err(in_capture(format!("no packet is a UDP datagram for an input's port; {hint}")));
-        }
-        Ok(ExitCode::SUCCESS)
-    }
-}
-
-/// Prints events as lines of JSON.
-struct Events(BufWriter<StdoutLock<'static>>);
-
-impl Events {
-    fn print(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), String> {
-        // In valid JSON, these characters can only be whitespace between tokens.
-        let payload = String::from_utf8_lossy(payload).replace(['\n', '\r', '\t'], " ");
-        let line = format!("{{\"topic\":{},\"payload\":{payload}}}", json!(String::from_utf8_lossy(topic)));
-        written(writeln!(self.0, "{}", escaped_json(line)))
-    }
-}
-
-/// Exits successfully on a broken pipe, as with `head`.
-fn written(result: std::io::Result<()>) -> Result<(), String> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
-        result => result.map_err(|error| format!("cannot write to standard output: {error}")),
-    }
-}
-
-/// An input whose clock is the capture's timestamps.
-struct OfflineInput<'a> {
-    input: &'a Input,
-    plan: Arc<Plan>,
-    processor: Processor,
-    exporters: Exporters,
-    summaries: Vec<OfflineSummary>,
-    row_count: u64,
-    now_ns: i64,
-}
-
-struct OfflineSummary {
-    aggregation: Aggregation,
-    spare: Partial,
-    merger: Merger,
-    /// `None` before the first datagram.
-    window: Option<Window>,
-}
-
-impl<'a> OfflineInput<'a> {
-    /// Returns `None` if the input has no decoder.
-    fn new(input: &'a Input, config: &Config) -> Option<Result<Self, String>> {
-        let exporters = Exporters::new(input.decoding.as_ref()?.flow_limits(), |step| step());
-        let plan = Plan::new(input.decoder_spec(&config.limits)?);
-        Some(plan.map_err(|error| format!("input {}: {error}", input.name)).map(|plan| {
-            let summaries = plan.aggregations().iter().map(|aggregation| OfflineSummary {
-                aggregation: aggregation.clone(),
-                spare: aggregation.partial(),
-                merger: aggregation.merger(),
-                window: None,
-            });
-            let processor = Processor::new(&plan, &exporters);
-            Self { input, processor, exporters, summaries: summaries.collect(), row_count: 0, now_ns: 0, plan }
-        }))
-    }
-
-    fn decode(&mut self, datagram: &Datagram<'_>, time_ns: i64, out: &mut Events) -> Result<(), String> {
-        // Packets from several interfaces can be slightly out of order.
-        self.now_ns = self.now_ns.max(time_ns);
-        self.release_overdue(self.now_ns, out)?;
-        for index in 0..self.summaries.len() {
-            let summary = &mut self.summaries[index];
-            let current = Window::at(self.now_ns, summary.aggregation.every);
-            let is_partial = self.now_ns > current.start_ns;
-            let window = *summary.window.get_or_insert(Window { start_ns: self.now_ns, is_partial, ..current });
-            if self.now_ns >= window.end_ns {
-                summary.window = Some(current);
-                self.close_window(index, window, false, out)?;
-            }
-        }
-        let has_lines = self.input.format == InputFormat::Lines;
-        for message in datagram.payload.split_inclusive(|byte| has_lines && *byte == b'\n') {
-            let line = message.strip_suffix(b"\r\n").or(message.strip_suffix(b"\n"));
-            let message = line.filter(|_| has_lines).unwrap_or(message);
-            if !message.is_empty() {
-                self.processor.start_from(datagram.source, datagram.source_port, self.now_ns);
-                while let (_, Step::Full) = self.processor.fill(message, &mut []) {
-                    self.processor.take_pending().map_or(Ok(()), |(topic, payload)| out.print(topic, payload))?;
-                }
-            }
+            return Err(self.in_file(format!("no packet is a UDP datagram for an input's port; {hint}")));
         }
         Ok(())
     }
+}
 
-    /// Prints the flows whose sampling rate has not arrived by `due_ns`.
-    fn release_overdue(&mut self, due_ns: i64, out: &mut Events) -> Result<(), String> {
-        let mut error = None;
-        let mut print =
-            |_, topic: &[u8], payload: &[u8]| error = error.take().or_else(|| out.print(topic, payload).err());
-        while self.processor.release_overdue(due_ns, &mut print) {}
-        error.map_or(Ok(()), Err)
+/// Prints the open windows, appends the warnings, and returns the counts of each input that has a decoder.
+fn finish<'a>(
+    inputs: Vec<OfflineInput<'a>>,
+    config: &Config,
+    warnings: &mut Vec<String>,
+    out: &mut Events<'_>,
+) -> Result<BTreeMap<&'a str, InputRecords>, String> {
+    let mut records = BTreeMap::new();
+    for (name, decoder) in inputs.into_iter().filter_map(|one| Some((&*one.input.name, one.decoder?))) {
+        warnings.extend(decoder.plan.take_warnings().iter().map(|text| format!("input {name}: {text}")));
+        records.insert(name, decoder.finish(out)?);
     }
-
-    fn close_window(&mut self, index: usize, window: Window, is_last: bool, out: &mut Events) -> Result<(), String> {
-        let OfflineSummary { aggregation, spare, merger, .. } = &mut self.summaries[index];
-        spare.set_time(if is_last { i64::MAX } else { self.now_ns });
-        // With `spread`, the second swap returns the emptied tables.
-        let is_merged =
-            (0..=u8::from(aggregation.has_spread())).all(|_| self.processor.swap(spare) && merger.absorb(spare));
-        debug_assert!(is_merged, "the table belongs to another aggregation");
-        let rows = Vec::from_iter(merger.finish(window, is_last).flat_map(|report| report.rows));
-        self.row_count += rows.len() as u64;
-        rows.iter().try_for_each(|row| out.print(row.topic.as_bytes(), &row.payload))
+    warnings.extend(config.table_warnings());
+    if config.lookups().any(|lookup| lookup.from == Some(LookupFrom::Dns)) {
+        warnings.push("this command does not query DNS, so lookups with `from: dns` find nothing".to_owned());
     }
-
-    /// Prints the open windows as partial, and returns the input's counts.
-    fn finish(mut self, out: &mut Events) -> Result<InputRecords, String> {
-        self.release_overdue(i64::MAX, out)?;
-        for index in 0..self.summaries.len() {
-            if let Some(window) = self.summaries[index].window {
-                self.close_window(index, Window { end_ns: self.now_ns, is_partial: true, ..window }, true, out)?;
-            }
-        }
-        let totals = Totals::default();
-        totals.add(&self.processor.take_counts());
-        totals.add(&self.exporters.drop_held());
-        let rows = InputRows { produced: self.row_count, published: self.row_count, ..InputRows::default() };
-        Ok(InputRecords { rows, ..InputRecords::from(&totals.read()) })
-    }
+    out.flush().map(|()| records)
 }

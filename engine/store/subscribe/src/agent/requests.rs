@@ -116,6 +116,10 @@ impl DeliveryAgent {
                 let is_durable = self.durable.working((connection, sub), offset, self.now);
                 self.consumer_result(connection, sub, is_durable)
             }
+            Ok(ClientRequest::Bridge { sub, report }) => {
+                let is_durable = self.durable.note_bridge((connection, sub), *report);
+                self.consumer_result(connection, sub, is_durable)
+            }
             Ok(ClientRequest::Search(request)) => self.start_search(connection, &request),
             Err((_, refusal)) => Err(refusal),
         };
@@ -272,7 +276,7 @@ impl DeliveryAgent {
         self.opened(connection, asked, NO_FAN_OUT, LogFeed::Durable);
         self.send_runs();
         if let Some(client) = self.clients.get_mut(&connection) {
-            client.push_control(|out| frames::joined(out, asked.sub, &joined));
+            client.push_control(|out| frames::joined(out, asked.sub, &joined, options.wants_runs));
         }
         Ok(())
     }

@@ -214,5 +214,7 @@ pub(super) fn listed(consumer: &Consumer, next: u64, streams: &Streams) -> Liste
         late_members: consumer.pending.late_members(),
         hold_ms: consumer.pending.members().iter().map(|member| member.hold_ms).max().unwrap_or(0),
         unread_streams: Vec::new(),
+        unseen_fields: consumer.compiled_filter.as_ref().map(MeteredFilter::unseen_fields).unwrap_or_default(),
+        bridges: Vec::new(),
     }
 }

@@ -41,12 +41,13 @@ mod shared_reader;
 mod store;
 mod to_leader;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use consumer::{Consumer, restored, saved};
 pub(super) use delivery::DeliveryContext;
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::BridgeReport;
 use eventstream_storage::log::{Position, Truncated};
 use eventstream_storage::{ConsumerLetters, StorageError, TopicFilter};
 use following::Following;
@@ -93,6 +94,8 @@ pub struct DurableConsumers {
     consumers: HashMap<u32, Consumer>,
     ids: HashMap<Name, u32>,
     members: HashMap<Key, u32>,
+    /// The last report of each member that is a bridge, by consumer.
+    bridges: BTreeMap<(u32, Key), BridgeReport>,
     keys: EventKeys,
     schedule: Schedule,
     shared_readers: SharedReaders,
@@ -149,6 +152,12 @@ pub struct Listed {
     /// The streams that some of the topics have moved to, but that the members do not read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unread_streams: Vec<String>,
+    /// The fields in `where` that no event has had.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unseen_fields: Vec<String>,
+    /// The state of each member that is a bridge.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bridges: Vec<BridgeReport>,
 }
 
 pub(super) fn truncated(Truncated { first_valid }: Truncated) -> Refusal {
@@ -176,6 +185,7 @@ impl DurableConsumers {
             consumers: HashMap::new(),
             ids: HashMap::new(),
             members: HashMap::new(),
+            bridges: BTreeMap::new(),
             keys: EventKeys::default(),
             schedule: Schedule::default(),
             shared_readers: SharedReaders::default(),
@@ -257,6 +267,12 @@ impl DurableConsumers {
         let Some(id) = self.members.remove(&key) else { return };
         self.parts(id).into_iter().for_each(|part| self.leave_part(part, key, now));
         self.keys.members.remove(&key);
+        self.bridges.remove(&(id, key));
+    }
+
+    /// Keeps a bridge's state. Returns `false` if the subscription is not a member of any consumer.
+    pub fn note_bridge(&mut self, key: Key, report: BridgeReport) -> bool {
+        self.members.get(&key).map(|id| self.bridges.insert((*id, key), report)).is_some()
     }
 
     fn leave_part(&mut self, id: u32, key: Key, now: Nanos) {
@@ -417,7 +433,9 @@ impl DurableConsumers {
         let idle_twin = |(local, shared)| if self.is_handed_off(local, streams) { local } else { shared };
         let hidden: Vec<u32> = self.adopted_twins().map(idle_twin).collect();
         let ids = self.ids.values().filter(|id| !hidden.contains(id));
-        let mut all: Vec<Listed> = ids.map(|id| self.list_one(*id, streams)).collect();
+        let bridges = |id: u32| self.bridges.range((id, (0, 0))..(id + 1, (0, 0))).map(|(_, it)| it.clone()).collect();
+        let mut all: Vec<Listed> =
+            ids.map(|id| Listed { bridges: bridges(*id), ..self.list_one(*id, streams) }).collect();
         all.sort_by(|one, other| (one.kind, &one.name).cmp(&(other.kind, &other.name)));
         all
     }

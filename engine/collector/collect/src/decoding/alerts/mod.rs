@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use eventstream_metrics::{AlertReport, filled};
-use eventstream_record::{AlertRows, Report};
+use eventstream_record::{AlertRows, AlertSpec, Column, Report, Window};
 
 pub use self::journal::AlertStore;
 use self::journal::Journal;
@@ -62,6 +62,24 @@ impl Alerts {
                 save_error: lock(&self.save_error).clone(),
             })
         })
+    }
+}
+
+/// Tracks alerts without an engine, for `eventstream decode`.
+#[derive(Default)]
+pub struct OfflineAlerts(Tracker);
+
+impl OfflineAlerts {
+    /// Accounts for one window. Returns the topic and payload of each event that it causes.
+    pub fn observe(
+        &mut self,
+        spec: &AlertSpec,
+        (window, is_edge): (Window, bool),
+        columns: &[Column],
+        found: AlertRows,
+    ) -> Vec<(String, String)> {
+        self.0.observe(spec, window, is_edge, columns, found);
+        self.0.unstored.drain(..).map(|event| (event.topic, event.payload)).collect()
     }
 }
 
@@ -118,7 +136,7 @@ impl Alerting {
                     let start_ns =
                         self.silent_until_ns.get(&spec.name).map_or(first_ns, |until_ns| first_ns.max(*until_ns));
                     if !has_windows(input) && now_ns.saturating_sub(start_ns) >= summary.every.as_nanos() as i64 {
-                        let window = eventstream_record::Window { start_ns, end_ns: now_ns, is_partial: false };
+                        let window = Window { start_ns, end_ns: now_ns, is_partial: false };
                         tracker.observe(spec, window, false, &[], AlertRows::default());
                         self.silent_until_ns.insert(spec.name.clone(), now_ns);
                     }

@@ -1,6 +1,7 @@
 //! The public handle to a running engine.
 
 use std::fmt;
+use std::process::{Child, Command};
 use std::sync::Arc;
 
 use eventstream_collect::decoding::DecodingHub;
@@ -17,6 +18,7 @@ use eventstream_subscribe::{Events, NameControl, SubscribeError, Subscription};
 
 use super::{ControlPlane, LOG_TARGET, reload, reporting};
 use crate::engine::Ports;
+use crate::health::ExpectedBridge;
 use crate::topology::Plan;
 
 /// A handle for monitoring and controlling a running engine.
@@ -154,6 +156,24 @@ impl Control {
     #[doc(hidden)]
     pub fn admin_tls(&self) -> Option<&TlsTasks> {
         self.0.services.admin_tls.as_ref()
+    }
+
+    /// Starts a process from the control thread, because the sandbox allows that to no other.
+    #[doc(hidden)]
+    pub fn spawn(&self, mut command: Command) -> std::io::Result<Child> {
+        self.0.on_control_thread(move |_| command.spawn())
+    }
+
+    /// Sets the bridges that the report lists even if they are not connected.
+    #[doc(hidden)]
+    pub fn expect_bridges(&self, bridges: Vec<ExpectedBridge>) {
+        self.0.lock().watches.health.bridges.expect(bridges);
+    }
+
+    /// Sets the reason why the gateway of those bridges last failed.
+    #[doc(hidden)]
+    pub fn set_gateway_error(&self, error: Option<String>) {
+        self.0.lock().watches.health.bridges.gateway_error = error;
     }
 
     /// Returns `admin.hosts`.

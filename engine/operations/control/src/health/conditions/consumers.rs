@@ -1,4 +1,4 @@
-//! Conditions of subscribers, durable subscriptions and consumer groups.
+//! Conditions of subscribers, durable subscriptions, consumer groups and bridges.
 
 use eventstream_metrics::Subscriptions;
 
@@ -47,6 +47,30 @@ pub(super) const CONDITIONS: &[Condition] = &[
             }
         },
         ..PROBLEM
+    },
+    Condition {
+        name: "bridge_failing",
+        title: "A bridge is not delivering: {}",
+        remedy: "Correct the error, which the gateway also logs. Events wait for as long as retention allows.",
+        detect: |all, out| {
+            for bridge in all.report.bridges.iter().filter(|bridge| matches!(&*bridge.state, "failing" | "down")) {
+                out.add(&bridge.name, bridge.last_error.as_deref().unwrap_or("Its gateway is not connected."));
+            }
+        },
+        ..PROBLEM
+    },
+    Condition {
+        name: "field_never_seen",
+        title: "A condition tests a field that no event has had: {}",
+        remedy: "Check the name and the input's `decode`. `eventstream decode` shows the fields of a message.",
+        detect: |all, out| {
+            let bridges = all.report.bridges.iter().map(|one| ("bridge", &one.name, &one.unseen_fields));
+            let consumers = all.overview.consumers.iter().map(|one| (one.kind, &one.name, &one.unseen_fields));
+            for (kind, name, fields) in bridges.chain(consumers).filter(|(.., fields)| !fields.is_empty()) {
+                out.add(&format!("{kind} {name}"), format!("Every test of `{}` has been false.", fields.join("`, `")));
+            }
+        },
+        ..WARNING
     },
     Condition {
         name: "filters_out_of_time",

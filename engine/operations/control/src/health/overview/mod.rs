@@ -6,7 +6,7 @@ pub(super) mod stages;
 use std::collections::HashMap;
 
 pub use decoders::{DecoderRates, ExporterLoss};
-use eventstream_metrics::{ClusterReport, DiskTrouble, Finding, Report, Traffic};
+use eventstream_metrics::{BridgeReport, ClusterReport, DiskTrouble, Finding, Report, Traffic};
 use eventstream_storage::log::Position;
 use eventstream_subscribe::{Listed, NameKind};
 use serde::Serialize;
@@ -40,6 +40,7 @@ pub struct Overview {
     pub threads: Vec<ThreadLoad>,
     pub traffic: Traffic,
     pub consumers: Vec<Consumer>,
+    pub bridges: Vec<BridgeReport>,
     pub disk_troubles: Vec<DiskTrouble>,
     /// The cluster's status, or `None` if no topic is replicated.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,6 +99,8 @@ pub struct Consumer {
     pub hold_s: f64,
     /// The streams that some of the topics have moved to, but that the members do not read.
     pub unread_streams: Vec<String>,
+    /// The fields in its `where` that no event has had.
+    pub unseen_fields: Vec<String>,
 }
 
 /// Builds overviews by comparing each report with the previous one.
@@ -145,6 +148,7 @@ impl Watcher {
             threads: step.threads(),
             traffic: now.traffic.clone(),
             consumers: self.consumers(now.seconds, names),
+            bridges: now.bridges.clone(),
             disk_troubles: now.disk_troubles.clone(),
             cluster: now.cluster.clone(),
         }
@@ -168,6 +172,7 @@ impl Watcher {
                 late_members: name.late_members,
                 lag: name.lag,
                 unread_streams: name.unread_streams,
+                unseen_fields: name.unseen_fields,
                 in_flight: name.in_flight,
                 hold_s: name.hold_ms as f64 / 1e3,
                 stands_for_s: if waits { seconds - since } else { 0.0 },

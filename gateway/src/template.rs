@@ -1,12 +1,10 @@
 //! Templates such as `logs-{2}`, and the names that they give to an event's destination.
 
-mod placeholder;
-
 use std::borrow::Cow;
 
 use foldhash::HashMap;
 
-pub use self::placeholder::{Case, Conversion, Placeholder, Source, SyslogPart, TimeFormat};
+pub use eventstream_record::template::{Case, Conversion, Part, Placeholder, Source, SyslogPart, TimeFormat};
 
 /// The character that follows each name and each value in a route's key. Neither can contain it.
 pub const FIELD_SEPARATOR: &str = "\0";
@@ -39,12 +37,6 @@ impl<'a> Route<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template(Vec<Part>);
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
-    Text(String),
-    Value(Placeholder),
-}
-
 impl std::fmt::Display for Template {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.iter().try_for_each(|part| match part {
@@ -58,36 +50,19 @@ impl TryFrom<String> for Template {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let (mut parts, mut literal, mut rest) = (Vec::new(), String::new(), text.as_str());
-        // A single `}` is literal too, so `}}` has a special meaning only in templates that use `{{`.
-        let closing = if text.contains("{{") { "}" } else { "}}" };
-        while let Some((before, after)) = rest.split_once('{') {
-            literal += &before.replace("}}", closing);
-            if let Some(after) = after.strip_prefix('{') {
-                literal.push('{');
-                rest = after;
-                continue;
-            }
-            let name;
-            (name, rest) = after.split_once('}').ok_or_else(|| format!("`{text}` has a {{ without a matching }}"))?;
-            let placeholder = Placeholder::parse(name)
-                .map_err(|error| format!("invalid placeholder `{{{name}}}` in `{text}`: {error}"))?;
-            parts.extend([Part::Text(std::mem::take(&mut literal)), Part::Value(placeholder)]);
-        }
-        parts.push(Part::Text(literal + &rest.replace("}}", closing)));
-        parts.retain(|part| !matches!(part, Part::Text(text) if text.is_empty()));
-        Ok(Self(parts))
+        eventstream_record::template::parse(&text, placeholder).map(Self).map_err(|error| format!("`{text}`: {error}"))
     }
 }
 
-impl Placeholder {
-    /// Returns the value if this is just the topic or one of its levels. A level that the topic lacks is empty.
-    pub fn in_topic<'a>(&self, topic: &'a str) -> Option<&'a str> {
-        match (&self.alternatives[..], self.case, &self.time_format) {
-            ([(Source::Topic, None)], None, None) => Some(topic),
-            ([(Source::Level(level), None)], None, None) => Some(topic.split('/').nth(level - 1).unwrap_or_default()),
-            _ => None,
-        }
+/// Parses a placeholder, and checks its date format.
+pub fn placeholder(text: &str) -> Result<Placeholder, String> {
+    let placeholder = Placeholder::parse(text)?;
+    let Some(TimeFormat::Pattern(pattern)) = &placeholder.time_format else { return Ok(placeholder) };
+    let example = jiff::Timestamp::UNIX_EPOCH.to_zoned_datetime(jiff::tz::TimeZone::UTC);
+    match jiff::fmt::strtime::format(pattern, &example) {
+        Ok(text) if text.contains(char::is_control) => Err("the date format produces a control character".to_owned()),
+        Ok(_) => Ok(placeholder),
+        Err(error) => Err(format!("invalid date format: {error}")),
     }
 }
 

@@ -1,4 +1,38 @@
-//! The text between the braces of a template: `source[:modifier]...`, or several of them with `|` in between.
+//! Parses templates, for the topics of inputs and for bridges.
+//!
+//! The text between a pair of braces is `source[:modifier]...`, or several of them with `|` in between.
+
+/// A piece of a template.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Part {
+    Text(String),
+    Value(Placeholder),
+}
+
+/// Splits a template. `placeholder` calls [`Placeholder::parse`], and adds the caller's own rules.
+pub fn parse(
+    text: &str,
+    mut placeholder: impl FnMut(&str) -> Result<Placeholder, String>,
+) -> Result<Vec<Part>, String> {
+    let (mut parts, mut literal, mut rest) = (Vec::new(), String::new(), text);
+    // A single `}` is literal too, so `}}` has a special meaning only in templates that use `{{`.
+    let closing = if text.contains("{{") { "}" } else { "}}" };
+    while let Some((before, after)) = rest.split_once('{') {
+        literal += &before.replace("}}", closing);
+        if let Some(after) = after.strip_prefix('{') {
+            literal.push('{');
+            rest = after;
+            continue;
+        }
+        let name;
+        (name, rest) = after.split_once('}').ok_or("it has a { without a matching }")?;
+        let value = placeholder(name).map_err(|error| format!("invalid placeholder `{{{name}}}`: {error}"))?;
+        parts.extend([Part::Text(std::mem::take(&mut literal)), Part::Value(value)]);
+    }
+    parts.push(Part::Text(literal + &rest.replace("}}", closing)));
+    parts.retain(|part| !matches!(part, Part::Text(text) if text.is_empty()));
+    Ok(parts)
+}
 
 /// The origin of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +58,7 @@ pub enum SyslogPart {
     Severity,
     Host,
     Program,
+    Tag,
     Message,
 }
 
@@ -36,12 +71,13 @@ impl Source {
             "syslog.severity" => SyslogPart::Severity,
             "syslog.host" => SyslogPart::Host,
             "syslog.program" => SyslogPart::Program,
+            "syslog.tag" => SyslogPart::Tag,
             "syslog.message" => SyslogPart::Message,
             _ => return Self::Field(name.to_owned()),
         })
     }
 
-    fn parse(name: &str) -> Result<Self, String> {
+    pub fn parse(name: &str) -> Result<Self, String> {
         match (name, name.strip_prefix("payload."), name.parse::<usize>()) {
             ("topic", ..) => Ok(Self::Topic),
             ("received", ..) => Ok(Self::Received),
@@ -69,6 +105,18 @@ pub enum Conversion {
     Dns,
 }
 
+impl Conversion {
+    /// Returns the name of a severity or a facility.
+    pub fn name_of(self, number: usize) -> Option<&'static str> {
+        const SEVERITIES: [&str; 8] = ["emerg", "alert", "crit", "err", "warning", "notice", "info", "debug"];
+        match self {
+            Self::SeverityName => SEVERITIES.get(number).copied(),
+            Self::FacilityName => crate::vocabulary::FACILITIES.get(number).map(|(name, _)| *name),
+            Self::Dns => None,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Case {
     Lower,
@@ -92,6 +140,8 @@ pub struct Placeholder {
     pub text: String,
     /// The first of these that has a value is used.
     pub alternatives: Vec<(Source, Option<Conversion>)>,
+    /// The name of each alternative, as it was written.
+    pub names: Vec<String>,
     pub case: Option<Case>,
     pub time_format: Option<TimeFormat>,
 }
@@ -109,6 +159,15 @@ impl Placeholder {
                 None if rest.is_empty() => return Ok(placeholder),
                 None => return Err(format!("expected `|` or `:` before `{rest}`")),
             }
+        }
+    }
+
+    /// Returns the value if this is just the topic or one of its levels. A level that the topic lacks is empty.
+    pub fn in_topic<'a>(&self, topic: &'a str) -> Option<&'a str> {
+        match (&self.alternatives[..], self.case, &self.time_format) {
+            ([(Source::Topic, None)], None, None) => Some(topic),
+            ([(Source::Level(level), None)], None, None) => Some(topic.split('/').nth(level - 1).unwrap_or_default()),
+            _ => None,
         }
     }
 
@@ -138,7 +197,10 @@ impl Placeholder {
                 ("rfc3339", _) => self.time_format = Some(TimeFormat::Rfc3339),
                 ("unix", _) => self.time_format = Some(TimeFormat::Unix { unit_ns: 1_000_000_000 }),
                 ("unix_ms", _) => self.time_format = Some(TimeFormat::Unix { unit_ns: 1_000_000 }),
-                _ if modifier.starts_with('%') => self.time_format = Some(date_format(modifier)?),
+                _ if modifier.contains('|') => {
+                    return Err("the date format must come last, as in {start|end:%Y}".into());
+                }
+                _ if modifier.starts_with('%') => self.time_format = Some(TimeFormat::Pattern(modifier.to_owned())),
                 (_, Source::Field(field)) if name.starts_with("payload.") => field.extend([":", modifier]),
                 _ => {
                     return Err(format!(
@@ -148,19 +210,11 @@ impl Placeholder {
                 }
             }
         }
+        self.names.push(match &source {
+            Source::Field(field) if name.starts_with("payload.") => format!("payload.{field}"),
+            _ => name.to_owned(),
+        });
         self.alternatives.push((source, conversion));
         Ok(rest)
-    }
-}
-
-fn date_format(pattern: &str) -> Result<TimeFormat, String> {
-    if pattern.contains('|') {
-        return Err("the date format must come last, as in {start|end:%Y}".to_owned());
-    }
-    let example = jiff::Timestamp::UNIX_EPOCH.to_zoned_datetime(jiff::tz::TimeZone::UTC);
-    match jiff::fmt::strtime::format(pattern, &example) {
-        Ok(text) if text.contains(char::is_control) => Err("the date format produces a control character".to_owned()),
-        Ok(_) => Ok(TimeFormat::Pattern(pattern.to_owned())),
-        Err(error) => Err(format!("invalid date format: {error}")),
     }
 }

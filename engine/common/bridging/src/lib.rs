@@ -1,0 +1,111 @@
+//! The interface through which the engine's commands use `eventstream-gateway`, which the engine does not link.
+//!
+//! A command starts a [`GatewayProcess`] with a [`Request`]. Each message is a line of JSON on the gateway's standard
+//! input or output, and each response is a `Result` with a text as its error. A package upgrade can pair different
+//! versions, so a new field needs a default.
+
+#![forbid(unsafe_code)]
+
+mod process;
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::process::GatewayProcess;
+
+/// The work that the gateway does for a request.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Task {
+    /// Responds with a [`Review`].
+    #[default]
+    Check,
+    /// Responds once it is ready, and then to each [`Sample`] with lines of text.
+    Preview,
+    /// Runs the bridges until SIGTERM, or until standard input closes. Responds only with a fatal error.
+    Run,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Request {
+    pub task: Task,
+    pub path: PathBuf,
+    /// The text of the engine's file. `None` if `path` is one of the gateway's own files.
+    pub text: Option<String>,
+    pub engine: EngineSettings,
+    /// Whether the bridges may run with environment variables that this process lacks.
+    pub may_lack_variables: bool,
+    /// Whether they run as another user, whose files this process cannot read.
+    pub is_other_user: bool,
+}
+
+/// The engine's settings that affect its gateway.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EngineSettings {
+    pub address: String,
+    pub needs_tls: bool,
+    pub needs_credentials: bool,
+    pub logs_json: bool,
+}
+
+/// The file through which the engine controls a gateway that is a service of its own. It exists while there are bridges.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Notice {
+    pub engine: EngineSettings,
+    /// The Unix time at which the engine accepted the bridges. A change makes the gateway restart.
+    pub accepted_ns: u64,
+}
+
+/// The result of checking bridges that can start.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Review {
+    pub bridges: Vec<BridgeOutline>,
+    pub warnings: Vec<String>,
+    /// Settings that cannot work. They fail a check, but not the start of the other bridges.
+    pub mistakes: Vec<String>,
+    /// The ids of the groups that file targets give to their files.
+    pub file_groups: Vec<u32>,
+}
+
+/// A description of a bridge, without its secrets.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BridgeOutline {
+    pub name: String,
+    pub group: String,
+    pub filter: String,
+    pub condition: Option<String>,
+    /// The destination, in one or more lines.
+    pub target: String,
+    /// Each key that refers to fields.
+    pub uses: Vec<(String, FieldUse)>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub enum FieldUse {
+    Condition(String),
+    /// The text between a template's braces.
+    Placeholder(String),
+    Name(String),
+    /// A syslog message as it was received, which a decoder keeps in `raw`.
+    OriginalText,
+    /// The same as the whole payload.
+    OriginalPayload,
+}
+
+/// An event to preview.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sample {
+    pub topic: String,
+    pub payload: Vec<u8>,
+    pub time_ns: u64,
+    /// The priority, as on the wire.
+    pub priority: u8,
+    /// Whether the class is batch instead of transactional.
+    pub is_batch: bool,
+}

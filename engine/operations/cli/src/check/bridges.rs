@@ -1,0 +1,46 @@
+//! Has the gateway check the bridges of a configuration.
+
+use std::io;
+use std::path::Path;
+use std::process::{Child, Command};
+
+use eventstream_bridging::{EngineSettings, GatewayProcess, Request, Review};
+use eventstream_config::{Config, LogFormat, load_users};
+use eventstream_server::publish::own_address;
+
+use super::feeds::Feed;
+use super::fields;
+
+/// Returns the request that checks the bridges in the engine's file, or `None` if it has none.
+pub fn request(config: &Config, path: Option<&Path>) -> Result<Option<Request>, String> {
+    let Some((text, path)) = config.bridges.file_text().zip(path) else { return Ok(None) };
+    let needs = [(config.storage.directory.is_some(), "storage.directory"), (config.tcp.enabled, "tcp.enabled")];
+    if let Some((_, key)) = needs.iter().find(|(is_set, _)| !is_set) {
+        return Err(format!("{}: they read the event log over TCP, so set {key}", config.places.of("bridges")));
+    }
+    // The engine reports a users file that it cannot read.
+    let users = config.access.users_file.as_ref().and_then(|file| load_users(file).ok());
+    let has_only_named_users = users.is_some_and(|users| users.iter().all(|user| &*user.name != "anonymous"));
+    let engine = EngineSettings {
+        address: own_address(config.listen.tcp_address, config.listen.tcp_port).to_string(),
+        needs_tls: config.tls.is_on(),
+        needs_credentials: has_only_named_users && config.access.allow_anonymous != Some(true),
+        logs_json: config.log.format == LogFormat::Json,
+    };
+    Ok(Some(Request { path: path.to_owned(), text: Some(text.to_owned()), engine, ..Request::default() }))
+}
+
+/// The inner error means that the bridges are invalid, and the outer one that the gateway could not check them.
+pub fn review(
+    request: &Request,
+    spawn: impl FnOnce(Command) -> io::Result<Child>,
+) -> Result<Result<Review, String>, String> {
+    GatewayProcess::start(request, spawn)?.receive()
+}
+
+/// Returns the gateway's warnings, and those that follow from the inputs, whose lookup tables must be loaded.
+pub fn warnings(config: &Config, path: &Path, review: &Review) -> Vec<String> {
+    let feeds = Feed::all(config);
+    let own = review.bridges.iter().flat_map(|bridge| fields::warnings(config, &feeds, bridge));
+    review.warnings.iter().cloned().chain(own).map(|warning| format!("{}: {warning}", path.display())).collect()
+}

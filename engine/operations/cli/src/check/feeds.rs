@@ -1,0 +1,132 @@
+//! The kinds of events that the inputs produce, each with its topics and fields.
+
+use std::net::IpAddr;
+
+use eventstream_config::{Class, Config, Decoder, Input, Keep, Priority};
+use eventstream_decode::Plan;
+use eventstream_record::Column;
+use eventstream_record::schema::{Extractable, Kind, Schema};
+use eventstream_record::summary::ALERT_DECLARED;
+use eventstream_record::template::{self, Part, Placeholder};
+use eventstream_record::vocabulary::TAG_PREFIX;
+
+/// Stand for placeholders in a topic's pattern.
+const ADDRESS: char = '\u{1}';
+const ANY: char = '\u{2}';
+/// The members of rows besides their columns.
+const ROW_FIELDS: [&str; 7] = ["start", "end", "partial", "other", "error_bound", "whole_start", "whole_end"];
+
+pub struct Feed<'a> {
+    pub input: &'a Input,
+    pub description: String,
+    pub topic: String,
+    pub is_stored: bool,
+    /// Whether the events are records of the syslog decoder.
+    pub is_syslog: bool,
+    /// `None` without a decoder.
+    pub schema: Option<Schema>,
+    pattern: String,
+}
+
+impl<'a> Feed<'a> {
+    /// Returns the feeds of all inputs. The lookup tables must be loaded.
+    pub fn all(config: &'a Config) -> Vec<Self> {
+        config.inputs.iter().flat_map(|input| Self::of_input(config, input)).collect()
+    }
+
+    pub fn of_input(config: &Config, input: &'a Input) -> Vec<Self> {
+        let feed = |description: String, topic: &str, priority: Priority, schema| {
+            let pattern = pattern(topic, input);
+            let class = config.topics.iter().find(|it| *it.name == pattern).map_or(priority.class(), |it| it.class);
+            let is_stored = config.storage.directory.is_some() && class != Class::Realtime;
+            Self { input, description, topic: topic.to_owned(), is_stored, is_syslog: false, schema, pattern }
+        };
+        let plan = input.decoder_spec(&config.limits).and_then(|spec| Plan::new(spec).ok());
+        let Some((plan, decoding)) = plan.zip(input.decoding.as_ref()) else {
+            return vec![feed("undecoded messages".to_owned(), input.topic.as_str(), input.priority, None)];
+        };
+        let mut feeds = Vec::new();
+        if decoding.keep != Keep::None && decoding.decode != Decoder::Statsd {
+            let mut schema = plan.schema().clone();
+            schema.fields.extend(["sampling_rate", "truncated"].map(|name| (name.to_owned(), Kind::Any)));
+            let share = if let Keep::OneIn(count) = decoding.keep { format!("1 in {count} ") } else { String::new() };
+            let name = if decoding.is_text { "text" } else { decoding.decode.as_str() };
+            let records = feed(format!("{share}{name} records"), input.topic.as_str(), input.priority, Some(schema));
+            feeds.push(Self { is_syslog: name == "syslog", ..records });
+        }
+        for (index, rows) in plan.aggregations().iter().enumerate() {
+            let mut schema = row_schema(&rows.columns, &[]);
+            if rows.is_statsd() {
+                schema.extractable.extend([TAG_PREFIX, "whole."].map(|prefix| Extractable::Prefix(prefix.to_owned())));
+                schema.fields.extend(decoding.with_sender.then(|| ("sender".to_owned(), Kind::Any)));
+            }
+            let name = if rows.is_statsd() { "statsd series" } else { "summary rows" };
+            feeds.push(feed(format!("{name} every {:?}", rows.every), &rows.topic, input.priority, Some(schema)));
+            for alert in plan.spec().summaries.get(index).iter().flat_map(|summary| &summary.alerts) {
+                let schema = row_schema(rows.alert_columns(), &ALERT_DECLARED.map(|(name, ..)| name));
+                feeds.push(feed(
+                    format!("events of the alert {}", alert.name),
+                    &alert.topic,
+                    Priority::Medium,
+                    Some(schema),
+                ));
+            }
+        }
+        feeds
+    }
+
+    /// Returns whether some of its topics can match a filter.
+    pub fn reaches(&self, filter: &str) -> bool {
+        let fits = |wanted: &str, level: &str| match Vec::from_iter(level.split([ADDRESS, ANY]))[..] {
+            [first, .., last] => wanted
+                .strip_prefix(first)
+                .and_then(|rest| rest.strip_suffix(last))
+                .is_some_and(|value| level.chars().ne([ADDRESS]) || value.parse::<IpAddr>().is_ok()),
+            _ => wanted == level,
+        };
+        let mut levels = self.pattern.split('/');
+        for wanted in filter.split('/') {
+            match (wanted, levels.next()) {
+                ("#", _) => return true,
+                (_, Some(level)) if wanted == "+" || fits(wanted, level) => {}
+                _ => return false,
+            }
+        }
+        levels.next().is_none()
+    }
+
+    pub fn level_count(&self) -> usize {
+        self.pattern.split('/').count()
+    }
+
+    pub fn has_sender_in_topic(&self) -> bool {
+        self.pattern.split('/').any(|level| level.chars().eq([ADDRESS]))
+    }
+
+    /// Returns whether a field, or an object of that name, can occur.
+    pub fn has_field(&self, name: &str) -> bool {
+        let Some(schema) = &self.schema else { return ["message", "raw"].contains(&name) };
+        let is_inside = |inner: &str| inner.strip_prefix(name).is_some_and(|rest| rest.starts_with('.'));
+        let extracted = schema.extractable.iter().map(|(Extractable::Name(it) | Extractable::Prefix(it))| it.as_str());
+        schema.is_json() || schema.clone().resolve(name).is_ok() || schema.names().chain(extracted).any(is_inside)
+    }
+}
+
+fn row_schema(columns: &[Column], more: &[&str]) -> Schema {
+    let names = ROW_FIELDS.iter().chain(more).copied().chain(columns.iter().map(|column| &*column.name));
+    Schema::new(&Vec::from_iter(names.map(|name| (name, Kind::Any))), None)
+}
+
+fn pattern(topic: &str, input: &Input) -> String {
+    let parts = template::parse(topic, |text| Ok(Placeholder { text: text.to_owned(), ..Placeholder::default() }));
+    let text = |part| match part {
+        Part::Text(text) => text,
+        Part::Value(value) => match &*value.text {
+            "port" => input.port().to_string(),
+            "input" => input.name.to_string(),
+            "source" => ADDRESS.to_string(),
+            _ => ANY.to_string(),
+        },
+    };
+    parts.unwrap_or_default().into_iter().map(text).collect()
+}

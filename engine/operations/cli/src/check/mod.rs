@@ -1,0 +1,67 @@
+//! `eventstream check`: describes what a configuration does, and reports likely mistakes.
+
+pub mod bridges;
+mod feeds;
+mod fields;
+mod summary;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use eventstream_bridging::{BridgeOutline, Request};
+use eventstream_config::Config;
+use eventstream_text::escape::escaped;
+
+use crate::options::{LayoutOptions, configured, machine_of, planned};
+use crate::print;
+
+#[derive(clap::Args)]
+pub struct CheckOptions {
+    /// The engine's configuration file.
+    #[arg(long, default_value = "/etc/eventstream/eventstream.yaml")]
+    pub config: PathBuf,
+    /// Also check the bridges in a gateway's own file against the inputs.
+    #[arg(long, value_name = "FILE")]
+    pub gateway: Option<PathBuf>,
+    /// This host's id in cluster.nodes.
+    #[arg(long, value_name = "ID")]
+    pub node: Option<u64>,
+    /// Exit with code 1 if there are warnings.
+    #[arg(long)]
+    pub strict: bool,
+}
+
+impl CheckOptions {
+    pub fn run(&self) -> Result<ExitCode, String> {
+        let layout = LayoutOptions { config: Some(self.config.clone()), iface: None, cpus: None, node: self.node };
+        let mut config = configured(&layout)?;
+        config.load_tables()?;
+        planned(&config, &machine_of(&config))?;
+        let (bridges, warnings) = examine(&config, Some(&self.config), self.gateway.as_deref())?;
+        summary::lines(&config, &bridges).iter().try_for_each(|line| print(escaped(line.as_bytes())))?;
+        warnings.iter().for_each(|warning| eprintln!("eventstream: warning: {warning}"));
+        eventstream_control::engine::check_files(&config)?;
+        print(format!("{}: valid{}", self.config.display(), if warnings.is_empty() { "" } else { ", with warnings" }))?;
+        Ok(u8::from(self.strict && !warnings.is_empty()).into())
+    }
+}
+
+/// Returns the bridges of the engine's and a gateway's file, and the warnings about both files.
+pub fn examine(
+    config: &Config,
+    path: Option<&Path>,
+    gateway: Option<&Path>,
+) -> Result<(Vec<BridgeOutline>, Vec<String>), String> {
+    let separate = gateway.map(|path| Request { path: path.to_owned(), ..Request::default() });
+    let (mut outlines, mut warnings) = (Vec::new(), config.warnings());
+    for request in bridges::request(config, path)?.into_iter().chain(separate) {
+        let request = Request { may_lack_variables: true, ..request };
+        let review = bridges::review(&request, |mut command| command.spawn())??;
+        if !review.mistakes.is_empty() {
+            return Err(format!("{}: {}", request.path.display(), review.mistakes.join("\n")));
+        }
+        warnings.extend(bridges::warnings(config, &request.path, &review));
+        outlines.extend(review.bridges);
+    }
+    Ok((outlines, warnings))
+}

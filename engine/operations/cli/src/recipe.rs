@@ -1,0 +1,180 @@
+//! `eventstream recipe`: installs a packaged recipe as the service's configuration.
+//!
+//! **Invariant**: a file that the operator has edited is replaced only with `--force`, and then kept as a backup.
+
+use std::fs::{self, Permissions};
+use std::io::ErrorKind;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use eventstream_config::Config;
+
+use crate::check::CheckOptions;
+use crate::print;
+use crate::sandbox::user;
+
+const CONFIG_DIRECTORY: &str = "/etc/eventstream";
+const CONFIG_FILE: &str = "eventstream.yaml";
+const PACKAGED_CONFIG: &[u8] = include_bytes!("../../../../packaging/eventstream.yaml");
+const LOGROTATE_FILE: &str = "/etc/logrotate.d/eventstream-gateway";
+const SEPARATE_GATEWAY_FILE: &str = "/etc/eventstream-gateway/eventstream-gateway.yaml";
+
+#[derive(clap::Subcommand)]
+pub enum RecipeCommand {
+    /// Lists the recipes.
+    List,
+    /// Checks a recipe, copies it to /etc/eventstream, and restarts the service. Needs root.
+    ///
+    /// Also sets up log rotation, and creates a self-signed certificate if the recipe needs one that is missing.
+    Install {
+        /// The recipe's name, or the path of its directory.
+        name: PathBuf,
+        /// Replace edited files too, and keep each as a numbered backup.
+        #[arg(long)]
+        force: bool,
+        /// Only copy the files, to this directory.
+        #[arg(long, value_name = "DIRECTORY")]
+        to: Option<PathBuf>,
+    },
+}
+
+fn at(path: &Path) -> impl Fn(std::io::Error) -> String {
+    move |error| format!("{}: {error}", path.display())
+}
+
+fn entries(directory: &Path) -> Result<Vec<PathBuf>, String> {
+    let mut paths = Vec::from_iter(fs::read_dir(directory).map_err(at(directory))?.flatten().map(|entry| entry.path()));
+    paths.sort();
+    Ok(paths)
+}
+
+impl RecipeCommand {
+    pub fn run(&self) -> Result<(), String> {
+        let binary = std::env::current_exe().map_err(|error| format!("cannot locate this binary: {error}"))?;
+        let recipes = binary.ancestors().nth(2).unwrap_or(Path::new("/usr")).join("share/eventstream/recipes");
+        let Self::Install { name, force, to } = self else {
+            return entries(&recipes)?.iter().try_for_each(|recipe| {
+                let text = fs::read_to_string(recipe.join(CONFIG_FILE)).map_err(at(recipe))?;
+                let summary = text.lines().next().unwrap_or_default().trim_start_matches(['#', ' ']);
+                print(format!("{:24} {summary}", recipe.file_name().unwrap_or_default().to_string_lossy()))
+            });
+        };
+        let source = if name.components().count() > 1 { name.clone() } else { recipes.join(name) };
+        if !source.join(CONFIG_FILE).exists() {
+            return Err(format!("{} is not a recipe; `eventstream recipe list` shows their names", source.display()));
+        }
+        let shipped = entries(&recipes).unwrap_or_default();
+        let files = entries(&source)?.into_iter().map(|file| RecipeFile::new(&file, to.as_deref(), &shipped));
+        let files = files.collect::<Result<Vec<_>, _>>()?;
+        if let Some(RecipeFile { path, .. }) = files.iter().find(|file| file.is_edited && !force) {
+            let advice = "with --force, it is replaced and kept as a backup";
+            return Err(format!("{} has been edited, so nothing was installed; {advice}", path.display()));
+        }
+        if to.is_some() { files.iter().try_for_each(RecipeFile::install) } else { install_service(&source, &files) }
+    }
+}
+
+struct RecipeFile {
+    content: Vec<u8>,
+    /// The place where it is installed.
+    path: PathBuf,
+    /// Whether that has a file which no package has shipped.
+    is_edited: bool,
+}
+
+impl RecipeFile {
+    fn new(source: &Path, directory: Option<&Path>, recipes: &[PathBuf]) -> Result<Self, String> {
+        let (content, name) = (fs::read(source).map_err(at(source))?, source.file_name().unwrap_or_default());
+        let path = match directory {
+            None if name == "logrotate.conf" => LOGROTATE_FILE.into(),
+            _ => directory.unwrap_or(Path::new(CONFIG_DIRECTORY)).join(name),
+        };
+        let mut shipped = recipes.iter().filter_map(|recipe| fs::read(recipe.join(name)).ok());
+        let is_edited = match fs::read(&path) {
+            Ok(old) => old != content && old != PACKAGED_CONFIG && shipped.all(|file| file != old),
+            Err(error) if error.kind() == ErrorKind::NotFound => false,
+            Err(error) => return Err(at(&path)(error)),
+        };
+        Ok(Self { content, path, is_edited })
+    }
+
+    fn install(&self) -> Result<(), String> {
+        // logrotate ignores names that end with a tilde.
+        let (path, beside) = (&self.path, |suffix: &str| self.path.with_added_extension(format!("~{suffix}~")));
+        if self.is_edited {
+            let backup =
+                (1..).map(|number: u64| beside(&number.to_string())).find(|it| !it.exists()).unwrap_or_default();
+            fs::hard_link(path, &backup).map_err(at(&backup))?;
+            print(format!("kept your file as {}", backup.display()))?;
+        }
+        let new = beside("new");
+        create_parent(path)?;
+        fs::write(&new, &self.content).map_err(at(path))?;
+        fs::set_permissions(&new, Permissions::from_mode(0o644))
+            .and_then(|()| fs::rename(new, path))
+            .map_err(at(path))?;
+        print(format!("installed {}", path.display()))
+    }
+}
+
+/// Creates a file's directory so that the services can enter it, whatever the umask is.
+fn create_parent(file: &Path) -> Result<(), String> {
+    let Some(directory) = file.parent().filter(|directory| !directory.exists()) else { return Ok(()) };
+    let created = fs::create_dir_all(directory);
+    created.and_then(|()| fs::set_permissions(directory, Permissions::from_mode(0o755))).map_err(at(directory))
+}
+
+fn install_service(source: &Path, files: &[RecipeFile]) -> Result<(), String> {
+    let service_user = user::named("eventstream").ok().filter(|_| rustix::process::geteuid().is_root());
+    let group =
+        service_user.ok_or("this needs root and the package eventstream; to only copy the files, use --to")?.gid;
+    let config = Config::load(source.join(CONFIG_FILE)).map_err(|errors| errors.to_string())?;
+    for tls in config.inputs.iter().filter_map(|input| input.stream.tls.as_ref()) {
+        if let Some((certificate, key)) = tls.cert_file.as_ref().zip(tls.key_file.as_ref())
+            && !(certificate.exists() || key.exists())
+        {
+            sign_certificate([certificate, key], group.as_raw())?;
+        }
+    }
+    CheckOptions { config: source.join(CONFIG_FILE), gateway: None, node: None, strict: false }.run()?;
+    files.iter().try_for_each(RecipeFile::install)?;
+    if Path::new(SEPARATE_GATEWAY_FILE).exists() {
+        eprintln!(
+            "eventstream: warning: the bridges in {SEPARATE_GATEWAY_FILE} run too. If the recipe replaces them, remove \
+             that file, and run `systemctl stop eventstream-gateway`"
+        );
+    }
+    execute(Command::new("systemctl").args(["restart", "eventstream"]))?;
+    if config.bridges.file_text().is_some() {
+        execute(Command::new("systemctl").args(["start", "eventstream-bridges"]))?;
+    }
+    print("restarted the service; `eventstream status` shows its state")
+}
+
+fn sign_certificate(files @ [certificate, key]: [&Path; 2], group: u32) -> Result<(), String> {
+    files.into_iter().try_for_each(create_parent)?;
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let mut command = Command::new("openssl");
+    command.args("req -x509 -newkey rsa:2048 -nodes -days 365 -addext basicConstraints=critical,CA:FALSE".split(' '));
+    command.args(["-subj", &format!("/CN={host}"), "-addext", &format!("subjectAltName=DNS:{host}")]);
+    execute(command.arg("-out").arg(certificate).arg("-keyout").arg(key)).map_err(|error| {
+        format!("cannot create {}: {error}; install openssl, or your own certificate", certificate.display())
+    })?;
+    for file in files {
+        chown(file, None, Some(group))
+            .and_then(|()| fs::set_permissions(file, Permissions::from_mode(0o640)))
+            .map_err(at(file))?;
+    }
+    print(format!("created {}, which is self-signed for {host} and expires in a year", certificate.display()))
+}
+
+fn execute(command: &mut Command) -> Result<(), String> {
+    let name = command.get_program().display().to_string();
+    let output = command.output().map_err(|error| format!("cannot run {name}: {error}"))?;
+    output
+        .status
+        .success()
+        .then_some(())
+        .ok_or_else(|| format!("{name}: {}", String::from_utf8_lossy(&output.stderr).trim()))
+}

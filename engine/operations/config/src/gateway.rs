@@ -1,0 +1,81 @@
+//! The sections of the file that only the gateway reads. The engine neither expands their variables nor prints them.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::Arc;
+
+use eventstream_settings::{Item, Kind, Shape, Written};
+
+use super::document::{Node, Value};
+
+/// A section that `eventstream run` passes on to the gateway. A program that embeds the engine ignores it.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub struct GatewaySection {
+    /// The hash of the values, and the text of the whole file. `None` if the section is absent or empty.
+    content: Option<(u64, Arc<str>)>,
+}
+
+impl GatewaySection {
+    /// Takes the value of a top-level key out of a document.
+    pub(super) fn take(document: &mut Node<'_>, key: &str, text: &str) -> Self {
+        let Value::Map(entries) = &mut document.value else { return Self::default() };
+        let Some(entry) = entries.iter_mut().find(|entry| entry.key == key) else { return Self::default() };
+        let mut hasher = DefaultHasher::new();
+        hash(&entry.node, text, &mut hasher);
+        match std::mem::replace(&mut entry.node.value, Value::Null) {
+            Value::Null => Self::default(),
+            Value::List(items) if items.is_empty() => Self::default(),
+            _ => Self { content: Some((hasher.finish(), text.into())) },
+        }
+    }
+
+    /// Returns the text of the file, unless the section is absent or empty.
+    #[doc(hidden)]
+    pub fn file_text(&self) -> Option<&str> {
+        self.content.as_ref().map(|(_, text)| &**text)
+    }
+}
+
+fn hash(node: &Node<'_>, text: &str, hasher: &mut DefaultHasher) {
+    std::mem::discriminant(&node.value).hash(hasher);
+    match &node.value {
+        Value::List(items) => items.iter().for_each(|item| hash(item, text, hasher)),
+        Value::Map(entries) => entries.iter().for_each(|entry| {
+            entry.key.hash(hasher);
+            hash(&entry.node, text, hasher);
+        }),
+        Value::Text(value) => (**value).hash(hasher),
+        _ => node.source(text).hash(hasher),
+    }
+    hasher.write_u8(0xfe);
+}
+
+/// Ignores comments, and the rest of the file.
+impl PartialEq for GatewaySection {
+    fn eq(&self, other: &Self) -> bool {
+        self.content.as_ref().map(|(hash, _)| hash) == other.content.as_ref().map(|(hash, _)| hash)
+    }
+}
+
+impl std::fmt::Debug for GatewaySection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("GatewaySection")
+    }
+}
+
+/// The kind of such a section, with the description of its value.
+pub(super) struct ForGateway(pub &'static str);
+
+impl Kind<GatewaySection> for ForGateway {
+    fn read(&self, _: &Item<'_>, _: Option<&GatewaySection>) -> Option<GatewaySection> {
+        Some(GatewaySection::default())
+    }
+
+    fn write(&self, _: &GatewaySection) -> Written {
+        Written::Absent
+    }
+
+    fn shape(&self, _: Option<&GatewaySection>) -> Shape {
+        Shape::any(self.0)
+    }
+}

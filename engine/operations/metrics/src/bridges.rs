@@ -1,0 +1,26 @@
+//! The state of the bridges, which their gateways report.
+
+use serde::{Deserialize, Serialize};
+
+/// The state of one bridge. Its text comes from a client, so escape it wherever it is shown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BridgeReport {
+    /// Name of the bridge.
+    pub name: String,
+    /// `running`, or `failing` while the target accepts no events. A bridge in the engine's file that is not connected
+    /// is `starting`, `down`, or on `standby` for a cluster's leader.
+    pub state: String,
+    /// Events that the target has confirmed since the gateway started.
+    pub delivered: u64,
+    /// Events that the gateway's `where` or file rules have left out.
+    pub skipped: u64,
+    /// Events that the target has rejected, which are dead letters.
+    pub rejected: u64,
+    /// The most recent error, even if the bridge has recovered.
+    pub last_error: Option<String>,
+    /// The fields in its conditions that no event has had.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unseen_fields: Vec<String>,
+}

@@ -1,0 +1,61 @@
+//! Checks bridges for the engine.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
+use eventstream_bridging::{Request, Review};
+use eventstream_text::yaml::{Lookup, environment};
+
+use crate::check::Findings;
+use crate::config::{Bridge, Config, Target};
+use crate::targets::Permissions;
+
+pub fn load(Request { path, text, engine, .. }: &Request, lookup: Lookup<'_>) -> Result<Config, String> {
+    let Some(text) = text else { return Config::load(path) };
+    Config::of_engine_file(path, text, engine, lookup).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+pub fn of(request: &Request) -> Result<Review, String> {
+    let unset = RefCell::new(BTreeSet::new());
+    let load_with = |stand_in: &str| {
+        load(request, &|name| {
+            environment(name).or_else(|| {
+                unset.borrow_mut().insert(name.to_owned());
+                request.may_lack_variables.then(|| stand_in.to_owned())
+            })
+        })
+    };
+    // The stand-in for unset variables must suit their keys, so several are tried.
+    let attempts = ["unset", "1", "true", "/unset", "unset:1", "http://unset", "postgresql://unset"];
+    let mut errors = BTreeSet::new();
+    let config = attempts.into_iter().find_map(|text| load_with(text).map_err(|error| errors.insert(error)).ok());
+    let unset = Vec::from_iter(unset.take()).join(", ");
+    let config = match config {
+        Some(config) => config,
+        None if unset.is_empty() || !request.may_lack_variables => {
+            return Err(errors.into_iter().collect());
+        }
+        None => {
+            let warning = format!("the bridges were not checked, because these variables are not set here: {unset}");
+            let unknown_key = errors.into_iter().find(|error| error.contains(": unknown key; "));
+            return unknown_key.map_or(Ok(Review { warnings: vec![warning], ..Review::default() }), Err);
+        }
+    };
+    let Findings { mut warnings, errors: mistakes } = match request.is_other_user || !unset.is_empty() {
+        true => Findings { warnings: config.warnings(), errors: config.mistakes() },
+        false => Findings::of_bridges(&config),
+    };
+    if !unset.is_empty() && !request.is_other_user {
+        warnings.push(format!("the bridges need these variables, which are not set here: {unset}"));
+    }
+    let mut file_groups = Vec::new();
+    for Bridge { name, target, .. } in config.bridges.iter().filter(|bridge| bridge.is_in_engine_file) {
+        let Target::File(file) = target else { continue };
+        file_groups.extend(Permissions::of(file).ok().and_then(|permissions| permissions.group));
+        if file.owner.is_some() {
+            let advice = "remove it, or run `eventstream-gateway bridge` as root";
+            warnings.push(format!("bridge {name}: target.file.owner: files cannot be given to another user; {advice}"));
+        }
+    }
+    Ok(Review { bridges: config.bridges.iter().map(Bridge::outline).collect(), warnings, mistakes, file_groups })
+}

@@ -1,0 +1,126 @@
+//! Describes a bridge to `eventstream check`: where it writes, and which fields it uses.
+
+use eventstream_bridging::{BridgeOutline, FieldUse};
+use ureq::http::Uri;
+
+use super::{Added, Bridge, FileRule, LineFormat, RecordKey, Target};
+use crate::template::Placeholder;
+
+#[derive(Default)]
+struct Uses(Vec<(String, FieldUse)>);
+
+impl Uses {
+    fn placeholders<'a>(&mut self, key: &str, all: impl IntoIterator<Item = &'a Placeholder>) {
+        self.0.extend(all.into_iter().map(|one| (key.to_owned(), FieldUse::Placeholder(one.text.clone()))));
+    }
+
+    fn names<'a>(&mut self, key: &str, all: impl IntoIterator<Item = &'a String>) {
+        self.0.extend(all.into_iter().map(|name| (key.to_owned(), FieldUse::Name(name.clone()))));
+    }
+
+    fn rule(&mut self, key: &str, rule: &FileRule) {
+        self.0
+            .extend(rule.condition.iter().map(|(text, _)| (format!("{key}.where"), FieldUse::Condition(text.clone()))));
+        let Some(path) = &rule.path else { return };
+        self.placeholders(&format!("{key}.path"), path.placeholders());
+        self.placeholders(&format!("{key}.line"), rule.line.iter().flat_map(|line| line.placeholders()));
+        if rule.has_format(LineFormat::Raw) {
+            self.0.push((format!("{key}.format"), FieldUse::OriginalText));
+        }
+    }
+}
+
+impl Bridge {
+    pub fn outline(&self) -> BridgeOutline {
+        let (shape, mut uses) = (&self.shape, Uses::default());
+        uses.0.extend(self.payload_filter.clone().map(|text| ("where".to_owned(), FieldUse::Condition(text))));
+        let is_original = |name: &&String| shape.new_names().all(|new| !shape.overlap(new, name));
+        uses.names("shape.keep", shape.keep.iter().flatten().filter(is_original));
+        // Dropping these two stops the gateway from adding them.
+        uses.names("shape.drop", shape.drop.iter().filter(|name| !["@timestamp", "_msg"].contains(&name.as_str())));
+        uses.names("shape.rename", shape.rename.iter().map(|(from, _)| from));
+        for (name, added) in &shape.add {
+            if let Added::Template(template) = added {
+                uses.placeholders(&format!("shape.add.{name}"), template.placeholders());
+            }
+        }
+        uses.placeholders("shape.text", shape.text.iter().flat_map(|text| text.placeholders()));
+        uses.placeholders("shape.time", &shape.time);
+        uses.placeholders("target", self.target.name_placeholders());
+        match &self.target {
+            Target::File(file) => {
+                if let [rules @ .., last] = &file.all_rules()[..] {
+                    (0..).zip(rules).for_each(|(index, rule)| uses.rule(&format!("target.file.rules[{index}]"), rule));
+                    uses.rule("target.file", last);
+                }
+                uses.placeholders("target.file.columns", file.columns.iter().flat_map(|(_, it)| it.placeholders()));
+            }
+            Target::Graphite(it) => uses.names("target.graphite", it.tags.iter().chain(&it.values).filter(is_original)),
+            Target::Influxdb(it) => {
+                uses.names("target.influxdb", it.tags.iter().chain(&it.values).chain(&it.integers).filter(is_original));
+            }
+            Target::Kafka(kafka) => {
+                if let RecordKey::Template(key) = &kafka.key {
+                    uses.placeholders("target.kafka.key", key.placeholders());
+                }
+            }
+            Target::Syslog(syslog) if syslog.raw && shape.text.is_none() && !shape.changes_fields() => {
+                uses.0.push(("target.syslog.raw".to_owned(), FieldUse::OriginalPayload));
+            }
+            _ => {}
+        }
+        BridgeOutline {
+            name: self.name.clone(),
+            group: self.group().to_owned(),
+            filter: self.filter.clone(),
+            condition: self.payload_filter.clone(),
+            target: self.target.describe(),
+            uses: uses.0,
+        }
+    }
+}
+
+impl Target {
+    /// Returns the destination. Of a URL it has only the host and port, because any other part can be a secret.
+    pub fn describe(&self) -> String {
+        let host = |uri: Result<Uri, String>| {
+            let host = uri.ok().and_then(|uri| Some(uri.authority()?.as_str().rsplit('@').next()?.to_owned()));
+            host.unwrap_or_default()
+        };
+        match self {
+            Self::Clickhouse(it) => format!("the ClickHouse table {} at {}", it.table, host(it.uri())),
+            Self::File(file) => {
+                file.all_rules().iter().fold("files:".to_owned(), |all, it| all + "\n" + &it.describe())
+            }
+            Self::Graphite(it) => format!("Graphite at {}", it.address),
+            Self::Http(it) => format!("{} over HTTP, in the format `{}`", host(it.uri()), it.format),
+            Self::Influxdb(it) => format!("InfluxDB at {}", host(it.uri())),
+            Self::Kafka(it) => format!("the Kafka topic {} at {}", it.topic, it.brokers),
+            Self::Nats(it) => format!("the NATS subject {}", it.subject),
+            Self::Parquet(it) => match &it.s3 {
+                Some(s3) => format!("Parquet files in the bucket {}", s3.bucket),
+                None => format!("Parquet files in {}", it.directory.clone().unwrap_or_default().display()),
+            },
+            Self::Postgres(it) => format!("the PostgreSQL table {}", it.table),
+            Self::Syslog(it) if it.is_plain_stream() => {
+                format!(
+                    "syslog at {} over {}, framed by `{}`",
+                    it.address,
+                    it.transport,
+                    it.framing.unwrap_or_default()
+                )
+            }
+            Self::Syslog(it) => format!("syslog at {} over {}", it.address, it.transport),
+        }
+    }
+}
+
+impl FileRule {
+    fn describe(&self) -> String {
+        let events = self.condition.as_ref().map_or("all that get here".to_owned(), |(text, _)| format!("if `{text}`"));
+        let Some(path) = &self.path else { return format!("{events}: discard") };
+        let format = self.format.unwrap_or(LineFormat::Traditional).to_string();
+        let format = self.line.as_ref().map_or(format, |line| line.to_string().trim_end().to_owned());
+        format!("{events}: {path} as `{format}`, and {}", if self.continues { "continue" } else { "stop" })
+    }
+}

@@ -1,0 +1,126 @@
+//! The commands that need no running engine: `check`, `decode` and `recipe`.
+
+use std::fs;
+use std::process::Command;
+
+use eventstream_support::recipe::{ENGINE_FILE, directory};
+use eventstream_tests::binaries;
+use tempfile::TempDir;
+
+const INPUTS: &str = r#"storage: {directory: '${ROOT}/data', retention_age_ms: 30d}
+udp: {allow: none}
+inputs:
+- {name: raw, udp_port: 5514, format: datagram, topic: 'syslog/{source}'}
+- name: parsed
+  udp_port: 5515
+  decode: syslog
+  allow: [10.0.0.0/8]
+  where: severity <= info
+  topic: 'logs/{severity:name}/{app:lower|"none"}'
+  summaries: [{topic: counts, every: 10s, by: [app], alerts: [{name: busy, when: count > 1}]}]
+"#;
+const BRIDGES: &str = r#"bridges:
+- name: files
+  filter: syslog/#
+  where: syslog.severity <= notice
+  target:
+    file:
+      state_directory: ${ROOT}/state
+      rules: [{where: 'syslog.program == "SSHd"', path: '${ROOT}/ssh.log', continue: yes}]
+      path: '${ROOT}/hosts/{syslog.host}'
+      line: '{syslog.tag} {syslog.message}'
+- name: loki
+  filter: logs/#
+  target: {http: {url: 'http://127.0.0.1:1', format: loki, labels: {text: '{message}'}}}
+"#;
+
+struct Directory(TempDir);
+
+impl Directory {
+    fn with(config: &str) -> Self {
+        binaries::gateway();
+        let directory = Self(TempDir::new().unwrap());
+        directory.write(ENGINE_FILE, config);
+        directory
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.0.path().join(name), text).unwrap();
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.0.path().join(name)).unwrap()
+    }
+
+    /// Runs a command here, and checks its exit code and output, in which `ROOT` is this directory.
+    fn expect(&self, arguments: &[&str], code: i32, parts: &[&str]) {
+        let root = self.0.path();
+        let output = Command::new(binaries::engine()).args(arguments).current_dir(root).env("ROOT", root).output();
+        let output = output.unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        let text = text.replace(root.to_str().unwrap(), "ROOT");
+        assert_eq!(output.status.code(), Some(code), "{text}");
+        parts.iter().for_each(|part| assert!(text.contains(part), "no {part:?} in:\n{text}"));
+    }
+}
+
+#[test]
+fn check_describes_a_file_and_reports_its_mistakes() {
+    let (config, check) = ([INPUTS, BRIDGES].concat(), ["check", "--strict", "--config", ENGINE_FILE]);
+    let parts = [
+        ":5515; only 10.0.0.0/8 may send",
+        "syslog/{source}: stored, and read by: files",
+        "counts: stored, and read by no bridge",
+        "ROOT/data keeps events for 30 days",
+        "bridge loki sends logs/# to 127.0.0.1:1",
+    ];
+    Directory::with(&config).expect(&check, 0, &parts);
+    for (right, wrong, code, message) in [
+        ("syslog.severity", "severity", 1, "bridge files: where: `severity` cannot exist in the undecoded messages"),
+        ("{message}", "{mesage}", 1, "input parsed; did you mean `message`?"),
+        ("logs/#", "log/#", 1, "bridge loki: filter: no input feeds `log/#`"),
+        ("name: raw", "name: raw, priority: high", 1, "the events of input raw are not stored"),
+        ("line:", "lines:", 2, "line 21, column 7"),
+        ("storage:", "#", 2, "set storage.directory"),
+    ] {
+        Directory::with(&config.replace(right, wrong)).expect(&check, code, &[message]);
+    }
+    let (separate, bridges) = (Directory::with(INPUTS), BRIDGES.replace("{message}", "{mesage}"));
+    separate.write("gateway.yaml", &format!("engine: {{address: '127.0.0.1:1'}}\n{bridges}"));
+    separate.expect(&["check", "--config", ENGINE_FILE, "--gateway", "gateway.yaml"], 0, &["`mesage` cannot exist"]);
+}
+
+#[test]
+fn decode_explains_lines_and_writes_nothing() {
+    let directory = Directory::with(&[INPUTS, BRIDGES].concat());
+    let lines = [11, 14, 15].map(|priority| format!("<{priority}>Mar 14 09:26:53 db1 SSHd[7]: a/b c\n"));
+    directory.write("lines", &(lines.concat() + "<12>1 - - - - - - nameless"));
+    let decode = |input| ["decode", "lines", "--config", ENGINE_FILE, "--source", "10.0.0.9", "--input", input];
+    let raw = [
+        "topic syslog/10.0.0.9",
+        "sends to ROOT/ssh.log\n    SSHd[7]: a/b c\n  bridge files sends to ROOT/hosts/db1\n    SSHd[7]: a/b c\n",
+        "bridge files sends nothing: `where: syslog.severity <= notice` is false",
+    ];
+    directory.expect(&decode("raw"), 0, &raw);
+    let parsed = [
+        "topic logs/err/sshd",
+        "topic logs/warning/none",
+        r#"{"streams":[{"stream":{"text":"a/b c"}"#,
+        "dropped: the input's `where: severity <= info` is false",
+        "alert busy\n  topic alerts/busy",
+    ];
+    directory.expect(&decode("parsed"), 0, &parsed);
+    assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 2);
+}
+
+#[test]
+fn a_recipe_replaces_an_edited_file_only_with_force() {
+    let (target, recipe) = (Directory::with("# mine"), directory().join("traffic-alerts"));
+    let install = ["recipe", "install", recipe.to_str().unwrap(), "--to", ".", "--force"];
+    target.expect(&install[..5], 2, &["eventstream.yaml has been edited"]);
+    assert_eq!((&*target.read(ENGINE_FILE), fs::read_dir(&target.0).unwrap().count()), ("# mine", 1));
+    target.expect(&install, 0, &["networks.csv"]);
+    assert_eq!(target.read(ENGINE_FILE), fs::read_to_string(recipe.join(ENGINE_FILE)).unwrap());
+    assert_eq!(target.read("eventstream.yaml.~1~"), "# mine");
+    target.expect(&install[..5], 0, &[]);
+}
