@@ -27,12 +27,18 @@ pub struct DiskSpace {
 impl DiskSpace {
     /// Measures the file system of `storage.directory`, which need not exist yet.
     pub fn of(config: &Config) -> Option<Self> {
+        Self::with_streams(config, None)
+    }
+
+    /// Like [`of`](Self::of), but does not visit the files of the streams if their size is known.
+    pub(crate) fn with_streams(config: &Config, stream_bytes: Option<u64>) -> Option<Self> {
         let directory = config.storage.directory.as_deref()?;
         let existing = directory.ancestors().find(|path| path.is_dir())?;
         let size_bytes = rustix::fs::statvfs(existing).ok().map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize))?;
         let streams = config.storage.policies().map(|(stream, _)| directory.join("log").join(stream));
         let others = ["dlq"].into_iter().chain(config.cluster.is_on().then_some("cluster"));
-        let own_bytes: u64 = streams.chain(others.map(|name| directory.join(name))).map(|path| allocated(&path)).sum();
+        let stream_bytes = stream_bytes.unwrap_or_else(|| streams.map(|path| allocated(&path)).sum());
+        let own_bytes = stream_bytes + others.map(|name| allocated(&directory.join(name))).sum::<u64>();
         Some(Self { size_bytes, available_bytes: RealDisk.free_bytes(existing)?.saturating_add(own_bytes) })
     }
 }

@@ -72,7 +72,7 @@ pub(super) fn reload(plane: &ControlPlane, mut config: Config) -> Result<Vec<Str
     if storage != guarded.config.storage {
         plane.observers.retention.send((&storage).into());
         guarded.config.storage = storage;
-        warn_if_disk_is_too_small(&guarded.config);
+        warn_if_disk_is_too_small(&guarded.config, None);
     }
     let count = guarded.topics.table.publish(&topic_entries(&config));
     guarded.states.controller.configure(&config.control);

@@ -22,9 +22,11 @@ pub(super) fn retain_if_low(config: &Config, directory: &DataDirectory) -> Resul
 }
 
 /// Warns if the configured limits let the engine fill its disk.
-pub(crate) fn warn_if_disk_is_too_small(config: &Config) {
+pub(crate) fn warn_if_disk_is_too_small(config: &Config, stream_bytes: Option<u64>) {
     let needed_bytes = needed_bytes(config);
-    if let Some(space) = DiskSpace::of(config).filter(|space| space.available_bytes < needed_bytes) {
+    if let Some(space) =
+        DiskSpace::with_streams(config, stream_bytes).filter(|space| space.available_bytes < needed_bytes)
+    {
         tracing::warn!(
             target: LOG_TARGET, needed_bytes, available_bytes = space.available_bytes,
             "the disk can fill up before the retention limits are reached; run `eventstream doctor` for suggested \

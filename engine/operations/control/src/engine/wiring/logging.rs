@@ -135,7 +135,9 @@ impl Logging {
             let removed = remove_replayed(&streams, &mut Queues { failed: &mut failed, shed: &mut shed })?;
             tracing::info!(target: LOG_TARGET, removed, "removed dead letters that had already been replayed");
         }
-        disk_space::warn_if_disk_is_too_small(context.config);
+        let stream_bytes =
+            streams.logs().iter().map(|log| log.view().segments().iter().map(|it| it.end()).sum::<u64>());
+        disk_space::warn_if_disk_is_too_small(context.config, Some(stream_bytes.sum()));
         let policies = storage.streams.iter().map(|stream| &stream.policy).chain([&storage.policy]);
         let never = policies.into_iter().any(|policy| policy.fsync == FsyncPolicy::Never);
         Ok(Self {
