@@ -491,7 +491,8 @@ storage:
   compress_after_ms: 600000
 
   # Number of threads that encode the blocks of a busy stream. The automatic number is half of the CPUs without a data
-  # thread, from 1 to 16. Up to four more decode blocks for a subscriber that is far behind.
+  # thread, from 1 to 16, and at most one per GiB of a memory limit. Up to four more decode blocks for a subscriber that
+  # is far behind.
   # 0..=64 (threads, 0: automatic)
   threads: 0
 

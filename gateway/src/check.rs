@@ -6,15 +6,18 @@ use std::io::ErrorKind;
 use crate::config::{Config, NamedFile, ServeConfig, TlsFiles};
 use crate::targets;
 
+#[derive(Default)]
 pub struct Findings {
     /// Problems that `--strict` turns into errors.
     pub warnings: Vec<String>,
     pub errors: Vec<String>,
+    /// Those of the warnings that are about a file that cannot be opened.
+    pub missing_files: Vec<String>,
 }
 
 impl Findings {
     pub fn of_bridges(config: &Config) -> Self {
-        let mut findings = Self { warnings: config.warnings(), errors: config.mistakes() };
+        let mut findings = Self { warnings: config.warnings(), errors: config.mistakes(), ..Self::default() };
         findings.check_address(config.engine.address());
         let (token_file, tls) = config.engine.credentials();
         if findings.has_files("engine", token_file.map(|path| ("token_file", path))) {
@@ -35,7 +38,8 @@ impl Findings {
     }
 
     pub fn of_serve(config: &ServeConfig) -> Self {
-        let mut findings = Self { warnings: config.yaml_warnings.clone(), errors: config.mistakes() };
+        let mut findings =
+            Self { warnings: config.yaml_warnings.clone(), errors: config.mistakes(), ..Self::default() };
         findings.check_address(&config.engine.address);
         findings.check("engine", config.engine.tls.as_ref().map(TlsFiles::check_server_name).transpose());
         match config.check_files() {
@@ -78,6 +82,7 @@ impl Findings {
                 let is_missing = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
                 let list = if is_missing { &mut self.warnings } else { &mut self.errors };
                 list.push(format!("{place}: {key} {}: {error}", path.display()));
+                self.missing_files.extend(list.last().filter(|_| is_missing).cloned());
                 has_all = false;
             }
         }

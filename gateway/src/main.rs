@@ -239,7 +239,7 @@ fn print_warning(path: &Path, warning: &str) {
 
 /// Prints the result of `--check-config`.
 fn report(path: &Path, findings: Findings, check: CheckOptions, summary: &str) -> Result<(), (u8, String)> {
-    let Findings { mut warnings, mut errors } = findings;
+    let Findings { mut warnings, mut errors, .. } = findings;
     if check.strict {
         errors.append(&mut warnings);
     }
@@ -303,9 +303,17 @@ async fn run(path: &Path, config: Config, prints_ready: bool) -> Result<(), Stri
     let signalled = signalled(config.bridges.iter().any(|bridge| bridge.target.is_file()))?;
     let stop = Arc::new(Stop::default());
     let address = config.status.as_ref().map(|status| status.address);
+    let is_restarted = config.bridges.iter().any(|bridge| bridge.is_in_engine_file);
     let mut bridges = Bridges::start(config, &stop).map_err(|error| format!("{}: {error}", path.display()))?;
     let bound = match address {
-        Some(address) => format!(", status on http://{}", status::serve(address, bridges.statuses()).await?),
+        Some(address) => match status::serve(address, bridges.statuses()).await {
+            // An exit would interrupt the bridges again at each restart.
+            Err(error) if is_restarted => {
+                tracing::error!(%error, "the bridges run without `gateway.status`");
+                String::new()
+            }
+            bound => format!(", status on http://{}", bound?),
+        },
         None => String::new(),
     };
     if prints_ready {

@@ -85,22 +85,42 @@ pub fn follow(path: &Path, notice_path: &Path) -> Result<(), String> {
             None => thread::sleep(NOTICE_INTERVAL),
         }
     };
-    let engine = serde_json::from_slice::<Notice>(&notice).map_err(|error| format!("invalid notice: {error}"))?.engine;
+    let Notice { engine, checksum, .. } =
+        serde_json::from_slice::<Notice>(&notice).map_err(|error| format!("invalid notice: {error}"))?;
     thread::spawn(move || {
         while read().as_ref() == Some(&notice) {
             thread::sleep(NOTICE_INTERVAL);
         }
         kill_process(getpid(), Signal::TERM)
     });
-    let load = || {
-        let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-        let text = eventstream_text::decode(&bytes).map_err(|error| error.to_string())?;
-        Config::of_engine_file(path, &text, &engine, &environment)
-    };
-    let result = load().map_err(|error| format!("{}: {error}", path.display())).and_then(|config| {
+    let loaded =
+        accepted_text(path, checksum).and_then(|text| Config::of_engine_file(path, &text, &engine, &environment));
+    let result = loaded.map_err(|error| format!("{}: {error}", path.display())).and_then(|config| {
         config.warnings().iter().chain(&config.mistakes()).for_each(|warning| print_warning(path, warning));
         start_log(&config.log);
         run(path, config, true)
     });
     result.inspect_err(|_| thread::sleep(FAILURE_PAUSE))
+}
+
+/// Returns the text that the engine has accepted. The service keeps a private copy, because the file may be edited.
+fn accepted_text(path: &Path, checksum: u32) -> Result<String, String> {
+    let read = |path: &Path| {
+        let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+        eventstream_text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
+    };
+    let is_accepted =
+        |text: &Result<String, String>| text.as_ref().is_ok_and(|text| Notice::checksum_of(text) == checksum);
+    let state = std::env::var_os("STATE_DIRECTORY").and_then(|all| std::env::split_paths(&all).next());
+    let (text, copy) = (read(path), state.map(|directory| directory.join("accepted.yaml")));
+    if !is_accepted(&text) {
+        return copy.as_deref().map(read).filter(is_accepted).unwrap_or_else(|| {
+            print_warning(path, "the file has changed since the engine accepted its bridges; using it as it is now");
+            text
+        });
+    }
+    if let (Ok(text), Some(copy)) = (&text, copy) {
+        std::fs::write(&copy, text).unwrap_or_else(|error| print_warning(&copy, &error.to_string()));
+    }
+    text
 }

@@ -1,7 +1,7 @@
 //! Checks bridges for the engine.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use eventstream_bridging::{Request, Review};
 use eventstream_text::yaml::{Lookup, environment};
@@ -9,6 +9,7 @@ use eventstream_text::yaml::{Lookup, environment};
 use crate::check::Findings;
 use crate::config::{Bridge, Config, Target};
 use crate::targets::Permissions;
+use crate::template::Part;
 
 pub fn load(Request { path, text, engine, .. }: &Request, lookup: Lookup<'_>) -> Result<Config, String> {
     let Some(text) = text else { return Config::load(path) };
@@ -41,21 +42,35 @@ pub fn of(request: &Request) -> Result<Review, String> {
             return unknown_key.map_or(Ok(Review { warnings: vec![warning], ..Review::default() }), Err);
         }
     };
-    let Findings { mut warnings, errors: mistakes } = match request.is_other_user || !unset.is_empty() {
-        true => Findings { warnings: config.warnings(), errors: config.mistakes() },
+    let Findings { mut warnings, errors: mistakes, missing_files } = match request.is_other_user || !unset.is_empty() {
+        true => Findings { warnings: config.warnings(), errors: config.mistakes(), ..Findings::default() },
         false => Findings::of_bridges(&config),
     };
     if !unset.is_empty() && !request.is_other_user {
         warnings.push(format!("the bridges need these variables, which are not set here: {unset}"));
     }
-    let mut file_groups = Vec::new();
+    let (mut file_groups, mut writers) = (Vec::new(), BTreeMap::new());
     for Bridge { name, target, .. } in config.bridges.iter().filter(|bridge| bridge.is_in_engine_file) {
         let Target::File(file) = target else { continue };
         file_groups.extend(Permissions::of(file).ok().and_then(|permissions| permissions.group));
+        for path in file.all_rules().into_iter().filter_map(|rule| rule.path) {
+            if path.parts().iter().any(|part| matches!(part, Part::Text(text) if text.contains(['%', '$']))) {
+                warnings.push(format!("bridge {name}: `%` and `$` are literal in {path}; placeholders are in braces"));
+            }
+            if let Some(other) = writers.insert(path.to_string(), name).filter(|other| *other != name) {
+                warnings.push(format!("bridges {other} and {name} both write {path}; give each file to one bridge"));
+            }
+        }
         if file.owner.is_some() {
             let advice = "remove it, or run `eventstream-gateway bridge` as root";
             warnings.push(format!("bridge {name}: target.file.owner: files cannot be given to another user; {advice}"));
         }
     }
-    Ok(Review { bridges: config.bridges.iter().map(Bridge::outline).collect(), warnings, mistakes, file_groups })
+    Ok(Review {
+        bridges: config.bridges.iter().map(Bridge::outline).collect(),
+        warnings,
+        mistakes,
+        missing_files,
+        file_groups,
+    })
 }

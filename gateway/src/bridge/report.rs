@@ -21,12 +21,16 @@ const FIELDS_MAX: usize = 8;
 pub struct Reporter {
     checked_at: Option<Instant>,
     sent: Value,
+    omission: Option<String>,
     logged_fields: BTreeSet<String>,
 }
 
 impl Reporter {
-    /// Makes the next call send the state even if it is unchanged, for a new connection.
-    pub fn repeat(&mut self) {
+    /// Makes the next call send the state even if it is unchanged, for a new connection that omits `left_out` streams.
+    pub fn repeat(&mut self, left_out: &[String]) {
+        self.omission = (!left_out.is_empty()).then(|| {
+            format!("it omits its topics in the streams {}; use one bridge with `stream` for each", left_out.join(", "))
+        });
         (self.checked_at, self.sent) = (None, Value::Null);
     }
 
@@ -54,9 +58,14 @@ impl Reporter {
             [&status.delivered, &status.discarded, &status.filtered, &status.rejected]
                 .map(|it| it.load(Ordering::Relaxed));
         let (is_failing, error) = (status.is_failing(), lock(&status.last_error).clone());
+        let (state, error) = match &self.omission {
+            _ if is_failing => ("failing", error),
+            Some(omission) => ("partial", Some(omission.clone())),
+            None => ("running", error),
+        };
         let state = json!({
             "name": status.name,
-            "state": if is_failing { "failing" } else { "running" },
+            "state": state,
             "delivered": delivered.saturating_sub(discarded),
             "skipped": discarded + filtered,
             "rejected": rejected,

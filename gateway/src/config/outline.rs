@@ -74,6 +74,7 @@ impl Bridge {
             group: self.group().to_owned(),
             filter: self.filter.clone(),
             condition: self.payload_filter.clone(),
+            stream: self.stream.clone(),
             target: self.target.describe(),
             uses: uses.0,
         }

@@ -80,11 +80,14 @@ fn check_describes_a_file_and_reports_its_mistakes() {
         ("{message}", "{mesage}", 1, "input parsed; did you mean `message`?"),
         ("logs/#", "log/#", 1, "bridge loki: filter: no input feeds `log/#`"),
         ("name: raw", "name: raw, priority: high", 1, "the events of input raw are not stored"),
+        ("{syslog.host}", "%HOSTNAME%", 1, "placeholders are in braces"),
         ("line:", "lines:", 2, "line 21, column 7"),
         ("storage:", "#", 2, "set storage.directory"),
     ] {
         Directory::with(&config.replace(right, wrong)).expect(&check, code, &[message]);
     }
+    let split = config.replace("30d", "30d, streams: [{name: own, topics: [counts]}]").replace("logs/#", "'#'");
+    Directory::with(&split).expect(&check, 1, &["and counts are in different streams"]);
     let (separate, bridges) = (Directory::with(INPUTS), BRIDGES.replace("{message}", "{mesage}"));
     separate.write("gateway.yaml", &format!("engine: {{address: '127.0.0.1:1'}}\n{bridges}"));
     separate.expect(&["check", "--config", ENGINE_FILE, "--gateway", "gateway.yaml"], 0, &["`mesage` cannot exist"]);

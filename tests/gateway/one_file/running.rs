@@ -118,7 +118,10 @@ fn a_reload_adds_changes_and_removes_bridges_or_changes_nothing() {
         let error = reload(&bridge.replace(right, wrong)).unwrap_err();
         assert!(error.contains(message) && child_of(&engine) == gateway, "{error}");
     }
-    reload(&bridge).unwrap();
+    assert!(reload(&bridge).unwrap().contains("warning: "));
+    let secret = "- {name: a, filter: a, target: {http: {url: 'http://127.0.0.1:1', token_file: /absent}}}";
+    assert!(reload(&(bridge.clone() + secret)).unwrap_err().contains("/absent"));
+    assert!(reload(&bridge.replace("name: out", "name: new")).unwrap_err().contains("`group: out`"));
     wait_until("the line", || text(&dir, "out") == "<11>a\n");
     reload("  []").unwrap();
     wait_until("the gateway's exit", || child_of(&engine).is_none());

@@ -57,6 +57,14 @@ pub struct Notice {
     pub engine: EngineSettings,
     /// The Unix time at which the engine accepted the bridges. A change makes the gateway restart.
     pub accepted_ns: u64,
+    /// The checksum of the accepted file, which may have been edited since.
+    pub checksum: u32,
+}
+
+impl Notice {
+    pub fn checksum_of(text: &str) -> u32 {
+        crc32c::crc32c(text.as_bytes())
+    }
 }
 
 /// The result of checking bridges that can start.
@@ -67,6 +75,8 @@ pub struct Review {
     pub warnings: Vec<String>,
     /// Settings that cannot work. They fail a check, but not the start of the other bridges.
     pub mistakes: Vec<String>,
+    /// Those of the warnings that are about a file that cannot be opened.
+    pub missing_files: Vec<String>,
     /// The ids of the groups that file targets give to their files.
     pub file_groups: Vec<u32>,
 }
@@ -79,6 +89,7 @@ pub struct BridgeOutline {
     pub group: String,
     pub filter: String,
     pub condition: Option<String>,
+    pub stream: Option<String>,
     /// The destination, in one or more lines.
     pub target: String,
     /// Each key that refers to fields.

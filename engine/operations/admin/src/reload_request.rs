@@ -14,7 +14,7 @@ const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// A request to reload the configuration, with a channel for the result.
 #[derive(Debug)]
-pub struct ReloadRequest(Option<oneshot::Sender<Result<Vec<String>, String>>>);
+pub struct ReloadRequest(Option<oneshot::Sender<Result<Reply, String>>>);
 
 impl ReloadRequest {
     /// Creates a request that expects no response, as when a signal triggers the reload.
@@ -29,6 +29,20 @@ impl ReloadRequest {
 
     /// Sends the result to the client: the keys that need a restart, or the reason why the reload failed.
     pub fn answer(self, reloaded: Result<Vec<String>, String>) {
+        self.answer_with(reloaded, &[]);
+    }
+
+    /// Like [`answer`](Self::answer), with warnings about the new configuration.
+    pub fn answer_with(self, reloaded: Result<Vec<String>, String>, warnings: &[String]) {
+        let text =
+            warnings.iter().fold("configuration reloaded".to_owned(), |text, warning| text + "; warning: " + warning);
+        let reloaded = reloaded.map(|keys| match keys.is_empty() {
+            true => Reply::ok(text),
+            false => Reply {
+                code: ReplyCode::NeedsRestart,
+                value: format!("{text}; {NEEDS_RESTART}{}", keys.join(", ")).into(),
+            },
+        });
         if let Some(client) = self.0 {
             // The client may have disconnected.
             let _ = client.send(reloaded);
@@ -56,18 +70,11 @@ impl Reloads {
         };
         let (sender, mut result) = oneshot::channel();
         reloads.send(ReloadRequest(Some(sender))).await.map_err(|_| draining())?;
-        let restart = loop {
+        loop {
             match tokio::time::timeout(KEEPALIVE, &mut result).await {
-                Ok(reloaded) => break reloaded.map_err(|_| draining())??,
+                Ok(reloaded) => return Ok(reloaded.map_err(|_| draining())??),
                 Err(_) => write.write_all(b"{}\n").await.map_err(|error| error.to_string())?,
             }
-        };
-        Ok(match restart.as_slice() {
-            [] => Reply::ok("configuration reloaded"),
-            keys => Reply {
-                code: ReplyCode::NeedsRestart,
-                value: format!("configuration reloaded; {NEEDS_RESTART}{}", keys.join(", ")).into(),
-            },
-        })
+        }
     }
 }

@@ -10,7 +10,7 @@ pub struct BridgeReport {
     /// Name of the bridge.
     pub name: String,
     /// `running`, or `failing` while the target accepts no events. A bridge in the engine's file that is not connected
-    /// is `starting`, `down`, or on `standby` for a cluster's leader.
+    /// is `starting`, `down`, or on `standby` for a cluster's leader. It is `partial` if it omits some streams.
     pub state: String,
     /// Events that the target has confirmed since the gateway started.
     pub delivered: u64,

@@ -95,6 +95,14 @@ impl<'a> Feed<'a> {
         levels.next().is_none()
     }
 
+    /// Returns the stream that stores at least some of its topics.
+    pub fn stream<'c>(&self, config: &'c Config) -> &'c str {
+        let local = config.storage.streams.iter().map(|stream| (&*stream.name, &stream.topics));
+        let mut all = config.cluster.is_on().then_some(("replicated", &config.cluster.topics)).into_iter().chain(local);
+        all.find(|(_, topics)| topics.iter().any(|filter| self.reaches(&filter.to_string())))
+            .map_or("default", |(name, _)| name)
+    }
+
     pub fn level_count(&self) -> usize {
         self.pattern.split('/').count()
     }

@@ -41,7 +41,22 @@ pub fn warnings(config: &Config, all: &[Feed<'_>], bridge: &BridgeOutline) -> Ve
         )];
     }
     let mut warnings = Vec::new();
+    if let (None, Some(other)) =
+        (&bridge.stream, feeds.iter().find(|feed| feed.stream(config) != feeds[0].stream(config)))
+    {
+        warnings.push(format!(
+            "bridge {name}: filter: {} and {} are in different streams; use one bridge with `stream` for each",
+            feeds[0].topic, other.topic
+        ));
+    }
     for (key, usage) in uses {
+        if key.starts_with("shape.add.")
+            && matches!(usage, FieldUse::Placeholder(text) if text == "payload")
+            && feeds.iter().all(|feed| feed.schema.is_some())
+        {
+            let advice = "to nest fields, rename them; for text, write `{raw|payload}`";
+            warnings.push(format!("bridge {name}: {key}: `{{payload}}` is text, not an object; {advice}"));
+        }
         warnings.extend(problems(&feeds, usage).iter().map(|problem| format!("bridge {name}: {key}: {problem}")));
     }
     warnings.dedup();
@@ -63,7 +78,9 @@ fn problems(feeds: &[&Feed<'_>], usage: &FieldUse) -> Vec<String> {
             let Placeholder { names, alternatives, .. } = Placeholder::parse(text).unwrap_or_default();
             // `{raw|payload}` is meant for any input.
             let needed = names.iter().zip(&alternatives).filter(|(name, _)| *name != "raw" || names.len() == 1);
-            needed.filter_map(|(name, (source, _))| absence(feeds, name, source)).collect()
+            // A later alternative covers the feeds that lack an earlier one.
+let is_covered = |name: &String, source| names.last() != Some(name) && feeds.chunks(1).any(|feed| absence(feed, name, source).is_none());
+needed.filter_map(|(name, (source, _))| absence(feeds, name, source).filter(|_| !is_covered(name, source))).collect()
         }
         FieldUse::Name(name) => absence(feeds, name, &Source::of_field(name)).into_iter().collect(),
         FieldUse::OriginalText => Vec::from_iter(decoded().find(|feed| !feed.has_field("raw")).map(|feed| {

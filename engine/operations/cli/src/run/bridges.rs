@@ -42,6 +42,7 @@ struct BridgeSupervisor {
     /// The time of the next attempt, if the bridges could not be reviewed or passed on.
     retry_at: Option<Instant>,
     is_serving: bool,
+    warnings: Vec<String>,
     child: ChildGateway,
 }
 
@@ -91,7 +92,15 @@ impl Bridges {
         };
         let mut accepted = None;
         if let Some(request) = request.filter(|_| is_changed) {
+            if request.engine.needs_tls != control.config().tls.is_on() {
+                return Err("turning `tls` on or off needs a restart, and the changed bridges depend on it".to_owned());
+            }
             let reviewed = review(&request, |command| control.spawn(command))??;
+            // One bridge that cannot start would stop the others.
+            reviewed.mistakes.iter().chain(&reviewed.missing_files).next().cloned().map_or(Ok(()), Err)?;
+            if let Some((_, Ok(running))) = &lock(&self.0).accepted {
+                check_names(running, &reviewed)?;
+            }
             check_positions(control, &config, &reviewed)?;
             accepted = Some((request, Ok(reviewed)));
         }
@@ -104,6 +113,11 @@ impl Bridges {
         restart_keys
             .extend((!supervisor.missing_groups().is_empty()).then(|| "bridges[].target.file.group".to_owned()));
         Ok(restart_keys)
+    }
+
+    /// Returns the warnings about the running bridges.
+    pub fn warnings(&self) -> Vec<String> {
+        lock(&self.0).warnings.clone()
     }
 
     /// Waits until the gateway has exited. The engine must still be serving, to receive the last acks.
@@ -150,12 +164,14 @@ impl BridgeSupervisor {
     /// Logs the warnings, which also depend on the inputs. If the bridges `are_new`, restarts the gateway with them.
     fn apply(&mut self, control: &Control, are_new: bool) {
         let (mut wanted, mut bridges, mut error) = (None, Vec::new(), None);
+        self.warnings.clear();
         match &self.accepted {
             None => {}
             Some((_, Err(unavailable))) => error = Some(unavailable.clone()),
             Some((request, Ok(review))) => {
                 let (config, mut request) = (control.config(), Request { task: Task::Run, ..request.clone() });
-                for warning in warnings(&config, &request.path, review).iter().chain(&review.mistakes) {
+                self.warnings = warnings(&config, &request.path, review);
+                for warning in self.warnings.iter().chain(&review.mistakes) {
                     tracing::warn!(target: LOG_TARGET, "{warning}");
                 }
                 let port = control.ports().tcp.unwrap_or_default();
@@ -165,7 +181,7 @@ impl BridgeSupervisor {
             }
         }
         for group in self.missing_groups() {
-            tracing::warn!(target: LOG_TARGET, %group, "this process is not in a file target's `group`, so the bridge cannot create files; restart it as root, or as a member");
+            tracing::warn!(target: LOG_TARGET, %group, "this process is not in a file target's `group`, so the bridge cannot create files; add its user to that group, and restart it");
         }
         if !are_new || !self.is_serving {
             return;
@@ -206,14 +222,33 @@ fn check_positions(control: &Control, config: &Config, review: &Review) -> Resul
     Ok(())
 }
 
+/// Fails if a bridge has only been renamed, because it would send the stored events again.
+fn check_names(running: &Review, new: &Review) -> Result<(), String> {
+    let lacks = |review: &Review, bridge: &BridgeOutline| review.bridges.iter().all(|it| it.group != bridge.group);
+    for bridge in new.bridges.iter().filter(|it| it.group == it.name && lacks(running, it)) {
+        let is_same =
+            |old: &&BridgeOutline| lacks(new, old) && (&old.filter, &old.target) == (&bridge.filter, &bridge.target);
+        if let Some(BridgeOutline { group, .. }) = running.bridges.iter().find(is_same) {
+            return Err(format!(
+                "bridge {}: set `group: {group}` to continue where that stopped, or another `group` to start again",
+                bridge.name
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Replaces the notice for the gateway's service, or removes it if there are no bridges.
 fn notify(path: &Path, wanted: Option<Request>) -> io::Result<()> {
-    let Some(Request { engine, .. }) = wanted else {
+    let Some(Request { engine, text, .. }) = wanted else {
         return fs::remove_file(path)
             .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) });
     };
     let (new, accepted_ns) = (path.with_extension("new"), UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64);
-    fs::write(&new, serde_json::to_vec(&Notice { engine, accepted_ns })?)?;
+    fs::write(
+        &new,
+        serde_json::to_vec(&Notice { engine, accepted_ns, checksum: Notice::checksum_of(&text.unwrap_or_default()) })?,
+    )?;
     fs::set_permissions(&new, Permissions::from_mode(0o644))?;
     fs::rename(new, path)
 }

@@ -60,7 +60,18 @@ impl ChildGateway {
             && self.started_at.is_none_or(|at| at.elapsed() >= self.retry_delay)
         {
             self.started_at = Some(Instant::now());
-            match GatewayProcess::start(request, |command| control.spawn(command)) {
+            // The journals of text files must not move when a reload changes their paths.
+            let state = control
+                .config()
+                .storage
+                .directory
+                .as_ref()
+                .and_then(|data| std::path::absolute(data.join("bridges")).ok());
+            let spawn = |mut command: std::process::Command| {
+                command.envs(state.map(|path| ("STATE_DIRECTORY", path)));
+                control.spawn(command)
+            };
+            match GatewayProcess::start(request, spawn) {
                 Ok(process) => self.process = Some(process),
                 Err(error) => self.fail(control, error),
             }

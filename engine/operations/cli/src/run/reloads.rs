@@ -13,8 +13,10 @@ const LOG_TARGET: &str = "eventstream::run::reloads";
 pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layout: LayoutOptions, bridges: Bridges) {
     while let Some(request) = requests.recv().await {
         let (control, layout, bridges) = (control.clone(), layout.clone(), bridges.clone());
-        let reloaded = tokio::task::spawn_blocking(move || reload(&control, &layout, &bridges)).await;
-        request.answer(reloaded.unwrap_or_else(|error| Err(error.to_string())));
+        let reloaded =
+            tokio::task::spawn_blocking(move || (reload(&control, &layout, &bridges), bridges.warnings())).await;
+        let (reloaded, warnings) = reloaded.unwrap_or_else(|error| (Err(error.to_string()), Vec::new()));
+        request.answer_with(reloaded, &warnings);
     }
 }
 

@@ -53,8 +53,13 @@ pub(super) const CONDITIONS: &[Condition] = &[
         title: "A bridge is not delivering: {}",
         remedy: "Correct the error, which the gateway also logs. Events wait for as long as retention allows.",
         detect: |all, out| {
-            for bridge in all.report.bridges.iter().filter(|bridge| matches!(&*bridge.state, "failing" | "down")) {
-                out.add(&bridge.name, bridge.last_error.as_deref().unwrap_or("Its gateway is not connected."));
+            for bridge in
+                all.report.bridges.iter().filter(|bridge| matches!(&*bridge.state, "failing" | "down" | "partial"))
+            {
+                out.add(
+                    &bridge.name,
+                    bridge.last_error.as_deref().unwrap_or("Its gateway is stopped, or logs a refusal."),
+                );
             }
         },
         ..PROBLEM
