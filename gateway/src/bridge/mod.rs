@@ -77,7 +77,13 @@ impl Bridges {
             let status = Arc::new(BridgeStatus::new(bridge.name.clone()));
             statuses.push(status.clone());
             let (engine, stop, failed) = (config.engine.clone(), stop.clone(), failed.clone());
-            Arc::new(Launcher { config: bridge, engine, status, merger: Arc::default(), stop, failed }).start()?;
+            let launcher = Arc::new(Launcher { config: bridge, engine, status, merger: Arc::default(), stop, failed });
+            match launcher.clone().start() {
+                Err(error) if launcher.config.is_in_engine_file => {
+                    drop(spawn("launcher", move || start_later(&launcher, error))?)
+                }
+                started => started?,
+            }
         }
         Ok(Self { statuses, failures })
     }
@@ -101,6 +107,16 @@ impl Bridges {
         while self.statuses.iter().flat_map(|status| status.running()).any(|reader| reader.has_subscribed()) {
             tokio::time::sleep(IDLE_PAUSE).await;
         }
+    }
+}
+
+/// Retries a bridge that could not start, so that the others need not wait for it.
+fn start_later(launcher: &Arc<Launcher>, error: String) {
+    const RETRY_DELAY: Duration = Duration::from_secs(10);
+    let mut started = Err(error);
+    while let Err(error) = started {
+        tracing::error!(%error, "a bridge cannot start; retrying, while its events wait in the log");
+        started = if launcher.stop.wait(RETRY_DELAY) { Ok(()) } else { launcher.clone().start() };
     }
 }
 

@@ -223,7 +223,11 @@ impl<'a> Reader<'a> {
                 }
                 self.warn_of_other_streams(&subscriber);
                 ahead.switch_to(ids.clone(), stream.clone(), subscriber.handle());
-                reporter.repeat(&if self.config.is_in_engine_file { subscriber.left_out() } else { Vec::new() });
+                reporter.repeat(&if self.config.is_in_engine_file && self.config.stream.is_none() {
+                    subscriber.left_out()
+                } else {
+                    Vec::new()
+                });
             }
             reporter.report(&subscriber, &self.status, |now| {
                 let in_rules = router.shaper.iter().flat_map(|shaper| shaper.unseen_fields(now));

@@ -110,7 +110,7 @@ settings! {
         /// The consumer group under which the engine stores the position.
         group: Option<String> => nullable(STRING), defaults_to("`name`");
         /// The stream to read, if the filter matches topics in several streams.
-        stream: Option<String> => nullable(STRING), defaults_to("derived from `filter`");
+        pub stream: Option<String> => nullable(STRING), defaults_to("derived from `filter`");
         /// The start position of a new consumer group.
         start: From = From::Earliest => From::WORDS;
         /// Limits of a batch.

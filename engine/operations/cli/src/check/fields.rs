@@ -76,7 +76,11 @@ fn problems(feeds: &[&Feed<'_>], usage: &FieldUse) -> Vec<String> {
         }
         FieldUse::Placeholder(text) => {
             let Placeholder { names, alternatives, .. } = Placeholder::parse(text).unwrap_or_default();
-            // `{raw|payload}` is meant for any input.
+            let is_field = |name: &str| feeds.iter().flat_map(|feed| &feed.schema).any(|schema| schema.names().any(|it| it == name) || schema.extractable.iter().any(|it| matches!(it, Extractable::Name(it) if it == name)));
+if let Some(name) = names.iter().find(|name| ["topic", "payload", "received"].contains(&name.as_str()) && is_field(name)) {
+return vec![format!("`{{{name}}}` is built in; for the input's field, write `{{payload.{name}}}`")];
+}
+// `{raw|payload}` is meant for any input.
             let needed = names.iter().zip(&alternatives).filter(|(name, _)| *name != "raw" || names.len() == 1);
             // A later alternative covers the feeds that lack an earlier one.
 let is_covered = |name: &String, source| names.last() != Some(name) && feeds.chunks(1).any(|feed| absence(feed, name, source).is_none());

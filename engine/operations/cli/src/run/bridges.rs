@@ -171,6 +171,7 @@ impl BridgeSupervisor {
             Some((request, Ok(review))) => {
                 let (config, mut request) = (control.config(), Request { task: Task::Run, ..request.clone() });
                 self.warnings = warnings(&config, &request.path, review);
+                self.warnings.extend(abandoned_positions(control, review));
                 for warning in self.warnings.iter().chain(&review.mistakes) {
                     tracing::warn!(target: LOG_TARGET, "{warning}");
                 }
@@ -222,12 +223,13 @@ fn check_positions(control: &Control, config: &Config, review: &Review) -> Resul
     Ok(())
 }
 
-/// Fails if a bridge has only been renamed, because it would send the stored events again.
+/// Fails if a bridge has been renamed, because it would send the stored events again.
 fn check_names(running: &Review, new: &Review) -> Result<(), String> {
     let lacks = |review: &Review, bridge: &BridgeOutline| review.bridges.iter().all(|it| it.group != bridge.group);
     for bridge in new.bridges.iter().filter(|it| it.group == it.name && lacks(running, it)) {
-        let is_same =
-            |old: &&BridgeOutline| lacks(new, old) && (&old.filter, &old.target) == (&bridge.filter, &bridge.target);
+        let is_same = |old: &&BridgeOutline| {
+            lacks(new, old) && old.filter == bridge.filter && old.target.lines().next() == bridge.target.lines().next()
+        };
         if let Some(BridgeOutline { group, .. }) = running.bridges.iter().find(is_same) {
             return Err(format!(
                 "bridge {}: set `group: {group}` to continue where that stopped, or another `group` to start again",
@@ -236,6 +238,22 @@ fn check_names(running: &Review, new: &Review) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Warns of each new bridge that starts over, although an unused position has the same filter.
+fn abandoned_positions(control: &Control, Review { bridges, .. }: &Review) -> Vec<String> {
+    let stored = control.names().and_then(|names| names.list().ok()).unwrap_or_default();
+    let warning = |new: &BridgeOutline| {
+        let old = &stored
+            .iter()
+            .find(|old| old.filter == new.filter && old.members == 0 && bridges.iter().all(|it| it.group != old.name))?
+            .name;
+        Some(format!(
+            "bridge {} is new, and does not continue where `{old}` stopped; for that, set `group: {old}`",
+            new.name
+        ))
+    };
+    bridges.iter().filter(|new| stored.iter().all(|old| old.name != new.group)).filter_map(warning).collect()
 }
 
 /// Replaces the notice for the gateway's service, or removes it if there are no bridges.

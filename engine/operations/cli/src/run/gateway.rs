@@ -2,11 +2,13 @@
 //!
 //! **Invariant**: a gateway starts only after the previous one has exited.
 
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use eventstream_bridging::{GatewayProcess, Request};
 use eventstream_control::engine::Control;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use super::LOG_TARGET;
 
@@ -61,11 +63,13 @@ impl ChildGateway {
         {
             self.started_at = Some(Instant::now());
             // The journals of text files must not move when a reload changes their paths.
+            let is_own = |data: &PathBuf| data.metadata().is_ok_and(|it| it.uid() == geteuid().as_raw());
             let state = control
                 .config()
                 .storage
                 .directory
-                .as_ref()
+                .clone()
+                .filter(is_own)
                 .and_then(|data| std::path::absolute(data.join("bridges")).ok());
             let spawn = |mut command: std::process::Command| {
                 command.envs(state.map(|path| ("STATE_DIRECTORY", path)));

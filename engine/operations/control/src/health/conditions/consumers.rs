@@ -28,7 +28,10 @@ pub(super) const CONDITIONS: &[Condition] = &[
         remedy: "Start the consumer, or remove the subscription with `eventstream subscriptions delete`.",
         alert: Alert::Rules(&["ConsumerLags"]),
         detect: |all, out| {
-            for (_, name, lag) in lagging(all).filter(|(one, ..)| one.members == 0 && one.unread_streams.is_empty()) {
+            let is_bridge = |one: &Consumer| all.report.bridges.iter().any(|bridge| bridge.name == one.name);
+            for (_, name, lag) in
+                lagging(all).filter(|(one, ..)| one.members == 0 && !is_bridge(one) && one.unread_streams.is_empty())
+            {
                 out.add(&name, format!("{lag} events are waiting."));
             }
         },
@@ -58,7 +61,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
             {
                 out.add(
                     &bridge.name,
-                    bridge.last_error.as_deref().unwrap_or("Its gateway is stopped, or logs a refusal."),
+                    bridge.last_error.as_deref().unwrap_or("It is not connected; see the gateway's log."),
                 );
             }
         },
