@@ -65,9 +65,17 @@ impl SearchParameters {
         (search.last, search.limit, search.top, search.count) = (self.last, self.limit, self.top, self.count);
         [search.by, search.sum, search.min, search.max, search.distinct] =
             [self.by, self.sum, self.min, self.max, self.distinct].map(list);
-        search.words.extend(self.words.iter().flat_map(|words| words.split_whitespace()).map(String::from));
+        search.words.extend(self.words.iter().flat_map(|words| terms(words)).map(String::from));
         Ok(search)
     }
+}
+
+/// Splits words at spaces, except within double quotes.
+fn terms(words: &str) -> impl Iterator<Item = &str> {
+    let parts = words.split('"').zip([false, true].into_iter().cycle());
+    parts
+        .flat_map(|(part, is_quoted)| part.split(move |letter| letter == ' ' && !is_quoted))
+        .filter(|term| !term.is_empty())
 }
 
 struct Lines {

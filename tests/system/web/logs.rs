@@ -102,6 +102,10 @@ fn logs_can_be_paged_filtered_downloaded_and_followed() {
         browser.wait_for_text("#notices", error);
     }
 
+    browser.visit("events?words=WHOLE&live=1");
+    browser.wait_for_text("#status", "· live");
+    publish(&engine, ["wholesale", "a whole", "whole:", "whole"].map(|text| ("syslog/a", line(451, 6, text))));
+    browser.wait_for_text("#status", "3 events · live");
     browser.visit("events?where=severity<=err&live=1");
     browser.wait_for_text("#status", "1 event · live");
     publish(&engine, [("syslog/a", line(451, 6, "filtered")), ("syslog/a", line(452, 2, "live"))]);

@@ -164,8 +164,13 @@ fn respond(
 fn check_live(Job { search, topics, .. }: &Job) -> Result<(), SearchError> {
     let mut selection = Search::new(&search.filter);
     (selection.condition, selection.text) = (search.condition.clone(), search.text.clone());
+    (selection.ignore_case, selection.both_directions) = (search.ignore_case, search.both_directions);
+    selection.words.clone_from(&search.words);
     if *search != selection {
-        return Err(SearchError::refused("bad_request", "a live view takes only `filter`, `where` and `text`"));
+        return Err(SearchError::refused(
+            "bad_request",
+            "a live view takes only `filter`, `where`, `words` and `text`",
+        ));
     }
     if topics.len() > TAIL_FILTERS_MAX {
         let message = format!("the topic overlaps more than {TAIL_FILTERS_MAX} of your permissions; narrow it");

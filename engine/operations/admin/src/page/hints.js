@@ -47,7 +47,7 @@ async function diagnose(query, suggestions, newest) {
     const misspelled = misspelling(where, await suggestions.fields(topic));
     if (misspelled) return misspelled;
     if (words && (!(where || text) || await newest({ ...all, ...range, words: [] }))) {
-      return ['No event in this time range has all of these as whole words.', 'Search for them as text', { words: null, text: words, case: 'ignore' }];
+      return ['No event in this time range has all of these as whole words.', 'Search for them as text', { words: null, text: words.replace(/^"([^"]+)"$/, '$1'), case: 'ignore' }];
     }
     if (text && !query.ignoresCase && await newest({ ...all, ...range, ignore_case: true })) return ['The text occurs only in another case.', 'Match any case', { case: 'ignore' }];
     if (text && (!where || await newest({ filter: topic, where, ...range }))) return ['No event in this time range contains the text.', 'Remove the text', { text: null }];

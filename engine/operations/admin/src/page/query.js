@@ -37,10 +37,14 @@ const UNIT_MS = { s: 1000, m: 60_000, h: 3_600_000, d: DAY_MS };
 export const NO_PAGE = { before: null, after: null, around: null };
 
 /**
- * Splits words at spaces, except within double quotes.
+ * Splits words at spaces, except within double quotes. Leaves out punctuation between them.
  * @param {string} words
  */
-export const termsOf = (words) => [...words.matchAll(/"([^"]+)"|\S+/g)].map(([term, quoted]) => quoted ?? term);
+export function termsOf(words) {
+  const all = [...words.matchAll(/"([^"]+)"|\S+/g)].map(([term, quoted]) => quoted ?? term);
+  const terms = all.filter((term) => /[\p{L}\p{N}]/u.test(term));
+  return terms.length > 0 ? terms : all;
+}
 
 /** @param {string} text */
 export const durationMs = (text) => parseInt(text, 10) * UNIT_MS[text.slice(-1)];
