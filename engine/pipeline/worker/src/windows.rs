@@ -18,7 +18,7 @@ use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, FramePool, Frames, Slab};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_dispatch::{SpillPool, WindowLimits, WindowProfiles, topic_word};
-use eventstream_storage::rows::printed_bytes;
+use eventstream_storage::format::rows::printed_bytes;
 
 use super::backlog::{Backlog, BacklogSlot};
 use super::deadlines::Deadlines;

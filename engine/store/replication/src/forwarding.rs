@@ -25,7 +25,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{State, StateCell};
 use eventstream_metrics::{Counter, Counters, DeadLetterReason};
-use eventstream_storage::rows::{FramePrinter, printed_bytes};
+use eventstream_storage::format::rows::{FramePrinter, printed_bytes};
 use eventstream_storage::{DeadLetterSender, Sent};
 
 use super::batch::{BATCH_BYTES, EXPIRED, Statuses, frame_bytes, frames_of, push_frame};

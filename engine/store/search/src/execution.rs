@@ -19,9 +19,8 @@ use eventstream_storage::log::{Gap, Query, Searched};
 use serde_json::Value;
 
 use super::catalog::{Catalog, omission};
-use super::chart;
 use super::paging::Page;
-use super::plan::{Output, Plan};
+use super::plan::{Output, Plan, chart};
 use super::scan::{Scan, Step};
 use crate::time;
 

@@ -8,7 +8,7 @@
 //!                       outbox ─► delivery agent, or admin port
 //! ```
 //!
-//! For the web page, [`chart`] and [`paging`] give the result another form, and [`sources`] lists what can be searched.
+//! For the web page, [`plan::chart`] and [`paging`] give the result another form, and [`sources`] lists what can be searched.
 //!
 //! - **Threads**: in an engine, [`service`] gives each search a low-priority thread of its own. A long search starts
 //!   further threads, which read and filter ahead of it.
@@ -19,7 +19,6 @@
 #![forbid(unsafe_code)]
 
 mod catalog;
-mod chart;
 mod execution;
 mod outbox;
 mod paging;

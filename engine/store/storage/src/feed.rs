@@ -71,7 +71,7 @@ impl Batch {
     fn checksum_bodies(&mut self) {
         while let Some(prefix) = Prefix::parse(&self.bytes[self.checksummed..]) {
             let end = self.checksummed + prefix.bytes;
-            if !super::rows::has_row(&self.bytes[self.checksummed..end]) {
+            if !super::format::rows::has_row(&self.bytes[self.checksummed..end]) {
                 format::checksum_body(&mut self.bytes[self.checksummed..end]);
             }
             self.checksummed = end;

@@ -31,12 +31,12 @@ use self::unsettled::{PendingAck, Unsettled};
 use super::consumer_letters::ConsumerLetterReceiver;
 use super::dead_letter::{DeadLetter, DeadLetterGauges, Refusing};
 use super::disk_status::{Change, DiskTroubles};
+use super::format::rows::FramePrinter;
 use super::format::{LetterQueue, rejection_text};
 use super::letter_control::{LetterCommand, LetterCommands, Purge};
 use super::letters::{Letter, LetterCounts, Letters};
 use super::log::{Position, Refused};
 use super::replay::{Queues, ReplaySource, Replayer, Replays};
-use super::rows::FramePrinter;
 use super::spool::Spool;
 
 const LOG_TARGET: &str = "eventstream::storage::letter_agent";

@@ -50,8 +50,6 @@ mod maintenance;
 mod replay;
 mod retainer;
 mod retention_file;
-#[doc(hidden)]
-pub mod rows;
 mod run_file;
 #[doc(hidden)]
 pub mod run_loader;

@@ -17,7 +17,7 @@ use eventstream_core::memory::{Event, Frames};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Clock;
 use eventstream_core::runtime::waker::Waker;
-use eventstream_storage::rows::{FramePrinter, printed_bytes};
+use eventstream_storage::format::rows::{FramePrinter, printed_bytes};
 
 use super::frames::{self, DELIVERY_BYTES, Made, NO_OFFSET, Origin};
 use super::interest::Interest;

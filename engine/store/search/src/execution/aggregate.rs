@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::Execution;
 use crate::catalog::Catalog;
-use crate::chart::Chart;
+use crate::plan::chart::Chart;
 use crate::plan::{Output, ROWS_MAX, signed};
 use crate::scan::{Scan, Step};
 

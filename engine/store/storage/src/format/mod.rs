@@ -36,6 +36,8 @@ mod header;
 mod position;
 mod reason;
 mod record;
+#[doc(hidden)]
+pub mod rows;
 
 pub use block::Contents;
 pub use header::{HEADER_BYTES, STREAM_NAME_BYTES_MAX, SegmentHeader, SegmentName};

@@ -10,7 +10,7 @@ use super::super::topics::TopicSet;
 use super::event_log::EventLog;
 use super::index::RecordRange;
 use super::pending::Pending;
-use crate::rows::has_row;
+use crate::format::rows::has_row;
 
 /// The reason why a record could not be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

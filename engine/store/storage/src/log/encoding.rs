@@ -22,8 +22,8 @@ use super::pool::{Pool, Worker};
 use super::unwritten::encoded_records;
 use super::view::View;
 use crate::error::StorageError;
+use crate::format::rows::FramePrinter;
 use crate::format::{BLOCK_HEADER_BYTES, BLOCK_MAGIC, BlockEncoder, BlockHeader, HEADER_BYTES};
-use crate::rows::FramePrinter;
 
 /// The smallest flood.
 const FLOOD_BYTES: usize = 128 << 10;

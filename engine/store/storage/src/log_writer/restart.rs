@@ -18,9 +18,9 @@ use eventstream_core::counters::{Counter, LostReason};
 use eventstream_core::frame::Class;
 
 use super::{Health, LOG_TARGET, LogWriter};
+use crate::format::rows::FramePrinter;
 use crate::format::topic_of;
 use crate::log::{EventLog, Refused, encoded_records, records_in};
-use crate::rows::FramePrinter;
 use crate::spool::Spool;
 
 pub(super) struct Restart {

@@ -42,7 +42,7 @@ impl Lines {
     pub fn save(mut self, frames: &mut Vec<u8>) -> (SavedLines, Vec<u8>, PassedBytes) {
         self.report_buffered();
         frames.extend_from_slice(self.frames.filled());
-        *frames = eventstream_storage::rows::print_frames(frames);
+        *frames = eventstream_storage::format::rows::print_frames(frames);
         let unsplit = std::mem::take(&mut self.read).filled().to_vec();
         let saved = SavedLines {
             sender: self.peer.socket_address(),

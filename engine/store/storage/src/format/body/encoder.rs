@@ -9,7 +9,7 @@ use foldhash::HashMap;
 use super::{BLOCK_RECORDS_FULL, BlockDecoder, CODES_BYTES, ENVELOPE_BYTES_FULL, Extras, Lists};
 use crate::format::block::BlockHeader;
 use crate::format::record::{CLASS_AT, RECORD_ALIGN, RECORD_BYTES_MIN, RecordView};
-use crate::rows::{FramePrinter, has_row};
+use crate::format::rows::{FramePrinter, has_row};
 
 /// Total size of the payloads outside of the columns at which a block is full. Larger blocks gain little on such text.
 const PAYLOAD_BYTES_FULL: usize = 256 << 10;

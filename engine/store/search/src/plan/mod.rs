@@ -1,5 +1,7 @@
 //! Validates and compiles a search.
 
+pub(super) mod chart;
+
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use eventstream_storage::TopicFilter;
 use eventstream_text::units;
 use eventstream_text::yaml::shown;
 
-use super::chart::Chart;
+use self::chart::Chart;
 use super::paging::Boundary;
 use crate::time;
 

@@ -7,7 +7,7 @@ use eventstream_core::frame::{FLAG_ROW, LENGTH_BYTES, Shape};
 use eventstream_record::columns::TypedRow;
 use eventstream_record::scalars::HourCache;
 
-use crate::format::{PREFIX_BYTES, RECORD_BYTES_MIN, RecordView, event_bytes};
+use super::record::{PREFIX_BYTES, RECORD_BYTES_MIN, RecordView, event_bytes};
 
 /// More than the largest event of a decoder, and the space that printing needs to spare.
 const BUFFER_BYTES: usize = 66 << 10;

@@ -9,12 +9,12 @@ use eventstream_client::{Search, SearchError};
 use eventstream_record::{Column, Ranking, Role, Window};
 use serde_json::{Map, Value, json};
 
-use super::plan::{Output, Plan, invalid, signed};
+use super::{Output, Plan, invalid, signed};
 
 const INTERVALS_MAX: u128 = 2000;
 const TOP_MAX: u64 = 100;
 
-pub(super) struct Chart {
+pub(crate) struct Chart {
     first: Window,
     /// The result of the first pass, which is not needed without `by`.
     pub keys: Option<Ranking>,
@@ -29,7 +29,7 @@ pub(super) struct Chart {
 }
 
 impl Plan {
-    pub(super) fn new_chart(&self, search: &Search) -> Result<Chart, SearchError> {
+    pub(crate) fn new_chart(&self, search: &Search) -> Result<Chart, SearchError> {
         let incomplete = || invalid("chart", "needs `since`, `until` and `every`, and at most one `sum`");
         let (Some(since_ns), Some(until_ns), Output::Rows { every: Some(every), .. }, ..=1) =
             (self.since_ns, self.until_ns, self.output, search.sum.len())
@@ -59,7 +59,7 @@ impl Plan {
 
 impl Chart {
     /// Adds the rows of an interval, or of the whole range in the first pass.
-    pub(super) fn add(&mut self, window: Window, ranking: Ranking) {
+    pub(crate) fn add(&mut self, window: Window, ranking: Ranking) {
         if window.start_ns >= self.first.start_ns {
             let index = ((window.start_ns - self.first.start_ns) / (self.first.end_ns - self.first.start_ns)) as usize;
             let amounts = ranking.amounts_of(self.keys.as_ref().unwrap_or(&ranking));
@@ -72,7 +72,7 @@ impl Chart {
 }
 
 /// `delay_ns` is the time that the rows of summaries took to be stored.
-pub(super) fn to_json(chart: &Chart, columns: &[Column], delay_ns: i64) -> Value {
+pub(crate) fn to_json(chart: &Chart, columns: &[Column], delay_ns: i64) -> Value {
     let rows = chart.keys.iter().flat_map(|keys| keys.rows(chart.first));
     let has_other = chart.keys.as_ref().is_some_and(|keys| keys.row_count() > chart.series.len());
     let series = rows.zip(&chart.series).map(|(row, amounts)| {
