@@ -21,6 +21,9 @@ const KERNEL_NS: u32 = 1076;
 const SOCKET_NS: u32 = 2300 - 1213 - DISPATCH_NS - WORKER_NS;
 /// The inverse of the throughput of `log_64b`.
 const LOG_NS: u32 = 281;
+/// The stages "receive to worker" and "order and write" of a stored flow, in `storage.md`.
+const FLOW_NS: u32 = 348;
+const FLOW_LOG_NS: u32 = 132;
 
 /// The stage that is expected to limit throughput.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -38,6 +41,7 @@ struct Load {
     description: String,
     kernel_ns: u32,
     ingest_ns: u32,
+    log_ns: u32,
     /// Share of the records that become events.
     kept: f64,
     class: Class,
@@ -50,6 +54,7 @@ impl Load {
             description: "one small event per datagram".into(),
             kernel_ns: KERNEL_NS,
             ingest_ns: if nic.queues.is_empty() { SOCKET_NS } else { XDP_NS },
+            log_ns: LOG_NS,
             kept: 1.0,
             class: inputs().next().map_or(Priority::Medium, |input| input.priority).class(),
         })
@@ -63,15 +68,22 @@ impl Load {
             Keep::OneIn(count) => 1.0 / f64::from(count),
             Keep::All => 1.0,
         };
-        // The process times of the `decode_*` cases, and their records per datagram. They include storing the kept
-        // records, so they are upper bounds. JSON has no case of its own.
-        let (ingest_ns, records) = match decoding.decode {
-            Decoder::Flow => (190 + (kept * (2415.0 - 190.0)) as u32, 28),
-            Decoder::Statsd => (388, 37),
-            Decoder::Syslog | Decoder::Json => (1162, 1),
+        // The process times of the `decode_*` cases, and their records per datagram. Those of text include storing
+        // the records, so they are upper bounds. JSON has no case of its own.
+        let (ingest_ns, log_ns, records) = match decoding.decode {
+            Decoder::Flow => (190 + (kept * f64::from(FLOW_NS - 190)) as u32, FLOW_LOG_NS, 28),
+            Decoder::Statsd => (388, LOG_NS, 37),
+            Decoder::Syslog | Decoder::Json => (1162, LOG_NS, 1),
         };
         let description = format!("records decoded by input {}", input.name);
-        Some(Self { description, kernel_ns: KERNEL_NS / records, ingest_ns, kept, class: input.priority.class() })
+        Some(Self {
+            description,
+            kernel_ns: KERNEL_NS / records,
+            ingest_ns,
+            log_ns,
+            kept,
+            class: input.priority.class(),
+        })
     }
 
     /// Returns an agent's time per record of the whole load.
@@ -94,7 +106,7 @@ pub(super) fn predict(config: &Config, machine: &Machine, nic: &Nic, runners: &[
     limits.extend(of_kernel(config, machine, nic, &load));
     if config.storage.directory.is_some() && is_logged(load.class) {
         let advice = "one thread writes the log; use a faster disk, filter or summarize records, or add hosts".into();
-        limits.push(Limit { cost_ns: load.kept * f64::from(LOG_NS), stage: "log", advice });
+        limits.push(Limit { cost_ns: load.kept * f64::from(load.log_ns), stage: "log", advice });
     }
     let slowest = limits.into_iter().rev().max_by(|one, other| one.cost_ns.total_cmp(&other.cost_ns));
     slowest.map(|Limit { stage, advice, .. }| Bottleneck { stage, load: load.description, advice }).unwrap_or_default()
