@@ -140,13 +140,34 @@ impl Bottleneck {
         self.trend.served_bytes += bytes;
     }
 
-    pub fn tick(&mut self, now: Nanos, notes: &mut spsc::Producer<ShedNote>) {
+    /// Events of moved topics can wait for a stall while others pass, so they alone do not show an overload.
+    pub fn tick(&mut self, now: Nanos, has_only_moved: bool, notes: &mut spsc::Producer<ShedNote>) {
         let is_empty = self.levels == Levels::default();
         self.waited_ns = if is_empty { self.waited_ns } else { now };
         self.is_watched = now < self.waited_ns + WATCH_NS;
-        self.trend.tick(is_empty, now);
+        self.trend.tick(is_empty || has_only_moved, now);
         if self.shares.tick(now, notes) {
             self.division_bytes = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_that_only_wait_for_a_move_are_no_overload() {
+        for has_only_moved in [false, true] {
+            let (mut bottleneck, mut notes) = (Bottleneck::new(5_000_000_000), spsc::ring(8).0);
+            bottleneck.watch(0);
+            for step in 1..1000 {
+                bottleneck.offer_unshed(200);
+                bottleneck.serve(100);
+                bottleneck.levels[Priority::Medium as usize] += 100;
+                bottleneck.tick(step * 10_000_000, has_only_moved, &mut notes);
+            }
+            assert_eq!(bottleneck.is_standing(), !has_only_moved);
         }
     }
 }

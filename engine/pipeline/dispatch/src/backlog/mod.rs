@@ -243,8 +243,9 @@ impl Backlog {
                 self.bottlenecks[new].watch(now);
             }
         }
+        let has_only_moved = self.links.iter().map(|link| link.moved_count).sum::<u64>() == self.len;
         for bottleneck in self.bottlenecks.iter_mut().filter(|bottleneck| bottleneck.is_watched) {
-            bottleneck.tick(now, &mut self.spec.notes);
+            bottleneck.tick(now, has_only_moved, &mut self.spec.notes);
         }
         self.spec.pool.reclaim();
         self.pages.tick(&mut self.spec.pool, now);
