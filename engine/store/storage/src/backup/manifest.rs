@@ -41,7 +41,7 @@ pub(super) struct Manifest {
     pub files: BTreeMap<String, u32>,
     /// The modification time of the source's positions file when it was copied.
     pub positions_modified_ns: Option<u64>,
-    /// The copies that the last run left corrupt, if that was complete. Earlier releases do not write this.
+    /// The copies that may be corrupt, once a run has completed. Earlier releases do not write this.
     pub corrupt: Option<BTreeSet<String>>,
     checksum: Option<u32>,
 }

@@ -124,7 +124,7 @@ impl<'t> Target<'t> {
             None => return refuse("its file `backup` is not a valid manifest; use a new directory"),
         }
         this.manifest.identity = identity;
-        this.suspects = this.manifest.corrupt.take();
+        this.suspects = this.manifest.corrupt.clone();
         this.faulty.extend(this.manifest.differences(path).into_iter().map(|(name, _)| name));
         this.remove_partial_files();
         if is_new {
@@ -151,6 +151,8 @@ impl<'t> Target<'t> {
                 self.report(&name, format!("the backup's copy {difference}, and the source cannot replace it"));
             }
             self.manifest.corrupt = Some(std::mem::take(&mut self.corrupt_copies));
+        } else {
+            self.corrupt_copies.extend(self.faulty.iter().cloned());
         }
         self.save_manifest()?;
         let is_repaired = |name: &&String| self.path(name).exists() && !self.has_reported(name);
@@ -163,6 +165,7 @@ impl<'t> Target<'t> {
     }
 
     fn save_manifest(&mut self) -> Result<(), StorageError> {
+        self.manifest.corrupt.iter_mut().for_each(|known| known.extend(self.corrupt_copies.iter().cloned()));
         self.manifest.write(&self.directory)
     }
 
