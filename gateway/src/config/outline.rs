@@ -47,8 +47,10 @@ impl Bridge {
         uses.placeholders("shape.text", shape.text.iter().flat_map(|text| text.placeholders()));
         uses.placeholders("shape.time", &shape.time);
         uses.placeholders("target", self.target.name_placeholders());
+        let mut paths = Vec::new();
         match &self.target {
             Target::File(file) => {
+                paths.extend(file.all_rules().into_iter().filter_map(|rule| Some(rule.path?.to_string())));
                 if let [rules @ .., last] = &file.all_rules()[..] {
                     (0..).zip(rules).for_each(|(index, rule)| uses.rule(&format!("target.file.rules[{index}]"), rule));
                     uses.rule("target.file", last);
@@ -76,6 +78,7 @@ impl Bridge {
             condition: self.payload_filter.clone(),
             stream: self.stream.clone(),
             target: self.target.describe(),
+            paths,
             uses: uses.0,
         }
     }

@@ -52,7 +52,7 @@ settings! {
         /// The name or number of their group. The gateway's user must be a member.
         pub group: Option<String> => optional(STRING), defaults_to("the gateway's");
         /// Directory for the journal that prevents doubled and partial lines after a crash. For a gateway that it starts,
-        /// the engine sets `$STATE_DIRECTORY` to `bridges` in its data directory.
+        /// the engine sets `$STATE_DIRECTORY` to `bridges` in its data directory, if the gateway can write there.
         state_directory: Option<PathBuf>
             => optional(PATH), defaults_to("`$STATE_DIRECTORY`, or `.eventstream` in the fixed part of the last path");
     }

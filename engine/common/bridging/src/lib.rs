@@ -92,6 +92,8 @@ pub struct BridgeOutline {
     pub stream: Option<String>,
     /// The destination, in one or more lines.
     pub target: String,
+    /// The templates of its text files.
+    pub paths: Vec<String>,
     /// Each key that refers to fields.
     pub uses: Vec<(String, FieldUse)>,
 }

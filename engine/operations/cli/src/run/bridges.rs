@@ -228,7 +228,9 @@ fn check_names(running: &Review, new: &Review) -> Result<(), String> {
     let lacks = |review: &Review, bridge: &BridgeOutline| review.bridges.iter().all(|it| it.group != bridge.group);
     for bridge in new.bridges.iter().filter(|it| it.group == it.name && lacks(running, it)) {
         let is_same = |old: &&BridgeOutline| {
-            lacks(new, old) && old.filter == bridge.filter && old.target.lines().next() == bridge.target.lines().next()
+            lacks(new, old)
+                && ((&old.filter, &old.target) == (&bridge.filter, &bridge.target)
+                    || old.paths.iter().any(|path| bridge.paths.contains(path)))
         };
         if let Some(BridgeOutline { group, .. }) = running.bridges.iter().find(is_same) {
             return Err(format!(
@@ -249,7 +251,7 @@ fn abandoned_positions(control: &Control, Review { bridges, .. }: &Review) -> Ve
             .find(|old| old.filter == new.filter && old.members == 0 && bridges.iter().all(|it| it.group != old.name))?
             .name;
         Some(format!(
-            "bridge {} is new, and does not continue where `{old}` stopped; for that, set `group: {old}`",
+            "bridge {} is new, so it may repeat what `{old}` has sent; if it replaces `{old}`, delete that subscription",
             new.name
         ))
     };

@@ -63,13 +63,14 @@ impl ChildGateway {
         {
             self.started_at = Some(Instant::now());
             // The journals of text files must not move when a reload changes their paths.
-            let is_own = |data: &PathBuf| data.metadata().is_ok_and(|it| it.uid() == geteuid().as_raw());
+            // Without its capabilities, root cannot write to another user's directory.
+            let is_writable = |data: &PathBuf| !geteuid().is_root() || data.metadata().is_ok_and(|it| it.uid() == 0);
             let state = control
                 .config()
                 .storage
                 .directory
                 .clone()
-                .filter(is_own)
+                .filter(is_writable)
                 .and_then(|data| std::path::absolute(data.join("bridges")).ok());
             let spawn = |mut command: std::process::Command| {
                 command.envs(state.map(|path| ("STATE_DIRECTORY", path)));
