@@ -22,8 +22,8 @@ const SOCKET_NS: u32 = 2300 - 1213 - DISPATCH_NS - WORKER_NS;
 /// The inverse of the throughput of `log_64b`.
 const LOG_NS: u32 = 281;
 /// The stages "receive to worker" and "order and write" of a stored flow, in `storage.md`.
-const FLOW_NS: u32 = 348;
-const FLOW_LOG_NS: u32 = 132;
+const FLOW_NS: u32 = 303;
+const FLOW_LOG_NS: u32 = 120;
 
 /// The stage that is expected to limit throughput.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
