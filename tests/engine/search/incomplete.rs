@@ -72,8 +72,10 @@ fn retention_and_corruption_make_a_result_incomplete() {
     engine.drain().assert_balanced();
 
     let files = fs::read_dir(directory.join("log/default")).unwrap().map(|entry| entry.unwrap().path());
-    let segment = files.filter(|path| fs::metadata(path).unwrap().len() > 1 << 20).min().unwrap();
-    fs::File::options().write(true).open(segment).unwrap().write_all_at(b"corrupt", 500_000).unwrap();
+    // The oldest file may have expired without being deleted yet.
+    for segment in files.filter(|path| fs::metadata(path).unwrap().len() > 1 << 20) {
+        fs::File::options().write(true).open(segment).unwrap().write_all_at(b"corrupt", 500_000).unwrap();
+    }
     assert_incomplete(&search(&["a", "--count", "--directory", directory.to_str().unwrap()]), "corrupt or missing");
 }
 
