@@ -11,7 +11,7 @@ pub struct Findings {
     /// Problems that `--strict` turns into errors.
     pub warnings: Vec<String>,
     pub errors: Vec<String>,
-    /// Those of the warnings that are about a file that cannot be opened.
+    /// The warnings about a file that cannot be opened.
     pub missing_files: Vec<String>,
 }
 

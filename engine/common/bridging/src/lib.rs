@@ -75,7 +75,7 @@ pub struct Review {
     pub warnings: Vec<String>,
     /// Settings that cannot work. They fail a check, but not the start of the other bridges.
     pub mistakes: Vec<String>,
-    /// Those of the warnings that are about a file that cannot be opened.
+    /// The warnings about a file that cannot be opened.
     pub missing_files: Vec<String>,
     /// The ids of the groups that file targets give to their files.
     pub file_groups: Vec<u32>,

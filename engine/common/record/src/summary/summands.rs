@@ -37,7 +37,7 @@ pub struct Scope {
 pub(super) enum Keys {
     All,
     Selected(Arc<Selection>),
-    /// Those with these hashes.
+    /// The keys with these hashes.
     Listed(Arc<HashSet<u64>>),
 }
 

@@ -32,7 +32,7 @@ use super::record::{CLASS_AT, PREFIX_BYTES, RECORD_BYTES_MAX, RECORD_BYTES_MIN, 
 pub(crate) const BLOCK_RECORDS_FULL: u64 = 8192;
 /// Size of the records, without the payloads in columns, at which a block is full.
 const ENVELOPE_BYTES_FULL: usize = 1 << 20;
-/// Maximum total size of a block's records, and thus of each of its lists. One that is not full can take in a full one.
+/// Maximum total size of a block's records, and thus of each of its lists. It allows merging with a full block.
 const DECODED_BYTES_MAX: usize = JSON_BYTES_MAX + 3 * ENVELOPE_BYTES_FULL + RECORD_BYTES_MAX;
 /// Maximum size of a body. It allows for data that grows when it is encoded.
 pub(crate) const BODY_BYTES_MAX: u64 = 2 * DECODED_BYTES_MAX as u64;
