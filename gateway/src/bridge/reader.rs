@@ -310,7 +310,7 @@ impl<'a> Reader<'a> {
 
     fn warn_of_other_streams(&self, subscriber: &Subscriber) {
         let left_out = subscriber.left_out();
-        if !left_out.is_empty() {
+        if !left_out.is_empty() && self.config.stream.is_none() {
             tracing::warn!(
                 bridge = self.config.name,
                 streams = left_out.join(", "),
