@@ -287,8 +287,8 @@ inputs: []
 # a list of bridges
 # bridges:
 
-# The keys `engine`, `status` and `log` of the process that runs the bridges. Its address for the engine defaults to
-# that under `listen`.
+# The keys `engine`, `status`, `log` and `snmp` of the process that runs the bridges. Its address for the engine
+# defaults to that under `listen`.
 # Can be reloaded.
 # a mapping
 # gateway:

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use eventstream_decode::{ColumnType, SharedTable};
 
+use crate::freshness::Freshness;
 use crate::spec::{Column, Contents, FileSpec, Format, shown};
 use crate::{csv, mmdb};
 
@@ -39,6 +40,7 @@ pub struct FileStatus {
 #[derive(Debug, Default)]
 struct State {
     status: FileStatus,
+    freshness: Freshness,
     /// The way in which the table in use was read. Only a reload changes what it has decided.
     decided: Option<FileSpec>,
     /// The size of the file that is in use.
@@ -122,6 +124,11 @@ impl TableFile {
         self.lock().status.clone()
     }
 
+    /// Returns the reason why rows may be out of date, according to the file's writer.
+    pub fn staleness(&self) -> Option<String> {
+        self.lock().freshness.staleness()
+    }
+
     /// Describes how a CSV table has been read, in the terms of the configuration.
     pub fn reading(&self) -> Option<String> {
         let FileSpec { path, format, columns } = self.lock().decided.clone()?;
@@ -171,9 +178,10 @@ impl TableFile {
         )))
     }
 
-    fn publish(&self, Contents { table, warning, spec }: Contents, version: Version) {
+    fn publish(&self, Contents { table, warning, spec, freshness }: Contents, version: Version) {
         let mut state = self.lock();
         state.status = FileStatus { entry_count: Some(table.entry_count()), error: None, warning };
+        state.freshness = freshness;
         let Version([_, _, bytes], _) = version;
         (state.read, state.decided, state.loaded_bytes) = (Some(version), Some(spec), bytes);
         self.table.publish(table);

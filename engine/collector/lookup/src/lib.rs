@@ -11,6 +11,7 @@
 
 mod csv;
 mod file;
+mod freshness;
 mod mmdb;
 mod resolver;
 mod spec;

@@ -72,7 +72,12 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, String> {
             table.add_alias(first.into(), bits);
         }
     }
-    Ok(Contents { spec: spec.clone(), table, warning: (!lacking.is_empty()).then_some(message) })
+    Ok(Contents {
+        freshness: Default::default(),
+        spec: spec.clone(),
+        table,
+        warning: (!lacking.is_empty()).then_some(message),
+    })
 }
 
 enum Scalar {

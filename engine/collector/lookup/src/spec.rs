@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use eventstream_decode::{ColumnType, Table};
 
+use crate::freshness::Freshness;
+
 /// A file, and the parts of it that a lookup uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileSpec {
@@ -85,6 +87,7 @@ pub(crate) struct Contents {
     pub(crate) spec: FileSpec,
     pub(crate) table: Table,
     pub(crate) warning: Option<String>,
+    pub(crate) freshness: Freshness,
 }
 
 /// The line of an error, or 0 if it has none, and the message.

@@ -146,7 +146,7 @@ fn install_service(source: &Path, files: &[RecipeFile]) -> Result<(), String> {
         );
     }
     execute(Command::new("systemctl").args(["restart", "eventstream"]))?;
-    if config.bridges.file_text().is_some() {
+    if config.gateway_text().is_some() {
         execute(Command::new("systemctl").args(["start", "eventstream-bridges"]))?;
     }
     print("restarted the service; `eventstream status` shows its state")

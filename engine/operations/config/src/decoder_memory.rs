@@ -77,7 +77,7 @@ impl Config {
     /// the memory that all tables need when they are full.
     #[doc(hidden)]
     pub fn shrink_default_tables(&mut self, limit_bytes: u64, datagram_agents: usize) -> u64 {
-        let factor = |lookup: &Lookup| if lookup.table.is_some() { CSV_FACTOR } else { MMDB_FACTOR };
+        let factor = |lookup: &Lookup| if lookup.mmdb.is_none() { CSV_FACTOR } else { MMDB_FACTOR };
         let files = BTreeMap::from_iter(self.lookups().filter_map(|lookup| Some((lookup.path()?, factor(lookup)))));
         let lookup_bytes: u64 =
             files.iter().map(|(path, factor)| path.metadata().map_or(0, |it| it.len() * factor)).sum();

@@ -1,11 +1,18 @@
 //! The sections of the file that only the gateway reads. The engine neither expands their variables nor prints them.
+//! The one exception is `gateway.snmp.file`, the table that the gateway writes and the engine reads.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use eventstream_settings::{Item, Kind, Shape, Written};
+use eventstream_text::yaml::{Lookup, expand};
 
+use super::Config;
 use super::document::{Node, Value};
+
+/// The gateway's default for `snmp.file`.
+const SNMP_FILE: &str = "/var/cache/eventstream-gateway/interfaces.csv";
 
 /// A section that `eventstream run` passes on to the gateway. A program that embeds the engine ignores it.
 #[derive(Clone, Default)]
@@ -13,19 +20,25 @@ use super::document::{Node, Value};
 pub struct GatewaySection {
     /// The hash of the values, and the text of the whole file. `None` if the section is absent or empty.
     content: Option<(u64, Arc<str>)>,
+    /// The table of interfaces, if the section has `snmp`.
+    pub(super) snmp_file: Option<PathBuf>,
 }
 
 impl GatewaySection {
     /// Takes the value of a top-level key out of a document.
-    pub(super) fn take(document: &mut Node<'_>, key: &str, text: &str) -> Self {
-        let Value::Map(entries) = &mut document.value else { return Self::default() };
-        let Some(entry) = entries.iter_mut().find(|entry| entry.key == key) else { return Self::default() };
+    pub(super) fn take(document: &mut Node<'_>, key: &str, text: &str, lookup: Lookup<'_>) -> Self {
+        let Some(section) = child(document, key) else { return Self::default() };
         let mut hasher = DefaultHasher::new();
-        hash(&entry.node, text, &mut hasher);
-        match std::mem::replace(&mut entry.node.value, Value::Null) {
-            Value::Null => Self::default(),
+        hash(section, text, &mut hasher);
+        let snmp_file = child(section, "snmp").map(|snmp| {
+            let Some(file) = child(snmp, "file") else { return SNMP_FILE.into() };
+            // The gateway reports an invalid value.
+            expand(file, lookup);
+            if let Value::Text(path) = &file.value { PathBuf::from(&**path) } else { SNMP_FILE.into() }
+        });
+        match std::mem::replace(&mut section.value, Value::Null) {
             Value::List(items) if items.is_empty() => Self::default(),
-            _ => Self { content: Some((hasher.finish(), text.into())) },
+            _ => Self { content: Some((hasher.finish(), text.into())), snmp_file },
         }
     }
 
@@ -34,6 +47,21 @@ impl GatewaySection {
     pub fn file_text(&self) -> Option<&str> {
         self.content.as_ref().map(|(_, text)| &**text)
     }
+}
+
+impl Config {
+    /// Returns the text of the file, if it has work for the gateway: bridges, or routers to poll.
+    #[doc(hidden)]
+    pub fn gateway_text(&self) -> Option<&str> {
+        self.bridges.file_text().or(self.gateway.snmp_file.as_ref().and(self.gateway.file_text()))
+    }
+}
+
+/// Returns the value of a key, unless it is null.
+fn child<'n, 'a>(node: &'n mut Node<'a>, key: &str) -> Option<&'n mut Node<'a>> {
+    let Value::Map(entries) = &mut node.value else { return None };
+    let entry = entries.iter_mut().find(|entry| entry.key == key)?;
+    (!matches!(entry.node.value, Value::Null)).then_some(&mut entry.node)
 }
 
 fn hash(node: &Node<'_>, text: &str, hasher: &mut DefaultHasher) {

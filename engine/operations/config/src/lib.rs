@@ -132,8 +132,8 @@ settings! {
         /// Outputs, each of which writes the stored events of some topics to files or to another system. They need the
         /// binary eventstream-gateway. See docs/bridges.md, and docs/reference/gateway-bridge.md for their keys.
         pub bridges: GatewaySection => gateway::ForGateway("a list of bridges"), live;
-        /// The keys `engine`, `status` and `log` of the process that runs the bridges. Its address for the engine
-        /// defaults to that under `listen`.
+        /// The keys `engine`, `status`, `log` and `snmp` of the process that runs the bridges. Its address for the
+        /// engine defaults to that under `listen`.
         pub gateway: GatewaySection => gateway::ForGateway("a mapping"), live;
         /// Size limits. A frame that exceeds them is counted as malformed.
         pub limits: Limits => section(), early;
@@ -224,11 +224,12 @@ impl Config {
         let text = text.trim_start_matches('\u{feff}');
         let (mut document, tag_warning) = document::parse(text).map_err(refuse)?;
         let valueless_lists = reload::valueless_lists(&document);
-        let sections = ["bridges", "gateway"].map(|key| GatewaySection::take(&mut document, key, text));
+        let sections = ["bridges", "gateway"].map(|key| GatewaySection::take(&mut document, key, text, lookup));
         let warnings = eventstream_text::yaml::expand(&mut document, lookup).into_iter().chain(tag_warning);
         let findings = Findings::default();
         let mut config: Self = eventstream_settings::read(&document, text, &findings);
         [config.bridges, config.gateway] = sections;
+        config.set_snmp_file();
         // Only run cross-key rules if all values are valid. Otherwise they could blame a default that replaced an
         // invalid value.
         if findings.is_clean() {

@@ -20,6 +20,8 @@ use super::Config;
 use super::document::{Value, shown};
 
 const INCOMPLETE: &str = "is missing; write an entry such as {key: source, table: devices.csv}";
+const SNMP_KEY_COLUMNS: [&str; 2] = ["exporter", "index"];
+const SNMP_COLUMNS: [&str; 3] = ["name", "description", "speed"];
 
 words! {
     /// A supplier of names that is not a file.
@@ -29,6 +31,8 @@ words! {
         Dns = "dns",
         /// The name and description of an interface, from the options records of a flow's exporter.
         Exporter = "exporter",
+        /// The name, description and speed of an interface, from the routers under `gateway.snmp`.
+        Snmp = "snmp",
     }
 }
 
@@ -54,7 +58,7 @@ settings! {
         /// File in the MaxMind DB format. A relative path starts in the directory of the configuration file.
         pub mmdb: Option<PathBuf> => optional(file());
         /// Supplier other than a file: `dns` has the reverse DNS `name` of an address, and `exporter` has the `name`
-        /// and `description` of an interface in a flow.
+        /// and `description` of an interface in a flow. `snmp` also has its `speed`, for the routers in `gateway.snmp`.
         pub from: Option<LookupFrom> => optional(LookupFrom::WORDS);
         /// Fields to add, each with its column, or with a path such as `country.iso_code` for `mmdb`. In a list, the
         /// fields have the names of their columns.
@@ -81,6 +85,8 @@ settings! {
         /// Code page of the `table`, such as `windows-1250` or `gbk`.
         pub encoding: Option<String>
             => optional(text("an encoding", check_encoding)), defaults_to("UTF-8, UTF-16 or Windows-1252");
+        /// The table that the gateway writes, with `from: snmp`.
+        snmp_file: Option<PathBuf> => Computed;
         /// The table, once it has been loaded.
         loaded: Option<Loaded> => Computed;
     }
@@ -172,6 +178,12 @@ impl Lookup {
             item.key("fields").error("is missing; with `optional`, the columns must be known without the file");
         }
         let fields = self.named_fields();
+        if self.is_snmp() && self.key.len() > 1 {
+            item.key("key").error("must be one interface index, such as in_if");
+        }
+        for column in fields.values().filter(|column| self.is_snmp() && !SNMP_COLUMNS.contains(&column.as_str())) {
+            item.key("fields").error(format!("`{}` is not one of: {}", shown(column), SNMP_COLUMNS.join(", ")));
+        }
         let names =
             self.types.keys().map(|name| ("types", name)).chain(self.defaults.keys().map(|it| ("defaults", it)));
         for (key, name) in names.filter(|(_, name)| !fields.contains_key(*name)) {
@@ -182,7 +194,16 @@ impl Lookup {
 
     /// Returns the CSV or MaxMind file.
     pub fn path(&self) -> Option<&Path> {
-        self.table.as_deref().or(self.mmdb.as_deref())
+        self.table.as_deref().or(self.mmdb.as_deref()).or(self.snmp_file.as_deref())
+    }
+
+    fn is_snmp(&self) -> bool {
+        self.from == Some(LookupFrom::Snmp)
+    }
+
+    /// Returns the fields of the key. An interface's index is unique only within its router.
+    fn key_fields(&self) -> Vec<String> {
+        self.is_snmp().then(|| "exporter".to_owned()).into_iter().chain(self.key.clone()).collect()
     }
 
     /// Returns the fields that are known without the file, each with its column.
@@ -191,6 +212,7 @@ impl Lookup {
             _ if !self.fields.is_empty() => return self.fields.clone(),
             Some(LookupFrom::Dns) => vec!["name"],
             Some(LookupFrom::Exporter) => vec!["name", "description"],
+            Some(LookupFrom::Snmp) => SNMP_COLUMNS.into(),
             None => self.types.keys().chain(self.defaults.keys()).map(String::as_str).collect(),
         };
         names.into_iter().map(|name| (name.to_owned(), name.to_owned())).collect()
@@ -200,6 +222,7 @@ impl Lookup {
         let column = |(field, name): (String, String)| {
             let column_type = match self.types.get(&field) {
                 Some(LookupType::Number) => ColumnType::Number,
+                None if self.is_snmp() && name == "speed" => ColumnType::Number,
                 None if self.from.is_none() => ColumnType::Any,
                 _ => ColumnType::Text,
             };
@@ -209,23 +232,25 @@ impl Lookup {
     }
 
     fn file_spec(&self, input: &Spec) -> Option<FileSpec> {
+        let key_columns = if self.is_snmp() { &SNMP_KEY_COLUMNS.map(String::from)[..] } else { &self.key_columns };
         let key = |(part, field): (usize, &String)| KeyColumn {
-            name: self.key_columns.get(part).unwrap_or(field).clone(),
-            has_fallback: self.key_columns.is_empty(),
+            name: key_columns.get(part).unwrap_or(field).clone(),
+            has_fallback: key_columns.is_empty(),
             key_type: input.key_type(field),
         };
-        let keys = self.key.iter().enumerate().map(key).collect();
+        let keys = self.key_fields().iter().enumerate().map(key).collect();
         let mask =
             self.mask_column.clone().map(|name| if name == "none" { Networks::InKey } else { Networks::Mask(name) });
         let networks = mask.or(self.range_end_column.clone().map(Networks::RangeEnd));
+        let networks = networks.or(self.is_snmp().then_some(Networks::InKey));
         let csv = Format::Csv {
             keys,
             are_networks_named: networks.is_some(),
             networks,
-            has_all_columns: self.fields.is_empty(),
+            has_all_columns: self.fields.is_empty() && !self.is_snmp(),
             encoding: self.encoding.clone(),
         };
-        let format = if self.table.is_some() { csv } else { Format::Mmdb };
+        let format = if self.mmdb.is_none() { csv } else { Format::Mmdb };
         Some(FileSpec { path: self.path()?.to_owned(), format, columns: self.named_columns() })
     }
 
@@ -236,7 +261,7 @@ impl Lookup {
             (Some(Loaded::Resolver(resolver)), _) => (LookupSource::Resolver(resolver.table()), None),
             (None, Some(LookupFrom::Dns)) => (LookupSource::Resolver(Arc::default()), None),
             (None, Some(LookupFrom::Exporter)) => (LookupSource::Exporter, None),
-            (None, None) => (LookupSource::Table(Arc::default()), None),
+            (None, None | Some(LookupFrom::Snmp)) => (LookupSource::Table(Arc::default()), None),
         };
         let are_named = self.from.is_some() || !self.fields.is_empty();
         let columns = columns.or_else(|| are_named.then(|| self.named_columns()));
@@ -248,7 +273,7 @@ impl Lookup {
         };
         let key_prefix = self.key.first().filter(|_| self.from.is_some() && self.fields.is_empty());
         LookupSpec {
-            key: self.key.clone(),
+            key: self.key_fields(),
             source,
             prefix: self.prefix.clone().or(key_prefix.map(|key| format!("{key}_"))).unwrap_or_default(),
             fields: columns.map(|columns| columns.into_iter().map(field).collect()),
@@ -263,9 +288,17 @@ impl Config {
         self.inputs.iter().flat_map(|input| &input.decoding).flat_map(|decoding| &decoding.lookup)
     }
 
+    fn lookups_mut(&mut self) -> impl Iterator<Item = &mut Lookup> {
+        self.inputs.iter_mut().flat_map(|input| &mut input.decoding).flat_map(|it| &mut it.lookup)
+    }
+
+    pub(super) fn set_snmp_file(&mut self) {
+        let file = self.gateway.snmp_file.clone();
+        self.lookups_mut().filter(|lookup| lookup.is_snmp()).for_each(|lookup| lookup.snmp_file.clone_from(&file));
+    }
+
     pub(super) fn resolve_table_paths(&mut self, directory: &Path) {
-        let lookups = self.inputs.iter_mut().flat_map(|input| &mut input.decoding).flat_map(|it| &mut it.lookup);
-        for path in lookups.flat_map(|lookup| lookup.table.iter_mut().chain(&mut lookup.mmdb)) {
+        for path in self.lookups_mut().flat_map(|lookup| lookup.table.iter_mut().chain(&mut lookup.mmdb)) {
             *path = directory.join(&*path);
         }
     }
@@ -311,7 +344,10 @@ impl Config {
             let (Some(spec), Some(decoding)) = (spec, &mut input.decoding) else { continue };
             for (position, lookup) in decoding.lookup.iter_mut().enumerate() {
                 let place = || self.places.of(&format!("inputs[{index}].lookup[{position}]"));
-                let file = lookup.file_spec(&spec).map(|file| loader.load(&file, lookup.optional)).transpose();
+                let file = lookup
+                    .file_spec(&spec)
+                    .map(|file| loader.load(&file, lookup.optional || lookup.is_snmp()))
+                    .transpose();
                 let file = file.map_err(|error| format!("{}: {error}", place()))?;
                 let is_dns = lookup.from == Some(LookupFrom::Dns);
                 let resolver = is_dns.then(|| Loaded::Resolver(resolver.get_or_insert_default().clone()));

@@ -15,6 +15,9 @@ pub struct LookupTableReport {
     /// The reason why the current file is not in use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The reason why rows may be out of date, such as a router that does not respond to SNMP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stale: Option<String>,
 }
 
 /// The results of one lookup. Records that lack its key, or that never need its fields, are not counted.
@@ -33,8 +36,8 @@ impl LookupTableReport {
     #[doc(hidden)]
     pub fn all(config: &Config) -> Vec<Self> {
         let mut reports = Vec::from_iter(config.table_files().iter().map(|file| {
-            let (status, file) = (file.status(), file.spec().path.display().to_string());
-            Self { file, entries: status.entry_count.map(|count| count as u64), error: status.error }
+            let (status, stale, file) = (file.status(), file.staleness(), file.spec().path.display().to_string());
+            Self { file, entries: status.entry_count.map(|count| count as u64), error: status.error, stale }
         }));
         reports.sort_by(|a, b| (&a.file, a.error.is_none()).cmp(&(&b.file, b.error.is_none())));
         reports.dedup_by(|a, b| a.file == b.file);

@@ -17,6 +17,7 @@ use self::cells::Appearance;
 pub(crate) use self::cells::number;
 use self::extent::Extent;
 use self::records::{Record, Records};
+use crate::freshness::Freshness;
 use crate::spec::{Column, Contents, Error, FileSpec, Format, KeyColumn, Networks, shown};
 
 pub(crate) const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -364,5 +365,10 @@ pub(crate) fn read(bytes: &[u8], spec: &FileSpec) -> Result<Contents, Error> {
     let table = table.finish()?;
     let if_empty = (table.entry_count() == 0).then(|| "the table has no rows, so its lookups find nothing".to_owned());
     warnings.extend(if_empty);
-    Ok(Contents { spec, table, warning: (!warnings.is_empty()).then(|| warnings.join(". Also, ")) })
+    Ok(Contents {
+        spec,
+        table,
+        freshness: Freshness::of(&text),
+        warning: (!warnings.is_empty()).then(|| warnings.join(". Also, ")),
+    })
 }

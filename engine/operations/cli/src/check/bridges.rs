@@ -11,11 +11,11 @@ use eventstream_server::publish::own_address;
 use super::feeds::Feed;
 use super::fields;
 
-/// Returns the request that checks the bridges in the engine's file, or `None` if it has none.
+/// Returns the request that checks the bridges and routers in the engine's file, or `None` if it has none.
 pub fn request(config: &Config, path: Option<&Path>) -> Result<Option<Request>, String> {
-    let Some((text, path)) = config.bridges.file_text().zip(path) else { return Ok(None) };
+    let Some((text, path)) = config.gateway_text().zip(path) else { return Ok(None) };
     let needs = [(config.storage.directory.is_some(), "storage.directory"), (config.tcp.enabled, "tcp.enabled")];
-    if let Some((_, key)) = needs.iter().find(|(is_set, _)| !is_set) {
+    if let Some((_, key)) = needs.iter().find(|(is_set, _)| !is_set && config.bridges.file_text().is_some()) {
         return Err(format!("{}: they read the event log over TCP, so set {key}", config.places.of("bridges")));
     }
     // The engine reports a users file that it cannot read.

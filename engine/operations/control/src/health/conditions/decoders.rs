@@ -96,6 +96,17 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..WARNING
     },
     Condition {
+        name: "lookup_table_stale",
+        title: "Lookup table {} is not being refreshed, so names may be old or missing",
+        remedy: "Check that the gateway is running, and that each router responds to SNMP. It retries automatically.",
+        detect: |all, out| {
+            for table in &all.report.lookup_tables {
+                table.stale.iter().for_each(|reason| _ = out.add(&table.file, reason));
+            }
+        },
+        ..WARNING
+    },
+    Condition {
         name: "reverse_dns_failing",
         title: "Reverse DNS queries are failing, so new senders have no names",
         remedy: "Check the servers in /etc/resolv.conf with `getent hosts ADDRESS`. The engine retries automatically.",
