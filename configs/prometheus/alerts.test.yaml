@@ -444,6 +444,20 @@ tests:
         eval_time: 7m
         exp_samples: [{labels: '{alertname="EventStreamUnreachable", instance="bad"}', value: 1}]
 
+  - name: alerts on summaries, with and without permission to read their keys
+    interval: 1m
+    input_series:
+      - {series: 'eventstream_alert_firing{alert="flood", dst_addr="192.0.2.1", instance="bad"}', values: '1x10'}
+      - {series: 'eventstream_alerts_active{alert="flood", instance="bad"}', values: '1x10'}
+      - {series: 'eventstream_alerts_active{alert="scan", instance="bad"}', values: '2x10'}
+      - {series: 'eventstream_alerts_active{alert="flood", instance="good"}', values: '0x10'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="EventStreamSummaryAlert", instance="bad"}', value: 1}
+          - {labels: '{alertname="EventStreamSummaryAlertWithoutKeys", instance="bad"}', value: 1}
+
   # The rest of this file is generated from engine/operations/control/src/health/conditions.
 
   - interval: 1m
@@ -661,6 +675,15 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples: [{labels: '{alertname="EventStreamLookupTableMissing", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="lookup_table_stale", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="lookup_table_stale", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamLookupTableStale", instance="bad"}', value: 1}]
 
   - interval: 1m
     input_series:

@@ -357,6 +357,24 @@ groups:
           summary: The engine has stopped serving its metrics.
           description: It has exited, cannot be reached, or is stuck in a shutdown. Check /readyz and the engine's log.
 
+  # The alerts that you define on summaries: see docs/alerts.md. The engine has already applied `for` and `clear_after`.
+  - name: eventstream-summaries
+    rules:
+      - alert: EventStreamSummaryAlert
+        expr: eventstream_alert_firing
+        labels: {severity: warning}
+        annotations:
+          summary: Alert {{ $labels.alert }} is active.
+          description: The labels have its key. `eventstream top` and the web page show its values.
+
+      - alert: EventStreamSummaryAlertWithoutKeys
+        expr: eventstream_alerts_active > 0 unless on (job, instance, alert) eventstream_alert_firing
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Alert {{ $labels.alert }} is active for {{ $value }} keys, which Prometheus may not read.
+          description: To get an alert for each key, scrape as a user who may subscribe to the alert's topics.
+
   - name: eventstream-conditions
     rules:
       # The rest of this file is generated from engine/operations/control/src/health/conditions.
@@ -552,6 +570,14 @@ groups:
         annotations:
           summary: "Lookup table NAME has not been loaded, so its lookups find nothing."
           description: "Install the file, or remove the lookup. The engine reads it when it appears. `eventstream status` shows the details."
+
+      - alert: EventStreamLookupTableStale
+        expr: eventstream_condition{condition="lookup_table_stale"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Lookup table NAME is not being refreshed, so names may be old or missing."
+          description: "Check that the gateway is running, and that each router responds to SNMP. It retries automatically. `eventstream status` shows the details."
 
       - alert: EventStreamReverseDnsFailing
         expr: eventstream_condition{condition="reverse_dns_failing"} == 1

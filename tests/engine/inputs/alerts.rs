@@ -162,6 +162,8 @@ fn active_alerts_are_bounded_and_shown_to_those_who_may_read_them() {
     };
     assert_eq!([keys(&tokens[0]), keys(&tokens[1])], [["<b>".into(), "a".into()].into(), ["a".into()].into()]);
     assert!(get("/metrics", &tokens[1]).contains("eventstream_alerts_suppressed{alert=\"busy\"} 1\n"));
+    let gauge_count = |token: &str| get("/metrics", token).matches("\neventstream_alert_firing{").count();
+    assert_eq!([gauge_count(&tokens[0]), gauge_count(&tokens[1])], [2, 1]);
     assert!(!get("/report", &tokens[1]).contains("<b>"));
     let screen = engine.ask(&["top", "--once"]);
     assert!(screen.contains("Active alerts (2)") && screen.contains("<b>"), "{screen}");

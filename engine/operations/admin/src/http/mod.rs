@@ -71,7 +71,10 @@ fn start_in(
     let bound = listener.local_addr().map_err(|error| format!("admin: {error}"))?;
     let is_loopback = bound.ip().to_canonical().is_loopback();
     let mut router = Router::new()
-        .route("/metrics", get(metrics))
+        .route(
+            "/metrics",
+            get(move |control, viewer, user| metrics(control, viewer, readable_topics(user, is_loopback))),
+        )
         .route("/metrics/summaries", get(move |control, user| summaries(control, user, is_loopback)))
         .route("/metrics/statsd", get(move |control, user| statsd::page(control, user, is_loopback)))
         .route("/summaries", get(move |control, user| summary_tables(control, user, is_loopback)))
@@ -144,7 +147,11 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(read).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
-async fn metrics(Extract(control): Extract<Control>, viewer: Viewer) -> Result<impl IntoResponse, StatusCode> {
+async fn metrics(
+    Extract(control): Extract<Control>,
+    viewer: Viewer,
+    may_read: Option<impl Fn(&str) -> bool + Send + 'static>,
+) -> Result<impl IntoResponse, StatusCode> {
     let asked = control.clone();
     let disk_read = async {
         let turn = DISK.acquire().await;
@@ -157,7 +164,9 @@ async fn metrics(Extract(control): Extract<Control>, viewer: Viewer) -> Result<i
     let slow = tokio::time::timeout(DISK_TIMEOUT, disk_read).await;
     let slow = slow.ok().and_then(Result::ok).unwrap_or_default();
     let text = run_blocking(move || {
-        prometheus::text(&Readings::with(&control.report(), slow).with_senders(viewer.list(&control)))
+        let (mut alerts, report) = (control.decoding().alerts.active(), control.report());
+        alerts.retain(|alert| may_read.as_ref().is_some_and(|may_read| may_read(&alert.topic)));
+        prometheus::text(&Readings { alerts, ..Readings::with(&report, slow).with_senders(viewer.list(&control)) })
     })
     .await?;
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))

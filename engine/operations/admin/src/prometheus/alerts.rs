@@ -2,13 +2,23 @@
 
 use eventstream_metrics::AlertCounts;
 
+use super::summaries::valid_names;
 use super::table::{Metric, counter, gauge};
 use super::{Readings, Samples};
+
+/// The labels that this page, Prometheus or the shipped rule set. A key field with such a name is renamed.
+const RESERVED_LABELS: [&str; 7] = ["alert", "alert_id", "alertname", "alertstate", "instance", "job", "severity"];
 
 pub(super) const METRICS: &[Metric] = &[
     gauge("alerts_active", &["alert"], "Keys for which an alert on a summary is active.", |all, out| {
         each(all, out, |alert| alert.active);
     }),
+    gauge(
+        "alert_firing",
+        &["alert", "alert_id"],
+        "1 for each active alert. Its key fields are further labels.",
+        firing,
+    ),
     gauge("alerts_suppressed", &["alert"], "Keys for which an alert cannot start, because of a limit.", |all, out| {
         each(all, out, |alert| alert.suppressed);
     }),
@@ -22,6 +32,14 @@ pub(super) const METRICS: &[Metric] = &[
         all.report.alerts.iter().for_each(|alerts| out.add(&[], alerts.unstored_events));
     }),
 ];
+
+fn firing(all: &Readings<'_>, out: &mut Samples<'_>) {
+    for alert in &all.alerts {
+        let names = valid_names(alert.key.iter().map(|(name, _)| &**name), &RESERVED_LABELS);
+        let keys = names.iter().zip(&alert.key).filter_map(|(name, (_, text))| Some((&**name, text.as_deref()?)));
+        out.family.sample([("alert", &*alert.name), ("alert_id", &*alert.id)].into_iter().chain(keys), 1);
+    }
+}
 
 fn each(all: &Readings<'_>, out: &mut Samples<'_>, count: fn(&AlertCounts) -> u64) {
     all.report.alerts.iter().flat_map(|alerts| &alerts.rules).for_each(|alert| out.add(&[&alert.name], count(alert)));

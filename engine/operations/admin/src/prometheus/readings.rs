@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use eventstream_collect::decoding::alerts::ActiveAlert;
 use eventstream_control::engine::Control;
 use eventstream_metrics::{Report, SenderListing};
 use eventstream_subscribe::Listed;
@@ -29,6 +30,8 @@ pub struct Readings<'a> {
     pub disk: Option<DiskSpace>,
     /// The senders that have their own series.
     pub senders: Vec<SenderListing>,
+    /// The active alerts that the client may read.
+    pub alerts: Vec<ActiveAlert>,
 }
 
 impl SlowReadings {
@@ -45,7 +48,7 @@ impl<'a> Readings<'a> {
     }
 
     pub fn with(report: &'a Report, SlowReadings { names, disk }: SlowReadings) -> Self {
-        Self { report, names, disk, senders: Vec::new() }
+        Self { report, names, disk, senders: Vec::new(), alerts: Vec::new() }
     }
 
     /// Adds the senders that the client may know.

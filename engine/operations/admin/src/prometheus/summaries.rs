@@ -27,7 +27,8 @@ pub(crate) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str) -> bool)
         };
         let mut common = vec![("input".to_owned(), window.input.clone())];
         common.extend((!is_statsd).then(|| ("summary".to_owned(), window.index.to_string())));
-        let names = column_names(window);
+        let columns = window.aggregation.columns.iter().map(|column| &*column.name);
+        let names = valid_names(columns, &["input", "summary", "topic", "other", "records"]);
         // Different keys can have the same text, such as the number 3 and the string "3".
         let mut seen = HashMap::<Labels, usize>::new();
         for row in window.report.rows.iter().filter(|row| may_read(&row.topic)) {
@@ -72,14 +73,11 @@ pub(crate) fn text(windows: &[Arc<LastWindow>], may_read: impl Fn(&str) -> bool)
 }
 
 /// Returns a valid and unique Prometheus name for each column.
-fn column_names(window: &LastWindow) -> Vec<String> {
+pub(super) fn valid_names<'a>(columns: impl Iterator<Item = &'a str>, reserved: &[&str]) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
-    for column in &window.aggregation.columns {
-        let mut name = column.name.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
-        while !name.starts_with(char::is_alphabetic)
-            || ["input", "summary", "topic", "other", "records"].contains(&name.as_str())
-            || names.contains(&name)
-        {
+    for column in columns {
+        let mut name = column.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        while !name.starts_with(char::is_alphabetic) || reserved.contains(&name.as_str()) || names.contains(&name) {
             name.insert_str(0, "field_");
         }
         names.push(name);
