@@ -16,6 +16,8 @@ tests:
       - {series: 'eventstream_gateway_target_up{bridge="good"}', values: '1x10'}
       - {series: 'eventstream_gateway_engine_up{bridge="good"}', values: '1x10'}
       - {series: 'eventstream_gateway_events_rejected_total{bridge="good"}', values: '3x10'}
+      - {series: 'eventstream_gateway_snmp_up{exporter="192.0.2.1"}', values: '0x10'}
+      - {series: 'eventstream_gateway_snmp_up{exporter="192.0.2.2"}', values: '1x10'}
     promql_expr_test:
       - expr: count by (alertname, bridge) (ALERTS{alertstate="firing"})
         eval_time: 7m
@@ -27,6 +29,7 @@ tests:
           - {labels: '{alertname="EventStreamBridgeHasTooManyFieldValues", bridge="names"}', value: 1}
           - {labels: '{alertname="EventStreamBridgeDnsFailing", bridge="dns"}', value: 1}
           - {labels: '{alertname="EventStreamBridgeMissedEvents", bridge="late"}', value: 1}
+          - {labels: '{alertname="EventStreamSnmpFailing"}', value: 1}
       - expr: count by (bridge) (ALERTS{alertname="EventStreamBridgeSendsDuplicates", alertstate="firing"})
         eval_time: 18m
         exp_samples:

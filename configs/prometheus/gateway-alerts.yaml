@@ -52,3 +52,11 @@ groups:
         annotations:
           summary: Bridge {{ $labels.bridge }} keeps sending events that its target may already have.
           description: The gateway's log shows whether a syslog receiver keeps closing connections, the gateway keeps restarting, or another one is in the same group.
+
+      - alert: EventStreamSnmpFailing
+        expr: eventstream_gateway_snmp_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The interface names of router {{ $labels.exporter }} are not being refreshed.
+          description: The gateway's log shows whether the router does not respond, or the table cannot be written. The last names stay in use.

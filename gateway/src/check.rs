@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::ErrorKind;
 
-use crate::config::{Config, NamedFile, ServeConfig, TlsFiles};
+use crate::config::{Config, NamedFile, ServeConfig, Snmp, TlsFiles};
 use crate::targets;
 
 #[derive(Default)]
@@ -24,6 +24,11 @@ impl Findings {
             findings.check("engine.token_file", token_file.map(targets::read_secret).transpose());
         }
         findings.check_tls("engine", tls);
+        for (key, path) in config.snmp.iter().flat_map(Snmp::files) {
+            if findings.has_files("snmp", [(key, path)]) {
+                findings.check(&format!("snmp: {key}"), targets::read_secret(path));
+            }
+        }
         for bridge in &config.bridges {
             let place = format!("bridge {}: target", bridge.name);
             let has_secrets = findings.has_files(&place, bridge.target.files());

@@ -6,7 +6,7 @@ use clap::CommandFactory as _;
 use eventstream_manual::{FileKind, check_commands, command_page, configurations};
 
 use crate::config::{Config, ServeConfig};
-use crate::{Cli, serve, status};
+use crate::{Cli, serve, snmp, status};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -17,7 +17,10 @@ fn metrics_page() -> String {
     let row = |name: &str, kind: &str, help: &str| format!("| `eventstream_gateway_{name}` | {kind} | {help} |\n");
     let bridge = status::families().into_iter().map(|(name, kind, help, _)| row(name, kind, help)).collect::<String>();
     let serve = serve::METRICS.map(|(name, kind, help)| row(name, kind, help)).concat();
-    format!("## bridge\n\nEach metric has the label `bridge`.\n\n{HEAD}{bridge}\n## serve\n\n{HEAD}{serve}")
+    let snmp = row(snmp::METRIC, "gauge", snmp::METRIC_HELP);
+    format!(
+        "## bridge\n\nEach metric has the label `bridge`, or for SNMP, `exporter`.\n\n{HEAD}{bridge}{snmp}\n## serve\n\n{HEAD}{serve}"
+    )
 }
 
 #[test]

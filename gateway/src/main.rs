@@ -20,6 +20,7 @@
 //! lane      the queue between the reader thread and a writer thread
 //! policy    failure handling
 //! status    the metrics and readiness endpoint
+//! snmp      polls routers for the engine's table of interfaces
 //! bridge    reads events, writes them to the target, and acks them
 //! serve     the HTTP, WebSocket and gRPC server
 //! check     --check-config
@@ -47,6 +48,7 @@ mod schema;
 #[cfg(feature = "serve")]
 mod serve;
 mod shape;
+mod snmp;
 mod status;
 mod status_port;
 mod targets;
@@ -304,9 +306,10 @@ async fn run(path: &Path, config: Config, prints_ready: bool) -> Result<(), Stri
     let stop = Arc::new(Stop::default());
     let address = config.status.as_ref().map(|status| status.address);
     let is_restarted = config.bridges.iter().any(|bridge| bridge.is_in_engine_file);
+    let routers = config.snmp.clone().map(snmp::start).transpose()?.unwrap_or_default();
     let mut bridges = Bridges::start(config, &stop).map_err(|error| format!("{}: {error}", path.display()))?;
     let bound = match address {
-        Some(address) => match status::serve(address, bridges.statuses()).await {
+        Some(address) => match status::serve(address, bridges.statuses(), move || routers.metrics()).await {
             // An exit would interrupt the bridges again at each restart.
             Err(error) if is_restarted => {
                 tracing::error!(%error, "the bridges run without `gateway.status`");

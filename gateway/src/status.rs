@@ -227,10 +227,15 @@ impl Status {
 }
 
 /// Serves `/metrics`, `/livez` and `/readyz`. Returns the bound address.
-pub async fn serve(address: SocketAddr, statuses: Vec<Arc<BridgeStatus>>) -> Result<SocketAddr, String> {
+pub async fn serve(
+    address: SocketAddr,
+    statuses: Vec<Arc<BridgeStatus>>,
+    other_metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
+) -> Result<SocketAddr, String> {
     let asked = statuses.clone();
-    let metrics =
-        move || async move { ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(&asked)) };
+    let metrics = move || async move {
+        ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(&asked) + &other_metrics())
+    };
     let readiness = move || async move {
         let problems: String = statuses.iter().flat_map(|status| status.problems()).collect();
         let is_ready = problems.is_empty();

@@ -13,7 +13,7 @@ use crate::setup::{Installer, Purpose};
 /// Features for the tests that need libbpf and libxdp. `check` builds without them.
 pub const TEST_FEATURES: &str = "eventstream-tests/kernel,eventstream-tools/afxdp";
 /// The gateway's optional targets. Each is a cargo feature, and the key that configures it.
-pub const OPTIONAL_TARGETS: [&str; 4] = ["kafka", "nats", "parquet", "postgres"];
+pub const OPTIONAL_TARGETS: [&str; 5] = ["kafka", "nats", "parquet", "postgres", "snmp"];
 /// The features of the gateway that packages have.
 pub const WHOLE_GATEWAY: &[&str] = &["default"];
 /// Every release build selects these packages, whichever binary it builds. Cargo then gives their dependencies the same

@@ -96,6 +96,7 @@ impl Bridges {
     pub async fn failure(&mut self) -> String {
         loop {
             match tokio::time::timeout(CONNECTION_CHECK_INTERVAL, self.failures.recv()).await {
+                Ok(None) if self.statuses.is_empty() => std::future::pending().await,
                 Ok(error) => return error.unwrap_or_else(|| "a bridge stopped unexpectedly".to_owned()),
                 Err(_) => self.statuses.iter().for_each(|status| status.log_disconnected()),
             }

@@ -32,8 +32,8 @@ impl Config {
         let is_public = path.metadata().is_ok_and(|metadata| metadata.mode() & 0o004 != 0);
         let secret = find_secret("", &document).filter(|_| is_public).map(|Position { line, column }| {
             format!(
-                "line {line}, column {column}: every user of this host can read this secret; use password_file, \
-                 token_file or an environment variable, or restrict the file's mode"
+                "line {line}, column {column}: every user of this host can read this secret; use a key that ends \
+                 in `_file` or an environment variable, or restrict the file's mode"
             )
         });
         set_default(&mut document, &["engine", "address"], &engine.address);
@@ -42,6 +42,9 @@ impl Config {
             eventstream_settings::read_redacted(document, text, lookup).map_err(|error| error.to_string())?;
         let mut config = Self::complete((config, warnings.iter().map(ToString::to_string).chain(secret).collect()))?;
         config.bridges.iter_mut().for_each(|bridge| bridge.is_in_engine_file = true);
+        if config.bridges.is_empty() {
+            return Ok(config);
+        }
         let (token_file, tls) = config.engine.credentials();
         if engine.needs_tls && tls.is_none() {
             return Err("gateway.engine.tls: the engine's port uses TLS, so its bridges need this key".to_owned());
@@ -71,7 +74,7 @@ fn set_default<'a>(node: &mut Node<'a>, path: &[&'a str], default: &'a str) {
     node.value = Value::Map(entries.into());
 }
 
-/// Finds a credential that is written out in a URL, a header or one of Kafka's settings.
+/// Finds a credential that is written out in a URL, a header, or the settings of Kafka or SNMP.
 fn find_secret(key: &str, node: &Node<'_>) -> Option<Position> {
     let is_literal = |node: &Node<'_>| !matches!(&node.value, Value::Text(text) if text.contains("${"));
     match &node.value {
@@ -82,6 +85,8 @@ fn find_secret(key: &str, node: &Node<'_>) -> Option<Position> {
         }),
         Value::Map(entries) => entries.iter().find_map(|entry| find_secret(&entry.key, &entry.node)),
         Value::List(items) => items.iter().find_map(|item| find_secret(key, item)),
+        Value::Null => None,
+        _ if ["community", "auth_password", "privacy_password"].contains(&key) => is_literal(node).then_some(node.at),
         Value::Text(url) if key == "url" && is_literal(node) => {
             let user = url.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
             let has_parameter = ["password=", "token=", "&p=", "?p="].iter().any(|name| url.contains(name));

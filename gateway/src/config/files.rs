@@ -1,10 +1,11 @@
 //! Lists the files that a configuration refers to, for `--check-config`.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::ServerName;
 
-use super::{Engine, Target, TlsFiles};
+use super::{Engine, Snmp, Target, TlsFiles};
 
 /// A configuration key and its file.
 pub type NamedFile<'a> = (&'static str, &'a Path);
@@ -21,6 +22,23 @@ impl Engine {
     /// Returns the token file and the TLS settings.
     pub fn credentials(&self) -> (Option<&Path>, Option<&TlsFiles>) {
         (self.token_file.as_deref(), self.tls.as_ref())
+    }
+}
+
+impl Snmp {
+    /// Returns the files with secrets, each once.
+    pub fn files(&self) -> BTreeSet<NamedFile<'_>> {
+        let mut files = BTreeSet::new();
+        for router in &self.routers {
+            files.extend(configured(&[("community_file", &router.community_file)]));
+            files.extend(router.v3.iter().flat_map(|user| {
+                configured(&[
+                    ("auth_password_file", &user.auth_password_file),
+                    ("privacy_password_file", &user.privacy_password_file),
+                ])
+            }));
+        }
+        files
     }
 }
 
@@ -57,7 +75,7 @@ impl Target {
             Self::Influxdb(influx) => {
                 configured(&[("password_file", &influx.password_file), ("token_file", &influx.token_file)])
             }
-            Self::Http(http) => configured(&[("token_file", &http.token_file)]),
+            Self::Http(http) => configured(&[("token_file", &http.token_file), ("password_file", &http.password_file)]),
             Self::Kafka(kafka) => {
                 let is_file = |name: &str| name.starts_with("ssl.") && name.ends_with(".location");
                 let settings = kafka.settings.iter().filter(|(name, value)| is_file(name) && *value != "probe");
@@ -76,11 +94,7 @@ impl Target {
     /// Returns the TLS settings, if the server's certificate is verified.
     pub fn tls(&self) -> Option<TlsFiles> {
         match self {
-            Self::Http(http) => http.url.starts_with("https:").then(|| TlsFiles {
-                ca_file: http.ca_file.clone(),
-                server_name: http.server_name.clone(),
-                ..TlsFiles::default()
-            }),
+            Self::Http(http) => http.url.starts_with("https:").then(|| http.tls_files()),
             Self::Clickhouse(clickhouse) => clickhouse.tls.clone(),
             Self::Parquet(parquet) => parquet.s3.as_ref()?.tls.clone(),
             // With fingerprints alone, the system's CAs are not needed.

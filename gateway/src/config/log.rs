@@ -5,7 +5,7 @@ use eventstream_settings::{nullable, settings, words};
 use super::kinds::STRING;
 
 /// Modules that emit log messages.
-const MODULES: &[&str] = &["bridge", "serve", "shape", "status", "target"];
+const MODULES: &[&str] = &["bridge", "serve", "shape", "snmp", "status", "target"];
 const LEVELS: &[&str] = &["error", "warn", "info", "debug", "trace"];
 
 words! {

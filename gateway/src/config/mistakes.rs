@@ -56,7 +56,7 @@ fn target_mistake(target: &Target) -> Option<String> {
 
 fn http_mistake(http: &HttpTarget) -> Option<String> {
     let endpoints: &[&str] = match http.format {
-        Format::Lines => &[],
+        Format::Lines | Format::Array => &[],
         Format::Elasticsearch => &["/_bulk"],
         Format::Loki => &["/loki/api/v1/push", "/loki/api/v1", "/api/prom/push"],
         Format::Victorialogs => &["/insert/jsonline"],

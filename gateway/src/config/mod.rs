@@ -11,6 +11,7 @@ mod mistakes;
 mod outline;
 mod serve;
 mod shape;
+mod snmp;
 mod stores;
 mod syslog;
 mod target;
@@ -42,6 +43,7 @@ pub use self::log::{Log, LogFormat};
 pub use self::metrics::{GraphiteTarget, InfluxTarget, Precision};
 pub use self::serve::{Certificate, EngineAddress, Limits, ServeConfig};
 pub use self::shape::{Added, Shape};
+pub use self::snmp::{Authentication, Privacy, Router, Snmp, User};
 pub use self::stores::{BodyCompression, ClickHouseTarget, Encryption, ParquetTarget, S3};
 pub use self::syslog::{Fingerprint, Framing, SYSLOG_FIELDS, SyslogTarget, Transport};
 use self::target::OneTarget;
@@ -71,7 +73,9 @@ settings! {
         /// Logging to standard error.
         pub log: Log => section();
         /// The bridges, each of which writes the events of some topics to one target.
-        pub bridges: Vec<Bridge> => list(usize::MAX, "bridges", section()), required;
+        pub bridges: Vec<Bridge> => list(usize::MAX, "bridges", section());
+        /// Polling of routers for the names and speeds of their interfaces. See docs/lookups.md.
+        pub snmp: Option<Snmp> => nullable(section());
         /// Warnings about the text of the file.
         yaml_warnings: Vec<String> => Computed;
     }
@@ -368,7 +372,7 @@ impl Config {
         config.bridges.iter_mut().for_each(|bridge| bridge.shape.configure(&mut bridge.target));
         config.engine.tls.as_ref().map_or(Ok(()), TlsFiles::check).map_err(|error| format!("engine.{error}"))?;
         config.log.directives()?;
-        if config.bridges.is_empty() {
+        if config.bridges.is_empty() && config.snmp.is_none() {
             return Err("bridges: at least one bridge is required".to_owned());
         }
         let mut names = HashSet::new();

@@ -11,7 +11,7 @@ use eventstream_settings::{
     Boolean, Computed, Item, Kind, Shape, Written, lenient, map, nullable, optional, range, section, settings,
     text_with, words,
 };
-use ureq::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+use ureq::http::header::{AUTHORIZATION, CONTENT_LENGTH, TRANSFER_ENCODING};
 use ureq::http::{HeaderMap, HeaderName, Uri};
 
 use super::database::{DatabaseUrl, SslMode};
@@ -212,6 +212,8 @@ words! {
     Format {
         /// One JSON object per line.
         Lines = "lines",
+        /// One JSON array of the same objects.
+        Array = "array",
         /// The Elasticsearch bulk API, which OpenSearch also supports.
         Elasticsearch = "elasticsearch",
         Loki = "loki",
@@ -222,7 +224,7 @@ words! {
 settings! {
     #[derive(Clone, Debug)]
     pub struct HttpTarget {
-        /// The full URL for the format `lines`, and the server's base URL for other formats.
+        /// The full URL for the formats `lines` and `array`, and the server's base URL for other formats.
         pub url: String => STRING, required;
         /// The server's API. `elasticsearch` also works for OpenSearch.
         pub format: Format = Format::Lines => Format::WORDS;
@@ -236,6 +238,14 @@ settings! {
         pub headers: BTreeMap<String, String> => map(STRING);
         /// File containing a token to send as `Authorization: Bearer`.
         pub token_file: Option<PathBuf> => nullable(PATH);
+        /// User name for basic authentication. Requires `password_file`, and excludes `token_file`.
+        pub username: Option<String> => nullable(STRING);
+        /// File with the password, to keep it out of the configuration.
+        pub password_file: Option<PathBuf> => nullable(PATH);
+        /// PEM file with a client certificate. Requires `key_file`.
+        pub cert_file: Option<PathBuf> => nullable(PATH);
+        /// PEM file with the client certificate's private key.
+        pub key_file: Option<PathBuf> => nullable(PATH);
         /// File containing the trusted CAs. Defaults to the system's CAs.
         pub ca_file: Option<PathBuf> => nullable(PATH);
         /// The name expected in the server's certificate, if it differs from the URL's host. It disables proxies.
@@ -265,7 +275,7 @@ impl HttpTarget {
             format!("{}{path}{separator}{query}", base.trim_end_matches('/'))
         };
         let url = match self.format {
-            Format::Lines => self.url.clone(),
+            Format::Lines | Format::Array => self.url.clone(),
             Format::Elasticsearch => endpoint("/_bulk"),
             Format::Loki => endpoint("/loki/api/v1/push"),
             Format::Victorialogs => {
@@ -302,10 +312,28 @@ impl HttpTarget {
         Ok(headers)
     }
 
+    pub fn tls_files(&self) -> TlsFiles {
+        TlsFiles {
+            ca_file: self.ca_file.clone(),
+            certificate_file: self.cert_file.clone(),
+            key_file: self.key_file.clone(),
+            server_name: self.server_name.clone(),
+        }
+    }
+
     fn check(&self) -> Result<(), String> {
-        self.header_map()?;
-        if self.uri()?.scheme_str() != Some("https") && self.server_name.is_some() {
-            return Err("server_name: this key requires an https:// URL".to_owned());
+        let has_token = self.header_map()?.contains_key(AUTHORIZATION) || self.token_file.is_some();
+        let (is_plain, user) = (self.uri()?.scheme_str() != Some("https"), self.username.as_ref());
+        let rules = [
+            (is_plain && self.server_name.is_some(), "server_name: this key requires an https:// URL"),
+            (is_plain && self.cert_file.is_some(), "cert_file: this key requires an https:// URL"),
+            (self.cert_file.is_some() != self.key_file.is_some(), "cert_file and key_file must be set together"),
+            (user.is_some() != self.password_file.is_some(), "username and password_file must be set together"),
+            (user.is_some() && has_token, "username: this key excludes token_file and an Authorization header"),
+            (user.is_some_and(|name| name.contains(':')), "username: basic authentication allows no colon in it"),
+        ];
+        if let Some((_, rule)) = rules.into_iter().find(|(is_broken, _)| *is_broken) {
+            return Err(rule.to_owned());
         }
         // https://grafana.com/docs/loki/latest/get-started/labels/#label-format
         let is_label = |name: &str| {

@@ -53,6 +53,9 @@ fn errors_identify_the_invalid_setting() {
         ("http: {url: 'http://127.0.0.1:1'}", "file: {rules: [{where: a = 1, path: /a}]}", "column 3"),
         ("http: {url: 'http://127.0.0.1:1'}", "file: {path: /a, rules: [{discard: true}]}", "rules[0]"),
         ("8081'}", "8081', tls: {key_file: k}}", "engine.tls: cert_file and key_file must be set together"),
+        (":1'}", ":1', username: a}", "http.username and password_file must be set together"),
+        (":1'}", ":1', username: a, password_file: b, token_file: c}", "excludes token_file"),
+        (":1'}", ":1', cert_file: a, key_file: b}", "cert_file: this key requires an https:// URL"),
         ("filter: logs/#", "", "filter"),
         (
             "http: {url: 'http://127.0.0.1:1'}",

@@ -128,7 +128,7 @@ impl Object {
         let required = match format {
             Format::Elasticsearch => vec![("@timestamp", time("@timestamp"))],
             Format::Victorialogs => vec![("time", time("time")), ("_msg", message_template(shape))],
-            Format::Lines | Format::Loki => Vec::new(),
+            Format::Lines | Format::Array | Format::Loki => Vec::new(),
         };
         let (names, mut shape) = (Vec::from_iter(required.iter().map(|field| field.0)), shape.clone());
         for (name, template) in required {

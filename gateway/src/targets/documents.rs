@@ -70,6 +70,18 @@ pub fn lines(items: &[Arc<Item>], form: Form) -> Result<Vec<u8>, String> {
     Ok(lines.body)
 }
 
+/// Encodes the objects of [`lines`] as one JSON array.
+pub fn array(items: &[Arc<Item>], form: Form) -> Result<Vec<u8>, String> {
+    let mut lines = Documents::new(body_for(items), "time", form.is_json, None);
+    lines.body.push(b'[');
+    for (index, item) in items.iter().enumerate() {
+        lines.body.extend((index > 0).then_some(b','));
+        form.append(&mut lines, item, None)?;
+    }
+    lines.body.push(b']');
+    Ok(lines.body)
+}
+
 /// Encodes events for VictoriaLogs. An oversized line is an error here, because VictoriaLogs would silently skip it and
 /// respond with 200 (`app/vlinsert/insertutil/line_reader.go`).
 pub fn entries(items: &[Arc<Item>], form: Form, line_bytes_max: usize) -> Result<Vec<u8>, String> {

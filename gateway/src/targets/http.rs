@@ -8,7 +8,7 @@ use ureq::http::{HeaderMap, HeaderValue, Request};
 use super::documents::Form;
 use super::web::{self, Client};
 use super::{Failure, Fault, Response, Target, classify, documents, read_secret};
-use crate::config::{Format, HttpTarget, TlsFiles};
+use crate::config::{Format, HttpTarget};
 use crate::item::Item;
 use crate::template::{Names, Naming};
 
@@ -20,7 +20,7 @@ const QUOTED_CHARS_MAX: usize = 200;
 pub struct Http {
     config: Arc<HttpTarget>,
     client: Client,
-    /// All headers except the token, which is read for each request.
+    /// All headers except the credentials, which are read for each request.
     headers: HeaderMap,
     indexes: Names,
 }
@@ -29,14 +29,10 @@ impl Http {
     pub fn new(config: &Arc<HttpTarget>) -> Result<Self, String> {
         let address = config.uri()?;
         let mut headers = config.header_map()?;
-        let kind = if config.format == Format::Loki { "application/json" } else { "application/x-ndjson" };
+        let is_one_document = matches!(config.format, Format::Array | Format::Loki);
+        let kind = if is_one_document { "application/json" } else { "application/x-ndjson" };
         headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static(kind));
-        let tls = TlsFiles {
-            ca_file: config.ca_file.clone(),
-            server_name: config.server_name.clone(),
-            ..TlsFiles::default()
-        };
-        let client = Client::new(&address, &tls, config.timeout_ms)?;
+        let client = Client::new(&address, &config.tls_files(), config.timeout_ms)?;
         Ok(Self { config: config.clone(), client, headers, indexes: Names::new(Naming::Elasticsearch) })
     }
 
@@ -46,10 +42,10 @@ impl Http {
         for (name, value) in &self.headers {
             request = request.header(name, value);
         }
-        if let Some(token) = token(&self.config).map_err(|reason| Fault::UNAVAILABLE.because(reason))?
+        if let Some(value) = credentials(&self.config).map_err(|reason| Fault::UNAVAILABLE.because(reason))?
             && !self.headers.contains_key(AUTHORIZATION)
         {
-            request = request.header(AUTHORIZATION, token);
+            request = request.header(AUTHORIZATION, value);
         }
         let response = self.client.send(request, body, RESPONSE_BYTES_MAX)?;
         let (status, delay) = (response.status().as_u16(), web::delay(&response));
@@ -83,6 +79,7 @@ pub fn body(config: &HttpTarget, indexes: &mut Names, items: &[Arc<Item>]) -> Re
     let form = Form { is_json: *json, has_envelope: *has_envelope };
     match format {
         Format::Lines => documents::lines(items, form),
+        Format::Array => documents::array(items, form),
         Format::Victorialogs => documents::entries(items, form, *max_line_bytes),
         Format::Elasticsearch => documents::bulk(items, index, indexes, form),
         Format::Loki => documents::streams(items, labels),
@@ -90,11 +87,17 @@ pub fn body(config: &HttpTarget, indexes: &mut Names, items: &[Arc<Item>]) -> Re
 }
 
 pub fn check(config: &Arc<HttpTarget>) -> Result<(), String> {
-    token(config).and_then(|_| Http::new(config)).map(drop)
+    credentials(config).and_then(|_| Http::new(config)).map(drop)
 }
 
-fn token(config: &HttpTarget) -> Result<Option<HeaderValue>, String> {
-    let Some(path) = &config.token_file else { return Ok(None) };
-    let value = format!("Bearer {}", read_secret(path)?).parse();
-    value.map(Some).map_err(|_| format!("{}: the token must be a single line of printable characters", path.display()))
+fn credentials(config: &HttpTarget) -> Result<Option<HeaderValue>, String> {
+    let Some(path) = config.token_file.as_ref().or(config.password_file.as_ref()) else { return Ok(None) };
+    let value = match (&config.username, read_secret(path)?) {
+        (Some(name), password) => web::basic(name, &password),
+        (None, token) => format!("Bearer {token}"),
+    };
+    value
+        .parse()
+        .map(Some)
+        .map_err(|_| format!("{}: the token must be a single line of printable characters", path.display()))
 }

@@ -3,6 +3,8 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use eventstream_text::http::retry_after;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ureq::http::header::{HOST, RETRY_AFTER};
@@ -121,6 +123,11 @@ impl Client {
 /// Returns the delay that a response requests with `Retry-After`.
 pub fn delay(response: &Response<Vec<u8>>) -> Option<Duration> {
     retry_after(response.headers().get(RETRY_AFTER)?.to_str().ok()?)
+}
+
+/// Returns the `Authorization` header for basic authentication.
+pub fn basic(name: &str, password: &str) -> String {
+    format!("Basic {}", STANDARD.encode(format!("{name}:{password}")))
 }
 
 /// Percent-encodes everything but the unreserved characters of RFC 3986.

@@ -5,12 +5,14 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use eventstream_tests::bridge::web::{Reply, Server};
 use eventstream_tests::bridge::{Gateway, engine, group, publish, wait_until};
 use eventstream_tests::certificates::TestCa;
 use eventstream_tests::data_directory::DataDir;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 
 /// Serves one connection at a time. Returns the port.
 fn listen(mut serve: impl FnMut(TcpStream) -> Option<()> + Send + 'static) -> u16 {
@@ -52,14 +54,17 @@ fn a_413_before_the_body_splits_the_batch() {
 }
 
 #[test]
-fn server_name_configured_headers_and_retry_after_are_honored() {
+fn certificates_configured_headers_and_retry_after_are_honored() {
     let authority = TestCa::new();
     let signed = authority.sign("logs.test");
     let (certificate, key) =
         (CertificateDer::from_pem_file(signed.certificate), PrivateKeyDer::from_pem_file(signed.key));
-    let tls =
-        ServerConfig::builder_with_provider(authority.trusted().client_config().unwrap().crypto_provider().clone());
-    let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let provider = authority.trusted().client_config().unwrap().crypto_provider().clone();
+    let (mut roots, client) = (RootCertStore::empty(), authority.sign("gateway"));
+    roots.add(CertificateDer::from_pem_file(authority.file()).unwrap()).unwrap();
+    let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build().unwrap();
+    let tls = ServerConfig::builder_with_provider(provider);
+    let tls = tls.with_safe_default_protocol_versions().unwrap().with_client_cert_verifier(clients);
     let tls = Arc::new(tls.with_single_cert(vec![certificate.unwrap()], key.unwrap()).unwrap());
     let requests = Arc::<Mutex<Vec<(Instant, String)>>>::default();
     let seen = requests.clone();
@@ -74,7 +79,8 @@ fn server_name_configured_headers_and_retry_after_are_honored() {
     let engine = engine(&dir);
     publish(&engine, std::iter::once("1".to_owned()));
     let start = |name: &str| {
-        let tls = format!("ca_file: {}, server_name: {name}", authority.file().display());
+        let own = format!("cert_file: {}, key_file: {}", client.certificate.display(), client.key.display());
+        let tls = format!("ca_file: {}, {own}, server_name: {name}", authority.file().display());
         Gateway::start(
             &engine,
             "",
@@ -91,6 +97,30 @@ fn server_name_configured_headers_and_retry_after_are_honored() {
     let head = &requests[1].1;
     assert_eq!(head.lines().filter(|line| line.starts_with("content-type")).collect::<Vec<_>>(), ["content-type: a/b"]);
     assert!(head.contains(&format!("host: 127.0.0.1:{port}\r\n")), "{head}");
+    engine.drain().assert_balanced();
+}
+
+#[test]
+fn an_array_is_posted_with_basic_authentication() {
+    let (dir, server, password) = (DataDir::new(), Server::new(), tempfile::NamedTempFile::new().unwrap());
+    // The example of RFC 7617, section 2.
+    std::fs::write(&password, "open sesame\n").unwrap();
+    let login = format!("username: Aladdin, password_file: {}", password.path().display());
+    let target = format!("http: {{url: '{}', format: array, json: true, {login}}}", server.url());
+    let (engine, server) = (engine(&dir), server.answer(|_| Reply { status: 200, body: String::new() }));
+    publish(&engine, (0..3).map(|number| format!("{{\"n\":\n{number}}}")));
+    for (has_envelope, pointer) in [(true, "/2/payload/n"), (false, "/2/n")] {
+        let shape = format!("group: g{has_envelope}\n  shape: {{envelope: {has_envelope}}}");
+        let options = format!("lanes: 1\n  batch: {{events: 3, wait_ms: 60000}}\n  {shape}");
+        let gateway = Gateway::start(&engine, &options, &target);
+        wait_until("all events", || gateway.metric("events_delivered_total") == 3);
+        let request = server.requests().pop().unwrap();
+        let body: serde_json::Value = serde_json::from_str(&request.body).unwrap();
+        assert_eq!(body.pointer(pointer), Some(&2.into()), "{body}");
+        for header in ["Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==", "application/json"] {
+            assert!(request.head.to_lowercase().contains(&header.to_lowercase()), "{}", request.head);
+        }
+    }
     engine.drain().assert_balanced();
 }
 
@@ -116,7 +146,7 @@ fn any_number_of_redeliveries_makes_no_dead_letter() {
 
 #[test]
 fn the_trace_level_shows_no_request() {
-    let (dir, server) = (DataDir::new(), eventstream_tests::bridge::web::Server::new());
+    let (dir, server) = (DataDir::new(), Server::new());
     let engine = engine(&dir);
     let gateway = Gateway::with_config(&format!(
         "engine: {{address: '127.0.0.1:{}'}}\nstatus: {{address: '127.0.0.1:0'}}\nlog: {{level: trace}}\n\

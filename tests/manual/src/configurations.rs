@@ -54,7 +54,7 @@ fn complete(example: &str) -> (FileKind, String) {
     let engine = if has("engine") { "" } else { ENGINE };
     if has("users") {
         (FileKind::Users, example.to_owned())
-    } else if has("bridges") && has("storage") {
+    } else if has("bridges") && has("storage") || has("gateway") && has("inputs") {
         (FileKind::EngineWithBridges, example.to_owned())
     } else if has("bridges") {
         (FileKind::Bridge, [engine, example].concat())

@@ -24,7 +24,7 @@ pub(super) fn run(name: &str, arguments: &Arguments, installer: Installer) -> Re
     let text = [ENGINE_FILE, GATEWAY_FILE].map(|name| fs::read(source.join(name)).unwrap_or_default()).join(&b'\n');
     let build_gateway = || build::gateway(installer, &optional_targets(&text), arguments.verbose);
     // The engine starts the gateway itself for the bridges in its own file.
-    let gateway = has_key(&text, "bridges").then(build_gateway).transpose()?;
+    let gateway = (has_key(&text, "bridges") || has_key(&text, "snmp")).then(build_gateway).transpose()?;
     let gateway = gateway.filter(|_| source.join(GATEWAY_FILE).exists());
     let root = target_directory()?.join("recipes").join(source.file_name().unwrap_or_default());
     let installed = Installed::new(&source, &root)?;

@@ -6,8 +6,6 @@
 
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use eventstream_text::throttle::Throttle;
 use foldhash::{HashMap, HashSet};
 use serde_json::Value;
@@ -18,7 +16,7 @@ use super::lines::{point_count, series_of_lines};
 use super::points;
 use crate::config::InfluxTarget;
 use crate::item::Item;
-use crate::targets::web::{Client, delay, encoded};
+use crate::targets::web::{Client, basic, delay, encoded};
 use crate::targets::{Failure, Fault, Response, Target, classify, read_secret};
 
 const LOG_TARGET: &str = "eventstream_gateway::target::metrics::influx";
@@ -60,7 +58,7 @@ impl Influx {
         let InfluxTarget { username, password_file, token_file, .. } = &*self.config;
         let Some(path) = token_file.as_ref().or(password_file.as_ref()) else { return Ok(None) };
         match (username, read_secret(path)?) {
-            (Some(name), password) => Ok(Some(format!("Basic {}", STANDARD.encode(format!("{name}:{password}"))))),
+            (Some(name), password) => Ok(Some(basic(name, &password))),
             (None, token) if token.contains(char::is_control) => {
                 Err(format!("{}: the token must be one line", path.display()))
             }

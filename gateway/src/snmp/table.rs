@@ -1,0 +1,137 @@
+//! The table of interfaces, which also preserves the names across restarts.
+//!
+//! Its last lines are comments that report failures to the engine: see `freshness` in `eventstream-lookup`.
+//!
+//! **Invariant**: the engine can read the file whatever a router sends, because it would not start with a broken one.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::Poll;
+
+const HEADER: &str = "exporter,index,name,description,speed\n";
+const EXPIRES: &str = "# eventstream-expires: ";
+/// The limit of SNMP's `DisplayString`. It also keeps a cell within the engine's 1,024 bytes.
+pub const TEXT_BYTES_MAX: usize = 255;
+
+pub struct Interface {
+    pub index: u32,
+    pub name: Vec<u8>,
+    pub description: Vec<u8>,
+    pub bits_per_s: Option<u64>,
+}
+
+#[derive(Default, PartialEq)]
+struct RouterRows {
+    lines: String,
+    /// `None` before the first poll.
+    outcome: Option<Result<(), String>>,
+}
+
+pub struct Table {
+    routers: BTreeMap<IpAddr, RouterRows>,
+    /// Whether the rows of the previous file have been read.
+    is_restored: bool,
+}
+
+impl Table {
+    pub fn new(exporters: impl Iterator<Item = IpAddr>) -> Self {
+        Self { routers: exporters.map(|exporter| (exporter, RouterRows::default())).collect(), is_restored: false }
+    }
+
+    /// Records a poll. Returns whether it has changed anything.
+    pub fn update(&mut self, exporter: IpAddr, poll: Poll) -> bool {
+        let line = |Interface { index, name, description, bits_per_s }: &Interface| {
+            let speed = bits_per_s.map(|speed| speed.to_string()).unwrap_or_default();
+            // The quotes around the first cell stop the engine from taking a `|` in descriptions for the separator.
+            format!("\"{exporter}\",{index},{},{},{speed}\n", cell(name), cell(description))
+        };
+        let old = self.routers.entry(exporter).or_default();
+        let lines = poll.as_ref().map_or_else(|_| old.lines.clone(), |all| all.iter().map(line).collect());
+        let new = RouterRows { lines, outcome: Some(poll.map(drop)) };
+        std::mem::replace(old, new) != *old
+    }
+
+    /// Returns the routers that have been polled, and whether that last succeeded.
+    pub fn outcomes(&self) -> impl Iterator<Item = (IpAddr, bool)> {
+        self.routers.iter().filter_map(|(exporter, rows)| Some((*exporter, rows.outcome.as_ref()?.is_ok())))
+    }
+
+    /// Takes the previous file's rows for the routers that have none yet.
+    fn restore(&mut self, path: &Path) -> io::Result<()> {
+        let text = match fs::read_to_string(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            text => text?,
+        };
+        if !(text.is_empty() || text.starts_with(HEADER) && text.contains(EXPIRES)) {
+            return Err(io::Error::other("the gateway has not written this file, and does not replace it"));
+        }
+        let mut old = BTreeMap::<IpAddr, String>::new();
+        for line in text.lines() {
+            if let Some(exporter) = line.split(',').next().and_then(|cell| cell.trim_matches('"').parse().ok()) {
+                old.entry(exporter).or_default().extend([line, "\n"]);
+            }
+        }
+        for (exporter, rows) in self.routers.iter_mut().filter(|(_, rows)| rows.lines.is_empty()) {
+            rows.lines = old.remove(exporter).unwrap_or_default();
+        }
+        self.is_restored = true;
+        Ok(())
+    }
+
+    /// Replaces the file atomically. The engine reports it as stale after `lifetime`.
+    pub fn save(&mut self, path: &Path, lifetime: Duration) -> io::Result<()> {
+        if !self.is_restored {
+            self.restore(path)?;
+        }
+        let mut text = HEADER.to_owned();
+        text.extend(self.routers.values().map(|rows| &*rows.lines));
+        for (exporter, rows) in &self.routers {
+            if let Some(Err(error)) = &rows.outcome {
+                let error = error.replace(char::is_control, " ");
+                text += &format!("# eventstream-stale: Router {exporter} cannot be polled at {error}\n");
+            }
+        }
+        text += &format!("{EXPIRES}{}\n", (UNIX_EPOCH.elapsed().unwrap_or_default() + lifetime).as_secs());
+        // The engine may run as another user, so the umask must not apply.
+        if let Some(directory) = path.parent().filter(|directory| !directory.exists()) {
+            fs::create_dir_all(directory)?;
+            fs::set_permissions(directory, Permissions::from_mode(0o755))?;
+        }
+        let new = path.with_added_extension("new");
+        let _ = fs::remove_file(&new);
+        let mut file = File::create_new(&new)?;
+        file.write_all(text.as_bytes())?;
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.sync_all()?;
+        fs::rename(new, path)
+    }
+}
+
+/// Quotes a router's text, on one line.
+fn cell(bytes: &[u8]) -> String {
+    let is_invisible = |letter: char| letter.is_control() || matches!(letter, '\u{feff}' | '\u{200b}');
+    let text = String::from_utf8_lossy(bytes).replace(is_invisible, " ").replace('"', "\"\"");
+    let text = text.trim();
+    // The engine refuses a spreadsheet's failed formula, such as `#REF!`, which can end up in a router's configuration.
+    let is_formula = text.starts_with('#') && !text.contains(|letter: char| letter == ' ' || letter.is_lowercase());
+    format!("\"{}\"", if is_formula { text.trim_end_matches(['!', '?']) } else { text })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_operators_own_table_is_not_replaced() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, HEADER).unwrap();
+        assert!(Table::new(std::iter::empty()).save(file.path(), Duration::ZERO).is_err());
+        assert_eq!(fs::read_to_string(&file).unwrap(), HEADER);
+    }
+}
