@@ -2,6 +2,7 @@
 //!
 //! They download any software that is missing from the host, so only `cargo xtask verify system` runs them.
 
+mod alertmanager;
 mod bridges;
 mod cluster_releases;
 mod grpc_examples;
@@ -14,4 +15,5 @@ mod recipes;
 mod references;
 mod releases;
 mod senders;
+mod snmp;
 mod web;

@@ -112,7 +112,8 @@ fn nic_metrics() -> String {
 fn the_engine_has_every_metric_that_an_alert_names() {
     let dir = DataDir::new();
     let engine = start(&dir);
-    let served = metrics(&engine) + &cluster_metrics() + &nic_metrics();
+    let served =
+        metrics(&engine) + &cluster_metrics() + &nic_metrics() + &metrics(&crate::alertmanager::alerting_engine().0);
     let rules = fs::read_to_string(workspace_root().join(ALERTS)).unwrap();
     let words = rules.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     let named: BTreeSet<&str> = words.filter(|word| word.starts_with("eventstream_")).collect();
@@ -152,6 +153,11 @@ pub struct Prometheus {
 
 impl Prometheus {
     pub fn start(programs: &Path, dir: &Path, engine: &Engine, path: &str) -> Self {
+        Self::start_with(programs, dir, engine, path, "")
+    }
+
+    /// Starts a server with further `sections` in its configuration.
+    pub fn start_with(programs: &Path, dir: &Path, engine: &Engine, path: &str, sections: &str) -> Self {
         let port = ports::reserved();
         let config = format!(
             "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: ['{}']\n\
@@ -160,7 +166,7 @@ impl Prometheus {
             engine.http_port()
         );
         fs::create_dir_all(dir).unwrap();
-        fs::write(dir.join("prometheus.yml"), config).unwrap();
+        fs::write(dir.join("prometheus.yml"), config + sections).unwrap();
         let mut command = child_command(programs.join("prometheus"));
         command.arg(format!("--config.file={}", dir.join("prometheus.yml").display()));
         command.arg(format!("--storage.tsdb.path={}", dir.join("tsdb").display()));

@@ -1,7 +1,7 @@
 //! Bridges to real servers.
 
 mod clickhouse;
-mod clickhouse_server;
+pub(crate) mod clickhouse_server;
 mod column_rates;
 mod conformance;
 mod flows;
@@ -14,4 +14,4 @@ mod rates;
 mod rsyslog;
 mod s3;
 mod tables;
-mod views;
+pub(crate) mod views;

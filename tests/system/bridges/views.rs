@@ -15,17 +15,17 @@ const WINDOW: &str = "SETTINGS non_replicated_deduplication_window = 1000";
 
 /// A proxy that can replace the responses to inserts with an error.
 #[derive(Default)]
-struct Proxy {
-    loses_responses: AtomicBool,
+pub struct Proxy {
+    pub loses_responses: AtomicBool,
     lost_count: AtomicUsize,
 }
 
 impl Proxy {
     /// Returns the proxy, and a target that uses it.
-    fn to(port: u16) -> (Arc<Self>, String) {
+    pub fn to(port: u16, table: &str) -> (Arc<Self>, String) {
         let (server, proxy) = (Server::new(), Arc::<Self>::default());
         let (target, state) =
-            (format!("clickhouse: {{url: '{}', table: syslog, compression: none}}", server.url()), proxy.clone());
+            (format!("clickhouse: {{url: '{}', table: {table}, compression: none}}", server.url()), proxy.clone());
         server.listen(move |request| {
             let post = http::agent().post(http::url(port, &request.path)).config().http_status_as_error(false).build();
             let mut response = post.send(&[request.body.as_bytes(), &request.binary_body].concat()[..]).unwrap();
@@ -38,7 +38,7 @@ impl Proxy {
         (proxy, target)
     }
 
-    fn lose_responses(&self, publish: impl FnOnce()) {
+    pub fn lose_responses(&self, publish: impl FnOnce()) {
         self.lost_count.store(0, Ordering::SeqCst);
         self.loses_responses.store(true, Ordering::SeqCst);
         publish();
@@ -61,7 +61,7 @@ fn totals_stay_exact_in_materialized_views() {
     ] {
         server.ask(&statement);
     }
-    let (dir, (proxy, target)) = (DataDir::new(), Proxy::to(server.port));
+    let (dir, (proxy, target)) = (DataDir::new(), Proxy::to(server.port, "syslog"));
     let engine = engine(&dir);
     let send = |pids: &[&str]| publish(&engine, pids.iter().map(|pid| format!(r#"{{"app":"a","procid":"{pid}"}}"#)));
     let start = || Gateway::start(&engine, "lanes: 1\n  batch: {wait_ms: 50}", &target);

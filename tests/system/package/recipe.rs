@@ -35,6 +35,13 @@ const FAULTS: &str = r#"set -e; file=/var/log/eventstream-gateway/hosts/db1/load
     kill -KILL $(main eventstream); resume engine
     kill $sender; wait; send last; until grep -q n=last $file; do sleep 0.1; done"#;
 
+/// Adds a router that does not respond. The engine can learn that only from the table that the other user writes.
+const SNMP: &str = "set -e; cd /etc/eventstream
+    echo 'inputs: [{udp_port: 2055, decode: flow, topic: flows, lookup: [{key: in_if, from: snmp}]}]' > eventstream.yaml
+    echo 'gateway: {snmp: {community: a, routers: [127.0.0.1]}}' >> eventstream.yaml
+    systemctl start eventstream
+    until eventstream status --config eventstream.yaml | grep 'cannot be polled'; do sleep 0.2; done";
+
 #[test]
 fn the_services_run_a_recipe() {
     let Some(root) = in_full_run("the_services_run_a_recipe", Root::unpack) else { return };
@@ -66,4 +73,5 @@ fn the_services_run_a_recipe() {
     let (stored, _) = map_records(&log, Trust::Nothing, |record| line(record.event().payload()));
     let written = text() + &fs::read_to_string(root.path(&file.replace("demo", "load"))).unwrap();
     assert!(written == stored.concat(), "{} lines for {} events", written.lines().count(), stored.len());
+    systemd.run(&["timeout", "60", "bash", "-c", SNMP]);
 }
