@@ -16,6 +16,7 @@
 mod allocations;
 mod crc;
 mod event;
+mod heap;
 #[cfg_attr(not(debug_assertions), path = "leak_checker/off.rs")]
 mod leak_checker;
 #[cfg(all(test, loom_model))]
@@ -34,6 +35,7 @@ pub use allocations::{data_path_allocations, off_data_path, on_data_path};
 pub use crc::crc32c_append;
 pub use event::SlotCounter;
 pub use event::{ArrivalBatch, BYTES_BEFORE_COPY, Event, EventMaker, EventSlot, Frames, Releaser, Route};
+pub use heap::trim_heap;
 pub use leak_checker::LostSlot;
 pub use node::{Placement, Policy, on_node};
 pub(crate) use paging::Access;

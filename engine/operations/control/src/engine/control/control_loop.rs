@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use eventstream_core::memory::trim_heap;
 use eventstream_core::runtime::clock::Pacer;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 
@@ -15,6 +16,8 @@ use crate::engine::EngineError;
 use crate::topology;
 
 const LOG_TARGET: &str = "eventstream::engine::control_loop";
+/// Long enough that faulting in the pages of reused buffers again costs little.
+const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(in crate::engine) fn spawn(
     plane: Arc<ControlPlane>,
@@ -29,6 +32,7 @@ pub(in crate::engine) fn spawn(
         }
         threads::begin(ThreadWork::Control);
         let mut pacer = Pacer::new(plane.run.clock.clone());
+        let mut trimmed = Instant::now();
         while !plane.tasks.is_stopped() {
             if let Some(lost_ns_per_s) = pacer.look() {
                 tracing::warn!(
@@ -39,6 +43,10 @@ pub(in crate::engine) fn spawn(
                 );
             }
             plane.evaluate(plane.run.clock.now());
+            if trimmed.elapsed() >= TRIM_INTERVAL {
+                trim_heap();
+                trimmed = Instant::now();
+            }
             let next = Instant::now() + plane.lock().config.control.evaluate;
             while let Ok(task) = tasks.recv_timeout(next.saturating_duration_since(Instant::now())) {
                 task();
