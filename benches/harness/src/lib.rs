@@ -27,8 +27,7 @@ use eventstream_support::{Error, Result};
 use results::Measurement;
 pub use results::Notes;
 use row::Row;
-use setting::Setting;
-pub use setting::{crate_version, program_version};
+pub use setting::{Setting, crate_version, program_version};
 
 /// Environment variables that pass the options of `cargo xtask bench` to a benchmark. Command-line flags cannot be
 /// used, because criterion and libtest parse the command line.

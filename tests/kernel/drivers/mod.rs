@@ -10,6 +10,7 @@ mod changes;
 mod devices;
 mod features;
 mod host;
+mod measurement;
 mod pktgen;
 mod wire;
 

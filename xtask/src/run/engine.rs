@@ -1,5 +1,7 @@
 //! Runs the engine as a child process: starts it, waits until it is ready, queries its ledger and shuts it down.
 
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -34,6 +36,7 @@ const FLOOD_CONDITIONS: [&str; 9] = [
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shutdown timeout. Longer than the engine's own drain timeout.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -121,6 +124,17 @@ impl Engine {
         }
         let text = capture(&mut command)?;
         serde_json::from_str(&text).map_err(|error| Error::failed(format!("cannot parse the engine's status: {error}")))
+    }
+
+    /// Like [`Engine::status`], but queries the control socket itself. Starting a process several times a second would
+    /// disturb a measurement.
+    pub fn sample(&self) -> Option<Value> {
+        let ready = self.process.stdout.lines().pop()?;
+        let mut socket = UnixStream::connect(ready.split_once(" control=")?.1.rsplit_once(" run=")?.0).ok()?;
+        socket.set_read_timeout(Some(SAMPLE_TIMEOUT)).ok()?;
+        socket.write_all(b"{\"command\":\"status\"}\n").ok()?;
+        let response = BufReader::new(socket).lines().next()?.ok()?;
+        serde_json::from_str::<Value>(&response).ok()?.get_mut("ok").map(Value::take)
     }
 
     /// Shuts down the engine gracefully, waits for it to exit, and reads its remaining output.

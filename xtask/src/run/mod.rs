@@ -1,10 +1,12 @@
 //! `cargo xtask run`: builds and runs the engine on this machine.
 //!
-//! With `--iface`, the engine uses that interface. Otherwise, this creates a veth testbed and sends load over it.
+//! With `--iface`, the engine uses that interface, and [`nic`] measures the load that pktgen sends to it.
+//! Otherwise, this creates a veth testbed and sends load over it.
 //! Without the privileges for a testbed, it falls back to UDP sockets on loopback. On exit, including after a signal,
 //! it stops the load, then the engine, and then removes the testbed.
 
 pub mod engine;
+mod nic;
 mod phase;
 mod recipe;
 mod report;
@@ -22,10 +24,11 @@ use eventstream_support::process::{self, target_directory, workspace_root};
 use eventstream_support::signals::Stop;
 use eventstream_support::testbed::{Link, LinkCounters, Options, Testbed};
 use eventstream_support::totals::{Totals, is_balanced};
-use eventstream_support::{Error, Result, TCP_PORT, UDP_PORT};
+use eventstream_support::{Error, Result, TCP_PORT, UDP_PORT, wait};
 use serde_json::Value;
 
 use self::engine::{Engine, Settings};
+use self::nic::trials::Trials;
 use self::phase::{Phase, SOCKETS_ON_LINK, SOCKETS_ON_LOOPBACK, XDP};
 use self::report::PhaseResult;
 use crate::build::{self, Binaries, Tools};
@@ -39,16 +42,19 @@ const SETTLE: Duration = Duration::from_secs(3);
 /// typically a few seconds.
 const RECOVERY: Duration = Duration::from_secs(10);
 const SETTLE_STEP: Duration = Duration::from_millis(100);
+/// Interval between status requests while a NIC is measured.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const NEXT_STEPS: &str = "\
 Try next:
   cargo xtask demo                      explore simulated routers and servers in your browser
   docs/getting-started.md               follow the tutorial with your own events
-  cargo xtask run --iface eth0          serve a real NIC; read docs/deploying.md first
+  cargo xtask run --iface eth0          measure a real NIC; read docs/deploying.md first
   cargo xtask run --verbose             show fallbacks, threads, latencies and each phase's ledger";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Arguments {
-    /// Run on this interface and generate no load. By default, the engine runs under load on a new veth pair.
+    /// Run on this interface, and report the rate, latency and loss of the load that pktgen sends from another host.
+    /// By default, the engine runs under load on a new veth pair.
     #[arg(long, value_name = "IF")]
     pub iface: Option<String>,
     /// The engine's configuration [default: configs/default.yaml]
@@ -63,7 +69,7 @@ pub struct Arguments {
     /// Write a JSON report of the events sent and their outcomes to this file.
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
-    /// Generate no load, so that you can use your own clients.
+    /// Generate and measure no load, so that you can use your own clients.
     #[arg(long)]
     pub no_load: bool,
     /// Also print the build log, the reasons for fallbacks, the engine's thread, link and pool tables, every status
@@ -115,7 +121,11 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
         Some(iface) => Network::Interface(iface.clone()),
         None => testbed_or_loopback(arguments.verbose),
     };
-    let work = if arguments.no_load || arguments.iface.is_some() { Work::Wait } else { Work::Demonstration };
+    let work = match &arguments.iface {
+        _ if arguments.no_load => Work::Wait,
+        Some(iface) => Work::Measure { iface },
+        None => Work::Demonstration,
+    };
     drive(arguments, binaries, &network, work, &stop)?;
     if matches!(work, Work::Demonstration) {
         screen::print(&format!("\n{NEXT_STEPS}"));
@@ -139,6 +149,7 @@ pub fn run_one_load(binaries: &Binaries, kind: Option<Kind>, extra: &[String], s
 enum Work<'a> {
     Demonstration,
     One { load: Load, extra: &'a [String] },
+    Measure { iface: &'a str },
     Wait,
 }
 
@@ -170,14 +181,17 @@ fn testbed_or_loopback(is_verbose: bool) -> Network {
 }
 
 fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Work, stop: &Stop) -> Result<()> {
-    let report_file = arguments.report.clone().unwrap_or(target_directory()?.join("xtask-run.report.json"));
+    let report_file = match &arguments.report {
+        Some(file) => file.clone(),
+        None => target_directory()?.join("xtask-run.report.json"),
+    };
     let report_file = std::path::absolute(&report_file).unwrap_or(report_file);
     let config = arguments.config.clone().unwrap_or_else(|| workspace_root().join("configs/default.yaml"));
     let cpus = allowed_cpus();
     // Ignore configuration errors here. The engine reports them when it starts.
     let load_cpu = left_cpu(&binaries.eventstream, &config).ok().filter(|cpu| cpus.contains(cpu)).unwrap_or(cpus[0]);
     let others: Vec<usize> = cpus.into_iter().filter(|cpu| *cpu != load_cpu).collect();
-    let loaded = !matches!(work, Work::Wait);
+    let loaded = !matches!(work, Work::Wait | Work::Measure { .. });
     let mut engine = Engine::start(Settings {
         binary: binaries.eventstream.clone(),
         config,
@@ -189,6 +203,7 @@ fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Wo
         is_verbose: arguments.verbose,
         is_flooded: loaded,
     })?;
+    let mut trials = Trials::default();
     let (done, phases) = match engine.wait_until_ready(stop)? {
         Some(ready) => {
             let target = Target {
@@ -200,7 +215,7 @@ fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Wo
             let (generator, phases, failures) = (None, Vec::new(), Vec::new());
             let engine = &mut engine;
             let session = Session { blast, target, engine, stop, cpu: load_cpu, generator, phases, failures };
-            session.through(work, arguments.seconds)
+            session.through(work, arguments.seconds, &mut trials)
         }
         None => (Ok(()), Vec::new()),
     };
@@ -222,6 +237,10 @@ fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Wo
     done?;
     conclude(status.success(), is_balanced(&merged), &status.to_string())?;
     verdict::text(&phases, all_queues_on_xdp(&merged)).inspect(|text| screen::print(&format!("\n{text}")));
+    if matches!(work, Work::Measure { .. }) {
+        let text = nic::summary::text(&binaries.eventstream, arguments.config.as_deref(), &merged, &trials.finish());
+        screen::print(&format!("\n{text}"));
+    }
     Ok(())
 }
 
@@ -248,9 +267,10 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn through(mut self, work: Work, seconds: Option<f64>) -> (Result<()>, Vec<PhaseResult>) {
+    fn through(mut self, work: Work, seconds: Option<f64>, trials: &mut Trials) -> (Result<()>, Vec<PhaseResult>) {
         let done = match work {
-            Work::Wait => self.wait(seconds),
+            Work::Wait => self.wait(seconds, |_| ()),
+            Work::Measure { iface } => self.measure(iface, seconds, trials),
             Work::Demonstration => self.demonstrate(seconds.unwrap_or(DEMO_SECONDS)),
             Work::One { load, extra } => self.one(&load, extra, seconds.unwrap_or(DEMO_SECONDS)),
         };
@@ -260,14 +280,30 @@ impl Session<'_> {
         (done, self.phases)
     }
 
-    fn wait(&mut self, seconds: Option<f64>) -> Result<()> {
+    fn measure(&mut self, iface: &str, seconds: Option<f64>, trials: &mut Trials) -> Result<()> {
+        screen::print(&nic::instructions(iface, self.target.udp_port));
+        let sample = |engine: &Engine, trials: &mut Trials| {
+            // A missed sample only lengthens an interval.
+            engine.sample().and_then(|status| trials.observe(status)).inspect(|line| screen::print(line));
+        };
+        self.wait(seconds, |engine| sample(engine, trials))?;
+        // A run that has just stopped still counts, once its counters have settled.
+        wait::until(SETTLE, SAMPLE_INTERVAL.as_millis() as u64, || {
+            sample(self.engine, trials);
+            !trials.is_running()
+        });
+        Ok(())
+    }
+
+    fn wait(&mut self, seconds: Option<f64>, mut sample: impl FnMut(&Engine)) -> Result<()> {
         if seconds.is_none() {
             screen::print("Press ctrl-c to stop.");
         }
         let deadline = seconds.map(|seconds| Instant::now() + Duration::from_secs_f64(seconds));
         while !self.stop.requested() && deadline.is_none_or(|deadline| Instant::now() < deadline) {
             self.check_engine()?;
-            process::sleep(SETTLE_STEP, self.stop);
+            sample(self.engine);
+            process::sleep(SAMPLE_INTERVAL, self.stop);
         }
         Ok(())
     }

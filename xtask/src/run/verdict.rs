@@ -6,6 +6,11 @@ use super::report::{PhaseResult, grouped};
 
 /// Returns the time within which 99 % of the events between two of the engine's reports reached their handler.
 pub fn p99_ns(before: &Value, after: &Value) -> Option<u64> {
+    percentile_ns(before, after, 990)
+}
+
+/// Like [`p99_ns`], for any share of the events.
+pub fn percentile_ns(before: &Value, after: &Value, per_mille: u64) -> Option<u64> {
     let added = |(top_ns, count): (&String, &Value)| {
         let earlier = before["latency_histogram"][top_ns].as_u64().unwrap_or(0);
         Some((top_ns.parse().ok()?, count.as_u64()?.checked_sub(earlier).filter(|count| *count > 0)?))
@@ -15,7 +20,7 @@ pub fn p99_ns(before: &Value, after: &Value) -> Option<u64> {
     let (total, mut seen) = (counts.iter().map(|(_, count)| count).sum::<u64>(), 0);
     counts.into_iter().find_map(|(top_ns, count)| {
         seen += count;
-        (100 * seen >= 99 * total).then_some(top_ns)
+        (1000 * seen >= per_mille * total).then_some(top_ns)
     })
 }
 

@@ -30,8 +30,8 @@ const fn latest(name: &'static str, what: &'static str, tests: &'static [&'stati
 }
 
 /// The scenarios that `verify` runs only with `--full`, because together they take minutes.
-pub const SLOW_SCENARIOS: [&str; 8] =
-    ["pktgen-samples", "devices", "bond", "slow-disk", "stall", "pause", "huge-pages", "takeover"];
+pub const SLOW_SCENARIOS: [&str; 9] =
+    ["pktgen-samples", "nic-report", "devices", "bond", "slow-disk", "stall", "pause", "huge-pages", "takeover"];
 
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
@@ -42,6 +42,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     latest("pktgen", "pktgen floods four zero-copy queues", &["the_kernels_generator"]),
     latest("pktgen-samples", "pktgen's loss with the options of its sample scripts", &["pktgens_sample_options"]),
+    latest("nic-report", "`cargo xtask run --iface` measures a NIC with pktgen", &["the_nic_report_"]),
     latest("modes", "copy mode, generic XDP, jumbo frames and busy polling", &["without_zero_copy", "on_every_kernel"]),
     latest(
         "devices",
@@ -112,12 +113,12 @@ impl Programs {
     ///
     /// If [`PROGRAMS_VARIABLE`] is set, uses the prebuilt binaries in that directory instead.
     pub fn build(cache: &Path) -> Result<Self> {
-        const NAMES: [&str; 3] = ["kernel", "eventstream", "blast"];
+        const NAMES: [&str; 4] = ["kernel", "eventstream", "blast", "xtask"];
         let mut found = if let Some(prebuilt) = std::env::var_os(PROGRAMS_VARIABLE) {
             NAMES.map(|name| (name.to_owned(), Path::new(&prebuilt).join(name))).into()
         } else {
             let mut command = cargo_for_tests(&["build", "--quiet"], TEST_FEATURES);
-            command.args(["--test", "kernel", "--bin", "eventstream", "--bin", "blast"]);
+            command.args(["--test", "kernel", "--bin", "eventstream", "--bin", "blast", "--bin", "xtask"]);
             executables(&capture(command.args(["--message-format", "json-render-diagnostics"]))?)
         };
         found.retain(|(name, _)| NAMES.contains(&name.as_str()));

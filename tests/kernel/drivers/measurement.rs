@@ -1,0 +1,52 @@
+//! Measures a NIC as a user does: runs `cargo xtask run --iface`, pastes its commands, and presses Ctrl-C.
+
+use std::fs;
+use std::process::Stdio;
+use std::time::Duration;
+
+use eventstream_support::process::{Process, capture, own_group};
+use eventstream_tests::binaries;
+use rustix::process::{Signal, kill_process_group};
+
+use super::wire::Wire;
+
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+#[test]
+#[ignore = "runs in the emulated machine: cargo xtask vm"]
+fn the_nic_report_agrees_with_the_sender() {
+    let (wire, directory) = (Wire::to("nic1"), tempfile::tempdir().unwrap());
+    // The rate limit makes the flood lose packets, however fast the emulator is.
+    let config = "xdp: {frames: 4096}\nudp: {rate_per_source: 1200, burst_per_source: 3000}\n";
+    let socket = directory.path().join("control.sock");
+    fs::write(directory.path().join("config.yaml"), format!("{config}control: {{socket: {}}}", socket.display()))
+        .unwrap();
+    let mut command = binaries::xtask();
+    command.args(["run", "--iface", "nic1", "--config", "config.yaml", "--report", "report.json"]);
+    own_group(command.current_dir(&directory).stdout(Stdio::piped()));
+    let mut run = Process::spawn(&mut command).unwrap();
+    run.expect_line("ctrl-c", TIMEOUT).unwrap();
+    let printed = run.stdout.lines().join("\n");
+    let script = printed.split_once("DEV=eth0").unwrap().1.split_once("\n\n").unwrap().0;
+
+    // The emulator can need more than the script's pause to complete a run, so start each rate separately.
+    let [paced, flood] = [(1, 1), (2, 3000)].map(|(number, kpps)| {
+        let output = capture(&mut wire.senders(&format!("KPPS={kpps} DEV=nic0{script}"))).unwrap();
+        run.expect_line(&format!("run {number}: "), TIMEOUT).unwrap();
+        output.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
+    });
+    kill_process_group(run.pid(), Signal::INT).unwrap();
+    let report = run.finish(TIMEOUT).unwrap().join("\n");
+    println!("{printed}\n{report}\npktgen sent {paced} and {flood} packets");
+
+    let line = |label: &str| report.lines().find_map(|line| line.strip_prefix(label)).expect(label).trim();
+    let numbers = |label| Vec::from_iter(line(label).replace(',', "").split(' ').flat_map(str::parse::<u64>));
+    assert_eq!(line("NIC"), "nic1, driver virtio_net, NUMA node 1");
+    assert_eq!(line("queues"), "4 × xdp-native-zerocopy");
+    assert!((800..=1200).contains(&numbers("lossless rate")[0]));
+    assert!(line("latency  ").starts_with("p50 ") && line("traffic").starts_with("18 bytes"));
+    assert!(line("first loss").starts_with("run 2 lost") && line("first loss").contains("source_refused"));
+    assert_eq!(numbers("run 1"), [paced]);
+    // The emulator's network can drop the end of a flood, which nothing counts.
+    assert!((flood * 9 / 10..=flood).contains(&numbers("run 2").iter().sum()));
+}
