@@ -123,15 +123,15 @@ impl Engine<'_> {
         self.directory.join("data")
     }
 
-    fn search(&self, filter: &str) -> Command {
+    pub fn search(&self, filter: &str) -> Command {
         let mut command = child_command(self.program);
-        command.args(["search", filter, "--json", "--directory"]).arg(self.data_directory());
+        command.args(["search", filter, "--directory"]).arg(self.data_directory());
         command
     }
 
     /// Reads the data directory, and returns the number of events whose topics match `filter`.
     pub fn read_back(&self, filter: &str) -> Result<u64> {
-        let text = capture(self.search(filter).arg("--count"))?;
+        let text = capture(self.search(filter).args(["--json", "--count"]))?;
         let count = if text.trim().is_empty() { Some(0) } else { parsed(&text)?["count"].as_u64() };
         count.ok_or_else(|| Error::failed(format!("the search printed no count: {text}")))
     }
@@ -139,8 +139,11 @@ impl Engine<'_> {
     /// Returns the number of events that retention has deleted, which is the offset of the oldest remaining one.
     pub fn expired(&self) -> Result<u64> {
         // The exit code only reports that the log has more events than the limit.
-        let output =
-            self.search("#").args(["--limit", "1"]).output().map_err(|error| Error::of_io("search", &error))?;
+        let output = self
+            .search("#")
+            .args(["--json", "--limit", "1"])
+            .output()
+            .map_err(|error| Error::of_io("search", &error))?;
         let oldest = parsed(&String::from_utf8_lossy(&output.stdout))?;
         oldest["offset"].as_u64().ok_or_else(|| Error::failed(format!("the oldest event has no offset: {oldest}")))
     }

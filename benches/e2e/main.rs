@@ -45,7 +45,7 @@ use eventstream_support::{Error, PROGRAMS_VARIABLE, Result};
 
 use self::candidate::Candidate;
 use self::case::Case;
-use self::metric::Round;
+use self::metric::{LOSSES, Metric, Round};
 use self::round::Environment;
 
 /// Number of rounds, and the duration of the load in each measurement.
@@ -174,7 +174,8 @@ fn measure(environment: &Environment<'_>, case: &Case, length: RunLength) -> Res
 
 fn compare(case: &Case, rounds: &[Vec<Round>]) -> Vec<Row> {
     let mut rows = Vec::new();
-    for metric in case.metrics {
+    let has_occurred = |loss: &&Metric| rounds.iter().flatten().any(|round| (loss.of)(round) > Some(0.0));
+    for metric in case.metrics.iter().chain(LOSSES.iter().filter(has_occurred)) {
         let values = |index: usize| rounds[index].iter().filter_map(metric.of).collect::<Vec<_>>();
         let ours = values(0);
         if ours.is_empty() {

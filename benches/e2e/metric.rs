@@ -34,6 +34,18 @@ pub struct Received {
     pub latency: Option<Latency>,
 }
 
+/// The events of a load that were not delivered, by location.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Losses {
+    /// Events that were due, but not sent. They do not count against the receiver.
+    pub sender: u64,
+    /// Events that found the veth's queue full.
+    pub link: u64,
+    /// Events that the kernel dropped at the receiver's socket or ring.
+    pub socket: u64,
+    pub shed: u64,
+}
+
 /// The outcome of one measurement.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Round {
@@ -46,6 +58,7 @@ pub struct Round {
     pub sent_events: u64,
     pub received: Received,
     pub usage: Option<Usage>,
+    pub losses: Option<Losses>,
     /// The numbers of events sent and stored of a flood that competed with the load.
     pub flood: Option<(u64, u64)>,
 }
@@ -105,6 +118,17 @@ pub const DELIVERED: Metric = Metric {
 };
 pub const STORED: Metric = Metric { name: "stored", ..DELIVERED };
 pub const LOST: Metric = cost("lost", "events", |round| Some((round.sent_events - round.received.events) as f64));
+/// The locations of loss. A case has a row for each location at which any candidate lost events.
+pub const LOSSES: &[Metric] = &[
+    cost("not sent", "events", |round| Some(round.losses?.sender as f64)),
+    cost("lost in the veth", "events", |round| Some(round.losses?.link as f64)),
+    cost("lost at the socket", "events", |round| Some(round.losses?.socket as f64)),
+    cost("shed", "events", |round| Some(round.losses?.shed as f64)),
+    cost("unaccounted", "events", |round| {
+        let Losses { link, socket, shed, .. } = round.losses?;
+        Some(round.sent_events.abs_diff(round.received.events + link + socket + shed) as f64)
+    }),
+];
 pub const OFFERED_RATE: Metric =
     Metric { name: "offered rate", of: |round| Some(round.sent_events as f64 / round.seconds / 1e6), ..THROUGHPUT };
 pub const STORED_RATE: Metric =

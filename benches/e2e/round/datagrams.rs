@@ -76,6 +76,7 @@ impl Environment<'_> {
             sent_events: sent.datagrams * per_datagram,
             received,
             usage,
+            losses: None,
             flood: None,
         })
     }

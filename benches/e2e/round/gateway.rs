@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use eventstream_support::load::Sent;
-use eventstream_support::process::{self, child_command, port_of};
+use eventstream_support::process::{self, capture, child_command, port_of};
 use eventstream_support::recipe::{self, GATEWAY_FILE, Installed};
 use eventstream_support::{Error, Result};
 
@@ -16,6 +16,8 @@ use crate::meter::{Meter, Napi, Usage};
 
 /// Time without a new line after which the gateway has finished. It exceeds the wait for a batch.
 const QUIET: Duration = Duration::from_millis(1_200);
+/// The syslog severity that the recipe discards.
+const DEBUG: u8 = 7;
 
 impl Environment<'_> {
     /// Like `metered_engine`, and includes the gateway of the candidate's recipe.
@@ -48,7 +50,18 @@ impl Environment<'_> {
         gateway.shut_down().map(|_| (sent, Some(usage)))
     }
 
-    pub(super) fn written_lines(&self) -> Result<u64> {
+    /// Returns the number of lines in the files. Fails unless there is one for each logged message that the recipe keeps.
+    pub(super) fn bridged_lines(&self, engine: &Engine<'_>) -> Result<u64> {
+        let severity = |message: &str| Some(message.strip_prefix('<')?.split_once('>')?.0.parse::<u8>().ok()? % 8);
+        let logged = capture(engine.search("#").arg("--payload"))?;
+        let kept = logged.lines().filter(|message| severity(message) != Some(DEBUG)).count() as u64;
+        match self.written_lines()? {
+            written if written == kept => Ok(written),
+            written => Err(Error::failed(format!("the bridge wrote {written} lines for {kept} messages in the log"))),
+        }
+    }
+
+    fn written_lines(&self) -> Result<u64> {
         count_lines(&self.directory.join(FILES_DIRECTORY)).map_err(|error| Error::of_io(FILES_DIRECTORY, &error))
     }
 }

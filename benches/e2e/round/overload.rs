@@ -87,6 +87,7 @@ impl Environment<'_> {
             sent_events: sent.events,
             received: Received { events, ..Received::default() },
             usage: Some(Usage { peak_bytes, ..Usage::default() }),
+            losses: None,
             flood: flood.map(|(sent, stored)| (sent.events, stored)),
         })
     }

@@ -15,7 +15,7 @@ use crate::collector::Stored;
 use crate::decoding::Work;
 use crate::engine::{Engine, free_udp_port};
 use crate::jobs::write_table;
-use crate::metric::{Received, Round};
+use crate::metric::{Losses, Received, Round};
 
 /// One load, with what became of it.
 struct Trial {
@@ -57,8 +57,11 @@ impl Environment<'_> {
         let arguments = self.arguments(Payload::Frames(1), Some(per_s), false, candidate, (port, seconds));
         let arguments = merged(arguments, &Vec::from_iter(traffic.map(str::to_owned)));
         let send = || self.blast(&arguments, None, seconds);
-        let ((sent, usage, datagrams, stored), shed) = match candidate.receiver {
-            Receiver::Collector(collector) => (self.collect(collector, candidate, port, send)?, 0),
+        let ((sent, usage, datagrams, stored), dropped, shed) = match candidate.receiver {
+            Receiver::Collector(collector) => {
+                let collected @ (sent, _, datagrams, _) = self.collect(collector, candidate, port, send)?;
+                (collected, sent.datagrams.saturating_sub(sent.link_dropped + datagrams), 0)
+            }
             _ => {
                 let engine = self.engine(candidate, port);
                 if work == Work::SumNetworks {
@@ -69,10 +72,19 @@ impl Environment<'_> {
                     _ => self.metered_recipe(&engine, send)?,
                 };
                 let (datagrams, report) = (engine.received()?.datagrams, engine.report()?);
-                ((sent, usage, datagrams, self.stored_by_engine(work, &engine, &report)?), shed_records(work, &report))
+                let stored = self.stored_by_engine(work, &engine, &report)?;
+                let dropped = Totals::of(&report).lost_datagrams().iter().map(|(_, count)| count).sum();
+                ((sent, usage, datagrams, stored), dropped, shed_records(work, &report))
             }
         };
-        let events = (datagrams * (sent.events / sent.datagrams.max(1))).saturating_sub(shed);
+        let per_datagram = sent.events / sent.datagrams.max(1);
+        let events = (datagrams * per_datagram).saturating_sub(shed);
+        let losses = Losses {
+            sender: ((per_s as f64 * seconds) as u64).saturating_sub(sent.events),
+            link: sent.link_dropped * per_datagram,
+            socket: dropped * per_datagram,
+            shed,
+        };
         let round = Round {
             seconds: sent.seconds,
             is_paced: true,
@@ -80,6 +92,7 @@ impl Environment<'_> {
             sent_events: sent.events,
             received: Received { datagrams, events, ..Received::default() },
             usage,
+            losses: Some(losses),
             flood: None,
         };
         Ok(Trial { round, sent, stored })
@@ -88,7 +101,7 @@ impl Environment<'_> {
     fn stored_by_engine(&self, work: Work, engine: &Engine<'_>, report: &Value) -> Result<Stored> {
         let records = match work {
             Work::StoreFlows | Work::FilterSyslog | Work::ExtractPairs => engine.read_back("#")?,
-            Work::WriteFiles => self.written_lines()?,
+            Work::WriteFiles => self.bridged_lines(engine)?,
             Work::Statsd => report["ledger"]["inputs"][0]["records"]["summarized_only"].as_u64().unwrap_or(0),
             Work::SumFlows | Work::SumNetworks => return self.logged_sums(),
         };
