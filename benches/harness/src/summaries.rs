@@ -4,33 +4,49 @@ use std::fmt::Write;
 
 use super::results::{Measurement, Results};
 use super::row::{Against, Row};
+use super::table::rounded;
 
 /// One line of a summary: the label, the case as `benchmark/case`, the metric, and a baseline name prefix. The line
 /// shows the best of the matching baselines.
 pub type Line = (&'static str, &'static str, &'static str, &'static str);
 
-/// The README's figures. Each label has the task, a colon, and what the ratio compares.
-pub const HEADLINES: &[Line] = &[
-    ("Receive a flood of syslog with AF_XDP: CPU time", "e2e/syslog_flood", "CPU", "rsyslog"),
-    ("Publish over one TCP connection: throughput", "e2e/tcp_1conn", "throughput", "NATS"),
-    ("Write syslog to one file per host and program, 50,000/s: CPU time", "e2e/job_files", "CPU", "rsyslog"),
-    ("Sum flows by a table of 100,000 networks, 200,000/s: CPU time", "e2e/job_lookup", "CPU", "nfacctd"),
-    ("Aggregate statsd, 100,000/s: CPU time", "e2e/decode_statsd", "CPU", "statsd"),
-    ("Sum flows by address, 200,000/s: CPU time", "e2e/decode_flow_sums", "CPU", "nfacctd"),
-    ("Store flows, 200,000/s: CPU time", "e2e/decode_flow_log", "CPU", "nfcapd"),
-    ("Keep those flows: disk space", "storage/flows", "disk use", "nfdump"),
+/// The engine's own figures.
+pub const ENGINE: &[Line] = &[
+    ("Flood, 1 event per datagram", "e2e/xdp_1ev", "throughput", "AF_XDP loop"),
+    ("Flood, 23 events per datagram", "e2e/xdp_23ev", "throughput", "AF_XDP loop"),
+    ("Median latency at 100,000 events/s", "e2e/latency_100k", "p50", "AF_XDP loop"),
+    ("p99 latency at 100,000 events/s", "e2e/latency_100k", "p99", "AF_XDP loop"),
+    ("Publish over one TCP connection", "e2e/tcp_1conn", "throughput", "NATS"),
 ];
 
-/// Formats a table with the ratio of our result to the baseline's for each of `lines`.
-pub fn render_ratios(lines: &[Line], results: &Results) -> String {
-    let mut text = String::from("| task | EventStreamCore |\n|---|---|\n");
+/// The collector's figures. They are all costs.
+pub const COLLECTOR: &[Line] = &[
+    ("CPU to receive a syslog flood with AF_XDP", "e2e/syslog_flood", "CPU", "rsyslog"),
+    ("CPU to write syslog to files, 50,000/s", "e2e/job_files", "CPU", "rsyslog"),
+    ("The same, without the kernel's receive work", "e2e/job_files", "process time", "rsyslog"),
+    ("Memory for that", "e2e/job_files", "memory", "rsyslog"),
+    ("CPU to aggregate statsd, 100,000/s", "e2e/decode_statsd", "CPU", "statsd"),
+    ("CPU to sum flows by address, 200,000/s", "e2e/decode_flow_sums", "CPU", "nfacctd"),
+    ("CPU to sum them by 100,000 networks", "e2e/job_lookup", "CPU", "nfacctd"),
+    ("CPU to store them", "e2e/decode_flow_log", "CPU", "nfcapd"),
+    ("Disk space for flows", "storage/flows", "disk use", "nfdump"),
+    ("CPU to find the top sources", "storage/flows", "CPU, top sources", "DuckDB"),
+];
+
+/// Formats a table with our result and the baseline's for each of `lines`. The better one is bold.
+pub fn render(title: &str, lines: &[Line], results: &Results) -> String {
+    let mut text = format!("| {title} | EventStreamCore | baseline |\n|---|---|---|\n");
     for (label, case, metric, baselines) in lines {
-        let (task, compared) = label.split_once(": ").unwrap_or((label, metric));
         let found = results.find(case).and_then(|case| best(case, metric, baselines));
-        let result = found.map_or("not measured".to_owned(), |(row, against)| {
-            format!("**{:.2} ×** the {compared} of {}", row.ours.median / against.theirs.median, row.baseline)
+        let cells = found.map_or("not measured |".to_owned(), |(row, Against { theirs, ratio })| {
+            let cell = |value: f64, is_better: bool| {
+                let mark = if is_better { "**" } else { "" };
+                format!("{mark}{}{mark}", rounded(value))
+            };
+            let (ours, theirs) = (cell(row.ours.median, ratio.median > 1.0), cell(theirs.median, ratio.median < 1.0));
+            format!("{ours} {} | {theirs} ({})", row.unit, row.baseline)
         });
-        let _ = writeln!(text, "| {task} | {result} |");
+        let _ = writeln!(text, "| {label} | {cells} |");
     }
     text
 }
@@ -51,7 +67,7 @@ mod tests {
         let baselines: [(&str, &[f64]); 4] =
             [("peer", &[9.0]), ("peer, tuned", &[3.0]), ("peer, missing", &[]), ("other", &[1.0])];
         let results = Results(vec![("e2e", vec![measurement("a", "Monday", 4.0, &baselines)])]);
-        let ratios = render_ratios(&[("A: CPU time", "e2e/a", "CPU", "peer")], &results);
-        assert!(ratios.ends_with("| A | **1.33 ×** the CPU time of peer, tuned |\n"), "{ratios}");
+        let table = render("task", &[("A", "e2e/a", "CPU", "peer")], &results);
+        assert!(table.ends_with("| A | 4.00 ns | **3.00** (peer, tuned) |\n"), "{table}");
     }
 }
