@@ -29,12 +29,10 @@ fn the_nic_report_agrees_with_the_sender() {
     let printed = run.stdout.lines().join("\n");
     let script = printed.split_once("DEV=eth0").unwrap().1.split_once("\n\n").unwrap().0;
 
-    // The emulator can need more than the script's pause to complete a run, so start each rate separately.
-    let [paced, flood] = [(1, 1), (2, 3000)].map(|(number, kpps)| {
-        let output = capture(&mut wire.senders(&format!("KPPS={kpps} DEV=nic0{script}"))).unwrap();
-        run.expect_line(&format!("run {number}: "), TIMEOUT).unwrap();
-        output.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
-    });
+    let output = capture(&mut wire.senders(&format!("KPPS='1 3000' DEV=nic0{script}"))).unwrap();
+    let sent = |line: &str| line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap();
+    let [paced, flood] = Vec::from_iter(output.lines().map(sent))[..] else { panic!("{output}") };
+    run.expect_line("run 2: ", TIMEOUT).unwrap();
     kill_process_group(run.pid(), Signal::INT).unwrap();
     let report = run.finish(TIMEOUT).unwrap().join("\n");
     println!("{printed}\n{report}\npktgen sent {paced} and {flood} packets");
