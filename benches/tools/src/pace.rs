@@ -150,6 +150,12 @@ impl Schedule {
         self.due(self.elapsed()).saturating_sub(self.issued)
     }
 
+    /// Returns whether a fixed-rate sender can still wait: fewer than `limit` datagrams are overdue, and there is time
+    /// left to send them.
+    pub fn can_defer(&self, limit: u64) -> bool {
+        self.interval_ns > 0.0 && self.behind() < limit && self.remaining() > CATCH_UP / 2 && !stop::is_requested()
+    }
+
     /// Returns the total number of datagrams due by `elapsed`, including those already issued.
     #[inline]
     fn due(&self, elapsed: Duration) -> u64 {

@@ -6,7 +6,7 @@
 //! has released the copy, not that the packet was delivered.
 //!
 //! Overload: packets that the link rejects count as link drops. If no frames complete, the sender blocks for up to
-//! [`STALL_TIMEOUT`].
+//! [`STALL_TIMEOUT`]. At a fixed rate, it holds back up to [`DEFERRED_MAX`] packets while a veth's queue is full.
 
 use std::error::Error;
 use std::num::NonZeroU32;
@@ -36,10 +36,15 @@ const SEND_BUFFER_BYTES: usize = 8 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to wait for a queue to become available after its previous socket has closed.
 const RELEASE: Duration = Duration::from_secs(2);
+/// `VETH_RING_SIZE` in `drivers/net/veth.c`. It lasts only 5 ms at 50,000 packets/s.
+const VETH_QUEUE_PACKETS: usize = 256;
+/// Number of packets that may wait for that queue, as they would in a NIC's receive ring.
+const DEFERRED_MAX: u64 = 4_096;
 
 struct Queue {
     number: u32,
     share: u32,
+    is_veth: bool,
     umem: Umem,
     tx: TxQueue,
     completion: CompQueue,
@@ -92,6 +97,10 @@ fn run(queues: &mut [Queue], batch: usize, headers: &mut Headers, schedule: &mut
             return Ok(());
         }
         let Some(due) = schedule.next(batch) else { return Ok(()) };
+        while queue.would_overflow(due.count) && schedule.can_defer(DEFERRED_MAX) {
+            queue.wake()?;
+            queue.reclaim();
+        }
         queue.stamp(due.count, headers, |index| due.time_ns(index));
         queue.send()?;
     }
@@ -135,6 +144,7 @@ impl Queue {
         Ok(Self {
             number,
             share,
+            is_veth: link.driver().is_ok_and(|driver| driver == "veth"),
             umem,
             tx,
             completion,
@@ -170,6 +180,13 @@ impl Queue {
             self.reclaim();
         }
         Ok(true)
+    }
+
+    /// Returns whether a veth may drop some of `count` more packets. A frame completes after it has left the queue.
+    fn would_overflow(&self, count: usize) -> bool {
+        // The kernel frees the queue's entries in batches, so fill only half of it.
+        let in_flight = FRAME_COUNT as usize - self.free.len();
+        self.is_veth && in_flight > 0 && in_flight + count > VETH_QUEUE_PACKETS / 2
     }
 
     /// Stamps `count` free frames. Call [`Queue::wait_for_frames`] first.
