@@ -85,7 +85,7 @@ impl Trial {
             _ if !is_settled => unknown("the run was still in progress; stop pktgen first"),
             _ if !is_alone => unknown("other traffic arrived, or pktgen restarted without a pause of 5 s"),
             _ if run["missing"] != 0 => unknown(run["unknown_reason"].as_str().unwrap_or("packets are missing")),
-            None => unknown("the run was too short; send for 10 s"),
+            None => unknown("the run was too short, or the engine reported too rarely; send for longer"),
             Some(rate) if is_behind(rate) => Outcome::Queued,
             Some(_) => Outcome::Lossless,
         };
