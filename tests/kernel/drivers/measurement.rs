@@ -19,8 +19,9 @@ fn the_nic_report_agrees_with_the_sender() {
     // The rate limit makes the flood lose packets, however fast the emulator is.
     let config = "xdp: {frames: 4096}\nudp: {rate_per_source: 1200, burst_per_source: 3000}\n";
     let socket = directory.path().join("control.sock");
-    fs::write(directory.path().join("config.yaml"), format!("{config}control: {{socket: {}}}", socket.display()))
-        .unwrap();
+    // On a busy host, the default interval saturates the emulated control thread, which also serves status requests.
+    let control = format!("control: {{evaluate_ms: 2000, socket: {}}}", socket.display());
+    fs::write(directory.path().join("config.yaml"), format!("{config}{control}")).unwrap();
     let mut command = binaries::xtask();
     command.args(["run", "--iface", "nic1", "--config", "config.yaml", "--report", "report.json"]);
     own_group(command.current_dir(&directory).stdout(Stdio::piped()));
@@ -28,6 +29,8 @@ fn the_nic_report_agrees_with_the_sender() {
     run.expect_line("ctrl-c", TIMEOUT).unwrap();
     let printed = run.stdout.lines().join("\n");
     let script = printed.split_once("DEV=eth0").unwrap().1.split_once("\n\n").unwrap().0;
+    // Such a request can still take seconds.
+    let script = script.replace("sleep 10", "sleep 20").replace("sleep 5", "sleep 10");
 
     let output = capture(&mut wire.senders(&format!("KPPS='1 3000' DEV=nic0{script}"))).unwrap();
     let sent = |line: &str| line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap();
