@@ -1,5 +1,6 @@
 //! A search of the event log, and the parts of its result. These types are also the JSON of the wire protocol.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -56,6 +57,12 @@ pub struct Search {
     /// Omitted unless it is set, for the same reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub words: Vec<String>,
+    /// Omitted unless it is set, for the same reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sort: Option<String>,
+    /// Omitted unless it is set, for the same reason.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub lists: BTreeMap<String, String>,
 }
 
 fn names(fields: impl IntoIterator<Item: Into<String>>) -> Vec<String> {
@@ -63,6 +70,9 @@ fn names(fields: impl IntoIterator<Item: Into<String>>) -> Vec<String> {
 }
 
 impl Search {
+    /// Maximum size of a search as JSON, including its lists.
+    pub const BYTES_MAX: usize = 1_000_000;
+
     /// Creates a search for all stored events whose topics match `filter`, oldest first.
     pub fn new(filter: impl Into<String>) -> Self {
         Self { filter: filter.into(), ..Self::default() }
@@ -161,6 +171,19 @@ impl Search {
     /// `"other": true`.
     pub fn top(self, count: u64) -> Self {
         Self { top: Some(count), ..self }
+    }
+
+    /// Ranks rows by this column, such as `distinct_dst_addr`. Without an aggregate, returns the [`top`](Self::top) events
+    /// with the largest values of this field, largest first.
+    pub fn sort(self, name: impl Into<String>) -> Self {
+        Self { sort: Some(name.into()), ..self }
+    }
+
+    /// Adds a list that the filter can use, as in `src_addr in @name`. `values` has one value per line.
+    #[must_use]
+    pub fn list(mut self, name: impl Into<String>, values: impl Into<String>) -> Self {
+        self.lists.insert(name.into(), values.into());
+        self
     }
 }
 

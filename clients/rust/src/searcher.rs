@@ -38,6 +38,11 @@ impl SearchSession {
     /// Creates a session. The token is sent if the engine requires authentication.
     pub fn new(search: &Search, token: Option<&str>) -> Result<Self, SearchError> {
         let request = serde_json::to_vec(search).map_err(|error| Error::Usage(error.to_string()))?;
+        if request.len() > Search::BYTES_MAX {
+            let message =
+                format!("the search has {} bytes with its lists; the limit is {}", request.len(), Search::BYTES_MAX);
+            return Err(SearchError::refused("bad_request", message));
+        }
         let mut output = Vec::new();
         wire::encode_hello(&mut output)?;
         let token = token.map(|token| Secret(token.to_owned()));

@@ -190,7 +190,7 @@ fn routes() -> Vec<(&'static str, MethodRouter<Arc<Gateway>>)> {
         ("/v1/openapi.json", get(|| async { ([(CONTENT_TYPE, JSON)], include_str!("openapi.json")) })),
         ("/v1/events", post(publish::event).get(events::subscribe)),
         ("/v1/events/lines", post(publish::lines)),
-        ("/v1/search", get(search::search)),
+        ("/v1/search", get(search::by_parameters).post(search::by_body)),
         ("/v1/socket", get(socket::subscribe)),
     ]
 }

@@ -1,13 +1,16 @@
-//! Searches of the event log: `GET /v1/search?filter=...`.
+//! Searches of the event log: `GET /v1/search?filter=...`, or a POST with the search as JSON.
 //!
-//! The response has one JSON object per line. Its status is sent before the search runs, so the last line, `end` or
-//! `error`, shows whether the result is complete.
+//! By default, the response has one JSON object per line. Its status is sent before the search runs, so the last line,
+//! `end` or `error`, shows whether the result is complete.
+
+mod document;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
+use axum::http::HeaderMap;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
 use eventstream_client::{Search, SearchItem};
@@ -17,11 +20,28 @@ use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Gateway;
+use super::body::{Limit, UnreadBody};
 use super::caller::Caller;
 use super::engine::searches::RunningSearch;
 use super::events::NO_BUFFERING;
 use super::parameters::{Parameters, check_text};
 use super::problem::{self, Problem};
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Format {
+    #[default]
+    Lines,
+    Json,
+    Csv,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FormatParameter {
+    #[serde(default)]
+    format: Format,
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -49,6 +69,9 @@ pub struct SearchParameters {
     max: Option<String>,
     distinct: Option<String>,
     top: Option<u64>,
+    sort: Option<String>,
+    #[serde(default)]
+    format: Format,
 }
 
 impl SearchParameters {
@@ -66,6 +89,7 @@ impl SearchParameters {
         [search.by, search.sum, search.min, search.max, search.distinct] =
             [self.by, self.sum, self.min, self.max, self.distinct].map(list);
         search.words.extend(self.words.iter().flat_map(|words| terms(words)).map(String::from));
+        search.sort = self.sort;
         Ok(search)
     }
 }
@@ -86,16 +110,43 @@ struct Lines {
     _slot: OwnedSemaphorePermit,
 }
 
-pub async fn search(
+pub async fn by_parameters(
     State(gateway): State<Arc<Gateway>>,
     caller: Caller,
     Parameters(parameters): Parameters<SearchParameters>,
 ) -> Result<Response, Problem> {
-    let search = parameters.into_search()?;
+    let (format, search) = (parameters.format, parameters.into_search()?);
     gateway.engine.authenticate(&caller).await?;
+    respond(gateway, &caller, &search, format).await
+}
+
+pub async fn by_body(
+    State(gateway): State<Arc<Gateway>>,
+    caller: Caller,
+    Parameters(FormatParameter { format }): Parameters<FormatParameter>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Problem> {
+    let body = UnreadBody::check(&headers, body, Limit("limits.body_bytes", gateway.limits.body_bytes))?;
+    gateway.engine.authenticate(&caller).await?;
+    let body = body.read(gateway.memory.of(&caller)).await?;
+    let search = serde_json::from_slice(&body.bytes)
+        .map_err(|error| Problem::invalid(format!("the body is not a search: {error}")))?;
+    respond(gateway, &caller, &search, format).await
+}
+
+async fn respond(
+    gateway: Arc<Gateway>,
+    caller: &Caller,
+    request: &Search,
+    format: Format,
+) -> Result<Response, Problem> {
     let slot = gateway.subscription_slot()?;
-    let (search, first) = gateway.engine.search(&caller, &search).await?;
+    let (search, first) = gateway.engine.search(caller, request).await?;
     let lines = Lines { search, first: Some(first), is_finished: false, gateway, _slot: slot };
+    if format != Format::Lines {
+        return document::respond(lines, caller, request, format).await;
+    }
     let body = stream::unfold(lines, |mut lines| async move {
         let bytes = lines.next().await?;
         Some((Ok::<_, Infallible>(bytes), lines))
@@ -105,18 +156,22 @@ pub async fn search(
 }
 
 impl Lines {
-    /// Waits for an item, and returns its line together with those of all items that arrived with it.
-    async fn next(&mut self) -> Option<Bytes> {
-        if self.is_finished {
-            return None;
-        }
-        let mut next = Some(match self.first.take() {
+    async fn item(&mut self) -> Result<SearchItem, Problem> {
+        match self.first.take() {
             Some(first) => Ok(first),
             None => tokio::select! {
                 item = self.search.next() => item,
                 () = self.gateway.stopped() => Err(Problem::busy("the gateway is shutting down")),
             },
-        });
+        }
+    }
+
+    /// Waits for an item, and returns its line together with those of all items that arrived with it.
+    async fn next(&mut self) -> Option<Bytes> {
+        if self.is_finished {
+            return None;
+        }
+        let mut next = Some(self.item().await);
         let mut lines = Vec::new();
         while let Some(item) = next {
             // Serializing these types to a `Vec` cannot fail.

@@ -1,4 +1,4 @@
-//! The JSON form of events: one object per line. This crate does no I/O.
+//! The JSON form of events: one object per line. [`table`] lays them out as text or CSV. This crate does no I/O.
 //!
 //! | writer | used by | `payload` | identifying key |
 //! |---|---|---|---|
@@ -12,6 +12,7 @@
 mod documents;
 mod fields;
 mod read;
+pub mod table;
 #[cfg(test)]
 mod tests;
 mod values;

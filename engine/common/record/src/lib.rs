@@ -24,6 +24,7 @@ pub mod json;
 pub mod prefetch;
 mod query;
 pub mod quota;
+mod rates;
 pub mod rows;
 pub mod scalars;
 pub mod scan;
@@ -43,9 +44,12 @@ pub mod writer;
 pub use error::SpecError;
 pub use filter::{FilterError, PayloadFilter};
 pub use json::{Field, FieldReader, Fields};
-pub use query::{Block, Matched, Matcher, PayloadQuery, Screened, SeenRows, TextFilter, WordFilter};
+pub use query::{
+    Block, Matched, Matcher, PayloadQuery, QueryOptions, Screened, SeenRows, TextFilter, WordFilter, calculated_field,
+};
+pub use rates::CALCULATED_FIELDS;
 pub use rows::{AlertRows, Cell, Column, Report, Role, Row, Window};
 pub use spec::{AlertSpec, SummarySpec};
 pub use stored::row_window;
-pub use summary::{Ranking, Scope, Tally};
+pub use summary::{Peaks, Ranking, Scope, Tally};
 pub use time::{date, rfc3339 as parse_time};

@@ -4,6 +4,7 @@ mod added;
 mod declaration;
 mod warnings;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use self::added::{Extractable, Phase, is_word};
@@ -47,6 +48,8 @@ pub struct Schema {
     /// The phase that is being compiled, and so uses the fields that are resolved.
     pub phase: Phase,
     first_uses: Vec<Phase>,
+    /// The text of each list that a filter can name.
+    pub(crate) lists: Arc<BTreeMap<String, String>>,
 }
 
 impl Schema {
@@ -67,6 +70,7 @@ impl Schema {
             extractable: Vec::new(),
             phase: Phase::Render,
             first_uses: Vec::new(),
+            lists: Arc::default(),
         }
     }
 

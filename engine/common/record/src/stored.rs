@@ -53,11 +53,22 @@ pub(crate) fn is_row(payload: &[u8]) -> bool {
 #[inline]
 pub fn row_window(payload: &[u8]) -> Option<Window> {
     let [start, end, rest] = windowed(payload).filter(|_| is_row(payload) && !has(payload, b",\"alert_state\":"))?;
-    let (start_ns, end_ns) = (time::rfc3339(start)?, time::rfc3339(end)?);
-    let is_partial = has(rest, b",\"partial\":true");
+    window(time::rfc3339(start)?, time::rfc3339(end)?, has(rest, b",\"partial\":true"))
+}
+
+/// Returns the window of a row with these times, unless no summary can have it.
+pub(crate) fn window(start_ns: i64, end_ns: i64, is_partial: bool) -> Option<Window> {
     // An application's events can have the same fields, but a whole window starts at a multiple of its length.
     let is_window = || is_partial || start_ns.checked_rem(end_ns - start_ns) == Some(0);
     ((0..=end_ns).contains(&start_ns) && is_window()).then_some(Window { start_ns, end_ns, is_partial })
+}
+
+/// Returns whether the text around the values of a payload is that of an ordinary summary row, which is neither
+/// `partial` nor `other`, and cannot be taken for a flow.
+pub(crate) fn is_plain_row(fragments: &[&[u8]]) -> bool {
+    let has_key = |key: &[u8]| fragments.iter().any(|fragment| has(fragment, key));
+    let unusual: [&[u8]; 5] = [b"\"min\"", b"\"alert_state\"", b"\"partial\"", b"\"other\"", b"\"format\""];
+    fragments.starts_with(&[ROW_START, b",\"end\":"]) && has_key(b",\"count\":") && !unusual.into_iter().any(has_key)
 }
 
 /// Returns whether a summary row holds the keys that have no row of their own.

@@ -1,6 +1,6 @@
 //! Calendar arithmetic and timestamp parsing, without allocation.
 
-use crate::value::{decimal, split_before};
+use crate::value::{Value, decimal, split_before};
 
 pub const SECOND_NS: i64 = 1_000_000_000;
 pub const DAY_SECONDS: i64 = 86_400;
@@ -121,4 +121,15 @@ pub fn offset(text: &[u8]) -> Option<(i64, &[u8])> {
 #[inline(always)]
 fn pair(tens: u8, ones: u8) -> Option<i64> {
     (tens.is_ascii_digit() && ones.is_ascii_digit()).then(|| i64::from((tens - b'0') * 10 + (ones - b'0')))
+}
+
+impl Value<'_> {
+    #[inline]
+    pub(crate) fn as_time(self) -> Option<i64> {
+        match self {
+            Self::Time(time_ns) => Some(time_ns),
+            Self::Text(text) => rfc3339(text),
+            _ => None,
+        }
+    }
 }

@@ -239,6 +239,7 @@ pub enum Flag {
     ComparedField,
     LongFlow,
     ReverseOmitted,
+    NotRanked,
 }
 
 impl Flag {

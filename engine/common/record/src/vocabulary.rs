@@ -27,6 +27,22 @@ pub(crate) const PROTOCOLS: &[(&str, u64)] = &[
     ("ospf", 89), ("sctp", 132),
 ];
 
+/// The bits of `tcp_flags`, lowest first.
+pub(crate) const TCP_FLAGS: [&str; 9] = ["fin", "syn", "rst", "psh", "ack", "urg", "ece", "cwr", "ae"];
+
+/// Parses flags such as `syn+ack`.
+pub(crate) fn tcp_flags(text: &str) -> Option<u64> {
+    let bit = |name: &str| TCP_FLAGS.iter().position(|known| known.eq_ignore_ascii_case(name));
+    text.split('+').try_fold(0, |bits, name| Some(bits | 1 << bit(name)?))
+}
+
+/// Returns the two fields that a name such as `*_addr` stands for.
+pub(crate) fn sides(name: &str) -> Option<[String; 2]> {
+    let rest = name.strip_prefix("*_")?;
+    let prefixes = if rest == "if" || rest.starts_with("if_") { ["in", "out"] } else { ["src", "dst"] };
+    Some(prefixes.map(|prefix| format!("{prefix}_{rest}")))
+}
+
 /// Returns the names that can stand for the numbers in a field.
 pub(crate) fn value_names(field: &str) -> &'static [(&'static str, u64)] {
     match field {

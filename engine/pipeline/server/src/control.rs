@@ -12,7 +12,7 @@ use eventstream_core::frame::{FrameHeader, Priority, encode};
 use eventstream_core::memory::off_data_path;
 use eventstream_metrics::MalformedReason;
 use eventstream_protocol::{VERSION as PROTOCOL_VERSION, control};
-use eventstream_subscribe::client_request::{self, ClientRequest, Notices, REJECT, SEARCH, WORKING};
+use eventstream_subscribe::client_request::{self, ClientRequest, Notices, REJECT, SEARCH, SEARCH_BYTES_MAX, WORKING};
 use eventstream_subscribe::request::{COUNT, DONE, Refused, SUBSCRIBE, UNSUBSCRIBE};
 use serde::{Deserialize, Serialize};
 
@@ -28,8 +28,7 @@ const DETAIL_BYTES_MAX: usize = 200;
 /// Maximum size of a request payload. No valid request is larger. Oversized payloads are refused without being parsed,
 /// because parsing runs on a data thread.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 4096;
-/// Like [`PAYLOAD_BYTES_MAX`], for `$esc/subscribe` and `$esc/search`. JSON escapes can triple the 4096 bytes of a
-/// `where` filter.
+/// Like [`PAYLOAD_BYTES_MAX`], for `$esc/subscribe`. JSON escapes can triple the 4096 bytes of a `where` filter.
 const SUBSCRIBE_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 
 /// The protocol features that the engine advertises. The first release supported only `ack` and `subscribe`.
@@ -180,7 +179,12 @@ pub(super) fn request_begun(topic: &[u8], payload_bytes: usize) -> Option<Reques
 }
 
 fn payload_bytes_max(topic: &[u8]) -> usize {
-    if topic == SUBSCRIBE || topic == SEARCH { SUBSCRIBE_BYTES_MAX } else { PAYLOAD_BYTES_MAX }
+    match topic {
+        SUBSCRIBE => SUBSCRIBE_BYTES_MAX,
+        // The data thread only copies it.
+        SEARCH => SEARCH_BYTES_MAX,
+        _ => PAYLOAD_BYTES_MAX,
+    }
 }
 
 fn payload_too_long(topic: &[u8]) -> String {

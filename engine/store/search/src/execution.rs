@@ -1,6 +1,7 @@
 //! Runs a search on the calling thread, which blocks on the disk and on the receiver of the result.
 
 mod aggregate;
+mod largest;
 mod late_rows;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use eventstream_storage::inventory::AcceptedOffsets;
 use eventstream_storage::log::{Gap, Query, Searched};
 use serde_json::Value;
 
+use self::largest::Largest;
 use super::catalog::{Catalog, omission};
 use super::paging::Page;
 use super::plan::{Output, Plan, chart};
@@ -40,6 +42,7 @@ struct Execution<'a, E> {
     /// The events for `last`, newest first, and their size.
     newest: Vec<Event>,
     newest_bytes: usize,
+    largest: Largest,
     /// The time that the events of an aggregate cover, once it has one.
     span: Option<Range<i64>>,
     /// The offsets to search in each stream. They are fixed at the start, so that every pass sees the same events.
@@ -110,6 +113,7 @@ impl Plan {
             unconfirmed_count: 0,
             newest: Vec::new(),
             newest_bytes: 0,
+            largest: Largest::default(),
             span: None,
             offsets,
             scans,
@@ -123,6 +127,9 @@ impl Plan {
             execution.scan(scan, catalog)?.is_continue() && execution.scan_late_rows(&query, catalog)?.is_continue();
         if is_exhausted {
             execution.emit_last_rows(catalog)?;
+        }
+        if let Output::Largest(count) = execution.plan.output {
+            execution.emit_largest(count)?;
         }
         if ranks_first {
             execution.fill_chart(&query, catalog)?;
@@ -165,8 +172,13 @@ impl<E> Execution<'_, E> {
                         && let Some(record) = records.next()
                     {
                         let matched = self.end.matched;
-                        flow = self.process_event(event(&record))?;
-                        if record.offset >= catalog.streams[stream].committed_offset {
+                        let is_unconfirmed = record.offset >= catalog.streams[stream].committed_offset;
+                        match self.plan.output {
+                            Output::Largest(count) => self.keep_largest(event(&record), is_unconfirmed, count),
+                            Output::Last(count) => flow = self.keep_newest(event(&record), count),
+                            _ => flow = self.emit_event(event(&record))?,
+                        }
+                        if is_unconfirmed {
                             self.unconfirmed_count += self.end.matched - matched;
                         }
                         if let Some(page) = &mut self.page {
@@ -219,17 +231,14 @@ impl<E> Execution<'_, E> {
         }
     }
 
-    fn process_event(&mut self, event: Event) -> Result<ControlFlow<()>, E> {
-        if let Output::Last(count) = self.plan.output {
-            return Ok(self.keep_newest(event, count));
-        }
+    fn emit_event(&mut self, event: Event) -> Result<ControlFlow<()>, E> {
         let flow = self.emit_result(SearchItem::Event(event))?;
         self.end.matched += u64::from(flow.is_continue());
         Ok(flow)
     }
 
     fn keep_newest(&mut self, event: Event, count: u64) -> ControlFlow<()> {
-        self.newest_bytes += size_of::<Event>() + event.topic.len() + event.payload.len();
+        self.newest_bytes += held_bytes(&event);
         if self.newest_bytes > self.plan.limits.memory_bytes {
             let kept = self.newest.len();
             self.omit("memory", format!("only the last {kept} events fit into search.memory_bytes; use a time range"));
@@ -312,9 +321,13 @@ impl<E> Execution<'_, E> {
         self.end.warnings.extend(query.one_sided_warning(&catalog.one_sided_fields(&self.plan.topics)));
         // The web page spreads by default, also events that have no times.
         let is_asked = |name: &&str| self.plan.chart.is_none() || !matches!(*name, "start" | "end");
-        self.end.warnings.extend(
-            query.unseen_fields().filter(is_asked).map(|name| format!("no searched event has the field `{name}`")),
-        );
+        self.end.warnings.extend(query.unseen_fields().filter(is_asked).map(|name| {
+            let hint = match name {
+                "addr" | "ip" | "port" => "; for either side of a flow, write `*_addr` or `*_port`",
+                _ => "",
+            };
+            format!("no searched event has the field `{name}`{hint}")
+        }));
         if let count @ 1.. = query.invalid_count() {
             self.end.warnings.push(format!("{count} searched events have no fields, because they are not JSON"));
         }
@@ -330,6 +343,10 @@ impl<E> Execution<'_, E> {
             ));
         }
     }
+}
+
+fn held_bytes(event: &Event) -> usize {
+    size_of::<Event>() + event.topic.len() + event.payload.len()
 }
 
 fn event(record: &RecordView<'_>) -> Event {

@@ -27,6 +27,7 @@ pub struct SummarySource {
     condition: Option<String>,
     by: Vec<String>,
     sum: Vec<String>,
+    every_ms: u64,
     /// The time from the start of a window until its rows are published.
     #[serde(skip)]
     pub(super) delay_ns: i64,
@@ -49,6 +50,7 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             condition: summary.filter.clone(),
             by: summary.by.clone(),
             sum: summary.sum.clone(),
+            every_ms: summary.every_ms,
             delay_ns: (summary.every_ms + summary.spread_ms.unwrap_or(0)) as i64 * 1_000_000,
         });
         let keeps_records = decoding.is_none_or(|decoding| decoding.keep != Keep::None);

@@ -13,6 +13,7 @@ use super::resume::ResumePositions;
 pub const REJECT: &[u8] = control::REJECT.as_bytes();
 pub const WORKING: &[u8] = control::WORKING.as_bytes();
 pub const SEARCH: &[u8] = control::SEARCH.as_bytes();
+pub const SEARCH_BYTES_MAX: usize = eventstream_client::Search::BYTES_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientRequest {

@@ -5,14 +5,18 @@
 //! read past its next request.
 
 use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, channel, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use eventstream_core::runtime::clock::unix_now;
 use eventstream_core::runtime::waker::Waker;
+use eventstream_protocol::control::SEARCH_SUB;
 
 use super::client_request::{ClientRequest, Notices};
 use super::durable::{Listed, NameKind};
+use super::frames::Refusal;
 use super::request::{Refused, Request};
 use super::write_lock::WriteLock;
 use crate::Permissions;
@@ -23,6 +27,10 @@ pub type ConnectionKey = u64;
 
 /// Capacity of the request channel.
 const WAITING_MAX: usize = 1 << 14;
+/// Size from which a search is large, and the number of such searches per second. This bounds their memory in the
+/// channel, and the time for parsing them.
+const LARGE_SEARCH_BYTES: usize = 16 << 10;
+const LARGE_SEARCHES_MAX: u64 = 64;
 /// How long an operator command waits for its reply. Long enough to cover a slow disk.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -106,6 +114,8 @@ pub struct SubscriptionLink {
     messages: SyncSender<Message>,
     waker: Waker,
     pub(super) close_timeout: Arc<OnceLock<Duration>>,
+    /// The current second times [`LARGE_SEARCHES_MAX`], plus the number of earlier large searches in it.
+    large_searches: Arc<AtomicU64>,
 }
 
 impl std::fmt::Debug for SubscriptionLink {
@@ -117,7 +127,7 @@ impl std::fmt::Debug for SubscriptionLink {
 /// Creates the channel. `waker` wakes the delivery agent's runner.
 pub fn link(waker: Waker) -> (SubscriptionLink, Receiver<Message>) {
     let (messages, received) = sync_channel(WAITING_MAX);
-    (SubscriptionLink { messages, waker, close_timeout: Arc::default() }, received)
+    (SubscriptionLink { messages, waker, close_timeout: Arc::default(), large_searches: Arc::default() }, received)
 }
 
 /// The reason why a message could not be sent to the delivery agent.
@@ -147,7 +157,23 @@ impl SubscriptionLink {
         self.send(Message::Names(NameCommand::List(sender))).then_some(reply)
     }
 
-    pub fn try_send(&self, message: Message) -> Result<(), NotSent> {
+    fn admits_large_search(&self) -> bool {
+        let first = unix_now() / 1_000_000_000 * LARGE_SEARCHES_MAX;
+        let second = first..first + LARGE_SEARCHES_MAX;
+        let next =
+            |last| Some(if second.contains(&last) { last + 1 } else { first }).filter(|next| second.contains(next));
+        // Relaxed: the count guards no data.
+        self.large_searches.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+    }
+
+    pub fn try_send(&self, mut message: Message) -> Result<(), NotSent> {
+        if let Message::Requested { request, .. } = &mut message
+            && matches!(request, Ok(ClientRequest::Search(json)) if json.len() > LARGE_SEARCH_BYTES)
+            && !self.admits_large_search()
+        {
+            *request =
+                Err((Some(SEARCH_SUB), Refusal::new("busy", "too many searches with lists are starting; try again")));
+        }
         let sent = self.messages.try_send(message);
         self.waker.wake();
         sent.map_err(|error| if matches!(error, TrySendError::Full(_)) { NotSent::Full } else { NotSent::Failed })

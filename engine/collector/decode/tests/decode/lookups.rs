@@ -82,7 +82,8 @@ fn a_search_warns_if_it_credits_reverse_traffic_to_the_lookup_of_one_end() {
     let lookups = vec![lookup("dst_addr", LookupSource::Table(Arc::default()), "own_", &[("as", ColumnType::Number)])];
     let one_sided = Plan::new(Spec { lookups, ..Spec::new(Decoder::Flow, "t") }).unwrap().one_sided_names();
     for (filter, reverse_bytes, warns) in [("own_as == 1", 9, true), ("own_as == 1", 0, false), ("bytes", 9, false)] {
-        let mut query = eventstream_record::PayloadQuery::with_directions(Some(filter), None, true, 0).unwrap();
+        let options = eventstream_record::QueryOptions { both_directions: true, ..Default::default() };
+        let mut query = eventstream_record::PayloadQuery::with_options(Some(filter), None, options, 0).unwrap();
         query.process(b"t", format!(r#"{{"own_as":1,"bytes":1,"reverse_bytes":{reverse_bytes}}}"#).as_bytes(), 0);
         assert_eq!(query.one_sided_warning(&one_sided).is_some(), warns, "{filter}, {reverse_bytes}");
     }

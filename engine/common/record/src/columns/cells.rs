@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use super::parse::{TimeParser, typed_text};
 use super::{ColumnReader, Kind};
 use crate::scalars::{self, HourCache, Window};
-use crate::value::{Address, Value};
+use crate::value::{Address, FieldId, Fields, Value};
 
 /// The values of one key in a block. A row whose value is an [`Kind::Extension`] must be printed instead.
 #[derive(Clone, Default)]
@@ -118,4 +118,19 @@ pub(crate) fn as_in_json<'a>(reader: &'a ColumnReader, kind: Kind, stored: u64, 
         Kind::Time => HourCache::default().time(buffer, stored as i64),
     };
     Value::Text(&buffer[..length])
+}
+
+/// The fields of one row.
+pub(crate) struct ColumnFields<'a> {
+    pub(crate) reader: &'a ColumnReader,
+    pub(crate) cells: &'a [Cells],
+    pub(crate) shape: usize,
+    pub(crate) row: u32,
+}
+
+impl Fields for ColumnFields<'_> {
+    #[inline(always)]
+    fn get(&self, field: FieldId) -> Value<'_> {
+        self.cells[field].typed(self.reader, self.shape, self.row)
+    }
 }

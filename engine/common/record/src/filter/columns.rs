@@ -10,7 +10,8 @@ use std::cell::Cell;
 use std::ops::RangeInclusive;
 
 use super::{Filter, Literal, Test};
-use crate::columns::{Cells, ColumnReader, Kind, as_in_json};
+use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, as_in_json};
+use crate::rates::Rates;
 use crate::scalars::Window;
 use crate::schema::Warnings;
 use crate::stored;
@@ -21,6 +22,28 @@ pub(crate) struct Table<'a> {
     pub(crate) reader: &'a mut ColumnReader,
     pub(crate) fields: &'a mut [Cells],
     pub(crate) warnings: &'a Warnings,
+    pub(crate) rates: &'a Rates,
+}
+
+impl Table<'_> {
+    /// Decompresses a field, and those from which it may be calculated.
+    pub(super) fn load(&mut self, field: FieldId) -> Option<()> {
+        self.rates.inputs_of(field).chain([field]).try_for_each(|field| self.fields[field].load(self.reader))
+    }
+
+    /// Returns the value of a loaded field, as a scan of the row's JSON would.
+    pub(super) fn value<'v>(&'v self, field: FieldId, row: u32, buffer: &'v mut Window) -> Value<'v> {
+        let (reader, shape) = (&*self.reader, self.reader.shape(row));
+        match self.fields[field]
+            .kind_in(shape)
+            .map(|kind| as_in_json(reader, kind, self.fields[field].stored(row), buffer))
+        {
+            None | Some(Value::Absent) => {
+                self.rates.get(field, &ColumnFields { reader, cells: self.fields, shape, row })
+            }
+            Some(own) => own,
+        }
+    }
 }
 
 /// How a condition applies to one column.
@@ -48,15 +71,34 @@ impl Filter {
             Self::Fields(comparison) => comparison.select(table, rows),
             Self::Not(filter) => Some(without(rows, &filter.select(table, rows)?)),
             Self::Test(field, _) | Self::Canonical { field, .. } | Self::Quoted(field, _) => {
-                self.select_by(*field, table, rows)
+                let mut selected = self.select_by(*field, table, rows)?;
+                if table.rates.is_calculated(*field) {
+                    selected.extend(self.select_calculated(*field, table, rows)?);
+                    selected.sort();
+                }
+                Some(selected)
             }
         }
+    }
+
+    /// Returns the flows that match by a value which they do not store.
+    fn select_calculated(&self, field: FieldId, table: &mut Table<'_>, rows: &[u32]) -> Option<Vec<u32>> {
+        let mut rows = without(rows, &Self::Test(field, Test::Present).select_by(field, table, rows)?);
+        table.load(field)?;
+        rows.retain(|row| {
+            let (holds, flags) = self.evaluate(table.value(field, *row, &mut Window::default()), true);
+            table.warnings.set_all(field, flags);
+            holds
+        });
+        Some(rows)
     }
 
     fn select_by(&self, field: FieldId, table: &mut Table<'_>, rows: &[u32]) -> Option<Vec<u32>> {
         let (reader, cells) = (&mut *table.reader, &mut table.fields[field]);
         let mut verdicts: [Verdict; Kind::ALL.len()] = Default::default();
-        cells.statistics(reader).for_each(|(kind, range)| verdicts[kind as usize] = self.verdict(kind, range));
+        cells
+            .statistics(reader)
+            .for_each(|(kind, range)| verdicts[kind as usize] = self.verdict(kind, range, rows.len()));
         if verdicts.iter().all(|verdict| matches!(verdict, Verdict::Never)) {
             return Some(Vec::new());
         }
@@ -117,9 +159,11 @@ impl Filter {
     }
 
     /// Decides a condition as far as possible from the type of a column and the range of its values.
-    fn verdict(&self, kind: Kind, values: RangeInclusive<u64>) -> Verdict {
+    fn verdict(&self, kind: Kind, values: RangeInclusive<u64>, row_count: usize) -> Verdict {
         let test = match self {
             Self::Test(_, Test::Present) if kind != Kind::Literal => return Verdict::Always,
+            // Converting a long list would cost more than looking up each row of a small block.
+            Self::Test(_, Test::In { sets, .. }) if sets[0].len() > 16 * row_count => return Verdict::Unknown,
             Self::Test(_, test) => test,
             Self::Quoted(_, quoted) if quoted.is_universal && matches!(kind, Kind::Unsigned | Kind::Time) => {
                 &quoted.typed
@@ -157,7 +201,7 @@ impl Test {
                 let lows = [i128::MIN].into_iter().chain(ranges.iter().map(|(_, high)| high + 1));
                 Some(lows.zip(ranges.iter().map(|(low, _)| low - 1).chain([i128::MAX])).collect())
             }
-            Self::Present | Self::Contains(_) | Self::Matches(_) => None,
+            Self::Present | Self::Bits(_) | Self::Contains(_) | Self::Matches(_) => None,
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use super::Table;
-use crate::columns::as_in_json;
+
 use crate::scalars::Window;
 use crate::time;
 use crate::value::{Address, FieldId, Flag, Value, parse_mac};
@@ -36,15 +36,11 @@ impl Comparison {
 
     /// Returns those of `rows` that match. Returns `None` if the columns are malformed.
     pub(super) fn select(&self, table: &mut Table<'_>, rows: &[u32]) -> Option<Vec<u32>> {
-        self.fields.iter().try_for_each(|field| table.fields[*field].load(table.reader))?;
-        let (reader, [left, right]) = (&*table.reader, self.fields.map(|field| &table.fields[field]));
+        self.fields.iter().try_for_each(|field| table.load(*field))?;
         let holds = |row: &u32| {
-            let (Some(one), Some(other)) = (left.kind_in(reader.shape(*row)), right.kind_in(reader.shape(*row))) else {
-                return false;
-            };
             let (mut first, mut second) = (Window::default(), Window::default());
-            let one = as_in_json(reader, one, left.stored(*row), &mut first);
-            let other = as_in_json(reader, other, right.stored(*row), &mut second);
+            let (one, other) =
+                (table.value(self.fields[0], *row, &mut first), table.value(self.fields[1], *row, &mut second));
             self.holds([one, other], |field, flag| table.warnings.set(field, flag))
         };
         Some(rows.iter().copied().filter(holds).collect())

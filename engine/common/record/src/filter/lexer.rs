@@ -17,11 +17,16 @@ pub(super) enum Token<'a> {
 const SYMBOLS: [&str; 15] = ["==", "!=", "<=", ">=", "&&", "||", "..", "<", ">", "!", "(", ")", "{", "}", ","];
 
 /// Returns the tokens with their positions. The last one is [`Token::End`].
-pub(super) fn tokens(text: &str) -> Result<Vec<(usize, Token<'_>)>, Error> {
+pub(super) fn tokens(text: &str, has_comments: bool) -> Result<Vec<(usize, Token<'_>)>, Error> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
         let position = text.len() - rest.len();
+        // A semicolon right after a value may be meant as a separator, so it remains an error.
+        let follows_value = text[..position].ends_with(|letter: char| !letter.is_whitespace());
+        if has_comments && (first == '#' || first == ';' && !follows_value) {
+            break;
+        }
         let (token, length) = token(rest, first).map_err(|message| (position, message))?;
         tokens.push((position, token));
         rest = rest[length..].trim_start();
@@ -46,8 +51,9 @@ fn token(text: &str, first: char) -> Result<(Token<'_>, usize), String> {
         '|' => Err("unknown operator `|`; did you mean `or`?".into()),
         '~' => Err("unknown operator `~`; did you mean `matches`?".into()),
         '[' => Err("unexpected `[`; write a set as {80, 443}".into()),
-        _ if is_word(first) => {
-            let word = &text[..text.find(|letter| !is_word(letter)).unwrap_or(text.len())];
+        _ if is_word(first) || text.starts_with("*_") => {
+            let end = text.char_indices().skip(1).find(|(_, letter)| !is_word(*letter));
+            let word = &text[..end.map_or(text.len(), |(index, _)| index)];
             let word = word.split_once("..").map_or(word, |(low, _)| low);
             Ok((Token::Word(word), word.len()))
         }

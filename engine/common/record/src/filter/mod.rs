@@ -117,6 +117,8 @@ pub enum Test {
         sets: Vec<Vec<(Literal, Literal)>>,
         is_negated: bool,
     },
+    /// All of these bits are set.
+    Bits(u64),
     Contains(Box<Finder<'static>>),
     Matches(Regex),
 }
@@ -258,6 +260,7 @@ impl Test {
                 }
                 *is_negated
             }
+            (Self::Bits(bits), Value::Unsigned(number)) => return number & bits == *bits,
             (Self::Contains(finder), Value::Text(text)) => return finder.find(text).is_some(),
             (Self::Matches(regex), Value::Text(text)) => return regex.is_match(text),
             _ => false,

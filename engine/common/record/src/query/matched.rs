@@ -59,6 +59,12 @@ impl Matched {
         *span = span.start.min(times.start)..span.end.max(times.end);
     }
 
+    /// Like [`cover`](Self::cover), for the row of a summary.
+    pub(super) fn cover_row(&mut self, window: Range<i64>) {
+        self.earliest_row_ns = Some(self.earliest_row_ns.unwrap_or(i64::MAX).min(window.start));
+        self.cover(window);
+    }
+
     /// Removes all matches, and keeps the buffers.
     pub fn clear(&mut self) {
         (self.count, self.span, self.earliest_row_ns, self.spread_delay_ns, self.observed, self.sums_records) =

@@ -2,22 +2,25 @@
 //!
 //! **Invariant**: a row gives the same result from its columns as from its text.
 
+mod blocks;
+
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::record::{ColumnFields, SpecialFields, StoredRecord, TextFields};
+use super::largest::Largest;
+use super::record::{SpecialFields, StoredRecord, TextFields};
 use super::rows::Intervals;
-use super::screen::{Requirement, Screened};
-use super::totals::{Class, Totals};
+use super::screen::Requirement;
+use super::totals::Totals;
+use super::windowed::Windowed;
 use super::{Matched, TextFilter, WordFilter};
-use crate::columns::{BlockFilter, Cells, ColumnReader, Kind, TimeParser};
-use crate::filter::{Filter, Table, Test};
+use crate::columns::{Cells, ColumnReader, TimeParser};
+use crate::filter::Filter;
 use crate::json::Scanner;
 use crate::schema::{Schema, Warnings};
-use crate::stored::{self, ROW_START};
-use crate::summary::{Distortion, Scope, Summary, opposite_name};
-use crate::value::{FieldId, Fields, Record};
-use crate::vocabulary::TAG_PREFIX;
+use crate::stored;
+use crate::summary::{Distortion, Place, Scope, Summary, opposite_name};
+use crate::value::{FieldId, Fields};
 
 /// The part of a query that its matchers share.
 #[derive(Default)]
@@ -34,6 +37,11 @@ pub(super) struct Compiled {
 }
 
 impl Compiled {
+    /// Returns whether [`Totals`] can add up the summary.
+    fn adds_columns(&self) -> bool {
+        self.summary.as_ref().is_some_and(|it| it.has_only_totals() && self.special.has_stored_key(&it.by))
+    }
+
     /// Returns whether the filter needs more of an event than its topic.
     pub(super) fn tests_payload(&self) -> bool {
         self.tested.iter().any(|field| Some(*field) != self.special.topic)
@@ -41,7 +49,7 @@ impl Compiled {
 
     #[inline(always)]
     pub(super) fn record<'a, F>(&'a self, topic: &'a [u8], fields: F, is_reverse: bool) -> StoredRecord<'a, F> {
-        StoredRecord { topic, fields, special: &self.special, warnings: &self.warnings, is_reverse }
+        StoredRecord { topic, fields, special: &self.special, warnings: &self.warnings, is_reverse, side: 0.into() }
     }
 
     /// Returns the expected fields that are not among the bits of `seen`.
@@ -104,6 +112,8 @@ pub struct Matcher {
     /// One bit for each field that this matcher has found in a block.
     seen_fields: u64,
     totals: Totals,
+    windowed: Windowed,
+    pub(super) largest: Option<Largest>,
     /// `None` if the rows of summaries count when they were stored, like other events.
     pub(super) intervals: Option<Intervals>,
     pub(super) distortion: Option<Distortion>,
@@ -159,6 +169,8 @@ impl Matcher {
             scope: Scope::default(),
             seen_fields: 0,
             totals: Totals::default(),
+            windowed: Windowed::default(),
+            largest: None,
             intervals: None,
             distortion: None,
             wants_only_rows: false,
@@ -202,29 +214,17 @@ impl Matcher {
             && self.words.iter_mut().all(|word| word.matches(payload))
     }
 
-    /// Returns `None` if a block's filter shows that none of its rows match.
-    pub fn screen(&self, filter: &BlockFilter<'_>) -> Option<Screened> {
-        let mut numeric_words = 0;
-        for (index, word) in self.words.iter().enumerate().filter(|(_, word)| !word.may_be_in_text(filter)) {
-            numeric_words |= word.may_be_in_numbers(filter).then_some(1 << index)?;
-        }
-        // Until then, blocks are read for the sake of the warnings about misspelled fields and wrong types.
-        let has_seen_all = self.compiled.unseen(self.seen_fields).next().is_none();
-        let has_only_exceptions = has_seen_all && !self.compiled.requirement.may_be_met(filter);
-        (!has_only_exceptions || filter.may_have_exceptions())
-            .then_some(Screened { has_only_exceptions, numeric_words })
-    }
-
     /// Returns whether an event matches, and adds the result to `out`.
     pub fn accept(&mut self, topic: &[u8], payload: &[u8], time_ns: i64, out: &mut Matched) -> bool {
-        let place =
-            |it: &Intervals| Some(it.place(stored::row_window(payload)?, payload, time_ns, &mut out.observed.rows));
+        let place = |it: &Intervals| {
+            Some(it.place(stored::row_window(payload)?, stored::is_other(payload), time_ns, &mut out.observed.rows))
+        };
         let window = match self.intervals.as_ref().and_then(place) {
             Some(Some(window)) => Some(window),
             None if !self.wants_only_rows => None,
             _ => return false,
         };
-        let (compiled, mut is_match) = (&*self.compiled, false);
+        let (compiled, mut is_match, mut rank) = (&*self.compiled, false, None);
         for Direction { scanner, is_reverse, .. } in &mut self.directions {
             let scanned = scanner.as_mut().map(|scanner| scanner.scan(payload, None));
             out.observed.invalid_count += u64::from(matches!(scanned, Some(Err(_))));
@@ -250,184 +250,15 @@ impl Matcher {
                 examine(self.distortion.as_ref(), &record);
             }
             is_match |= passes;
+            rank = rank.max(self.largest.as_ref().filter(|_| passes).and_then(|largest| largest.rank(&record)));
             if !record.has_reverse() {
                 break;
             }
             out.observed.has_reverse = true;
         }
+        is_match &= self.largest.as_mut().is_none_or(|largest| largest.admit(rank));
         out.count += u64::from(is_match);
         is_match
-    }
-
-    /// Removes the rows whose columns show that they do not match, and prepares the others for
-    /// [`accept_rows`](Self::accept_rows). Returns `None` if the columns are malformed.
-    pub fn select(
-        &mut self,
-        reader: &mut ColumnReader,
-        rows: &mut Vec<u32>,
-        screened: Screened,
-        out: &mut Matched,
-    ) -> Option<()> {
-        self.open(reader);
-        self.preselect(reader, rows, screened)?;
-        let needs_any_scan = !reader.is_all_split() || reader.used_shapes().any(|shape| self.needs_scan[shape]);
-        let examined = if needs_any_scan { rows.len() } else { 0 };
-        let scanned = Vec::from_iter(rows.extract_if(..examined, |row| self.needs_scan[reader.shape(*row)]));
-        let Compiled { filter, summary, special, warnings, .. } = &*self.compiled;
-        if self.directions[0].scanner.is_some() && !rows.is_empty() {
-            let mut table = Table { reader, fields: &mut self.directions[0].cells, warnings };
-            out.observed.has_json = true;
-            for field in self.compiled.expected.iter().flat_map(|field| special.alternatives(*field)) {
-                // The first row usually settles the question.
-                let mut is_in = |rows| Some(!Filter::Test(field, Test::Present).select(&mut table, rows)?.is_empty());
-                out.observed.seen_fields |= u64::from(is_in(&rows[..1])? || is_in(rows)?) << field;
-            }
-            self.seen_fields |= out.observed.seen_fields;
-        }
-        let directions = &mut self.directions[..=usize::from(self.has_reverse)];
-        if self.has_reverse {
-            out.observed.has_reverse = true;
-            for Direction { cells, passes, .. } in directions.iter_mut() {
-                *passes = vec![filter.is_none(); rows.last().map_or(0, |last| *last as usize + 1)];
-                if let Some(filter) = filter {
-                    let selected = filter.select(&mut Table { reader, fields: cells, warnings }, rows)?;
-                    selected.into_iter().for_each(|row| passes[row as usize] = true);
-                }
-            }
-            rows.retain(|row| directions.iter().any(|direction| direction.passes[*row as usize]));
-        } else if let Some(filter) = filter {
-            *rows = filter.select(&mut Table { reader, fields: &mut directions[0].cells, warnings }, rows)?;
-        }
-        for Direction { cells, .. } in directions.iter_mut().filter(|_| !rows.is_empty()) {
-            let examined = self.distortion.iter().filter(|_| self.may_distort).flat_map(Distortion::fields);
-            let summed = summary.iter().flat_map(|summary| summary.fields());
-            summed.chain(special.inputs()).chain(examined).try_for_each(|field| cells[field].load(reader))?;
-        }
-        if !scanned.is_empty() {
-            reader.print(&scanned)?;
-            rows.extend(scanned);
-            rows.sort();
-        }
-        Some(())
-    }
-
-    /// Removes the split rows that are of the wrong kind, or lack the query's text or words.
-    fn preselect(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>, screened: Screened) -> Option<()> {
-        if !reader.has_columns() {
-            return Some(());
-        }
-        if self.wants_only_rows || screened.has_only_exceptions {
-            let is_wanted = |shape| {
-                shape == 0
-                    || reader.first_fragment(shape) == ROW_START
-                    || !self.wants_only_rows && reader.has_extension(shape)
-            };
-            let wanted = Vec::from_iter((0..reader.shape_count()).map(is_wanted));
-            rows.retain(|row| wanted[reader.shape(*row)]);
-        }
-        for (index, word) in self.words.iter_mut().enumerate() {
-            if !rows.is_empty() {
-                word.select(reader, rows, screened.numeric_words >> index & 1 == 0)?;
-            }
-        }
-        self.text.as_mut().filter(|_| !rows.is_empty()).map_or(Some(()), |text| text.select(reader, rows))
-    }
-
-    /// Finds the query's fields in a block, and the shapes for which they are not enough.
-    fn open(&mut self, reader: &ColumnReader) {
-        for Direction { cells, names, .. } in &mut self.directions {
-            cells.iter_mut().zip(names).for_each(|(cells, name)| cells.open(reader, name.as_bytes()));
-        }
-        let (Direction { cells, names, .. }, Compiled { special, tested, .. }) = (&self.directions[0], &*self.compiled);
-        self.has_reverse = special.reverse_counters().any(|field| cells[field].statistics(reader).next().is_some());
-        self.may_distort = self.distortion.as_ref().is_some_and(|it| it.is_possible_in(reader, cells));
-        // The scanner extracts fields such as `tags.env` from the text of the field `tags`.
-        let mut tags = Cells::default();
-        tags.open(reader, TAG_PREFIX.trim_end_matches('.').as_bytes());
-        let uses_tags = names.iter().any(|name| name.starts_with(TAG_PREFIX));
-        let is_calculated = |field: FieldId, shape| match Some(field) {
-            found if found == special.topic => cells[field].kind_in(shape) != Some(Kind::Text),
-            found if found == special.direction => self.has_reverse,
-            _ => special.is_derived(field),
-        };
-        let needs_scan = |shape| {
-            self.directions.iter().flat_map(|it| &it.cells).any(|cells| cells.kind_in(shape) == Some(Kind::Extension))
-                || tested.iter().any(|field| is_calculated(*field, shape))
-                || uses_tags && tags.kind_in(shape).is_some()
-                || self.has_summary() && reader.first_fragment(shape) == ROW_START
-        };
-        self.needs_scan = [true].into_iter().chain((1..reader.shape_count()).map(needs_scan)).collect();
-    }
-
-    /// Like [`accept`](Self::accept), for the rows that [`select`](Self::select) has kept. Without a summary, it leaves
-    /// those that match.
-    pub fn accept_rows(&mut self, block: &Block<'_>, rows: &mut Vec<u32>, out: &mut Matched) {
-        let summary = self.compiled.summary.as_deref().filter(|it| it.has_only_totals() && !self.has_reverse);
-        if let Some(summary) = summary.filter(|_| block.reader.has_columns() && !rows.is_empty()) {
-            let (compiled, cells) = (&*self.compiled, &self.directions[0].cells[..]);
-            for (shape, members) in self.classes(block.reader, rows) {
-                for &row in members.iter().take_while(|_| self.may_distort) {
-                    let fields = ColumnFields { reader: block.reader, cells, shape, row };
-                    examine(self.distortion.as_ref(), &compiled.record(block.topic(row), fields, false));
-                }
-                self.totals.add(
-                    &Class { compiled, summary, scope: &self.scope, block, cells, shape },
-                    &members,
-                    rows,
-                    out,
-                );
-            }
-            rows.sort_unstable();
-        }
-        rows.retain(|row| self.accept_row(block, *row, out));
-    }
-
-    /// Removes the rows that need no scan, and groups them by the types of the query's fields. Returns a shape and the
-    /// rows of each group.
-    fn classes(&self, reader: &ColumnReader, rows: &mut Vec<u32>) -> Vec<(usize, Vec<u32>)> {
-        let (mut classes, mut class_of) = (Vec::<(usize, Vec<u32>)>::new(), vec![None; reader.shape_count()]);
-        for shape in reader.used_shapes().filter(|shape| !self.needs_scan[*shape]) {
-            let is_alike =
-                |other| self.directions[0].cells.iter().all(|cells| cells.kind_in(shape) == cells.kind_in(other));
-            class_of[shape] = classes.iter().position(|(other, _)| is_alike(*other)).or_else(|| {
-                classes.push((shape, Vec::new()));
-                Some(classes.len() - 1)
-            });
-        }
-        if reader.is_all_split() && reader.used_shapes().all(|shape| class_of[shape] == Some(0)) {
-            classes[0].1 = std::mem::take(rows);
-        }
-        rows.retain(|row| class_of[reader.shape(*row)].map(|class| classes[class].1.push(*row)).is_none());
-        classes.retain(|(_, members)| !members.is_empty());
-        classes
-    }
-
-    #[inline]
-    fn accept_row(&mut self, block: &Block<'_>, row: u32, out: &mut Matched) -> bool {
-        let (reader, topic, time_ns) = (block.reader, block.topic(row), block.time_ns(row));
-        let shape = reader.shape(row);
-        if self.needs_scan[shape] {
-            let payload = if shape == 0 { block.payload(row) } else { reader.payload(row) };
-            return (shape != 0 || self.has_text(payload)) && self.accept(topic, payload, time_ns, out);
-        }
-        let record = |it: usize| {
-            self.compiled.record(topic, ColumnFields { reader, cells: &self.directions[it].cells, shape, row }, it == 1)
-        };
-        let is_forward = !self.has_reverse || self.directions[0].passes[row as usize];
-        let is_reverse = self.has_reverse && self.directions[1].passes[row as usize] && record(0).has_reverse();
-        let is_forward = is_forward && self.summarize_row(&record(0), time_ns, out);
-        let is_match = is_reverse && self.summarize_row(&record(1), time_ns, out) || is_forward;
-        out.count += u64::from(is_match);
-        is_match
-    }
-
-    fn summarize_row(&self, record: &StoredRecord<'_, ColumnFields<'_>>, time_ns: i64, out: &mut Matched) -> bool {
-        let Compiled { summary: Some(summary), special, .. } = &*self.compiled else { return true };
-        out.sums_records = out.sums_records || summary.sums_across(special.topic, record);
-        if self.may_distort {
-            examine(self.distortion.as_ref(), record);
-        }
-        summarize((summary, &self.scope), record, time_ns, None, out)
     }
 }
 
@@ -436,7 +267,7 @@ impl Matcher {
 #[inline(always)]
 fn summarize(
     (summary, scope): (&Summary, &Scope),
-    record: &impl Record,
+    record: &StoredRecord<'_, impl Fields>,
     time_ns: i64,
     window: Option<Range<i64>>,
     out: &mut Matched,
@@ -450,11 +281,21 @@ fn summarize(
     out.spread_delay_ns = out.spread_delay_ns.max(time_ns.saturating_sub(period.start));
     let Some(place) = scope.place(period) else { return false };
     if window.is_some() {
-        out.earliest_row_ns = Some(out.earliest_row_ns.unwrap_or(i64::MAX).min(own.start));
+        out.cover_row(own)
+    } else {
+        out.cover(own)
     }
-    out.cover(own);
-    out.summands.push((summary, scope), record, &place, None);
+    push((summary, scope), record, &place, out);
     true
+}
+
+/// Adds a record under each of its keys.
+#[inline(always)]
+fn push(context: (&Summary, &Scope), record: &StoredRecord<'_, impl Fields>, place: &Place, out: &mut Matched) {
+    for side in record.sides(&context.0.by) {
+        record.side.set(side);
+        out.summands.push(context, record, place, None);
+    }
 }
 
 #[inline(never)]

@@ -4,6 +4,7 @@
 //!   then passes the results to the [`PayloadQuery`] in the order of the events, so the rows do not depend on the number
 //!   of threads.
 
+mod largest;
 mod matched;
 mod matcher;
 mod record;
@@ -11,16 +12,21 @@ mod rows;
 mod screen;
 mod text;
 mod totals;
+mod windowed;
 mod word;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
+use self::largest::Largest;
 pub use self::matched::Matched;
 use self::matched::Observations;
 use self::matcher::Compiled;
 pub use self::matcher::{Block, Matcher};
 use self::record::SpecialFields;
+pub use self::record::calculated_field;
 use self::rows::Intervals;
 pub use self::rows::SeenRows;
 use self::screen::Requirement;
@@ -29,6 +35,7 @@ pub use self::text::TextFilter;
 pub use self::word::WordFilter;
 use crate::error::SpecError;
 use crate::filter::{Filter, compile_filter};
+use crate::rates::Rates;
 use crate::rows::Column;
 use crate::schema::{JSON_FIELDS_MAX, Schema};
 use crate::spec::SummarySpec;
@@ -39,6 +46,20 @@ use crate::vocabulary::TAG_PREFIX;
 
 /// Maximum number of fields that the amounts of flows and the warnings about them add to a query.
 const FLOW_FIELDS_MAX: usize = 12;
+
+/// The settings of a query besides its filter and its summary.
+#[derive(Default)]
+pub struct QueryOptions<'a> {
+    /// Whether the reverse direction of a flow is filtered and added up as a record of its own. The event then matches if
+    /// either direction does.
+    pub both_directions: bool,
+    /// The text of each list that the filter can name.
+    pub lists: BTreeMap<String, String>,
+    /// The column that ranks the rows of the summary. Without a summary, the field that ranks the events.
+    pub sort: Option<&'a str>,
+    /// The number of events that `sort` selects.
+    pub top: usize,
+}
 
 /// A filter and an optional summary, which share one pass over each JSON payload.
 pub struct PayloadQuery {
@@ -53,21 +74,24 @@ pub struct PayloadQuery {
 impl PayloadQuery {
     /// Compiles a query. The summary uses about `memory_bytes` at most.
     pub fn new(filter: Option<&str>, summary: Option<&SummarySpec>, memory_bytes: usize) -> Result<Self, SpecError> {
-        Self::with_directions(filter, summary, summary.is_some_and(|spec| spec.both_directions), memory_bytes)
+        let both_directions = summary.is_some_and(|spec| spec.both_directions);
+        Self::with_options(filter, summary, QueryOptions { both_directions, ..QueryOptions::default() }, memory_bytes)
     }
 
-    /// Like [`new`](Self::new). With `both_directions`, the reverse direction of a flow is filtered and added up as a
-    /// record of its own, and the event matches if either direction does.
-    pub fn with_directions(
+    /// Like [`new`](Self::new), with further settings.
+    pub fn with_options(
         filter: Option<&str>,
         spec: Option<&SummarySpec>,
-        both_directions: bool,
+        QueryOptions { both_directions, lists, sort, top }: QueryOptions<'_>,
         memory_bytes: usize,
     ) -> Result<Self, SpecError> {
         let has_spread = spec.is_some_and(|spec| spec.spread.is_some());
         let mut schema = Schema::json();
+        schema.lists = Arc::new(lists);
         let filter = compile_filter(filter, &mut schema)?;
-        let summary = spec.map(|spec| Aggregator::new(spec, &mut schema, memory_bytes)).transpose()?;
+        let summary = spec.map(|spec| Aggregator::new(spec, sort, &mut schema, memory_bytes)).transpose()?;
+        let sorted = sort.filter(|_| spec.is_none()).map(|name| schema.resolve(name)).transpose();
+        let largest = sorted.map_err(|why| SpecError::new("sort", why))?.map(|(field, _)| Largest::new(field, top));
         let shared = summary.as_ref().map(|it| it.summary.clone());
         let mut special = SpecialFields::new(shared.as_ref().map_or(&[], |it| &it.by), filter.as_ref(), &mut schema)?;
         let is_expected = |field: &usize| {
@@ -75,15 +99,17 @@ impl PayloadQuery {
             !is_optional && (*field != SOURCE || schema.uses_source)
         };
         let expected = (SOURCE + 1..schema.fields.len()).chain([SOURCE]).filter(is_expected).collect();
+        special.rates = Rates::new(&mut schema).map_err(|why| SpecError::new("where", why))?;
         let has_capacity = schema.fields.len() + FLOW_FIELDS_MAX <= JSON_FIELDS_MAX;
         let distortion = spec.filter(|_| has_capacity).and_then(|spec| Distortion::new(spec, &mut schema));
         if both_directions {
             special.add_reverse_counters(&mut schema)?;
         }
-        if summary.is_some() || both_directions {
+        if summary.is_some() || largest.is_some() || both_directions {
             special.add_counters(&mut schema)?;
         }
         let uses_fields = filter.is_some()
+            || largest.is_some()
             || has_spread
             || both_directions && summary.is_some()
             || summary.as_ref().is_some_and(|it| it.summary.columns.len() > 1);
@@ -92,7 +118,7 @@ impl PayloadQuery {
         let requirement = filter.as_ref().map(|filter| Requirement::of(filter, &is_stored)).unwrap_or_default();
         let compiled = Compiled { filter, requirement, tested, warnings, summary: shared, special, expected };
         let mut matcher = Matcher::new(compiled, &schema, uses_fields);
-        matcher.distortion = distortion;
+        (matcher.distortion, matcher.largest) = (distortion, largest);
         matcher.scope.every = spec.filter(|_| has_spread).map(|spec| spec.every);
         let (matched, observed, overlap) = Default::default();
         Ok(Self { schema, matcher, matched, summary, observed, overlap })
@@ -123,6 +149,11 @@ impl PayloadQuery {
         self.add(&matched, 0, 0..0);
         self.matched = matched;
         is_match
+    }
+
+    /// With `sort` and no summary, returns an integer that orders an event, if it is among the largest so far.
+    pub fn rank(&mut self, topic: &[u8], payload: &[u8]) -> Option<i64> {
+        self.process(topic, payload, 0).then_some(self.matcher.largest.as_ref()?.latest)
     }
 
     /// Takes note of what a matcher has seen besides its matches. Call this once for each result.
@@ -212,7 +243,7 @@ impl PayloadQuery {
         let compiled = &*self.matcher.compiled;
         let mut fields = compiled.summary.iter().flat_map(|summary| summary.fields());
         let needs_only_topic = !compiled.tests_payload() && fields.all(|field| Some(field) == compiled.special.topic);
-        if needs_only_topic { 0 } else { self.observed.invalid_count }
+        if needs_only_topic && self.matcher.largest.is_none() { 0 } else { self.observed.invalid_count }
     }
 
     /// Returns the query's fields that were in none of the JSON payloads, and so may be misspelled.

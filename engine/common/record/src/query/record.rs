@@ -1,13 +1,18 @@
 //! A stored event as a query sees it, whether its fields come from JSON text or from columns.
 
+use std::cell::Cell;
+use std::ops::Range;
+
 use crate::amount::StoredCounters;
-use crate::columns::{Cells, ColumnReader, TimeParser, typed_text};
+use crate::columns::{TimeParser, typed_text};
 use crate::error::SpecError;
 use crate::filter::Filter;
-use crate::json::JsonRecord;
-use crate::schema::{Schema, Warnings};
-use crate::summary::{Prefix, REVERSE_COUNTERS, has_traffic, opposite_direction};
+use crate::json::{JsonRecord, Scanner};
+use crate::rates::Rates;
+use crate::schema::{Schema, Warnings, shown};
+use crate::summary::{Prefix, REVERSE_COUNTERS, has_traffic, opposite_direction, opposite_name};
 use crate::value::{Address, FieldId, Fields, Flag, Record, Value};
+use crate::vocabulary::sides;
 
 /// The field that stands for the event's topic.
 const TOPIC: &str = "topic";
@@ -20,6 +25,9 @@ pub(super) struct SpecialFields {
     networks: Vec<(FieldId, FieldId, Prefix)>,
     /// The networks that the filter tests as text, such as with `contains`.
     printed: Vec<(FieldId, Prefix)>,
+    /// Each key such as `*_addr`, and its two fields.
+    sides: Vec<(FieldId, [FieldId; 2])>,
+    pub(super) rates: Rates,
     pub(super) counters: StoredCounters,
     /// Empty unless both directions count.
     reverse_counters: Vec<FieldId>,
@@ -37,7 +45,23 @@ impl SpecialFields {
                 special.printed.extend(filter.filter(|filter| !filter.takes_address(key)).map(|_| (key, prefix)));
             }
         }
+        let names = Vec::from_iter(schema.names().map(|name| sides(name).filter(|_| Prefix::split(name).is_none())));
+        for (key, names) in names.into_iter().enumerate().filter_map(|(key, names)| Some((key, names?))) {
+            if !by.iter().flat_map(|field| special.inputs_of(*field)).any(|field| field == key) {
+                return Err(SpecError::new(
+                    "fields",
+                    format!("only `by` and `where` can use both `{}` and `{}`", shown(&names[0]), shown(&names[1])),
+                ));
+            }
+            let [one, other] = names.map(|name| schema.resolve(&name).map_err(|why| SpecError::new("by", why)));
+            special.sides.push((key, [one?.0, other?.0]));
+        }
         Ok(special)
+    }
+
+    /// Returns whether each record has one key, which follows from the stored values of [`inputs_of`](Self::inputs_of).
+    pub(super) fn has_stored_key(&self, by: &[FieldId]) -> bool {
+        self.sides.is_empty() && !by.iter().any(|key| self.rates.is_calculated(*key))
     }
 
     /// Adds the fields that show whether a flow has a reverse direction.
@@ -59,7 +83,9 @@ impl SpecialFields {
     }
 
     pub(super) fn is_derived(&self, field: FieldId) -> bool {
-        self.topic == Some(field) || self.networks.iter().any(|(key, ..)| *key == field)
+        self.topic == Some(field)
+            || self.networks.iter().any(|(key, ..)| *key == field)
+            || self.sides.iter().any(|(key, _)| *key == field)
     }
 
     /// Returns the stored fields that determine the value of a key, besides the event's topic.
@@ -69,12 +95,17 @@ impl SpecialFields {
 
     /// Returns the fields that can stand in for `field`, including itself.
     pub(super) fn alternatives(&self, field: FieldId) -> impl Iterator<Item = FieldId> {
-        self.networks.iter().filter(move |(_, address, _)| *address == field).map(|(key, ..)| *key).chain([field])
+        let networks = self.networks.iter().filter(move |(_, address, _)| *address == field).map(|(key, ..)| *key);
+        networks.chain(self.rates.inputs_of(field).take(1)).chain([field])
     }
 
     /// Returns the fields that the calculated ones depend on.
     pub(super) fn inputs(&self) -> impl Iterator<Item = FieldId> {
-        self.networks.iter().map(|(_, address, _)| *address).chain(self.counters.fields())
+        self.networks
+            .iter()
+            .map(|(_, address, _)| *address)
+            .chain(self.counters.fields())
+            .chain(self.sides.iter().flat_map(|(_, fields)| *fields))
     }
 }
 
@@ -90,18 +121,12 @@ impl Fields for TextFields<'_> {
     }
 }
 
-pub(super) struct ColumnFields<'a> {
-    pub(super) reader: &'a ColumnReader,
-    pub(super) cells: &'a [Cells],
-    pub(super) shape: usize,
-    pub(super) row: u32,
-}
-
-impl Fields for ColumnFields<'_> {
-    #[inline(always)]
-    fn get(&self, field: FieldId) -> Value<'_> {
-        self.cells[field].typed(self.reader, self.shape, self.row)
-    }
+/// Returns one of the [`CALCULATED_FIELDS`](crate::CALCULATED_FIELDS), if `payload` is a flow that has it.
+pub fn calculated_field(name: &str, is_reverse: bool, payload: &[u8]) -> Option<f64> {
+    let mut schema = Schema::json();
+    let ((field, _), rates) = (schema.resolve(name).ok()?, Rates::new(&mut schema).ok()?);
+    schema.fields.iter_mut().filter(|_| is_reverse).for_each(|(name, _)| *name = opposite_name(name));
+    rates.get(field, &TextFields(Scanner::new(&schema, 0).scan(payload, None).ok(), &TimeParser::default())).as_f64()
 }
 
 pub(super) struct StoredRecord<'a, F> {
@@ -111,6 +136,8 @@ pub(super) struct StoredRecord<'a, F> {
     pub(super) warnings: &'a Warnings,
     /// Whether `fields` are those of the reverse direction.
     pub(super) is_reverse: bool,
+    /// The index of the field that a key such as `*_addr` has its value from.
+    pub(super) side: Cell<usize>,
 }
 
 impl StoredRecord<'_, TextFields<'_>> {
@@ -161,23 +188,39 @@ impl<F: Fields> StoredRecord<'_, F> {
         has_traffic(self, self.special.reverse_counters())
     }
 
+    /// Returns the sides for which the record counts: those that it has, unless they give it the same key.
+    #[inline(always)]
+    pub(super) fn sides(&self, by: &[FieldId]) -> Range<usize> {
+        let has = |side: usize| self.special.sides.iter().any(|(_, fields)| !self.fields.get(fields[side]).is_absent());
+        let on_side = |side, key: FieldId| {
+            self.side.set(side);
+            self.get(key)
+        };
+        if has(1) && by.iter().any(|key| on_side(0, *key) != on_side(1, *key)) { usize::from(!has(0))..2 } else { 0..1 }
+    }
+
     /// Returns the value of a field, given the one in the payload.
     #[inline(always)]
     fn complete<'v>(&'v self, field: FieldId, value: Value<'v>) -> Value<'v> {
         match value {
             Value::Absent if Some(field) == self.special.topic => Value::Text(self.topic),
+            Value::Absent if self.special.rates.is_calculated(field) => self.special.rates.get(field, &self.fields),
             _ if self.is_reverse && Some(field) == self.special.direction => opposite_direction(value),
             _ => value,
         }
     }
 
     #[inline(never)]
-    fn network(&self, field: FieldId) -> Value<'_> {
-        let own = self.fields.get(field);
+    fn key(&self, field: FieldId) -> Value<'_> {
+        let stored = |field| {
+            let sides = self.special.sides.iter().find(|(key, _)| *key == field);
+            self.fields.get(sides.map_or(field, |(_, fields)| fields[self.side.get()]))
+        };
+        let own = stored(field);
         let Some((_, address, prefix)) = self.special.networks.iter().find(|(key, ..)| *key == field) else {
             return own;
         };
-        prefix.network(if own.is_absent() { self.fields.get(*address) } else { own })
+        prefix.network(if own.is_absent() { stored(*address) } else { own })
     }
 }
 
@@ -189,10 +232,8 @@ impl<F: Fields> Record for StoredRecord<'_, F> {
 
     #[inline(always)]
     fn get(&self, field: FieldId) -> Value<'_> {
-        self.complete(
-            field,
-            if self.special.networks.is_empty() { self.fields.get(field) } else { self.network(field) },
-        )
+        let is_plain = self.special.networks.is_empty() && self.special.sides.is_empty();
+        self.complete(field, if is_plain { self.fields.get(field) } else { self.key(field) })
     }
 
     #[inline(always)]

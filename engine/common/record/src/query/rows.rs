@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::rows::Window;
-use crate::stored;
 
 /// The times that an aggregate tells apart.
 #[derive(Clone)]
@@ -28,19 +27,39 @@ pub struct SeenRows {
 }
 
 impl Intervals {
+    pub(super) fn excludes(&self, window: Window) -> bool {
+        window.end_ns <= self.range.start || self.range.end <= window.start_ns
+    }
+
+    /// Returns whether a window lies within the range and within one interval.
+    pub(super) fn encloses(&self, window: Window) -> bool {
+        self.range.start <= window.start_ns && window.end_ns <= self.limit_ns(window.start_ns)
+    }
+
+    /// Returns the end of the interval that contains a time, or of the range if that is earlier.
+    fn limit_ns(&self, time_ns: i64) -> i64 {
+        self.every.map_or(i64::MAX, |every| Window::at(time_ns, every).end_ns).min(self.range.end)
+    }
+
     /// Returns the time in which a row counts, or `None` if that is outside of the range.
-    pub(super) fn place(&self, window: Window, row: &[u8], time_ns: i64, seen: &mut SeenRows) -> Option<Range<i64>> {
+    pub(super) fn place(
+        &self,
+        window: Window,
+        is_other: bool,
+        time_ns: i64,
+        seen: &mut SeenRows,
+    ) -> Option<Range<i64>> {
         let (start_ns, end_ns) = (window.start_ns, window.end_ns.max(window.start_ns.saturating_add(1)));
         seen.add(&SeenRows { delay_ns: Some(time_ns.saturating_sub(start_ns)), end_ns, ..SeenRows::default() });
         if end_ns <= self.range.start || self.range.end <= start_ns {
             return None;
         }
         seen.has_partial |= window.is_partial;
-        seen.has_other |= stored::is_other(row);
+        seen.has_other |= is_other;
         if end_ns - start_ns <= self.spread_ns {
             return Some(start_ns..end_ns);
         }
-        let limit_ns = self.every.map_or(i64::MAX, |every| Window::at(start_ns, every).end_ns).min(self.range.end);
+        let limit_ns = self.limit_ns(start_ns);
         seen.has_cut_window |= start_ns < self.range.start || limit_ns < end_ns;
         (self.range.start <= start_ns).then(|| start_ns..end_ns.min(limit_ns))
     }

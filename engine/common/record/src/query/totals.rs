@@ -7,9 +7,9 @@
 
 use super::Matched;
 use super::matcher::{Block, Compiled, instant};
-use super::record::ColumnFields;
-use crate::columns::{Cells, Kind, ROWS_MAX};
-use crate::summary::{Place, Scope, Summary};
+
+use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, ROWS_MAX};
+use crate::summary::{Listed, Place, Scope, Summary};
 use crate::value::{FieldId, Record, Value};
 
 /// Maximum number of indexes. Their totals then fit into the L2 cache.
@@ -112,6 +112,11 @@ impl Class<'_> {
     }
 }
 
+/// Returns a sum in the form of a summary.
+fn total(amounts: &[u64]) -> [u64; 2] {
+    [amounts.iter().fold(0, |total, amount| amount.wrapping_add(total)), 0]
+}
+
 impl Totals {
     /// Adds `rows` to `out`, except those that must be added one at a time, which it appends to `rest`.
     pub(super) fn add(&mut self, class: &Class<'_>, rows: &[u32], rest: &mut Vec<u32>, out: &mut Matched) {
@@ -142,18 +147,35 @@ impl Totals {
         }
     }
 
-    fn add_window(&mut self, class: &Class<'_>, rows: &[u32], start_ns: i64, rest: &mut Vec<u32>, out: &mut Matched) {
+    /// Like [`add`](Self::add), for rows that count in one window.
+    pub(super) fn add_window(
+        &mut self,
+        class: &Class<'_>,
+        rows: &[u32],
+        start_ns: i64,
+        rest: &mut Vec<u32>,
+        out: &mut Matched,
+    ) {
         let (sums, context) = (&class.summary.sums, (class.summary, class.scope));
         self.amounts.clear();
         if sums.iter().try_for_each(|field| class.amounts(*field, rows, &mut self.amounts)).is_none() {
             return rest.extend(rows);
         }
         out.count += rows.len() as u64;
+        let numeric_key = class.numeric_key();
+        let candidates = class
+            .scope
+            .listed()
+            .zip(numeric_key.as_ref())
+            .map(|(listed, columns)| self.split_unlisted(listed, columns, rows));
+        if candidates.as_ref().is_some_and(|candidates| candidates.len() < rows.len()) {
+            out.summands.push_other(context, start_ns, &self.measures);
+        }
+        let rows @ [_, ..] = candidates.as_deref().unwrap_or(rows) else { return };
         let width = 1 + 2 * sums.len();
         self.measures.clear();
         let firsts = match class.index(rows, &mut self.indexes) {
             Some(1) => {
-                let total = |amounts: &[u64]| [amounts.iter().fold(0, |total, amount| amount.wrapping_add(total)), 0];
                 self.measures.push(rows.len() as u64);
                 self.measures.extend(self.amounts.chunks(rows.len()).flat_map(total));
                 &rows[..1]
@@ -174,7 +196,7 @@ impl Totals {
                 rows
             }
         };
-        if let Some(columns) = class.numeric_key() {
+        if let Some(columns) = numeric_key {
             return out.summands.push_numeric(
                 context,
                 &class.record(firsts[0]),
@@ -187,6 +209,27 @@ impl Totals {
         for (row, measures) in firsts.iter().zip(self.measures.chunks_exact(width)) {
             out.summands.push(context, &class.record(*row), &Place::Window(start_ns), Some(measures));
         }
+    }
+
+    /// Returns the rows that may have a listed key, and keeps only their `amounts`. `measures` gets the others' totals.
+    fn split_unlisted(&mut self, listed: &Listed, columns: &[&[u64]], rows: &[u32]) -> Vec<u32> {
+        self.indexes.clear();
+        self.indexes.resize(rows.len(), 0);
+        for values in columns {
+            self.indexes
+                .iter_mut()
+                .zip(rows)
+                .for_each(|(digest, row)| *digest = Listed::digest(*digest, values[*row as usize]));
+        }
+        let positions = Vec::from_iter((0..rows.len()).filter(|position| listed.may_have(self.indexes[*position])));
+        let mut kept = Vec::new();
+        self.measures = vec![(rows.len() - positions.len()) as u64];
+        for amounts in self.amounts.chunks_mut(rows.len()) {
+            kept.extend(positions.iter().map(|position| std::mem::take(&mut amounts[*position])));
+            self.measures.extend(total(amounts));
+        }
+        self.amounts.clone_from(&kept);
+        positions.into_iter().map(|position| rows[position]).collect()
     }
 
     /// Fills `firsts` and `measures` for the rows with equal indexes.
@@ -227,4 +270,28 @@ impl Totals {
         }
         self.firsts.iter_mut().for_each(|first| *first = rows[*first as usize]);
     }
+}
+
+/// Removes the rows of the wanted shapes, and groups them by the types of the query's fields. Returns a shape and the
+/// rows of each group.
+pub(super) fn classes(
+    reader: &ColumnReader,
+    cells: &[Cells],
+    rows: &mut Vec<u32>,
+    is_wanted: impl Fn(usize) -> bool,
+) -> Vec<(usize, Vec<u32>)> {
+    let (mut classes, mut class_of) = (Vec::<(usize, Vec<u32>)>::new(), vec![None; reader.shape_count()]);
+    for shape in reader.used_shapes().filter(|shape| is_wanted(*shape)) {
+        let is_alike = |other| cells.iter().all(|cells| cells.kind_in(shape) == cells.kind_in(other));
+        class_of[shape] = classes.iter().position(|(other, _)| is_alike(*other)).or_else(|| {
+            classes.push((shape, Vec::new()));
+            Some(classes.len() - 1)
+        });
+    }
+    if reader.is_all_split() && reader.used_shapes().all(|shape| class_of[shape] == Some(0)) {
+        classes[0].1 = std::mem::take(rows);
+    }
+    rows.retain(|row| class_of[reader.shape(*row)].map(|class| classes[class].1.push(*row)).is_none());
+    classes.retain(|(_, members)| !members.is_empty());
+    classes
 }

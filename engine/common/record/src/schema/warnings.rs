@@ -10,7 +10,8 @@ use super::{FIELDS_MAX, Schema, shown};
 use crate::value::{FieldId, Flag};
 
 /// The flags that together cause a warning, and its text after the name of the field.
-const MESSAGES: [(u16, &str); 14] = [
+const MESSAGES: [(u16, &str); 15] = [
+    (Flag::NotRanked.bit(), "is not a number in some records, and sorting omits them"),
     (
         Flag::LongFlow.bit(),
         "is summed over flows that lasted longer than the interval, but each counts when it arrived, which distorts \

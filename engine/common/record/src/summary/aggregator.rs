@@ -31,7 +31,12 @@ pub(crate) struct Aggregator {
 
 impl Aggregator {
     /// Compiles a summary of JSON records. Unlike on an input, `spec.top` may exceed `spec.max_keys`.
-    pub(crate) fn new(spec: &SummarySpec, schema: &mut Schema, memory_bytes: usize) -> Result<Self, SpecError> {
+    pub(crate) fn new(
+        spec: &SummarySpec,
+        sort: Option<&str>,
+        schema: &mut Schema,
+        memory_bytes: usize,
+    ) -> Result<Self, SpecError> {
         let plain = SummarySpec {
             top: None,
             spread: None,
@@ -41,6 +46,7 @@ impl Aggregator {
         };
         let mut summary = Summary::compile(&plain, InputContext::STORED, schema)?;
         summary.spread = spec.spread.map(|length| Spread::new(length, spec.every, schema)).transpose()?;
+        sort.map_or(Ok(()), |column| summary.rank_by(column))?;
         summary.distinct_seed = super::distinct::SEARCH_SEED;
         // A stored record computes its own networks.
         summary.has_plain_key = super::key::type_words(spec.by.len()) == 1;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 
 use super::alerts::AlertMatcher;
-use super::{Summary, SummaryTable, distinct, extreme_value, key, sum_value};
+use super::{Listed, Summary, SummaryTable, distinct, extreme_value, key, sum_value};
 use crate::rows::{Report, Role, Row, RowWriter, Window};
 use crate::value::{FieldId, Record, Value, finite};
 
@@ -50,19 +50,7 @@ impl Measures {
     }
 
     fn rank(&self, summary: &Summary) -> f64 {
-        summary.rank(&self.words)
-    }
-}
-
-impl Summary {
-    /// Returns the value by which a row is ranked: its first sum, or else its count.
-    #[inline(always)]
-    pub(super) fn rank(&self, measures: &[u64]) -> f64 {
-        match *measures {
-            [_, whole, 0, ..] if !self.sums.is_empty() => whole as f64,
-            [_, whole, rest, ..] if !self.sums.is_empty() => sum_value(&[whole, rest]).as_f64().unwrap_or(0.0),
-            _ => measures[0] as f64,
-        }
+        summary.rank(&self.words, &self.sketches)
     }
 }
 
@@ -152,9 +140,9 @@ pub struct Ranking {
 }
 
 impl Ranking {
-    /// Returns the hashes of the keys that have a row.
-    pub(super) fn hashes(&self) -> impl Iterator<Item = u64> {
-        self.ranked.iter().map(|(_, key, _)| key::hash(key, self.summary.seed))
+    /// Returns the keys that have a row.
+    pub(super) fn listed(&self) -> Listed {
+        Listed::new(&self.summary, self.ranked.iter().map(|(_, key, _)| &key[..]))
     }
 
     /// Returns the value that ranks a row, for each key of `listed` in its order.
@@ -185,6 +173,31 @@ impl Ranking {
         ranked.chain(self.other.iter().map(|other| (&[0][..], other, true))).map(move |(key, row, is_other)| {
             row.with_values(summary, key, |values| writer.row(values, &Values(values), is_other))
         })
+    }
+}
+
+/// For each key, the row of the window in which it ranked highest.
+#[derive(Default)]
+pub struct Peaks(Option<SummaryMerger>);
+
+impl Peaks {
+    /// Adds the rows of a window. Returns `false` if keys were left out, because there are more than `top`.
+    pub fn add(&mut self, Ranking { summary, ranked, other, .. }: Ranking) -> bool {
+        let (rows, mut has_all) =
+            (&mut self.0.get_or_insert_with(|| SummaryMerger::new(summary.clone())).rows, other.is_none());
+        for (rank, key, row) in ranked {
+            let is_full = rows.len() >= summary.top;
+            match rows.get(&key) {
+                Some(peak) if rank <= peak.rank(&summary) => {}
+                None if is_full => has_all = false,
+                _ => drop(rows.insert(key, row)),
+            }
+        }
+        has_all
+    }
+
+    pub fn finish(self) -> Option<Ranking> {
+        Some(self.0?.rank(usize::MAX))
     }
 }
 

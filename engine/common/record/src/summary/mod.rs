@@ -10,8 +10,10 @@ mod distortion;
 mod groups;
 mod held;
 mod key;
+mod listed;
 mod merge;
 mod prefix;
+mod rank;
 mod reverse;
 mod spread;
 mod summands;
@@ -25,8 +27,10 @@ pub use self::alerts::ALERT_DECLARED;
 use self::alerts::Alerts;
 pub(crate) use self::distortion::Distortion;
 pub use self::held::{HeldMerger, HeldTables};
-pub use self::merge::{Ranking, SummaryMerger};
+pub(crate) use self::listed::Listed;
+pub use self::merge::{Peaks, Ranking, SummaryMerger};
 pub(crate) use self::prefix::Prefix;
+use self::rank::RankedBy;
 use self::reverse::Reversal;
 pub(crate) use self::reverse::{REVERSE_COUNTERS, has_traffic, one_sided_message, opposite_direction, opposite_name};
 use self::spread::Spread;
@@ -73,6 +77,7 @@ pub struct Summary {
     key_words: usize,
     max_keys: usize,
     top: usize,
+    ranked_by: RankedBy,
     /// Random, so that senders cannot choose colliding keys. All tables of a summary must share it.
     seed: [u64; 2],
     /// The same for distinct counts. A search fixes it, so that its estimates are repeatable.
@@ -147,6 +152,7 @@ impl Summary {
             has_plain_key: key::type_words(by.len()) == 1 && networks.iter().all(Option::is_none),
             key_words: key::type_words(by.len())
                 + by.iter().map(|&field| key::words_max(schema.fields[field].1)).sum::<usize>(),
+            ranked_by: if sums.is_empty() { RankedBy::Count } else { RankedBy::Sum(0) },
             by,
             networks,
             sums,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::error::SpecError;
 use crate::rows::Window;
 use crate::schema::{Schema, Warnings};
-use crate::time;
+
 use crate::value::{FieldId, Flag, Record, Value};
 
 /// Maximum ratio of `spread` to `every`, which bounds the work per flow.
@@ -45,11 +45,7 @@ impl FlowTimes {
     /// Returns the time that a record reports on. Without an end, it lasts until `now_ns`.
     #[inline]
     pub(super) fn of(&self, record: &impl Record, now_ns: i64) -> Range<i64> {
-        let time = |field| match record.get(field) {
-            Value::Time(time_ns) => Some(time_ns),
-            Value::Text(text) => time::rfc3339(text),
-            _ => None,
-        };
+        let time = |field| record.get(field).as_time();
         let end_ns = time(self.end).unwrap_or(now_ns);
         self.delta_start.and_then(time).or_else(|| time(self.start)).unwrap_or(end_ns).min(end_ns)..end_ns
     }

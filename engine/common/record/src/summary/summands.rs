@@ -4,12 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use foldhash::HashSet;
-
 use super::groups::Groups;
 use super::spread::Share;
 use super::tally::{Selection, Turn};
-use super::{Ranking, Summary, key};
+use super::{Listed, Ranking, Summary, key};
 use crate::prefetch::PREFETCH_DISTANCE;
 use crate::rows::Window;
 use crate::value::{FieldId, Record, Value};
@@ -37,8 +35,7 @@ pub struct Scope {
 pub(super) enum Keys {
     All,
     Selected(Arc<Selection>),
-    /// The keys with these hashes.
-    Listed(Arc<HashSet<u64>>),
+    Listed(Arc<Listed>),
 }
 
 /// The time in which a record counts.
@@ -58,7 +55,11 @@ impl Default for Scope {
 
 impl Scope {
     pub(crate) fn list(&mut self, ranking: &Ranking) {
-        self.keys = Keys::Listed(Arc::new(ranking.hashes().collect()));
+        self.keys = Keys::Listed(Arc::new(ranking.listed()));
+    }
+
+    pub(crate) fn listed(&self) -> Option<&Listed> {
+        if let Keys::Listed(listed) = &self.keys { Some(listed) } else { None }
     }
 
     #[inline]
@@ -142,6 +143,12 @@ impl Summands {
         Self::insert(&mut self.groups, (summary, scope), place, summand);
     }
 
+    /// Adds totals to the row `other` of a window.
+    pub(crate) fn push_other(&mut self, context: (&Summary, &Scope), start_ns: i64, measures: &[u64]) {
+        let summand = Summand { hash: 0, key: &[], measures, distinct: &[], coming_hash: 0 };
+        Self::insert(&mut self.groups, context, &Place::Window(start_ns), summand);
+    }
+
     /// Adds totals to a window. Their keys have the types of the key of `sample`, which are all numeric. `columns` has the
     /// stored values of those fields that are present, and `rows` starts with the row of `sample`.
     pub(crate) fn push_numeric(
@@ -185,7 +192,7 @@ impl Summands {
         match &scope.keys {
             Keys::Selected(selection) if selection.turn(hash) == Turn::Past => return,
             Keys::Selected(selection) if selection.turn(hash) == Turn::Later => (hash, key) = (0, &[]),
-            Keys::Listed(hashes) if !hashes.contains(&hash) => (hash, key) = (0, &[]),
+            Keys::Listed(listed) if !listed.hashes.contains(&hash) => (hash, key) = (0, &[]),
             _ => {}
         }
         let is_linked = distinct.is_empty() && (key.is_empty() || groups.linked_count() < LINKED_MAX);

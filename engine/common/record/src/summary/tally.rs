@@ -95,9 +95,10 @@ impl Table {
             best.truncate(top);
             Some(last)
         };
-        for (key, measures, _) in self.rows(summary).filter(|row| !row.0.is_empty()) {
+        for (key, measures, sketches) in self.rows(summary).filter(|row| !row.0.is_empty()) {
             best.extend(
-                Some((summary.rank(measures), key)).filter(|row| cutoff.is_none_or(|last| order(row, &last).is_lt())),
+                Some((summary.rank(measures, sketches), key))
+                    .filter(|row| cutoff.is_none_or(|last| order(row, &last).is_lt())),
             );
             if best.len() / 2 > top {
                 cutoff = cut(&mut best);
@@ -115,7 +116,7 @@ impl Table {
                 let values = measures.iter().copied().chain([sketches.len() as u64]);
                 rest.groups.append(0, &[])[1..].iter_mut().zip(values).for_each(|(target, value)| *target = value);
                 rest.sketches = sketches.to_vec();
-            } else if cutoff.is_none_or(|last| order(&(summary.rank(measures), key), &last).is_le()) {
+            } else if cutoff.is_none_or(|last| order(&(summary.rank(measures, sketches), key), &last).is_le()) {
                 listed.push(row);
             } else {
                 other.add(summary, measures, sketches);
@@ -224,7 +225,7 @@ impl Tally {
     pub(super) fn add(&mut self, summand: Summand<'_>) {
         let Some(overflow) = &mut self.overflow else { return self.table.add(&self.summary, summand) };
         prefetch(&overflow.ceilings[bucket(summand.coming_hash, overflow.ceilings.len())]);
-        overflow.add(summand.hash, self.summary.rank(summand.measures));
+        overflow.add(summand.hash, self.summary.rank(summand.measures, &[]));
     }
 
     /// Replaces the table with buckets of about `bytes`.
@@ -241,7 +242,9 @@ impl Tally {
             pass_count: 0,
             uncounted: None,
         };
-        table.groups.iter().for_each(|(values, _)| overflow.add(values[0], summary.rank(&values[1..])));
+        for ((values, _), (_, measures, sketches)) in table.groups.iter().zip(table.rows(summary)) {
+            overflow.add(values[0], summary.rank(measures, sketches));
+        }
         self.overflow = Some(Box::new(overflow));
     }
 

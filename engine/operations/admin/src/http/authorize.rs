@@ -23,6 +23,8 @@ use super::connections::Peer;
 pub(super) const OPEN_PATH: &str = "/livez";
 /// Path of the readiness probe. It needs no authentication, because callers such as the kubelet cannot send a token.
 pub(super) const READY_PATH: &str = "/ready";
+/// Path of the page's searches, where a POST modifies nothing.
+pub(super) const SEARCH_PATH: &str = "/events/data";
 
 /// The user directory's version, read before authenticating a request. A streaming response stops when it changes.
 #[derive(Clone, Copy)]
@@ -70,7 +72,7 @@ async fn authorize(
     };
     // Relaxed: the flag only affects which connection is evicted at the connection limit.
     peer.is_authenticated.store(identity.has_credentials(), Ordering::Relaxed);
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) && request.uri().path() != SEARCH_PATH {
         return match refused_change(&identity, request.headers()) {
             Some(text) => (StatusCode::FORBIDDEN, text).into_response(),
             None => {

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Query, State};
+use axum::extract::{DefaultBodyLimit, Query, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
@@ -27,7 +27,7 @@ use hyper::body::Frame;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::authorize::UsersVersion;
+use super::authorize::{SEARCH_PATH, UsersVersion};
 
 /// Interval at which a live tail sends its events.
 const TAIL_INTERVAL: Duration = Duration::from_millis(250);
@@ -47,6 +47,9 @@ struct Parameters {
     /// Whether to return the aggregate as a chart.
     #[serde(default)]
     chart: bool,
+    /// Whether to return only the largest interval of each key.
+    #[serde(default)]
+    peaks: bool,
     /// The [`Boundary`] at which the events start, as JSON.
     page: Option<String>,
 }
@@ -61,7 +64,8 @@ pub(super) fn routes(is_loopback: bool) -> Router<Control> {
                         user: Option<Extension<Arc<Identity>>>,
                         version: Option<Extension<UsersVersion>>,
                         headers: HeaderMap,
-                        Query(parameters): Query<Parameters>| async move {
+                        Query(parameters): Query<Parameters>,
+                        lists: Bytes| async move {
         // Another site could not read the response, but it could keep the engine searching.
         let is_cross_site = headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site");
         if is_cross_site {
@@ -71,7 +75,7 @@ pub(super) fn routes(is_loopback: bool) -> Router<Control> {
             return REFUSED.into_response();
         }
         let user = user.zip(version).map(|(Extension(user), Extension(version))| (user, version));
-        respond(control, user, &parameters).unwrap_or_else(|error| {
+        respond(control, user, &parameters, &lists).unwrap_or_else(|error| {
             let (code, message) = code_and_message(error);
             let status = if code == "not_allowed" { StatusCode::FORBIDDEN } else { StatusCode::BAD_REQUEST };
             (status, [(super::CODE_HEADER, code)], message + "\n").into_response()
@@ -87,7 +91,9 @@ pub(super) fn routes(is_loopback: bool) -> Router<Control> {
         let body = json!({"now_ms": unix_now().div_ceil(1_000_000), "sources": sources});
         ([(CACHE_CONTROL, "no-store")], Json(body)).into_response()
     };
-    Router::new().route("/events/data", get(handler)).route("/events/sources", get(sources))
+    // The lists of a search are too long for an address, so they are the body of a POST.
+    let data = get(handler).post(handler).layer(DefaultBodyLimit::max(Search::BYTES_MAX));
+    Router::new().route(SEARCH_PATH, data).route("/events/sources", get(sources))
 }
 
 /// Removes the topics of which the user may read nothing.
@@ -106,6 +112,7 @@ impl Parameters {
     fn form(&self) -> Result<Form, SearchError> {
         let invalid = |message| SearchError::refused("bad_request", message);
         match (&self.page, self.chart, self.live) {
+            (None, false, false) if self.peaks => Ok(Form::Peaks),
             (None, false, _) => Ok(Form::Plain),
             (None, true, false) => Ok(Form::Chart),
             (Some(page), false, false) => serde_json::from_str::<Boundary>(page)
@@ -120,9 +127,13 @@ fn respond(
     control: Control,
     user: Option<(Arc<Identity>, UsersVersion)>,
     parameters: &Parameters,
+    lists: &[u8],
 ) -> Result<Response, SearchError> {
-    let search: Search = serde_json::from_str(&parameters.search)
-        .map_err(|error| SearchError::refused("bad_request", format!("search: {error}")))?;
+    let invalid = |error| SearchError::refused("bad_request", format!("search: {error}"));
+    let mut search: Search = serde_json::from_str(&parameters.search).map_err(invalid)?;
+    if !lists.is_empty() {
+        search.lists = serde_json::from_slice(lists).map_err(invalid)?;
+    }
     let filter = parse_filter(&search)?;
     let searches = control.searches().clone();
     let (mut outbox, results) = searches.outbox(append_line, None);
@@ -165,7 +176,7 @@ fn check_live(Job { search, topics, .. }: &Job) -> Result<(), SearchError> {
     let mut selection = Search::new(&search.filter);
     (selection.condition, selection.text) = (search.condition.clone(), search.text.clone());
     (selection.ignore_case, selection.both_directions) = (search.ignore_case, search.both_directions);
-    selection.words.clone_from(&search.words);
+    (selection.words, selection.lists) = (search.words.clone(), search.lists.clone());
     if *search != selection {
         return Err(SearchError::refused(
             "bad_request",

@@ -1,6 +1,5 @@
 //! `eventstream search`: searches the stored events of a running engine, or of a data directory.
 
-mod columns;
 mod printer;
 
 use std::io::{self, IsTerminal as _};
@@ -41,6 +40,9 @@ pub struct SearchOptions {
     /// Select JSON payloads by their fields, such as 'hostname == "web-7" and severity <= err'.
     #[arg(long = "where", value_name = "FILTER")]
     condition: Option<String>,
+    /// Read values from a file, one per line, for a filter such as '*_addr in @NAME'.
+    #[arg(long = "list", value_name = "NAME=FILE", value_parser = read_list)]
+    lists: Vec<(String, String)>,
     /// Select payloads with this whole word in a value, in any case. Much faster than --text. Repeat it to require several.
     #[arg(long = "word", value_name = "WORD", allow_hyphen_values = true)]
     words: Vec<String>,
@@ -69,7 +71,7 @@ pub struct SearchOptions {
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1h", help_heading = "Aggregates")]
     spread: Option<String>,
     /// Print one row for each combination of these fields. `topic` is the event's topic, and `src_addr/24` the
-    /// network of an address.
+    /// network of an address. `*_addr` counts a flow for both of its addresses.
     #[arg(long, value_name = "FIELDS", value_delimiter = ',', help_heading = "Aggregates")]
     by: Vec<String>,
     /// Add up these fields. Flow counters are scaled by their sampling rate.
@@ -87,6 +89,10 @@ pub struct SearchOptions {
     /// Print the N rows with the largest first sum or count, and one row for all others.
     #[arg(long, value_name = "N", help_heading = "Aggregates")]
     top: Option<u64>,
+    /// Rank rows by this column instead, such as distinct_dst_addr. Without an aggregate, print the --top events with the
+    /// largest values of this field, such as bytes or duration.
+    #[arg(long, value_name = "NAME", help_heading = "Aggregates")]
+    sort: Option<String>,
     /// Print each event as `tail --json` does, or each row as a JSON object.
     #[arg(long, group = "format", help_heading = "Output")]
     json: bool,
@@ -122,7 +128,7 @@ impl SearchOptions {
         if let Some(warning) = star_warning(&self.filter) {
             eprintln!("eventstream: warning: {warning}");
         }
-        let mut printer = Printer::new(self.format(), self.fields.clone(), self.every.is_some());
+        let mut printer = Printer::new(self.format(), self.fields.clone(), self.sort.clone(), self.every.is_some());
         let end = match &self.directory {
             Some(directory) => self.search_directory(directory, &mut printer),
             None => self.search_engine(&mut printer),
@@ -153,6 +159,10 @@ impl SearchOptions {
             (self.condition.clone(), self.text.clone(), self.spread.clone());
         (search.last, search.limit, search.top, search.count) = (self.last, self.limit, self.top, self.count);
         search.words.clone_from(&self.words);
+        search.sort.clone_from(&self.sort);
+        for (name, values) in &self.lists {
+            search.lists.entry(name.clone()).or_default().extend([values, "\n"]);
+        }
         (search.ignore_case, search.both_directions) = (self.ignore_case, self.both_directions);
         search.distinct(&self.distinct)
     }
@@ -178,6 +188,12 @@ impl SearchOptions {
         }
         Err(incomplete(&"the engine did not report the outcome"))
     }
+}
+
+fn read_list(argument: &str) -> Result<(String, String), String> {
+    let (name, path) = argument.split_once('=').ok_or("expected a name and a file, such as blocked=blocked.txt")?;
+    let bytes = std::fs::read(path).map_err(|error| format!("cannot read the file: {error}"))?;
+    Ok((name.to_owned(), eventstream_text::decode(&bytes).map_err(|error| error.to_string())?.into_owned()))
 }
 
 /// Prints the warnings and omissions, and returns the exit code.

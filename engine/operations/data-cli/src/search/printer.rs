@@ -5,15 +5,13 @@ use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write as _};
 use eventstream_admin::json_for_stdout;
 use eventstream_client::{Event, SearchItem, SearchProgress};
 use eventstream_json::EventLine;
+use eventstream_json::table::{Columns, Record, SAMPLE_RECORDS, Style, time_text};
 use eventstream_text::escape::escaped;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Map, Value};
 
-use super::columns::{Columns, Record, Style, time_text};
-
 const OUTPUT_BYTES: usize = 64 << 10;
-/// Number of records that are held back to choose the columns and their widths.
-const SAMPLE_RECORDS: usize = 1000;
+
 /// Number of progress items after which a search counts as long: about one second.
 const QUIET_PROGRESS_COUNT: u32 = 4;
 
@@ -34,6 +32,7 @@ pub struct Printer {
     is_terminal: bool,
     /// The fields of events that the user selected.
     fields: Vec<String>,
+    sort: Option<String>,
     /// The keys of rows. Empty if the search returns events.
     keys: Vec<String>,
     is_histogram: bool,
@@ -45,12 +44,13 @@ pub struct Printer {
 }
 
 impl Printer {
-    pub fn new(format: Format, fields: Vec<String>, is_histogram: bool) -> Self {
+    pub fn new(format: Format, fields: Vec<String>, sort: Option<String>, is_histogram: bool) -> Self {
         Self {
             out: BufWriter::with_capacity(OUTPUT_BYTES, io::stdout().lock()),
             format,
             is_terminal: io::stdout().is_terminal(),
             fields,
+            sort,
             keys: Vec::new(),
             is_histogram,
             sample: Vec::new(),
@@ -98,7 +98,9 @@ impl Printer {
                 let (topic, payload) = (escaped(event.topic.as_bytes()), escaped(&event.payload));
                 write!(self.out, "{} {topic} {payload}", time_text(event.received_time_ns))?;
             }
-            Format::Table | Format::Csv => return self.record(Record::of_event(event)),
+            Format::Table | Format::Csv => {
+                return self.record(Record::of_event(event).with_calculated(self.fields.iter().chain(&self.sort)));
+            }
         }
         self.out.write_all(b"\n")
     }

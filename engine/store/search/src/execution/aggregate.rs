@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use eventstream_client::SearchItem;
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_record::{Ranking, Role, Tally, Window};
+use eventstream_record::{Peaks, Ranking, Role, Tally, Window};
 use eventstream_storage::log::{Gap, Query, Search};
 use serde_json::{Map, Value};
 
@@ -44,7 +44,11 @@ impl<E> Execution<'_, E> {
                 continue;
             }
             self.emitted_ns = self.emitted_ns.max(window.end_ns);
-            if self.emit_rows(window, &ranking)?.is_break() {
+            if let Some(peaks) = &mut self.plan.peaks {
+                if !peaks.add(ranking) {
+                    self.omit("rows", "there are too many groups to find the peak of each".to_owned());
+                }
+            } else if self.emit_rows(window, &ranking)?.is_break() {
                 return Ok(Break(()));
             }
         }
@@ -125,8 +129,12 @@ impl<E> Execution<'_, E> {
     }
 
     pub(super) fn emit_last_rows(&mut self, catalog: &Catalog) -> Result<(), E> {
-        if self.span.is_some() {
-            return self.emit_closed(i64::MAX, catalog).map(drop);
+        if let Some(span) = self.span.clone() {
+            let _ = self.emit_closed(i64::MAX, catalog)?;
+            let Some(peaks) = self.plan.peaks.take().and_then(Peaks::finish) else { return Ok(()) };
+            return self
+                .emit_rows(Window { start_ns: span.start, end_ns: span.end, is_partial: false }, &peaks)
+                .map(drop);
         }
         // A total over no events is 0 rather than missing.
         let columns = self.plan.query.columns();

@@ -11,7 +11,10 @@ use serde_json::{Map, Value, json};
 
 use super::{Output, Plan, invalid, signed};
 
-const INTERVALS_MAX: u128 = 2000;
+/// A year in intervals of 5 minutes.
+const INTERVALS_MAX: u64 = 110_000;
+/// Maximum number of intervals times `top`.
+const AMOUNTS_MAX: u64 = 1_100_000;
 const TOP_MAX: u64 = 100;
 
 pub(crate) struct Chart {
@@ -36,12 +39,15 @@ impl Plan {
         else {
             return Err(incomplete());
         };
-        if u128::from(until_ns - since_ns) > INTERVALS_MAX * every.as_nanos() || signed(until_ns) > i64::MAX / 2 {
-            return Err(invalid("chart", format!("has at most {INTERVALS_MAX} intervals, before the year 2116")));
-        }
         let top = search.top.unwrap_or(1);
         if top > TOP_MAX {
             return Err(invalid("top", format!("must be at most {TOP_MAX} in a chart")));
+        }
+        let intervals_max = INTERVALS_MAX.min(AMOUNTS_MAX / top);
+        if u128::from(until_ns - since_ns) > u128::from(intervals_max) * every.as_nanos()
+            || signed(until_ns) > i64::MAX / 2
+        {
+            return Err(invalid("chart", format!("has at most {intervals_max} intervals, before the year 2116")));
         }
         let first = Window::at(signed(since_ns), every);
         let totals = vec![0.0; signed(until_ns).abs_diff(first.start_ns).div_ceil(every.as_nanos() as u64) as usize];

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use eventstream_client::{Search, SearchError, SearchStart};
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_record::{PayloadQuery, SummarySpec, TextFilter, WordFilter};
+use eventstream_record::{PayloadQuery, Peaks, QueryOptions, SummarySpec, TextFilter, WordFilter};
 use eventstream_storage::TopicFilter;
 use eventstream_text::units;
 use eventstream_text::yaml::shown;
@@ -37,6 +37,8 @@ pub(super) enum Output {
     Events,
     /// The newest events, up to the given number.
     Last(u64),
+    /// The events with the largest values of a field, up to the given number.
+    Largest(u64),
     Rows {
         every: Option<Duration>,
         has_top: bool,
@@ -52,6 +54,8 @@ pub enum Form {
     Chart,
     /// The events next to a boundary.
     Page(Boundary),
+    /// For each key, the row of its largest interval.
+    Peaks,
 }
 
 /// A search that is ready to [run](Self::run).
@@ -72,6 +76,7 @@ pub struct Plan {
     pub(super) shows_paths: bool,
     /// Takes the rows, if the result is a chart.
     pub(super) chart: Option<Chart>,
+    pub(super) peaks: Option<Peaks>,
     pub(super) boundary: Option<Boundary>,
 }
 
@@ -117,13 +122,23 @@ impl Plan {
             Output::Rows { .. } => Some(summary(search)),
             _ => None,
         };
-        let mut query = PayloadQuery::with_directions(
-            search.condition.as_deref(),
-            summary.as_ref(),
-            search.both_directions,
-            limits.memory_bytes,
-        )
-        .map_err(|error| invalid(error.key, error.message))?;
+        let is_used =
+            |name: &String| search.condition.as_ref().is_some_and(|filter| filter.contains(&format!("@{name}")));
+        if let Some(name) = search.lists.keys().find(|name| !is_used(name)) {
+            return Err(invalid(
+                "lists",
+                format!("`where` does not use `{0}`; write `*_addr in @{0}`, for example", shown(name)),
+            ));
+        }
+        let options = QueryOptions {
+            both_directions: search.both_directions,
+            lists: search.lists.clone(),
+            sort: search.sort.as_deref().map(str::trim),
+            top: search.top.unwrap_or(0) as usize,
+        };
+        let mut query =
+            PayloadQuery::with_options(search.condition.as_deref(), summary.as_ref(), options, limits.memory_bytes)
+                .map_err(|error| invalid(error.key, error.message))?;
         if let Output::Rows { every, .. } = output {
             let range = since_ns.map_or(i64::MIN, signed)..until_ns.map_or(i64::MAX, signed);
             query.set_times(range, every, spread, signed(unix_now()));
@@ -154,6 +169,7 @@ impl Plan {
             limits,
             shows_paths: true,
             chart: None,
+            peaks: None,
             boundary: None,
         })
     }
@@ -165,6 +181,11 @@ impl Plan {
         }
         match (form, self.output) {
             (Form::Plain, _) => Ok(self),
+            _ if search.sort.is_some() => Err(invalid("sort", "cannot be combined with a chart or a page")),
+            (Form::Peaks, Output::Rows { .. }) if search.distinct.is_empty() => {
+                Ok(Self { peaks: Some(Peaks::default()), ..self })
+            }
+            (Form::Peaks, _) => Err(invalid("peaks", "needs an aggregate without `distinct`")),
             (Form::Chart, _) => Ok(Self { chart: Some(self.new_chart(search)?), ..self }),
             (Form::Page(_), Output::Rows { .. }) => Err(invalid("page", "cannot be combined with an aggregate")),
             (Form::Page(_), _) if search.last.or(search.limit).is_none_or(|count| count > PAGE_EVENTS_MAX) => {
@@ -205,7 +226,17 @@ fn output(search: &Search) -> Result<Output, SearchError> {
         Err(error) => Err(invalid("every", error)),
     };
     match search.last {
-        _ if search.top.is_some() && by.is_empty() => Err(invalid("top", "ranks groups, so it needs `by`")),
+        Some(_) if search.sort.is_some() => Err(invalid("last", "cannot be combined with `sort`; use `top`")),
+        None if search.sort.is_some() && !is_aggregate => search
+            .top
+            .map(Output::Largest)
+            .ok_or_else(|| invalid("sort", "needs `top`, the number of events to return")),
+        _ if search.top.is_some() && by.is_empty() => {
+            Err(invalid("top", "ranks groups, so it needs `by`; for events, add `sort`"))
+        }
+        _ if search.sort.is_some() && by.is_empty() => {
+            Err(invalid("sort", "ranks the groups of an aggregate, so it needs `by`"))
+        }
         Some(_) if is_aggregate => Err(invalid("last", "selects events, and cannot be combined with an aggregate")),
         Some(_) if search.limit.is_some() => Err(invalid("last", "cannot be combined with `limit`")),
         Some(count) => Ok(Output::Last(count)),

@@ -15,11 +15,12 @@ pub fn summary(by: &str, sum: &str, max: &str) -> SummarySpec {
 
 /// Returns everything that a search reports besides its matches.
 fn results(mut query: PayloadQuery) -> String {
-    let ranking = query.finish();
+    let ranking = Vec::from_iter(std::iter::from_fn(|| query.finish()));
     let rows = ranking.iter().flat_map(|ranking| ranking.rows(Window::at(0, EVERY)));
     let rows = Vec::from_iter(rows.map(|row| String::from_utf8(row.payload).unwrap()));
+    let seen = format!("{:?}", query.seen_rows());
     let (warnings, unseen) = (query.take_warnings(), Vec::from_iter(query.unseen_fields()));
-    format!("{rows:?} {warnings:?} {unseen:?} {} {}", query.invalid_count(), query.has_cut_keys())
+    format!("{rows:?} {warnings:?} {unseen:?} {seen} {} {}", query.invalid_count(), query.has_cut_keys())
 }
 
 /// Returns a block that was merged from a quick one, and its filter. Checks that the payloads round-trip.
@@ -43,7 +44,10 @@ fn stored(payloads: &[&[u8]]) -> (Vec<u8>, Vec<u8>) {
 
 /// Checks that a query gives the same results on text, on columns, and behind their filter. Returns the matching rows
 /// and the other results, or `None` if the query is invalid.
-fn compare(payloads: &[impl AsRef<[u8]>], compile: impl Fn() -> Option<PayloadQuery>) -> Option<(Vec<u32>, String)> {
+pub fn compare(
+    payloads: &[impl AsRef<[u8]>],
+    compile: impl Fn() -> Option<PayloadQuery>,
+) -> Option<(Vec<u32>, String)> {
     let payloads = Vec::from_iter(payloads.iter().map(AsRef::as_ref));
     let ((body, filter), all) = (stored(&payloads), 0..payloads.len() as u32);
     let (mut on_text, mut on_columns) = (compile()?, compile()?);

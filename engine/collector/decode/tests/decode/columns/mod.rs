@@ -1,6 +1,7 @@
 //! A query gives the same matches, rows and warnings on columns as on the text of the payloads.
 
 mod compare;
+mod flows;
 
 use proptest::prelude::*;
 use proptest::sample::select;

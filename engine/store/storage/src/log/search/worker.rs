@@ -298,13 +298,11 @@ impl SearchWorker {
         matches: &mut Matches,
     ) -> Option<()> {
         let Self { matcher, decoder, .. } = self;
-        if !rows.is_empty() {
-            matcher.select(&mut decoder.columns, &mut rows, screened, &mut matches.matched)?;
-        }
         if rows.is_empty() {
             return Some(());
         }
-        let ends = [rows[0], rows[rows.len() - 1]];
+        matcher.select(&mut decoder.columns, &mut rows, screened, &mut matches.matched)?;
+        let Some(ends) = matcher.ends(&rows) else { return Some(()) };
         decoder.offer(matcher, &mut rows, &mut matches.matched)?;
         let placed = if matcher.has_summary() { &ends[..] } else { &rows };
         matches.places.extend(placed.iter().map(|row| (header.first_offset + u64::from(*row), decoder.row(*row).1)));

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use eventstream_client::Event;
+use eventstream_record::{CALCULATED_FIELDS, calculated_field};
 use eventstream_text::escape::escaped;
 use serde_json::{Map, Value};
 
@@ -16,15 +17,18 @@ const PRESETS: [(&[&str], &[&str]); 2] = [
         &["src_addr", "src_port", "dst_addr", "dst_port", "protocol", "bytes", "packets", "sampling_rate"],
     ),
 ];
+const REVERSE_FIELDS: [&str; 4] = ["reverse_bytes", "reverse_packets", "reverse_bits_per_s", "reverse_packets_per_s"];
 const SEVERITIES: [&str; 8] = ["emerg", "alert", "crit", "err", "warning", "notice", "info", "debug"];
 /// Maximum number of fields that become CSV columns without `--fields`.
 const CSV_FIELDS_MAX: usize = 64;
 /// Maximum width to which cells are padded. A longer cell is not cut, and shifts the rest of its line.
 const WIDTH_MAX: usize = 40;
 const BAR_WIDTH: f64 = 40.0;
+/// Number of records that are held back to choose the columns and their widths.
+pub const SAMPLE_RECORDS: usize = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Style {
+pub enum Style {
     Table,
     Csv { is_terminal: bool },
 }
@@ -39,6 +43,25 @@ pub struct Record {
 impl Record {
     pub fn of_event(event: Event) -> Self {
         Self { fields: serde_json::from_slice(&event.payload).ok(), event: Some(event) }
+    }
+
+    /// Adds those of `names` that a search calculates, such as a flow's `duration`. A rate is added for both directions.
+    pub fn with_calculated<'a>(mut self, names: impl IntoIterator<Item = &'a String>) -> Self {
+        let (Some(event), Some(fields)) = (&self.event, &mut self.fields) else { return self };
+        for name in names.into_iter().filter(|name| CALCULATED_FIELDS.contains(&name.as_str())) {
+            let reverse = (name != "duration").then(|| (format!("reverse_{name}"), true));
+            for (key, is_reverse) in [(name.clone(), false)].into_iter().chain(reverse) {
+                if let Some(value) = calculated_field(name, is_reverse, &event.payload) {
+                    fields.entry(key).or_insert(((value * 1e3).round() / 1e3).into());
+                }
+            }
+        }
+        self
+    }
+
+    /// Returns the fields, unless the payload is not a JSON object.
+    pub fn into_fields(self) -> Option<Map<String, Value>> {
+        self.fields
     }
 
     pub fn of_row(row: Map<String, Value>) -> Self {
@@ -99,7 +122,10 @@ impl Columns {
             columns.extend(names.clone().map(|name| (name.as_str(), Source::Field)));
             columns.push(("payload", Source::Remainder(names.cloned().collect())));
         } else if let Some((_, names)) = PRESETS.iter().find(|(required, _)| required.iter().all(all_have)) {
-            columns.extend(names.iter().map(|name| (*name, Source::Field)));
+            let any_has =
+                |name: &&str| names.contains(&"bytes") && sample.iter().any(|record| record.get(name).is_some());
+            let optional = CALCULATED_FIELDS.into_iter().chain(REVERSE_FIELDS).filter(any_has);
+            columns.extend(names.iter().copied().chain(optional).map(|name| (name, Source::Field)));
         } else {
             columns.push(("payload", Source::Payload));
         }

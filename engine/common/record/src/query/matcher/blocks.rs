@@ -1,0 +1,248 @@
+//! Matches the rows of a block by their columns, and prints only those for which that is not enough.
+
+use super::{Block, Compiled, Direction, Matcher, examine, instant, push, summarize};
+use crate::columns::{BlockFilter, Cells, ColumnFields, ColumnReader, Kind};
+use crate::filter::{Filter, Table, Test};
+use crate::query::record::StoredRecord;
+use crate::query::totals::{Class, classes};
+use crate::query::{Matched, Screened};
+use crate::stored::{self, ROW_START};
+use crate::summary::{Distortion, Place};
+use crate::value::FieldId;
+use crate::vocabulary::TAG_PREFIX;
+
+impl Matcher {
+    /// Returns `None` if a block's filter shows that none of its rows match.
+    pub fn screen(&self, filter: &BlockFilter<'_>) -> Option<Screened> {
+        let mut numeric_words = 0;
+        for (index, word) in self.words.iter().enumerate().filter(|(_, word)| !word.may_be_in_text(filter)) {
+            numeric_words |= word.may_be_in_numbers(filter).then_some(1 << index)?;
+        }
+        // Until then, blocks are read for the sake of the warnings about misspelled fields and wrong types.
+        let has_seen_all = self.compiled.unseen(self.seen_fields).next().is_none();
+        let has_only_exceptions = has_seen_all && !self.compiled.requirement.may_be_met(filter);
+        (!has_only_exceptions || filter.may_have_exceptions())
+            .then_some(Screened { has_only_exceptions, numeric_words })
+    }
+
+    /// Removes the rows whose columns show that they do not match, and prepares the others for
+    /// [`accept_rows`](Self::accept_rows). Returns `None` if the columns are malformed.
+    pub fn select(
+        &mut self,
+        reader: &mut ColumnReader,
+        rows: &mut Vec<u32>,
+        screened: Screened,
+        out: &mut Matched,
+    ) -> Option<()> {
+        let windowed_shapes = self.open(reader);
+        self.preselect(reader, rows, screened)?;
+        self.windowed.clear();
+        if let Some(intervals) = self.intervals.as_ref().filter(|_| windowed_shapes.contains(&true)) {
+            self.windowed.take(reader, rows, &windowed_shapes, intervals)?;
+        }
+        let needs_any_scan = !reader.is_all_split() || reader.used_shapes().any(|shape| self.needs_scan[shape]);
+        let examined = if needs_any_scan { rows.len() } else { 0 };
+        let mut scanned = Vec::from_iter(rows.extract_if(..examined, |row| self.needs_scan[reader.shape(*row)]));
+        self.filter_columns(reader, rows, out)?;
+        if !self.windowed.rows.is_empty() {
+            let mut windowed = std::mem::take(&mut self.windowed.rows);
+            self.filter_columns(reader, &mut windowed, out)?;
+            self.windowed.rows = windowed;
+            scanned.extend(self.windowed.take_samples(reader));
+            scanned.sort();
+        }
+        if !scanned.is_empty() {
+            reader.print(&scanned)?;
+            rows.extend(scanned);
+            rows.sort();
+        }
+        Some(())
+    }
+
+    /// Returns the first and the last row for [`accept_rows`](Self::accept_rows), or `None` if it has nothing to do. The
+    /// matcher holds some rows itself, in addition to the selected `rows`.
+    pub fn ends(&self, rows: &[u32]) -> Option<[u32; 2]> {
+        let ends = || rows.first().into_iter().chain(rows.last()).copied().chain(self.windowed.ends());
+        Some([ends().min()?, ends().max()?])
+    }
+
+    /// Applies the filter to rows that need no scan, and loads the columns for the next step.
+    fn filter_columns(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>, out: &mut Matched) -> Option<()> {
+        let Compiled { filter, summary, special, warnings, .. } = &*self.compiled;
+        let rates = &special.rates;
+        if self.directions[0].scanner.is_some() && !rows.is_empty() {
+            let mut table = Table { reader, fields: &mut self.directions[0].cells, warnings, rates };
+            out.observed.has_json = true;
+            for field in self.compiled.expected.iter().flat_map(|field| special.alternatives(*field)) {
+                // The first row usually settles the question.
+                let mut is_in = |rows| Some(!Filter::Test(field, Test::Present).select(&mut table, rows)?.is_empty());
+                out.observed.seen_fields |= u64::from(is_in(&rows[..1])? || is_in(rows)?) << field;
+            }
+            self.seen_fields |= out.observed.seen_fields;
+        }
+        let directions = &mut self.directions[..=usize::from(self.has_reverse)];
+        if self.has_reverse {
+            out.observed.has_reverse = true;
+            for Direction { cells, passes, .. } in directions.iter_mut() {
+                *passes = vec![filter.is_none(); rows.last().map_or(0, |last| *last as usize + 1)];
+                if let Some(filter) = filter {
+                    let selected = filter.select(&mut Table { reader, fields: cells, warnings, rates }, rows)?;
+                    selected.into_iter().for_each(|row| passes[row as usize] = true);
+                }
+            }
+            rows.retain(|row| directions.iter().any(|direction| direction.passes[*row as usize]));
+        } else if let Some(filter) = filter {
+            *rows = filter.select(&mut Table { reader, fields: &mut directions[0].cells, warnings, rates }, rows)?;
+        }
+        for Direction { cells, .. } in directions.iter_mut().filter(|_| !rows.is_empty()) {
+            let examined = self.distortion.iter().filter(|_| self.may_distort).flat_map(Distortion::fields);
+            let used =
+                summary.iter().flat_map(|summary| summary.fields()).chain(self.largest.as_ref().map(|it| it.field));
+            let used = used.flat_map(|field| rates.inputs_of(field).chain([field]));
+            used.chain(special.inputs()).chain(examined).try_for_each(|field| cells[field].load(reader))?;
+        }
+        Some(())
+    }
+
+    /// Removes the split rows that are of the wrong kind, or lack the query's text or words.
+    fn preselect(&mut self, reader: &mut ColumnReader, rows: &mut Vec<u32>, screened: Screened) -> Option<()> {
+        if !reader.has_columns() {
+            return Some(());
+        }
+        if self.wants_only_rows || screened.has_only_exceptions {
+            let is_wanted = |shape| {
+                shape == 0
+                    || reader.first_fragment(shape) == ROW_START
+                    || !self.wants_only_rows && reader.has_extension(shape)
+            };
+            let wanted = Vec::from_iter((0..reader.shape_count()).map(is_wanted));
+            rows.retain(|row| wanted[reader.shape(*row)]);
+        }
+        for (index, word) in self.words.iter_mut().enumerate() {
+            if !rows.is_empty() {
+                word.select(reader, rows, screened.numeric_words >> index & 1 == 0)?;
+            }
+        }
+        self.text.as_mut().filter(|_| !rows.is_empty()).map_or(Some(()), |text| text.select(reader, rows))
+    }
+
+    /// Finds the query's fields in a block, and the shapes for which they are not enough. Returns for each shape
+    /// whether it is [`Windowed`].
+    fn open(&mut self, reader: &ColumnReader) -> Vec<bool> {
+        for Direction { cells, names, .. } in &mut self.directions {
+            cells.iter_mut().zip(names).for_each(|(cells, name)| cells.open(reader, name.as_bytes()));
+        }
+        let (Direction { cells, names, .. }, Compiled { special, tested, .. }) = (&self.directions[0], &*self.compiled);
+        self.has_reverse = special.reverse_counters().any(|field| cells[field].statistics(reader).next().is_some());
+        self.may_distort = self.distortion.as_ref().is_some_and(|it| it.is_possible_in(reader, cells));
+        // The scanner extracts fields such as `tags.env` from the text of the field `tags`.
+        let mut tags = Cells::default();
+        tags.open(reader, TAG_PREFIX.trim_end_matches('.').as_bytes());
+        let uses_tags = names.iter().any(|name| name.starts_with(TAG_PREFIX));
+        let is_calculated = |field: FieldId, shape| match Some(field) {
+            found if found == special.topic => cells[field].kind_in(shape) != Some(Kind::Text),
+            found if found == special.direction => self.has_reverse,
+            _ => special.is_derived(field),
+        };
+        let needs_scan = |shape| {
+            self.directions.iter().flat_map(|it| &it.cells).any(|cells| cells.kind_in(shape) == Some(Kind::Extension))
+                || tested.iter().any(|field| is_calculated(*field, shape))
+                || uses_tags && tags.kind_in(shape).is_some()
+        };
+        let is_row = |shape| self.has_summary() && reader.first_fragment(shape) == ROW_START;
+        let is_windowed = |shape| {
+            is_row(shape)
+                && !self.has_reverse
+                && !needs_scan(shape)
+                && stored::is_plain_row(&Vec::from_iter(reader.fragments(shape)))
+        };
+        let windowed = (0..reader.shape_count()).map(is_windowed).collect();
+        self.needs_scan = [true]
+            .into_iter()
+            .chain((1..reader.shape_count()).map(|shape| is_row(shape) || needs_scan(shape)))
+            .collect();
+        windowed
+    }
+
+    /// Like [`accept`](Self::accept), for the rows that [`select`](Self::select) has kept. Without a summary, it leaves
+    /// those that match.
+    pub fn accept_rows(&mut self, block: &Block<'_>, rows: &mut Vec<u32>, out: &mut Matched) {
+        self.accept_windowed(block, out);
+        let summary = self.compiled.summary.as_deref().filter(|_| self.compiled.adds_columns() && !self.has_reverse);
+        if let Some(summary) = summary.filter(|_| block.reader.has_columns() && !rows.is_empty()) {
+            let (compiled, cells) = (&*self.compiled, &self.directions[0].cells[..]);
+            for (shape, members) in classes(block.reader, cells, rows, |shape| !self.needs_scan[shape]) {
+                for &row in members.iter().take_while(|_| self.may_distort) {
+                    let fields = ColumnFields { reader: block.reader, cells, shape, row };
+                    examine(self.distortion.as_ref(), &compiled.record(block.topic(row), fields, false));
+                }
+                self.totals.add(
+                    &Class { compiled, summary, scope: &self.scope, block, cells, shape },
+                    &members,
+                    rows,
+                    out,
+                );
+            }
+            rows.sort_unstable();
+        }
+        rows.retain(|row| self.accept_row(block, *row, out));
+    }
+
+    /// Adds the rows of summaries that need no scan.
+    fn accept_windowed(&mut self, block: &Block<'_>, out: &mut Matched) {
+        let (compiled, cells, scope, reader) =
+            (&*self.compiled, &self.directions[0].cells[..], &self.scope, block.reader);
+        let Some((summary, intervals)) = compiled.summary.as_deref().zip(self.intervals.as_ref()) else { return };
+        let place = |(start_ns, _): &(i64, &[u32])| scope.place(instant(*start_ns));
+        for windows in self.windowed.place(block, intervals, out).chunk_by(|one, other| place(one) == place(other)) {
+            let Some(place @ Place::Window(start_ns)) = place(&windows[0]) else { continue };
+            let mut rows = Vec::from_iter(windows.iter().map(|(_, rows)| *rows)).concat();
+            for (shape, members) in classes(reader, cells, &mut rows, |_| compiled.adds_columns()) {
+                self.totals.add_window(
+                    &Class { compiled, summary, scope, block, cells, shape },
+                    &members,
+                    start_ns,
+                    &mut rows,
+                    out,
+                );
+            }
+            out.count += rows.len() as u64;
+            for row in rows {
+                let fields = ColumnFields { reader, cells, shape: reader.shape(row), row };
+                push((summary, scope), &compiled.record(block.topic(row), fields, false), &place, out);
+            }
+        }
+    }
+
+    #[inline]
+    fn accept_row(&mut self, block: &Block<'_>, row: u32, out: &mut Matched) -> bool {
+        let (reader, topic, time_ns) = (block.reader, block.topic(row), block.time_ns(row));
+        let shape = reader.shape(row);
+        if self.needs_scan[shape] {
+            let payload = if shape == 0 { block.payload(row) } else { reader.payload(row) };
+            return (shape != 0 || self.has_text(payload)) && self.accept(topic, payload, time_ns, out);
+        }
+        let record = |it: usize| {
+            self.compiled.record(topic, ColumnFields { reader, cells: &self.directions[it].cells, shape, row }, it == 1)
+        };
+        let is_forward = !self.has_reverse || self.directions[0].passes[row as usize];
+        let is_reverse = self.has_reverse && self.directions[1].passes[row as usize] && record(0).has_reverse();
+        let is_forward = is_forward && self.summarize_row(&record(0), time_ns, out);
+        let mut is_match = is_reverse && self.summarize_row(&record(1), time_ns, out) || is_forward;
+        if let Some(largest) = &mut self.largest {
+            let rank = |passes: bool, direction| passes.then(|| largest.rank(&record(direction))).flatten();
+            is_match = largest.admit(rank(is_forward, 0).max(rank(is_reverse, 1)));
+        }
+        out.count += u64::from(is_match);
+        is_match
+    }
+
+    fn summarize_row(&self, record: &StoredRecord<'_, ColumnFields<'_>>, time_ns: i64, out: &mut Matched) -> bool {
+        let Compiled { summary: Some(summary), special, .. } = &*self.compiled else { return true };
+        out.sums_records = out.sums_records || summary.sums_across(special.topic, record);
+        if self.may_distort {
+            examine(self.distortion.as_ref(), record);
+        }
+        summarize((summary, &self.scope), record, time_ns, None, out)
+    }
+}
