@@ -4,7 +4,7 @@ mod clickhouse;
 pub(crate) mod clickhouse_server;
 mod column_rates;
 mod conformance;
-mod flows;
+pub mod flows;
 pub mod full_run;
 mod manual;
 mod nats;

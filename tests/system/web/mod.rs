@@ -2,11 +2,13 @@
 
 mod alerts;
 pub mod browser;
+mod links;
 mod logs;
 mod questions;
 mod rates;
 mod senders;
 
+use std::path::Path;
 use std::process::Command;
 
 use eventstream_support::process::capture;
@@ -29,7 +31,15 @@ pub fn search(engine: &Engine, arguments: &[&str]) -> Vec<Value> {
     capture(&mut command).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
+/// Appends lines in the format of `log export --text` to a data directory.
+fn import(directory: &Path, lines: impl IntoIterator<Item = String>) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, String::from_iter(lines)).unwrap();
+    let mut import = Command::new(binaries::engine());
+    capture(import.args(["log", "import", "--text", "--directory"]).arg(directory).arg(file.path())).unwrap();
+}
+
 /// Waits until the log has `count` events on some topics.
-fn wait_until_stored(engine: &Engine, filter: &str, count: u64) {
+pub fn wait_until_stored(engine: &Engine, filter: &str, count: u64) {
     engine.wait_until("the events in the log", |_| search(engine, &[filter, "--count"])[0]["count"] == count);
 }

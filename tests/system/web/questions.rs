@@ -4,7 +4,9 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, UNIX_EPOCH};
 
 use eventstream_support::scenes::{INCIDENT, Router, SPIKE_SOURCE, incident_line};
-use eventstream_tests::engine_process::Engine;
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::ports::free_ports;
 use eventstream_tests::recipe::Recipe;
 use serde_json::Value;
 
@@ -43,7 +45,7 @@ fn assert_same_as_search(browser: &mut Browser, engine: &Engine) {
     }
 }
 
-/// This is also the test of the recipe `flow-history`, which has no summary that could have the answer in advance.
+/// This is also the test of the recipe `flow-history`, whose summaries have no addresses.
 #[test]
 fn who_caused_that_spike() {
     let recipe = Recipe::install("flow-history");
@@ -65,6 +67,7 @@ fn who_caused_that_spike() {
 
     // The first findings move the links down.
     browser.wait_for_text("#summary", "running for");
+    browser.wait_for_text("#shortcuts .legend", &SPIKE_SOURCE.to_string());
     browser.click("#shortcuts a[href*='by=src_addr']");
     browser.wait_for_text("#status", "1,050 events");
     // About the last two minutes. The end is rounded up to the next second.
@@ -90,19 +93,39 @@ fn who_caused_that_spike() {
     browser.click("#spread");
     browser.wait_for("location.search.includes('spread') && document.querySelector('#groups') !== null");
     browser.wait_for_text("#status", "900 events");
+
+    browser.visit("explore?by=*_addr");
+    browser.wait_for_text("#status", "by *_addr · 1,050 events");
+    assert_eq!(browser.texts("#groups .include")[..2], ["203.0.113.10".to_owned(), SPIKE_SOURCE.to_string()]);
+    browser.visit("explore?by=dst_port&distinct=src_addr");
+    browser.wait_for_text("#groups", "distinct src_addr");
+    assert_eq!(browser.texts("#groups .include"), ["443", "11211"]);
+    browser.visit("events?topic=flows/%2B&sort=bytes");
+    browser.wait_for_text("#events tbody tr", "130800");
+    browser.evaluate(
+        "((files) => { const others = Array.from({length: 9999}, (_, n) => `2001:db8::${n}`); \
+         files.items.add(new File([[...others, '10.77.0.1'].join('\\r\\n')], 'my list.txt')); \
+         Object.assign(document.querySelector('#list'), {files: files.files}).dispatchEvent(new Event('change')); \
+         })(new DataTransfer())",
+    );
+    let listed = search(&engine, &["flows/#", "--where", "src_addr == 10.77.0.1"]).len();
+    browser.wait_for_text("#status", &format!("{listed} events with the largest bytes"));
+    assert_eq!(parameter(&mut browser, "where"), "*_addr in @my_list");
     engine.drain().assert_balanced();
 }
 
 #[test]
 fn what_did_this_host_log_around_that_error() {
     const MARKUP: &str = "<img src=x onerror=document.title='run'>";
-    let recipe = Recipe::install("flow-history");
+    let (dir, [port]) = (DataDir::new(), free_ports());
     // Each severity has its own topic, so the surrounding lines are not on the topic of the error.
     let input = "decode: syslog, topic: 'syslog/{severity}', summaries: [{topic: words, every: 1s, by: [message]}]";
-    recipe.replace("decode: flow, topic: 'flows/{source}'", input);
-    let engine = recipe.engine().start();
+    let engine = Setup::default()
+        .with_http()
+        .config(&format!("{}inputs: [{{udp_port: {port}, {input}}}]\n", dir.storage("")))
+        .start();
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let send = |line: &str| socket.send_to(line.as_bytes(), ("127.0.0.1", recipe.port(2055))).unwrap();
+    let send = |line: &str| socket.send_to(line.as_bytes(), ("127.0.0.1", port)).unwrap();
     for (index, line) in (1..).zip(INCIDENT) {
         send(&incident_line(line));
         // Together, these fill more than a page.

@@ -1,16 +1,14 @@
 //! Explore shows the true rates of known traffic, whatever the active timeout of its exporter is.
 
-use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use eventstream::search::time;
-use eventstream_support::process::capture;
-use eventstream_tests::binaries;
+
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::engine_process::Setup;
 use serde_json::json;
 
-use super::open;
+use super::{import, open};
 
 const TIMEOUTS_S: [u64; 3] = [10, 60, 300];
 /// The start and the end of each transfer in seconds before now, and its Mbit/s. The first is still running.
@@ -38,13 +36,11 @@ fn reports(timeout_s: u64, now_s: u64) -> Vec<(u64, String)> {
 
 #[test]
 fn rates_do_not_depend_on_the_active_timeout() {
-    let (dir, file) = (DataDir::new(), tempfile::NamedTempFile::new().unwrap());
+    let dir = DataDir::new();
     let now_s = UNIX_EPOCH.elapsed().unwrap().as_secs();
     let mut lines = TIMEOUTS_S.map(|timeout_s| reports(timeout_s, now_s)).concat();
     lines.sort();
-    std::fs::write(&file, String::from_iter(lines.into_iter().map(|(_, line)| line))).unwrap();
-    let mut import = Command::new(binaries::engine());
-    capture(import.args(["log", "import", "--text", "--directory"]).arg(dir.path()).arg(file.path())).unwrap();
+    import(&dir.path(), lines.into_iter().map(|(_, line)| line));
     let engine = Setup::default().with_http().config(&dir.storage("")).start();
     let Some(mut browser) = open("rates_do_not_depend_on_the_active_timeout", &engine, "") else { return };
 

@@ -25,7 +25,7 @@ const FIRST_STEP: Duration = Duration::from_millis(250);
 const POLICY: &str = "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'";
 
 /// The paths of the views in `page/main.js`. They all serve the same document.
-const VIEWS: &[&str] = &["/", "/explore", "/events", "/senders"];
+const VIEWS: &[&str] = &["/", "/explore", "/links", "/events", "/senders"];
 
 macro_rules! files {
     ($($name:literal,)*) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
@@ -46,12 +46,16 @@ const FILES: &[(&str, &str)] = files![
     "filter.js",
     "findings.js",
     "format.js",
+    "groups.js",
     "highlight.js",
     "hints.js",
     "histogram.js",
+    "links.js",
+    "lists.js",
     "live.js",
     "logs.js",
     "main.js",
+    "names.js",
     "overview.css",
     "overview.js",
     "page.css",
@@ -63,11 +67,12 @@ const FILES: &[(&str, &str)] = files![
     "search.css",
     "search.js",
     "senders.js",
-    "shortcuts.js",
+    "series.js",
     "suggestions.js",
     "summaries.js",
     "table.js",
     "time.js",
+    "traffic.js",
     "uplot/uPlot.iife.min.js",
     "uplot/uPlot.min.css",
 ];

@@ -21,9 +21,9 @@ export const messageOf = (error) => (error instanceof Error ? error.message : St
  */
 export const url = (path) => new URL(path, location.origin + location.pathname);
 
-/** @param {string} path @param {AbortSignal} signal */
-async function get(path, signal) {
-  const response = await fetch(url(path), { signal });
+/** @param {string} path @param {AbortSignal} signal @param {string} [body] */
+async function get(path, signal, body) {
+  const response = await fetch(url(path), { signal, body, method: body ? 'POST' : 'GET' });
   if (response.ok) return response;
   throw new ApiError((await response.text()).trim() || `HTTP status ${response.status}`, 'refused', response.status);
 }
@@ -33,10 +33,10 @@ export const getJson = async (path, signal) => (await get(path, AbortSignal.any(
 
 /**
  * Yields the lines of a response as they arrive, several at a time.
- * @param {string} path @param {AbortSignal} signal
+ * @param {string} path @param {AbortSignal} signal @param {string} [body]
  */
-export async function* getLines(path, signal) {
-  const reader = (await get(path, signal)).body?.pipeThrough(new TextDecoderStream()).getReader();
+export async function* getLines(path, signal, body) {
+  const reader = (await get(path, signal, body)).body?.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = ''; reader;) {
     const { value, done } = await reader.read();
     if (done) return;

@@ -10,6 +10,7 @@ import { DAY_MS, rangeText, timeText, zone } from './time.js';
  * @typedef {object} ChartData
  * @property {number[]} times The time of each value. In a stacked chart, its start, and then the end of the last one.
  * @property {Series[]} series
+ * @property {Series} [reference] A dashed line over a stacked chart.
  * @property {string} unit
  */
 
@@ -79,7 +80,7 @@ export class Chart {
 
   /** @param {ChartData} data */
   draw(data) {
-    const colors = () => this.#data.series.map(({ color }) => color).join();
+    const colors = () => [...this.#data.series, this.#data.reference].map((series) => series?.color).join();
     const before = colors();
     this.#data = data;
     this.node.ariaLabel = `Chart of ${data.unit}, ${rangeText(data.times[0], data.times[data.times.length - 1])}`;
@@ -93,12 +94,13 @@ export class Chart {
 
   /** @returns {[number[], ...(number | null)[][]]} */
   #columns() {
-    const { times, series } = this.#data;
-    return [times, ...(this.#options.isStacked ? stack(series, times) : series.map(({ values }) => values).reverse())];
+    const { times, series, reference } = this.#data;
+    return [times, ...(this.#options.isStacked ? stack(series, times) : series.map(({ values }) => values).reverse()), ...stack(reference ? [reference] : [], times)];
   }
 
   #create() {
-    const { isStacked } = this.#options;
+    const [{ isStacked }, { reference }] = [this.#options, this.#data];
+    const dashed = reference ? [{ stroke: paint(reference.color), width: 1.5, dash: [4, 3], points: { show: false } }] : [];
     const axis = { stroke: paint('color-text'), font: '12px system-ui, sans-serif', ticks: { show: false }, grid: { stroke: paint('color-grid'), width: 1 } };
     const style = (/** @type {Series} */ { color }) => (isStacked
       ? { fill: paint(color), width: 0, paths: UPlot.paths.stepped?.({ align: 1 }), points: { show: false } }
@@ -116,7 +118,7 @@ export class Chart {
         { ...axis, grid: { show: false }, size: 26, space: 90, values: (_, ticks, __, ___, stepMs) => ticks.map((ms) => tickText(ms, stepMs)) },
         { ...axis, size: 52, values: (_, ticks) => ticks.map((value) => measure(value)) },
       ],
-      series: [{}, ...this.#data.series.map(style).reverse()],
+      series: [{}, ...this.#data.series.map(style).reverse(), ...dashed],
       hooks: { setSelect: [(plot) => this.#zoom(plot)], setCursor: [(plot) => this.#showTooltip(plot)] },
     }, this.#columns(), this.node);
     this.#plot.over.append(this.#tooltip);
@@ -132,12 +134,12 @@ export class Chart {
 
   /** @param {Plot} plot */
   #showTooltip(plot) {
-    const [{ times, series, unit }, { left = -1, idx }] = [this.#data, plot.cursor];
+    const [{ times, series, reference, unit }, { left = -1, idx }] = [this.#data, plot.cursor];
     this.#tooltip.hidden = left < 0 || typeof idx !== 'number';
     if (typeof idx !== 'number') return;
     const isBefore = this.#options.isStacked && idx > 0 && (plot.posToVal(left, 'x') < times[idx] || idx === times.length - 1);
     const at = isBefore ? idx - 1 : idx;
-    const rows = series.filter(({ values }) => values[at]).sort((one, other) => Number(other.values[at]) - Number(one.values[at]));
+    const rows = series.concat(reference ?? []).filter(({ values }) => values[at]).sort((one, other) => Number(other.values[at]) - Number(one.values[at]));
     this.#tooltip.replaceChildren(element('p', { class: 'quiet' }, timeText(times[at])), ...rows.slice(0, TOOLTIP_ROWS_MAX).map(({ label, color, values }) => (
       element('p', {}, swatch(color), element('bdi', {}, label), element('b', {}, measure(Number(values[at]), unit))))));
     const isRight = left > plot.over.clientWidth / 2;

@@ -2,9 +2,10 @@
 
 import { link, parameters, remember } from './address.js';
 import { element } from './dom.js';
-import { fieldNames } from './event.js';
+import { CALCULATED, fieldNames, REVERSE_RATES } from './event.js';
 import { condition, covers, valueText } from './filter.js';
 import { highlighter } from './highlight.js';
+import { nameOf, serviceOf } from './names.js';
 import { placeOf } from './paging.js';
 import { valueLinks } from './query-form.js';
 import { between } from './query.js';
@@ -15,7 +16,7 @@ import { preciseText, zone } from './time.js';
 /** The initial columns for events that have the first list of fields: syslog messages, and flows. */
 const PRESETS = [
   [['severity', 'message'], ['hostname', 'app', 'severity', 'message']],
-  [['format', 'exporter'], ['exporter', 'src_addr', 'src_port', 'dst_addr', 'dst_port', 'protocol', 'bytes', 'packets', 'sampling_rate']],
+  [['format', 'exporter'], ['exporter', 'src_addr', 'src_port', 'dst_addr', 'dst_port', 'protocol', 'bytes', 'packets', 'sampling_rate', ...CALCULATED, 'reverse_bytes', 'reverse_packets', ...REVERSE_RATES]],
 ];
 /** The fields that identify a sender. */
 const SENDER_FIELDS = ['source', 'hostname', 'host', 'exporter'];
@@ -95,7 +96,7 @@ export class EventTable {
     // A row without the sender's name shows its address instead.
     const isNamed = columns.some((name) => SENDER_NAMES.includes(name) && event.fields.has(name));
     const valueOf = (/** @type {string} */ name) => (!isNamed && SENDER_NAMES.includes(name) ? SENDER_NAMES.map((other) => event.fields.get(other)).find(Boolean) : event.fields.get(name));
-    if (columns.some((name) => event.fields.has(name))) row.append(...columns.map((name, at) => this.#cell(name, valueOf(name), kinds[at])));
+    if (columns.some((name) => event.fields.has(name))) row.append(...columns.map((name, at) => this.#cell(name, nameOf(name, event.fields) || valueOf(name), kinds[at])));
     else row.append(element('td', { class: 'wide', colspan: Math.max(columns.length, 1) }, ...this.#highlight(undefined, event.payload, CELL_CHARACTERS_MAX)));
     const around = event.stream ? [element('a', { href: surroundings(this.#query, event), title: 'Show what this sender logged before and after' }, 'surrounding')] : [];
     row.append(element('td', { class: 'around' }, ...around));
@@ -114,7 +115,7 @@ export class EventTable {
   #cell(name, value, kind) {
     if (value === undefined) return element('td');
     const level = name === 'severity' && typeof value === 'number' ? (value <= 3 ? 'problem' : value === 4 ? 'warning' : '') : '';
-    return element('td', { class: kind || level, 'data-label': name }, ...this.#highlight(name, valueText(name, value), CELL_CHARACTERS_MAX));
+    return element('td', { class: kind || level, 'data-label': name, 'data-name': serviceOf(name, value) }, ...this.#highlight(name, valueText(name, value), CELL_CHARACTERS_MAX));
   }
 
   /** @param {LogEvent} event */
@@ -122,7 +123,7 @@ export class EventTable {
     const items = [...fields].slice(0, FIELDS_MAX).flatMap(([name, value]) => {
       const text = this.#highlight(name, valueText(name, value), Infinity);
       // A filter compares arrays by their original text, and cannot name a field with a backtick.
-      const canFilter = !name.includes('`') && !/^[[{]/.test(JSON.stringify(value));
+      const canFilter = !name.includes('`') && !REVERSE_RATES.includes(name) && !/^[[{]/.test(JSON.stringify(value));
       return [element('dt', {}, name), element('dd', {}, ...(canFilter ? [valueLinks(this.#query, condition(name, value), ...text)] : text))];
     });
     return [element('dl', {}, element('dt', {}, '(topic)'), element('dd', {}, topic), ...items), element('pre', { class: 'quiet' }, payload)];

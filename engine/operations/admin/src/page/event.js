@@ -11,6 +11,9 @@
  * @property {string} [stream]
  */
 
+/** The fields that a search calculates for flows. */
+export const CALCULATED = ['duration', 'bits_per_s', 'packets_per_s'];
+export const REVERSE_RATES = ['reverse_bits_per_s', 'reverse_packets_per_s'];
 const PATH_CHARACTERS_MAX = 200;
 const rawJson = Reflect.get(JSON, 'rawJSON');
 
@@ -46,6 +49,21 @@ export function toEvent({ topic = '', payload, payload_base64: base64, received_
   }
   // JavaScript rounds the nanoseconds, so they are rounded to microseconds before they are cut.
   return { ms: Math.floor(Math.round(ns / 1e3) / 1e3), topic, payload: payload ?? `(base64) ${base64}`, fields, offset };
+}
+
+/**
+ * Adds the calculated fields to a flow, as the engine defines them.
+ * @param {LogEvent} event
+ */
+export function addCalculated({ fields }) {
+  const first = (/** @type {string[]} */ ...names) => names.map((name) => fields.get(name)).find((value) => value !== undefined);
+  const secondsFrom = (/** @type {unknown} */ start) => (Date.parse(String(fields.get('end'))) - Date.parse(String(start))) / 1000;
+  const rate = (/** @type {string} */ name) => (
+    (Number(JSON.stringify(first(`delta_${name}`, name))) * Number(first('sampling_ratio', 'sampling_rate') ?? 1)) / secondsFrom(first('delta_start', 'start')));
+  const names = [...CALCULATED, ...REVERSE_RATES];
+  [secondsFrom(fields.get('start')), 8 * rate('bytes'), rate('packets'), 8 * rate('reverse_bytes'), rate('reverse_packets')].forEach((value, at) => {
+    if (fields.has('format') && !fields.has(names[at]) && value >= 0 && value < Infinity) fields.set(names[at], Number(value.toFixed(value < 1e4 ? 3 : 0)));
+  });
 }
 
 /**

@@ -1,23 +1,22 @@
 // The Explore view: groups the selected events by any fields, as a stacked chart and a table.
 
 import { changed, parameters, remember } from './address.js';
-import { Chart, colorAt, swatch } from './chart.js';
+import { Chart } from './chart.js';
 import { completions } from './combobox.js';
-import { csvLine, save } from './download.js';
 import { button, element } from './dom.js';
-import { keyCondition, valueText } from './filter.js';
-import { counted, duration, measure } from './format.js';
+import { covers } from './filter.js';
+import { counted, duration } from './format.js';
+import { distinctTable, groupTable, saveGroups } from './groups.js';
 import { explainEmpty } from './hints.js';
-import { chip, field, QueryForm, rangeButtons, select, switchLink, textInput, valueLinks, zoom } from './query-form.js';
+import { isDetail, loadDetails, nameOf } from './names.js';
+import { chip, field, NO_FIELDS, QueryForm, rangeButtons, select, switchLink, textInput, zoom } from './query-form.js';
 import { loadQuery, readQuery, selection, times } from './query.js';
-import { edgesOf, ratesOf, settledCount, statistics, stepFor, sum } from './rates.js';
 import { Searches } from './search.js';
-import { sortableTable } from './table.js';
+import { keyText, loadPrevious, loadSeries, totalsOf } from './series.js';
 import { DAY_MS, rangeText, timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
 /** @typedef {{rate: string, total: string, field?: string, factor: number}} Unit `factor` converts the total's unit to the rate's. */
-/** @typedef {{label: string, color: string, key?: unknown[], amounts: number[]}} Group */
 
 /** @type {Record<string, Unit>} */
 const UNITS = {
@@ -27,18 +26,24 @@ const UNITS = {
 };
 /** The usual groups for each kind of input. The first is the default. */
 const GROUPS = {
-  flow: ['src_addr', 'dst_addr', 'src_addr,dst_addr', 'src_addr/24/48', 'dst_port,protocol', 'exporter'],
+  flow: ['src_addr', 'dst_addr', '*_addr', 'src_addr,dst_addr', 'src_addr/24/48', 'dst_port,protocol', 'exporter', 'exporter,in_if'],
   syslog: ['hostname', 'app', 'severity', 'hostname,app', 'source'],
   other: ['topic'],
 };
 const TOPS = ['5', '10', '20', '50', '100'];
-/** The default of `eventstream search --spread`. */
-const SPREAD_MS = 3_600_000;
 
-/** @param {Query['kind']} kind */
-function readOptions(kind) {
+/**
+ * Returns the usual groups and unit for the rows of a summary.
+ * @param {import('./query.js').Source['summaries'][number]} summary
+ */
+const viewOf = ({ by, sum: [first = 'count'] }) => ({ by: by.filter((name) => !isDetail(name, by)).join() || 'none', unit: first === 'bytes' ? 'bits' : `sum:${first}` });
+
+/** @param {Query} query */
+function readOptions({ kind, sources, topic }) {
   const values = parameters();
-  const [by, unitName] = [values.get('by') ?? GROUPS[kind][0], values.get('unit') ?? (kind === 'flow' ? 'bits' : 'events')];
+  const summary = sources.flatMap(({ summaries }) => summaries).find((each) => kind === 'other' && topic !== '#' && covers(each.topic, topic));
+  const view = summary ? viewOf(summary) : { by: GROUPS[kind][0], unit: kind === 'flow' ? 'bits' : 'events' };
+  const [by, unitName] = [values.get('by') ?? view.by, values.get('unit') ?? view.unit];
   const name = unitName.slice('sum:'.length);
   const isSum = unitName.startsWith('sum:');
   const isTraffic = /^(bits|packets|sum:bytes|sum:packets)$/.test(unitName);
@@ -47,154 +52,123 @@ function readOptions(kind) {
     by: by === 'none' ? [] : by.split(',').map((each) => each.trim()).filter(Boolean),
     unitName: isSum || Object.hasOwn(UNITS, unitName) ? unitName : 'events',
     unit: isSum ? { rate: `${name}/s`, total: name, field: name, factor: 1 } : UNITS[Object.hasOwn(UNITS, unitName) ? unitName : 'events'],
-    top: TOPS.find((top) => top === values.get('top')) ?? '10',
-    spreads: isOn('spread', isTraffic || kind === 'flow' || values.has('step')),
+    top: Number(TOPS.find((top) => top === values.get('top')) ?? 10),
+    distinct: values.get('distinct') ?? '',
+    compares: isOn('compare', false),
+    spreads: isOn('spread', isTraffic || kind === 'flow' || values.has('step') || Boolean(summary)),
     bothDirections: isOn('both', isTraffic),
-    // The rows of a summary arrive once per window, so an interval must have whole windows.
-    windowMs: Math.max(Math.round(1000 * Number(values.get('step'))) || 1, 1),
+    windowMs: Math.max(Math.round(1000 * Number(values.get('step'))) || (summary?.every_ms ?? 1), 1),
   };
 }
 /** @typedef {ReturnType<typeof readOptions>} Options */
+
+/**
+ * Returns links to the summaries of the selected input, if the time range is long or one of them is shown.
+ * @param {Query} query
+ */
+function summaryChips({ sources, topic, sinceMs, untilMs }) {
+  const offered = sources.filter((source) => source.summaries.some((each) => each.topic === topic) || (source.topic === topic && untilMs - sinceMs >= DAY_MS));
+  const summaries = [...new Map(offered.flatMap((source) => source.summaries).map((each) => [each.topic, each])).values()];
+  const chips = summaries.map((each) => (
+    chip(`${viewOf(each).by.replaceAll(',', ' + ')} · ${duration(each.every_ms / 1000)}`, changed({ ...NO_FIELDS, topic: each.topic, where: null, words: null, text: null }), each.topic === topic)));
+  return element('div', { id: 'offered', class: 'chips' }, ...(chips.length ? [element('span', { class: 'option' }, 'Summaries, for long ranges:'), ...chips] : []));
+}
 
 /**
  * Adds the controls for the groups and the unit to the form. Returns a function that sets them.
  * @param {QueryForm} form
  */
 function addControls(form) {
-  const [by, usual] = [textInput('by', 'none'), element('div', { class: 'chips' })];
+  const [by, distinct, usual] = [textInput('by', 'none'), textInput('distinct', 'none'), element('div', { class: 'chips' })];
   const unit = select('unit', {}, '', (value) => form.submit({ unit: value }));
   const top = select('top', Object.fromEntries(TOPS.map((count) => [count, count])), '', (value) => form.submit({ top: value }));
   const spread = element('input', { id: 'spread', type: 'checkbox', onchange: () => form.submit({ spread: Number(spread.checked) }) });
   const title = 'Divide each flow among the intervals that it spans, instead of counting it when it was stored';
   const spreadLabel = element('label', { class: 'option', title }, spread, 'spread long flows');
-  form.extras.append(field('Unit', unit), field('Top', top), field('Group by', by, completions(by, (before) => form.suggestions.forGroups(form.topic(), before))), usual, spreadLabel);
+  const compare = element('input', { id: 'compare', type: 'checkbox', onchange: () => form.submit({ compare: compare.checked ? 1 : null }) });
+  const fields = (/** @type {HTMLInputElement} */ input) => completions(input, (before) => form.suggestions.forGroups(form.topic(), before));
+  form.extras.append(field('Unit', unit), field('Top', top), field('Group by', by, fields(by)), field('Rank by distinct', distinct, fields(distinct)),
+    usual, spreadLabel, element('label', { class: 'option' }, compare, 'compare with previous period'));
   return (/** @type {Query} */ query, /** @type {Options} */ options) => {
     const shown = by.value = options.by.join();
-    form.extraValues = () => (by.value === shown ? {} : { by: by.value.trim() || 'none' });
+    [distinct.value, compare.checked] = [options.distinct, options.compares];
+    form.extraValues = () => ({ distinct: distinct.value.trim(), ...(by.value === shown ? {} : { by: by.value.trim() || 'none' }) });
     unit.replaceChildren(...Object.entries({ ...UNITS, [options.unitName]: options.unit }).map(([name, { rate }]) => new Option(rate, name)));
-    [unit.value, top.value, spread.checked, spreadLabel.hidden] = [options.unitName, options.top, options.spreads, query.kind !== 'flow' && !options.spreads && !parameters().has('spread')];
-    usual.replaceChildren(...GROUPS[query.kind].map((fields) => chip(fields.replaceAll(',', ' + '), changed({ by: fields }), fields === shown)));
+    [unit.value, top.value, spread.checked, spreadLabel.hidden] = [options.unitName, String(options.top), options.spreads, query.kind !== 'flow' && !options.spreads && !parameters().has('spread')];
+    usual.replaceChildren(...GROUPS[query.kind].map((names) => chip(names.replaceAll(',', ' + '), changed({ by: names, distinct: null }), names === shown && !options.distinct)));
+    if (query.kind === 'flow') usual.append(chip('scanners', changed({ by: 'src_addr', distinct: 'dst_addr', both: 0 }), shown === 'src_addr' && options.distinct === 'dst_addr'));
   };
-}
-
-/** @param {string} name @param {unknown} value */
-const keyText = (name, value) => (value === null ? '(none)' : value === '' ? '(empty)' : valueText(name, value));
-
-/** @param {import('./search.js').Amounts} amounts @param {string[]} by @returns {Group[]} */
-function groupsOf({ series, totals, has_other: hasOther }, by) {
-  const groups = series.map(({ key, amounts }, rank) => (
-    { key, label: key.map((value, at) => keyText(by[at], value)).join(', ') || 'all', color: colorAt(rank), amounts: amounts.map(toNumber) }));
-  const rest = totals.map((total, at) => toNumber(total) - sum(groups.map(({ amounts }) => amounts[at])));
-  return hasOther ? [...groups, { label: 'other', color: 'color-other', amounts: rest }] : groups;
-}
-
-/**
- * Converts an amount that `parseJson` has kept as text because of its size.
- * @param {unknown} amount
- */
-const toNumber = (amount) => (typeof amount === 'number' ? amount : Number(JSON.stringify(amount)));
-
-/**
- * Returns the cells that name a group.
- * @param {Query} query @param {string[]} by @param {Group} group @param {boolean} hasTopicField
- */
-function keyCells(query, by, { key, label, color }, hasTopicField) {
-  return (by.length ? by : ['']).map((name, at) => {
-    const text = key?.length ? keyText(name, key[at]) : at === 0 ? label : '';
-    /** @type {import('./dom.js').Child} */
-    let content = text;
-    // A topic filter is faster than a condition on the topic.
-    if (key && name === 'topic' && !hasTopicField) content = element('a', { class: 'include', href: changed({ topic: text, by: name === by.join() ? null : by.join() }) }, element('bdi', {}, text));
-    else if (key?.length && !name.includes('`')) content = valueLinks(query, keyCondition(name, key[at], query.kind !== 'other'), text);
-    return { text, node: element('span', { class: 'key' }, ...(at === 0 ? [swatch(color)] : []), content) };
-  });
-}
-
-/**
- * @param {Query} query @param {Options} options @param {Group[]} groups
- * @param {(amounts: number[]) => ReturnType<typeof statistics>} describe @param {boolean} hasTopicField
- */
-function groupTable(query, { by, unit }, groups, describe, hasTopicField) {
-  const all = { label: 'all', color: '', amounts: groups[0].amounts.map((_, at) => sum(groups.map(({ amounts }) => amounts[at]))) };
-  const table = sortableTable('groups', [...by.length ? by : ['group'], 'average', 'peak', '95th percentile', 'total', 'share'], Math.max(by.length, 1));
-  const row = (/** @type {Group} */ group) => {
-    const { total, average, peak, p95 } = describe(group.amounts);
-    const share = (100 * total) / (sum(all.amounts) || 1);
-    return [
-      ...keyCells(query, by, group, hasTopicField),
-      ...[average, peak, p95].map((rate) => ({ text: measure(rate * unit.factor, unit.rate), number: rate * unit.factor })),
-      { text: measure(total, unit.total), number: total, title: total.toLocaleString('en') },
-      { text: `${share.toFixed(1)} %`, number: share, meter: share },
-    ];
-  };
-  table.show(groups.filter(({ key }) => key).map(row), [...groups.filter(({ key }) => !key), ...(groups.length > 1 ? [all] : [])].map(row));
-  return table.node;
-}
-
-/**
- * @param {Options} options @param {Group[]} groups @param {(amounts: number[]) => ReturnType<typeof statistics>} describe
- * @param {boolean} isComplete
- */
-function saveGroups({ by, unit }, groups, describe, isComplete) {
-  const head = [...by, 'other', ...['average', 'peak', 'p95'].map((name) => `${name} ${unit.rate}`), unit.field ?? 'count'];
-  const rows = groups.map(({ key, amounts }) => {
-    const { total, average, peak, p95 } = describe(amounts);
-    return [...by.map((_, at) => key?.[at]), key ? null : true, ...[average, peak, p95].map((rate) => rate * unit.factor), total];
-  });
-  save('groups', 'csv', isComplete, [head, ...rows].map(csvLine));
 }
 
 /** @param {HTMLElement} root @param {AbortSignal} signal */
 export async function mount(root, signal) {
   const [form, searches] = [new QueryForm(readQuery(), signal), new Searches(signal)];
   const showControls = addControls(form);
-  showControls(readQuery(), readOptions(readQuery().kind));
+  showControls(readQuery(), readOptions(readQuery()));
   const [tools, caption] = [element('span', { class: 'tools' }), element('p', { class: 'quiet caption' })];
   const chart = new Chart({ height: 280, isStacked: true, onZoom: zoom }, signal);
   root.append(form.node, searches.notices, element('section', { class: 'card', 'aria-label': 'Chart' }, element('div', { class: 'toolbar' }, searches.status, tools), chart.node, caption));
   try {
     const query = await loadQuery(['flow', 'syslog'], searches.signal);
-    const options = readOptions(query.kind);
-    const { by, unit } = options;
+    const options = { ...readOptions(query), hasTopicField: false };
+    const { by, unit, distinct } = options;
     query.bothDirections = options.bothDirections;
     // Other links then keep the groups, also if they change the topic.
     remember({ by: by.join() || 'none', unit: options.unitName });
     form.show(query, signal);
     showControls(query, options);
+    form.node.append(summaryChips(query));
     tools.append(rangeButtons(query), switchLink(query, 'events', 'Show events'));
     if (!query.isRangeValid) searches.notify('warning', 'The time range in the link is invalid, so the last 15 minutes are shown');
-    // The future would lower the average.
-    const range = { sinceMs: query.sinceMs, untilMs: query.nowMs > query.sinceMs ? Math.min(query.untilMs, query.nowMs) : query.untilMs };
-    const stepMs = stepFor(range.untilMs - range.sinceMs, options.windowMs);
-    const search = {
-      ...selection(query), ...times(range), every: `${stepMs}ms`, by, sum: unit.field ? [unit.field] : [],
-      top: by.length ? Number(options.top) : null, spread: options.spreads ? `${Math.min(Math.max(SPREAD_MS, stepMs), DAY_MS)}ms` : null,
+    options.hasTopicField = by.includes('topic') && (await form.suggestions.fields(query.topic)).includes('topic');
+    /** @param {Node} table @param {string} note */
+    const showTable = (table, note) => root.append(element('section', { class: 'card', 'aria-label': 'Groups' }, table, element('p', { class: 'quiet caption' }, `Select a value to filter by it. ${note}`)));
+    /** @param {import('./search.js').End} end @param {string} measure @param {{sinceMs: number, untilMs: number}} range */
+    const showOutcome = (end, measure, range) => {
+      searches.signal.throwIfAborted();
+      searches.warn(end.warnings);
+      searches.setStatus(end.matched ? `${measure}${by.length ? ` by ${by.join(', ')}` : ''} · ${counted(end.matched, 'event')}` : 'No events match');
+      caption.textContent = rangeText(range.sinceMs, range.untilMs);
     };
-    /** @type {Group[]} */
-    let groups = [];
-    let delayMs = 0;
-    const end = await searches.read(search, { chart: 'true' }, (line) => line.chart && ([groups, delayMs] = [groupsOf(line.chart, by), line.chart.delay_ms]));
-    const hasTopicField = by.includes('topic') && (await form.suggestions.fields(query.topic)).includes('topic');
-    searches.signal.throwIfAborted();
-    searches.warn(end.warnings);
-    searches.setStatus(end.matched ? `${unit.rate}${by.length ? ` by ${by.join(', ')}` : ''} · ${counted(end.matched, 'event')}` : 'No events match');
-    caption.textContent = rangeText(range.sinceMs, range.untilMs);
+    if (distinct) {
+      chart.node.hidden = true;
+      const { rows, end } = await searches.rows({ ...selection(query), ...times(query), by, distinct: [distinct], ...(by.length ? { sort: `distinct_${distinct}`, top: options.top } : {}) });
+      showOutcome(end, `distinct ${distinct}`, query);
+      return showTable(distinctTable(query, options, rows), 'Distinct counts are estimates, with a standard error of 2.3 %.');
+    }
+
+    const grouping = { ...options, field: unit.field };
+    const series = await loadSeries(searches, selection(query), query, grouping);
+    const { groups, edges, settled, stepMs, drawnMs } = series;
+    const previous = options.compares ? await loadPrevious(searches, selection(query), series, grouping) : undefined;
+    if (options.compares && !previous) searches.notify('warning', 'The log does not cover the previous period, so there is no comparison');
+    showOutcome(series.end, unit.rate, series.range);
     chart.node.hidden = groups.length === 0;
     if (groups.length === 0) return await explainEmpty(query, searches, form.suggestions);
 
-    const edges = edgesOf(range, stepMs);
-    const settled = settledCount(edges, stepMs, query.nowMs - delayMs);
-    const delay = `Traffic is reported up to ${duration(Math.ceil(delayMs / 1000))} late`;
+    const firstMs = edges[totalsOf(groups).findIndex(Boolean)];
+    const delay = `Traffic is reported up to ${duration(Math.ceil(series.delayMs / 1000))} late`;
     if (settled === 0) searches.notify('warning', `${delay}, so these rates may still rise`);
-    const describe = (/** @type {number[]} */ amounts) => statistics(amounts, edges, stepMs, settled || amounts.length);
-    const series = groups.map(({ label, color, amounts }) => ({ label, color, values: ratesOf(amounts, edges, stepMs).map((rate) => rate * unit.factor) }));
-    chart.draw({ times: edges, series, unit: unit.rate });
-    caption.append(` · intervals of ${duration(stepMs / 1000)} · drag to zoom in`);
-    tools.append(button('download-csv', 'CSV', () => saveGroups(options, groups, describe, end.incomplete.length === 0)));
-    const note = unit.field ? 'Flow counters are scaled by their sampling rates.' : 'Events are counted as stored, without scaling for sampling.';
-    const unsettled = settled > 0 && settled < edges.length - 1 ? ` ${delay}, so the average and the percentile end at ${timeText(edges[settled])}.` : '';
-    root.append(element('section', { class: 'card', 'aria-label': 'Groups' }, groupTable(query, options, groups, describe, hasTopicField),
-      element('p', { class: 'quiet caption' }, `Select a value to filter by it. ${note}${unsettled}`)));
+    const table = element('div');
+    const draw = (/** @type {import('./names.js').Fields[]} */ details) => {
+      const drawn = groups.map(({ key, label, color, amounts }, index) => (
+        { label: key?.map((value, at) => nameOf(by[at], details[index]) || keyText(by[at], value)).join(', ') || label, color, values: series.drawn(amounts, unit.factor) }));
+      chart.draw({ times: series.drawnEdges, series: drawn, reference: previous?.line(unit.factor), unit: unit.rate });
+      table.replaceChildren(groupTable(query, options, series, details, previous));
+    };
+    draw([]);
+    caption.append(` · intervals of ${duration(drawnMs / 1000)}${previous ? ' · dashed: the previous period' : ''} · drag to zoom in`);
+    tools.append(button('download-csv', 'CSV', () => saveGroups(options, series)));
+    showTable(table, [
+      unit.field ? 'Flow counters are scaled by their sampling rates.' : 'Events are counted as stored, without scaling for sampling.',
+      by.some((name) => name.startsWith('*_')) && 'A flow counts for both of its sides, so the totals have it twice.',
+      firstMs - edges[0] > 2 * drawnMs && `Nothing matches before ${timeText(firstMs)}, and that time counts as 0.`,
+      stepMs < drawnMs && `The peak and the percentile use intervals of ${duration(stepMs / 1000)}.`,
+      settled > 0 && settled < edges.length - 1 && `${delay}, so the average and the percentile end at ${timeText(edges[settled])}.`,
+    ].filter(Boolean).join(' '));
+    if (by.length && (await form.suggestions.fields(query.topic)).some((name) => isDetail(name, by))) {
+      draw(await loadDetails(searches, query.topic, query, by, groups.flatMap(({ key }) => (key ? [key] : []))));
+    }
   } catch (error) {
     chart.node.hidden = !caption.textContent || chart.node.hidden;
     searches.fail(error);

@@ -7,6 +7,7 @@ const NAMES = new Map(Object.entries({
     + 'local0 local1 local2 local3 local4 local5 local6 local7').split(' '),
   protocol: { 1: 'icmp', 2: 'igmp', 6: 'tcp', 17: 'udp', 47: 'gre', 50: 'esp', 51: 'ah', 58: 'icmpv6', 89: 'ospf', 132: 'sctp' },
 }));
+const TCP_FLAGS = ['fin', 'syn', 'rst', 'psh', 'ack', 'urg', 'ece', 'cwr', 'ae'];
 const IPV4 = /^((25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)\.){3}(25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)$/;
 const PREFIX = /(\/\d+){1,2}$/;
 /** A key of this length may have been cut, at a character boundary before 255 bytes. */
@@ -18,11 +19,12 @@ const CUT_KEY_BYTES = 252;
  */
 export function valueText(field, value) {
   if (typeof value === 'string') return value;
+  if (field === 'tcp_flags' && typeof value === 'number' && value > 0 && (value & 511) === value) return TCP_FLAGS.filter((_, bit) => value >> bit & 1).join('+');
   return (typeof value === 'number' && NAMES.get(field)?.[value]) || JSON.stringify(value);
 }
 
 /** @param {string} field */
-export const fieldName = (field) => (/^(?!(and|or|not)$)[a-z_]\w*(\.\w+)*$/i.test(field) ? field : `\`${field}\``);
+export const fieldName = (field) => (/^(?!(and|or|not)$)(\*_|[a-z_])\w*(\.\w+)*$/i.test(field) ? field : `\`${field}\``);
 
 /** @param {string} field @param {unknown} value */
 export function literal(field, value) {

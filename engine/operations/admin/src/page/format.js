@@ -34,3 +34,13 @@ export function duration(seconds) {
   if (hours > 0) return join(`${hours} h`, minutes % 60, 'min');
   return minutes > 0 ? `${minutes} min` : `${seconds.toFixed(0)} s`;
 }
+
+/**
+ * Returns the change from one rate to another, as text and in percent.
+ * @param {number | undefined} before @param {number} now
+ */
+export function change(before, now) {
+  if (!before) return { text: before === undefined ? 'unknown' : now ? 'new' : '' };
+  const number = (100 * (now - before)) / Math.abs(before);
+  return { text: `${number.toLocaleString('en', { maximumFractionDigits: 0, signDisplay: 'exceptZero' })} %`, number };
+}

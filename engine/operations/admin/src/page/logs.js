@@ -4,6 +4,7 @@ import { changed, go, parameters } from './address.js';
 import { button, element } from './dom.js';
 import { saveEvents } from './download.js';
 import { EventTable } from './event-table.js';
+import { addCalculated, CALCULATED, toEvent } from './event.js';
 import { narrowed } from './filter.js';
 import { counted } from './format.js';
 import { explainEmpty } from './hints.js';
@@ -19,6 +20,8 @@ import { preciseText, rangeText, zone } from './time.js';
 
 const LEVELS = { 'warning and worse': 'severity <= warning', 'err and worse': 'severity <= err', 'crit and worse': 'severity <= crit', 'emerg': 'severity <= emerg' };
 
+const LARGEST_COUNT = 100;
+
 const isTurned = () => parameters().has('before') || parameters().has('after');
 
 /**
@@ -32,6 +35,10 @@ function levelChips({ where }) {
     return chip(text, changed({ ...NO_PAGE, where: filter }), filter === where);
   }));
 }
+
+/** Returns links that list the largest flows instead of the newest. */
+const sortChips = () => element('div', { class: 'chips' }, ...[null, 'bytes', 'packets', ...CALCULATED].map((sort) => (
+  chip(sort ? `largest ${sort}` : 'newest', changed({ ...NO_PAGE, live: null, sort }), sort === parameters().get('sort')))));
 
 /**
  * Returns links to the neighboring pages. They fix the time range, so that no event leaves it while you read.
@@ -111,6 +118,20 @@ class LogView {
     if (count === 0) await explainEmpty(query, this.searches, this.form.suggestions);
   }
 
+  /** @param {Query} query @param {string} sort */
+  async showLargest(query, sort) {
+    const [table, events] = [new EventTable(query, () => {}), /** @type {import('./event.js').LogEvent[]} */ ([])];
+    this.tools.append(rangeButtons(query), switchLink(query, 'explore', 'Explore'));
+    this.caption.textContent = `${rangeText(query.sinceMs, query.untilMs)} · flow counters are ranked after scaling by their sampling rates`;
+    const end = await this.searches.read({ ...selection(query), ...times(query), sort, top: LARGEST_COUNT }, {}, (line) => line.topic && events.push(toEvent(line)));
+    this.searches.warn(end.warnings);
+    this.searches.setStatus(events.length ? `${counted(events.length, 'event')} with the largest ${sort}` : 'No events match');
+    events.forEach(addCalculated);
+    table.show(events);
+    this.results.append(element('div', { class: 'toolbar' }, table.chooser), table.node);
+    this.results.hidden = events.length === 0;
+  }
+
   /**
    * Shows the lines around an event. The time range does not apply, because a quiet sender's lines can be far apart.
    * @param {Query} query @param {string} around
@@ -132,11 +153,13 @@ export async function mount(root, signal) {
   const view = new LogView(root, signal);
   try {
     const query = await loadQuery(parameters().getAll('kind'), view.searches.signal);
-    const around = parameters().get('around');
+    const [around, sort] = [parameters().get('around'), parameters().get('sort')];
     view.form.show(query, signal);
     if (query.kind === 'syslog') view.form.extras.append(levelChips(query));
+    if (query.kind === 'flow') view.form.extras.append(sortChips());
     if (!query.isRangeValid) view.searches.notify('warning', 'The time range in the link is invalid, so the last 15 minutes are shown');
     if (parameters().has('live') && query.range !== 'custom') await view.showLive(query);
+    else if (sort) await view.showLargest(query, sort);
     else await (around ? view.showSurroundings(query, around) : view.showRange(query));
   } catch (error) {
     view.searches.fail(error);

@@ -3,6 +3,7 @@
 import { changed, currentPath, go, link, onNavigation, parameters } from './address.js';
 import { element } from './dom.js';
 import * as explore from './explore.js';
+import * as links from './links.js';
 import * as logs from './logs.js';
 import * as overview from './overview.js';
 import * as senders from './senders.js';
@@ -20,6 +21,7 @@ import { LOCAL_ZONE, zone } from './time.js';
 const VIEWS = [
   { path: '', title: 'Overview', mount: overview.mount },
   { path: 'explore', title: 'Explore', mount: explore.mount },
+  { path: 'links', title: 'Links', mount: links.mount },
   { path: 'events', title: 'Logs', mount: logs.mount, start: { kind: 'syslog' } },
   { path: 'senders', title: 'Senders', mount: senders.mount },
 ];

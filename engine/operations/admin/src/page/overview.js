@@ -6,8 +6,8 @@ import { element } from './dom.js';
 import { findings } from './findings.js';
 import { duration, measure, short } from './format.js';
 import { details, pipeline } from './pipeline.js';
-import { shortcuts } from './shortcuts.js';
 import { summaries } from './summaries.js';
+import { traffic } from './traffic.js';
 
 /**
  * The response of `/overview`.
@@ -27,7 +27,7 @@ import { summaries } from './summaries.js';
 const PANELS = [
   findings,
   alerts,
-  shortcuts,
+  traffic,
   pipeline,
   summaries,
   details,

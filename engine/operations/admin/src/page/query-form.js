@@ -1,19 +1,21 @@
 // The form that selects events, and the links that narrow the selection.
 
 import { changed, go, link, parameters } from './address.js';
+import { messageOf } from './api.js';
 import { completions } from './combobox.js';
-import { button, element } from './dom.js';
+import { button, element, notice } from './dom.js';
 import { narrowed, negated } from './filter.js';
-import { between, NO_PAGE, shared } from './query.js';
+import { saveList } from './lists.js';
+import { between, NO_PAGE, shared, storedSources } from './query.js';
 import { Suggestions } from './suggestions.js';
 import { fromInput, timeText, zone } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
 
-const RANGES = { '5m': 'Last 5 minutes', '15m': 'Last 15 minutes', '1h': 'Last hour', '6h': 'Last 6 hours', '24h': 'Last 24 hours', '7d': 'Last 7 days', '30d': 'Last 30 days' };
-const EXAMPLES = { flow: 'dst_addr in 192.0.2.0/24 and protocol == udp', syslog: 'app == "sshd" and severity <= err', other: 'status >= 500 and path contains "/api"' };
+export const RANGES = { '5m': 'Last 5 minutes', '15m': 'Last 15 minutes', '1h': 'Last hour', '6h': 'Last 6 hours', '24h': 'Last 24 hours', '7d': 'Last 7 days', '30d': 'Last 30 days', '365d': 'Last year' };
+const EXAMPLES = { flow: '*_addr in 10.0.0.0/8 and *_port == 53', syslog: 'app == "sshd" and severity <= err', other: 'status >= 500 and path contains "/api"' };
 /** The parameters that depend on the fields of the selected topics. */
-const NO_FIELDS = { column: null, by: null, unit: null, step: null, spread: null, both: null };
+export const NO_FIELDS = { column: null, sort: null, distinct: null, by: null, unit: null, step: null, spread: null, both: null };
 
 /** @param {string} text @param {HTMLElement} control @param {Node[]} rest */
 export const field = (text, control, ...rest) => element('div', { class: `field ${control.id}` }, element('label', { for: control.id }, text), control, ...rest);
@@ -43,6 +45,8 @@ export class QueryForm {
   #times = ['since', 'until'].map((id) => element('input', { id, name: id, type: 'datetime-local', step: 1, required: true }));
   #timeFields = element('div', { class: 'fields' }, field(`From (${zone()})`, this.#times[0]), field(`Until (${zone()})`, this.#times[1]));
   #range = select('range', {}, '', (range) => (range === 'custom' ? this.#showTimes() : this.submit()));
+  #file = element('input', { id: 'list', type: 'file', hidden: true, onchange: () => this.#addList() });
+  #listButton = Object.assign(button('choose-list', 'Address list', () => this.#file.click()), { title: 'Filter by a file with one address or network per line' });
   #inputs = element('div', { class: 'chips' });
   /** @type {() => import('./address.js').Changes} Returns the values of the controls that a view has added. */
   extraValues = () => ({});
@@ -63,6 +67,7 @@ export class QueryForm {
       field('Words', this.#words),
       field('Text', this.#text, element('label', { class: 'option' }, this.#ignoresCase, 'any case')),
       field('Time', this.#range),
+      this.#file, this.#listButton,
       element('button', { id: 'search', class: 'primary' }, 'Search')), this.#timeFields, this.extras);
     this.show(query, signal);
   }
@@ -82,9 +87,19 @@ export class QueryForm {
     this.#range.replaceChildren(...Object.entries(ranges).map(([value, label]) => new Option(label, value, false, value === range)));
     [sinceMs, untilMs].forEach((ms, at) => this.#times[at].value = timeText(ms));
     this.#showTimes();
-    const inputs = sources.flatMap((source) => (source.topic === null ? [] : [[source.input, source.topic]]));
+    const inputs = storedSources(sources).map((source) => [source.input, source.topic]);
     this.#inputs.replaceChildren(...(inputs.length ? [...inputs, ['everything', '#']] : []).map(([name, filter]) => (
       chip(name, changed({ ...NO_PAGE, ...NO_FIELDS, topic: filter, where: null, words: null, text: null }), filter === topic))));
+  }
+
+  async #addList() {
+    try {
+      const [name, where] = [await saveList(/** @type {FileList} */ (this.#file.files)[0]), this.#where.value.trim()];
+      const test = `${this.#query.kind === 'syslog' ? 'source' : '*_addr'} in @${name}`;
+      this.submit({ where: new RegExp(`@${name}\\b`).test(where) ? where : narrowed(where, test) });
+    } catch (error) {
+      this.node.after(notice('problem', messageOf(error)));
+    }
   }
 
   #showTimes() {

@@ -11,7 +11,7 @@ import { DAY_MS, fromAddress, toAddress } from './time.js';
  * @property {string} input
  * @property {'flow' | 'syslog' | 'other'} kind
  * @property {string | null} topic
- * @property {{index: number, topic: string, where: string | null, by: string[], sum: string[]}[]} summaries
+ * @property {{index: number, topic: string, where: string | null, by: string[], sum: string[], every_ms: number}[]} summaries
  */
 /**
  * @typedef {object} Query
@@ -51,6 +51,17 @@ export const durationMs = (text) => parseInt(text, 10) * UNIT_MS[text.slice(-1)]
 
 /** @param {AbortSignal} signal @returns {Promise<{now_ms: number, sources: Source[] | null}>} */
 export const getSources = (signal) => getJson('events/sources', signal);
+
+/**
+ * Returns the sources that store records. Inputs with the same topics count as one.
+ * @param {Source[]} sources
+ */
+export function storedSources(sources) {
+  return [...new Set(sources.flatMap(({ topic }) => topic ?? []))].map((topic) => {
+    const same = sources.filter((source) => source.topic === topic);
+    return { ...same[0], topic, input: same.map(({ input }) => input).join(', ') };
+  });
+}
 
 /**
  * Returns the parameters for a fixed time range.

@@ -4,6 +4,7 @@ import { changed, go } from './address.js';
 import { ApiError, getLines, messageOf } from './api.js';
 import { button, element, notice } from './dom.js';
 import { parseJson } from './event.js';
+import { listsOf } from './lists.js';
 
 /** @typedef {{incomplete: {reason: string, message: string}[], warnings: string[], matched: number}} End */
 /** @typedef {{first_ms: number, delay_ms: number, series: {key: unknown[], amounts: number[]}[], totals: number[], has_other: boolean}} Amounts */
@@ -20,11 +21,11 @@ import { parseJson } from './event.js';
 /**
  * Passes each line of a search to `receive`. Fails unless the engine reports the end of the result.
  * @param {object} search The search, as in the wire protocol.
- * @param {Record<string, string>} form `chart`, `page` or `live`, if needed.
+ * @param {Record<string, string>} form `chart`, `peaks`, `page` or `live`, if needed.
  * @param {AbortSignal} signal @param {Receiver} receive
  */
 export async function read(search, form, signal, receive) {
-  for await (const texts of getLines(`events/data?${new URLSearchParams({ search: JSON.stringify(search), ...form })}`, signal)) {
+  for await (const texts of getLines(`events/data?${new URLSearchParams({ search: JSON.stringify(search), ...form })}`, signal, listsOf(search))) {
     for (const text of texts) {
       signal.throwIfAborted();
       // Only keys need all their digits.
@@ -110,6 +111,16 @@ export class Searches {
     } finally {
       this.#count(-weight);
     }
+  }
+
+  /**
+   * Returns the rows of an aggregate, and its outcome.
+   * @param {object} search @param {Record<string, string>} form
+   */
+  async rows(search, form = {}) {
+    /** @type {Record<string, unknown>[]} */
+    const rows = [];
+    return { rows, end: await this.read(search, form, ({ row }) => row && rows.push(row)) };
   }
 
   /**

@@ -1,6 +1,6 @@
 // Suggests topics, field names and frequent values. They come from ordinary searches, so permissions apply.
 
-import { fieldNames, toEvent } from './event.js';
+import { CALCULATED, fieldNames, toEvent } from './event.js';
 import { fieldName, literal } from './filter.js';
 import { counted } from './format.js';
 import { times } from './query.js';
@@ -14,9 +14,15 @@ const VALUES_MAX = 1000;
 /** Values are counted over this time before the newest event, so that they appear quickly. */
 const VALUES_SPAN_MS = 300_000;
 /** A field, an operator, and the start of a value. */
-const COMPARISON = /(?:`([^`]*)`|([\w.]+))\s*(?:[=!<>]=|[<>]|\s(?:not\s+)?in\s*\{(?:[^{}]*,)?)\s*("(?:[^"\\]|\\.)*|[^\s"(){},=]*)$/i;
+const COMPARISON = /(?:`([^`]*)`|([\w.*]+))\s*(?:[=!<>]=|[<>]|\s(?:not\s+)?in\s*\{(?:[^{}]*,)?)\s*("(?:[^"\\]|\\.)*|[^\s"(){},=]*)$/i;
 /** The start of a field name, where a condition can begin. */
-const FIELD = /(?:^|[(!&|]|\b(?:and|or|not)\s)\s*([\w.]*)$/i;
+const FIELD = /(?:^|[(!&|]|\b(?:and|or|not)\s)\s*([\w.*]*)$/i;
+
+/**
+ * Returns a field of a flow, followed by those that a search derives from it.
+ * @param {string} name
+ */
+const withDerived = (name) => [name, ...(/^src_(addr|port|as)$/.test(name) ? [name.replace('src', '*')] : name === 'exporter' ? CALCULATED : [])];
 
 /**
  * Keeps the choices that contain the typed text, with those that start with it first.
@@ -93,12 +99,12 @@ export class Suggestions {
       return matching(before, comparison[3], (await this.#values(topic, name)).map(({ value, detail }) => ({ text: literal(name, value), detail })));
     }
     const isInText = /["']/.test(before.replace(/"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'/g, ''));
-    return matching(before, field?.[1] ?? '', field && !isInText ? (await this.fields(topic)).map((name) => ({ text: fieldName(name) })) : []);
+    return matching(before, field?.[1] ?? '', field && !isInText ? (await this.fields(topic)).flatMap(withDerived).map((name) => ({ text: fieldName(name) })) : []);
   }
 
   /** @param {string} topic @param {string} before @returns {Promise<Suggestion>} */
   async forGroups(topic, before) {
-    const names = (await this.fields(topic)).flatMap((name) => (name.endsWith('_addr') ? [name, `${name}/24/48`] : [name]));
+    const names = (await this.fields(topic)).flatMap(withDerived).flatMap((name) => (name.endsWith('_addr') ? [name, `${name}/24/48`] : [name]));
     return matching(before, before.split(',').at(-1)?.trimStart() ?? '', [...new Set([...names, 'topic'])].map((text) => ({ text })));
   }
 }

@@ -6,6 +6,7 @@ import { Chart, colorAt, swatch } from './chart.js';
 import { element, hasSelection, update } from './dom.js';
 import { valueText } from './filter.js';
 import { measure } from './format.js';
+import { serviceOf } from './names.js';
 import { between, getSources } from './query.js';
 import { clockText } from './time.js';
 
@@ -70,7 +71,7 @@ function table({ columns, key_count: keyCount, rank_column: rank, rows }, colors
     if (column >= keyCount) return element('td', { title: value ?? '' }, typeof value === 'number' ? measure(value) : value ?? '');
     const text = row.is_other ? (column === 0 ? 'other' : '') : keyText(columns[column], `${value ?? '(none)'}`);
     const mark = column === 0 && rank !== null ? [swatch(colors.get(row.id) ?? '')] : [];
-    return element('td', { class: 'text', title: text }, ...mark, element('bdi', {}, text));
+    return element('td', { class: 'text', title: text }, ...mark, element('bdi', { 'data-name': serviceOf(columns[column], Number(text)) }, text));
   });
   /** @param {'tbody' | 'tfoot'} name */
   const group = (name) => element(name, {}, ...rows.filter((row) => row.is_other === (name === 'tfoot')).map((row) => element('tr', {}, ...cells(row))));

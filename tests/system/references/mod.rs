@@ -1,5 +1,7 @@
 //! Compares the decoders with nfdump and the reference statsd, on the same datagrams from real exporters.
 
+mod questions;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -56,12 +58,17 @@ impl Collectors {
         self.sent += 1;
     }
 
-    /// Stops both collectors once they have read everything. Returns the payloads of the engine's events.
-    fn stop(mut self) -> Vec<Value> {
+    /// Stops the reference once both collectors have read everything.
+    fn stop_reference(&mut self) {
         wait_until("the reference to read", || unread_bytes(self.ports[1]) == Some(0));
         self.reference.terminate(WAIT_TIMEOUT);
         self.engine
             .wait_until("all datagrams", |report| report["ledger"]["inputs"][0]["datagrams"]["parsed"] == self.sent);
+    }
+
+    /// Stops both collectors. Returns the payloads of the engine's events.
+    fn stop(mut self) -> Vec<Value> {
+        self.stop_reference();
         self.engine.drain().assert_balanced();
         let mut export = Command::new(binaries::engine());
         let lines = capture(export.args(["log", "export", "--text", "--directory"]).arg(self.dir.path())).unwrap();
@@ -93,23 +100,27 @@ fn write_capture(path: &Path) {
     fs::write(path, file).unwrap();
 }
 
+/// Returns a function that prepares one of Debian's flow tools to run in `directory`, which gets a subdirectory `flows`.
+fn flow_tools(test: &str, directory: &Path) -> Option<impl Fn(&str, &str) -> Command> {
+    let packages = ["softflowd", "pmacct", "nfdump", "nfdump-sflow"];
+    let root = Suite::open("bookworm").and_then(|suite| suite.programs("flow-tools", &packages));
+    let root = root.inspect_err(|error| skipped(test, &error.to_string())).ok()?;
+    fs::create_dir(directory.join("flows")).unwrap();
+    Some(move |program: &str, arguments: &str| {
+        let mut command = child_command(root.join("usr").join(program));
+        command.env("LD_LIBRARY_PATH", root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH)));
+        command.args(arguments.split(' ')).current_dir(directory);
+        command
+    })
+}
+
 /// Relays an exporter's datagrams to the engine and to nfdump's `collector`, and compares the totals of each source
 /// address. `arguments` receives the exporter's working directory, which has `input.pcap`, and its destination.
 fn compare_flows(test: &str, (exporter, collector): (&str, &str), arguments: impl FnOnce(&Path, &str) -> String) {
-    let packages = ["softflowd", "pmacct", "nfdump", "nfdump-sflow"];
-    let root = match Suite::open("bookworm").and_then(|suite| suite.programs("flow-tools", &packages)) {
-        Ok(root) => root,
-        Err(error) => return skipped(test, &error.to_string()),
-    };
     let scratch = tempfile::tempdir().unwrap();
-    let command = |program: &str, arguments: &str| {
-        let mut command = child_command(root.join("usr").join(program));
-        command.env("LD_LIBRARY_PATH", root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH)));
-        command.args(arguments.split(' ')).current_dir(scratch.path());
-        command
-    };
+    let Some(command) = flow_tools(test, scratch.path()) else { return };
     write_capture(&scratch.path().join("input.pcap"));
-    fs::create_dir(scratch.path().join("flows")).unwrap();
+
     let input = "decode: flow, keep: none, summaries: [{topic: t, every: 24h, by: [src_addr], sum: [packets, bytes]}]";
     let mut collectors =
         Collectors::start(input, |port| command(collector, &format!("-b 127.0.0.1 -p {port} -w flows")));

@@ -2,6 +2,8 @@
 //!
 //! To use binaries that are already built, set `EVENTSTREAM_TEST_PROGRAMS` to their directory.
 
+mod camera;
+
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
@@ -11,6 +13,7 @@ use eventstream_support::process::{capture, workspace_root};
 use eventstream_support::signals::Stop;
 use eventstream_support::{Error, Result, browser};
 
+use self::camera::Camera;
 use crate::build::{self, Tools};
 use crate::demo::Demo;
 use crate::setup::Installer;
@@ -19,12 +22,21 @@ use crate::setup::Installer;
 const COLUMNS: usize = 120;
 const ROWS: usize = 32;
 /// Time for the charts to fill.
-const WARM_UP: Duration = Duration::from_secs(90);
+const WARM_UP: Duration = Duration::from_secs(150);
+/// Time for a view to load.
+const LOADING: Duration = Duration::from_secs(25);
+/// The file, the address and the height of each picture of the web page.
+const VIEWS: [(&str, &str, u32); 3] = [
+    ("web.png", "", 1200),
+    ("explore.png", "explore?range=170s&top=5", 980),
+    ("logs.png", "events?kind=syslog&range=3m&where=severity+<%3D+err", 900),
+];
 
 pub fn run(installer: Installer) -> Result<()> {
     let binaries = build::release(installer, Tools::Blast, false)?;
     let profile = tempfile::tempdir().map_err(|error| Error::of_io("temporary directory", &error))?;
-    let mut browser = browser::command(profile.path()).map_err(Error::failed)?;
+    let failed = |error| Error::of_io("the browser", &error);
+    let mut camera = Camera::start(&browser::command(profile.path()).map_err(Error::failed)?).map_err(failed)?;
     let (stop, images) = (Stop::on_signals()?, workspace_root().join("docs/images"));
     let Some(mut demo) = Demo::start(&binaries, &stop)? else { return Ok(()) };
     demo.simulate(WARM_UP, &stop)?;
@@ -34,27 +46,20 @@ pub fn run(installer: Installer) -> Result<()> {
 
     let mut top = std::process::Command::new(&binaries.eventstream);
     top.args(["top", "--once", "--size", &format!("{COLUMNS}x{ROWS}"), "--config"]).arg(demo.config_file());
-    write(&images.join("top.svg"), &svg(&capture(&mut top)?))?;
-    browser.args(["--window-size=1280,1200", "--hide-scrollbars", "--virtual-time-budget=3000"]);
-    browser.arg(format!("--screenshot={}", images.join("web.png").display())).arg(demo.page());
-    // The engine measures rates between requests, so the first visit shows none.
-    for _ in 0..2 {
-        std::thread::scope(|scope| {
-            let visit = scope.spawn(|| capture(&mut browser));
-            while !visit.is_finished() {
-                demo.simulate(Duration::from_secs(1), &stop)?;
-            }
-            visit.join().expect("running the browser does not panic")
-        })?;
+    write(&images.join("top.svg"), svg(&capture(&mut top)?))?;
+    for (file, address, height) in VIEWS {
+        camera.open(&(demo.page() + address), height).map_err(failed)?;
+        demo.simulate(LOADING, &stop)?;
+        write(&images.join(file), camera.png().map_err(failed)?)?;
     }
 
     demo.stop()?;
-    println!("Wrote top.svg and web.png to docs/images.");
+    println!("Wrote the pictures to docs/images.");
     Ok(())
 }
 
-fn write(path: &Path, text: &str) -> Result<()> {
-    let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, text));
+fn write(path: &Path, content: impl AsRef<[u8]>) -> Result<()> {
+    let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(path, content));
     written.map_err(|error| Error::of_io(&path.display().to_string(), &error))
 }
 

@@ -1,0 +1,130 @@
+// Loads the amounts of the top groups over time, from which the views draw charts and calculate statistics.
+
+import { colorAt } from './chart.js';
+import { toEvent } from './event.js';
+import { valueText } from './filter.js';
+import { times } from './query.js';
+import { edgesOf, ratesOf, settledCount, statistics, stepFor, sum } from './rates.js';
+import { DAY_MS, toAddress } from './time.js';
+
+/** @typedef {{label: string, color: string, key?: unknown[], amounts: number[]}} Group The group `other` has no key. */
+/** @typedef {{sinceMs: number, untilMs: number, nowMs: number}} Period */
+/**
+ * @typedef {object} Grouping
+ * @property {string[]} by
+ * @property {string} [field] The field to add up, in place of counting events.
+ * @property {number} top
+ * @property {boolean} spreads
+ * @property {number} windowMs The rows of a summary arrive once per window, so an interval must have whole windows.
+ */
+/** @typedef {Awaited<ReturnType<typeof loadSeries>>} Series */
+
+/** The default of `eventstream search --spread`. */
+const SPREAD_MS = 3_600_000;
+/** The longest interval for peaks and percentiles, as in billing. */
+export const BILLING_MS = 300_000;
+/** The engine's limit on the intervals of a chart, times its groups or ten. */
+const AMOUNTS_MAX = 1_100_000;
+
+/** @param {string} name @param {unknown} value */
+export const keyText = (name, value) => (value === null ? '(none)' : value === '' ? '(empty)' : valueText(name, value));
+
+/**
+ * Converts an amount that `parseJson` has kept as text because of its size.
+ * @param {unknown} amount
+ */
+export const toNumber = (amount) => (typeof amount === 'number' ? amount : Number(JSON.stringify(amount ?? 0)));
+
+/** @param {Group[]} groups */
+export const totalsOf = (groups) => groups[0]?.amounts.map((_, at) => sum(groups.map(({ amounts }) => amounts[at]))) ?? [];
+
+/** @param {import('./search.js').Amounts} amounts @param {string[]} by @returns {Group[]} */
+function groupsOf({ series, totals, has_other: hasOther }, by) {
+  const groups = series.map(({ key, amounts }, rank) => (
+    { key, label: key.map((value, at) => keyText(by[at], value)).join(', ') || 'all', color: colorAt(rank), amounts: amounts.map(toNumber) }));
+  const listed = totalsOf(groups);
+  return hasOther ? [...groups, { label: 'other', color: 'color-other', amounts: totals.map((total, at) => toNumber(total) - (listed[at] ?? 0)) }] : groups;
+}
+
+/**
+ * Returns the time at which the first event of some topics was stored, from `sinceMs` on.
+ * @param {import('./search.js').Searches} searches @param {string} topic @param {number} sinceMs
+ */
+export async function firstStoredMs(searches, topic, sinceMs) {
+  let firstMs = Infinity;
+  await searches.probe({ filter: topic, since: toAddress(Math.max(sinceMs, 0)), limit: 1 }, (line) => line.topic && (firstMs = toEvent(line).ms));
+  return firstMs;
+}
+
+/**
+ * Chooses the intervals for the statistics and for drawing, and returns them with the keys of the search.
+ * @param {Period} period @param {Grouping} grouping @param {number} longestMs The longest interval for the statistics.
+ */
+export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spreads, windowMs }, longestMs = BILLING_MS) {
+  // The future would lower the average.
+  const range = { sinceMs, untilMs: nowMs > sinceMs ? Math.min(untilMs, nowMs) : untilMs, nowMs };
+  const spanMs = range.untilMs - sinceMs;
+  const wantedMs = Math.min(stepFor(spanMs, windowMs), Math.ceil(longestMs / windowMs) * windowMs);
+  const stepMs = wantedMs * Math.ceil((spanMs / wantedMs) * (Math.max(by.length ? top : 1, 10) / AMOUNTS_MAX));
+  const drawnMs = stepFor(spanMs, stepMs);
+  const search = {
+    ...times(range), every: `${stepMs}ms`, by, sum: field ? [field] : [],
+    top: by.length ? top : null, spread: spreads ? `${Math.min(Math.max(SPREAD_MS, drawnMs), DAY_MS)}ms` : null,
+  };
+  return { range, stepMs, drawnMs, search, isCoarse: stepMs > wantedMs };
+}
+
+/**
+ * @param {import('./search.js').Searches} searches @param {object} selection The keys of the search that select events.
+ * @param {Period} period @param {Grouping} grouping @param {number} [longestMs]
+ */
+export async function loadSeries(searches, selection, period, grouping, longestMs) {
+  const [{ sinceMs, nowMs }, { by }, { range, stepMs, drawnMs, search, isCoarse }] = [period, grouping, planSeries(period, grouping, longestMs)];
+  if (isCoarse) searches.notify('warning', 'Peaks and percentiles use longer intervals than 5 minutes, so they are too low; choose a shorter time or fewer groups');
+  let [groups, delayMs] = [/** @type {Group[]} */ ([]), 0];
+  const end = await searches.read({ ...selection, ...search }, { chart: 'true' }, ({ chart }) => chart && ([groups, delayMs] = [groupsOf(chart, by), chart.delay_ms]));
+  const [edges, drawnEdges] = [edgesOf(range, stepMs), edgesOf(range, drawnMs)];
+  const settled = settledCount(edges, stepMs, nowMs - delayMs);
+  return {
+    groups, end, range, stepMs, drawnMs, delayMs, edges, drawnEdges, settled,
+    describe: (/** @type {number[]} */ amounts) => statistics(amounts, edges, stepMs, settled || amounts.length),
+    /**
+     * Returns the rates to draw, in fewer and longer intervals.
+     * @param {number[]} amounts @param {number} factor
+     */
+    drawn(amounts, factor) {
+      const sums = drawnEdges.slice(1).map(() => 0);
+      amounts.forEach((amount, at) => sums[Math.floor(edges[at] / drawnMs) - Math.floor(sinceMs / drawnMs)] += amount * factor);
+      return ratesOf(sums, drawnEdges, drawnMs);
+    },
+  };
+}
+
+/**
+ * Loads the period of the same length before `current`, unless the log does not cover it.
+ * @param {import('./search.js').Searches} searches @param {{filter: string}} selection @param {Series} current @param {Grouping} grouping
+ */
+export async function loadPrevious(searches, selection, { range: { sinceMs, untilMs, nowMs }, drawnEdges, drawnMs }, grouping) {
+  const spanMs = untilMs - sinceMs;
+  if (await firstStoredMs(searches, selection.filter, sinceMs - spanMs - DAY_MS) > sinceMs - spanMs + drawnMs) return undefined;
+  // A group may have had a much lower rank then.
+  const previous = await loadSeries(searches, selection, { sinceMs: Math.max(sinceMs - spanMs, 0), untilMs: sinceMs, nowMs }, { ...grouping, top: 100 }, Infinity);
+  const totals = totalsOf(previous.groups);
+  return {
+    average: totals.length ? previous.describe(totals).average : undefined,
+    /**
+     * Returns the average rate of a group, or `undefined` if that is unknown.
+     * @param {unknown[]} key
+     */
+    averageOf(key) {
+      const group = previous.groups.find((each) => JSON.stringify(each.key) === JSON.stringify(key));
+      return group ? previous.describe(group.amounts).average : previous.groups.at(-1)?.key && 0;
+    },
+    /** @param {number} factor @returns {import('./chart.js').Series | undefined} */
+    line(factor) {
+      const rates = previous.drawn(totals, factor);
+      const rateAt = (/** @type {number} */ ms) => rates[previous.drawnEdges.findLastIndex((edge) => edge <= ms - spanMs)] ?? null;
+      return totals.length ? { label: 'previous period', color: 'color-text', values: drawnEdges.slice(1).map((endMs, at) => rateAt((drawnEdges[at] + endMs) / 2)) } : undefined;
+    },
+  };
+}

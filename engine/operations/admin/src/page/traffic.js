@@ -1,0 +1,79 @@
+// Shows each input's stored events on the overview: their rate, their largest groups, and the usual first questions.
+
+import { go, link } from './address.js';
+import { poll, sleep } from './api.js';
+import { Chart, swatch } from './chart.js';
+import { element } from './dom.js';
+import { change, measure } from './format.js';
+import { between, durationMs, getSources, storedSources } from './query.js';
+import { Searches } from './search.js';
+import { firstStoredMs, loadPrevious, loadSeries, totalsOf } from './series.js';
+import { clockText, DAY_MS } from './time.js';
+
+/** @type {Record<string, [text: string, path: string, parameters: Record<string, string>][]>} By the kind of input. */
+const QUESTIONS = {
+  flow: [['Top sources', 'explore', { by: 'src_addr' }], ['Destinations', 'explore', { by: 'dst_addr' }], ['Services', 'explore', { by: 'dst_port,protocol' }], ['Fullest links', 'links', {}]],
+  syslog: [['Errors', 'events', { where: 'severity <= err' }], ['All logs', 'events', {}], ['Busiest hosts', 'explore', { by: 'hostname' }]],
+  other: [['Events', 'events', {}], ['Busiest topics', 'explore', { by: 'topic' }]],
+};
+const CHARTS = {
+  flow: { by: ['src_addr'], top: 5, field: 'bytes', spreads: true, windowMs: 1, unit: 'bit/s', factor: 8 },
+  syslog: { by: ['severity'], top: 8, spreads: false, windowMs: 1, unit: 'events/s', factor: 1 },
+};
+const RANGE_MS = durationMs('15m');
+const POLL_INTERVAL_MS = 1000;
+const REFRESH_MS = 10_000;
+/** The pause after a refresh, as a multiple of its duration, so that an open page keeps a busy engine mostly idle. */
+const PAUSE_FACTOR = 20;
+
+/** @param {ReturnType<typeof storedSources>[number]} source @param {AbortSignal} signal */
+function card({ input, kind, topic }, signal) {
+  const node = element('li', { class: `card ${kind}` }, element('header', {}, element('b', {}, input),
+    ...QUESTIONS[kind].map(([text, path, values]) => element('a', { href: link(path, { topic, ...values }) }, text))));
+  if (kind === 'other') return { node };
+  const [grouping, selection] = [CHARTS[kind], { filter: topic, both_directions: kind === 'flow' }];
+  const { by, unit, factor } = grouping;
+  const [headline, legend, notices] = [element('p', { class: 'quiet' }, 'Searching'), element('p', { class: 'legend' }), element('div')];
+  const chart = new Chart({ height: 150, isStacked: true, onZoom: (sinceMs, untilMs) => go(link('explore', { topic, by, ...between(sinceMs, untilMs) })) }, signal);
+  node.append(headline, chart.node, legend, notices);
+
+  /** @param {number} nowMs */
+  async function refresh(nowMs) {
+    const searches = new Searches(signal);
+    try {
+      // The time before a new input's first event would lower its rates.
+      const firstMs = await firstStoredMs(searches, topic, nowMs - DAY_MS);
+      const spanMs = firstMs === Infinity ? RANGE_MS : Math.min(Math.max(nowMs - firstMs, REFRESH_MS), RANGE_MS);
+      const series = await loadSeries(searches, selection, { sinceMs: nowMs - spanMs, untilMs: nowMs, nowMs }, grouping);
+      const previous = await loadPrevious(searches, selection, series, { ...grouping, by: [] });
+      const { groups, describe, drawn, edges, settled } = series;
+      if (groups.length && !settled && spanMs === RANGE_MS) searches.notify('warning', 'Traffic is reported late, so this rate may still rise');
+      const average = groups.length ? describe(totalsOf(groups)).average : 0;
+      headline.replaceChildren(element('span', { class: 'rate' }, measure(average * factor, unit)), ` from ${clockText(edges[0])} to ${clockText(settled ? edges[settled] : nowMs)}`,
+        previous?.average ? `, ${change(previous.average, average).text} against the previous period (dashed)` : '');
+      chart.draw({ times: series.drawnEdges, series: groups.map(({ label, color, amounts }) => ({ label, color, values: drawn(amounts, factor) })), reference: previous?.line(factor), unit });
+      legend.replaceChildren(...groups.map(({ label, color }) => element('span', {}, swatch(color), element('bdi', {}, label))));
+    } catch (error) {
+      searches.fail(error);
+    }
+    notices.replaceChildren(...searches.notices.children);
+  }
+  return { node, refresh };
+}
+
+/** @param {AbortSignal} signal @returns {import('./overview.js').Panel} */
+export function traffic(signal) {
+  const list = element('ul');
+  const node = element('section', { id: 'shortcuts', 'aria-label': 'Traffic and logs', hidden: true }, element('h2', {}, 'Traffic and logs'), list);
+  /** @type {ReturnType<typeof card>[] | undefined} */
+  let cards;
+  // The overview reports a lost connection, and the other views explain a refusal.
+  poll(signal, POLL_INTERVAL_MS, async () => {
+    const [startMs, { sources, now_ms: nowMs }] = [performance.now(), await getSources(signal)];
+    if (!cards) list.append(...(cards = storedSources(sources ?? []).map((source) => card(source, signal))).map((each) => each.node));
+    node.hidden = cards.length === 0;
+    for (const { refresh } of cards) await refresh?.(nowMs);
+    await sleep(REFRESH_MS + PAUSE_FACTOR * (performance.now() - startMs));
+  });
+  return { node };
+}

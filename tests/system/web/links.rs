@@ -1,0 +1,80 @@
+//! Questions about a week of traffic, answered from the summaries of the recipe `flow-history`.
+
+use std::time::UNIX_EPOCH;
+
+use eventstream::search::time;
+use eventstream_tests::recipe::Recipe;
+use serde_json::json;
+
+use super::browser::Browser;
+use super::{import, open};
+
+const WINDOW_S: u64 = 300;
+const WEEK_WINDOWS: u64 = 7 * 288;
+
+/// Returns the flows and the summary rows of a window. The uplink has the most traffic, but the branch is nearly full for
+/// five minutes of each hour. In the last two hours, twelve other links are fuller on average.
+fn window(start_s: u64, age: u64) -> Vec<String> {
+    let [start, end] =
+        [start_s, start_s + WINDOW_S].map(|seconds| time::shown(seconds * 1_000_000_000).replace(".000", ""));
+    let branch = if start_s.is_multiple_of(3600) { ("10.9.9.9", 874) } else { ("10.1.1.1", 10) };
+    let links =
+        [(1, "uplink", 10, ("10.2.2.2", if age < WEEK_WINDOWS { 3000 } else { 2000 })), (2, "branch <b>", 1, branch)];
+    let others = (3..15).map(|index| (index, "other", 1, ("10.3.3.3", 200))).filter(|_| age < 24);
+    let lines = links.into_iter().chain(others).flat_map(|(index, name, gigabits, (source, megabits))| {
+        let link = format!(
+            r#""exporter":"192.0.2.1","in_if":{index},"in_if_name":"{name}","in_if_speed":{gigabits}000000000"#
+        );
+        let (times, bytes) = (format!(r#""start":"{start}","end":"{end}""#), megabits * 125_000 * WINDOW_S);
+        let flow = format!(
+            r#"{{"format":"ipfix",{times},{link},"src_addr":"{source}","dst_addr":"10.0.0.1","bytes":{bytes}}}"#
+        );
+        let row = format!(r#"{{{times},{link},"count":1,"bytes":{bytes}}}"#);
+        [("default", "flows/192.0.2.1", flow, 1), ("summaries", "traffic/in_if", row, 2)].map(
+            |(stream, topic, payload, delay)| {
+                let time_ns = (start_s + delay * WINDOW_S) * 1_000_000_000;
+                format!(
+                    "{}\n",
+                    json!({"stream": stream, "topic": topic, "payload": payload, "received_time_ns": time_ns})
+                )
+            },
+        )
+    });
+    lines.collect()
+}
+
+/// Returns a column of the table.
+fn column(browser: &mut Browser, name: &str) -> Vec<String> {
+    browser.texts(&format!("#groups tbody td[data-label='{name}']"))
+}
+
+#[test]
+fn which_link_was_fullest_last_week_and_who_filled_it() {
+    let recipe = Recipe::install("flow-history");
+    let newest = UNIX_EPOCH.elapsed().unwrap().as_secs() / WINDOW_S - 2;
+    let windows = (0..2 * WEEK_WINDOWS).rev().flat_map(|age| window((newest - age) * WINDOW_S, age));
+    import(&recipe.path("/var/lib/eventstream"), windows);
+    let engine = recipe.engine().start();
+    let Some(mut browser) = open("which_link_was_fullest_last_week_and_who_filled_it", &engine, "") else { return };
+
+    browser.click("#view-links");
+    browser.wait_for_text("#groups tbody tr", "branch <b>");
+    assert_eq!(column(&mut browser, "95th percentile")[..2], ["874 Mbit/s", "3 Gbit/s"]);
+    assert_eq!(column(&mut browser, "peak utilization")[..2], ["87 %", "30 %"]);
+    browser.click("#groups a");
+    browser.wait_for_text("#groups .include", "10.9.9.9");
+    assert_eq!(browser.click_count, 2);
+
+    browser.click("#offered a[href*='traffic/in_if']");
+    browser.wait_for_text("#groups", "uplink");
+    assert_eq!(column(&mut browser, "95th percentile")[..2], ["3 Gbit/s", "874 Mbit/s"]);
+    browser.click("#compare");
+    browser.wait_for_text("#groups", "change");
+    assert_eq!(column(&mut browser, "change")[0], "+50 %");
+    assert_eq!(browser.texts("#notices"), [""]);
+    browser.visit("explore?topic=traffic/in_if&range=10d&compare=1");
+    browser.wait_for_text("#notices", "does not cover the previous period");
+    browser.visit("links?range=2h");
+    browser.wait_for_text("#groups tbody tr:first-child", "branch <b>");
+    engine.drain().assert_balanced();
+}
