@@ -151,7 +151,8 @@ impl Meter {
 
     /// Waits until the processes are idle, then returns the CPU time of the processes and the NAPI threads, in seconds.
     fn wait_until_idle(&self, stop: &Stop) -> Result<[f64; 2]> {
-        let total = |pids: &[Pid]| pids.iter().map(|pid| cpu_seconds(*pid)).sum::<Result<f64>>();
+        let total =
+            |pids: &[Pid]| pids.iter().map(|pid| Ok(process::cpu_time(*pid)?.as_secs_f64())).sum::<Result<f64>>();
         let deadline = Instant::now() + IDLE_TIMEOUT;
         loop {
             let before = total(&self.processes)?;
@@ -172,16 +173,4 @@ impl Meter {
     fn memory(&self, field: &str) -> Result<u64> {
         self.processes.iter().map(|pid| process::memory_bytes(*pid, field)).sum()
     }
-}
-
-/// Reads a process's CPU-time clock. It has nanosecond resolution, and includes threads that have exited.
-fn cpu_seconds(pid: Pid) -> Result<f64> {
-    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
-    // SAFETY: `clock` is a valid place for the result.
-    let is_found = unsafe { libc::clock_getcpuclockid(pid.as_raw_nonzero().get(), &raw mut clock) } == 0;
-    // SAFETY: `time` is a valid place for the result.
-    if !is_found || unsafe { libc::clock_gettime(clock, &raw mut time) } != 0 {
-        return Err(Error::failed(format!("cannot read the CPU time of process {}", pid.as_raw_nonzero())));
-    }
-    Ok(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
 }

@@ -3,6 +3,7 @@
 //! Run it with `cargo xtask bench storage`. As a test, it runs each case once with a small log.
 
 mod data;
+mod interfaces;
 mod months;
 mod peers;
 mod size;
@@ -27,12 +28,13 @@ struct Scale {
 /// A name, and the function that measures the case.
 type Case = (&'static str, fn(&str, Scale) -> Vec<Row>);
 
-const CASES: [Case; 11] = [
+const CASES: [Case; 12] = [
     ("size_raw_syslog", size::raw_syslog),
     ("size_decoded_syslog", size::decoded_syslog),
     ("size_decoded_flows", size::decoded_flows),
     ("flows", peers::flows),
     ("flights", peers::flights),
+    ("interfaces", interfaces::measure),
     ("stages", stages::flows),
     ("months", months::measure),
     ("ingest", speed::ingest),

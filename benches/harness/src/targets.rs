@@ -62,6 +62,7 @@ pub const TARGETS: &[Target] = &[
     ("storage/flows", "CPU, top sources", AtMost(0.25, "nfdump")),
     ("storage/flows", "CPU, top ports of a network", AtMost(0.25, "nfdump")),
     ("storage/flows", "CPU, one rare address", AtMost(0.25, "nfdump")),
+    ("storage/interfaces", "CPU, chart of 30 days", AtMost(1.0, "DuckDB")),
     ("storage/ingest", "throughput", AtLeast(0.9, "uncompressed")),
     ("storage/replay", "throughput", AtLeast(0.5, "uncompressed")),
     ("storage/startup", "time to READY", AtMost(1.3, "a tenth of the log")),

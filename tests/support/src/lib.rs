@@ -2,7 +2,7 @@
 //!
 //! This crate must not depend on the engine or on a C library, because `cargo xtask` builds it before installing
 //! anything.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod browser;
 pub mod cpus;

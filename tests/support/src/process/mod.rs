@@ -1,5 +1,6 @@
 //! Child processes: finding binaries, tying their lifetime to this process, and capturing their output.
 
+mod clock;
 mod output;
 mod running;
 
@@ -11,6 +12,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
+pub use self::clock::cpu_time;
 pub use self::output::{Line, Output};
 pub use self::running::{Daemon, Process, memory_bytes, port_of};
 use crate::signals::Stop;

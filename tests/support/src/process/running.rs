@@ -205,11 +205,8 @@ impl Process {
         self.wait()
     }
 
-    /// Returns the total CPU time of the process's live threads.
     pub fn cpu_time(&self) -> Duration {
-        let threads = fs::read_dir(format!("/proc/{}/task", self.id())).expect("the process is running");
-        let texts = threads.flatten().filter_map(|thread| fs::read_to_string(thread.path().join("schedstat")).ok());
-        Duration::from_nanos(texts.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok()).sum())
+        super::cpu_time(self.pid()).expect("the process is running")
     }
 
     pub fn resident_bytes(&self) -> u64 {
