@@ -31,8 +31,8 @@ pub fn text(engine: &Path, config: Option<&Path>, report: &Value, trials: &[Tria
     lines.extend(results(trials));
     let format = |(label, text): &Line| format!("{label:<15}{}\n", text.replace('\n', &format!("\n{:15}", "")));
     format!(
-        "Paste this into an issue:\n\n```text\n{}```\n\
-         Packets that the network loses at the very end of a run leave no gap: compare `received` with pkts-sofar.",
+        "Paste this into an issue:\n\n```text\n{}\
+         Packets that the network loses at the very end of a run leave no gap: compare `received` with pkts-sofar.\n```",
         String::from_iter(lines.iter().map(format))
     )
 }

@@ -44,7 +44,7 @@ struct Model {
 impl Model {
     /// Sends `per_tick` packets per tick, and then pauses. Each packet's latency is `per_tick` µs.
     fn run(&mut self, per_tick: u64, fault: Fault, random: &mut Rng) {
-        let length = if fault == Fault::Short { 15 } else { random.u64(100..110) };
+        let length = if fault == Fault::Short { random.u64(15..85) } else { random.u64(100..110) };
         let (mut received, mut missing, mut last_packet) = (0, 0, 0);
         for tick in 0..length + if fault == Fault::Interrupt { 0 } else { 50 } {
             let once = |wanted| u64::from(fault == wanted && tick == 70);

@@ -12,8 +12,8 @@ use super::{list, number};
 use crate::run::report::grouped;
 use crate::run::verdict::percentile_ns;
 
-/// Minimum time over which a rate is measured.
-const SECONDS_MIN: f64 = 2.0;
+/// Minimum time over which a rate is measured. The script sends for 10 s, so a shorter run may have broken the link.
+const SECONDS_MIN: f64 = 9.0;
 /// The engine is behind if this much traffic is queued for half of a run. In 10 s, an excess of 1 % causes that.
 const QUEUED_SECONDS_MAX: f64 = 0.05;
 
@@ -85,7 +85,9 @@ impl Trial {
             _ if !is_settled => unknown("the run was still in progress; stop pktgen first"),
             _ if !is_alone => unknown("other traffic arrived, or pktgen restarted without a pause of 5 s"),
             _ if run["missing"] != 0 => unknown(run["unknown_reason"].as_str().unwrap_or("packets are missing")),
-            None => unknown("the run was too short, or the engine reported too rarely; send for longer"),
+            None => {
+                unknown("the run was too short: the link failed, the engine reported too rarely, or it was under 10 s")
+            }
             Some(rate) if is_behind(rate) => Outcome::Queued,
             Some(_) => Outcome::Lossless,
         };
