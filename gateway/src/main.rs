@@ -305,7 +305,7 @@ async fn run(path: &Path, config: Config, prints_ready: bool) -> Result<(), Stri
     let signalled = signalled(config.bridges.iter().any(|bridge| bridge.target.is_file()))?;
     let stop = Arc::new(Stop::default());
     let address = config.status.as_ref().map(|status| status.address);
-    let is_restarted = config.bridges.iter().any(|bridge| bridge.is_in_engine_file);
+    let is_restarted = config.bridges.iter().all(|bridge| bridge.is_in_engine_file);
     let routers = config.snmp.clone().map(snmp::start).transpose()?.unwrap_or_default();
     let mut bridges = Bridges::start(config, &stop).map_err(|error| format!("{}: {error}", path.display()))?;
     let bound = match address {

@@ -30,7 +30,7 @@ settings! {
 impl Log {
     /// Returns the levels as `tracing` filter directives. The NATS library is limited to warnings.
     pub fn directives(&self) -> Result<String, String> {
-        let mut directives = String::from("async_nats=warn");
+        let mut directives = String::from("async_nats=warn,async_snmp=off");
         for (at, part) in self.level.as_deref().unwrap_or("info").split(',').map(str::trim).enumerate() {
             let (module, level) = part.split_once('=').map_or((None, part), |(module, level)| (Some(module), level));
             let (module, level) = (module.map(str::trim), level.trim());
@@ -65,7 +65,7 @@ mod tests {
     fn levels_apply_globally_or_per_module() {
         assert_eq!(
             directives("warn, target = debug").unwrap(),
-            "async_nats=warn,warn,eventstream_gateway::target=debug"
+            "async_nats=warn,async_snmp=off,warn,eventstream_gateway::target=debug"
         );
         for (wrong, named) in
             [("loud", "`loud` is not one of"), ("info, x=debug", "`x` is not one of"), ("info, warn", "MODULE=warn")]

@@ -11,7 +11,7 @@ use eventstream_settings::{
 use super::kinds::{PATH, STRING};
 use super::target::missing_feature;
 
-/// Each router has a thread, and a socket while it is polled. A process can usually open 1,024 files.
+/// Each router has a socket while it is polled. A process can usually open 1,024 files.
 const ROUTERS_MAX: usize = 900;
 const PORT: u16 = 161;
 const EXPORTER: Text<IpAddr> = text("an IP address", |text| {

@@ -5,8 +5,8 @@
 //! table  the CSV file
 //! ```
 //!
-//! - **Threads**: one for each router, so that none waits for another, and one that writes the file. They run until the
-//!   process exits.
+//! - **Threads**: each router has a task, so that none waits for another, and one thread writes the file. They run until
+//!   the process exits.
 //! - **Invariant**: only a complete poll replaces a router's rows.
 
 #[cfg(feature = "snmp")]
@@ -53,17 +53,18 @@ impl RouterStates {
 }
 
 pub fn start(config: Snmp) -> Result<RouterStates, String> {
-    let ((sender, polls), states) = (mpsc::sync_channel(config.routers.len()), RouterStates::default());
+    let ((sender, polls), states) = (mpsc::channel(), RouterStates::default());
     let failed = |error| format!("snmp: cannot start a thread: {error}");
     for router in config.routers.clone() {
         let sender = sender.clone();
-        let run = move || loop {
-            let result = poll(&router, config.timeout);
-            let delay = if result.is_ok() { config.interval } else { config.interval.min(RETRY_DELAY_MAX) };
-            let Ok(()) = sender.send((router.exporter, result)) else { return };
-            thread::sleep(delay);
-        };
-        thread::Builder::new().name("snmp".into()).spawn(run).map_err(failed)?;
+        tokio::spawn(async move {
+            loop {
+                let result = poll(&router, config.timeout).await;
+                let delay = if result.is_ok() { config.interval } else { config.interval.min(RETRY_DELAY_MAX) };
+                let Ok(()) = sender.send((router.exporter, result)) else { return };
+                tokio::time::sleep(delay).await;
+            }
+        });
     }
     let own = states.clone();
     thread::Builder::new().name("snmp-table".into()).spawn(move || write(&config, &polls, &own)).map_err(failed)?;
@@ -71,15 +72,16 @@ pub fn start(config: Snmp) -> Result<RouterStates, String> {
 }
 
 #[cfg(feature = "snmp")]
-fn poll(router: &Router, timeout: Duration) -> Poll {
-    // The library parses untrusted responses.
-    let result = std::panic::catch_unwind(|| agent::interfaces(router, timeout));
+async fn poll(router: &Router, timeout: Duration) -> Poll {
+    // The library parses untrusted responses, so a task contains its panics.
+    let own = router.clone();
+    let result = tokio::spawn(async move { agent::interfaces(&own, timeout).await }).await;
     let result = result.unwrap_or_else(|_| Err("the response cannot be decoded".to_owned()));
     result.map_err(|error| format!("{}: {error}", router.address()))
 }
 
 #[cfg(not(feature = "snmp"))]
-fn poll(_: &Router, _: Duration) -> Poll {
+async fn poll(_: &Router, _: Duration) -> Poll {
     Err("this gateway was built without SNMP".to_owned())
 }
 
@@ -103,7 +105,7 @@ fn write(config: &Snmp, polls: &Receiver<(IpAddr, Poll)>, states: &RouterStates)
                 Err(error) => tracing::warn!(%exporter, error, "cannot poll a router; retrying, and keeping its names"),
             }
         }
-        if written_at.is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL) {
+        if written_at.is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL) || !config.file.exists() {
             let result = table.save(&config.file, 2 * RENEWAL_INTERVAL);
             written_at = result.is_ok().then(Instant::now);
             if let Some(error) = result.err().filter(|_| error_log.allows()) {

@@ -116,7 +116,10 @@ impl Table {
 /// Quotes a router's text, on one line.
 fn cell(bytes: &[u8]) -> String {
     let is_invisible = |letter: char| letter.is_control() || matches!(letter, '\u{feff}' | '\u{200b}');
-    let text = String::from_utf8_lossy(bytes).replace(is_invisible, " ").replace('"', "\"\"");
+    // Bytes that are not UTF-8 are read as Latin-1, as the decoders do.
+    let letters =
+        bytes.utf8_chunks().flat_map(|it| it.valid().chars().chain(it.invalid().iter().copied().map(char::from)));
+    let text = String::from_iter(letters).replace(is_invisible, " ").replace('"', "\"\"");
     let text = text.trim();
     // The engine refuses a spreadsheet's failed formula, such as `#REF!`, which can end up in a router's configuration.
     let is_formula = text.starts_with('#') && !text.contains(|letter: char| letter == ' ' || letter.is_lowercase());

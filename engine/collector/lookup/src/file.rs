@@ -247,7 +247,7 @@ impl Loader {
         Self { running, ..Self::default() }
     }
 
-    /// Reads a file. If it `is_optional`, it may be missing.
+    /// Reads a file. If it `is_optional`, it may be missing or empty.
     pub fn load(&mut self, spec: &FileSpec, is_optional: bool) -> Result<Arc<TableFile>, String> {
         let earlier = self.loaded.iter().find(|(earlier, _)| earlier == spec).map(|(_, file)| file.clone());
         let file = match earlier.filter(|file| is_optional || file.status().error.is_none()) {
@@ -272,8 +272,11 @@ impl Loader {
             tracing::warn!(target: LOG_TARGET, file = %spec.path.display(), "reading this lookup table may exceed the memory limit");
         }
         let mut same_path = self.running.iter().filter(|file| file.spec.path == spec.path);
-        let (bytes, version) = match same_path.try_for_each(|file| file.check_growth()).and_then(|()| read_bytes(spec))
-        {
+        let read = same_path.try_for_each(|file| file.check_growth()).and_then(|()| match read_bytes(spec)? {
+            (bytes, _) if is_optional && bytes.is_empty() => Err(io::Error::new(ErrorKind::NotFound, "it is empty")),
+            read => Ok(read),
+        });
+        let (bytes, version) = match read {
             Ok(read) => read,
             Err(error) if is_optional && error.kind() == ErrorKind::NotFound => {
                 let running = running.or_else(|| self.running.iter().find(|file| file.supplies(spec)).cloned());

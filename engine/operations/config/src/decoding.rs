@@ -74,7 +74,7 @@ settings! {
         pub is_text: bool => Computed;
         /// Rules that turn parts of a message into fields. See docs/extract.md.
         pub extract: Vec<ExtractRule> => list(64, "rules", section()), sparse, only(TEXTUAL);
-        /// Lookups, which add fields from tables, MaxMind files or DNS before the filter. See docs/lookups.md.
+        /// Lookups, which add fields from tables, MaxMind files, DNS or SNMP before the filter. See docs/lookups.md.
         pub lookup: Vec<Lookup> => list(decode::LOOKUPS_MAX, "lookups", section()), sparse, only(DECODING);
         /// Filter that records must match, such as `severity <= info`. See docs/filters.md.
         pub filter as "where": Option<String> => nullable(string("a filter")), sparse, only(DECODING);

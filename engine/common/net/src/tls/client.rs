@@ -47,6 +47,10 @@ impl<'a> ClientFiles<'a> {
                     certificate_file.display()
                 )
             }
+            Error::InvalidCertificate(error) => format!(
+                "{}: {error}; the certificate must be X.509 version 3, for which `openssl x509 -req` needs `-extfile`",
+                certificate_file.display()
+            ),
             error => in_file(certificate_file)(error),
         })
     }

@@ -91,7 +91,8 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "lookup_table_missing",
         title: "Lookup table {} has not been loaded, so its lookups find nothing",
-        remedy: "Install the file, or remove the lookup. The engine reads it when it appears.",
+        remedy: "Install the file, or remove the lookup. The engine reads it when it appears. With `from: snmp`, \
+                 the gateway writes it, so check the gateway's log.",
         detect: |all, out| unread_tables(all, out, false),
         ..WARNING
     },
