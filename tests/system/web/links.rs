@@ -73,7 +73,11 @@ fn which_link_was_fullest_last_week_and_who_filled_it() {
     assert_eq!(column(&mut browser, "change")[0], "+50 %");
     assert_eq!(browser.texts("#notices"), [""]);
     browser.visit("explore?topic=traffic/in_if&range=10d&compare=1");
-    browser.wait_for_text("#notices", "does not cover the previous period");
+    browser.wait_for_text("#notices", "does not cover both periods");
+    browser.visit("links?range=365d");
+    browser.wait_for_text("#notices", "The stored traffic starts");
+    browser.wait_for_text("#groups", "branch");
+    assert_eq!(column(&mut browser, "95th percentile")[0], "874 Mbit/s");
     browser.visit("links?range=2h");
     browser.wait_for_text("#groups tbody tr:first-child", "branch <b>");
     engine.drain().assert_balanced();

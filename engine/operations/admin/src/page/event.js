@@ -62,7 +62,7 @@ export function addCalculated({ fields }) {
     (Number(JSON.stringify(first(`delta_${name}`, name))) * Number(first('sampling_ratio', 'sampling_rate') ?? 1)) / secondsFrom(first('delta_start', 'start')));
   const names = [...CALCULATED, ...REVERSE_RATES];
   [secondsFrom(fields.get('start')), 8 * rate('bytes'), rate('packets'), 8 * rate('reverse_bytes'), rate('reverse_packets')].forEach((value, at) => {
-    if (fields.has('format') && !fields.has(names[at]) && value >= 0 && value < Infinity) fields.set(names[at], Number(value.toFixed(value < 1e4 ? 3 : 0)));
+    if (fields.has('format') && !fields.has(names[at]) && value >= 0 && value < Infinity) fields.set(names[at], value);
   });
 }
 

@@ -12,7 +12,7 @@ import { isDetail, loadDetails, nameOf } from './names.js';
 import { chip, field, NO_FIELDS, QueryForm, rangeButtons, select, switchLink, textInput, zoom } from './query-form.js';
 import { loadQuery, readQuery, selection, times } from './query.js';
 import { Searches } from './search.js';
-import { keyText, loadPrevious, loadSeries, totalsOf } from './series.js';
+import { keyText, loadPrevious, loadSeries, totalsOf, warnOfGap } from './series.js';
 import { DAY_MS, rangeText, timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
@@ -67,7 +67,7 @@ function readOptions({ kind, sources, topic }) {
  * @param {Query} query
  */
 function summaryChips({ sources, topic, sinceMs, untilMs }) {
-  const offered = sources.filter((source) => source.summaries.some((each) => each.topic === topic) || (source.topic === topic && untilMs - sinceMs >= DAY_MS));
+  const offered = sources.filter((source) => source.summaries.some((each) => each.topic === topic) || (source.topic !== null && covers(topic, source.topic) && untilMs - sinceMs >= DAY_MS));
   const summaries = [...new Map(offered.flatMap((source) => source.summaries).map((each) => [each.topic, each])).values()];
   const chips = summaries.map((each) => (
     chip(`${viewOf(each).by.replaceAll(',', ' + ')} · ${duration(each.every_ms / 1000)}`, changed({ ...NO_FIELDS, topic: each.topic, where: null, words: null, text: null }), each.topic === topic)));
@@ -141,7 +141,8 @@ export async function mount(root, signal) {
     const series = await loadSeries(searches, selection(query), query, grouping);
     const { groups, edges, settled, stepMs, drawnMs } = series;
     const previous = options.compares ? await loadPrevious(searches, selection(query), series, grouping) : undefined;
-    if (options.compares && !previous) searches.notify('warning', 'The log does not cover the previous period, so there is no comparison');
+    if (options.compares && !previous) searches.notify('warning', 'The log does not cover both periods, so there is no comparison');
+    if (previous && unit.field) warnOfGap(searches, series, 'this period');
     showOutcome(series.end, unit.rate, series.range);
     chart.node.hidden = groups.length === 0;
     if (groups.length === 0) return await explainEmpty(query, searches, form.suggestions);

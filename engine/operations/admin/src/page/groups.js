@@ -67,7 +67,7 @@ export function distinctTable(query, options, rows) {
   const table = sortableTable('groups', [...by.length ? by : ['group'], `distinct ${distinct}`, 'events'], Math.max(by.length, 1));
   table.show(rows.filter((row) => !row.other).map((row) => [
     ...keyCells(query, options, { key: by.map((name) => row[`by_${name}`] ?? row[name] ?? null), label: 'all', color: '' }),
-    ...[row[`distinct_${distinct}`], row.count].map(toNumber).map(rate),
+    ...[Math.min(toNumber(row[`distinct_${distinct}`]), toNumber(row.count)), toNumber(row.count)].map(rate),
   ]));
   return table.node;
 }

@@ -12,9 +12,9 @@ import { chip, rangeButtons, RANGES, zoom } from './query-form.js';
 import { between, loadQuery, shared, storedSources } from './query.js';
 import { sum } from './rates.js';
 import { Searches } from './search.js';
-import { BILLING_MS, firstStoredMs, loadSeries, planSeries, toNumber, totalsOf } from './series.js';
+import { BILLING_MS, firstStoredMs, loadSeries, planSeries, toNumber, totalsOf, warnOfGap } from './series.js';
 import { percent, sortableTable } from './table.js';
-import { rangeText } from './time.js';
+import { rangeText, timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
 /** @typedef {Awaited<ReturnType<typeof loadLinks>>['links'][number]} Link */
@@ -37,11 +37,12 @@ async function placeOf(searches, { sources, topic, sinceMs, untilMs }, field) {
   const summaryOf = (/** @type {import('./query.js').Source} */ { summaries }) => summaries.find(({ by, sum: sums, where, every_ms: everyMs }) => (
     by.filter((name) => !isDetail(name, keys)).sort().join() === keys.join() && sums.includes('bytes') && everyMs === BILLING_MS && [null, CARRIED[field]].includes(where)));
   const summaries = sources.filter((source) => source.kind === 'flow' && (source.topic ?? '#') === topic).map(summaryOf);
-  const [rows, flows] = [summaries[0]?.topic, { topic, windowMs: 1 }];
+  const flowsMs = topic === '#' ? Infinity : await firstStoredMs(searches, topic, sinceMs);
+  const [rows, flows] = [summaries[0]?.topic, { field, topic, windowMs: 1, firstMs: flowsMs }];
   if (!rows || summaries.some((each) => each?.topic !== rows)) return flows;
-  const [rowsMs, flowsMs] = [await firstStoredMs(searches, rows, sinceMs), topic === '#' ? Infinity : await firstStoredMs(searches, topic, sinceMs)];
+  const rowsMs = await firstStoredMs(searches, rows, sinceMs);
   const needsFlows = rowsMs > flowsMs + ROW_DELAY_MS || (untilMs - flowsMs < SUMMARIZED_MS && flowsMs <= rowsMs + ROW_DELAY_MS);
-  return needsFlows ? flows : { topic: rows, windowMs: BILLING_MS };
+  return needsFlows ? flows : { field, topic: rows, windowMs: BILLING_MS, firstMs: rowsMs - ROW_DELAY_MS };
 }
 
 /**
@@ -65,17 +66,18 @@ function rank(rows, field) {
   return links.sort((one, other) => Math.sign(other.speed) - Math.sign(one.speed) || other.fill - one.fill);
 }
 
-/** @param {Searches} searches @param {Query} query @param {string} field */
-async function loadLinks(searches, query, field) {
+/** @param {Searches} searches @param {Query} query @param {Awaited<ReturnType<typeof placeOf>>} place */
+async function loadLinks(searches, query, { field, topic, windowMs }) {
   const by = ['exporter', field, `${field}_speed`];
-  const { topic, windowMs } = await placeOf(searches, query, field);
   const [selection, grouping] = [{ filter: topic, both_directions: true, where: CARRIED[field] }, { by, field: 'bytes', top: 1, spreads: true, windowMs }];
-  const all = rank((await searches.rows({ ...selection, ...planSeries(query, grouping).search, top: null }, { peaks: 'true' })).rows, field);
+  const { search, topMax } = planSeries(query, grouping);
+  const all = rank((await searches.rows({ ...selection, ...search, top: null }, { peaks: 'true' })).rows, field);
   if (all.length === 0) return { links: [], count: 0, unknown: [] };
-  const keys = all.slice(0, LINKS_MAX).map(({ key }) => key);
+  const groupCount = (/** @type {number} */ linkCount) => sum(all.slice(0, linkCount).map(({ rowCount }) => rowCount));
+  const keys = all.slice(0, LINKS_MAX).filter((_, at) => at === 0 || groupCount(at + 1) <= topMax).map(({ key }) => key);
   const where = [`${field} in {${keys.map(([, index]) => index)}}`, `(${filterFor(field, keys)})`, CARRIED[field]].filter(Boolean).join(' and ');
-  const top = Math.min(sum(all.slice(0, LINKS_MAX).map(({ rowCount }) => rowCount)), 100);
-  const series = await loadSeries(searches, { ...selection, where }, query, { ...grouping, top });
+  const series = await loadSeries(searches, { ...selection, where }, query, { ...grouping, top: groupCount(keys.length) });
+  warnOfGap(searches, series, 'this period');
   // These fields are optional.
   searches.warn(series.end.warnings.filter((text) => !/`(discarded|\w+_speed)`$/.test(text)));
   const details = await loadDetails(searches, topic, query, by.slice(0, 2), keys);
@@ -87,7 +89,7 @@ async function loadLinks(searches, query, field) {
     if (own.length === 0) return [];
     const [bits, percents] = [scaled(() => 8), scaled((then) => (then ? 800 / then : 0))];
     const names = key.map((value, index) => nameOf(by[index], details[at]) || String(value));
-    return [{ field, key, names, speed, series, bits, percents, rate: series.describe(bits), use: series.describe(percents) }];
+    return [{ field, key, names, speed: Number(details[at]?.get(by[2])) || speed, series, bits, percents, rate: series.describe(bits), use: series.describe(percents) }];
   });
   return { links, count: all.length, unknown: all.filter(({ speed }) => !speed).map(({ key }) => key[0]) };
 }
@@ -124,14 +126,23 @@ export async function mount(root, signal) {
     chips.append(...(inputs.length > 1 ? inputs : []).map(({ input, topic }) => chip(input, changed({ topic }), topic === query.topic)),
       ...Object.entries(RANGES).map(([range, text]) => chip(text, changed({ range, since: null, until: null }), range === query.range)));
     tools.append(rangeButtons(query));
+    const places = await Promise.all(Object.keys(CARRIED).map((field) => placeOf(searches, query, field)));
+    const firstMs = Math.min(...places.map((place) => place.firstMs));
+    // The time before the first flow would count as idle.
+    if (firstMs < query.untilMs && firstMs - query.sinceMs > Math.max((query.untilMs - query.sinceMs) / 100, BILLING_MS)) {
+      Object.assign(query, { range: 'custom', sinceMs: Math.min(firstMs, query.untilMs - BILLING_MS) });
+      searches.notify('hint', `The stored traffic starts at about ${timeText(firstMs)}, and so does this view`);
+    }
     caption.textContent = rangeText(query.sinceMs, query.untilMs);
-    const directions = await Promise.all(Object.keys(CARRIED).map((field) => loadLinks(searches, query, field)));
+    const directions = await Promise.all(places.map((place) => loadLinks(searches, query, place)));
     const links = directions.flatMap((each) => each.links).sort((one, other) => other.use.peak - one.use.peak || other.rate.peak - one.rate.peak);
     searches.signal.throwIfAborted();
     if (links.length === 0) return searches.setStatus('No stored flow of this time has an interface');
 
     const [{ speed, series }, unknown] = [links[0], [...new Set(directions.flatMap((each) => each.unknown))]];
     if (unknown.length) searches.notify('warning', `Interfaces without a speed are ranked last. Check gateway.snmp for ${counted(unknown.length, 'exporter')}, such as ${unknown.slice(0, 3).join(', ')}`);
+    const advice = places.some(({ windowMs }) => windowMs > 1) ? '; to see it, choose the last hour' : '';
+    if (query.nowMs - series.delayMs + 1000 < series.range.untilMs) searches.notify('hint', `The traffic of the last ${duration(Math.ceil(series.delayMs / 1000))} is incomplete${advice}`);
     searches.setStatus(`${speed ? 'Utilization in %' : 'bit/s'} of the fullest links`);
     const chart = new Chart({ height: 220, isStacked: false, onZoom: zoom }, signal);
     caption.before(chart.node);
@@ -139,10 +150,10 @@ export async function mount(root, signal) {
     const lines = links.slice(0, LINES_MAX).flatMap((one, index) => (one.series.drawnMs !== series.drawnMs || (speed && !one.speed) ? []
       : [{ label: [...one.names, directionOf(one)].join(' '), color: colorAt(index), values: one.series.drawn(speed ? one.percents : one.bits, 1) }]));
     chart.draw({ times: series.drawnEdges.slice(0, -1), series: lines, unit: speed ? '%' : 'bit/s' });
-    const table = sortableTable('groups', ['router', 'interface', 'direction', 'speed', 'average', '95th percentile', 'peak', '95th utilization', 'peak utilization'], 3);
+    const table = sortableTable('groups', ['router', 'interface', 'direction', 'latest speed', 'average', '95th percentile', 'peak', '95th utilization', 'peak utilization'], 3);
     table.show(links.map((one, index) => row(query, one, index)));
-    const isCut = directions.some(({ count }) => count > LINKS_MAX);
-    const chosen = isCut ? ` Each direction shows the ${LINKS_MAX} links with the highest peak.` : '';
+    const isCut = directions.some((each) => each.count > each.links.length);
+    const chosen = isCut ? ' Each direction shows only its fullest links.' : '';
     root.append(element('section', { class: 'card', 'aria-label': 'Links' }, table.node, element('p', { class: 'quiet caption' },
       `Select an interface or its peak to see who filled it. Peaks and percentiles use intervals of ${duration(series.stepMs / 1000)}.${chosen}`)));
   } catch (error) {

@@ -61,7 +61,7 @@ export class Searches {
     if (!this.signal.aborted) this.#status.textContent = text;
   }
 
-  /** @param {'warning' | 'problem'} severity @param {string} text */
+  /** @param {'hint' | 'warning' | 'problem'} severity @param {string} text */
   notify(severity, text) {
     if (this.signal.aborted || this.#shown.has(text)) return;
     this.#shown.add(text);

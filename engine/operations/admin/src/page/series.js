@@ -3,6 +3,7 @@
 import { colorAt } from './chart.js';
 import { toEvent } from './event.js';
 import { valueText } from './filter.js';
+import { duration } from './format.js';
 import { times } from './query.js';
 import { edgesOf, ratesOf, settledCount, statistics, stepFor, sum } from './rates.js';
 import { DAY_MS, toAddress } from './time.js';
@@ -23,7 +24,8 @@ import { DAY_MS, toAddress } from './time.js';
 const SPREAD_MS = 3_600_000;
 /** The longest interval for peaks and percentiles, as in billing. */
 export const BILLING_MS = 300_000;
-/** The engine's limit on the intervals of a chart, times its groups or ten. */
+/** The engine's limits on the intervals of a chart, and on those times its groups. */
+const INTERVALS_MAX = 110_000;
 const AMOUNTS_MAX = 1_100_000;
 
 /** @param {string} name @param {unknown} value */
@@ -65,13 +67,14 @@ export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spread
   const range = { sinceMs, untilMs: nowMs > sinceMs ? Math.min(untilMs, nowMs) : untilMs, nowMs };
   const spanMs = range.untilMs - sinceMs;
   const wantedMs = Math.min(stepFor(spanMs, windowMs), Math.ceil(longestMs / windowMs) * windowMs);
-  const stepMs = wantedMs * Math.ceil((spanMs / wantedMs) * (Math.max(by.length ? top : 1, 10) / AMOUNTS_MAX));
+  const stepMs = wantedMs * Math.ceil(spanMs / wantedMs / INTERVALS_MAX);
+  const topMax = Math.min(Math.floor(AMOUNTS_MAX / Math.ceil(spanMs / stepMs)), 100);
   const drawnMs = stepFor(spanMs, stepMs);
   const search = {
     ...times(range), every: `${stepMs}ms`, by, sum: field ? [field] : [],
-    top: by.length ? top : null, spread: spreads ? `${Math.min(Math.max(SPREAD_MS, drawnMs), DAY_MS)}ms` : null,
+    top: by.length ? Math.min(top, topMax) : null, spread: spreads ? `${Math.min(Math.max(SPREAD_MS, drawnMs), DAY_MS)}ms` : null,
   };
-  return { range, stepMs, drawnMs, search, isCoarse: stepMs > wantedMs };
+  return { range, stepMs, drawnMs, search, topMax, isCoarse: stepMs > wantedMs };
 }
 
 /**
@@ -79,8 +82,9 @@ export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spread
  * @param {Period} period @param {Grouping} grouping @param {number} [longestMs]
  */
 export async function loadSeries(searches, selection, period, grouping, longestMs) {
-  const [{ sinceMs, nowMs }, { by }, { range, stepMs, drawnMs, search, isCoarse }] = [period, grouping, planSeries(period, grouping, longestMs)];
-  if (isCoarse) searches.notify('warning', 'Peaks and percentiles use longer intervals than 5 minutes, so they are too low; choose a shorter time or fewer groups');
+  const [{ sinceMs, nowMs }, { by }, { range, stepMs, drawnMs, search, topMax, isCoarse }] = [period, grouping, planSeries(period, grouping, longestMs)];
+  if (isCoarse) searches.notify('warning', 'Peaks and percentiles use longer intervals than 5 minutes, so they are too low; choose a year or less');
+  if (by.length && grouping.top > topMax) searches.notify('hint', `A range of this length shows at most ${topMax} groups`);
   let [groups, delayMs] = [/** @type {Group[]} */ ([]), 0];
   const end = await searches.read({ ...selection, ...search }, { chart: 'true' }, ({ chart }) => chart && ([groups, delayMs] = [groupsOf(chart, by), chart.delay_ms]));
   const [edges, drawnEdges] = [edgesOf(range, stepMs), edgesOf(range, drawnMs)];
@@ -101,15 +105,26 @@ export async function loadSeries(searches, selection, period, grouping, longestM
 }
 
 /**
- * Loads the period of the same length before `current`, unless the log does not cover it.
+ * Warns if a tenth of a period in a row has no traffic, which may be an outage of the collector.
+ * @param {import('./search.js').Searches} searches @param {Series} series @param {string} name
+ */
+export function warnOfGap(searches, { groups, settled, stepMs }, name) {
+  let [length, longest] = [0, 0];
+  for (const amount of totalsOf(groups).slice(0, settled)) longest = Math.max(longest, length = amount ? 0 : length + 1);
+  if (10 * longest > settled) searches.notify('warning', `No traffic is stored for ${duration((longest * stepMs) / 1000)} of ${name}, which counts as 0`);
+}
+
+/**
+ * Loads the period of the same length before `current`, unless the log does not cover both.
  * @param {import('./search.js').Searches} searches @param {{filter: string}} selection @param {Series} current @param {Grouping} grouping
  */
-export async function loadPrevious(searches, selection, { range: { sinceMs, untilMs, nowMs }, drawnEdges, drawnMs }, grouping) {
+export async function loadPrevious(searches, selection, { range: { sinceMs, untilMs, nowMs }, drawnEdges, drawnMs, settled }, grouping) {
   const spanMs = untilMs - sinceMs;
-  if (await firstStoredMs(searches, selection.filter, sinceMs - spanMs - DAY_MS) > sinceMs - spanMs + drawnMs) return undefined;
+  if (!settled || await firstStoredMs(searches, selection.filter, sinceMs - spanMs - DAY_MS) > sinceMs - spanMs + drawnMs) return undefined;
   // A group may have had a much lower rank then.
   const previous = await loadSeries(searches, selection, { sinceMs: Math.max(sinceMs - spanMs, 0), untilMs: sinceMs, nowMs }, { ...grouping, top: 100 }, Infinity);
   const totals = totalsOf(previous.groups);
+  if (grouping.field && totals.length) warnOfGap(searches, previous, 'the previous period');
   return {
     average: totals.length ? previous.describe(totals).average : undefined,
     /**

@@ -2,7 +2,7 @@
 
 import { go, link } from './address.js';
 import { poll, sleep } from './api.js';
-import { Chart, swatch } from './chart.js';
+import { Chart, colorAt, swatch } from './chart.js';
 import { element } from './dom.js';
 import { change, measure } from './format.js';
 import { between, durationMs, getSources, storedSources } from './query.js';
@@ -20,6 +20,8 @@ const CHARTS = {
   flow: { by: ['src_addr'], top: 5, field: 'bytes', spreads: true, windowMs: 1, unit: 'bit/s', factor: 8 },
   syslog: { by: ['severity'], top: 8, spreads: false, windowMs: 1, unit: 'events/s', factor: 1 },
 };
+/** The color of each severity, from `emerg` to `debug`. */
+const SEVERITY_COLORS = [9, 4, 3, 7, 1, 6, 0, 8].map(colorAt);
 const RANGE_MS = durationMs('15m');
 const POLL_INTERVAL_MS = 1000;
 const REFRESH_MS = 10_000;
@@ -48,6 +50,7 @@ function card({ input, kind, topic }, signal) {
       const previous = await loadPrevious(searches, selection, series, { ...grouping, by: [] });
       const { groups, describe, drawn, edges, settled } = series;
       if (groups.length && !settled && spanMs === RANGE_MS) searches.notify('warning', 'Traffic is reported late, so this rate may still rise');
+      if (kind === 'syslog') for (const group of groups) group.color = SEVERITY_COLORS[Number(group.key?.[0] ?? NaN)] ?? 'color-other';
       const average = groups.length ? describe(totalsOf(groups)).average : 0;
       headline.replaceChildren(element('span', { class: 'rate' }, measure(average * factor, unit)), ` from ${clockText(edges[0])} to ${clockText(settled ? edges[settled] : nowMs)}`,
         previous?.average ? `, ${change(previous.average, average).text} against the previous period (dashed)` : '');
