@@ -8,7 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use async_snmp::{Auth, AuthProtocol, Client, Error, ErrorKind, Oid, PrivProtocol, Retry, UdpClient, UsmConfig, Value};
+use async_snmp::{
+    Auth, AuthProtocol, Client, Error, ErrorKind, MasterKeys, Oid, PrivProtocol, Retry, UdpClient, UsmConfig, Value,
+};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
 
 use super::Poll;
 use super::table::{Interface, TEXT_BYTES_MAX};
@@ -123,16 +127,21 @@ impl Walker<'_> {
 
 async fn connect(router: &Router, timeout: Duration) -> Result<UdpClient, String> {
     let auth = match &router.v3 {
-        Some(user) => security(user)?.into(),
+        Some(user) => {
+            // A key takes a megabyte of hashing, during which other routers' requests would time out.
+            static TURN: Mutex<()> = Mutex::const_new(());
+            let (_turn, own) = (TURN.lock().await, user.clone());
+            let keys = spawn_blocking(move || keys(&own)).await.map_err(|error| error.to_string())??;
+            UsmConfig::new(user.username.clone()).with_master_keys(keys).map_err(|error| error.to_string())?.into()
+        }
         None => Auth::v2c(secret(&router.community, &router.community_file)?),
     };
     let client = Client::builder(router.address(), auth).request_timeout(timeout).retry(Retry::none());
     client.connect().await.map_err(|error| describe(&error))
 }
 
-fn security(user: &User) -> Result<UsmConfig, String> {
-    let (config, password) =
-        (UsmConfig::new(user.username.clone()), secret(&user.auth_password, &user.auth_password_file)?);
+fn keys(user: &User) -> Result<MasterKeys, String> {
+    let password = secret(&user.auth_password, &user.auth_password_file)?;
     let auth = match user.auth {
         Authentication::Md5 => AuthProtocol::Md5,
         Authentication::Sha1 => AuthProtocol::Sha1,
@@ -141,8 +150,9 @@ fn security(user: &User) -> Result<UsmConfig, String> {
         Authentication::Sha384 => AuthProtocol::Sha384,
         Authentication::Sha512 => AuthProtocol::Sha512,
     };
+    let keys = MasterKeys::new(auth, &password).map_err(|error| error.to_string())?;
     let cipher = match user.privacy {
-        Privacy::None => return config.auth(auth, password).map_err(|error| error.to_string()),
+        Privacy::None => return Ok(keys),
         Privacy::Aes128 => PrivProtocol::Aes128,
         Privacy::Aes192 => PrivProtocol::Aes192Blumenthal,
         Privacy::Aes256 => PrivProtocol::Aes256Blumenthal,
@@ -150,7 +160,7 @@ fn security(user: &User) -> Result<UsmConfig, String> {
         Privacy::Aes256Cisco => PrivProtocol::Aes256Reeder,
     };
     let privacy_password = secret(&user.privacy_password, &user.privacy_password_file)?;
-    config.auth_priv(auth, password, cipher, privacy_password).map_err(|error| error.to_string())
+    keys.with_privacy(cipher, &privacy_password).map_err(|error| error.to_string())
 }
 
 fn secret(text: &Option<String>, file: &Option<PathBuf>) -> Result<Vec<u8>, String> {
@@ -162,7 +172,8 @@ fn describe(error: &Error) -> String {
     match error.kind() {
         // An agent ignores a request with a wrong community, or one that it cannot decrypt.
         ErrorKind::Timeout => {
-            "no response; check the address, the router's access list, and the credentials".to_owned()
+            "no response, or an invalid one; check the address, the router's access list, and the credentials"
+                .to_owned()
         }
         ErrorKind::Auth | ErrorKind::Report => {
             "authentication failed; check the user, protocols and passwords".to_owned()
