@@ -569,7 +569,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Lookup table NAME has not been loaded, so its lookups find nothing."
-          description: "Install the file, or remove the lookup. The engine reads it when it appears. `eventstream status` shows the details."
+          description: "Install the file, or remove the lookup. The engine reads it when it appears. With `from: snmp`, the gateway writes it, so check the gateway's log. `eventstream status` shows the details."
 
       - alert: EventStreamLookupTableStale
         expr: eventstream_condition{condition="lookup_table_stale"} == 1
