@@ -45,14 +45,15 @@ impl Model {
     /// Sends `per_tick` packets per tick, and then pauses. Each packet's latency is `per_tick` µs.
     fn run(&mut self, per_tick: u64, fault: Fault, random: &mut Rng) {
         let length = if fault == Fault::Short { random.u64(15..85) } else { random.u64(100..110) };
+        let (length, fault_tick) = if fault == Fault::Outage { (length + 60, 130) } else { (length, 70) };
         let (mut received, mut missing, mut last_packet) = (0, 0, 0);
         for tick in 0..length + if fault == Fault::Interrupt { 0 } else { 50 } {
-            let once = |wanted| u64::from(fault == wanted && tick == 70);
+            let once = |wanted| u64::from(fault == wanted && tick == fault_tick);
             let at_end = u64::from(fault == Fault::NicAtEnd && tick == length - 1);
             let gap = once(Fault::Wire) + once(Fault::Ring);
             let is_silent = match fault {
                 Fault::Restart => (62..70).contains(&tick),
-                Fault::Outage => (40..70).contains(&tick),
+                Fault::Outage => (100..130).contains(&tick),
                 _ => false,
             };
             let arrived = if tick < length && !is_silent { per_tick - gap - at_end } else { 0 };
