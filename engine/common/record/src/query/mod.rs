@@ -8,6 +8,7 @@ mod largest;
 mod matched;
 mod matcher;
 mod record;
+mod renumber;
 mod rows;
 mod screen;
 mod text;

@@ -1,13 +1,14 @@
 //! Counts and adds up the rows of a block one column at a time.
 //!
 //! Rows whose fields have the same types form a *class*. Within a class, the numbers and dictionary codes of the keys
-//! are combined into an index, if their ranges are small. Only one row for each index then has its key encoded.
+//! are combined into an index, if they have few values. Only one row for each index then has its key encoded.
 //!
 //! **Invariant**: the result is the same as for one row at a time.
 
 use super::Matched;
 use super::matcher::{Block, Compiled, instant};
 
+use super::renumber::Renumbering;
 use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, ROWS_MAX};
 use crate::summary::{Listed, Place, Scope, Summary};
 use crate::value::{FieldId, Record, Value};
@@ -23,6 +24,7 @@ pub(super) struct Totals {
     /// The amount of each row, for one sum after another.
     amounts: Vec<u64>,
     indexes: Vec<u32>,
+    renumbering: Renumbering,
     /// For each index, the count or one sum. All are zero between two calls.
     totals: Vec<u64>,
     /// The first row of each group.
@@ -85,6 +87,13 @@ impl Class<'_> {
             Some(self.cells[*field].kind_in(self.shape)?.is_numeric().then(|| self.cells[*field].all()))
         };
         self.summary.by.iter().filter_map(values).collect()
+    }
+
+    /// Returns whether the key has one or two stored values, of at most 32 bits.
+    fn key_fits_in_word(&self) -> bool {
+        let mut bounds =
+            self.summary.by.iter().filter_map(|field| self.cells[*field].bounds(self.block.reader, self.shape));
+        matches!(bounds.clone().count(), 1 | 2) && bounds.all(|bounds| *bounds.end() <= u32::MAX.into())
     }
 
     /// Computes an index for each row, such that rows with the same index have the same key. Returns the number of
@@ -174,7 +183,11 @@ impl Totals {
         let rows @ [_, ..] = candidates.as_deref().unwrap_or(rows) else { return };
         let width = 1 + 2 * sums.len();
         self.measures.clear();
-        let firsts = match class.index(rows, &mut self.indexes) {
+        let firsts = match class.index(rows, &mut self.indexes).or_else(|| {
+            let columns = numeric_key.as_ref().filter(|_| class.key_fits_in_word())?;
+            let key = |row: &u32| columns[0][*row as usize] << 32 | columns[columns.len() - 1][*row as usize];
+            self.renumbering.apply(|| rows.iter().map(key).collect(), &mut self.indexes)
+        }) {
             Some(1) => {
                 self.measures.push(rows.len() as u64);
                 self.measures.extend(self.amounts.chunks(rows.len()).flat_map(total));

@@ -72,7 +72,9 @@ impl Windowed {
     /// Gives up the first row of each new kind, whose text shows whether a sum mixes different summaries.
     pub(super) fn take_samples(&mut self, reader: &ColumnReader) -> Vec<u32> {
         let (mut samples, mut lengths) = (Vec::new(), vec![0; reader.shape_count()]);
+        let has_one_shape = reader.used_shapes().count() == 1;
         for (window, rows) in by_window(&self.runs, &self.rows) {
+            let rows = if has_one_shape { &rows[..1] } else { rows };
             let length_ns = window.end_ns - window.start_ns;
             for &row in
                 rows.iter().filter(|row| std::mem::replace(&mut lengths[reader.shape(**row)], length_ns) != length_ns)

@@ -83,7 +83,7 @@ pub fn assert_same_results(
     filter: Option<&str>,
     summary: Option<&SummarySpec>,
 ) -> Option<(Vec<u32>, String)> {
-    compare(payloads, || PayloadQuery::new(filter, summary, 1 << 20).ok())
+    compare(payloads, || PayloadQuery::new(filter, summary, 4 << 20).ok())
 }
 
 /// The same for a term as text and as a word. Returns the rows that have it as a word.

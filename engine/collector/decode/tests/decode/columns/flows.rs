@@ -77,3 +77,13 @@ fn rows_of_summaries() {
         compare(&rows, compile).unwrap();
     }
 }
+
+#[test]
+fn few_and_many_keys_that_are_far_apart() {
+    for count in [1, 70, 5000] {
+        let flows = Vec::from_iter(
+            (0..6000).map(|n| format!(r#"{{"exporter":"10.{}.0.1","in_if":{},"bytes":{n}}}"#, n % 5, n % count * 4001)),
+        );
+        assert_same_results(&flows, None, Some(&summary("exporter in_if", "bytes", ""))).unwrap();
+    }
+}
