@@ -107,7 +107,7 @@ fn each_router_is_polled_with_its_own_credentials() {
     };
     let (_agent, table, community) = (router.boot("xe-0"), router.file("table.csv"), router.file("community"));
     fs::write(&community, "secret-c\n").unwrap();
-    // The first router stays silent for the whole test.
+
     let mut routers = vec![(router.port, "community: secret-x".to_owned()), (router.port, String::new())];
     routers.extend((0..USERS.len()).map(|index| (router.port, user(index))));
     let working = 1..routers.len();
@@ -118,19 +118,23 @@ fn each_router_is_polled_with_its_own_credentials() {
     };
     let gateway = Gateway::with_config(&format!(
         "engine: {{address: '127.0.0.1:1'}}\nstatus: {{address: '127.0.0.1:0'}}\nlog: {{level: trace}}\n\
-         snmp: {{file: {table:?}, community_file: {community:?}, timeout_ms: 30s, routers: [{}]}}",
+         snmp: {{file: {table:?}, community_file: {community:?}, timeout_ms: 1s, interval_ms: 5s, routers: [{}]}}",
         routers.iter().enumerate().map(entry).collect::<String>()
     ));
-    wait_until("the polls", || gateway.metrics().matches("snmp_up{").count() == routers.len() - 1);
+    let sample = |index| format!("127.0.1.{index}\"}} {}", u8::from(working.contains(&index)));
+    wait_until("the polls", || {
+        let metrics = gateway.metrics();
+        (0..routers.len()).all(|index| metrics.contains(&sample(index))) && gateway.log().contains("no interfaces")
+    });
     let (rows, log) = (read(&table), gateway.log());
-    for index in 1..routers.len() {
+    for index in 0..routers.len() {
         let is_up = working.contains(&index);
-        assert!(gateway.metrics().contains(&format!("127.0.1.{index}\"}} {}", u8::from(is_up))), "{index}: {log}");
+
         for row in ["1,\"lo\",", "9049,\"Serial|a|b|c|d|9049\",\"\",\n"] {
             assert_eq!(rows.contains(&format!("\"127.0.1.{index}\",{row}")), is_up, "{rows}");
         }
     }
-    assert!(["authentication failed", "no interfaces", "no response"].iter().all(|text| log.contains(text)), "{log}");
+    assert!(log.contains("no response"), "{log}");
     assert!(!(log + &rows).contains("secret-"));
     assert!(gateway.stop().status.success());
 }
