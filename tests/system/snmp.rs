@@ -183,7 +183,7 @@ fn flows_keep_their_names_while_a_router_reboots() {
     let mut agent = router.boot("17");
     let flow = flow_named(&engine, port, Some("17"));
     let fields = ["in_if_description", "in_if_speed", "out_if_name", "out_if_description", "out_if_speed"];
-    let expected = json!(["a,\"b \u{fffd}", 100_000_000_000_u64, "Serial|a|b|c|d|9050", "#REF", 1_544_000]);
+    let expected = json!(["a,\"b ÿ", 100_000_000_000_u64, "Serial|a|b|c|d|9050", "#REF", 1_544_000]);
     assert_eq!(json!(fields.map(|name| &flow[name])), expected);
     agent.terminate(WAIT_TIMEOUT);
     agent = router.boot("xe-1");

@@ -61,6 +61,7 @@ fn which_link_was_fullest_last_week_and_who_filled_it() {
     browser.wait_for_text("#groups tbody tr", "branch <b>");
     assert_eq!(column(&mut browser, "95th percentile")[..2], ["874 Mbit/s", "3 Gbit/s"]);
     assert_eq!(column(&mut browser, "peak utilization")[..2], ["87 %", "30 %"]);
+    assert_eq!(column(&mut browser, "time without flows")[1..3], ["0 %", "99 %"]);
     browser.click("#groups a");
     browser.wait_for_text("#groups .include", "10.9.9.9");
     assert_eq!(browser.click_count, 2);
@@ -75,7 +76,7 @@ fn which_link_was_fullest_last_week_and_who_filled_it() {
     browser.visit("explore?topic=traffic/in_if&range=10d&compare=1");
     browser.wait_for_text("#notices", "does not cover both periods");
     browser.visit("links?range=365d");
-    browser.wait_for_text("#notices", "The stored traffic starts");
+    browser.wait_for_text("#notices", "no stored traffic before");
     browser.wait_for_text("#groups", "branch");
     assert_eq!(column(&mut browser, "95th percentile")[0], "874 Mbit/s");
     browser.visit("links?range=2h");

@@ -12,7 +12,7 @@ import { isDetail, loadDetails, nameOf } from './names.js';
 import { chip, field, NO_FIELDS, QueryForm, rangeButtons, select, switchLink, textInput, zoom } from './query-form.js';
 import { loadQuery, readQuery, selection, times } from './query.js';
 import { Searches } from './search.js';
-import { keyText, loadPrevious, loadSeries, totalsOf, warnOfGap } from './series.js';
+import { keyText, loadPrevious, loadSeries, totalsOf } from './series.js';
 import { DAY_MS, rangeText, timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
@@ -141,8 +141,7 @@ export async function mount(root, signal) {
     const series = await loadSeries(searches, selection(query), query, grouping);
     const { groups, edges, settled, stepMs, drawnMs } = series;
     const previous = options.compares ? await loadPrevious(searches, selection(query), series, grouping) : undefined;
-    if (options.compares && !previous) searches.notify('warning', 'The log does not cover both periods, so there is no comparison');
-    if (previous && unit.field) warnOfGap(searches, series, 'this period');
+    if (options.compares && !previous) searches.notify('warning', `${settled ? 'The log does not cover both periods' : 'This period is not complete yet'}, so there is no comparison`);
     showOutcome(series.end, unit.rate, series.range);
     chart.node.hidden = groups.length === 0;
     if (groups.length === 0) return await explainEmpty(query, searches, form.suggestions);

@@ -12,7 +12,7 @@ import { chip, rangeButtons, RANGES, zoom } from './query-form.js';
 import { between, loadQuery, shared, storedSources } from './query.js';
 import { sum } from './rates.js';
 import { Searches } from './search.js';
-import { BILLING_MS, firstStoredMs, loadSeries, planSeries, toNumber, totalsOf, warnOfGap } from './series.js';
+import { BILLING_MS, emptyPercent, firstStoredMs, loadSeries, planSeries, toNumber, totalsOf } from './series.js';
 import { percent, sortableTable } from './table.js';
 import { rangeText, timeText } from './time.js';
 
@@ -77,7 +77,6 @@ async function loadLinks(searches, query, { field, topic, windowMs }) {
   const keys = all.slice(0, LINKS_MAX).filter((_, at) => at === 0 || groupCount(at + 1) <= topMax).map(({ key }) => key);
   const where = [`${field} in {${keys.map(([, index]) => index)}}`, `(${filterFor(field, keys)})`, CARRIED[field]].filter(Boolean).join(' and ');
   const series = await loadSeries(searches, { ...selection, where }, query, { ...grouping, top: groupCount(keys.length) });
-  warnOfGap(searches, series, 'this period');
   // These fields are optional.
   searches.warn(series.end.warnings.filter((text) => !/`(discarded|\w+_speed)`$/.test(text)));
   const details = await loadDetails(searches, topic, query, by.slice(0, 2), keys);
@@ -99,7 +98,7 @@ const directionOf = ({ field }) => field.replace('_if', '');
 
 /** @param {Query} query @param {Link} one @param {number} index */
 function row(query, one, index) {
-  const { field, key, names, speed, series: { edges, stepMs }, rate, use } = one;
+  const { field, key, names, speed, series: { edges, stepMs, settled }, rate, use } = one;
   const explore = (/** @type {object} */ range) => link('explore', { ...shared(query), ...range, where: filterFor(field, [key]), by: 'src_addr,dst_addr', unit: 'bits' });
   const peakMs = edges[(speed ? one.percents : one.bits).reduce((best, amount, at, amounts) => (amount > amounts[best] ? at : best), 0)];
   const bits = (/** @type {number} */ number) => ({ text: measure(number, 'bit/s'), number });
@@ -112,6 +111,7 @@ function row(query, one, index) {
     bits(rate.p95),
     { ...bits(rate.peak), href: explore(between(peakMs, peakMs + stepMs)), title: 'Show who caused the peak' },
     ...[use.p95, use.peak].map((value) => (speed ? percent(value) : '')),
+    { ...percent(emptyPercent(one.bits, settled)), meter: undefined },
   ];
 }
 
@@ -131,7 +131,7 @@ export async function mount(root, signal) {
     // The time before the first flow would count as idle.
     if (firstMs < query.untilMs && firstMs - query.sinceMs > Math.max((query.untilMs - query.sinceMs) / 100, BILLING_MS)) {
       Object.assign(query, { range: 'custom', sinceMs: Math.min(firstMs, query.untilMs - BILLING_MS) });
-      searches.notify('hint', `The stored traffic starts at about ${timeText(firstMs)}, and so does this view`);
+      searches.notify('hint', `This range has no stored traffic before about ${timeText(firstMs)}, so the view starts there`);
     }
     caption.textContent = rangeText(query.sinceMs, query.untilMs);
     const directions = await Promise.all(places.map((place) => loadLinks(searches, query, place)));
@@ -150,12 +150,12 @@ export async function mount(root, signal) {
     const lines = links.slice(0, LINES_MAX).flatMap((one, index) => (one.series.drawnMs !== series.drawnMs || (speed && !one.speed) ? []
       : [{ label: [...one.names, directionOf(one)].join(' '), color: colorAt(index), values: one.series.drawn(speed ? one.percents : one.bits, 1) }]));
     chart.draw({ times: series.drawnEdges.slice(0, -1), series: lines, unit: speed ? '%' : 'bit/s' });
-    const table = sortableTable('groups', ['router', 'interface', 'direction', 'latest speed', 'average', '95th percentile', 'peak', '95th utilization', 'peak utilization'], 3);
+    const table = sortableTable('groups', ['router', 'interface', 'direction', 'latest speed', 'average', '95th percentile', 'peak', '95th utilization', 'peak utilization', 'time without flows'], 3);
     table.show(links.map((one, index) => row(query, one, index)));
     const isCut = directions.some((each) => each.count > each.links.length);
     const chosen = isCut ? ' Each direction shows only its fullest links.' : '';
     root.append(element('section', { class: 'card', 'aria-label': 'Links' }, table.node, element('p', { class: 'quiet caption' },
-      `Select an interface or its peak to see who filled it. Peaks and percentiles use intervals of ${duration(series.stepMs / 1000)}.${chosen}`)));
+      `Select an interface or its peak to see who filled it. Peaks and percentiles use intervals of ${duration(series.stepMs / 1000)}. Time without flows counts as idle.${chosen}`)));
   } catch (error) {
     searches.fail(error);
   }

@@ -3,7 +3,6 @@
 import { colorAt } from './chart.js';
 import { toEvent } from './event.js';
 import { valueText } from './filter.js';
-import { duration } from './format.js';
 import { times } from './query.js';
 import { edgesOf, ratesOf, settledCount, statistics, stepFor, sum } from './rates.js';
 import { DAY_MS, toAddress } from './time.js';
@@ -105,26 +104,24 @@ export async function loadSeries(searches, selection, period, grouping, longestM
 }
 
 /**
- * Warns if a tenth of a period in a row has no traffic, which may be an outage of the collector.
- * @param {import('./search.js').Searches} searches @param {Series} series @param {string} name
+ * Returns the share of the settled intervals that have no traffic, perhaps because of an outage.
+ * @param {number[]} amounts @param {number} settled
  */
-export function warnOfGap(searches, { groups, settled, stepMs }, name) {
-  let [length, longest] = [0, 0];
-  for (const amount of totalsOf(groups).slice(0, settled)) longest = Math.max(longest, length = amount ? 0 : length + 1);
-  if (10 * longest > settled) searches.notify('warning', `No traffic is stored for ${duration((longest * stepMs) / 1000)} of ${name}, which counts as 0`);
-}
+export const emptyPercent = (amounts, settled) => (100 * amounts.slice(0, settled).filter((amount) => !amount).length) / (settled || 1);
 
 /**
  * Loads the period of the same length before `current`, unless the log does not cover both.
  * @param {import('./search.js').Searches} searches @param {{filter: string}} selection @param {Series} current @param {Grouping} grouping
  */
-export async function loadPrevious(searches, selection, { range: { sinceMs, untilMs, nowMs }, drawnEdges, drawnMs, settled }, grouping) {
+export async function loadPrevious(searches, selection, current, grouping) {
+  const { range: { sinceMs, untilMs, nowMs }, drawnEdges, drawnMs, settled } = current;
   const spanMs = untilMs - sinceMs;
   if (!settled || await firstStoredMs(searches, selection.filter, sinceMs - spanMs - DAY_MS) > sinceMs - spanMs + drawnMs) return undefined;
   // A group may have had a much lower rank then.
   const previous = await loadSeries(searches, selection, { sinceMs: Math.max(sinceMs - spanMs, 0), untilMs: sinceMs, nowMs }, { ...grouping, top: 100 }, Infinity);
   const totals = totalsOf(previous.groups);
-  if (grouping.field && totals.length) warnOfGap(searches, previous, 'the previous period');
+  const [emptyThen, emptyNow] = [previous, current].map((each) => Math.round(emptyPercent(each.drawn(totalsOf(each.groups), 1), Math.floor((each.settled * each.stepMs) / each.drawnMs))));
+  if (grouping.field && Math.abs(emptyThen - emptyNow) > 2) searches.notify('warning', `No traffic is stored for ${emptyNow} % of this period and ${emptyThen} % of the previous one, which counts as 0`);
   return {
     average: totals.length ? previous.describe(totals).average : undefined,
     /**
