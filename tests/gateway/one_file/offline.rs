@@ -127,3 +127,25 @@ fn a_recipe_replaces_an_edited_file_only_with_force() {
     assert_eq!(target.read("eventstream.yaml.~1~"), "# mine");
     target.expect(&install[..5], 0, &[]);
 }
+
+#[test]
+fn a_recipe_that_would_delete_history_needs_force() {
+    // The command finds the shipped recipes relative to its binary.
+    let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let [binary, recipes] = ["bin/eventstream", "share/eventstream/recipes"].map(|path| root.path().join(path));
+    [&binary, &recipes].iter().for_each(|path| std::fs::create_dir_all(path.parent().unwrap()).unwrap());
+    let engine = eventstream_tests::binaries::engine();
+    std::fs::hard_link(engine, &binary).or_else(|_| std::fs::copy(engine, &binary).map(drop)).unwrap();
+    std::os::unix::fs::symlink(eventstream_support::recipe::directory(), recipes).unwrap();
+    let install = |arguments: &[&str]| {
+        std::process::Command::new(&binary)
+            .args(["recipe", "install", "--to"])
+            .arg(root.path())
+            .args(arguments)
+            .output()
+            .unwrap()
+    };
+    assert!(install(&["flow-history"]).status.success());
+    assert!(String::from_utf8_lossy(&install(&["syslog-to-files"]).stderr).contains("keeps more events"));
+    assert!(install(&["syslog-to-files", "--force"]).status.success());
+}

@@ -4,7 +4,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::ErrorKind;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -71,8 +71,25 @@ impl RecipeCommand {
             let advice = "with --force, it is replaced and kept as a backup";
             return Err(format!("{} has been edited, so nothing was installed; {advice}", path.display()));
         }
+        let installed = to.as_deref().unwrap_or(Path::new(CONFIG_DIRECTORY)).join(CONFIG_FILE);
+        if !force && shortens_retention(&installed, &source.join(CONFIG_FILE)) {
+            return Err(format!(
+                "{} keeps more events than this recipe, which would replace it and delete them; merge the two files, \
+                 or use --force",
+                installed.display()
+            ));
+        }
         if to.is_some() { files.iter().try_for_each(RecipeFile::install) } else { install_service(&source, &files) }
     }
+}
+
+fn shortens_retention(installed: &Path, recipe: &Path) -> bool {
+    let [Ok(old), Ok(new)] = [installed, recipe].map(|file| Config::load(file).map(|config| config.storage)) else {
+        return false;
+    };
+    let is_shorter =
+        new.policy.retention_bytes < old.policy.retention_bytes || new.policy.retention_age < old.policy.retention_age;
+    is_shorter && old.directory == new.directory && fs::read(installed).is_ok_and(|text| text != PACKAGED_CONFIG)
 }
 
 struct RecipeFile {
@@ -127,14 +144,24 @@ fn create_parent(file: &Path) -> Result<(), String> {
 
 fn install_service(source: &Path, files: &[RecipeFile]) -> Result<(), String> {
     let service_user = user::named("eventstream").ok().filter(|_| rustix::process::geteuid().is_root());
-    let group =
-        service_user.ok_or("this needs root and the package eventstream; to only copy the files, use --to")?.gid;
+    let service_user =
+        service_user.ok_or("this needs root and the package eventstream; to only copy the files, use --to")?;
+    let (owner, group) = (service_user.uid.as_raw(), service_user.gid.as_raw());
     let config = Config::load(source.join(CONFIG_FILE)).map_err(|errors| errors.to_string())?;
     for tls in config.inputs.iter().filter_map(|input| input.stream.tls.as_ref()) {
         if let Some((certificate, key)) = tls.cert_file.as_ref().zip(tls.key_file.as_ref())
             && !(certificate.exists() || key.exists())
         {
-            sign_certificate([certificate, key], group.as_raw())?;
+            sign_certificate([certificate, key], group)?;
+        }
+        // Root's check would pass, and the service would then fail to start.
+        let is_private = |file: fs::Metadata| file.uid() != owner && file.mode() & 0o044 == 0;
+        if let Some(file) = tls.cert_file.iter().chain(&tls.key_file).find(|file| file.metadata().is_ok_and(is_private))
+        {
+            return Err(format!(
+                "the service cannot read {}; give it the group eventstream and mode 640",
+                file.display()
+            ));
         }
     }
     CheckOptions { config: source.join(CONFIG_FILE), gateway: None, node: None, strict: false }.run()?;
@@ -145,7 +172,11 @@ fn install_service(source: &Path, files: &[RecipeFile]) -> Result<(), String> {
              that file, and run `systemctl stop eventstream-gateway`"
         );
     }
-    execute(Command::new("systemctl").args(["restart", "eventstream"]))?;
+    execute(Command::new("systemctl").args(["restart", "eventstream"])).map_err(|error| {
+        format!(
+            "{error}\nThe files are installed, but the service is down; `systemctl status eventstream` has the cause"
+        )
+    })?;
     if config.gateway_text().is_some() {
         execute(Command::new("systemctl").args(["start", "eventstream-bridges"]))?;
     }
@@ -159,7 +190,11 @@ fn sign_certificate(files @ [certificate, key]: [&Path; 2], group: u32) -> Resul
     command.args("req -x509 -newkey rsa:2048 -nodes -days 365 -addext basicConstraints=critical,CA:FALSE".split(' '));
     command.args(["-subj", &format!("/CN={host}"), "-addext", &format!("subjectAltName=DNS:{host}")]);
     execute(command.arg("-out").arg(certificate).arg("-keyout").arg(key)).map_err(|error| {
-        format!("cannot create {}: {error}; install openssl, or your own certificate", certificate.display())
+        format!(
+            "cannot create {}: {error}; install openssl, or your own certificate and {}",
+            certificate.display(),
+            key.display()
+        )
     })?;
     for file in files {
         chown(file, None, Some(group))

@@ -163,7 +163,7 @@ fn ports(config: &Config) -> Vec<Check> {
         .map(|(address, key, holder)| {
             let found = format!("{key}: {address} is in use: {holder}");
             Check::problem("ports", found, "the engine fails to start, or runs without this port")
-                .with_fix("stop that process, or choose another port")
+                .with_fix("stop that process, or choose another port; systemd may only be keeping it during a restart")
         })
         .collect();
     if checks.is_empty() {
