@@ -4,7 +4,6 @@
 //! boot count of an SNMPv3 agent that has restarted.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 

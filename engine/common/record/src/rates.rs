@@ -10,7 +10,7 @@ pub const CALCULATED_FIELDS: [&str; 3] = ["duration", "bits_per_s", "packets_per
 
 #[derive(Default)]
 pub(crate) struct Rates {
-    /// Those of the [`CALCULATED_FIELDS`] that the query uses.
+    /// The id of each of the [`CALCULATED_FIELDS`], if the query uses it.
     fields: [Option<FieldId>; 3],
     /// `format`, `start`, `delta_start`, `end`, `bytes` and `packets`.
     inputs: [FieldId; 6],

@@ -3,7 +3,6 @@
 use std::cmp::Ordering;
 
 use super::Table;
-
 use crate::scalars::Window;
 use crate::time;
 use crate::value::{Address, FieldId, Flag, Value, parse_mac};

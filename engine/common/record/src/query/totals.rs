@@ -7,7 +7,6 @@
 
 use super::Matched;
 use super::matcher::{Block, Compiled, instant};
-
 use super::renumber::Renumbering;
 use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, ROWS_MAX};
 use crate::summary::{Listed, Place, Scope, Summary};

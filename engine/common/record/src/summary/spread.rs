@@ -9,7 +9,6 @@ use std::time::Duration;
 use crate::error::SpecError;
 use crate::rows::Window;
 use crate::schema::{Schema, Warnings};
-
 use crate::value::{FieldId, Flag, Record, Value};
 
 /// Maximum ratio of `spread` to `every`, which bounds the work per flow.

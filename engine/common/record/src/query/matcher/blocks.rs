@@ -127,7 +127,7 @@ impl Matcher {
     }
 
     /// Finds the query's fields in a block, and the shapes for which they are not enough. Returns for each shape
-    /// whether it is [`Windowed`].
+    /// whether it is a summary's row that can be added up from its columns.
     fn open(&mut self, reader: &ColumnReader) -> Vec<bool> {
         for Direction { cells, names, .. } in &mut self.directions {
             cells.iter_mut().zip(names).for_each(|(cells, name)| cells.open(reader, name.as_bytes()));
