@@ -29,7 +29,7 @@ const WINDOW: &[Declaration] = &[
     ("partial", Kind::Any, "`true` if the window was cut short or extended, or may lack records."),
 ];
 
-const ALL_STATISTICS: &[Declaration] = &[
+const OPTIONAL_STATISTICS: &[Declaration] = &[
     ("median, std, sum_squares", Kind::Number, "Timers, with `statistics: all`."),
     (
         "count_90, mean_90, sum_90, sum_squares_90",
@@ -39,9 +39,9 @@ const ALL_STATISTICS: &[Declaration] = &[
     (
         "whole.value, whole.count",
         Kind::Number,
-        "With `statistics: all`, after a reload or restart within the flush: each statistic, including the earlier rows.",
+        "After a reload or restart within the flush: each statistic, including the earlier rows.",
     ),
-    ("interval", Kind::Number, "With `statistics: all`: the flush interval in seconds."),
+    ("interval", Kind::Number, "In a partial row, or with `statistics: all`: the flush interval in seconds."),
 ];
 
 const SUMMARY: &[Declaration] = &[
@@ -87,7 +87,7 @@ fn page() -> String {
         section("syslog", "One record per [message](../decoders.md).", &[&syslog::DECLARED, RAW, MESSAGE]),
         section("text", "One record per [line](../decoders.md).", &[&text::DECLARED, MESSAGE]),
         section("flow", "One record per [flow](../flows.md) or sampled packet.", &[&flow::DECLARED]),
-        section("statsd", statsd_text, &[&statsd::DECLARED, &statsd::TIMER_DECLARED, ALL_STATISTICS, WINDOW]),
+        section("statsd", statsd_text, &[&statsd::DECLARED, &statsd::TIMER_DECLARED, OPTIONAL_STATISTICS, WINDOW]),
         section("Summary rows", summary_text, &[WINDOW, SUMMARY]),
         section("Alert events", alert_text, &[RATES, &summary::ALERT_DECLARED]),
     ];

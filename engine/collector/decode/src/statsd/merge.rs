@@ -226,7 +226,7 @@ impl SeriesMerger {
         shares.sort_by(|a, b| a.key.cmp(&b.key));
         let due_ns = Window::at(window.end_ns - 1, plan.flush).end_ns;
         let mut earlier = std::mem::take(&mut self.earlier);
-        earlier.retain(|_, parts| plan.has_all_statistics && parts.iter().all(|part| part.due_ns == due_ns));
+        earlier.retain(|_, parts| parts.iter().all(|part| part.due_ns == due_ns));
         let is_large = shares.iter().map(|share| share.values.len()).sum::<usize>() > EXACT_VALUES_MAX;
         let mut writer = RowWriter::new(&plan.topic, &plan.columns, window);
         let mut gauges = Vec::new();
@@ -249,16 +249,23 @@ impl SeriesMerger {
                 self.gauges.insert(shares[0].key.clone(), Remembered { value: 0.0, updated_ns, sender });
             }
             let (mut row, key) = (writer.row(&values, &metric, false), &shares[0].key);
-            if plan.names_sender && sender != Address::default() {
+            let mut append = |member: String| {
                 row.payload.pop();
-                row.payload.extend(format!(r#","sender":"{}"}}"#, sender.ip()).bytes());
+                row.payload.extend(format!(",{member}}}").bytes());
+            };
+            if plan.names_sender && sender != Address::default() {
+                append(format!(r#""sender":"{}""#, sender.ip()));
+            }
+            // The gateway needs the interval to find the flush that a partial row belongs to.
+            if window.is_partial && !plan.has_all_statistics {
+                append(format!(r#""interval":{}"#, plan.flush.as_secs_f64()));
             }
             if let Some(parts) = earlier.get(key) {
                 let parts = parts.iter().map(|part| part.clone().into_share(key.clone()));
                 writer.add_whole(&mut row, &self.measure(&Vec::from_iter(parts.chain(shares.iter().cloned()))).1);
             }
             let has_values = shares.iter().any(|share| share.measures.count > 0.0);
-            if is_last && has_values && plan.has_all_statistics && metric_type != MetricType::Gauge {
+            if is_last && has_values && metric_type != MetricType::Gauge {
                 earlier.entry(key.clone()).or_default().push(EarlierPart::new(shares, due_ns, is_large));
             }
             if let (Ok(name), Ok(tags), true) = (str::from_utf8(name), str::from_utf8(tags), has_values) {

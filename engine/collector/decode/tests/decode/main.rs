@@ -127,11 +127,15 @@ impl Input {
 
     /// Closes the window of the first aggregation, and returns its rows.
     fn flush(&mut self) -> Vec<Value> {
+        self.flush_window(Window::at(NOW_NS, Duration::from_secs(10)))
+    }
+
+    fn flush_window(&mut self, window: Window) -> Vec<Value> {
         let mut partial = self.plan.aggregations()[0].partial();
         for agent in &mut self.agents {
             assert!(agent.swap(&mut partial) && self.mergers[0].absorb(&mut partial));
         }
-        let report = self.mergers[0].finish(Window::at(NOW_NS, Duration::from_secs(10)), true).next().unwrap();
+        let report = self.mergers[0].finish(window, true).next().unwrap();
         self.topics.extend(report.rows.iter().map(|row| row.topic.clone()));
         report.rows.iter().map(|row| serde_json::from_slice(&row.payload).unwrap()).collect()
     }

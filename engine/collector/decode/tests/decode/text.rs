@@ -1,9 +1,11 @@
 //! The statsd and JSON decoders, and topics.
 
+use std::time::Duration;
+
 use eventstream_decode::*;
 use serde_json::json;
 
-use crate::{Input, assert_fields};
+use crate::{Input, NOW_NS, Window, assert_fields};
 
 #[test]
 fn a_value_stays_within_one_topic_level() {
@@ -78,6 +80,24 @@ fn the_later_rows_of_a_cut_flush_have_the_statistics_of_all_parts() {
     let timer = json!({"count": 4, "sum": 2501, "min": 1, "max": 900, "median": 800});
     assert_fields(&wholes, &[json!({"value": 101}), timer, json!({"value": 3})]);
     assert!(run("c:1|c", other_flush).iter().all(|row| row["whole"].is_null()));
+}
+
+#[test]
+fn a_cut_flush_can_be_joined_with_default_statistics() {
+    let (flush, mut saved) = (Window::at(NOW_NS, Duration::from_secs(10)), Vec::new());
+    let cut_ns = flush.start_ns + 2_000_000_000;
+    let parts = [("c:100|c", Window { end_ns: cut_ns, ..flush }), ("c:1|c", Window { start_ns: cut_ns, ..flush })];
+    let rows = parts.map(|(line, window)| {
+        let mut input = Input::of(Decoder::Statsd);
+        input.mergers[0].inherit(std::mem::take(&mut saved));
+        input.send(line);
+        let rows = input.flush_window(Window { is_partial: true, ..window });
+        saved = input.mergers.remove(0).into_gauges();
+        rows
+    });
+    let expected =
+        [json!({"value": 100, "interval": 10}), json!({"value": 1, "interval": 10, "whole": {"value": 101}})];
+    assert_fields(&rows.concat(), &expected);
 }
 
 #[test]
