@@ -147,5 +147,13 @@ fn a_recipe_that_would_delete_history_needs_force() {
     };
     assert!(install(&["flow-history"]).status.success());
     assert!(String::from_utf8_lossy(&install(&["syslog-to-files"]).stderr).contains("keeps more events"));
+    let (history, own) =
+        (std::fs::read_to_string(root.path().join("eventstream.yaml")).unwrap(), root.path().join("own"));
+    std::fs::create_dir(&own).unwrap();
+    // The first age is that of a stream. An age of 0 keeps events forever.
+    for (old, new, is_accepted) in [("366d", "30d", false), ("90d", "0", true)] {
+        std::fs::write(own.join("eventstream.yaml"), history.replace(old, new)).unwrap();
+        assert_eq!(install(&[own.to_str().unwrap()]).status.success(), is_accepted, "{old} to {new}");
+    }
     assert!(install(&["syslog-to-files", "--force"]).status.success());
 }

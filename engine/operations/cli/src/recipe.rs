@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use eventstream_config::Config;
 
@@ -54,7 +55,9 @@ impl RecipeCommand {
         let binary = std::env::current_exe().map_err(|error| format!("cannot locate this binary: {error}"))?;
         let recipes = binary.ancestors().nth(2).unwrap_or(Path::new("/usr")).join("share/eventstream/recipes");
         let Self::Install { name, force, to } = self else {
-            return entries(&recipes)?.iter().try_for_each(|recipe| {
+            let advice =
+                "without a package, pass a directory from the repository's configs/recipes to `recipe install`";
+            return entries(&recipes).map_err(|error| format!("{error}; {advice}"))?.iter().try_for_each(|recipe| {
                 let text = fs::read_to_string(recipe.join(CONFIG_FILE)).map_err(at(recipe))?;
                 let summary = text.lines().next().unwrap_or_default().trim_start_matches(['#', ' ']);
                 print(format!("{:24} {summary}", recipe.file_name().unwrap_or_default().to_string_lossy()))
@@ -87,8 +90,13 @@ fn shortens_retention(installed: &Path, recipe: &Path) -> bool {
     let [Ok(old), Ok(new)] = [installed, recipe].map(|file| Config::load(file).map(|config| config.storage)) else {
         return false;
     };
-    let is_shorter =
-        new.policy.retention_bytes < old.policy.retention_bytes || new.policy.retention_age < old.policy.retention_age;
+    // A stream that the recipe lacks keeps its limits.
+    let is_shorter = old.policies().any(|(name, old)| {
+        new.policies().find(|(other, _)| *other == name).is_some_and(|(_, new)| {
+            let [old_age, new_age] = [old, new].map(|policy| policy.retention_age.unwrap_or(Duration::MAX));
+            new.retention_bytes < old.retention_bytes || new_age < old_age
+        })
+    });
     is_shorter && old.directory == new.directory && fs::read(installed).is_ok_and(|text| text != PACKAGED_CONFIG)
 }
 
