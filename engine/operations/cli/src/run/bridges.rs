@@ -20,6 +20,7 @@ use eventstream_core::runtime::lock;
 use eventstream_server::publish::own_address;
 use eventstream_storage::TopicFilter;
 use nix::unistd::{Gid, getegid, geteuid, getgroups, setgroups};
+use tokio::sync::Notify;
 
 use super::LOG_TARGET;
 use super::gateway::ChildGateway;
@@ -44,6 +45,8 @@ struct BridgeSupervisor {
     is_serving: bool,
     warnings: Vec<String>,
     child: ChildGateway,
+    /// Wakes the supervising task, which sleeps while there is no gateway to watch.
+    changed: Arc<Notify>,
 }
 
 impl Bridges {
@@ -72,12 +75,14 @@ impl Bridges {
         let (this, mut supervisor) = (self.clone(), lock(&self.0));
         supervisor.is_serving = true;
         supervisor.apply(&control, true);
+        let changed = supervisor.changed.clone();
         async move {
             loop {
-                if this.0.try_lock().is_ok_and(|it| !it.child.is_idle() || it.retry_at.is_some()) {
-                    let (this, control) = (this.clone(), control.clone());
-                    let _ = tokio::task::spawn_blocking(move || lock(&this.0).step(&control)).await;
+                if this.0.try_lock().is_ok_and(|it| it.child.is_idle() && it.retry_at.is_none()) {
+                    changed.notified().await;
                 }
+                let (this, control) = (this.clone(), control.clone());
+                let _ = tokio::task::spawn_blocking(move || lock(&this.0).step(&control)).await;
                 tokio::time::sleep(STEP_INTERVAL).await;
             }
         }
@@ -198,6 +203,7 @@ impl BridgeSupervisor {
         self.retry_at = error.is_some().then(|| Instant::now() + REVIEW_INTERVAL);
         control.expect_bridges(bridges);
         control.set_gateway_error(error);
+        self.changed.notify_one();
     }
 }
 
