@@ -59,6 +59,8 @@ pub enum Persistence {
     Nothing,
     /// Writes events to disk, with the receiver's default sync policy.
     Log,
+    /// The same, but without the engine's compression.
+    Uncompressed,
     /// Syncs after every batch.
     Synced,
 }
@@ -157,6 +159,7 @@ impl Candidate {
         parts.extend((!self.traffic.is_empty()).then(|| format!("`blast {}`", self.traffic)));
         parts.extend(match (self.receiver, self.persistence) {
             (Receiver::Engine(_), Persistence::Log) => Some("event log, synced every 5 ms and compressed".to_owned()),
+            (Receiver::Engine(_), Persistence::Uncompressed) => Some("event log with `compression: none`".to_owned()),
             (Receiver::Engine(_), Persistence::Synced) => Some("event log with `fsync: always`".to_owned()),
             _ => None,
         });

@@ -90,6 +90,8 @@ const TCP: Candidate = Candidate::new("engine", Receiver::Engine(Backend::Tcp));
 const NATS: Candidate = Candidate::new("NATS, one CPU", Receiver::Server(Server::Nats));
 const NATS_UNPINNED: Candidate = Candidate { name: "NATS, all CPUs", is_pinned: false, ..NATS };
 const LOGGING: Candidate = Candidate { persistence: Persistence::Log, ..TCP };
+/// Writes as many bytes as the disk loop. The payloads are all alike, so compression hides the speed of the disk.
+const UNCOMPRESSED: Candidate = Candidate { name: "uncompressed", persistence: Persistence::Uncompressed, ..TCP };
 const SYNCING: Candidate = Candidate { persistence: Persistence::Synced, outstanding: 1_024, ..TCP };
 const CLUSTER: Candidate = Candidate { outstanding: 1_024, ..Candidate::new("three nodes", Receiver::Cluster) };
 const DISK: Candidate = Candidate::new("disk loop", Receiver::Disk(Writes::Overlapped));
@@ -203,10 +205,10 @@ pub const CASES: &[Case] = &[
         "Ten subscribers, with and without another one that never reads.",
         &[Candidate { name: "one stalled", stopped: 1, ..FAN }, Candidate { name: "all reading", ..FAN }],
     ),
-    stream("log_64b", "64-byte events, written to the event log.", &[LOGGING, DISK]),
+    stream("log_64b", "64-byte events, written to the event log.", &[LOGGING, UNCOMPRESSED, DISK]),
     Case {
         load: Load::Stream(Stream { payload_bytes: 1_006, ..SMALL }),
-        ..stream("log_1k", "1,024-byte events, written to the event log.", &[LOGGING, DISK])
+        ..stream("log_1k", "1,024-byte events, written to the event log.", &[LOGGING, UNCOMPRESSED, DISK])
     },
     acknowledged(
         "log_always",

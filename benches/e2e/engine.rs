@@ -181,8 +181,12 @@ impl Engine<'_> {
             text += "topics: [{name: load/000000, class: transactional}]\n";
         }
         if persistence != Persistence::Nothing || !self.cluster.is_empty() {
-            let fsync = if persistence == Persistence::Synced { ", fsync: always" } else { "" };
-            text += &format!("storage: {{directory: {directory}/data{fsync}}}\n");
+            let keys = match persistence {
+                Persistence::Nothing | Persistence::Log => "",
+                Persistence::Uncompressed => ", compression: none",
+                Persistence::Synced => ", fsync: always",
+            };
+            text += &format!("storage: {{directory: {directory}/data{keys}}}\n");
         }
         text
     }

@@ -186,14 +186,29 @@ pub fn compare(
     rows
 }
 
-pub fn flows(case: &str, scale: Scale) -> Vec<Row> {
+/// Sends flows to a new engine. Returns its data directory, the number of flows and their costs.
+fn store_flows(scale: Scale) -> (DataDir, u64, Costs) {
     let (dir, [port]) = (DataDir::new(), ports::free_ports());
     let input = format!("inputs: [{{udp_port: {port}, decode: flow, topic: flows}}]\n");
     let setup = Setup::default().config(&dir.storage("")).config(&input);
     let engine = setup.start();
     let count = send_flows(port, if scale.is_measured { 20 * scale.events } else { scale.events }, FLOWS_PER_SECOND);
     let ours = of_engine(scale, (&setup, engine), &dir, count, &FLOW_QUERIES);
-    let peers = [("nfdump", of_nfdump(scale, count)), ("DuckDB", of_duckdb(scale, &dir, &FLOW_QUERIES))];
+    (dir, count, ours)
+}
+
+pub fn flows(case: &str, scale: Scale) -> Vec<Row> {
+    let (dir, count, mut ours) = store_flows(scale);
+    let mut nfdump = of_nfdump(scale, count);
+    if let Some(theirs) = &mut nfdump {
+        // Storing takes much longer than the queries, so it has fewer rounds.
+        let without_queries = Scale { rounds: 0, ..scale };
+        for _ in 1..scale.rounds.min(3) {
+            ours.storing_ns.extend(store_flows(without_queries).2.storing_ns);
+            theirs.storing_ns.extend(of_nfdump(without_queries, count).unwrap().storing_ns);
+        }
+    }
+    let peers = [("nfdump", nfdump), ("DuckDB", of_duckdb(scale, &dir, &FLOW_QUERIES))];
     peers.into_iter().flat_map(|peer| compare(case, count, &FLOW_QUERIES, &ours, peer)).collect()
 }
 
