@@ -30,6 +30,8 @@ const UNMERGEABLE: Doubt = "several events have values for it that cannot be add
 const UNORDERED: Doubt = "its rows use several connections, so their total may not arrive last; set `lanes: 1`, and send \
                           each series to one node";
 const UNSEEN: Doubt = "this gateway has not seen the first part of its window, or no longer remembers it";
+const UNALIGNED: Doubt = "its statsd row is partial and has no `interval`, so it may replace the previous flush; upgrade \
+                          the engine, and keep that field in the bridge's `shape`";
 
 /// The way in which two values of a point combine.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,6 +68,8 @@ pub struct Row {
     pub is_cut: bool,
     /// Whether it continues a summary's window, whose first part may have gone to an earlier process.
     pub needs_first_part: bool,
+    /// Whether it is a part of a statsd flush whose end is unknown.
+    pub is_unaligned: bool,
     /// Whether its values include those of the earlier rows of its series.
     pub is_cumulative: bool,
     /// The number of a timer's values.
@@ -215,7 +219,8 @@ impl Merge<'_> {
                 )
             }
         };
-        if let Some(doubt) = doubt.or(self.lacks_rows.then_some(UNSEEN)).filter(|_| !self.is_repeated) {
+        let doubt = doubt.or(self.lacks_rows.then_some(UNSEEN)).or(self.row.is_unaligned.then_some(UNALIGNED));
+        if let Some(doubt) = doubt.filter(|_| !self.is_repeated) {
             self.doubt.get_or_insert_with(|| (path.to_owned(), doubt));
         }
         let seconds = point.window_ns[1].saturating_sub(point.window_ns[0]).max(self.row.interval_ns) as f64 / 1e9;

@@ -170,6 +170,7 @@ impl Paths {
                     .fold(self.connection.into(), |hash, text| xxh3_64_with_seed(text.as_bytes(), hash)),
                 window_ns: [row.start_ns, row.end_ns],
                 is_cut: row.end_ns != flush_end_ns(record, &row),
+                is_unaligned: plain.is_partial && !has("interval"),
                 is_cumulative: !own.0.is_empty(),
                 weight: Amount { value: record.number("count").unwrap_or(0.0), own: own.number("count") },
                 ..plain

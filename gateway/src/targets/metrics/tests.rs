@@ -139,6 +139,7 @@ fn statsd_rows_for_one_point_are_merged_or_reported() {
             0,
         ),
         (vec![cut("a", "counter", ten), rest("a", "counter", ten), rest("a", "counter", whole)], "other=5 other=25", 0),
+        (vec![rest("a", "gauge", ten).replace(r#""interval":5,"#, "")], "other=10", 1),
         (vec![cut("a", "gauge", ten), rest("a", "gauge", five)], "other=5", 0),
         (vec![of("a", "gauge", ten), of("b", "gauge", five)], "other=5", 1),
         (

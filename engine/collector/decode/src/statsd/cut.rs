@@ -5,6 +5,7 @@
 
 use eventstream_record::value::{Address, finite};
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::MetricType;
 use super::merge::{Key, Share, total};
@@ -18,6 +19,8 @@ pub(super) const EXACT_VALUES_MAX: usize = 65_536;
 pub(super) struct EarlierPart {
     /// The time at which the flush is due.
     pub(super) due_ns: i64,
+    /// The hash of the topic of the part's row. Older versions did not save it.
+    topic_hash: Option<u64>,
     /// The bits of the sum, the count, the minimum and the maximum.
     measure_bits: [u64; 4],
     /// The bits of each different value or member, and its count.
@@ -26,7 +29,7 @@ pub(super) struct EarlierPart {
 }
 
 impl EarlierPart {
-    pub(super) fn new(shares: &[Share], due_ns: i64, is_large: bool) -> Self {
+    pub(super) fn new(shares: &[Share], topic: &str, due_ns: i64, is_large: bool) -> Self {
         let is_rounded = is_large && shares[0].key.metric_type == MetricType::Timer;
         let stored = shares.iter().flat_map(|share| &share.values);
         let mut values =
@@ -46,7 +49,13 @@ impl EarlierPart {
             each(|it| it.max).fold(f64::MIN, f64::max),
         ];
         let is_bucketed = is_rounded || shares.iter().any(|share| share.is_bucketed);
-        Self { due_ns, measure_bits: measures.map(f64::to_bits), values, is_bucketed }
+        let topic_hash = Some(xxh3_64(topic.as_bytes()));
+        Self { due_ns, topic_hash, measure_bits: measures.map(f64::to_bits), values, is_bucketed }
+    }
+
+    /// Returns whether a row on `topic` continues this part. Readers add up the rows of different topics themselves.
+    pub(super) fn is_continued_on(&self, topic: &str) -> bool {
+        self.topic_hash.is_none_or(|hash| hash == xxh3_64(topic.as_bytes()))
     }
 
     pub(super) fn into_share(self, key: Key) -> Share {

@@ -239,7 +239,7 @@ impl SeriesMerger {
                 Metric { schema, source, name, tags, metric_type, is_milliseconds: false, text, value, weight };
             let previous = self.gauges.get(&shares[0].key).map_or((0.0, 0), |old| (old.value, old.updated_ns));
             let sender = shares[0].sender;
-            let (measurement, mut values) = self.measure(shares);
+            let (mut measurement, mut values) = self.measure(shares);
             (usize::from(!plan.is_per_source)..4).for_each(|field| values[field] = metric.get(field));
             if plan.has_all_statistics {
                 values[plan.columns.len() - 1] = Value::number(plan.flush.as_secs_f64());
@@ -260,13 +260,20 @@ impl SeriesMerger {
             if window.is_partial && !plan.has_all_statistics {
                 append(format!(r#""interval":{}"#, plan.flush.as_secs_f64()));
             }
-            if let Some(parts) = earlier.get(key) {
-                let parts = parts.iter().map(|part| part.clone().into_share(key.clone()));
-                writer.add_whole(&mut row, &self.measure(&Vec::from_iter(parts.chain(shares.iter().cloned()))).1);
+            let parts = earlier.get(key).into_iter().flatten().filter(|part| part.is_continued_on(&row.topic));
+            let mut parts = Vec::from_iter(parts.map(|part| part.clone().into_share(key.clone())));
+            if !parts.is_empty() {
+                parts.extend_from_slice(shares);
+                let (whole, values) = self.measure(&parts);
+                writer.add_whole(&mut row, &values);
+                // The observer adds up the parts of the other types.
+                if let Measurement::Set(size) = whole {
+                    measurement = Measurement::Set(size);
+                }
             }
             let has_values = shares.iter().any(|share| share.measures.count > 0.0);
             if is_last && has_values && metric_type != MetricType::Gauge {
-                earlier.entry(key.clone()).or_default().push(EarlierPart::new(shares, due_ns, is_large));
+                earlier.entry(key.clone()).or_default().push(EarlierPart::new(shares, &row.topic, due_ns, is_large));
             }
             if let (Ok(name), Ok(tags), true) = (str::from_utf8(name), str::from_utf8(tags), has_values) {
                 let latest = |get: fn(&Measures) -> i64| shares.iter().map(|share| get(&share.measures)).max();

@@ -23,7 +23,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use eventstream_decode::{Counts, Decoder, Exporters, Merger, Plan, Processor, Shed, Spec, Step, Totals};
+use eventstream_decode::{
+    Counts, Decoder, Exporters, Measurement, Merger, Plan, Processor, SeriesUpdate, Shed, Spec, Step, Totals,
+};
 use eventstream_record::Window;
 use serde_json::Value;
 
@@ -43,6 +45,8 @@ struct Input {
     totals: Totals,
     buffer_bytes: usize,
     topics: Vec<String>,
+    /// The sizes of the statsd sets, as the Prometheus page receives them.
+    set_sizes: Vec<f64>,
     shed: Shed,
     port: u16,
     now_ns: i64,
@@ -79,6 +83,7 @@ impl Input {
             totals: Totals::default(),
             buffer_bytes: 2048,
             topics: Vec::new(),
+            set_sizes: Vec::new(),
             shed: Shed::Nothing,
             port: 5000,
             now_ns: NOW_NS,
@@ -135,7 +140,12 @@ impl Input {
         for agent in &mut self.agents {
             assert!(agent.swap(&mut partial) && self.mergers[0].absorb(&mut partial));
         }
-        let report = self.mergers[0].finish(window, true).next().unwrap();
+        let mut observe = |update: SeriesUpdate<'_>| {
+            if let Measurement::Set(size) = update.measurement {
+                self.set_sizes.push(size);
+            }
+        };
+        let report = self.mergers[0].finish_with(window, true, &mut observe).next().unwrap();
         self.topics.extend(report.rows.iter().map(|row| row.topic.clone()));
         report.rows.iter().map(|row| serde_json::from_slice(&row.payload).unwrap()).collect()
     }

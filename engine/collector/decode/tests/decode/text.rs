@@ -62,12 +62,13 @@ fn the_order_of_tags_splits_no_series_in_any_style() {
 fn the_later_rows_of_a_cut_flush_have_the_statistics_of_all_parts() {
     let repeat_idle = vec![MetricType::Set];
     let spec = Spec { has_all_statistics: true, repeat_idle, max_values: 100, ..Spec::new(Decoder::Statsd, "m") };
-    let mut saved = "[]".to_owned();
+    let (mut saved, mut set_sizes) = ("[]".to_owned(), Vec::new());
     let mut run = |lines: &str, later_ns: &str| {
         let mut input = Input::new(spec.clone());
         input.mergers[0].inherit(serde_json::from_str(&saved.replace(r#""due_ns":"#, later_ns)).unwrap());
         input.send(lines);
         let rows = input.flush();
+        set_sizes.append(&mut input.set_sizes);
         saved = serde_json::to_string(&input.mergers.remove(0).into_gauges()).unwrap();
         rows
     };
@@ -80,23 +81,27 @@ fn the_later_rows_of_a_cut_flush_have_the_statistics_of_all_parts() {
     let timer = json!({"count": 4, "sum": 2501, "min": 1, "max": 900, "median": 800});
     assert_fields(&wholes, &[json!({"value": 101}), timer, json!({"value": 3})]);
     assert!(run("c:1|c", other_flush).iter().all(|row| row["whole"].is_null()));
+    assert_eq!(set_sizes, [2.0, 3.0]);
 }
 
 #[test]
 fn a_cut_flush_can_be_joined_with_default_statistics() {
     let (flush, mut saved) = (Window::at(NOW_NS, Duration::from_secs(10)), Vec::new());
     let cut_ns = flush.start_ns + 2_000_000_000;
-    let parts = [("c:100|c", Window { end_ns: cut_ns, ..flush }), ("c:1|c", Window { start_ns: cut_ns, ..flush })];
-    let rows = parts.map(|(line, window)| {
-        let mut input = Input::of(Decoder::Statsd);
+    let (first, rest) = (Window { end_ns: cut_ns, ..flush }, Window { start_ns: cut_ns, ..flush });
+    let rows = [("c:100|c", "a", first), ("c:1|c", "a", rest), ("c:2|c", "b", rest)].map(|(line, topic, window)| {
+        let mut input = Input::new(Spec::new(Decoder::Statsd, topic));
         input.mergers[0].inherit(std::mem::take(&mut saved));
         input.send(line);
         let rows = input.flush_window(Window { is_partial: true, ..window });
         saved = input.mergers.remove(0).into_gauges();
         rows
     });
-    let expected =
-        [json!({"value": 100, "interval": 10}), json!({"value": 1, "interval": 10, "whole": {"value": 101}})];
+    let expected = [
+        json!({"value": 100, "interval": 10}),
+        json!({"value": 1, "interval": 10, "whole": {"value": 101}}),
+        json!({"value": 2, "whole": null}),
+    ];
     assert_fields(&rows.concat(), &expected);
 }
 
