@@ -139,6 +139,7 @@ fn a_recipe_that_would_delete_history_needs_force() {
     std::os::unix::fs::symlink(eventstream_support::recipe::directory(), recipes).unwrap();
     let install = |arguments: &[&str]| {
         std::process::Command::new(&binary)
+            .current_dir(root.path())
             .args(["recipe", "install", "--to"])
             .arg(root.path())
             .args(arguments)
@@ -149,11 +150,11 @@ fn a_recipe_that_would_delete_history_needs_force() {
     assert!(String::from_utf8_lossy(&install(&["syslog-to-files"]).stderr).contains("keeps more events"));
     let (history, own) =
         (std::fs::read_to_string(root.path().join("eventstream.yaml")).unwrap(), root.path().join("own"));
-    std::fs::create_dir(&own).unwrap();
+    std::fs::create_dir_all(own.join(".git")).unwrap();
     // The first age is that of a stream. An age of 0 keeps events forever.
     for (old, new, is_accepted) in [("366d", "30d", false), ("90d", "0", true)] {
         std::fs::write(own.join("eventstream.yaml"), history.replace(old, new)).unwrap();
-        assert_eq!(install(&[own.to_str().unwrap()]).status.success(), is_accepted, "{old} to {new}");
+        assert_eq!(install(&["own/"]).status.success(), is_accepted, "{old} to {new}");
     }
     assert!(install(&["syslog-to-files", "--force"]).status.success());
 }

@@ -63,12 +63,14 @@ impl RecipeCommand {
                 print(format!("{:24} {summary}", recipe.file_name().unwrap_or_default().to_string_lossy()))
             });
         };
-        let source = if name.components().count() > 1 { name.clone() } else { recipes.join(name) };
+        let source = if name.to_string_lossy().contains('/') { name.clone() } else { recipes.join(name) };
         if !source.join(CONFIG_FILE).exists() {
             return Err(format!("{} is not a recipe; `eventstream recipe list` shows their names", source.display()));
         }
         let shipped = entries(&recipes).unwrap_or_default();
-        let files = entries(&source)?.into_iter().map(|file| RecipeFile::new(&file, to.as_deref(), &shipped));
+        let is_hidden = |file: &PathBuf| file.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
+        let files = entries(&source)?.into_iter().filter(|file| !(file.is_dir() && is_hidden(file)));
+        let files = files.map(|file| RecipeFile::new(&file, to.as_deref(), &shipped));
         let files = files.collect::<Result<Vec<_>, _>>()?;
         if let Some(RecipeFile { path, .. }) = files.iter().find(|file| file.is_edited && !force) {
             let advice = "with --force, it is replaced and kept as a backup";
