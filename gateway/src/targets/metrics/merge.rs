@@ -198,7 +198,8 @@ impl Merge<'_> {
             Entry::Occupied(entry) => {
                 let point = entry.into_mut();
                 let follows = series != 0 && point.series == series && point.window_ns[0] < window_ns[0];
-                let replaces = follows && (self.row.is_cumulative || rule == Rule::Gauge);
+                let was_idle_set = rule == Rule::Distinct && point.value == 0.0;
+                let replaces = follows && (self.row.is_cumulative || rule == Rule::Gauge || was_idle_set);
                 let is_exact = if replaces {
                     (point.value, point.weight) = (new.value, new.weight);
                     true

@@ -237,6 +237,9 @@ impl Paths {
     ) -> Result<(), String> {
         let (GraphiteTarget { values, tags, .. }, record) = (&*self.config, lines.record);
         let is_row = record.is_summary_row(item);
+        // By default, only partial statsd rows have `interval`. A restart must not create a series for each metric.
+        let is_partial = kind.is_some() && record.0.contains_key("partial");
+        let is_value = |field: &String| !(self.keys.contains(field) || is_partial && field == "interval");
         let tag = |key: &String| {
             let value = record.text(key).filter(|value| !value.is_empty())?;
             // Graphite reserves the tag `name` for the path.
@@ -245,7 +248,7 @@ impl Paths {
         let (path, tags, start) =
             (self.names.of(name, item.route()), String::from_iter(tags.iter().filter_map(tag)), lines.out.len());
         for (field, _) in record.0.iter().filter(|(field, value)| !field.is_empty() && value.number().is_some()) {
-            if values.contains(field) || (values.is_empty() && !self.keys.contains(field)) {
+            if values.contains(field) || (values.is_empty() && is_value(field)) {
                 let rule = match (kind, self.rules.get(field)) {
                     (_, Some(Rule::Constant)) => Rule::Constant,
                     (Some(kind), _) => statsd_rule(kind, field),

@@ -140,6 +140,7 @@ fn statsd_rows_for_one_point_are_merged_or_reported() {
         ),
         (vec![cut("a", "counter", ten), rest("a", "counter", ten), rest("a", "counter", whole)], "other=5 other=25", 0),
         (vec![rest("a", "gauge", ten).replace(r#""interval":5,"#, "")], "other=10", 1),
+        (vec![cut("a", "set", r#""value":0"#), rest("a", "set", ten), rest("a", "set", whole)], "count=15", 0),
         (vec![cut("a", "gauge", ten), rest("a", "gauge", five)], "other=5", 0),
         (vec![of("a", "gauge", ten), of("b", "gauge", five)], "other=5", 1),
         (
@@ -150,6 +151,7 @@ fn statsd_rows_for_one_point_are_merged_or_reported() {
     ] {
         assert_eq!(merged("", 1, &rows), (expected.to_owned(), reported));
     }
+    assert_eq!(merged("name: x", 1, &[cut("a", "counter", ten)]), ("value=10".to_owned(), 0));
 }
 
 #[test]

@@ -260,16 +260,18 @@ impl SeriesMerger {
             if window.is_partial && !plan.has_all_statistics {
                 append(format!(r#""interval":{}"#, plan.flush.as_secs_f64()));
             }
-            let parts = earlier.get(key).into_iter().flatten().filter(|part| part.is_continued_on(&row.topic));
-            let mut parts = Vec::from_iter(parts.map(|part| part.clone().into_share(key.clone())));
-            if !parts.is_empty() {
-                parts.extend_from_slice(shares);
-                let (whole, values) = self.measure(&parts);
-                writer.add_whole(&mut row, &values);
-                // The observer adds up the parts of the other types.
-                if let Measurement::Set(size) = whole {
-                    measurement = Measurement::Set(size);
-                }
+            let parts = earlier.get(key).map_or(&[][..], Vec::as_slice);
+            let joined = |parts: Vec<&EarlierPart>| {
+                let parts = parts.into_iter().map(|part| part.clone().into_share(key.clone()));
+                Vec::from_iter(parts.chain(shares.iter().cloned()))
+            };
+            let continued = Vec::from_iter(parts.iter().filter(|part| part.is_continued_on(&row.topic)));
+            if !continued.is_empty() {
+                writer.add_whole(&mut row, &self.measure(&joined(continued)).1);
+            }
+            // The observer adds up the parts of the other types.
+            if metric_type == MetricType::Set && !parts.is_empty() {
+                measurement = Measurement::Set(member_count(&joined(parts.iter().collect())) as f64);
             }
             let has_values = shares.iter().any(|share| share.measures.count > 0.0);
             if is_last && has_values && metric_type != MetricType::Gauge {
