@@ -19,7 +19,7 @@ const E2E: &[&str] = &["run", "--release", "--bin", "e2e"];
 pub enum Bench {
     /// Compare the lock-free data structures with equivalent crates. Takes about four minutes.
     Micro(Arguments),
-    /// Compare the engine's stages with a plain loop, on one thread with in-memory input. Takes about a minute.
+    /// Compare the engine's stages with a plain loop, on one thread with in-memory input. Takes up to five minutes.
     Core(Arguments),
     /// Compare the whole engine with other collectors, NATS, Redis and minimal receivers. Takes about 15 minutes per round.
     E2e(Rounds),
@@ -28,12 +28,12 @@ pub enum Bench {
     /// Compare the gateway with the native protocol, and its bridges with each target's own client. Downloads
     /// ClickHouse and DuckDB, and takes over four minutes.
     Gateway(Arguments),
-    /// Compare the client libraries and commands with the NATS JetStream clients. Takes about two minutes per round.
+    /// Compare the client libraries and commands with the NATS JetStream clients. Takes about four minutes per round.
     Clients(Rounds),
     /// Measure how the engine scales with ten times the topics, connections, subscriptions, durable subscriptions or
     /// log size. Takes about three minutes.
     Growth(Arguments),
-    /// Measure the disk use and the cost of compression, the startup time and searches. Takes about two minutes.
+    /// Measure the disk use and the cost of compression, the startup time and searches. Takes about 12 minutes.
     Storage(Arguments),
     /// Count the messages that the engine and rsyslog lose in twenty restarts under load. Takes about three minutes.
     Restart(Arguments),
