@@ -19,7 +19,7 @@ const E2E: &[&str] = &["run", "--release", "--bin", "e2e"];
 pub enum Bench {
     /// Compare the lock-free data structures with equivalent crates. Takes about four minutes.
     Micro(Arguments),
-    /// Compare the engine's stages with a plain loop, on one thread with in-memory input. Takes up to five minutes.
+    /// Compare the engine's stages with a plain loop, on one thread with in-memory input. Takes about a minute.
     Core(Arguments),
     /// Compare the whole engine with other collectors, NATS, Redis and minimal receivers. Takes about 15 minutes per round.
     E2e(Rounds),
