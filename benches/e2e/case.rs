@@ -22,6 +22,8 @@ pub enum Payload {
 pub struct Stream {
     pub write_bytes: u32,
     pub payload_bytes: u32,
+    /// Whether the payloads are cut from generated syslog. Otherwise, they are identical.
+    pub is_varied: bool,
     /// The rate, or `None` to send as fast as the receiver accepts messages.
     pub events_per_s: Option<f64>,
 }
@@ -138,7 +140,9 @@ const SPINNING: &[Candidate] = &[
 
 const FAN: Candidate = Candidate { subscribers: 10, ..TCP };
 /// Messages of 64 bytes, including the 18 bytes of frame header and topic.
-const SMALL: Stream = Stream { write_bytes: 64 << 10, payload_bytes: 46, events_per_s: None };
+const SMALL: Stream = Stream { write_bytes: 64 << 10, payload_bytes: 46, is_varied: false, events_per_s: None };
+/// Every write has the same payloads, so it is much larger than a compressed block.
+const VARIED: Stream = Stream { write_bytes: 16 << 20, is_varied: true, ..SMALL };
 
 pub const CASES: &[Case] = &[
     collectors("syslog_disk_1k", "1,000 syslog messages/s, written to disk.", SYSLOG, Some(1_000), SYSLOG_TO_DISK),
@@ -205,10 +209,21 @@ pub const CASES: &[Case] = &[
         "Ten subscribers, with and without another one that never reads.",
         &[Candidate { name: "one stalled", stopped: 1, ..FAN }, Candidate { name: "all reading", ..FAN }],
     ),
-    stream("log_64b", "64-byte events, written to the event log.", &[LOGGING, UNCOMPRESSED, DISK]),
     Case {
-        load: Load::Stream(Stream { payload_bytes: 1_006, ..SMALL }),
-        ..stream("log_1k", "1,024-byte events, written to the event log.", &[LOGGING, UNCOMPRESSED, DISK])
+        load: Load::Stream(VARIED),
+        ..stream(
+            "log_64b",
+            "64-byte events of varied syslog text, written to the event log.",
+            &[LOGGING, UNCOMPRESSED, DISK],
+        )
+    },
+    Case {
+        load: Load::Stream(Stream { payload_bytes: 1_006, ..VARIED }),
+        ..stream(
+            "log_1k",
+            "1,024-byte events of varied syslog text, written to the event log.",
+            &[LOGGING, UNCOMPRESSED, DISK],
+        )
     },
     acknowledged(
         "log_always",

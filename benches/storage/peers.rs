@@ -130,7 +130,9 @@ fn of_engine(scale: Scale, (setup, engine): (&Setup, Engine), dir: &DataDir, cou
     }
 }
 
-fn of_nfdump(scale: Scale, count: u64) -> Option<Costs> {
+/// Returns the costs with LZ4 and with bzip2. nfcapd loses flows at this rate if it runs bzip2 itself, so nfdump
+/// converts its files afterwards.
+fn of_nfdump(scale: Scale, count: u64) -> Option<(Costs, Costs)> {
     let (scratch, [port]) = (tempfile::tempdir().unwrap(), ports::free_ports());
     let mut command = child_command(find_program("nfcapd")?);
     command.args(["-b", "127.0.0.1", "-p", &port.to_string(), "-B", "8388608", "-y", "-w"]).arg(scratch.path());
@@ -143,12 +145,21 @@ fn of_nfdump(scale: Scale, count: u64) -> Option<Costs> {
     nfcapd.terminate(TIMEOUT);
     let nfdump = |arguments: &str| format!("nfdump -R {} {arguments}", scratch.path().display());
     let sums = shell(&nfdump("-A srcip -O bytes -n 10 -N -q -o 'fmt:%byt'"));
-    Some(Costs {
+    let lz4 = Costs {
         storing_ns: vec![took.as_nanos() as f64],
         disk_bytes: vec![directory_bytes(scratch.path()) as f64],
         query_ns: FLOW_QUERIES.iter().map(|query| time_rounds(scale, nfdump(query[2]))).collect(),
         top_sums: sums.split_whitespace().map(|sum| sum.parse().unwrap()).collect(),
-    })
+    };
+    let converted = tempfile::tempdir().unwrap();
+    let converting_ns = run(&nfdump(&format!("-j -w {}/flows", converted.path().display()))).1 * 1e6;
+    let bzip2 = Costs {
+        storing_ns: vec![lz4.storing_ns[0] + converting_ns],
+        disk_bytes: vec![directory_bytes(converted.path()) as f64],
+        query_ns: Vec::new(),
+        top_sums: lz4.top_sums.clone(),
+    };
+    Some((lz4, bzip2))
 }
 
 /// Converts the engine's payloads to a Parquet file, and runs the queries on it.
@@ -200,16 +211,20 @@ fn store_flows(scale: Scale) -> (DataDir, u64, Costs) {
 pub fn flows(case: &str, scale: Scale) -> Vec<Row> {
     let (dir, count, mut ours) = store_flows(scale);
     let mut nfdump = of_nfdump(scale, count);
-    if let Some(theirs) = &mut nfdump {
+    if let Some((lz4, bzip2)) = &mut nfdump {
         // Storing takes much longer than the queries, so it has fewer rounds.
         let without_queries = Scale { rounds: 0, ..scale };
         for _ in 1..scale.rounds.min(3) {
             ours.storing_ns.extend(store_flows(without_queries).2.storing_ns);
-            theirs.storing_ns.extend(of_nfdump(without_queries, count).unwrap().storing_ns);
+            let again = of_nfdump(without_queries, count).unwrap();
+            lz4.storing_ns.extend(again.0.storing_ns);
+            bzip2.storing_ns.extend(again.1.storing_ns);
         }
     }
-    let peers = [("nfdump", nfdump), ("DuckDB", of_duckdb(scale, &dir, &FLOW_QUERIES))];
-    peers.into_iter().flat_map(|peer| compare(case, count, &FLOW_QUERIES, &ours, peer)).collect()
+    let (lz4, bzip2) = nfdump.unzip();
+    let peers = [("nfdump, LZ4", lz4), ("DuckDB", of_duckdb(scale, &dir, &FLOW_QUERIES))];
+    let queried = peers.into_iter().flat_map(|peer| compare(case, count, &FLOW_QUERIES, &ours, peer));
+    queried.chain(compare(case, count, &[], &ours, ("nfdump, bzip2", bzip2))).collect()
 }
 
 pub fn flights(case: &str, scale: Scale) -> Vec<Row> {

@@ -178,5 +178,6 @@ fn arguments(stream: &Stream, candidate: &Candidate, seconds: f64, port: u16, cp
     } else {
         add("cpu", cpu.to_string());
     }
+    list.extend(stream.is_varied.then(|| "--varied".to_owned()));
     list
 }

@@ -16,20 +16,23 @@ pub const ENGINE: &[Line] = &[
     ("Flood, 23 events per datagram", "e2e/xdp_23ev", "throughput", "AF_XDP loop"),
     ("Median latency at 100,000 events/s", "e2e/latency_100k", "p50", "AF_XDP loop"),
     ("p99 latency at 100,000 events/s", "e2e/latency_100k", "p99", "AF_XDP loop"),
-    ("Publish over one TCP connection", "e2e/tcp_1conn", "throughput", "NATS"),
+    ("One TCP publisher, without acks or subscribers", "e2e/tcp_1conn", "throughput", "NATS"),
 ];
 
 /// The collector's figures. They are all costs.
 pub const COLLECTOR: &[Line] = &[
-    ("CPU to receive a syslog flood with AF_XDP", "e2e/syslog_flood", "CPU", "rsyslog"),
+    ("CPU to receive a syslog flood; only rsyslog parses and writes it", "e2e/syslog_flood", "CPU", "rsyslog"),
     ("CPU to write syslog to files, 50,000/s", "e2e/job_files", "CPU", "rsyslog"),
     ("The same, without the kernel's receive work", "e2e/job_files", "process time", "rsyslog"),
     ("Memory for that", "e2e/job_files", "memory", "rsyslog"),
     ("CPU to aggregate statsd, 100,000/s", "e2e/decode_statsd", "CPU", "statsd"),
-    ("CPU to sum flows by address, 200,000/s", "e2e/decode_flow_sums", "CPU", "nfacctd"),
-    ("CPU to sum them by 100,000 networks", "e2e/job_lookup", "CPU", "nfacctd"),
-    ("CPU to store them", "e2e/decode_flow_log", "CPU", "nfcapd"),
-    ("Disk space for flows", "storage/flows", "disk use", "nfdump"),
+    ("CPU to sum flows by address, 200,000/s; a window rarely closes", "e2e/decode_flow_sums", "CPU", "nfacctd"),
+    ("The same, by 100,000 networks", "e2e/job_lookup", "CPU", "nfacctd"),
+    ("CPU to store flows with zstd, against the faster codec", "storage/flows", "CPU to store", "nfdump, LZ4"),
+    ("Disk space for that", "storage/flows", "disk use", "nfdump, LZ4"),
+    ("CPU against the smaller codec", "storage/flows", "CPU to store", "nfdump, bzip2"),
+    ("Disk space for that", "storage/flows", "disk use", "nfdump, bzip2"),
+    ("Disk space against Parquet", "storage/flows", "disk use", "DuckDB"),
     ("CPU to find the top sources", "storage/flows", "CPU, top sources", "DuckDB"),
 ];
 

@@ -27,6 +27,7 @@ use serde::Serialize;
 pub use protocol::Protocol;
 
 use self::connection::{Batch, Connection};
+use crate::devices::{Generator, Syslog, Traffic};
 use crate::guard;
 use crate::options::{EventRate, parse_rate, parse_seconds};
 use crate::pace::{RATE_MAX, Rate, Schedule};
@@ -58,12 +59,15 @@ pub struct Cli {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub connections: u32,
     /// Size of each write, rounded down to a whole number of messages. A write holds at least one message.
-    #[arg(long, value_name = "BYTES", default_value_t = 65_536, value_parser = clap::value_parser!(u32).range(1_024..=1_048_576))]
+    #[arg(long, value_name = "BYTES", default_value_t = 65_536, value_parser = clap::value_parser!(u32).range(1_024..=67_108_864))]
     pub write_bytes: u32,
     #[arg(long, value_name = "TEXT", default_value = "load/000000", value_parser = parse_topic)]
     pub topic: String,
     #[arg(long, value_name = "N", default_value_t = 44, value_parser = clap::value_parser!(u16).range(1..=4_096))]
     pub payload_bytes: u16,
+    /// Cut the payloads from generated syslog, instead of making them identical. They repeat with each write.
+    #[arg(long, conflicts_with_all = ["outstanding", "subscribers"])]
+    pub varied: bool,
     /// Request an ack for each message, with at most N unacknowledged. Only for `eventstream`; uses one connection and
     /// ignores --rate.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=8_192))]
@@ -150,9 +154,14 @@ pub fn run(cli: &Cli, mut step: impl FnMut(&str) -> Result<(), String>) -> Resul
 
 /// Encodes as many messages as fit in one write, and at least one. Returns the bytes and the message count.
 fn batch(cli: &Cli) -> (Vec<u8>, u64) {
-    let payload = vec![b'.'; usize::from(cli.payload_bytes)];
+    let mut hosts = Generator::new(Traffic::Syslog(Syslog::default()), 1);
+    let mut text = (0..).flat_map(|milliseconds| hosts.next(milliseconds * 1_000_000).0.to_vec());
+    let mut payload = vec![b'.'; usize::from(cli.payload_bytes)];
     let (mut batch, mut count) = (Vec::new(), 0);
     loop {
+        if cli.varied {
+            payload.iter_mut().zip(&mut text).for_each(|(byte, next)| *byte = next);
+        }
         let message = cli.protocol.message(count, &cli.topic, &payload);
         if count > 0 && batch.len() + message.len() > cli.write_bytes as usize {
             return (batch, count);
