@@ -33,7 +33,7 @@ struct Record {
     arrival_ns: Nanos,
     /// Number of events created in the slot since it was acquired.
     events: u32,
-    /// The remaining reference count, and whether the slot is on the return stack. Set when the pool is dropped.
+    /// The remaining reference count, and whether the slot is in the return ring. Set when the pool is dropped.
     ended: Option<(u32, bool)>,
 }
 
@@ -161,7 +161,7 @@ impl LeakChecker {
     }
 
     /// Runs the final leak check, once no thread can return a slot. `references` returns a slot's remaining reference
-    /// count, and `returned` yields the slots on the return stack.
+    /// count, and `returned` yields the slots in the return ring.
     ///
     /// # Panics
     ///
@@ -170,8 +170,7 @@ impl LeakChecker {
         for slot in self.slots.iter() {
             lock(&slot.record).ended = Some((references(slot.index), false));
         }
-        // Bound the traversal in case a bug has put a cycle in the stack.
-        for slot in returned.take(self.slots.len()) {
+        for slot in returned {
             lock(&self.slot(slot).record).ended = Some((references(slot), true));
         }
         if self.pool.panics_on_leak() {
@@ -209,7 +208,7 @@ impl Drop for SlotReference {
     }
 }
 
-/// A leaked slot. A slot has leaked if it is neither free, nor owned by the kernel, nor on the return stack.
+/// A leaked slot. A slot has leaked if it is neither free, nor owned by the kernel, nor in the return ring.
 #[derive(Clone, Debug)]
 pub struct LostSlot {
     pool: String,
@@ -217,7 +216,7 @@ pub struct LostSlot {
     record: Record,
     /// The slot's reference count according to the pool. It equals `holders` while the pool is in use.
     references: u32,
-    /// Whether the slot is on the return stack.
+    /// Whether the slot is in the return ring.
     returned: bool,
     /// Number of tokens and events that refer to the slot.
     holders: u32,

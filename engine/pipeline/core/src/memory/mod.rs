@@ -6,7 +6,7 @@
 //!   FramePool (owner) ──acquire──► Slot ──to the kernel──► address in fill/rx ring ──back──► Slot
 //!        ▲                          │ seal(n) / open                                          │
 //!        │ reclaim                  ▼                                                         ▼
-//!   return stack ◄── last of n ── Event × n, moved through the queues, released by the agent that completes them
+//!   return ring ◄─── last of n ── Event × n, moved through the queues, released by the agent that completes them
 //! ```
 //!
 //! All of these types are move-only. A slot cannot be handed out twice, an event cannot be used after it is released,

@@ -67,7 +67,7 @@ fn a_slot_is_reused_after_its_last_reader() {
     });
 }
 
-/// Two slots are pushed onto the return stack while the owner drains it. Each is reclaimed exactly once.
+/// Two slots are pushed into the return ring while the owner drains it. Each is reclaimed exactly once.
 #[test]
 fn concurrently_returned_slots_are_each_reclaimed_once() {
     model(|| {
@@ -114,9 +114,9 @@ fn an_open_slot_comes_back_after_owner_and_readers() {
     });
 }
 
-/// A full round trip: the queue publishes the owner's unsynchronized writes, and the return stack hands the slot back.
+/// A full round trip: the queue publishes the owner's unsynchronized writes, and the return ring hands the slot back.
 #[test]
-fn a_slot_round_trips_through_the_queue_and_return_stack() {
+fn a_slot_round_trips_through_the_queue_and_return_ring() {
     model(|| {
         let (mut pool, frames) = pool(1);
         let (mut producer, mut consumer) = spsc::ring::<Event>(1);
@@ -148,5 +148,38 @@ fn a_slot_round_trips_through_the_queue_and_return_stack() {
         }
         pool.reclaim();
         assert_eq!(pool.free(), 1);
+    });
+}
+
+/// Returns the only event of a packet that the kernel has received. Its slot has no reference count.
+fn packet(pool: &mut FramePool, arrival_ns: u64) -> Option<Event> {
+    let slot = pool.acquire()?;
+    let position = u64::from(pool.into_kernel(slot)) * SLOT_BYTES as u64;
+    let event = PacketEvent { offset: 0, length: 8, route: Route::default(), arrival_ns, peer: Peer::NONE, input: 0 };
+    pool.packet_sealer().seal(position, |_| Some(event))
+}
+
+/// A worker returns three packets as one batch, while the owner reuses and returns the fourth slot. The batch may wrap
+/// around the end of the ring, and overwrite entries that the owner has just read.
+#[test]
+fn a_batch_of_packets_is_returned_while_the_ring_wraps_around() {
+    model(|| {
+        let (mut pool, frames) = pool(4);
+        let batch = [5, 5, 6].map(|arrival_ns| packet(&mut pool, arrival_ns).expect("free"));
+        let worker = {
+            let (frames, mut times) = (frames.clone(), Vec::new());
+            thread::spawn(move || {
+                frames.release_all(batch.into_iter(), |batch| times.push((batch.arrived_ns, batch.count)));
+                assert_eq!(times, [(5, 2), (6, 1)]);
+            })
+        };
+        for arrival_ns in 7..10 {
+            end(&frames, wait_for(|| packet(&mut pool, arrival_ns)), arrival_ns);
+        }
+        worker.join().unwrap();
+        let mut slots = Vec::from_iter(std::iter::from_fn(|| pool.acquire()));
+        slots.sort_by_key(Slot::index);
+        assert!(slots.iter().map(Slot::index).eq(0..4));
+        slots.into_iter().for_each(|slot| pool.give_back(slot));
     });
 }

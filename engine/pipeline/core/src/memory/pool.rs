@@ -2,13 +2,12 @@
 //! locking.
 //!
 //! - **Threads**: [`FramePool`] belongs to one ingest agent. Any thread may release events.
-//! - **Input**: releasing a slot's last event pushes the slot onto the return stack.
-//! - **Output**: the owner takes the whole stack at once with [`FramePool::reclaim`].
+//! - **Input**: releasing a slot's last event pushes the slot into the return ring.
+//! - **Output**: the owner empties the ring with [`FramePool::reclaim`].
 //! - **Overload**: `acquire` returns `None` when the pool is empty, and the owner stops receiving.
 //! - **Invariant**: `free + kernel + in flight = slots`.
 //!
-//! The return stack is a Treiber stack whose only pop operation takes all nodes. This avoids the ABA problem, because
-//! no thread unlinks a single node by comparing the head with an earlier value.
+//! A worker on another core writes nothing per packet of one event, except for the slot's index in the return ring.
 
 mod hints;
 mod kernel;
@@ -17,10 +16,8 @@ mod returns;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64; // only for gauges, which need no model checking
 
-use crossbeam_utils::CachePadded;
-
 pub use self::kernel::{KernelPacket, PacketEvent, PacketSealer};
-pub(super) use self::returns::Returns;
+use self::returns::ReturnRing;
 use super::event::EventMaker;
 use super::leak_checker::{LeakChecker, LostSlot};
 use super::peer::Peer;
@@ -29,14 +26,9 @@ use super::slot::{OpenSlot, Slot};
 use crate::clock::Nanos;
 use crate::sync::{AtomicBool, AtomicU32, Ordering, UnsafeCell};
 
-/// Sentinel for the end of the return stack. It is never a valid index, because a region is at most 4 GiB and a slot is
-/// at least 64 bytes.
-const NONE: u32 = u32::MAX;
-
-/// Per-slot state. Each is padded to a cache line to avoid false sharing when adjacent slots are released.
+/// Per-slot state, which only the owner writes.
+#[repr(align(32))]
 pub(super) struct SlotState {
-    pub(super) references: AtomicU32,
-    next: AtomicU32,
     /// The slot's timestamp. The owner writes it before publishing the slot's first event, and event holders read it.
     arrival_ns: UnsafeCell<Nanos>,
     /// The sender and the input's number, with the same rules.
@@ -78,13 +70,19 @@ impl SlotState {
 /// Pool state shared between the owner and every thread that holds an event.
 pub(super) struct PoolShared {
     pub(super) region: Region,
-    pub(super) states: Box<[CachePadded<SlotState>]>,
+    pub(super) states: Box<[SlotState]>,
+    /// Number of references to each slot. It stays zero for the only event of a [packet](PacketSealer), so that under
+    /// such a load, every core can keep these cache lines.
+    references: Box<[AtomicU32]>,
     pub(super) slot_shift: u32,
     pub(super) index: u8,
     pub(super) reliable: bool,
     /// Whether each event is prefixed with its own peer address, instead of using the slot's.
     pub(super) peer_per_event: AtomicBool,
-    returned: CachePadded<AtomicU32>,
+    returned: ReturnRing,
+    /// The owner's position in `returned`, for the leak check.
+    #[cfg(debug_assertions)]
+    reclaimed: AtomicU64,
     gauges: Arc<PoolGauges>,
 }
 
@@ -115,13 +113,6 @@ impl PoolShared {
         let gathers = self.reliable || self.peer_per_event.load(Ordering::Relaxed);
         if gathers { 0 } else { arrival_delta_ns }
     }
-
-    /// Drops `count` references to a slot. Dropping the last reference returns the slot to the pool.
-    #[inline]
-    pub(super) fn release(&self, slot: u32, count: u32) {
-        let mut returns = Returns::new(self);
-        returns.release(returns.slot_at(slot << self.slot_shift), count);
-    }
 }
 
 /// In debug builds, checks for leaked slots once no thread can return one.
@@ -129,11 +120,9 @@ impl PoolShared {
 impl Drop for PoolShared {
     fn drop(&mut self) {
         // Relaxed, here and below: no other thread has access to the pool.
-        let state = |slot: u32| self.states.get(slot as usize);
-        let following = |slot: &u32| state(*slot).map(|state| state.next.load(Ordering::Relaxed));
-        let returned = std::iter::successors(Some(self.returned.load(Ordering::Relaxed)), following);
-        let references = |slot| state(slot).map_or(0, |state| state.references.load(Ordering::Relaxed));
-        self.leak_checker().end(references, returned.take_while(|slot| *slot != NONE));
+        let mut returned = Vec::new();
+        self.returned.read(self.reclaimed.load(Ordering::Relaxed) as u32, |slot| returned.push(slot));
+        self.leak_checker().end(|slot| self.references[slot as usize].load(Ordering::Relaxed), returned.into_iter());
     }
 }
 
@@ -148,7 +137,7 @@ pub struct PoolGauges {
 }
 
 impl PoolGauges {
-    /// Returns the slots that are not free, owned by the kernel, or on the return stack. If no events are in flight,
+    /// Returns the slots that are not free, owned by the kernel, or in the return ring. If no events are in flight,
     /// these have leaked. Always empty in release builds, which do not track slots.
     pub fn lost(&self) -> Vec<LostSlot> {
         self.leak_checker.lost()
@@ -178,6 +167,8 @@ pub struct PoolSpec {
 pub struct FramePool {
     shared: Arc<PoolShared>,
     free: Vec<u32>,
+    /// The next position to read in the return ring.
+    reclaimed: u32,
     in_kernel: Box<[bool]>,
     kernel_count: u32,
     /// Number of slots in use, either because the owner holds their tokens or because their events are in flight. This
@@ -200,28 +191,27 @@ impl FramePool {
         );
         assert!(region.bytes() as u64 <= 1 << 32, "region too large: {} bytes", region.bytes());
         let slots = (region.bytes() / spec.slot_bytes) as u32;
-        let state = || SlotState {
-            references: AtomicU32::new(0),
-            next: AtomicU32::new(NONE),
-            arrival_ns: UnsafeCell::new(0),
-            origin: UnsafeCell::new((Peer::NONE, 0)),
-        };
+        let state = || SlotState { arrival_ns: UnsafeCell::new(0), origin: UnsafeCell::new((Peer::NONE, 0)) };
         let level = || AtomicU64::new(0);
         let leak_checker = LeakChecker::new(index, slots);
         let gauges = PoolGauges { slots: level(), free: level(), kernel: level(), in_flight: level(), leak_checker };
         let shared = PoolShared {
             region,
-            states: (0..slots).map(|_| CachePadded::new(state())).collect(),
+            states: (0..slots).map(|_| state()).collect(),
+            references: (0..slots).map(|_| AtomicU32::new(0)).collect(),
             slot_shift: spec.slot_bytes.trailing_zeros(),
             index,
             reliable: spec.reliable,
             peer_per_event: AtomicBool::new(false),
-            returned: CachePadded::new(AtomicU32::new(NONE)),
+            returned: ReturnRing::new(slots),
+            #[cfg(debug_assertions)]
+            reclaimed: level(),
             gauges: Arc::new(gauges),
         };
         let pool = Self {
             shared: Arc::new(shared),
             free: (0..slots).rev().collect(),
+            reclaimed: 0,
             in_kernel: vec![false; slots as usize].into(),
             kernel_count: 0,
             in_flight: 0,
@@ -316,24 +306,21 @@ impl FramePool {
         self.free.push(slot.index); // never reallocates: the capacity is the number of slots
     }
 
-    /// Moves all released slots from the return stack to the free list. Returns the number of slots reclaimed.
+    /// Moves all released slots from the return ring to the free list. Returns the number of slots reclaimed.
     #[inline]
     pub fn reclaim(&mut self) -> usize {
-        if self.shared.returned.load(Ordering::Relaxed) == NONE {
-            return 0;
-        }
-        // Acquire: pairs with the Release in `returns::push`, so all reads of the frames have finished.
-        let mut slot = self.shared.returned.swap(NONE, Ordering::Acquire);
-        let before = self.free.len();
-        let states = &*self.shared.states;
-        while let Some(state) = states.get(slot as usize) {
+        let count = self.shared.returned.read(self.reclaimed, |slot| {
             self.shared.leak_checker().freed(slot);
             self.free.push(slot);
-            slot = state.next.load(Ordering::Relaxed);
-        }
-        let count = self.free.len() - before;
-        self.in_flight -= count as u32;
-        count
+        });
+        // The list is a stack. Reusing the slots in their order of arrival lets the CPU prefetch their state.
+        let first = self.free.len() - count as usize;
+        self.free[first..].reverse();
+        self.reclaimed = self.reclaimed.wrapping_add(count);
+        #[cfg(debug_assertions)]
+        self.shared.reclaimed.store(self.reclaimed.into(), Ordering::Relaxed);
+        self.in_flight -= count;
+        count as usize
     }
 
     /// Returns the slot's byte offset in the region.
@@ -376,7 +363,7 @@ impl FramePool {
             self.shared.leak_checker().sealed(slot.index, events, arrival_ns);
             self.shared.states[slot.index as usize].stamp(arrival_ns, origin);
             // Relaxed: publishing the events to a queue orders this store before any release.
-            self.shared.states[slot.index as usize].references.store(events, Ordering::Relaxed);
+            self.shared.references[slot.index as usize].store(events, Ordering::Relaxed);
         }
         EventMaker::new(&self.shared, slot.index, events)
     }
@@ -387,7 +374,7 @@ impl FramePool {
         self.check(slot.pool);
         self.shared.states[slot.index as usize].stamp(arrival_ns, (peer, 0));
         // The owner holds one reference, so that the slot cannot be returned while it is open.
-        self.shared.states[slot.index as usize].references.store(1, Ordering::Relaxed);
+        self.shared.references[slot.index as usize].store(1, Ordering::Relaxed);
         self.shared.leak_checker().opened(slot.index, arrival_ns);
         OpenSlot { index: slot.index, pool: slot.pool, sealed: 0, reference: slot.reference }
     }
@@ -410,7 +397,7 @@ impl FramePool {
         let sealed = open.sealed as usize + bytes;
         assert!(sealed <= self.slot_bytes(), "cannot seal past the end of the slot");
         open.sealed = sealed as u32;
-        self.shared.states[open.index as usize].references.fetch_add(events, Ordering::Relaxed);
+        self.shared.references[open.index as usize].fetch_add(events, Ordering::Relaxed);
         self.shared.leak_checker().added(open.index, events);
         EventMaker::new_open(&self.shared, open.index, events, open.sealed)
     }
@@ -421,7 +408,7 @@ impl FramePool {
         self.check(open.pool);
         // Relaxed: this only checks whether the owner's reference is the last one. `close` and `reclaim` provide the
         // ordering.
-        self.shared.states[open.index as usize].references.load(Ordering::Relaxed) == 1
+        self.shared.references[open.index as usize].load(Ordering::Relaxed) == 1
     }
 
     /// Changes the timestamp of an open slot. Returns `false` if the slot has events in flight, which depend on it.
@@ -429,7 +416,7 @@ impl FramePool {
         self.check(open.pool);
         let state = &self.shared.states[open.index as usize];
         // Acquire: pairs with the release of the slot's events, after which their holders no longer read the timestamp.
-        let is_idle = state.references.load(Ordering::Acquire) == 1;
+        let is_idle = self.shared.references[open.index as usize].load(Ordering::Acquire) == 1;
         if is_idle {
             state.stamp(arrival_ns, state.origin());
         }
@@ -437,11 +424,11 @@ impl FramePool {
     }
 
     /// Returns whether the slot is open or has events in flight. The result is meaningless while the owner holds the
-    /// slot's token.
+    /// slot's token, and for a slot that a [`PacketSealer`] has sealed.
     #[inline]
     pub fn is_referenced(&self, index: u32) -> bool {
         // Relaxed: `reclaim` provides the ordering before the slot is reused.
-        self.shared.states.get(index as usize).is_some_and(|state| state.references.load(Ordering::Relaxed) > 0)
+        self.shared.references.get(index as usize).is_some_and(|count| count.load(Ordering::Relaxed) > 0)
     }
 
     /// Closes an open slot by dropping the owner's reference.
@@ -450,7 +437,7 @@ impl FramePool {
         self.check(open.pool);
         open.reference.end();
         self.shared.leak_checker().closed(open.index);
-        self.shared.release(open.index, 1);
+        self.shared.release(&mut [open.index], &[1]);
     }
 
     /// Returns the arrival time of an open slot's first bytes.

@@ -2,7 +2,10 @@
 
 use super::{Event, EventSlot, Frames};
 use crate::clock::Nanos;
-use crate::memory::pool::{PoolShared, Returns};
+use crate::memory::pool::PoolShared;
+
+/// Maximum number of slots that are returned together. It is the size of an ingest agent's burst.
+const BATCH_SLOTS: usize = 64;
 
 /// A group of consecutive events that share an arrival time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,8 +18,24 @@ pub struct ArrivalBatch {
 
 impl ArrivalBatch {
     #[inline(always)]
-    fn new(pool: &PoolShared, slot_ns: Nanos, delta_ns: u32, count: u32) -> Self {
-        Self { arrived_ns: slot_ns + u64::from(delta_ns), waited_ns: pool.waited_ns(delta_ns), count }
+    fn new(pool: &PoolShared, slot: u32, delta_ns: u32, count: u32) -> Self {
+        let arrived_ns = pool.states[slot as usize].arrival_ns() + u64::from(delta_ns);
+        Self { arrived_ns, waited_ns: pool.waited_ns(delta_ns), count }
+    }
+
+    /// Calls `ended` for the `counts[i]` events in `slots[i]`, which all have the same arrival delta.
+    ///
+    /// The slots are in arrival order, so a binary search finds where the time changes. Reading every slot's time would
+    /// move a cache line per packet from the ingest agent's core.
+    #[inline]
+    fn for_each(pool: &PoolShared, mut slots: &[u32], mut counts: &[u32], delta_ns: u32, mut ended: impl FnMut(Self)) {
+        let time_ns = |slot: &u32| pool.states[*slot as usize].arrival_ns();
+        while let Some((first, rest)) = slots.split_first() {
+            let is_same = |slot: &u32| time_ns(slot) == time_ns(first);
+            let end = 1 + if rest.last().is_none_or(is_same) { rest.len() } else { rest.partition_point(is_same) };
+            ended(Self::new(pool, *first, delta_ns, counts[..end].iter().sum()));
+            (slots, counts) = (&slots[end..], &counts[end..]);
+        }
     }
 }
 
@@ -28,32 +47,31 @@ impl Frames {
         let mut next = events.next();
         // Each iteration handles consecutive events from one pool.
         while let Some(first) = next.take() {
-            let pool = self.pool(first.pool());
-            let (mut returns, mut slot) = (Returns::new(pool), self.slot(&first));
-            let mut held = returns.slot_at(first.position());
-            let (mut slot_ns, mut delta_ns) = (held.arrival_ns(), first.arrival_delta_ns);
-            // The number of events in the current slot, and the number with the current arrival time.
-            let (mut references, mut count) = (1, 1);
+            let (pool, mut slot) = (self.pool(first.pool()), self.slot(&first));
+            let (slot_shift, mut delta_ns) = (pool.slot_shift, first.arrival_delta_ns);
+            let (mut slots, mut counts) = ([first.position() >> slot_shift; BATCH_SLOTS], [1; BATCH_SLOTS]);
+            // The first entry with the current arrival delta, and the newest one.
+            let (mut start, mut last) = (0, 0);
             first.reference.end();
             for event in events.by_ref() {
-                if !slot.has(&event) {
-                    if event.pool() != slot.pool() {
-                        next = Some(event);
-                        break;
+                if slot.has(&event) && event.arrival_delta_ns == delta_ns {
+                    counts[last] += 1;
+                } else if event.pool() != slot.pool() || last >= BATCH_SLOTS - 1 {
+                    next = Some(event);
+                    break;
+                } else {
+                    last += 1;
+                    (slot, slots[last]) = (slot.in_same_pool(&event), event.position() >> slot_shift);
+                    if event.arrival_delta_ns != delta_ns {
+                        std::hint::cold_path();
+                        ArrivalBatch::for_each(pool, &slots[start..last], &counts[start..], delta_ns, &mut ended);
+                        (start, delta_ns) = (last, event.arrival_delta_ns);
                     }
-                    returns.release(held, std::mem::take(&mut references));
-                    (slot, held) = (slot.in_same_pool(&event), returns.slot_at(event.position()));
-                }
-                if (held.arrival_ns() ^ slot_ns) | u64::from(event.arrival_delta_ns ^ delta_ns) != 0 {
-                    std::hint::cold_path();
-                    ended(ArrivalBatch::new(pool, slot_ns, delta_ns, std::mem::take(&mut count)));
-                    (slot_ns, delta_ns) = (held.arrival_ns(), event.arrival_delta_ns);
                 }
                 event.reference.end();
-                (references, count) = (references + 1, count + 1);
             }
-            returns.release(held, references);
-            ended(ArrivalBatch::new(pool, slot_ns, delta_ns, count));
+            ArrivalBatch::for_each(pool, &slots[start..=last], &counts[start..], delta_ns, &mut ended);
+            pool.release(&mut slots[..=last], &counts);
         }
     }
 }
@@ -102,10 +120,9 @@ impl Releaser {
         let count = std::mem::take(&mut self.count);
         if count > 0 {
             let pool = self.frames.pool(self.slot.pool());
-            let mut returns = Returns::new(pool);
-            let held = returns.slot_at(self.slot.start());
-            ended(ArrivalBatch::new(pool, held.arrival_ns(), self.arrival_delta_ns, count));
-            returns.release(held, count);
+            let slot = self.slot.start() >> pool.slot_shift;
+            ended(ArrivalBatch::new(pool, slot, self.arrival_delta_ns, count));
+            pool.release(&mut [slot], &[count]);
         }
     }
 }

@@ -2,8 +2,6 @@
 //!
 //! Positions reported by the kernel are untrusted input. A slot is only taken back if the kernel owns it.
 
-use crossbeam_utils::CachePadded;
-
 use super::{FramePool, PoolShared, SlotState};
 use crate::clock::Nanos;
 use crate::memory::{Event, Peer, Route, Slot};
@@ -106,7 +104,7 @@ pub struct PacketEvent {
 #[doc(hidden)]
 pub struct PacketSealer<'a> {
     shared: &'a PoolShared,
-    states: &'a [CachePadded<SlotState>],
+    states: &'a [SlotState],
     in_kernel: &'a mut [bool],
     slot_shift: u32,
     pool: u8,
@@ -144,8 +142,6 @@ impl PacketSealer<'_> {
         leak_checker.acquired(index as u32).end();
         leak_checker.sealed(index as u32, 1, event.arrival_ns);
         state.stamp(event.arrival_ns, (event.peer, event.input));
-        // Relaxed: publishing the event to a queue orders this store before its release.
-        state.references.store(1, Ordering::Relaxed);
         let reference = leak_checker.reference(index as u32);
         Some(Event::new(self.pool, start as u32 + event.offset, event.length, event.route, reference))
     }

@@ -109,16 +109,16 @@ fn a_leaked_reference_is_reported_on_pool_drop() {
 }
 
 #[test]
-fn a_slot_missing_from_the_return_stack_is_reported() {
+fn a_slot_missing_from_the_return_ring_is_reported() {
     let (mut pool, frames) = pool(1);
     let [event] = events(&mut pool);
     Releaser::new(frames.clone()).release(event);
-    pool.shared.returned.store(NONE, Ordering::Relaxed);
+    pool.shared.reclaimed.fetch_add(1, Ordering::Relaxed);
     let message = failure(|| drop((pool, frames)));
     assert_contains(&message, &["slot 0", "all released, but the slot did not return"]);
 }
 
-/// No leak is reported if every slot is free, owned by the kernel, or on the return stack when the pool is dropped.
+/// No leak is reported if every slot is free, owned by the kernel, or in the return ring when the pool is dropped.
 #[test]
 fn no_leak_is_reported_when_all_slots_are_accounted_for() {
     let (mut pool, frames) = pool(8);
