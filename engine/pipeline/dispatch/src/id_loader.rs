@@ -37,18 +37,16 @@ impl DedupRules {
     }
 }
 
-/// Inserts IDs into the deduplication table at startup. Each claimer owns a share of the table, so insertions are
-/// spread across the claimers round-robin.
+/// Inserts IDs into the deduplication table at startup.
 pub struct IdLoader<'c> {
-    claimers: &'c mut [Claimer],
-    next: usize,
+    claimer: &'c mut Claimer,
     claiming: DedupRules,
     now: Nanos,
 }
 
 impl<'c> IdLoader<'c> {
-    pub fn new(claimers: &'c mut [Claimer], claiming: DedupRules, now: Nanos) -> Self {
-        Self { claimers, next: 0, claiming, now }
+    pub fn new(claimer: &'c mut Claimer, claiming: DedupRules, now: Nanos) -> Self {
+        Self { claimer, claiming, now }
     }
 
     /// Inserts the IDs of a stream's records as processed. Returns the number of new ones.
@@ -65,14 +63,13 @@ impl<'c> IdLoader<'c> {
     pub fn insert(&mut self, record: &RecordView<'_>, outcome: Outcome) -> bool {
         let id = record.event().id().filter(|_| self.claiming.is_deduplicated(record));
         let Some(id) = id else { return false };
-        let claimer = &mut self.claimers[self.next];
+        let claimer = &mut *self.claimer;
         let (scope, topic) = (claimer.scope(), record.event().topic_bytes());
         let is_new = claimer.insert_at(scope.key(id, || topic), self.now, outcome);
         // A record does not show whether it came from a client or from an input, and input ids have their own scope.
         if scope != Scope::Global && self.claiming.inputs.iter().any(|input| input.may_have(topic)) {
             claimer.insert_at(EventId(id), self.now, outcome);
         }
-        self.next = if self.next + 1 < self.claimers.len() { self.next + 1 } else { 0 };
         is_new
     }
 }

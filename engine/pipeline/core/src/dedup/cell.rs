@@ -29,7 +29,7 @@ pub(super) struct CellSnapshot {
 }
 
 impl Cell {
-    /// Loads the metadata before the cell is reused. Only the owner may call this. Relaxed is sufficient because the
+    /// Loads the metadata, for statistics or before the owner reuses the cell. Relaxed is sufficient because the
     /// decision depends only on `meta`, and the owner's next store follows this load in that word's modification order.
     #[inline]
     pub(super) fn meta(&self) -> Meta {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::bucket::{Bucket, BucketSnapshot};
 use super::id::EventId;
-use super::layout::{Meta, State, Word};
+use super::layout::{Meta, Word};
 use super::ring::Ring;
 use super::scope::Scope;
 use super::table::{BucketScan, DedupTable, SoleWriter};
@@ -69,8 +69,8 @@ pub struct Claimer {
 }
 
 impl Claimer {
-    pub(super) fn new(table: Arc<DedupTable>, arena: u32, sole: Option<SoleWriter>) -> Self {
-        let ring = Ring::new(arena, &table);
+    pub(super) fn new(table: Arc<DedupTable>, index: u32, sole: Option<SoleWriter>) -> Self {
+        let ring = Ring::new(index, &table);
         let batch = Box::new([HashedId::default(); BATCH]);
         let scope = Scope::Global;
         Self { table, ring, scope, sole, batch, deferred: Vec::with_capacity(BATCH), _not_sync: PhantomData }
@@ -92,7 +92,7 @@ impl Claimer {
         &self.table
     }
 
-    /// Claims one id. `now_ns` may lag behind other claimers' clocks by up to 1/64 of the window.
+    /// Claims one id. `now_ns` may lag behind other claimers' clocks.
     #[inline]
     pub fn claim(&mut self, id: EventId, now_ns: u64) -> Claim {
         let Self { table, ring, sole, .. } = self;
@@ -158,8 +158,8 @@ impl Claimer {
 
     /// Restores an id from the event log or the dead letter queue at startup.
     ///
-    /// Each claimer owns a share of the capacity, so insert records oldest first and rotate between claimers. Returns
-    /// `false` if the id is already present. In that case, `Done` overrides `DeadLettered`.
+    /// Insert records oldest first. Returns `false` if the id is already present. In that case, `Done` overrides
+    /// `DeadLettered`.
     pub fn insert_at(&mut self, id: EventId, time_ns: u64, outcome: Outcome) -> bool {
         match self.claim(id, time_ns) {
             Claim::Won(token) => {
@@ -198,10 +198,9 @@ impl Claimer {
         self.table.release(token);
     }
 
-    /// Expires old entries and publishes statistics. Claiming an id does this automatically, so a worker only needs to
-    /// call it when idle.
+    /// Publishes this claimer's statistics.
     pub fn housekeep(&mut self, now_ns: u64) {
-        self.ring.housekeep(&self.table, now_ns);
+        self.ring.publish(&self.table, now_ns);
     }
 }
 
@@ -264,20 +263,17 @@ fn insert_exclusive(
 ) -> Claim {
     let replaced = bucket.word(oldest);
     let (next, unlinked) = table.overflow_link(replaced, now_ns);
-    let Some((position, cell)) = ring.take_cell(table, now_ns) else {
+    let Some((number, lap)) = ring.write(table, hashed.id, next, now_ns) else {
         return ring.admit_unremembered();
     };
-    let meta = Meta::new(State::Pending, position.short_lap(), now_ns);
-    cell.write(hashed.id, meta, next);
-    let number = ring.cell_number(position.index);
-    let word = Word::new(number, meta.lap(), hashed.probe).in_place_of(replaced, !next.is_empty());
+    let word = Word::new(number, lap, hashed.probe).in_place_of(replaced, !next.is_empty());
     bucket.replace(oldest, word, sole);
-    ring.inserted(table, unlinked, now_ns);
-    Claim::Won(ClaimToken::new(number, meta.lap()))
+    ring.count_unlinked(unlinked);
+    Claim::Won(ClaimToken::new(number, lap))
 }
 
-/// The arena index and metadata of a cell that has been written but not yet inserted into a bucket.
-type UnlinkedCell = Option<(u32, Meta)>;
+/// The number and lap of a cell that has been written but not yet inserted into a bucket.
+type UnlinkedCell = Option<(u32, u32)>;
 
 /// Claims an id in a table with multiple claimers. If an earlier attempt lost a race, `written` is the cell that it had
 /// already filled in.
@@ -296,8 +292,8 @@ fn claim_concurrent(
         if view.scan.needs_cells
             && let Some((word, meta)) = table.resolve(&view, hashed.id, hashed.probe, now_ns)
         {
-            if let Some((index, _)) = written {
-                ring.cell(table, index).abandon();
+            if let Some((number, _)) = written {
+                table.cell(number).abandon();
             }
             return Claim::existing(word, meta);
         }
@@ -323,26 +319,15 @@ fn insert_concurrent(
     }
     let replaced = view.oldest();
     let (next, unlinked) = table.overflow_link(replaced, now_ns);
-    let (index, meta) = match *written {
-        Some((index, meta)) => {
-            ring.cell(table, index).relink(next);
-            (index, meta)
-        }
-        None => {
-            let Some((position, cell)) = ring.take_cell(table, now_ns) else {
-                return Some(ring.admit_unremembered());
-            };
-            let meta = Meta::new(State::Pending, position.short_lap(), now_ns);
-            cell.write(hashed.id, meta, next);
-            (position.index, meta)
-        }
+    let relinked = written.inspect(|(number, _)| table.cell(*number).relink(next));
+    let Some((number, lap)) = relinked.or_else(|| ring.write(table, hashed.id, next, now_ns)) else {
+        return Some(ring.admit_unremembered());
     };
-    let number = ring.cell_number(index);
-    let word = Word::new(number, meta.lap(), hashed.probe).in_place_of(replaced, !next.is_empty());
+    let word = Word::new(number, lap, hashed.probe).in_place_of(replaced, !next.is_empty());
     if !bucket.insert(view, word) {
-        *written = Some((index, meta));
+        *written = Some((number, lap));
         return None;
     }
-    ring.inserted(table, unlinked, now_ns);
-    Some(Claim::Won(ClaimToken::new(number, meta.lap())))
+    ring.count_unlinked(unlinked);
+    Some(Claim::Won(ClaimToken::new(number, lap)))
 }

@@ -182,73 +182,44 @@ impl Meta {
 
 const _: () = assert!(TIME_BITS == 49);
 
-/// A monotonically increasing position in an arena, made up of a lap count and a cell index.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Position {
-    pub(super) lap: u64,
-    pub(super) index: u32,
-}
-
-impl Position {
-    pub(super) const START: Self = Self { lap: 1, index: 0 };
-
-    #[inline]
-    pub(super) fn advance(&mut self, arena_len: u32) {
-        self.index += 1;
-        if self.index == arena_len {
-            *self = Self { lap: self.lap + 1, index: 0 };
-        }
-    }
-
-    /// Returns the lap truncated to the width stored in cells and words.
-    #[inline]
-    pub(super) fn short_lap(self) -> u32 {
-        (self.lap & LAP_MASK) as u32
-    }
-
-    /// Returns the same index in the next lap.
-    pub(super) fn lap_later(self) -> Self {
-        Self { lap: self.lap + 1, ..self }
-    }
-}
-
-/// Whether an entry is still live, judging only by its position relative to the arena's expiry floor.
+/// Whether an entry may still be in its cell, judging only by its lap and its arena's floor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Liveness {
     Live,
     Dead,
-    /// The entry's position does not show whether it has expired, so the caller must read the cell.
+    /// The entry's lap does not show whether it is gone, so the caller must read the cell.
     Unknown,
 }
 
-/// An arena's expiry position and `pinned` flag, packed into one word.
+/// The last lap in which an arena was filled, and a `pinned` flag, packed into one word.
 ///
-/// If `pinned` is clear, all entries before the position have expired. If it is set, some of them may still be pending
-/// or link to a pending entry.
+/// If `pinned` is clear, all entries of earlier laps have been overwritten. If it is set, some of them were skipped,
+/// because they were pending or linked to a pending entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Floor(pub(super) u64);
 
-const PINNED: u64 = 1 << (CELL_BITS + LAP_BITS);
-const POSITION_BITS: u32 = CELL_BITS + LAP_BITS;
-/// Maximum number of laps that an entry can be behind the floor and still be recognized as expired from its position
-/// alone. Lap counters wrap at 4096, so the cell must be read for older entries.
+const PINNED: u64 = 1 << LAP_BITS;
+/// Maximum number of laps that an entry can be behind the floor and still be recognized as gone from its lap alone. Lap
+/// counters wrap at 4096, so the cell must be read for older entries.
 const LAPS_BEHIND: u64 = 16;
 
 impl Floor {
-    pub(super) fn new(position: Position, pinned: bool) -> Self {
-        let packed = (position.lap & LAP_MASK) << CELL_BITS | u64::from(position.index);
-        Self(packed | if pinned { PINNED } else { 0 })
+    pub(super) fn new(lap: u32, pinned: bool) -> Self {
+        Self(u64::from(lap) | if pinned { PINNED } else { 0 })
     }
 
-    /// Checks whether the entry at `index` in this arena, written in `lap`, is still live.
+    /// Returns the lap in which the arena is filled next.
+    pub(super) fn next_lap(self) -> u32 {
+        ((self.0 + 1) & LAP_MASK) as u32
+    }
+
+    /// Checks whether an entry that was written to this arena in `lap` may still be there.
     #[inline]
-    pub(super) fn liveness(self, lap: u32, index: u32) -> Liveness {
-        let word = u64::from(lap) << CELL_BITS | u64::from(index);
-        let ahead = word.wrapping_sub(self.0) & ((1 << POSITION_BITS) - 1);
-        if ahead < 2 << CELL_BITS {
-            // A claimer's head is at most one lap ahead of its floor.
+    pub(super) fn liveness(self, lap: u32) -> Liveness {
+        let ahead = u64::from(lap).wrapping_sub(self.0) & LAP_MASK;
+        if ahead <= 1 {
             Liveness::Live
-        } else if ahead >= (1 << POSITION_BITS) - (LAPS_BEHIND << CELL_BITS) && self.0 & PINNED == 0 {
+        } else if ahead > LAP_MASK - LAPS_BEHIND && self.0 & PINNED == 0 {
             Liveness::Dead
         } else {
             Liveness::Unknown
@@ -289,13 +260,11 @@ mod tests {
     fn floor_liveness_survives_lap_wraparound() {
         for lap in [1, 4094, 4095, 4096, 8191] {
             let at = |lap: u64| (lap & 4095) as u32;
-            let floor = Floor::new(Position { lap, index: 10 }, false);
-            assert_eq!(floor.liveness(at(lap), 10), Liveness::Live);
-            assert_eq!(floor.liveness(at(lap + 1), 9), Liveness::Live);
-            assert_eq!(floor.liveness(at(lap), 9), Liveness::Dead);
-            assert_eq!(floor.liveness(at(lap.wrapping_sub(1)), 11), Liveness::Dead);
-            assert_eq!(floor.liveness(at(lap.wrapping_sub(20)), 11), Liveness::Unknown);
-            assert_eq!(Floor::new(Position { lap, index: 10 }, true).liveness(at(lap), 9), Liveness::Unknown);
+            let floor = Floor::new(at(lap), false);
+            assert_eq!([at(lap), floor.next_lap()].map(|lap| floor.liveness(lap)), [Liveness::Live; 2]);
+            assert_eq!(floor.liveness(at(lap - 1)), Liveness::Dead);
+            assert_eq!(floor.liveness(at(lap.wrapping_sub(20))), Liveness::Unknown);
+            assert_eq!(Floor::new(at(lap), true).liveness(at(lap - 1)), Liveness::Unknown);
         }
     }
 }

@@ -16,10 +16,11 @@
 //!     id ─ hash ─► bucket: one cache line, a ring of 8 words; an insertion is one compare-and-swap
 //!                    │ word = fingerprint, cell number, lap of the cell
 //!                    ▼
-//!                  cell: id, state, time, link to an older entry   (32 bytes, in the claimer's own arena,
+//!                  cell: id, state, time, link to an older entry   (32 bytes, in an arena that the claimer owns,
 //!                                                                   reused oldest first)
 //! ```
 
+mod arenas;
 mod bucket;
 mod cell;
 mod claimer;

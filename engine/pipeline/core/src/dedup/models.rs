@@ -6,7 +6,7 @@ use std::sync::Arc;
 use loom::thread;
 
 use super::cell::Cell;
-use super::layout::{Meta, State, Word};
+use super::layout::{Floor, Meta, State, Word};
 use super::*;
 
 const TICK: u64 = 1024;
@@ -327,5 +327,24 @@ fn a_released_id_is_won_again_once() {
         let other = thread::spawn(move || matches!(second.claim(id(1), 0), Claim::Won(_)));
         let mine = matches!(first.claim(id(1), 0), Claim::Won(_));
         assert!(mine ^ other.join().expect("no panic"));
+    });
+}
+
+/// Two claimers compete for the only free arena. The loser gets the winner's arena with its floor, or keeps its own.
+#[test]
+fn an_arena_passes_to_one_claimer_with_its_floor() {
+    model(|| {
+        let arenas = Arc::new(super::arenas::Arenas::new(3, 2));
+        let exchange = move |filled| {
+            let next = arenas.exchange(filled, Floor::new(1, false));
+            assert_eq!(arenas.floor(next).next_lap(), if next == 2 { 1 } else { 2 });
+            next
+        };
+        let threads = [0, 1].map(|filled| {
+            let exchange = exchange.clone();
+            thread::spawn(move || exchange(filled))
+        });
+        let [one, other] = threads.map(|thread| thread.join().expect("no panic"));
+        assert!(one != other && one.max(other) == 2);
     });
 }

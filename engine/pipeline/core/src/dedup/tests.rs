@@ -118,6 +118,23 @@ fn a_full_table_evicts_and_counts_the_oldest_ids() {
 }
 
 #[test]
+fn an_id_outlasts_most_of_the_capacity_however_the_claimers_share_the_load() {
+    const CAPACITY: u64 = 1 << 14;
+    let mut random = fastrand::Rng::with_seed(1);
+    for (count, busiest_percent) in [(2, 100), (4, 99), (16, 90), (16, 0)] {
+        let (table, mut claimers) = table(CAPACITY as usize, count);
+        for n in 0..5 * CAPACITY {
+            let index = if random.u32(..100) < busiest_percent { 0 } else { random.usize(..count) };
+            table.finish(won(claimers[index].claim(id(n), TICK)));
+            let resent = claimers[random.usize(..count)].claim(id(n.saturating_sub(CAPACITY * 96 / 100)), TICK);
+            assert!(matches!(resent, Claim::Done), "after {n} ids on {count} claimers");
+        }
+        let occupied = [TICK, 2 * WINDOW].map(|now_ns| (claimers[0].housekeep(now_ns), table.stats().occupied).1);
+        assert!(occupied[0] > CAPACITY * 98 / 100 && occupied[1] == 0, "{occupied:?} on {count} claimers");
+    }
+}
+
+#[test]
 fn ids_claimed_in_batches_and_settled_afterwards_keep_their_window() {
     let (table, mut claimers) = table(4096, 1);
     let claimer = &mut claimers[0];
@@ -214,9 +231,8 @@ fn invalid_sizes_are_rejected() {
     assert_eq!(make(0, 1), Err(DedupError::Zero));
     assert_eq!(make(1, 0), Err(DedupError::Zero));
     assert_eq!(make((1 << 30) + 1, 1), Err(DedupError::TooLarge));
-    assert_eq!(make(1 << 30, 3), Err(DedupError::TooLarge));
     assert_eq!(make(1, 1), Ok(1));
-    assert_eq!(make(1000, 3), Ok(1002));
+    assert_eq!([make(1000, 3), make(2, 3)], [Ok(1000), Ok(3)]);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::layout::{Meta, State, Word};
 /// Table parameters, which determine its memory use.
 #[derive(Clone, Copy, Debug)]
 pub struct DedupConfig {
-    /// Maximum number of ids in the table, divided evenly among the claimers.
+    /// Maximum number of ids in the table. The claimers share them.
     pub capacity: usize,
     /// How long an id is retained after it is claimed, in nanoseconds.
     pub window_ns: u64,
@@ -31,10 +31,7 @@ impl std::fmt::Display for DedupError {
             Self::Zero => {
                 "the deduplication capacity, window and number of claiming threads must all be greater than zero"
             }
-            Self::TooLarge => {
-                "deduplication is limited to 2^30 ids, after rounding the capacity up to a multiple of the number \
-                 of claimers"
-            }
+            Self::TooLarge => "deduplication is limited to 2^30 ids",
         })
     }
 }
@@ -112,8 +109,7 @@ pub enum Outcome {
     DeadLettered,
 }
 
-/// A table's gauges and counters, summed over its claimers. Each claimer publishes them every 16 insertions and in
-/// `Claimer::housekeep`.
+/// A table's gauges and counters, summed over its claimers. Each claimer publishes them in `Claimer::housekeep`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DedupStats {
     pub capacity: u64,

@@ -48,14 +48,13 @@ pub(super) fn claimers(
     let is_complete = previous.as_ref().is_some_and(|(saved, _)| saved.settings == describe(config).settings);
     if let Some((_, ids)) = previous.filter(|_| !claimers.is_empty()) {
         let now = context.run.clock.now();
-        // Each claimer owns a share of the table.
-        for (index, (id, claimed_ns, outcome)) in (0..claimers.len()).cycle().zip(ids.into_sorted()) {
-            claimers[index].insert_at(id, claimed_ns.min(now), outcome);
+        for (id, claimed_ns, outcome) in ids.into_sorted() {
+            claimers[0].insert_at(id, claimed_ns.min(now), outcome);
         }
     }
     let mut claimers: Vec<_> = claimers.into_iter().map(|claimer| claimer.with_scope(scope)).collect();
     if let Some(log) = log.filter(|_| !is_complete && !claimers.is_empty()) {
-        load_ids(context, log, &mut claimers)?;
+        load_ids(context, log, &mut claimers[0])?;
     }
     Ok(claimers)
 }
@@ -75,7 +74,7 @@ pub(crate) fn describe(config: &Config) -> SavedDedup {
 ///
 /// Only topics and classes with deduplication enabled are loaded. Other events were never added to the table, so
 /// their IDs must not cause new events to be dropped as duplicates after a restart.
-fn load_ids(context: &Context<'_>, log: &Logging, claimers: &mut [Claimer]) -> Result<(), EngineError> {
+fn load_ids(context: &Context<'_>, log: &Logging, claimer: &mut Claimer) -> Result<(), EngineError> {
     let window_ns = context.config.dedup.window.as_nanos() as u64;
     let logs = log.streams.logs().iter().chain([log.failed.log()]);
     let last_ns = logs.filter_map(EventLog::last_record_ns).max().unwrap_or(u64::MAX);
@@ -88,7 +87,7 @@ fn load_ids(context: &Context<'_>, log: &Logging, claimers: &mut [Claimer]) -> R
         classes: context.config.dedup.by_class(),
         inputs: context.config.inputs.iter().filter(|input| input.id.is_some()).map(Input::topics).collect(),
     };
-    let mut loader = IdLoader::new(claimers, claiming, now);
+    let mut loader = IdLoader::new(claimer, claiming, now);
     let (mut processed, mut dead_lettered) = (0, 0);
     for view in log.streams.logs().iter().map(EventLog::view).chain(log.former.iter().cloned()) {
         if view.last_deleted_ns().is_some_and(|deleted_ns| deleted_ns > since_ns) {

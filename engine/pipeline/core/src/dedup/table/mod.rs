@@ -13,11 +13,11 @@
 //!
 //! # Expiry
 //!
-//! Each arena publishes a floor, and all entries claimed before the floor have expired. A claimer can therefore tell
-//! that an entry is gone from the word alone, without reading the cell. Entries chained through `next` are older, so
-//! they expire with the entry that links to them. Claimers' clocks differ slightly, so an id counts as expired after
-//! `window`, but is not unlinked until `window + slack`. A pending entry never moves. Its owner skips its cell, and
-//! also skips any cell that links to it until a new word in that slot points to it directly.
+//! An id expires after `window`, but its entry stays until the cell is reused. Each arena publishes a floor, before
+//! which all of its entries have been overwritten. A claimer can therefore tell that an entry is gone from the word
+//! alone, without reading the cell. Entries chained through `next` are older, so they go with the entry that links to
+//! them. A pending entry never moves. The arena's owner skips its cell, and also skips any cell that links to it until
+//! a new word in that slot points to it directly.
 //!
 //! # Memory
 //!
@@ -31,11 +31,12 @@ use crossbeam_utils::CachePadded;
 
 pub(super) use scan::{BucketScan, SoleWriter};
 
+use super::arenas::Arenas;
 use super::bucket::{Bucket, BucketSnapshot};
 use super::cell::Cell;
 use super::claimer::Claimer;
 use super::id::{EventId, Seed};
-use super::layout::{CELL_BITS, Floor, Liveness, Meta, Position, SLOTS, State, Word, ticks_ceil};
+use super::layout::{CELL_BITS, Liveness, Meta, SLOTS, State, Word, ticks_ceil};
 use super::types::{ClaimState, ClaimToken, DedupConfig, DedupError, DedupStats, PendingClaim, Settled, claim_state};
 use crate::memory::{Slab, prefetch};
 use crate::sync::{AtomicU64, Ordering};
@@ -44,10 +45,9 @@ use crate::sync::{AtomicU64, Ordering};
 /// hash, even a chain of eight is not expected in a table's lifetime.
 const CHAIN_MAX: u32 = 256;
 
-/// The floor and statistics that one claimer publishes. Only that claimer writes them.
-pub(super) struct Arena {
-    pub(super) floor: AtomicU64,
-    pub(super) occupied: AtomicU64,
+/// The statistics that one claimer publishes. Only that claimer writes them.
+pub(super) struct ClaimerGauges {
+    pub(super) now_ns: AtomicU64,
     pub(super) evicted_early: AtomicU64,
     pub(super) unremembered: AtomicU64,
     pub(super) pending_passed_over: AtomicU64,
@@ -58,14 +58,11 @@ pub(super) struct Arena {
 pub struct DedupTable {
     buckets: Slab<Bucket>,
     cells: Slab<Cell>,
-    pub(super) arenas: Box<[CachePadded<Arena>]>,
-    pub(super) arena_len: u32,
-    /// The [`inverse`] of `arena_len`.
-    arena_inverse: u64,
+    pub(super) arenas: Arenas,
+    pub(super) gauges: Box<[CachePadded<ClaimerGauges>]>,
     seed: Seed,
     window_ns: u64,
     window_ticks: u64,
-    surely_ticks: u64,
 }
 
 impl DedupTable {
@@ -75,16 +72,14 @@ impl DedupTable {
         if capacity == 0 || window_ns == 0 || claimers == 0 {
             return Err(DedupError::Zero);
         }
-        let arena_len = capacity.div_ceil(claimers);
-        let cells = arena_len.saturating_mul(claimers);
+        let cells = capacity.max(claimers);
         if cells > 1 << CELL_BITS {
             return Err(DedupError::TooLarge);
         }
         // The loom models use a single bucket to force contention.
         let buckets = if cfg!(loom_model) { 1 } else { Self::bucket_count(cells) };
-        let arena = || Arena {
-            floor: AtomicU64::new(Floor::new(Position::START, false).0),
-            occupied: AtomicU64::new(0),
+        let gauges = || ClaimerGauges {
+            now_ns: AtomicU64::new(0),
             evicted_early: AtomicU64::new(0),
             unremembered: AtomicU64::new(0),
             pending_passed_over: AtomicU64::new(0),
@@ -95,23 +90,21 @@ impl DedupTable {
             buckets: unsafe { Slab::zeroed(buckets) },
             // SAFETY: so does a cell.
             cells: unsafe { Slab::zeroed(cells) },
-            arenas: (0..claimers).map(|_| CachePadded::new(arena())).collect(),
-            arena_len: arena_len as u32,
-            arena_inverse: inverse(arena_len as u32),
+            arenas: Arenas::new(cells, claimers),
+            gauges: (0..claimers).map(|_| CachePadded::new(gauges())).collect(),
             seed: Seed::random(),
             window_ns,
             window_ticks: ticks_ceil(window_ns),
-            surely_ticks: ticks_ceil(window_ns.saturating_add(window_ns / 64)),
         });
         let sole = || (claimers == 1).then(SoleWriter::new);
-        let claimers = (0..claimers as u32).map(|arena| Claimer::new(Arc::clone(&table), arena, sole())).collect();
+        let claimers = (0..claimers as u32).map(|index| Claimer::new(Arc::clone(&table), index, sole())).collect();
         Ok((table, claimers))
     }
 
     /// Returns the number of buckets needed to provide 2.5 bucket words per cell.
     ///
     /// Fewer words cause more overflow chains, and a claim must read the cells in those chains. In a full table, 44 %
-    /// of claims meet a chain at 1.5 words per cell, 17 % at 2, and 7 % at 2.5. The expiry floor rules out enough
+    /// of claims meet a chain at 1.5 words per cell, 17 % at 2, and 7 % at 2.5. The floor rules out enough
     /// chains to lower that 7 % to 3 %.
     const fn bucket_count(cells: usize) -> usize {
         (cells * 5).div_ceil(2 * SLOTS)
@@ -203,16 +196,33 @@ impl DedupTable {
             memory_bytes: (size_of_val(&*self.cells) + size_of_val(&*self.buckets)) as u64,
             ..DedupStats::default()
         };
-        for arena in &self.arenas {
+        let mut now_ns = 0;
+        for gauges in &self.gauges {
             // Relaxed: these are independent statistics.
-            stats.occupied += arena.occupied.load(Ordering::Relaxed);
-            stats.evicted_early += arena.evicted_early.load(Ordering::Relaxed);
-            stats.unremembered += arena.unremembered.load(Ordering::Relaxed);
-            stats.pending_passed_over += arena.pending_passed_over.load(Ordering::Relaxed);
-            let effective = arena.effective_window_ns.load(Ordering::Relaxed);
+            now_ns = now_ns.max(gauges.now_ns.load(Ordering::Relaxed));
+            stats.evicted_early += gauges.evicted_early.load(Ordering::Relaxed);
+            stats.unremembered += gauges.unremembered.load(Ordering::Relaxed);
+            stats.pending_passed_over += gauges.pending_passed_over.load(Ordering::Relaxed);
+            let effective = gauges.effective_window_ns.load(Ordering::Relaxed);
             stats.effective_window_ns = stats.effective_window_ns.min(effective);
         }
-        stats
+        DedupStats { occupied: (0..self.arenas.count()).map(|arena| self.occupied(arena, now_ns)).sum(), ..stats }
+    }
+
+    /// Returns the number of unexpired entries in an arena. The cells of its current lap and those of the last one are
+    /// each in time order, apart from a few that were skipped.
+    fn occupied(&self, arena: u32, now_ns: u64) -> u64 {
+        // Most arenas are uniform, which saves the cache misses of a search.
+        let prefix_len = |cells: &[Cell], belongs: &dyn Fn(Meta) -> bool| match cells {
+            [first, ..] if !belongs(first.meta()) => 0,
+            [.., last] if belongs(last.meta()) => cells.len(),
+            _ => cells.partition_point(|cell| belongs(cell.meta())),
+        };
+        let (numbers, lap) = (self.arenas.cells(arena), self.arenas.floor(arena).next_lap());
+        let cells = &self.cells[numbers.start as usize..numbers.end as usize];
+        let (newer, older) = cells.split_at(prefix_len(cells, &|meta| meta.lap() == lap));
+        let is_gone = |meta: Meta| meta == Meta(0) || meta.state() != State::Free && self.expired(meta, now_ns);
+        (cells.len() - prefix_len(newer, &is_gone) - prefix_len(older, &is_gone)) as u64
     }
 
     /// Returns an id's bucket index and its fingerprint probe.
@@ -229,13 +239,13 @@ impl DedupTable {
         &self.buckets[number as usize]
     }
 
-    /// Prefetches the cells that a claim must read, and returns whether there are any. Entries behind the expiry floor
+    /// Prefetches the cells that a claim must read, and returns whether there are any. Entries behind the floor
     /// are skipped, along with their overflow chains.
     #[inline(never)]
     pub(super) fn fetch_cells(&self, bucket: &Bucket, probe: u64) -> bool {
         let mut any = false;
         for word in &bucket.collect(probe).words {
-            if (word.matches(probe) || word.has_overflow()) && self.liveness(*word) != Liveness::Dead {
+            if (word.matches(probe) || word.has_overflow()) && self.arenas.liveness(*word) != Liveness::Dead {
                 prefetch(self.cell_of(*word));
                 any = true;
             }
@@ -254,28 +264,18 @@ impl DedupTable {
         self.cell(word.cell())
     }
 
-    /// Returns whether the entry may still be live. If this returns `false`, all entries in its overflow chain have
-    /// expired too.
+    /// Returns whether the entry may still be live. If this returns `false`, all entries in its overflow chain are
+    /// gone too.
     #[inline]
     pub(super) fn may_be_live(&self, word: Word) -> bool {
         if word.is_empty() {
             return false;
         }
-        match self.liveness(word) {
+        match self.arenas.liveness(word) {
             Liveness::Live => true,
             Liveness::Dead => false,
             Liveness::Unknown => self.cell_of(word).meta().lap() == word.lap(),
         }
-    }
-
-    #[inline]
-    fn liveness(&self, word: Word) -> Liveness {
-        let number = word.cell();
-        let arena = divide(number, self.arena_inverse);
-        let index = number - arena * self.arena_len;
-        // Relaxed: the floor only advances, so a stale value is conservative.
-        let floor = self.arenas[arena as usize].floor.load(Ordering::Relaxed);
-        Floor(floor).liveness(word.lap(), index)
     }
 
     /// Returns whether an entry with this metadata is still in effect, so that another event with the same id counts as
@@ -288,12 +288,6 @@ impl DedupTable {
             State::Done | State::DeadLettered => !self.expired(meta, now_ns),
             State::Free | State::Released => false,
         }
-    }
-
-    /// Returns whether the entry has expired on every thread's clock, allowing for skew.
-    #[inline]
-    pub(super) fn surely_expired(&self, meta: Meta, now_ns: u64) -> bool {
-        meta.is_older(now_ns, self.surely_ticks)
     }
 
     /// Returns whether the entry has expired at `now_ns`.
@@ -330,7 +324,7 @@ impl DedupTable {
         None
     }
 
-    /// Iterates over the overflow chain of `word`, newest first, and stops at the first expired entry.
+    /// Iterates over the overflow chain of `word`, newest first, and stops at the first entry that is gone.
     fn chain(&self, mut word: Word) -> impl Iterator<Item = Word> {
         let mut left = CHAIN_MAX;
         std::iter::from_fn(move || {
@@ -368,7 +362,7 @@ impl DedupTable {
         if replaced.is_empty() {
             return (Word::EMPTY, 0);
         }
-        match self.liveness(replaced) {
+        match self.arenas.liveness(replaced) {
             Liveness::Live => (replaced, 0),
             Liveness::Dead => (Word::EMPTY, 0),
             Liveness::Unknown => self.overflow_link_slow(replaced, now_ns),
@@ -382,7 +376,7 @@ impl DedupTable {
             let Some(entry) = self.cell_of(word).read(word.lap()) else {
                 break;
             };
-            if entry.meta.state() == State::Pending || self.liveness(word) == Liveness::Live {
+            if entry.meta.state() == State::Pending || self.arenas.liveness(word) == Liveness::Live {
                 return (word, unlinked);
             }
             unlinked += u64::from(self.remembers(entry.meta, now_ns));
@@ -412,37 +406,6 @@ impl DedupTable {
         if token.is_remembered() {
             let word = token.word();
             self.cell_of(word).settle(word.lap(), state);
-        }
-    }
-}
-
-/// Returns the fixed-point reciprocal that [`divide`] uses to divide by `divisor`.
-const fn inverse(divisor: u32) -> u64 {
-    (1 << 63) / divisor as u64 + 1
-}
-
-/// Divides a cell number by multiplying with a reciprocal, because a hardware division would cost more than the rest of
-/// the word check. The reciprocal's error is below 2^-63, so the result is exact if dividend × divisor < 2^63. Both are
-/// below 2^31 here.
-#[inline]
-fn divide(dividend: u32, inverse: u64) -> u32 {
-    ((u128::from(dividend) * u128::from(inverse)) >> 63) as u32
-}
-
-#[cfg(all(test, not(any(loom_model, shuttle_model))))]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn a_multiplication_divides_any_cell_number(divisor in 1u32..=1 << CELL_BITS, quotient: u32, rest: u32) {
-            let quotient = quotient % ((1 << CELL_BITS) / divisor + 1);
-            let first = quotient * divisor;
-            for dividend in [first, first + rest % divisor, first + divisor - 1, first.saturating_sub(1)] {
-                prop_assert_eq!(divide(dividend, inverse(divisor)), dividend / divisor);
-            }
         }
     }
 }
