@@ -316,8 +316,8 @@ queues:
   # a power of two in 64..=1048576 (events)
   spsc_depth: 16384
 
-# Number of dispatchers. Each has its own queue and a fixed set of sources. One dispatcher can keep up with several NIC
-# queues.
+# Number of dispatchers. Each has its own queue and a fixed set of sources. More than one excludes layout.shards, which
+# is usually faster.
 # 1..=8 (dispatchers)
 dispatchers: 1
 
@@ -636,16 +636,22 @@ senders:
   silent_after_ms: 10000
 
 # Assigns agents to threads. The agents are xdp-N (one per steered queue), udp-N, tcp-N, dispatcher-N, realtime-N,
-# transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an explicit layout.
+# transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an example.
 layout:
   # How to assign agents to threads. `eventstream topology` shows the result, and docs/internals/tuning.md explains how
   # CPUs are chosen.
-  # - `auto`: threads on the interface's NUMA node; NIC queues share threads, as do other agents if cores are few
-  # - `shared`: one thread, or one per CPU in `cpus`
+  # - `auto`: shards on the interface's NUMA node
+  # - `shared`: one thread, or up to one per CPU in `cpus`
   # - `dedicated`: one thread and CPU per agent; the engine does not start if there are too few CPUs
   # - `explicit`: the threads listed in `runners`
   # auto | shared | dedicated | explicit
   mode: auto
+
+  # Number of threads that each run the whole pipeline for their own NIC queues or sockets. `auto` makes as many as the
+  # sources, cores and memory allow, but keeps one dispatcher with gap_tracking, inputs with ids, or an application's
+  # handlers. Dedicated or explicit mode, and added dispatchers or workers, exclude shards.
+  # auto | 1..=16 (shards)
+  shards: auto
 
   # CPUs for the data threads. If the list is empty, the engine chooses from all CPUs that the process may use.
   # a list of up to 256 CPU numbers, each 0..=8191 (CPU number)

@@ -37,6 +37,7 @@ mod report;
 mod resources;
 mod restarts;
 mod search;
+mod shards;
 mod subscriptions;
 mod supervised;
 mod tls;

@@ -18,6 +18,20 @@ use crate::client::WAIT_TIMEOUT;
 /// and exceeds the huge pages of the emulated machine.
 const SMALL_UMEMS: &str = "\nxdp: {frames: 4096, rx_ring: 4096}\n";
 
+/// Adds `EVENTSTREAM_TEST_SHARDS` shards and as many sockets to a configuration that does not choose its own threads.
+fn sharded(yaml: &str) -> String {
+    let count = crate::chosen("EVENTSTREAM_TEST_SHARDS", 0);
+    if count == 0 || ["layout:", "dispatchers:", "workers:"].iter().any(|key| yaml.contains(key)) {
+        return yaml.to_owned();
+    }
+    let with_sockets = match yaml {
+        _ if yaml.contains("sockets:") => yaml.to_owned(),
+        _ if yaml.contains("udp:") => yaml.replace("udp: {", &format!("udp: {{sockets: {count}, ")),
+        _ => format!("udp: {{sockets: {count}}}\n{yaml}"),
+    };
+    format!("layout: {{shards: {count}}}\n{with_sockets}")
+}
+
 /// Settings for starting an engine.
 #[derive(Clone)]
 pub struct Setup {
@@ -195,7 +209,7 @@ impl Setup {
         );
         let listen = format!("listen: {{udp_port: {}, tcp_port: {}{}}}\n", self.udp_port, self.tcp_port, self.listen);
         let xdp = if self.interface.is_some() && !self.config.contains("xdp:") { SMALL_UMEMS } else { "" };
-        let config = config + &listen + &self.config + xdp;
+        let config = config + &listen + &sharded(&self.config) + xdp;
         fs::write(dir.path().join("config.yaml"), config).expect("the directory is writable");
         for file in self.files.iter().flat_map(|files| fs::read_dir(files).expect("a directory")).flatten() {
             std::os::unix::fs::symlink(file.path(), dir.path().join(file.file_name())).expect("a new name");
@@ -273,7 +287,7 @@ impl Engine {
         // Keep the first three lines, which the harness wrote.
         let own: String = text.split_inclusive('\n').take(3).collect();
         let xdp = if text.ends_with(SMALL_UMEMS) && !yaml.contains("xdp:") { SMALL_UMEMS } else { "" };
-        fs::write(path, own + yaml + xdp).expect("the directory is writable");
+        fs::write(path, own + &sharded(yaml) + xdp).expect("the directory is writable");
     }
 
     /// Returns a CLI command for this engine without running it.

@@ -23,6 +23,7 @@ fn the_number_of_sockets_and_their_addresses_can_change() {
     let layout = |(address, count): (&str, u32)| {
         let listen = format!("udp_address: '{address}', tcp_address: '{address}'");
         let config = format!("udp: {{sockets: {count}, receive_buffer_bytes: 134217728}}\ntcp: {{agents: {count}}}\n");
+        let config = format!("{config}layout: {{shards: {}}}\n", count * count);
         setup(&dir).udp_port(udp_port).tcp_port(tcp_port).listen(&listen).config(&config)
     };
     let mut engine = layout(("127.0.0.1", 1)).start();

@@ -14,6 +14,8 @@ mod measurement;
 mod pktgen;
 mod wire;
 
+use std::collections::BTreeSet;
+
 use eventstream_tests::engine_process::{Engine, Setup, count};
 
 use wire::Wire;
@@ -69,6 +71,11 @@ fn the_kernels_generator_floods_four_zero_copy_queues() {
     wire.send_pktgen(&engine, 2_000);
     engine.wait_until("the load generator's events", |report| count(report, "/events/accepted") >= sent + 2_000);
     assert_eq!(sent, 40_000);
+    // The NIC's node has two cores.
+    let status = engine.status();
+    let workers = status["workers"].as_array().unwrap().iter().filter(|worker| worker["busy_ns"] != 0);
+    let shards = BTreeSet::from_iter(workers.filter_map(|worker| worker["agent"].as_str()?.rsplit('-').next()));
+    assert_eq!(shards, BTreeSet::from(["0", "1"]), "{status:#}");
     assert_all_steered(engine, sent + 2_000);
 }
 

@@ -117,7 +117,7 @@ pub const VERIFY: &[Step] = &[
 
 /// Steps that run only with `verify --full` or when named explicitly. `ebpf` must first build its linker, and `tidy`
 /// already detects objects that are older than their sources. `fuzz` must compile the decoders again, and every test
-/// run already feeds them mutated input. `overload` takes minutes, `restarts` needs a fast machine, and `embedding` must
+/// run already feeds them mutated input. `overload` and `shards` take minutes, `restarts` needs a fast machine, and `embedding` must
 /// check every dependency again.
 pub const FULL: &[Step] = &[
     step("ebpf", "rebuilds the committed XDP programs from their sources", &[Purpose::Ebpf], ebpf_objects),
@@ -125,6 +125,7 @@ pub const FULL: &[Step] = &[
     step("slow", "tests that take ten seconds or more each", &[], slow_tests),
     step("overload", "fair shedding, memory limits and shutdowns on a slow disk", &[], overload),
     step("restarts", "twenty takeovers at 100,000 datagrams per second", &[], restarts),
+    step("shards", "overload, order, deduplication, reloads and takeovers with four shards", &[], shards),
     step("embedding", "the library and the gateway without their optional features", &[], embedding),
 ];
 
@@ -181,6 +182,15 @@ fn restarts(context: &Context) -> Result<Outcome> {
     build(context, &[TARGETS, &["--examples"]].concat())?;
     let environment = &[("EVENTSTREAM_TEST_FULL", "1")];
     Selection { filters: &["restarts::"], environment, ..selection(context, TARGETS) }.run()
+}
+
+fn shards(context: &Context) -> Result<Outcome> {
+    const TARGETS: &[&str] = &["--test", "engine", "--test", "load"];
+    build(context, &[TARGETS, &["--examples"]].concat())?;
+    let filters = &["overload::", "stalls::", "soak::", "restarts::", "reload", "order", "duplicate", "resen"];
+    let seconds = if context.is_full { SOAK_SECONDS_FULL } else { SOAK_SECONDS };
+    let environment = &[("EVENTSTREAM_TEST_SHARDS", "4"), ("SOAK_SECONDS", seconds), ("RUST_TEST_THREADS", "1")];
+    Selection { filters, environment, ..selection(context, TARGETS) }.run()
 }
 
 fn soak(context: &Context) -> Result<Outcome> {

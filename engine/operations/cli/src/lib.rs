@@ -39,7 +39,7 @@ use doctor::DoctorOptions;
 use eventstream_admin::{ReplyCode, Request};
 use eventstream_config::LogFormat;
 use eventstream_data_cli::{DecodeOptions, DlqCommand, FAILED, SearchOptions, SendOptions, TailOptions, Verdict};
-use eventstream_worker::SharedHandlers;
+use eventstream_worker::{Handlers as _, SharedHandlers};
 use log::LogAction;
 use options::LayoutOptions;
 use run::RunOptions;
@@ -196,6 +196,7 @@ pub fn main(version: &'static str, handlers: SharedHandlers) -> ExitCode {
         }
         Err(help) => help.exit(),
     };
+    options::HAS_CUSTOM_HANDLERS.store(handlers.are_custom(), std::sync::atomic::Ordering::Relaxed);
     let result = match cli.command {
         Command::Run(options) => run::run(&options, handlers),
         Command::Check(options) => options.run(),

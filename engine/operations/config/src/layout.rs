@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use eventstream_settings::{Kind, Limit, list, nullable, range, scalar, section, settings, text};
+use eventstream_settings::{Kind, Limit, list, nullable, range, scalar, section, settings, text, word_or};
 use serde::{Serialize, Serializer};
 
 use super::document::{Value, shown};
@@ -30,12 +30,15 @@ settings! {
     pub struct Layout: Default, Serialize {
         /// How to assign agents to threads. `eventstream topology` shows the result, and docs/internals/tuning.md
         /// explains how CPUs are chosen.
-        /// - `auto`: threads on the interface's NUMA node; NIC queues share threads, as do other agents if cores are
-        ///   few
-        /// - `shared`: one thread, or one per CPU in `cpus`
+        /// - `auto`: shards on the interface's NUMA node
+        /// - `shared`: one thread, or up to one per CPU in `cpus`
         /// - `dedicated`: one thread and CPU per agent; the engine does not start if there are too few CPUs
         /// - `explicit`: the threads listed in `runners`
         pub mode: LayoutMode = LayoutMode::Auto => LayoutMode::WORDS;
+        /// Number of threads that each run the whole pipeline for their own NIC queues or sockets. `auto` makes as many
+        /// as the sources, cores and memory allow, but keeps one dispatcher with gap_tracking, inputs with ids, or an
+        /// application's handlers. Dedicated or explicit mode, and added dispatchers or workers, exclude shards.
+        pub shards: u32 = Self::AUTO => word_or("auto", Self::AUTO, range(1, Self::SHARDS_MAX.into(), "shards"));
         /// CPUs for the data threads. If the list is empty, the engine chooses from all CPUs that the process may use.
         pub cpus: Vec<u32> => cpu_list();
         /// NUMA node of the interface. The UMEM is allocated on this node, and the XDP agents run on it. null: use the
@@ -118,7 +121,44 @@ impl Serialize for AgentPattern {
     }
 }
 
+impl crate::Config {
+    /// Returns a key whose value excludes shards.
+    #[doc(hidden)]
+    pub fn key_against_shards(&self) -> Option<&'static str> {
+        let keys = [
+            ("layout.mode", matches!(self.layout.mode, LayoutMode::Dedicated | LayoutMode::Explicit)),
+            ("dispatchers", self.dispatchers > 1),
+            ("workers.realtime", self.workers.realtime > 1),
+            ("workers.transactional", self.workers.transactional > 1),
+            ("workers.batch", self.workers.batch > 1),
+        ];
+        keys.into_iter().find_map(|(key, excludes)| excludes.then_some(key))
+    }
+
+    /// Returns a key whose feature compares the events of different sources, and so needs them in one order.
+    #[doc(hidden)]
+    pub fn key_for_one_dispatcher(&self) -> Option<String> {
+        let input = self.inputs.iter().position(|input| input.id.is_some()).map(|index| format!("inputs[{index}].id"));
+        input.or_else(|| self.gap_tracking.enabled.then(|| "gap_tracking.enabled".into()))
+    }
+
+    /// Returns a warning if that feature runs on several `shards`.
+    #[doc(hidden)]
+    pub fn shard_order_warning(&self, shards: usize) -> Option<String> {
+        let place = self.places.of(&self.key_for_one_dispatcher().filter(|_| shards > 1)?);
+        Some(format!(
+            "{place} is used with {shards} shards. Duplicates are still dropped, but the order of A/B feeds and of a \
+             producer's sources needs a restart with `layout.shards: auto`"
+        ))
+    }
+}
+
 impl Layout {
+    /// The default of `shards`, written as `auto` in a file.
+    pub const AUTO: u32 = 0;
+    /// Maximum number of shards. Each needs up to nine of the engine's 255 frame pools.
+    pub const SHARDS_MAX: u32 = 16;
+
     /// Returns the index of the runner whose pattern matches `agent` most specifically, in an explicit layout.
     pub fn runner_of(&self, agent: &str) -> Option<usize> {
         let specificity = |runner: &Runner| runner.agents.iter().filter_map(|pattern| pattern.specificity(agent)).max();

@@ -140,8 +140,8 @@ settings! {
         /// Capacity of the rings between stages. Deeper rings absorb longer bursts, but can be slower on CPUs with
         /// small caches.
         pub queues: Queues => section();
-        /// Number of dispatchers. Each has its own queue and a fixed set of sources. One dispatcher can keep up with
-        /// several NIC queues.
+        /// Number of dispatchers. Each has its own queue and a fixed set of sources. More than one excludes
+        /// layout.shards, which is usually faster.
         pub dispatchers: u32 = 1 => range(1, 8, "dispatchers");
         /// Topics with a fixed class, such as `{name: orders/new, class: transactional, order: strict}`. For all other
         /// topics, each event's priority determines its class.
@@ -180,7 +180,7 @@ settings! {
         /// Lists the senders of each input, and reports those that go silent; see docs/senders.md.
         pub senders: SenderTracking => section();
         /// Assigns agents to threads. The agents are xdp-N (one per steered queue), udp-N, tcp-N, dispatcher-N,
-        /// realtime-N, transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an explicit layout.
+        /// realtime-N, transactional-N, batch-N and dead-letter. See configs/dedicated.yaml for an example.
         pub layout: Layout => section();
         /// The control socket, and the response to stalls and overloads. See docs/flow-control.md.
         pub control: Control => section();

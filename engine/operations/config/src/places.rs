@@ -17,6 +17,9 @@ pub struct Places {
     /// The values that have replaced `auto` in `xdp.frames` and `xdp.rx_ring`.
     pub(super) chosen_frames: Option<u32>,
     pub(super) chosen_rx_ring: Option<u32>,
+    /// Whether the engine runs an application's handlers, which changes the meaning of `layout.shards: auto`.
+    #[doc(hidden)]
+    pub has_custom_handlers: bool,
     /// Whether `tcp.agents` has been raised for the host.
     pub(super) has_chosen_tcp_agents: bool,
     /// The configured `xdp.frame_bytes`, if the driver needs larger frames.

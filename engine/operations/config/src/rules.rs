@@ -358,6 +358,12 @@ fn check_layout(config: &Config, findings: &Findings) {
         ),
         _ => {}
     }
+    if let Some(key) = config.key_against_shards().filter(|_| layout.shards != super::Layout::AUTO) {
+        let message = format!(
+            "a shard is one thread with one dispatcher and one worker per class; remove layout.shards or {key}"
+        );
+        findings.conflict(&["layout.shards", key], message);
+    }
     for (index, runner) in layout.runners.iter().enumerate() {
         for (position, pattern) in runner.agents.iter().enumerate() {
             let Some((kind, number)) = pattern.numbered() else {

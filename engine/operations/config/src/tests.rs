@@ -124,14 +124,18 @@ fn a_null_in_a_required_key_does_not_silently_drop_the_entry() {
 }
 
 #[test]
-fn the_dedicated_example_places_every_agent() {
+fn shards_exclude_other_ways_to_add_threads() {
     let config = Config::parse(DEDICATED_YAML, "dedicated.yaml").unwrap_or_else(|errors| panic!("{errors}"));
-    let layout = &config.layout;
-    let cpu_of = |agent: &str| layout.runner_of(agent).and_then(|index| layout.runners[index].cpu);
-    assert_eq!(cpu_of("xdp-3"), Some(5));
-    assert_eq!(cpu_of("tcp-1"), Some(12));
-    assert_eq!(cpu_of("xdp-4"), None);
-    assert_eq!(config.topics[2].class, Class::Batch);
+    assert_eq!((config.layout.shards, config.topics[2].class), (5, Class::Batch));
+    for (text, expected) in [
+        ("layout: {shards: 2, mode: dedicated}", "remove layout.shards or layout.mode"),
+        ("layout: {shards: 1}\ndispatchers: 2", "remove layout.shards or dispatchers"),
+        ("layout: {shards: 2}\nworkers: {batch: 2}", "remove layout.shards or workers.batch"),
+        ("layout: {shards: 17}", "16"),
+    ] {
+        let error = Config::parse(text, "c.yaml").unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
 }
 
 #[test]

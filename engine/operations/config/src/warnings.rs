@@ -24,6 +24,7 @@ impl Config {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.ineffective_settings();
         warnings.extend(self.id_warnings());
+        warnings.extend(self.shard_order_warning(self.layout.shards as usize));
         warnings.extend(self.unstored_inputs());
         warnings.extend(self.filter_warnings());
         warnings.extend(self.table_warnings());

@@ -20,7 +20,7 @@ mod waits;
 mod windows;
 
 pub use account::SourceAccount;
-pub use backlog::BacklogSpec;
+pub use backlog::{BacklogSpec, SharedBacklog};
 pub use dispatcher::{Dispatcher, DispatcherSpec};
 pub use eventstream_core::frame::UNNAMED_TOPICS;
 pub use link::{Link, LinkSpec};

@@ -118,8 +118,13 @@ impl Pins {
         // Fast path: the worker has caught up, so everything can be retired at once. This happens in every round if it
         // shares the dispatcher's thread.
         if consumed == pushed {
-            self.write_off(pushed, settle);
-            self.shares.fill(PoolUsage::default());
+            // Visit only the pools in use, because an engine with many shards has hundreds.
+            for PinnedSlots { pool, .. } in self.older.iter().copied().chain(self.newest(pushed)) {
+                if self.count(pool) > 0 {
+                    settle(pool, self.held(pool, pushed));
+                    self.shares[usize::from(pool)] = PoolUsage::default();
+                }
+            }
             self.older.clear();
             self.newest = EventSlot::NONE;
             return;

@@ -139,7 +139,12 @@ impl Coalescer {
             let budget_ns = sampler.budget_for(if now < self.mixed_until_ns { Traffic::Mixed } else { self.traffic });
             self.record(budget_ns, now, count as u64, is_empty);
             let uses_log_wait = self.traffic == Traffic::Input && self.next_read_ns > now + sampler.budget_ns;
-            let next = uses_log_wait.then_some(now + budget_ns);
+            let mut next = uses_log_wait.then_some(now + budget_ns);
+            if next == Some(self.next_read_ns) {
+                // Move toward a multiple of the delay, so that the sockets of all shards share their syncs.
+                self.next_read_ns -= (now % budget_ns).min(budget_ns / 2);
+                next = Some(self.next_read_ns);
+            }
             self.log_due_ns = self.log_due_ns.or(std::mem::replace(&mut self.next_log_due_ns, next));
         }
     }
@@ -334,11 +339,12 @@ mod tests {
         coalescer.after_read(&mut sampler, WINDOW_NS, 40, true);
         coalescer.after_burst(&sampler, WINDOW_NS);
         let now = coalescer.deadline().unwrap();
-        assert_eq!(now, WINDOW_NS + BUDGET_NS + LINGER_NS);
+        assert_eq!(now, 7_000_000, "half of the 6 ms, on the way to a multiple of them");
 
         let (producer, mut inlet) = eventstream_storage::feed(Class::Batch, 100, None, None);
         let mut producer = producer.with_linger(LINGER_NS).with_linger_deadline(deadline);
         coalescer.after_read(&mut sampler, now, 60, true);
+        assert_eq!(coalescer.deadline(), Some(12_000_000));
         producer.append(b"\0\0\x01t", None);
         producer.publish_when_due(now, false);
         assert!(inlet.full.take().is_none(), "the rest of the burst must share the batch");

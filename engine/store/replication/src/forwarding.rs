@@ -186,6 +186,11 @@ impl Forwarding {
             }
             self.releaser.flush();
             self.spec.rings[ring].release();
+            if count > 0 && self.held_bytes >= self.spec.buffer_bytes {
+                // The next dispatcher gets the next free space, so that a flood on one shard starves no other.
+                self.spec.rings.rotate_left(ring + 1);
+                break;
+            }
         }
         self.counters.add(Counter::taken(Class::Transactional), count as u64);
         self.spec.waits.store(self.held_bytes >= self.spec.buffer_bytes, Ordering::Relaxed);

@@ -22,6 +22,7 @@ use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, Cycle};
 use eventstream_core::runtime::waker::Waker;
 
+use super::ShedBudget;
 use super::byte_ring::ByteRing;
 
 /// An event in transit to the dead letter queue.
@@ -64,39 +65,6 @@ impl Refusing {
     }
 }
 
-/// A token bucket that limits bytes per second, with a burst size of one second.
-#[derive(Clone, Copy, Debug)]
-pub struct ShedBudget {
-    bytes_per_s: u64,
-    available: u64,
-    last_ns: Nanos,
-}
-
-impl ShedBudget {
-    pub fn new(bytes_per_s: u64) -> Self {
-        Self { bytes_per_s, available: bytes_per_s, last_ns: 0 }
-    }
-
-    fn has(&mut self, bytes: u64, now: Nanos) -> bool {
-        let elapsed = now.saturating_sub(self.last_ns).min(1_000_000_000);
-        let earned = (u128::from(elapsed) * u128::from(self.bytes_per_s) / 1_000_000_000) as u64;
-        // Advance the clock only once a whole byte has accrued, so that short intervals are not lost.
-        if earned > 0 {
-            self.available = (self.available + earned).min(self.bytes_per_s);
-            self.last_ns = now;
-        }
-        bytes <= self.available
-    }
-
-    fn take(&mut self, bytes: u64, now: Nanos) -> bool {
-        let granted = self.has(bytes, now);
-        if granted {
-            self.available -= bytes;
-        }
-        granted
-    }
-}
-
 /// One agent's sender for dead letters.
 pub struct DeadLetterSender {
     link: spsc::Producer<DeadLetter>,
@@ -118,6 +86,11 @@ const RETRY_NS: Nanos = 500_000;
 impl DeadLetterSender {
     pub fn new(link: spsc::Producer<DeadLetter>, budget: ShedBudget, waker: Option<Waker>) -> Self {
         Self { link, budget, waker, disk: None, rejection: None, due_ns: None }
+    }
+
+    #[doc(hidden)]
+    pub fn with_budget(self, budget: ShedBudget) -> Self {
+        Self { budget, ..self }
     }
 
     /// Marks this sender as feeding a [`LetterAgent`](super::LetterAgent), which writes to disk.
@@ -166,7 +139,7 @@ impl DeadLetterSender {
 
     /// Returns whether [`send`](Self::send) would now keep a shed event of `length` bytes.
     pub fn would_keep(&mut self, length: u32, now: Nanos) -> bool {
-        self.budget.has(length.into(), now) && !self.is_refused() && self.link.room(1) > 0
+        self.budget.has(length, now) && !self.is_refused() && self.link.room(1) > 0
     }
 
     /// Returns the number of dead letters in the link, which still hold their slots.
@@ -193,7 +166,7 @@ impl DeadLetterSender {
             releaser.release(event);
             Sent::Lost(reason, token)
         };
-        if reason.is_shed() && !self.budget.take(u64::from(event.length()), now) {
+        if reason.is_shed() && !self.budget.take(event.length(), now) {
             return lose(event, LostReason::ShedOverBudget, token);
         }
         if self.is_refused() {

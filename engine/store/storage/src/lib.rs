@@ -55,6 +55,7 @@ mod run_file;
 pub mod run_loader;
 #[doc(hidden)]
 pub mod runs;
+mod shed_budget;
 mod spool;
 mod streams;
 #[cfg(test)]
@@ -69,7 +70,7 @@ pub use byte_ring::ByteRing;
 pub use consumer_letters::{
     ConsumerLetter, ConsumerLetterReceiver, ConsumerLetters, Returned, ReturnedLetter, Ticket, consumer_letters,
 };
-pub use dead_letter::{DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, Refusing, Sent, ShedBudget};
+pub use dead_letter::{DeadLetter, DeadLetterAgent, DeadLetterGauges, DeadLetterSender, Refusing, Sent};
 pub use error::StorageError;
 pub use feed::{
     BATCHES, FeedProgress, LingerDeadline, LogConsumer, LogOutcome, LogProducer, OUTSTANDING_MAX, Settled, feed,
@@ -81,6 +82,7 @@ pub use log_readers::LogReaders;
 pub use log_writer::{LogWriter, LogWriterSpec};
 pub use maintenance::{Maintenance, MaintenanceSpec, MaintenanceStatus, StorageReport};
 pub use replay::{Queues, REPLAYED_MAX, ReplayOrder, ReplaySource, ReplayStatus, Replays, of_other_queue};
+pub use shed_budget::ShedBudget;
 /// Returns whether events of `class` are stored in the event log.
 pub const fn is_logged(class: Class) -> bool {
     matches!(class, Class::Transactional | Class::Batch)

@@ -151,7 +151,8 @@ impl LogWriter {
     fn receive(&mut self) -> usize {
         let (time_ns, mut count) = (unix_now(), 0);
         let Self { sources, streams, replays, lingered_ns, .. } = self;
-        for source in sources.iter_mut() {
+        let mut first_served = None;
+        for (index, source) in sources.iter_mut().enumerate() {
             source.awaited_interval_ns = None;
             while let Some((mut batch, mut at)) =
                 source.batch.take().or_else(|| source.feed.full.take().map(|batch| (batch, 0)))
@@ -172,6 +173,7 @@ impl LogWriter {
                             Some(interval_ns.min(source.awaited_interval_ns.unwrap_or(Nanos::MAX)));
                     }
                     source.note(noted.0, &noted.1);
+                    first_served.get_or_insert(index);
                     at += noted.1.bytes;
                     count += noted.1.records as usize;
                 }
@@ -184,9 +186,9 @@ impl LogWriter {
             source.feed.full.release();
             source.feed.empty.publish();
         }
-        // While the buffers are full, the workers take turns at using the space that a write frees.
-        if count > 0 && sources.iter().any(|source| source.batch.is_some()) {
-            sources.rotate_left(1);
+        // While the buffers are full, the busy workers take turns at using the space that a write frees.
+        if let Some(index) = first_served.filter(|_| sources.iter().any(|source| source.batch.is_some())) {
+            sources.rotate_left(index + 1);
         }
         count
     }

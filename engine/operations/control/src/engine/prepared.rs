@@ -66,6 +66,7 @@ impl<F: Handlers> EngineBuilder<F> {
     #[doc(hidden)]
     pub fn prepare(mut self, inherited: &[String]) -> Result<PreparedEngine<F>, EngineError> {
         let config = &mut self.config;
+        config.places.has_custom_handlers = self.handlers.as_ref().is_some_and(F::are_custom);
         config.validate().map_err(|errors| EngineError(errors.to_string()))?;
         config.load_tables().map_err(EngineError)?;
         for warning in config.warnings() {

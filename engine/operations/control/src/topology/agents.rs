@@ -75,8 +75,8 @@ pub const SUBSCRIBERS: &str = "subscribers";
 /// as an agent.
 pub const DEAD_LETTER: &str = "dead-letter";
 
-/// Returns all agents in data path order.
-pub(super) fn agents(config: &Config, queues: &[u32]) -> Vec<AgentPlan> {
+/// Returns all agents in data path order. Each of the `shards` has a dispatcher, and a worker of each class.
+pub(super) fn agents(config: &Config, queues: &[u32], shards: usize) -> Vec<AgentPlan> {
     let mut agents = Vec::new();
     let mut add = |prefix: &str, index: usize, role| {
         agents.push(AgentPlan { name: format!("{prefix}-{index}"), role, index });
@@ -88,9 +88,9 @@ pub(super) fn agents(config: &Config, queues: &[u32]) -> Vec<AgentPlan> {
     if config.tcp.enabled {
         (0..config.tcp.agents as usize).for_each(|index| add("tcp", index, Role::Tcp));
     }
-    (0..config.dispatchers as usize).for_each(|index| add("dispatcher", index, Role::Dispatcher));
+    (0..shards.max(config.dispatchers as usize)).for_each(|index| add("dispatcher", index, Role::Dispatcher));
     for class in Class::ALL {
-        for index in 0..config.workers.count(class) as usize {
+        for index in 0..shards.max(config.workers.count(class) as usize) {
             add(class.as_str(), index, Role::Worker(class));
         }
     }
@@ -108,19 +108,26 @@ pub(super) fn in_path_order(runners: &[RunnerPlan]) -> Vec<&AgentPlan> {
     agents
 }
 
-pub(super) fn links(config: &Config, agents: &[&AgentPlan]) -> Vec<LinkPlan> {
+/// Returns the links. Shards have none to each other, except for dead letters that are stored in memory.
+pub(super) fn links(config: &Config, runners: &[RunnerPlan], shards: usize) -> Vec<LinkPlan> {
+    match shards {
+        0 => links_among(config, &in_path_order(runners)),
+        _ => runners.chunks(1).flat_map(|shard| links_among(config, &in_path_order(shard))).collect(),
+    }
+}
+
+fn links_among(config: &Config, agents: &[&AgentPlan]) -> Vec<LinkPlan> {
     let dispatchers: Vec<&AgentPlan> = agents.iter().filter(|agent| agent.role == Role::Dispatcher).copied().collect();
     let mut links = Vec::new();
     let mut add = |from: &str, to: &str, kind, depth, overload| {
         links.push(LinkPlan { from: from.into(), to: to.into(), kind, depth, overload });
     };
-    for (place, agent) in agents.iter().filter(|agent| agent.role.is_ingest()).enumerate() {
+    for (agent, dispatcher) in agents.iter().filter(|agent| agent.role.is_ingest()).zip(dispatchers.iter().cycle()) {
         let overload = match agent.role {
             Role::Tcp => "reliable: reading from the sender pauses",
             _ => "lossy: the kernel drops and counts packets",
         };
-        let to = format!("dispatcher-{}", place % config.dispatchers as usize);
-        add(&agent.name, &to, "mpsc", u64::from(config.queues.mpsc_depth), overload);
+        add(&agent.name, &dispatcher.name, "mpsc", u64::from(config.queues.mpsc_depth), overload);
     }
     for dispatcher in &dispatchers {
         for worker in agents.iter().filter(|agent| matches!(agent.role, Role::Worker(_))) {

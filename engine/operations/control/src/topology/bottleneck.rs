@@ -1,19 +1,20 @@
 //! Predicts which stage of a layout limits its throughput.
 //!
 //! The load is a flood of small datagrams, spread evenly over the queues and topics. It goes to the input with the most
-//! expensive decoder, if there is one. Each stage's cost is divided among its agents, and the thread with the largest
-//! sum saturates first. The costs are in nanoseconds per event, from `docs/results/e2e.md`. Only their ratios matter.
+//! expensive decoder, if there is one. Each agent has the part of the load that its links bring, and the thread with
+//! the largest sum saturates first. The costs are in nanoseconds per event, from `docs/results`. Only their ratios
+//! matter.
 
-use eventstream_config::{Config, Decoder, Input, Keep};
+use eventstream_config::{Config, Decoder, Input, Keep, Layout};
 use eventstream_core::frame::{Class, Priority};
 use eventstream_storage::is_logged;
 use serde::Serialize;
 
-use super::{AgentPlan, Machine, Nic, Role, RunnerPlan};
+use super::{AgentPlan, Machine, Nic, Plan, Role, RunnerPlan};
 
 /// The busy time of `xdp_1ev`, divided among three stages in the proportions of `single_events` in `core.md`.
-pub(super) const XDP_NS: u32 = 62;
-pub(super) const DISPATCH_NS: u32 = 33;
+const XDP_NS: u32 = 62;
+const DISPATCH_NS: u32 = 33;
 const WORKER_NS: u32 = 30;
 /// The kernel receive time of `xdp_1ev`. This is copy mode on veth; zero-copy has not been measured.
 const KERNEL_NS: u32 = 1076;
@@ -87,22 +88,31 @@ impl Load {
     }
 
     /// Returns an agent's time per record of the whole load.
-    fn cost_ns(&self, config: &Config, nic: &Nic, agent: &AgentPlan) -> f64 {
-        let sources = if nic.queues.is_empty() { config.udp.sockets } else { nic.queues.len() as u32 };
-        let divided = |ns: u32, agents: u32| f64::from(ns) / f64::from(agents.max(1));
+    fn cost_ns(&self, config: &Config, nic: &Nic, plan: &Plan, agent: &AgentPlan) -> f64 {
+        let (prefix, sources) =
+            if nic.queues.is_empty() { ("udp-", config.udp.sockets as usize) } else { ("xdp-", nic.queues.len()) };
+        let part_of_dispatcher = || {
+            let name = format!("dispatcher-{}", agent.index);
+            plan.links.iter().filter(|link| link.from.starts_with(prefix) && link.to == name).count() as f64
+                / sources as f64
+        };
         match agent.role {
-            Role::Xdp { .. } => divided(self.ingest_ns, sources),
-            Role::Udp if nic.queues.is_empty() => divided(self.ingest_ns, sources),
-            Role::Dispatcher => self.kept * divided(DISPATCH_NS, config.dispatchers.min(sources)),
-            Role::Worker(class) if class == self.class => self.kept * divided(WORKER_NS, config.workers.count(class)),
+            _ if agent.name.starts_with(prefix) => f64::from(self.ingest_ns) / sources as f64,
+            Role::Dispatcher => self.kept * f64::from(DISPATCH_NS) * part_of_dispatcher(),
+            Role::Worker(class) if class == self.class => {
+                let part =
+                    if plan.shards > 0 { part_of_dispatcher() } else { 1.0 / f64::from(config.workers.count(class)) };
+                self.kept * f64::from(WORKER_NS) * part
+            }
             _ => 0.0,
         }
     }
 }
 
-pub(super) fn predict(config: &Config, machine: &Machine, nic: &Nic, runners: &[RunnerPlan]) -> Bottleneck {
+pub(super) fn predict(config: &Config, machine: &Machine, nic: &Nic, plan: &Plan) -> Bottleneck {
     let load = Load::of(config, nic);
-    let mut limits: Vec<Limit> = runners.iter().filter_map(|runner| of_runner(config, nic, &load, runner)).collect();
+    let mut limits =
+        Vec::from_iter(plan.runners.iter().filter_map(|runner| of_runner(config, nic, plan, &load, runner)));
     limits.extend(of_kernel(config, machine, nic, &load));
     if config.storage.directory.is_some() && is_logged(load.class) {
         let advice = "one thread writes the log; use a faster disk, filter or summarize records, or add hosts".into();
@@ -119,8 +129,8 @@ struct Limit {
     advice: String,
 }
 
-fn of_runner(config: &Config, nic: &Nic, load: &Load, runner: &RunnerPlan) -> Option<Limit> {
-    let cost = |agent: &AgentPlan| load.cost_ns(config, nic, agent);
+fn of_runner(config: &Config, nic: &Nic, plan: &Plan, load: &Load, runner: &RunnerPlan) -> Option<Limit> {
+    let cost = |agent: &AgentPlan| load.cost_ns(config, nic, plan, agent);
     let stage_of = |agent: &AgentPlan| match agent.role {
         role if role.is_ingest() => "ingest",
         Role::Dispatcher => "dispatch",
@@ -129,9 +139,14 @@ fn of_runner(config: &Config, nic: &Nic, load: &Load, runner: &RunnerPlan) -> Op
     let busy = || runner.agents.iter().filter(|agent| cost(agent) > 0.0);
     let stage_ns = |of: &AgentPlan| busy().filter(|agent| stage_of(agent) == stage_of(of)).map(cost).sum::<f64>();
     let agent = busy().max_by(|one, other| stage_ns(one).total_cmp(&stage_ns(other)))?;
-    let advice = match (busy().count(), agent.role) {
+    let advice = match (busy().filter(|other| stage_of(other) == stage_of(agent)).count(), agent.role) {
         (count @ 2.., _) => {
-            format!("thread {} runs {count} busy agents; list more cores in layout.cpus, or add hosts", runner.name)
+            let remedy = match plan.shards as u32 {
+                Layout::SHARDS_MAX => "add hosts",
+                1.. => "raise layout.shards if there are cores for more, or add hosts",
+                0 => "list more cores in layout.cpus, or add hosts",
+            };
+            format!("thread {} runs {count} busy agents of this stage; {remedy}", runner.name)
         }
         (_, Role::Xdp { .. }) => MORE_QUEUES.into(),
         (_, Role::Udp) => "set xdp.interface, or raise udp.sockets".into(),

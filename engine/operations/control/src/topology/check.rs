@@ -198,6 +198,7 @@ pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) 
         let (name, cpu) = (&runner.name, runner.cpu.unwrap_or_default());
         notes.push(format!("{name} is on CPU {cpu}, which handles IRQs for the data disk"));
     }
+    notes.extend(idle_shards(plan));
     notes.extend(shared_with_interrupts(plan, config, machine, nic));
     if !nic.queues.is_empty() && plan.nic_node.is_none() && machine.nodes.len() > 1 {
         notes.push("the interface's NUMA node is unknown; set layout.numa_node to keep the data path on it".to_owned());
@@ -211,6 +212,16 @@ pub(super) fn notes(plan: &Plan, config: &Config, machine: &Machine, nic: &Nic) 
         notes.push("layout.napi_cpus has no effect without xdp.interface".to_owned());
     }
     notes
+}
+
+/// Returns notes about configured shards that cannot make the engine faster.
+fn idle_shards(plan: &Plan) -> impl Iterator<Item = String> {
+    let unpinned = plan.runners[..plan.shards].iter().filter(|shard| shard.cpu.is_none());
+    let causes = [(false, "no source; add NIC queues, udp.sockets or tcp.agents"), (true, "no CPU, and run unpinned")];
+    causes.into_iter().filter_map(move |(has_source, cause)| {
+        let count = unpinned.clone().filter(|shard| shard.has_source() == has_source).count();
+        (count > 0).then(|| format!("{count} of the {} shards in layout.shards have {cause}", plan.shards))
+    })
 }
 
 /// Returns a note if the NIC interrupts data threads, although its node has enough other cores.

@@ -104,6 +104,12 @@ impl Machine {
         one == other || self.cpu(one).zip(self.cpu(other)).is_some_and(|(one, other)| one.core == other.core)
     }
 
+    /// Whether two CPUs share a NUMA node and, if they have one, an L3 cache.
+    pub(super) fn are_close(&self, one: u32, other: u32) -> bool {
+        let separates = |cache: &Cache| cache.name == "L3" && cache.cpus.contains(&one) != cache.cpus.contains(&other);
+        self.cpu(one).map(|cpu| cpu.node) == self.cpu(other).map(|cpu| cpu.node) && !self.caches.iter().any(separates)
+    }
+
     pub fn distance(&self, from: Option<u32>, to: Option<u32>) -> u64 {
         let (Some(from), Some(to)) = (from, to) else { return LOCAL_DISTANCE };
         let place = self.nodes.iter().position(|node| node.number == to);

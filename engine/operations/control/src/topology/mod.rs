@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   hwloc ─ discover ─► Machine ─┐
-//!   the interface ─────► Nic ────┼─► Plan:  agents ─► place (runners, cores) ─► links, pools ─► check, bottleneck
+//!   the interface ─────► Nic ────┼─► Plan:  agents ─► grouping, cores ─► place ─► links, pools ─► check, bottleneck
 //!   the file ──────────► Config ─┘
 //! ```
 //!
@@ -12,12 +12,13 @@
 mod agents;
 mod bottleneck;
 mod check;
+mod cores;
 mod discover;
 mod disk;
 #[doc(hidden)]
 pub mod disk_budget;
+mod grouping;
 mod machine;
-mod near_nic;
 mod nic;
 mod place;
 mod plan;
@@ -32,7 +33,7 @@ pub use eventstream_core::runtime::confine;
 pub use machine::{Cache, Cpu, Machine, Node};
 pub use nic::Nic;
 pub use plan::{Plan, PlanError, RunnerPlan};
-pub(crate) use pools::{ADMISSION, BACKLOG, CLUSTER_RETRY, DEAD_LETTERS, FORWARDING, cluster_spill};
+pub(crate) use pools::{ADMISSION, BACKLOG, CLUSTER_RETRY, DEAD_LETTERS, FORWARDING, backlog_slots, cluster_spill};
 pub use pools::{PoolPlan, REPLAY};
 #[doc(hidden)]
 pub use show::size;

@@ -2,15 +2,16 @@
 
 use std::fmt;
 
-use eventstream_config::{Config, XdpQueues};
+use eventstream_config::{Config, Layout, XdpQueues};
 use eventstream_core::runtime::IdleStrategy;
 use eventstream_nic::Interface;
 use serde::Serialize;
 
-use super::agents::{self, AgentPlan, LinkPlan};
+use super::agents::{self, AgentPlan, LinkPlan, Role};
 use super::bottleneck::{self, Bottleneck};
+use super::cores::Cores;
 use super::pools::{self, PoolPlan};
-use super::{Machine, Nic, check, place, show};
+use super::{Machine, Nic, check, grouping, place, show};
 
 /// A planned runner thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -23,6 +24,12 @@ pub struct RunnerPlan {
     /// The runner's agents, in data path order.
     #[serde(serialize_with = "show::agent_names")]
     pub agents: Vec<AgentPlan>,
+}
+
+impl RunnerPlan {
+    pub(super) fn has_source(&self) -> bool {
+        self.agents.iter().any(|agent| agent.role.is_ingest())
+    }
 }
 
 /// An error for a layout that cannot work.
@@ -51,6 +58,8 @@ impl PlanError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Plan {
     pub runners: Vec<RunnerPlan>,
+    /// Number of runners if each runs the whole pipeline for its own sources, and otherwise zero.
+    pub shards: usize,
     pub links: Vec<LinkPlan>,
     pub pools: Vec<PoolPlan>,
     /// Memory used outside the pools, in bytes: queues, tables, partial frames, dead letters and the binary itself.
@@ -92,17 +101,23 @@ impl Plan {
     pub fn derive(config: &Config, machine: &Machine, nic: &Nic) -> Result<Self, PlanError> {
         check::configured_cpus(config, machine)?;
         let nic_node = check::memory_node(config, machine, nic)?;
-        let runners = place::runners(config, machine, nic, nic_node, agents::agents(config, &nic.queues))?;
-        let agents = agents::in_path_order(&runners);
-        let links = agents::links(config, &agents);
-        let other_bytes = pools::other_bytes(config, &agents);
-        let pools = pools::pools(config, machine, nic, nic_node, &runners);
-        let control_cpus = place::control_cpus(config, machine, &runners);
-        let log_cpu = place::log_cpu(config, machine, nic, &runners, &control_cpus);
-        let bottleneck = bottleneck::predict(config, machine, nic, &runners);
-        let mut plan =
-            Self { runners, links, pools, other_bytes, nic_node, control_cpus, log_cpu, bottleneck, notes: Vec::new() };
+        let cores = Cores::choose(config, machine, nic, nic_node);
+        let with_shards = |shards| {
+            let runners = place::runners(config, machine, nic, nic_node, cores.clone(), shards)?;
+            let links = agents::links(config, &runners, shards);
+            let other_bytes = pools::other_bytes(config, &agents::in_path_order(&runners), shards);
+            let pools = pools::pools(config, machine, nic, nic_node, &runners);
+            let control_cpus = place::control_cpus(config, machine, &runners);
+            let log_cpu = place::log_cpu(config, machine, nic, &runners, &control_cpus);
+            let (bottleneck, notes) = Default::default();
+            Ok(Self { runners, shards, links, pools, other_bytes, nic_node, control_cpus, log_cpu, bottleneck, notes })
+        };
+        let mut plan = with_shards(grouping::shard_count(config, nic, &cores))?;
+        while config.layout.shards == Layout::AUTO && plan.shards > 1 && !plan.fits(config, machine) {
+            plan = with_shards(plan.shards - 1)?;
+        }
         check::plan(&plan, config, machine)?;
+        plan.bottleneck = bottleneck::predict(config, machine, nic, &plan);
         plan.notes = check::notes(&plan, config, machine, nic);
         Ok(plan)
     }
@@ -138,12 +153,24 @@ impl Plan {
         agents::in_path_order(&self.runners).into_iter()
     }
 
+    pub(crate) fn count(&self, role: Role) -> usize {
+        self.agents().filter(|agent| agent.role == role).count()
+    }
+
+    pub(crate) fn has_link(&self, from: &str, to: &str) -> bool {
+        self.links.iter().any(|link| link.from == from && link.to == to)
+    }
+
     /// Returns the NUMA node of the pool that belongs to `owner`.
     pub fn pool_node(&self, owner: &str) -> Option<u32> {
         self.pools.iter().find(|pool| pool.owner == owner)?.node
     }
 
+    /// Returns the memory with all buffers full. The backlogs share one limit, so only one of them counts.
     pub fn memory_bytes(&self) -> u64 {
-        self.pools.iter().map(|pool| pool.slots * pool.slot_bytes).sum::<u64>() + self.other_bytes
+        let of_kind =
+            |is_backlog| self.pools.iter().filter(move |pool| pool.owner.ends_with(pools::BACKLOG) == is_backlog);
+        of_kind(false).chain(of_kind(true).take(1)).map(|pool| pool.slots * pool.slot_bytes).sum::<u64>()
+            + self.other_bytes
     }
 }

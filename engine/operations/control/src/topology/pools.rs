@@ -53,7 +53,11 @@ pub(crate) const BACKLOG: &str = "backlog";
 pub(crate) const DEAD_LETTERS: &str = "dead letters";
 /// Slot size of a backlog, which fits the largest datagram with its headers.
 const BACKLOG_SLOT_BYTES: u64 = 128 << 10;
-const BACKLOG_SLOTS_MIN: u64 = 16;
+
+/// Returns the number of slots that the backlogs of all dispatchers may use together. Each can address all of them.
+pub(crate) fn backlog_slots(config: &Config, dispatchers: usize) -> u64 {
+    (config.control.backlog_bytes / BACKLOG_SLOT_BYTES).max(4 * dispatchers as u64)
+}
 
 /// Returns the frame pools, ordered by the engine's pool number.
 pub(super) fn pools(
@@ -109,20 +113,20 @@ pub(super) fn pools(
         let slot_bytes = large_slot_bytes(config).max(REPLAY_SLOT_BYTES_MIN);
         add(REPLAY.into(), (REPLAY_BYTES / slot_bytes).clamp(4, 16), slot_bytes, None);
     }
+    let dispatchers = Vec::from_iter(in_path_order(runners).into_iter().filter(|agent| agent.role == Role::Dispatcher));
     if config.cluster.is_on() {
         // Each slot holds a batch.
         let slot_bytes = large_slot_bytes(config).max(BATCH_BYTES as u64);
         add(ADMISSION.into(), CLUSTER_SLOTS, slot_bytes, None);
         add(FORWARDING.into(), CLUSTER_SLOTS, slot_bytes, None);
         add(CLUSTER_RETRY.into(), retry_slots(config), SPILL_SLOT_BYTES, None);
-        for dispatcher in 0..config.dispatchers {
+        for dispatcher in &dispatchers {
             let slots = (config.spill.bytes_per_class / SPILL_SLOT_BYTES).max(1);
-            add(cluster_spill(&format!("dispatcher-{dispatcher}")), slots, SPILL_SLOT_BYTES, None);
+            add(cluster_spill(&dispatcher.name), slots, SPILL_SLOT_BYTES, None);
         }
     }
-    for agent in in_path_order(runners).into_iter().filter(|agent| agent.role == Role::Dispatcher) {
-        let slots = config.control.backlog_bytes / u64::from(config.dispatchers) / BACKLOG_SLOT_BYTES;
-        add(format!("{} {BACKLOG}", agent.name), slots.max(BACKLOG_SLOTS_MIN), BACKLOG_SLOT_BYTES, None);
+    for agent in &dispatchers {
+        add(format!("{} {BACKLOG}", agent.name), backlog_slots(config, dispatchers.len()), BACKLOG_SLOT_BYTES, None);
         if config.storage.directory.is_some() {
             let slots = (config.spill.bytes_per_class / SPILL_SLOT_BYTES).max(1);
             add(format!("{} {DEAD_LETTERS}", agent.name), slots, SPILL_SLOT_BYTES, node_of(agent));
@@ -135,6 +139,14 @@ pub(super) fn pools(
 const JUMBO_SLOT_BYTES: u64 = (JUMBO_PACKET_BYTES_MAX + PACKET_HEADROOM_BYTES) as u64;
 
 impl Plan {
+    /// Returns whether the plan leaves indexes for the jumbo pools, and three eighths of the memory for the decoders'
+    /// tables and the kernel.
+    pub(super) fn fits(&self, config: &Config, machine: &Machine) -> bool {
+        let host_bytes = Some(machine.nodes.iter().map(|node| node.memory_bytes).sum()).filter(|bytes| *bytes > 0);
+        self.pools.len() + self.pools.iter().filter(|pool| pool.is_umem()).count() <= POOLS_MAX
+            && self.memory_bytes() <= config.share_of_limit(1, host_bytes.unwrap_or(u64::MAX)) / 8 * 5
+    }
+
     /// Adds a pool for jumbo datagrams and large decoded records to each AF_XDP agent that needs one. Fails if there are
     /// too many pools.
     pub(crate) fn with_jumbo_pools(mut self, config: &Config, is_multi_buffer: bool) -> Result<Self, PlanError> {
@@ -151,8 +163,8 @@ impl Plan {
         }
         if self.pools.len() > POOLS_MAX {
             let message = format!(
-                "the agents need {} frame pools, but the limit is {POOLS_MAX}: use fewer queues, sockets, dispatchers \
-                 or workers",
+                "the agents need {} frame pools, but the limit is {POOLS_MAX}: use fewer queues, sockets, shards, \
+                 dispatchers or workers",
                 self.pools.len()
             );
             return Err(PlanError::new(config, if umems.is_empty() { "workers" } else { "xdp.queues" }, message));
@@ -195,11 +207,13 @@ fn retry_slots(config: &Config) -> u64 {
 const PROGRAM_BYTES: u64 = 8 << 20;
 
 /// Returns the memory used by queues, tables, partial frames, dead letters and the binary itself.
-pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan]) -> u64 {
+pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan], shards: usize) -> u64 {
+    // The configured numbers of dispatchers and workers are those of one shard.
+    let shards = shards.max(1) as u64;
     let ingest_agents = agents.iter().filter(|agent| agent.role.is_ingest()).count() as u64;
     let workers: u64 = Class::ALL.iter().map(|class| u64::from(config.workers.count(*class))).sum();
     let mpsc = ingest_agents * queue_bytes(config.queues.mpsc_depth);
-    let spsc = u64::from(config.dispatchers) * workers * 2 * queue_bytes(config.queues.spsc_depth);
+    let spsc = shards * u64::from(config.dispatchers) * workers * 2 * queue_bytes(config.queues.spsc_depth);
     let topics = TopicTable::bytes(config.topics.len()) as u64;
     let dedup = DedupTable::bytes(config.dedup.capacity as usize) as u64;
     let ack_senders = u64::from(config.dispatchers) + workers + u64::from(config.storage.directory.is_some());
@@ -214,12 +228,12 @@ pub(super) fn other_bytes(config: &Config, agents: &[&AgentPlan]) -> u64 {
         of_bytes(config.dlq.failed_memory_bytes) + of_bytes(config.dlq.shed_memory_bytes)
     };
     let windows = if config.has_windows() {
-        u64::from(config.workers.batch) * Windows::bytes(config.batch.memory.events() as usize) as u64
+        shards * u64::from(config.workers.batch) * Windows::bytes(config.batch.memory.events() as usize) as u64
     } else {
         0
     };
-    let log = if config.storage.directory.is_some() { log_bytes(config) } else { 0 };
-    let outlets = if config.tcp.enabled { live_links_bytes(config) } else { 0 };
+    let log = if config.storage.directory.is_some() { log_bytes(config, shards) } else { 0 };
+    let outlets = if config.tcp.enabled { live_links_bytes(config, shards) } else { 0 };
     let cluster = if config.cluster.is_on() { cluster_bytes(config) } else { 0 };
     mpsc + spsc + topics + dedup + acks + windows + log + outlets + carries + dead_letters + cluster + PROGRAM_BYTES
 }
@@ -235,18 +249,18 @@ fn cluster_bytes(config: &Config) -> u64 {
 const ID_BYTES: u64 = 2 * 24 + 24;
 
 /// Returns the memory for the links to the event log, and for each stream's buffer of unsynced records.
-fn log_bytes(config: &Config) -> u64 {
+fn log_bytes(config: &Config, shards: u64) -> u64 {
     let workers = u64::from(config.workers.transactional + config.workers.batch);
-    let feeds = workers * feed_bytes(config.limits.frame_bytes as usize) as u64;
+    let feeds = shards * workers * feed_bytes(config.limits.frame_bytes as usize) as u64;
     let streams = config.storage.streams.len() as u64 + 1;
     feeds + streams * 2 * config.storage.buffer_bytes
 }
 
 /// Returns the memory for the links that carry live events to subscribers.
-fn live_links_bytes(config: &Config) -> u64 {
+fn live_links_bytes(config: &Config, shards: u64) -> u64 {
     let workers = &config.workers;
     let logged = if config.storage.directory.is_some() { 0 } else { workers.transactional + workers.batch };
-    u64::from(workers.realtime + logged) * live_link_bytes(config.limits.frame_bytes as usize) as u64
+    shards * u64::from(workers.realtime + logged) * live_link_bytes(config.limits.frame_bytes as usize) as u64
         + Interest::BYTES as u64
 }
 

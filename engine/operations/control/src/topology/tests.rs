@@ -109,8 +109,8 @@ fn two_cores_are_split_between_data_and_control() {
 #[test]
 fn agents_and_pools_are_placed_near_the_interface() {
     let plan = Plan::derive(&Config::default(), &machine(TWO_SOCKETS), &two_queues(Some(1))).unwrap();
-    // Expect one CPU per core of the second socket, except for the log writer's core. No siblings are used.
-    let expected = [18, 20, 22, 24, 26, 28, 30].map(Some);
+    // The queues and TCP get a core each of the second socket, after the log writer's. No siblings are used.
+    let expected = [18, 20, 22].map(Some);
     assert_eq!(cpus(&plan), expected);
     assert_eq!(plan.control_cpus.first(), Some(&0));
     assert!(!plan.control_cpus.contains(&19), "the sibling of a data CPU should not be a control CPU");
@@ -132,33 +132,13 @@ fn dedicated_mode_uses_siblings_as_a_last_resort_with_a_note() {
 }
 
 #[test]
-fn fewer_cores_than_agents_are_shared_stage_by_stage() {
-    let plan =
-        Plan::derive(&Config::default(), &machine("package:1 [numa(memory=8GB)] core:4 pu:2"), &two_queues(None))
-            .unwrap();
-    assert_eq!(cpus(&plan), [2, 4, 6].map(Some));
-    let three = [
-        "ingest: xdp-0 xdp-1 udp-0 tcp-0",
-        "dispatcher-0: dispatcher-0",
-        "workers: realtime-0 transactional-0 batch-0 dead-letter",
-    ];
-    assert_eq!(names(&plan), three);
+fn shared_mode_divides_the_listed_cpus_among_the_stages() {
     let two =
         Plan::derive(&config("layout: {mode: shared, cpus: [2, 1]}"), &Machine::flat(0..4), &Nic::default()).unwrap();
     assert_eq!(cpus(&two), [2, 1].map(Some));
     let stages =
-        ["ingest-dispatch: udp-0 tcp-0 dispatcher-0", "workers: realtime-0 transactional-0 batch-0 dead-letter"];
+        ["ingest-dispatch: udp-0 tcp-0 dispatcher-0 dead-letter", "workers: realtime-0 transactional-0 batch-0"];
     assert_eq!(names(&two), stages);
-    let six = Plan::derive(&Config::default(), &Machine::flat(0..7), &two_queues(None)).unwrap();
-    let expected = [
-        "xdp-0: xdp-0",
-        "xdp-1: xdp-1",
-        "ingest-2: udp-0 tcp-0",
-        "dispatcher-0: dispatcher-0",
-        "workers-0: realtime-0 batch-0",
-        "workers-1: transactional-0 dead-letter",
-    ];
-    assert_eq!(names(&six), expected);
 }
 
 #[test]
@@ -166,11 +146,10 @@ fn the_dedicated_example_fits_the_machine_it_is_for() {
     let text = include_str!("../../../../../configs/dedicated.yaml");
     let nic = Nic { queues: vec![0, 1, 2, 3], node: Some(0), ..Nic::default() };
     let plan = Plan::derive(&config(text), &machine("package:1 [numa(memory=8GB)] core:16 pu:1"), &nic).unwrap();
-    assert_eq!(cpus(&plan), (2..=12).map(Some).collect::<Vec<_>>());
-    let backs_off = |runner: &&RunnerPlan| runner.idle == IdleStrategy::Backoff;
-    let waiting: Vec<&str> = plan.runners.iter().filter(backs_off).map(|runner| runner.name.as_str()).collect();
-    assert_eq!(waiting, ["batch", "sockets"]);
-    assert_eq!((plan.control_cpus, plan.notes), (vec![0, 1, 13, 14, 15], Vec::new()));
+    assert_eq!(cpus(&plan), (11..=15).map(Some).collect::<Vec<_>>());
+    assert!(plan.runners.iter().all(|runner| runner.idle == IdleStrategy::BusySpin));
+    assert!(names(&plan)[4].starts_with("data-4: udp-0 tcp-0 dispatcher-4"), "{plan}");
+    assert_eq!((plan.control_cpus, plan.notes), (Vec::from_iter(0..=10), Vec::new()));
 }
 
 #[test]
@@ -212,7 +191,7 @@ fn a_node_without_memory_is_avoided_and_named() {
     let plan = Plan::derive(&Config::default(), &machine, &two_queues(Some(1))).unwrap();
     assert_eq!(plan.nic_node, Some(0));
     assert_eq!(plan.notes, ["the interface's NUMA node 1 has no memory; its UMEM is on node 0"]);
-    assert_eq!(cpus(&plan)[..7], [2, 4, 6, 8, 10, 12, 14].map(Some), "agents should run on the node with memory");
+    assert_eq!(cpus(&plan), [2, 4, 6].map(Some), "agents should run on the node with memory");
 
     let named = refusal("layout:\n  numa_node: 1\n", &machine);
     let expected = "c.yaml:2:14: layout.numa_node: NUMA node 1 has no memory for the UMEM; \

@@ -1,4 +1,4 @@
-//! Sends acknowledgements. Each agent that completes events has one ring to every TCP agent.
+//! Sends acknowledgements. Each agent that completes events has one ring to every TCP agent whose events it gets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -46,7 +46,7 @@ pub struct AckLink {
 /// Sends acknowledgements on behalf of one agent that completes events.
 pub struct AckSender {
     /// Rings to the TCP agents, indexed by connection number modulo the number of rings.
-    links: Vec<AckLink>,
+    links: Vec<Option<AckLink>>,
     /// Ring to the agent that replays dead letters.
     replay: Option<AckLink>,
     /// Ring to the agent that admits events forwarded by cluster nodes.
@@ -59,6 +59,12 @@ pub struct AckSender {
 impl AckSender {
     /// Creates a sender. `links` must be in the same order as the TCP agents.
     pub fn new(links: Vec<AckLink>, wanted: AcksWanted) -> Self {
+        Self::to_some(links.into_iter().map(Some).collect(), wanted)
+    }
+
+    /// Like [`new`](Self::new), with `None` for the TCP agents of other shards.
+    #[doc(hidden)]
+    pub fn to_some(links: Vec<Option<AckLink>>, wanted: AcksWanted) -> Self {
         Self { links, replay: None, forwarded: None, wanted, pushed: false }
     }
 
@@ -73,7 +79,7 @@ impl AckSender {
     }
 
     fn all_links(&mut self) -> impl Iterator<Item = &mut AckLink> {
-        self.links.iter_mut().chain(&mut self.replay).chain(&mut self.forwarded)
+        self.links.iter_mut().flatten().chain(&mut self.replay).chain(&mut self.forwarded)
     }
 
     /// Creates a sender for an engine that accepts no connections.
@@ -83,7 +89,7 @@ impl AckSender {
 
     /// Returns the maximum number of outstanding acknowledgements.
     pub fn bound(&self) -> usize {
-        self.links.iter().chain(&self.replay).map(|link| link.ring.capacity() as usize).sum()
+        self.links.iter().flatten().chain(&self.replay).map(|link| link.ring.capacity() as usize).sum()
     }
 
     /// Returns whether any event in the current batch may request an ack. Call this after dequeuing the events.
@@ -123,7 +129,7 @@ impl AckSender {
             (_, Some(forwarded)) if connection == FORWARDED => forwarded,
             _ => {
                 let place = connection as usize % self.links.len().max(1);
-                let Some(link) = self.links.get_mut(place) else { return };
+                let Some(Some(link)) = self.links.get_mut(place) else { return };
                 link
             }
         };

@@ -7,7 +7,7 @@
 
 use std::hash::BuildHasher as _;
 
-use super::ShedNote;
+use super::{ShedNote, Total};
 use crate::frame::Priority;
 use crate::queue::spsc;
 use crate::runtime::clock::Nanos;
@@ -54,6 +54,34 @@ struct Group {
     crowd: Demand,
     /// Number of bytes that each sender is entitled to.
     share_bytes: f64,
+    /// The other dispatchers' senders: those within their share, and those above it.
+    others: [Demand; 2],
+    /// This dispatcher's parts of the [`SharedDemand`].
+    published: [[u64; 2]; 2],
+}
+
+impl Group {
+    fn total_bytes(&self) -> f64 {
+        self.bytes + self.others[0].bytes + self.others[1].bytes
+    }
+}
+
+/// The traffic of all dispatchers at one bottleneck. For each input and priority, it has the count and the bytes of the
+/// senders within their share, and of those above it. That is enough for the shares to converge in a few ticks.
+#[doc(hidden)]
+pub struct SharedDemand(Box<[[[Total; 2]; 2]]>);
+
+impl Default for SharedDemand {
+    fn default() -> Self {
+        Self((0..Priority::ALL.len() * INPUTS).map(|_| Default::default()).collect())
+    }
+}
+
+/// Returns the demands of this dispatcher's senders in the group at `index`.
+fn own_demands(senders: &[Sender], index: usize, group: Group) -> impl Iterator<Item = Demand> {
+    let candidates = if group.bytes >= 1.0 { senders } else { &[] };
+    let own = candidates.iter().filter(move |sender| usize::from(sender.group) == index);
+    own.map(|sender| Demand { count: 1.0, bytes: sender.bytes }).chain([group.crowd]).filter(|own| own.bytes >= 1.0)
 }
 
 /// A number of claimants that want `bytes` in total, in equal parts.
@@ -107,7 +135,7 @@ impl Default for FairShare {
             ticked_ns: 0,
             hasher: foldhash::fast::RandomState::default(),
             random: fastrand::Rng::new(),
-            demands: Vec::with_capacity(SETS * WAYS + 1),
+            demands: Vec::with_capacity(SETS * WAYS + 3),
         }
     }
 }
@@ -163,19 +191,33 @@ impl FairShare {
     pub fn divide(&mut self, mut allowance: f64) {
         let Self { senders, groups, demands, .. } = self;
         for (priority, inputs) in groups.chunks_mut(INPUTS).enumerate().rev() {
-            let is_active = |group: &&Group| group.bytes >= 1.0;
+            let is_active = |demand: &Demand| demand.bytes >= 1.0;
             demands.clear();
-            demands.extend(inputs.iter().filter(is_active).map(|group| Demand { count: 1.0, bytes: group.bytes }));
+            demands
+                .extend(inputs.iter().map(|group| Demand { count: 1.0, bytes: group.total_bytes() }).filter(is_active));
             let input_bytes = water_level(demands, allowance);
             allowance = (allowance - demands.iter().map(|demand| demand.bytes).sum::<f64>()).max(0.0);
             for (index, group) in (priority * INPUTS..).zip(inputs) {
                 demands.clear();
-                if is_active(&&*group) {
-                    let own = senders.iter().filter(|sender| usize::from(sender.group) == index);
-                    let own = own.map(|sender| Demand { count: 1.0, bytes: sender.bytes });
-                    demands.extend(own.chain([group.crowd]).filter(|demand| demand.bytes >= 1.0));
-                }
+                demands.extend(own_demands(senders, index, *group).chain(group.others).filter(is_active));
                 group.share_bytes = water_level(demands, input_bytes);
+            }
+        }
+    }
+
+    /// Publishes this dispatcher's traffic, and reads that of the others for the next division.
+    pub fn exchange(&mut self, shared: &SharedDemand) {
+        for (index, (group, totals)) in self.groups.iter_mut().zip(&shared.0).enumerate() {
+            let mut own = [Demand::default(); 2];
+            for Demand { count, bytes } in own_demands(&self.senders, index, *group) {
+                let sum = &mut own[usize::from(bytes > count * group.share_bytes)];
+                *sum = Demand { count: sum.count + count, bytes: sum.bytes + bytes };
+            }
+            for (side, ([counts, bytes], published)) in totals.iter().zip(&mut group.published).enumerate() {
+                // The two totals do not change together, so the count may lag behind.
+                let count = counts.replace(&mut published[0], own[side].count.ceil() as u64).max(1) as f64;
+                let bytes = bytes.replace(&mut published[1], own[side].bytes as u64) as f64;
+                group.others[side] = Demand { count, bytes };
             }
         }
     }

@@ -8,10 +8,12 @@
 //! 3. The kernel drops the packets that the engine cannot even read.
 
 mod fair_share;
+mod total;
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 
-pub use self::fair_share::{FairShare, Origin, SenderSlot, WINDOW_S};
+pub use self::fair_share::{FairShare, Origin, SenderSlot, SharedDemand, WINDOW_S};
+pub use self::total::Total;
 use crate::frame::Priority;
 use crate::queue::spsc;
 

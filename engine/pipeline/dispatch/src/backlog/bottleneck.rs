@@ -4,12 +4,17 @@
 //! falls. The limit is three quarters of the available memory, or 100 ms of work while the queue is
 //! [standing](super::trend). Lower priorities do not count toward an event's level. Above the limit, only senders
 //! within their [fair share](FairShare) are sure to be admitted.
+//!
+//! If several dispatchers wait for the bottleneck, each decides from the level and the traffic of all.
+
+use std::sync::Arc;
 
 use eventstream_core::frame::Priority;
 use eventstream_core::overload::{FairShare, Origin, SenderSlot, ShedNote, WINDOW_S};
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 
+use super::shared::BottleneckTotals;
 use super::trend::Trend;
 
 /// The work that a standing queue keeps, in seconds.
@@ -29,6 +34,13 @@ pub(super) type Levels = [u64; Priority::ALL.len()];
 
 pub(super) struct Bottleneck {
     pub levels: Levels,
+    totals: Arc<BottleneckTotals>,
+    /// This dispatcher's part of the total levels, and the other dispatchers' part, as of the last tick.
+    published_levels: Levels,
+    other_levels: Levels,
+    /// The bytes that were offered and served here since the last tick.
+    offered_bytes: u64,
+    served_bytes: u64,
     /// Whether events must be [offered](Self::admit). Otherwise, nothing waits and nothing is shed.
     pub is_watched: bool,
     /// The last time at which an event was waiting.
@@ -43,9 +55,14 @@ pub(super) struct Bottleneck {
 }
 
 impl Bottleneck {
-    pub fn new(burst_ns: Nanos) -> Self {
+    pub fn new(burst_ns: Nanos, totals: Arc<BottleneckTotals>) -> Self {
         Self {
             levels: Levels::default(),
+            totals,
+            published_levels: Levels::default(),
+            other_levels: Levels::default(),
+            offered_bytes: 0,
+            served_bytes: 0,
             is_watched: false,
             waited_ns: 0,
             shares: FairShare::default(),
@@ -61,8 +78,15 @@ impl Bottleneck {
     pub fn watch(&mut self, now: Nanos) {
         self.waited_ns = now;
         if !std::mem::replace(&mut self.is_watched, true) {
-            self.trend = Trend::new(self.burst_ns, now);
+            self.trend =
+                Trend::new(self.burst_ns, now, self.totals.offered_bytes.get(), self.totals.served_bytes.get());
         }
+    }
+
+    /// Returns whether the bottleneck needs [ticks](Self::tick), because events wait for it here or elsewhere.
+    #[inline]
+    pub fn is_active(&self) -> bool {
+        self.is_watched || self.totals.levels.iter().any(|level| level.get() > 0)
     }
 
     pub fn has_stopped(&self, now: Nanos) -> bool {
@@ -85,7 +109,7 @@ impl Bottleneck {
         if !(is_full || self.trend.is_standing && level > standing_bytes) {
             return (sender, true);
         }
-        if level / SPARED_DIVISOR >= free_bytes {
+        if self.spared_bytes(origin.priority) >= free_bytes {
             return (sender, false);
         }
         if self.division_bytes == 0 {
@@ -104,12 +128,18 @@ impl Bottleneck {
     /// Records an event that is never shed.
     #[inline]
     pub fn offer_unshed(&mut self, bytes: u64) {
-        self.trend.offered_bytes += bytes;
+        self.offered_bytes += bytes;
     }
 
     #[inline]
     fn level_from(&self, priority: Priority) -> u64 {
-        self.levels[priority as usize..].iter().sum()
+        self.levels.iter().zip(&self.other_levels).skip(priority as usize).map(|(own, other)| own + other).sum()
+    }
+
+    /// Returns the memory that must stay free. Only this dispatcher's queues count, so that it can use its reserve.
+    #[inline]
+    fn spared_bytes(&self, priority: Priority) -> u64 {
+        self.levels[priority as usize..].iter().sum::<u64>() / SPARED_DIVISOR
     }
 
     #[cold]
@@ -117,7 +147,7 @@ impl Bottleneck {
         let (served, reserve) = if self.trend.is_standing && self.level_from(Priority::Batch) < 3 * free_bytes {
             (self.trend.capacity * WINDOW_S, 0.0)
         } else {
-            let spared_bytes = self.level_from(Priority::Batch) / SPARED_DIVISOR;
+            let spared_bytes = self.spared_bytes(Priority::Batch);
             (self.shares.served_bytes(), free_bytes.saturating_sub(spared_bytes) as f64 * WINDOW_S / RESERVE_S)
         };
         let allowance = (served * SHARED_FRACTION).max(reserve).max(1.0);
@@ -136,17 +166,27 @@ impl Bottleneck {
     /// Records an event that a worker's ring has accepted.
     #[inline]
     pub fn serve(&mut self, bytes: u64) {
-        self.shares.serve(bytes);
-        self.trend.served_bytes += bytes;
+        self.served_bytes += bytes;
     }
 
     /// Events of moved topics can wait for a stall while others pass, so they alone do not show an overload.
-    pub fn tick(&mut self, now: Nanos, has_only_moved: bool, notes: &mut spsc::Producer<ShedNote>) {
-        let is_empty = self.levels == Levels::default();
-        self.waited_ns = if is_empty { self.waited_ns } else { now };
-        self.is_watched = now < self.waited_ns + WATCH_NS;
-        self.trend.tick(is_empty || has_only_moved, now);
+    pub fn tick(&mut self, now: Nanos, has_only_moved: bool, free_bytes: u64, notes: &mut spsc::Producer<ShedNote>) {
+        for (priority, total) in self.totals.levels.iter().enumerate() {
+            let own = if has_only_moved { 0 } else { self.levels[priority] };
+            self.other_levels[priority] = total.replace(&mut self.published_levels[priority], own);
+        }
+        if self.level_from(Priority::Batch) > 0 {
+            self.watch(now);
+        }
+        self.is_watched &= now < self.waited_ns + WATCH_NS;
+        self.trend.offered_bytes = self.totals.offered_bytes.add(std::mem::take(&mut self.offered_bytes));
+        let served_bytes = self.totals.served_bytes.add(std::mem::take(&mut self.served_bytes));
+        self.shares.serve(served_bytes - std::mem::replace(&mut self.trend.served_bytes, served_bytes));
+        self.trend.tick([self.published_levels, self.other_levels] == [Levels::default(); 2], now);
         if self.shares.tick(now, notes) {
+            self.shares.exchange(&self.totals.demand);
+            self.divide(free_bytes);
+            // The next event above the limit divides again, because the queue may be standing or full by then.
             self.division_bytes = 0;
         }
     }
@@ -156,16 +196,63 @@ impl Bottleneck {
 mod tests {
     use super::*;
 
+    /// Simulates 30 s of a log that serves the shards in turn, at 10 events per ms. Each shard's load is a priority, a
+    /// number of senders, and their events per ms together. Returns each shard's loss in percent, and the events served.
+    fn overload(loads: &[(Priority, u64, u64)]) -> (Vec<u64>, u64) {
+        const EVENT_BYTES: u64 = 100;
+        let (totals, mut notes) = (Arc::<BottleneckTotals>::default(), spsc::ring(8).0);
+        let mut shards = Vec::from_iter(loads.iter().map(|_| Bottleneck::new(1_000_000_000, totals.clone())));
+        let (mut shed, mut served, mut turns) = (vec![0_u64; loads.len()], 0, (0..loads.len()).cycle());
+        for ms in 1..=30_000 {
+            for (index, (shard, &(priority, senders, rate))) in shards.iter_mut().zip(loads).enumerate() {
+                for number in ms * rate..(ms + 1) * rate {
+                    let origin = Origin { address: [(number % senders) as u8; 16], input: 0, priority };
+                    match shard.admit(origin, EVENT_BYTES, 1 << 30) {
+                        (_, true) => shard.levels[priority as usize] += EVENT_BYTES,
+                        (sender, false) => {
+                            shard.count_shed(sender, ms * 1_000_000);
+                            shed[index] += 1;
+                        }
+                    }
+                }
+            }
+            for _ in 0..10 {
+                let waiting = turns.by_ref().take(loads.len()).find(|index| shards[*index].levels != Levels::default());
+                let Some(index) = waiting else { break };
+                shards[index].levels[loads[index].0 as usize] -= EVENT_BYTES;
+                shards[index].serve(EVENT_BYTES);
+                served += 1;
+            }
+            shards.iter_mut().for_each(|shard| shard.tick(ms * 1_000_000, false, 1 << 30, &mut notes));
+        }
+        (shed.iter().zip(loads).map(|(shed, load)| shed.div_ceil(300 * load.2)).collect(), served)
+    }
+
+    #[test]
+    fn priorities_and_quiet_senders_are_protected_from_other_shards() {
+        use Priority::{Low, Medium};
+        // The first shard needs 70 % of the log, which is more than its turns give it.
+        for (case, loads) in [
+            ("quiet senders", &[(Medium, 100, 7), (Medium, 1, 20)][..]),
+            ("a higher priority", &[(Medium, 1, 7), (Low, 1, 20)]),
+            ("low priorities that never wait", &[(Medium, 1, 7), (Low, 1, 2), (Low, 1, 2), (Low, 1, 2)]),
+        ] {
+            let (lost, served) = overload(loads);
+            assert!(lost[0] == 0 && lost[1..].iter().all(|percent| *percent > 40), "{case}: {lost:?}");
+            assert_eq!(served, 300_000, "{case}: the log always has work");
+        }
+    }
+
     #[test]
     fn events_that_only_wait_for_a_move_are_no_overload() {
         for has_only_moved in [false, true] {
-            let (mut bottleneck, mut notes) = (Bottleneck::new(5_000_000_000), spsc::ring(8).0);
+            let (mut bottleneck, mut notes) = (Bottleneck::new(5_000_000_000, Arc::default()), spsc::ring(8).0);
             bottleneck.watch(0);
             for step in 1..1000 {
                 bottleneck.offer_unshed(200);
                 bottleneck.serve(100);
                 bottleneck.levels[Priority::Medium as usize] += 100;
-                bottleneck.tick(step * 10_000_000, has_only_moved, &mut notes);
+                bottleneck.tick(step * 10_000_000, has_only_moved, u32::MAX.into(), &mut notes);
             }
             assert_eq!(bottleneck.is_standing(), !has_only_moved);
         }

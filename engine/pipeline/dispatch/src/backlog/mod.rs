@@ -4,7 +4,7 @@
 //! - **Thread**: the dispatcher thread.
 //! - **In**: events whose link is full. **Out**: the same events, as the link drains.
 //! - **Overload**: links that compete for the event log or for a thread form one [`Bottleneck`], which selects the
-//!   events to shed.
+//!   events to shed. The memory limit, the log and the cluster are [shared](SharedBacklog) with other dispatchers.
 //! - **Invariant**: a link's datagram events stay in order, except that a critical event overtakes those of other topics
 //!   and senders. Events from TCP never enter the backlog.
 
@@ -12,6 +12,7 @@ mod bottleneck;
 mod pages;
 mod queue;
 mod routing;
+mod shared;
 mod trend;
 
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use eventstream_core::runtime::clock::Nanos;
 use self::bottleneck::{Bottleneck, Levels};
 use self::pages::Pages;
 use self::queue::{Queue, Target, record_bytes};
+pub use self::shared::SharedBacklog;
 use super::link::Link;
 use super::routes::Destination;
 use super::topic_word;
@@ -95,14 +97,13 @@ pub(super) struct Backlog {
     /// Maximum number of slots that the events in one worker's ring may hold.
     pin_limit: u32,
     ticked_ns: Nanos,
-    log_awaited_until: Nanos,
     stalled_until: Nanos,
     draining_since: Option<Nanos>,
 }
 
 impl Backlog {
     /// `replicated` is the index of the link to the cluster, which has a log of its own.
-    fn new(spec: BacklogSpec, links: &[Link], replicated: Option<usize>) -> Self {
+    fn new(spec: BacklogSpec, shared: Arc<SharedBacklog>, links: &[Link], replicated: Option<usize>) -> Self {
         spec.pool.keep_peer_per_event();
         let of_link = |index: usize| {
             let own = spec.threads.get(index);
@@ -110,16 +111,20 @@ impl Backlog {
             let is_local = replicated != Some(index);
             LinkBacklog { bottleneck: thread, thread, is_local, levels: Levels::default(), barrier: 0, moved_count: 0 }
         };
+        let totals = |index| match index {
+            _ if index == links.len() => shared.log.clone(),
+            _ if Some(index) == replicated => shared.cluster.clone(),
+            _ => Arc::default(),
+        };
         Self {
             queues: (0..=2 * links.len()).map(|_| Queue::new(&spec.pool)).collect(),
             key_counts: vec![0; 1 << u16::BITS].into(),
             links: (0..links.len()).map(of_link).collect(),
-            bottlenecks: (0..=links.len()).map(|_| Bottleneck::new(spec.burst_ns)).collect(),
+            bottlenecks: (0..=links.len()).map(|index| Bottleneck::new(spec.burst_ns, totals(index))).collect(),
             len: 0,
-            pages: Pages::new(&spec.pool),
+            pages: Pages::new(&spec.pool, shared),
             pin_limit: (spec.pool.slots() / 4 / links.len()).clamp(2, 32) as u32,
             ticked_ns: 0,
-            log_awaited_until: 0,
             stalled_until: 0,
             draining_since: None,
             spec,
@@ -159,7 +164,7 @@ impl Backlog {
 
     #[inline]
     fn free_bytes(&self) -> u64 {
-        (self.spec.pool.free() * self.spec.pool.slot_bytes()) as u64
+        (self.pages.free_slots(&self.spec.pool) * self.spec.pool.slot_bytes()) as u64
     }
 
     /// Returns whether a new event may skip its queue. While the queue is standing, it extends into the worker's ring.
@@ -174,10 +179,9 @@ impl Backlog {
     /// Copies an event to a queue. Returns `false` if the backlog is full.
     #[inline]
     fn push(&mut self, queue: usize, frames: &Frames, event: &Event, target: Target, now: Nanos) -> bool {
-        if !self.queues[queue].push(&mut self.spec.pool, frames, event, target) {
+        if !self.queues[queue].push(&mut self.spec.pool, &mut self.pages, frames, event, target) {
             return false;
         }
-        self.pages.note(&self.spec.pool);
         let (priority, bytes) = (event.shape().priority() as usize, record_bytes(event));
         self.len += 1;
         self.key_counts[usize::from(target.key)] += queue as u32 % 2;
@@ -230,10 +234,11 @@ impl Backlog {
         if links.iter().any(Link::is_stuck) {
             self.stalled_until = now + STALL_AFTERMATH_NS;
         }
+        let log_awaited_until = &self.pages.shared.log_awaited_until;
         if links.iter().zip(&self.links).any(|(link, own)| own.is_local && link.waits()) {
-            self.log_awaited_until = now + LOG_WAIT_NS;
+            log_awaited_until.fetch_max(now + LOG_WAIT_NS, Ordering::Relaxed);
         }
-        let log = (now < self.log_awaited_until).then_some(self.links.len());
+        let log = (now < log_awaited_until.load(Ordering::Relaxed)).then_some(self.links.len());
         for (link, is_logged) in self.links.iter_mut().zip(links.iter().map(Link::is_logged)) {
             let new = log.filter(|_| link.is_local && is_logged).unwrap_or(link.thread);
             let old = std::mem::replace(&mut link.bottleneck, new);
@@ -244,8 +249,9 @@ impl Backlog {
             }
         }
         let has_only_moved = self.links.iter().map(|link| link.moved_count).sum::<u64>() == self.len;
-        for bottleneck in self.bottlenecks.iter_mut().filter(|bottleneck| bottleneck.is_watched) {
-            bottleneck.tick(now, has_only_moved, &mut self.spec.notes);
+        let free_bytes = self.free_bytes();
+        for bottleneck in self.bottlenecks.iter_mut().filter(|bottleneck| bottleneck.is_active()) {
+            bottleneck.tick(now, has_only_moved, free_bytes, &mut self.spec.notes);
         }
         self.spec.pool.reclaim();
         self.pages.tick(&mut self.spec.pool, now);
@@ -262,7 +268,8 @@ impl Backlog {
         gauges.is_stalled.store(now < self.stalled_until, Ordering::Relaxed);
         let behind = links.iter().zip(&self.links).filter(|(_, own)| own.is_local && own.levels != Levels::default());
         let classes = behind.fold(0, |classes, (link, _)| classes | 1 << link.class() as u8);
-        gauges.defers_rows.store(if pool.free() < pool.slots() / 5 { classes } else { 0 }, Ordering::Relaxed);
+        let is_low = self.pages.free_slots(pool) < pool.slots() / 5;
+        gauges.defers_rows.store(if is_low { classes } else { 0 }, Ordering::Relaxed);
         // Release: pairs with the ledger's Acquire load, as for the counters.
         gauges.events.store(self.len, Ordering::Release);
     }

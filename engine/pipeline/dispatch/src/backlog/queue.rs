@@ -9,6 +9,7 @@ use eventstream_core::frame::Shape;
 use eventstream_core::memory::{BYTES_BEFORE_COPY, Event, FramePool, Frames, OpenSlot, Peer, Route};
 use eventstream_core::runtime::clock::Nanos;
 
+use super::pages::Pages;
 use crate::routes::Destination;
 
 /// A record's header has seven 32-bit words.
@@ -66,10 +67,17 @@ impl Queue {
 
     /// Appends a copy of `event`. Returns `false` if the pool has no space for it.
     #[inline]
-    pub fn push(&mut self, pool: &mut FramePool, frames: &Frames, event: &Event, target: Target) -> bool {
+    pub fn push(
+        &mut self,
+        pool: &mut FramePool,
+        pages: &mut Pages,
+        frames: &Frames,
+        event: &Event,
+        target: Target,
+    ) -> bool {
         let (bytes, arrival_ns) = (record_bytes(event) as usize, frames.arrival_ns(event));
         if self.chunks.back().is_none_or(|chunk| chunk.end + bytes > pool.slot_bytes()) {
-            let Some(slot) = (bytes <= pool.slot_bytes()).then(|| pool.acquire()).flatten() else { return false };
+            let Some(slot) = (bytes <= pool.slot_bytes()).then(|| pages.acquire(pool)).flatten() else { return false };
             let slot = pool.open(slot, arrival_ns.saturating_sub(EARLIER_NS), Peer::NONE);
             self.chunks.push_back(Chunk { slot, end: 0 });
         }

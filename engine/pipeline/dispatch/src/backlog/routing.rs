@@ -1,5 +1,7 @@
 //! Moves datagram events into the backlog and out of it, and sheds those that it does not admit.
 
+use std::sync::Arc;
+
 use eventstream_core::acks::is_replay;
 use eventstream_core::frame::{FLAG_SUMMARY, Priority};
 use eventstream_core::memory::Event;
@@ -9,7 +11,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason, LostReason};
 
 use super::queue::{Target, record_bytes};
-use super::{Backlog, BacklogSpec, TICK_NS, order_key};
+use super::{Backlog, BacklogSpec, SharedBacklog, TICK_NS, order_key};
 use crate::dispatcher::{Dispatcher, Router};
 use crate::link::AdmissionPriority;
 use crate::routes::Destination;
@@ -25,10 +27,17 @@ const DISCARD_EVENTS: usize = 4096;
 
 impl Dispatcher {
     /// Lets datagram events wait when their link is full. Call this after all links have been added.
-    pub fn with_backlog(mut self, spec: BacklogSpec) -> Self {
+    pub fn with_backlog(self, spec: BacklogSpec) -> Self {
+        let shared = SharedBacklog::new(spec.pool.slots(), 1);
+        self.with_shared_backlog(spec, shared)
+    }
+
+    /// Like [`with_backlog`](Self::with_backlog), for one of an engine's dispatchers.
+    #[doc(hidden)]
+    pub fn with_shared_backlog(mut self, spec: BacklogSpec, shared: Arc<SharedBacklog>) -> Self {
         let router = &mut self.router;
         let replicated = router.replicated.as_ref().map(|route| route.link);
-        router.backlog = Some(Box::new(Backlog::new(spec, &router.links, replicated)));
+        router.backlog = Some(Box::new(Backlog::new(spec, shared, &router.links, replicated)));
         self
     }
 }

@@ -31,7 +31,7 @@ fn bytes_per_s(samples: &[Sample]) -> f64 {
 #[derive(Default)]
 pub(super) struct Trend {
     burst_ns: Nanos,
-    /// Totals since startup.
+    /// Totals of all dispatchers since startup.
     pub offered_bytes: u64,
     pub served_bytes: u64,
     /// Whether an event has been shed in the current interval.
@@ -58,8 +58,19 @@ pub(super) struct Trend {
 }
 
 impl Trend {
-    pub fn new(burst_ns: Nanos, now: Nanos) -> Self {
-        Self { burst_ns, interval: (now, 0, 0), period: (now, 0), served_ns: now, ..Self::default() }
+    pub fn new(burst_ns: Nanos, now: Nanos, offered_bytes: u64, served_bytes: u64) -> Self {
+        let (interval, period, served_at_tick) =
+            ((now, offered_bytes, served_bytes), (now, offered_bytes), served_bytes);
+        Self {
+            burst_ns,
+            offered_bytes,
+            served_bytes,
+            interval,
+            period,
+            served_at_tick,
+            served_ns: now,
+            ..Self::default()
+        }
     }
 
     pub fn has_stopped(&self, now: Nanos) -> bool {
@@ -120,7 +131,7 @@ mod tests {
         offered: impl Fn(u64) -> u64,
         capacity: impl Fn(u64) -> u64,
     ) -> Option<(u64, u64)> {
-        let (mut trend, mut level, mut times) = (Trend::new(burst_ms * 1_000_000, 0), 0, Vec::new());
+        let (mut trend, mut level, mut times) = (Trend::new(burst_ms * 1_000_000, 0, 0, 0), 0, Vec::new());
         for ms in (10..60_000).step_by(10) {
             level += offered(ms);
             let served = capacity(ms).min(level);

@@ -33,7 +33,13 @@ pub(super) fn reload(plane: &ControlPlane, mut config: Config) -> Result<Vec<Str
         // Port 0 means any free port, so keep the current one.
         config.listen.udp_port = guarded.config.listen.udp_port;
     }
-    let diff = diff_reload(&guarded.config, &config);
+    let mut diff = diff_reload(&guarded.config, &config);
+    if let Some(warning) = config.shard_order_warning(plane.run.plan.shards)
+        && [&guarded.config, &config].iter().all(|config| config.layout.shards == eventstream_config::Layout::AUTO)
+    {
+        tracing::warn!(target: LOG_TARGET, "{warning}");
+        diff.restart.push("layout.shards".into());
+    }
     // The `batch` section is not reloadable, so topics without their own window settings keep the defaults from
     // startup.
     let config = Config { batch: guarded.config.batch.clone(), ..config };

@@ -50,8 +50,10 @@ impl<'a> AckRings<'a> {
         // `from` is `None` for an agent that is not on a data thread.
         let mut to_tcp = |from: Option<&PlacedAgent>| {
             let waker = |to: &PlacedAgent| from.map_or_else(|| Some(to.waker()), |from| to.waker_for(from));
-            let links = tcp.iter_mut().map(|(to, inlet)| link(&mut inlet.links, depth, waker(to)));
-            AckSender::new(links.collect(), wanted.clone())
+            let links = tcp.iter_mut().map(|(to, inlet)| {
+                from.is_none_or(|from| context.has_link(from, to)).then(|| link(&mut inlet.links, depth, waker(to)))
+            });
+            AckSender::to_some(links.collect(), wanted.clone())
         };
         let (log, cluster) = (&context.log_runner.waker, &context.cluster_runner.waker);
         let mut to_replay = || has_disk.then(|| link(&mut replayed, REPLAYED_MAX, Some(log.clone())));
@@ -59,7 +61,9 @@ impl<'a> AckRings<'a> {
             || has_cluster.then(|| link(&mut admission, IN_FLIGHT_MAX as usize, Some(cluster.clone())));
         let (mut dispatchers, mut workers) = (Vec::new(), Vec::new());
         for agent in context.agents(|role| matches!(role, Role::Dispatcher | Role::Worker(_))) {
-            let sender = to_tcp(Some(agent)).with_replay(to_replay());
+            // Dead letters are replayed on the first shard.
+            let gets_replays = context.run.plan.shards == 0 || agent.index == 0;
+            let sender = to_tcp(Some(agent)).with_replay(gets_replays.then(&mut to_replay).flatten());
             match agent.role {
                 Role::Worker(class) => workers.push((agent, class, sender)),
                 _ => dispatchers.push((agent, sender)),

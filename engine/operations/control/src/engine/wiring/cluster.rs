@@ -39,7 +39,7 @@ use super::dead_letters::DeadLetterLinks;
 use super::observe::Edge;
 use super::{Assembly, Context, PlacedAgent, workers};
 use crate::engine::EngineError;
-use crate::topology::{ADMISSION, CLUSTER_RETRY, FORWARDING, cluster_spill};
+use crate::topology::{ADMISSION, CLUSTER_RETRY, FORWARDING, Role, cluster_spill};
 
 const LOG_TARGET: &str = "eventstream::engine::cluster";
 
@@ -206,7 +206,7 @@ impl Clustering {
         observers.from_nodes = Some(admission.waiting_gauge());
         observers.workers.push((WORKER.into(), worker.busy_gauge()));
         observers.spans.extend(worker.spans());
-        let worker = handlers.attach(worker, config.workers.transactional as usize);
+        let worker = handlers.attach(worker, context.run.plan.count(Role::Worker(Class::Transactional)));
         let runner = context
             .cluster_runner
             .spawn(context, vec![Box::new(admission), worker, Box::new(proposer), Box::new(forwarding)])?;

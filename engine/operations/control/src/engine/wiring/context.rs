@@ -10,6 +10,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{IdleStrategy, RunnerHandle, RunnerSpec, Shutdown};
 use eventstream_dispatch::TopicTableCell;
+use eventstream_storage::LingerDeadline;
 
 use super::topics::{limits, topic_entries};
 use crate::engine::{EngineError, Run};
@@ -50,6 +51,8 @@ pub(super) struct PlacedAgent {
     pub position: usize,
     /// The time for which the agent may delay work to coalesce wakeups. Zero if its runner never blocks.
     pub coalescing_ns: Nanos,
+    /// Shared by the sources and workers of one runner.
+    pub linger_deadline: LingerDeadline,
     waker: Waker,
 }
 
@@ -83,7 +86,7 @@ impl<'a> Context<'a> {
         let (mut agents, mut data_runners) = (Vec::new(), Vec::new());
         for (runner_index, plan) in run.plan.runners.iter().enumerate() {
             let runner = Runner::new(&plan.name, plan.cpu, plan.idle)?;
-            let blocks = plan.idle == IdleStrategy::Backoff;
+            let (blocks, linger_deadline) = (plan.idle == IdleStrategy::Backoff, LingerDeadline::default());
             agents.extend(plan.agents.iter().enumerate().map(|(position, agent)| PlacedAgent {
                 name: agent.name.clone(),
                 role: agent.role,
@@ -91,6 +94,7 @@ impl<'a> Context<'a> {
                 runner_index,
                 position,
                 coalescing_ns: if blocks { config.layout.coalesce.as_nanos() as Nanos } else { 0 },
+                linger_deadline: linger_deadline.clone(),
                 waker: runner.waker.clone(),
             }));
             data_runners.push(runner);
@@ -116,6 +120,10 @@ impl<'a> Context<'a> {
     /// Returns the agents with a wanted role, in data path order.
     pub fn agents(&self, wanted: fn(Role) -> bool) -> Vec<&PlacedAgent> {
         self.agents.iter().filter(|agent| wanted(agent.role)).collect()
+    }
+
+    pub fn has_link(&self, from: &PlacedAgent, to: &PlacedAgent) -> bool {
+        self.run.plan.has_link(&from.name, &to.name)
     }
 
     pub fn parser(&self, transport: Transport, max_priority: Priority) -> Parser {

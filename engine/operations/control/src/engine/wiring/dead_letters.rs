@@ -12,7 +12,8 @@ use crate::topology::{DEAD_LETTER, DEAD_LETTER_LINK_DEPTH, Role};
 
 /// Creates the rings to the dead letter queue and collects their consumers.
 pub(super) struct DeadLetterLinks<'c> {
-    budget: ShedBudget,
+    /// One budget for each dispatcher. Other agents use the first.
+    budgets: Vec<ShedBudget>,
     /// The agent that stores dead letters in memory. Without one, they go to the log's thread.
     in_memory: Option<&'c PlacedAgent>,
     log: &'c Waker,
@@ -23,7 +24,10 @@ pub(super) struct DeadLetterLinks<'c> {
 impl<'c> DeadLetterLinks<'c> {
     pub fn new(context: &'c Context<'_>) -> Self {
         Self {
-            budget: ShedBudget::new(context.config.dlq.shed_bytes_per_s / u64::from(context.config.dispatchers)),
+            budgets: ShedBudget::shared(
+                context.config.dlq.shed_bytes_per_s,
+                context.run.plan.count(Role::Dispatcher) as u64,
+            ),
             in_memory: context.agents(|role| role == Role::DeadLetter).pop(),
             log: &context.log_runner.waker,
             refusing: Refusing::default(),
@@ -32,10 +36,11 @@ impl<'c> DeadLetterLinks<'c> {
     }
 
     pub fn sender(&mut self, assembly: &mut Assembly, from: &PlacedAgent) -> DeadLetterSender {
-        match self.in_memory {
+        let sender = match self.in_memory {
             Some(agent) => self.link(assembly, &from.name, agent.waker_for(from)),
             None => self.disk_sender(assembly, &from.name),
-        }
+        };
+        if from.role == Role::Dispatcher { sender.with_budget(self.budgets[from.index].clone()) } else { sender }
     }
 
     /// Creates a sender for the on-disk queues. `label` names it in reports.
@@ -48,7 +53,7 @@ impl<'c> DeadLetterLinks<'c> {
         let (name, probe) = (format!("{label} -> {DEAD_LETTER}"), producer.depth());
         assembly.observers.queue(Edge::DeadLetter, name, DEAD_LETTER_LINK_DEPTH, move || probe.len());
         self.consumers.push(consumer);
-        DeadLetterSender::new(producer, self.budget, waker)
+        DeadLetterSender::new(producer, self.budgets[0].clone(), waker)
     }
 
     /// Builds the agent that stores dead letters in memory.

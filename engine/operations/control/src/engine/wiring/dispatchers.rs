@@ -10,7 +10,7 @@ use eventstream_core::memory::{Event, FramePool, Frames};
 use eventstream_core::overload::BacklogGauges;
 use eventstream_core::queue::mpsc;
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_dispatch::{BacklogSpec, Dispatcher, DispatcherSpec, Link, Sampler, SpillPool};
+use eventstream_dispatch::{BacklogSpec, Dispatcher, DispatcherSpec, Link, Sampler, SharedBacklog, SpillPool};
 use eventstream_ingest::inputs::InputCell;
 
 use super::cluster::Clustering;
@@ -20,7 +20,7 @@ use super::reserved::Reserved;
 use super::sources::Sources;
 use super::{Assembly, Context, PlacedAgent};
 use crate::engine::EngineError;
-use crate::topology::{BACKLOG, DEAD_LETTERS, Plan, Role};
+use crate::topology::{BACKLOG, DEAD_LETTERS, Plan, Role, backlog_slots};
 
 pub(super) struct DispatcherParts<'a, 'c> {
     pub agents: Vec<(&'c PlacedAgent, AckSender)>,
@@ -46,9 +46,13 @@ pub(super) struct Dispatchers<'c> {
 }
 
 /// Returns the positions, in data path order, of the ingest agents that a dispatcher serves.
-fn sources_of(config: &Config, plan: &Plan, dispatcher_index: usize) -> Vec<usize> {
-    let count = plan.agents().filter(|agent| agent.role.is_ingest()).count();
-    (dispatcher_index..count).step_by(config.dispatchers as usize).collect()
+fn sources_of(plan: &Plan, dispatcher_index: usize) -> Vec<usize> {
+    let (sources, name) =
+        (plan.agents().filter(|agent| agent.role.is_ingest()), format!("dispatcher-{dispatcher_index}"));
+    sources
+        .enumerate()
+        .filter_map(|(position, source)| plan.has_link(&source.name, &name).then_some(position))
+        .collect()
 }
 
 fn receives_replays(config: &Config, dispatcher_index: usize) -> bool {
@@ -57,7 +61,7 @@ fn receives_replays(config: &Config, dispatcher_index: usize) -> bool {
 
 /// Returns the number of producers of a dispatcher's queue, which needs one even without sources.
 pub(super) fn producer_count(config: &Config, plan: &Plan, index: usize) -> usize {
-    (sources_of(config, plan, index).len() + usize::from(receives_replays(config, index))).max(1)
+    (sources_of(plan, index).len() + usize::from(receives_replays(config, index))).max(1)
 }
 
 pub(super) fn build<'c>(
@@ -68,8 +72,9 @@ pub(super) fn build<'c>(
     let DispatcherParts { agents, links, mut reserved, frames, sources, inputs, letters, mut clustering } = parts;
     let (config, plan) = (context.config, &context.run.plan);
     let (mut ingest, mut replay) = (Vec::new(), None);
+    let shared = SharedBacklog::new(backlog_slots(config, agents.len()) as usize, agents.len());
     for ((agent, acks), links) in agents.into_iter().zip(links) {
-        let (name, served) = (&agent.name, sources_of(config, plan, agent.index));
+        let (name, served) = (&agent.name, sources_of(plan, agent.index));
         let (producers, queue) = reserved.take_queue(config, producer_count(config, plan, agent.index));
         let mut ends = producers.into_iter().rev().map(|producer| (agent, producer));
         ingest.extend(served.iter().copied().zip(&mut ends));
@@ -102,7 +107,7 @@ pub(super) fn build<'c>(
         .with_shed_senders(move |run| inputs.count_shed(run))
         .with_replicated(route.transpose()?)
         .with_umems(context.agents(|role| matches!(role, Role::Xdp { .. })).len(), config.xdp.frames)
-        .with_backlog(backlog(context, assembly, agent)?)
+        .with_shared_backlog(backlog(context, assembly, agent)?, shared.clone())
         // The plan has this pool only if dead letters wait for a disk.
         .with_dead_letter_pool(overflow_pool(assembly, agent, DEAD_LETTERS).ok().map(SpillPool::new));
         assembly.observers.blocks.push(dispatcher.counters().block());
@@ -122,14 +127,18 @@ fn overflow_pool(assembly: &mut Assembly, agent: &PlacedAgent, kind: &str) -> Re
 
 fn backlog(context: &Context<'_>, assembly: &mut Assembly, agent: &PlacedAgent) -> Result<BacklogSpec, EngineError> {
     let (pool, gauges) = (overflow_pool(assembly, agent, BACKLOG)?, Arc::<BacklogGauges>::default());
-    assembly.observers.backlog_bytes += (pool.slots() * pool.slot_bytes()) as u64;
+    assembly.observers.backlog_bytes = (pool.slots() * pool.slot_bytes()) as u64;
     assembly.observers.backlogs.push(gauges.clone());
     let workers = context.agents(|role| matches!(role, Role::Worker(_)));
     Ok(BacklogSpec {
         pool,
         burst_ns: context.config.control.burst.as_nanos() as Nanos,
         drain_ns: context.config.drain.timeout.as_nanos() as Nanos,
-        threads: workers.iter().map(|worker| worker.runner_index).collect(),
+        threads: workers
+            .iter()
+            .filter(|worker| context.has_link(agent, worker))
+            .map(|worker| worker.runner_index)
+            .collect(),
         gauges,
         notes: assembly.shed_notes(),
     })

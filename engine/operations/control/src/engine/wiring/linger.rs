@@ -3,7 +3,7 @@
 use eventstream_config::{FsyncPolicy, Storage};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_ingest::LogWait;
-use eventstream_storage::{LingerDeadline, is_logged};
+use eventstream_storage::is_logged;
 
 use super::{Context, PlacedAgent};
 use crate::topology::Role;
@@ -22,12 +22,14 @@ pub(super) fn length_ns(storage: &Storage, coalescing_ns: Nanos) -> Nanos {
     limits.min().unwrap_or(0)
 }
 
-/// Returns the log's wait if the workers that feed the log run on the thread of `source`.
-pub(super) fn log_wait(context: &Context<'_>, source: &PlacedAgent, deadline: &LingerDeadline) -> Option<LogWait> {
+/// Returns the log's wait if the workers that log the events of `source` run on its thread.
+pub(super) fn log_wait(context: &Context<'_>, source: &PlacedAgent) -> Option<LogWait> {
     let workers = context.agents(|role| matches!(role, Role::Worker(class) if is_logged(class)));
-    workers.iter().all(|worker| worker.runner_index == source.runner_index).then(|| LogWait {
+    let are_local =
+        context.run.plan.shards > 0 || workers.iter().all(|worker| worker.runner_index == source.runner_index);
+    are_local.then(|| LogWait {
         linger_ns: length_ns(&context.config.storage, source.coalescing_ns),
-        deadline: deadline.clone(),
+        deadline: source.linger_deadline.clone(),
         has_realtime_topics: context.topics.has_realtime(),
     })
 }

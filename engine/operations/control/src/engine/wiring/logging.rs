@@ -21,8 +21,8 @@ use eventstream_storage::format::{Contents, LetterQueue};
 use eventstream_storage::letters::Letters;
 use eventstream_storage::log::{EventLog, Item, Recovery, View};
 use eventstream_storage::{
-    ConsumerLetterReceiver, ConsumerLetters, LetterAgent, LetterAgentSpec, LetterControl, LingerDeadline, LogConsumer,
-    LogProducer, LogReaders, LogWriter, LogWriterSpec, Queues, ReplaySource, Replays, Spool, StorageError, Streams,
+    ConsumerLetterReceiver, ConsumerLetters, LetterAgent, LetterAgentSpec, LetterControl, LogConsumer, LogProducer,
+    LogReaders, LogWriter, LogWriterSpec, Queues, ReplaySource, Replays, Spool, StorageError, Streams,
     consumer_letters, disk, feed, letter_control,
 };
 use eventstream_subscribe::durable::{Saved, Store};
@@ -52,7 +52,6 @@ pub(super) struct Logging {
     waker: Waker,
     inlets: Vec<LogConsumer>,
     linger_start: Arc<AtomicU64>,
-    pub linger_deadline: LingerDeadline,
     /// Receives the events that a consumer group failed to process.
     consumers: Option<ConsumerLetterReceiver>,
 }
@@ -152,7 +151,6 @@ impl Logging {
             waker: context.log_runner.waker.clone(),
             inlets: Vec::new(),
             linger_start: Arc::default(),
-            linger_deadline: LingerDeadline::default(),
             consumers: None,
         })
     }
@@ -165,7 +163,7 @@ impl Logging {
         producer
             .with_linger(linger::length_ns(&config.storage, worker.coalescing_ns))
             .with_linger_start(self.linger_start.clone())
-            .with_linger_deadline(self.linger_deadline.clone())
+            .with_linger_deadline(worker.linger_deadline.clone())
     }
 
     pub fn directory(&self) -> Arc<DataDirectory> {

@@ -207,9 +207,8 @@ pub(crate) fn build(
         clustering: clustering.as_mut(),
     };
     let Dispatchers { ingest: queues, replay, backlogs } = dispatchers::build(context, assembly, parts)?;
-    let is_only_logged = cluster.is_none() && !handlers.are_custom();
-    let linger_deadline = log.as_ref().filter(|_| is_only_logged).map(|log| &log.linger_deadline);
-    let parts = IngestParts { queues, backlogs, frames, letters: &mut letters, inputs: &inputs, linger_deadline };
+    let is_only_logged = log.is_some() && cluster.is_none() && !handlers.are_custom();
+    let parts = IngestParts { queues, backlogs, frames, letters: &mut letters, inputs: &inputs, is_only_logged };
     sources.build(context, assembly, parts);
 
     let parts = ClusterParts { frames, letters: &mut letters, acks: acks.cluster, readers: readers.clone() };

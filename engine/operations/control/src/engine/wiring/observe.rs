@@ -117,7 +117,7 @@ pub(crate) struct Observers {
     pub dead_letters: Option<Arc<DeadLetterGauges>>,
     /// Number of links to stalled workers, per dispatcher.
     pub stalled_links: Vec<Arc<AtomicU64>>,
-    /// The backlog of each dispatcher, and their total capacity.
+    /// The backlog of each dispatcher, and the capacity that they share.
     pub backlogs: Vec<Arc<BacklogGauges>>,
     pub backlog_bytes: u64,
     /// The pools that fill up by design during a stall, and so do not count as frame pools in reports and thresholds.

@@ -10,7 +10,7 @@ use eventstream_core::queue::mpsc;
 use super::dispatchers::producer_count;
 use super::{deduplication, paging};
 use crate::engine::EngineError;
-use crate::topology::{BACKLOG, Plan, PoolPlan};
+use crate::topology::{BACKLOG, Plan, PoolPlan, Role};
 
 /// The producers and the consumer of a dispatcher's queue.
 type IngestQueue = (Vec<mpsc::Producer<Event>>, mpsc::Consumer<Event>);
@@ -29,7 +29,7 @@ impl Reserved {
         let pools = plan.pools.iter().filter(|pool| !pool.is_umem());
         paging(config, plan).scope(|| {
             let regions = pools.map(|pool| Ok((pool.clone(), map(pool)?))).collect::<Result<_, EngineError>>()?;
-            let counts = (0..config.dispatchers as usize).map(|index| producer_count(config, plan, index));
+            let counts = (0..plan.count(Role::Dispatcher)).map(|index| producer_count(config, plan, index));
             let queues = counts.map(|count| queue(config, count)).collect();
             Ok(Self { regions, queues, claimers: Some(deduplication::allocate(config, plan)?) })
         })

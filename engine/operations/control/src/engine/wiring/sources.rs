@@ -22,7 +22,6 @@ use eventstream_server::access::AccessControl;
 use eventstream_server::{
     AckInlet, Admission, Credits, HandshakeThread, Handshakes, RelayedPort, TcpBackend, TcpOptions,
 };
-use eventstream_storage::LingerDeadline;
 use eventstream_subscribe::SubscriptionLink;
 
 use super::cluster::Clustering;
@@ -69,8 +68,8 @@ pub(super) struct IngestParts<'a, 'c> {
     pub frames: &'a Frames,
     pub letters: &'a mut DeadLetterLinks<'c>,
     pub inputs: &'a InputPorts,
-    /// Present if the local log is the first to expose the events, so that they may wait for its next sync.
-    pub linger_deadline: Option<&'a LingerDeadline>,
+    /// Whether the local log is the first to expose the events, so that they may wait for its next sync.
+    pub is_only_logged: bool,
 }
 
 enum Socket {
@@ -211,7 +210,7 @@ impl Sources<'_> {
 
     /// Builds the ingest agents.
     pub fn build(self, context: &Context<'_>, assembly: &mut Assembly, parts: IngestParts<'_, '_>) {
-        let IngestParts { queues, backlogs, frames, letters, inputs, linger_deadline } = parts;
+        let IngestParts { queues, backlogs, frames, letters, inputs, is_only_logged } = parts;
         let config = context.config;
         for ((agent, socket, pool), (dispatcher, queue)) in self.agents.into_iter().zip(queues) {
             let (transport, max_priority) = match socket {
@@ -228,10 +227,15 @@ impl Sources<'_> {
             let parser = context.parser(transport, Priority::Critical);
             intake = intake.with_inputs(InputReader::new(inputs.cell.clone(), self.ports.udp, parser));
             if agent.role != Role::Tcp {
-                intake = for_datagrams(context, assembly, agent, linger_deadline, intake);
+                intake = for_datagrams(context, assembly, agent, is_only_logged, intake);
             }
             intake = intake.with_outbox((agent.role == Role::Udp && agent.index == 0).then(|| {
-                OutboxReader::new(inputs.decoding(), letters.sender(assembly, agent), frames.clone(), backlogs.clone())
+                OutboxReader::new(
+                    inputs.decoding(),
+                    letters.sender(assembly, agent),
+                    frames.clone(),
+                    vec![backlogs[dispatcher.index].clone()],
+                )
             }));
             match socket {
                 Socket::Xdp(backend) => add_agent(context, assembly, agent, *backend, intake),
@@ -247,10 +251,10 @@ fn for_datagrams(
     context: &Context<'_>,
     assembly: &mut Assembly,
     agent: &PlacedAgent,
-    linger_deadline: Option<&LingerDeadline>,
+    is_only_logged: bool,
     intake: Intake,
 ) -> Intake {
-    let log = linger_deadline.and_then(|deadline| linger::log_wait(context, agent, deadline));
+    let log = linger::log_wait(context, agent).filter(|_| is_only_logged);
     let is_socket = agent.role == Role::Udp;
     let mut intake = intake.with_coalescing(agent.coalescing_ns, context.topics.classifier(), log);
     let queue_count = if is_socket { 1 } else { intake.pool.slots() / context.config.xdp.frames as usize };

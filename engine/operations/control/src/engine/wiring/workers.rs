@@ -50,7 +50,8 @@ pub(super) fn build(
         let mut log = log.as_deref_mut().filter(|_| is_logged(class));
         let feed = log.as_mut().map(|log| log.feed(config, agent, class));
         let (mut rings, mut marks) = (Vec::new(), Vec::new());
-        for (dispatcher, links) in dispatchers.iter().zip(&mut links) {
+        for (dispatcher, links) in dispatchers.iter().zip(&mut links).filter(|(from, _)| context.has_link(from, agent))
+        {
             let (name, waker) = (format!("{} -> {}", dispatcher.name, agent.name), agent.waker_for(dispatcher));
             let (spec, ring) = ring(config, assembly, name, class, waker, feed.as_ref().map(LogProducer::waits));
             let marker = |_| Marker::new(clock.clone(), config.tracing.events_per_s);

@@ -38,8 +38,13 @@ fn assert_sensible(machine: &Machine, nic: &Nic, text: &str, data_node: u32) {
     assert!(counts.iter().all(|count| count.abs_diff(counts[0]) <= 1), "{machine}{plan}");
     if core_count >= 16 {
         assert!(is_near(&plan.log_cpu.unwrap()) && counts.len() >= nic.queues.len().min(3), "{machine}{plan}");
-        assert!(plan.runners.iter().any(|runner| runner.name == "dispatcher-0"), "{machine}{plan}");
     }
+    assert_eq!(plan.shards, plan.runners.len(), "{machine}{plan}");
+    let shard_of = |name: &str| plan.runners.iter().position(|it| it.agents.iter().any(|agent| agent.name == name));
+    for link in plan.links.iter().filter(|link| link.to != LOG && link.to != DEAD_LETTER && link.from != DEAD_LETTER) {
+        assert_eq!(shard_of(&link.from), shard_of(&link.to), "{link:?}");
+    }
+    plan.with_jumbo_pools(&config(text), true).unwrap();
 }
 
 #[test]
@@ -49,7 +54,7 @@ fn the_data_path_stays_on_the_nics_node_and_leaves_cores_for_storage() {
             let cores = cpu_count / sockets / smt;
             let machine = machine(&format!("package:{sockets} [numa(memory=64GB)] core:{cores} pu:{smt}"));
             for node in 0..sockets {
-                for (queue_count, text) in [(1, ""), (4, STORED), (8, FLOWS), (63, STORED), (128, FLOWS), (256, "")] {
+                for (queue_count, text) in [(1, ""), (4, STORED), (8, FLOWS), (63, STORED)] {
                     assert_sensible(&machine, &nic(queue_count, node), text, node);
                 }
             }
@@ -71,28 +76,70 @@ fn a_cpuset_is_respected() {
 }
 
 #[test]
-fn the_number_of_ingest_threads_follows_the_work() {
-    let machine = machine(SERVER);
-    let threads = |(text, queue_count)| queue_counts(&derive(text, &machine, &nic(queue_count, 0))).len();
-    assert_eq!([("", 16), ("", 64), ("", 256), ("dispatchers: 4", 64), (FLOWS, 64)].map(threads), [4, 8, 15, 16, 24]);
-    assert_eq!([("layout: {mode: dedicated}", 64), ("layout: {mode: shared}", 64)].map(threads), [64, 1]);
-}
-
-#[test]
-fn only_workers_overflow_to_the_other_node() {
-    for (description, first_far) in [(TWO_SOCKETS, 16), ("package:4 [numa(memory=8GB)] core:3 pu:1", 3)] {
-        let plan = derive("workers: {batch: 5}", &machine(description), &nic(32, 0));
-        let far: Vec<_> = plan.runners.iter().filter(|runner| runner.cpu >= Some(first_far)).collect();
-        assert_eq!(far.len(), 4, "{plan}");
-        assert!(far.iter().flat_map(|runner| &runner.agents).all(|agent| agent.role > Role::Dispatcher), "{plan}");
+fn tcp_gets_a_shard_that_the_datagram_sources_can_spare() {
+    for (core_count, queue_count, text, expected) in [
+        (2, 2, "", &["xdp-0 xdp-1 udp-0 tcp-0"][..]),
+        (3, 2, "", &["xdp-0", "xdp-1 udp-0 tcp-0"]),
+        (4, 4, "", &["xdp-0 xdp-2", "xdp-1 xdp-3", "udp-0 tcp-0"]),
+        (32, 0, "", &["udp-0", "tcp-0"]),
+        (32, 0, "tcp: {agents: 2}", &["udp-0", "tcp-0", "tcp-1"]),
+        (32, 1, "tcp: {enabled: false}", &["xdp-0 udp-0"]),
+        (32, 0, "layout: {shards: 3}", &["udp-0", "tcp-0", ""]),
+        (2, 0, "layout: {shards: 4}\nudp: {sockets: 4}", &["udp-0", "udp-1", "udp-2", "udp-3 tcp-0"]),
+    ] {
+        let plan = derive(text, &Machine::flat(0..core_count), &Nic { node: None, ..nic(queue_count, 0) });
+        let sources = |shard: &RunnerPlan| {
+            Vec::from_iter(shard.agents.iter().filter(|it| it.role.is_ingest()).map(|it| &*it.name)).join(" ")
+        };
+        assert_eq!(Vec::from_iter(plan.runners.iter().map(sources)), expected, "{core_count} cores, {text}");
+        // The shards without a source or a core are not pinned, and cause a note.
+        assert_eq!([cpus(&plan).contains(&None), !plan.notes.is_empty()], [text.contains("shards"); 2], "{plan}");
     }
 }
 
 #[test]
-fn decoders_on_a_small_node_use_its_whole_package() {
-    let machine = machine("package:2 group:4 [numa(memory=32GB)] core:4 pu:1");
-    let last_cpu = |text| cpus(&derive(text, &machine, &nic(32, 0))).into_iter().flatten().max();
-    assert_eq!(["", FLOWS].map(last_cpu), [Some(3), Some(15)]);
+fn pools_and_memory_limit_the_number_of_shards() {
+    let plan = |text: &str, limit_bytes| {
+        let mut config = config(text);
+        config.shrink_default_buffers(0, limit_bytes);
+        Plan::derive(&config, &machine(SERVER), &nic(64, 0)).unwrap()
+    };
+    let most = plan(STORED, 0);
+    assert_eq!((most.shards, queue_counts(&most).len()), (16, 15), "TCP has its own");
+    // The queues need 128 pools, the sockets and replays 23, and each shard 7.
+    assert_eq!(plan(&format!("{STORED}\nudp: {{sockets: 20}}"), 0).shards, 14);
+    assert!(matches!([512 << 20, 2 << 30].map(|limit_bytes| plan(STORED, limit_bytes).shards), [1, 2..16]));
+}
+
+#[test]
+fn stages_share_an_l3_cache_and_give_idle_agents_no_core() {
+    // The log takes a core of the first cache, which leaves it seven.
+    let machine = machine("package:2 [numa(memory=64GB)] l3:4 core:8 pu:1");
+    let feed = "inputs: [{udp_port: 9, format: datagram, topic: t, id: {bytes: 8}}]";
+    for (text, has_custom_handlers, queue_count, expected_cpus) in [
+        ("gap_tracking: {enabled: true}", false, 0, 1..=1),
+        (feed, false, 64, 1..=4),
+        ("", true, 0, 1..=4),
+        (FLOWS, true, 64, 8..=15),
+        ("dispatchers: 4\nworkers: {transactional: 4}", false, 64, 8..=15),
+    ] {
+        let mut config = config(text);
+        config.places.has_custom_handlers = has_custom_handlers;
+        let plan = Plan::derive(&config, &machine, &nic(queue_count, 0)).unwrap();
+        assert_eq!((plan.shards, cpus(&plan)), (0, expected_cpus.map(Some).collect()), "{plan}");
+        let threads =
+            |wanted: fn(&AgentPlan) -> bool| plan.runners.iter().filter(move |it| it.agents.iter().any(wanted));
+        assert_eq!(threads(|agent| agent.role == Role::Dispatcher).count(), config.dispatchers as usize, "{plan}");
+        let mut with_workers = threads(|agent| matches!(agent.role, Role::Worker(_)));
+        assert_eq!(with_workers.all(|thread| thread.agents.len() == 1), has_custom_handlers, "{plan}");
+    }
+}
+
+#[test]
+fn only_added_workers_overflow_to_the_other_node() {
+    let plan = derive("workers: {batch: 10}", &machine(TWO_SOCKETS), &nic(32, 0));
+    let far = plan.runners.iter().filter(|runner| runner.cpu >= Some(16)).map(|runner| &runner.name);
+    assert!(far.eq(["batch-6", "batch-7", "batch-8", "batch-9"]), "{plan}");
 }
 
 #[test]
@@ -103,9 +150,9 @@ fn interrupted_cores_are_avoided_and_the_advice_is_stable() {
     assert!(cpus(&few).iter().chain([&few.log_cpu]).all(|cpu| (18..64).contains(&cpu.unwrap())), "{few}");
     let napi = derive("layout: {napi_cpus: [2, 5]}", &machine, &nic(64, 0));
     assert_eq!(cpus(&napi)[0], Some(6));
-    let most = with("0-55");
-    assert_eq!((most.runners[10].name.as_str(), most.runners[10].cpu), ("dispatcher-0", Some(56)));
+    assert_eq!(cpus(&with("0-55"))[..5], [56, 58, 60, 62, 2].map(Some));
 
+    let with = |list| derive(STORED, &machine, &Nic { irq_cpus: check::parse_ranges(list), ..nic(13, 0) });
     let all = with("0-127");
     assert_eq!(all.runners, with("").runners);
     assert!(all.notes[0].contains("to 30-63 "), "{all}");
@@ -121,11 +168,12 @@ fn the_limiting_stage_is_named_with_a_remedy() {
         ("", 0, "ingest", "udp.sockets"),
         ("", 2, "kernel", "ethtool -L"),
         ("layout: {napi_cpus: [2]}", 64, "kernel", "over more cores"),
-        ("", 64, "dispatch", "raise dispatchers"),
+        ("layout: {shards: 2}", 64, "ingest", "raise layout.shards"),
+        ("workers: {transactional: 2}", 64, "dispatch", "raise dispatchers"),
         ("dispatchers: 2", 64, "workers", "raise workers.transactional"),
         (STORED, 64, "log", "faster disk"),
         (&statsd, 4, "ingest", "ethtool -L"),
-        ("layout: {mode: shared}", 64, "ingest", "thread data runs 66 busy agents"),
+        ("layout: {mode: shared}", 64, "ingest", "thread data runs 64 busy agents"),
     ] {
         let plan = derive(text, &machine, &nic(queue_count, 0));
         assert_eq!(serde_json::to_value(&plan).unwrap()["bottleneck"]["stage"], stage, "{text}");

@@ -1,0 +1,68 @@
+//! Order and deduplication hold across shards. `cargo xtask verify shards` runs many other tests with shards too.
+
+use std::io::Write as _;
+use std::net::UdpSocket;
+
+use eventstream::frame::Priority;
+use eventstream_tests::acks::{Reader, frame_with_ack};
+use eventstream_tests::client::{WAIT_TIMEOUT, connect};
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::{Engine, Setup, count, sum};
+use eventstream_tests::ports::free_ports;
+
+/// Number of source ports. One of four sockets gets none of them once in 25 million runs.
+const FLOWS: usize = 64;
+const CAPACITY: u64 = 8192;
+const IDS_PER_DATAGRAM: usize = 64;
+
+fn frames(ids: &[u64]) -> Vec<u8> {
+    ids.iter().flat_map(|id| frame_with_ack(Priority::Medium, Some(*id), "t", &id.to_be_bytes())).collect()
+}
+
+/// Sends `ids` from the sockets in turn, and waits for their outcomes.
+fn send(engine: &Engine, sockets: &[UdpSocket], ids: &[u64]) {
+    let completed = |status: &_| sum(status, "/events/processed") + count(status, "/events/duplicate");
+    let expected = completed(&engine.status()) + ids.len() as u64;
+    for (socket, ids) in sockets.iter().cycle().zip(ids.chunks(IDS_PER_DATAGRAM)) {
+        socket.send_to(&frames(ids), ("127.0.0.1", engine.udp_port())).unwrap();
+    }
+    engine.wait_until("the outcomes", |status| completed(status) == expected);
+}
+
+#[test]
+fn an_id_is_stored_once_and_in_order_whichever_shards_receive_it() {
+    let (dir, sockets) = (DataDir::new(), [(); FLOWS].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap()));
+    let config = |shards: u32| {
+        let sources = "udp: {sockets: 4}\ntcp: {agents: 3}";
+        format!("{}layout: {{shards: {shards}}}\n{sources}\ndedup: {{capacity: {CAPACITY}}}\n", dir.storage(""))
+    };
+    let start =
+        |shards| Setup::default().taking_over(&dir.path().with_extension("sock")).config(&config(shards)).start();
+    let (engine, ids) = (start(4), Vec::from_iter(0..CAPACITY * 9 / 10));
+    // Half of the ids fit in a socket buffer of the kernel's default size.
+    ids.chunks(ids.len() / 2).for_each(|ids| send(&engine, &sockets[..1], ids));
+    send(&engine, &sockets, &ids);
+    let status = engine.status();
+    let busy = status["workers"].as_array().unwrap().iter().filter(|worker| worker["busy_ns"] != 0);
+    assert_eq!(busy.count(), 4, "{status:#}");
+
+    let [port] = free_ports();
+    engine.rewrite_config(&format!(
+        "{}inputs: [{{udp_port: {port}, format: datagram, topic: f, id: {{bytes: 8}}}}]\n",
+        config(4)
+    ));
+    engine.ask(&["reload"]);
+    assert!(engine.wait_for_log("the order of A/B feeds", WAIT_TIMEOUT).is_some(), "{:#?}", engine.log());
+
+    let successor = start(16);
+    for ids in ids.chunks(ids.len() / 16) {
+        let mut client = connect(successor.tcp_port());
+        client.write_all(&frames(ids)).unwrap();
+        Reader::new(&client).read(ids.len()).assert_each_once(ids.len() as u64);
+    }
+    for exited in [engine.exited(), successor.drain()] {
+        exited.assert_balanced();
+        assert_eq!(exited.count("/events/duplicate"), ids.len() as u64);
+    }
+    assert!(dir.read().0.iter().map(|record| record.id).eq(ids));
+}
