@@ -1,6 +1,6 @@
 //! Defines a lap, which is one pass over all packets, and the timings recorded for it.
 
-use std::ops::AddAssign;
+use std::iter::Sum;
 
 /// Names of the stages that both the candidate and the baseline implement.
 pub const STAGES: [&str; 3] = ["ingest", "dispatch", "work"];
@@ -9,6 +9,8 @@ pub const STAGES: [&str; 3] = ["ingest", "dispatch", "work"];
 /// slots are released.
 pub const PACKETS: usize = SLOTS / 2;
 pub const SLOTS: usize = 2048;
+/// The default number of frames of a NIC queue.
+pub const DEFAULT_SLOTS: usize = 32_768;
 
 /// An implementation under test, which passes every packet through all stages.
 pub trait Candidate {
@@ -18,6 +20,11 @@ pub trait Candidate {
     ///
     /// Panics if an event does not arrive.
     fn lap(&mut self) -> Cost;
+
+    /// Runs consecutive laps. A candidate's other threads run only during this call.
+    fn laps(&mut self, count: usize) -> Cost {
+        (0..count).map(|_| self.lap()).sum()
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,11 +49,13 @@ impl Cost {
     }
 }
 
-impl AddAssign for Cost {
-    fn add_assign(&mut self, other: Self) {
-        self.events += other.events;
-        self.total_ns += other.total_ns;
-        self.stages_ns.iter_mut().zip(other.stages_ns).for_each(|(ns, more)| *ns += more);
+impl Sum for Cost {
+    fn sum<I: Iterator<Item = Self>>(costs: I) -> Self {
+        costs.fold(Self::default(), |sum, cost| Self {
+            events: sum.events + cost.events,
+            total_ns: sum.total_ns + cost.total_ns,
+            stages_ns: std::array::from_fn(|stage| sum.stages_ns[stage] + cost.stages_ns[stage]),
+        })
     }
 }
 

@@ -22,10 +22,14 @@ use std::process::ExitCode;
 use eventstream_harness::row::{Better, Row};
 use eventstream_harness::{Effort, measure_cases};
 
-use crate::lap::{Candidate, Cost, STAGES};
+use crate::lap::{Candidate, Cost, DEFAULT_SLOTS, SLOTS, STAGES};
 use crate::pipeline::{Pipeline, Threads};
 use crate::plain::Plain;
 use crate::traffic::{Packing, Traffic};
+
+/// The default number of shards that read NIC queues, on larger hosts with enough queues. TCP has one more.
+const PROJECTIONS: [(&str, f64); 2] =
+    [("projection, 8 cores: 5 shards", 5.0), ("projection, 32 cores: 15 shards", 15.0)];
 
 /// A comparison of a candidate and its baselines under the same load.
 struct Case {
@@ -68,7 +72,7 @@ impl Setup {
 }
 
 fn cases() -> Vec<Case> {
-    let one = Traffic { topics: 1, event_bytes: 64, has_ids: false, packing: Packing::Full };
+    let one = Traffic { topics: 1, event_bytes: 64, has_ids: false, packing: Packing::Full, slots: SLOTS };
     let against_plain = |name, traffic| Case {
         name,
         ours: Setup::Pipeline(traffic, Threads::One),
@@ -81,6 +85,15 @@ fn cases() -> Vec<Case> {
         case
     };
     let with_ids = Setup::Pipeline(Traffic { has_ids: true, ..one }, Threads::One);
+    let small = Traffic { event_bytes: 128, packing: Packing::Single, ..one };
+    let on_two_cores = |name, traffic| Case {
+        name,
+        ours: Setup::Pipeline(traffic, Threads::Shards),
+        baselines: vec![
+            ("one thread", Setup::Pipeline(traffic, Threads::One)),
+            ("stages on two threads", Setup::Pipeline(traffic, Threads::Stages)),
+        ],
+    };
     vec![
         against_plain("1_topic", one),
         against_plain("1000_topics", Traffic { topics: 1000, ..one }),
@@ -90,10 +103,14 @@ fn cases() -> Vec<Case> {
         against_plain("1kb_events", Traffic { event_bytes: 1024, ..one }),
         against_plain("1_topic_ids", Traffic { has_ids: true, ..one }),
         Case { name: "deduplicated", ours: with_ids, baselines: vec![("no ids", Setup::Pipeline(one, Threads::One))] },
+        on_two_cores("shards_single", small),
+        on_two_cores("shards_32768_frames", Traffic { slots: DEFAULT_SLOTS, ..small }),
+        on_two_cores("shards_packed", one),
+        on_two_cores("shards_ids", Traffic { has_ids: true, ..one }),
         Case {
-            name: "two_cores",
-            ours: Setup::Pipeline(one, Threads::Two),
-            baselines: vec![("one core", Setup::Pipeline(one, Threads::One))],
+            name: "hand_off",
+            ours: Setup::Pipeline(small, Threads::Stages),
+            baselines: vec![("one thread", Setup::Pipeline(small, Threads::One))],
         },
     ]
 }
@@ -121,8 +138,7 @@ fn measure(case: &Case, (rounds, laps): (usize, usize)) -> Vec<Row> {
     // Round 0 warms up the caches and branch predictors.
     for round in 0..=rounds {
         for index in (0..costs.len()).map(|turn| (round + turn) % (case.baselines.len() + 1)) {
-            let mut cost = Cost::default();
-            (0..laps).for_each(|_| cost += candidates[index].lap());
+            let cost = candidates[index].laps(laps);
             if round > 0 {
                 costs[index].push(cost);
             }
@@ -131,12 +147,29 @@ fn measure(case: &Case, (rounds, laps): (usize, usize)) -> Vec<Row> {
     let times = |metric: &str, of: &dyn Fn(&Cost) -> f64| {
         case.rows(metric, "ns/event", costs.iter().map(|costs| costs.iter().map(of).collect()).collect())
     };
-    let mut rows = times("all", &Cost::ns);
-    if costs.iter().flatten().all(Cost::has_stages) {
-        rows.extend(STAGES.iter().enumerate().flat_map(|(stage, name)| times(name, &|cost| cost.stage_ns(stage))));
-        rows.extend(instructions_of(case));
+    if !costs.iter().flatten().all(Cost::has_stages) {
+        return rates(case, &costs);
     }
+    let mut rows = times("all", &Cost::ns);
+    rows.extend(STAGES.iter().enumerate().flat_map(|(stage, name)| times(name, &|cost| cost.stage_ns(stage))));
+    rows.extend(instructions_of(case));
     rows
+}
+
+/// Returns the rates of a case with several threads. Shards also get projections, in which each is as fast as here.
+fn rates(case: &Case, costs: &[Vec<Cost>]) -> Vec<Row> {
+    let rates = |costs: &[Cost], factor: f64| Vec::from_iter(costs.iter().map(|cost| factor * 1e3 / cost.ns()));
+    let row = |metric, factor, baseline, theirs| {
+        let what = (case.name, metric, "M events/s");
+        Row::of_rounds(what, &rates(&costs[0], factor), baseline, &rates(theirs, 1.0), Better::More)
+    };
+    let measured =
+        case.baselines.iter().zip(&costs[1..]).map(|((name, _), theirs)| row("throughput", 1.0, *name, theirs));
+    // With ids, the shards share a table, so two of them do not predict more.
+    let is_projected = matches!(case.ours, Setup::Pipeline(Traffic { has_ids: false, .. }, Threads::Shards));
+    let projected =
+        PROJECTIONS.iter().filter(|_| is_projected).map(|(metric, shards)| row(metric, shards / 2.0, "", &[]));
+    measured.chain(projected).collect()
 }
 
 /// Returns rows with the total and per-stage instruction counts, or no rows if counting is unavailable.
@@ -167,8 +200,6 @@ fn run_counted(candidate: &str) -> ExitCode {
         Setup::Pipeline(traffic, threads) => Box::new(Pipeline::counted(traffic, threads)),
         Setup::Plain(_) | Setup::PlainWithSocket(_) => setup.make(),
     };
-    let mut cost = Cost::default();
-    (0..4).for_each(|_| cost += candidate.lap());
-    println!("{}", cost.events);
+    println!("{}", candidate.laps(4).events);
     ExitCode::SUCCESS
 }

@@ -1,8 +1,7 @@
 //! The engine's stages, assembled as at engine startup and driven the way a runner drives them.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Barrier, LazyLock};
 
 use eventstream::acks::{AckSender, AckStatus};
 use eventstream::config::Config;
@@ -23,10 +22,11 @@ use eventstream::runtime::agent::{Agent, Cycle};
 use eventstream::runtime::clock::{Clock, Nanos};
 use eventstream::runtime::waker::Waker;
 use eventstream::storage::{ByteRing, DeadLetterAgent, DeadLetterSender, ShedBudget};
+use eventstream::topology::{Machine, confine};
 use eventstream::worker::{CountingHandler, Worker, WorkerSpec};
 use fastrand::Rng;
 
-use crate::lap::{Candidate, Cost, PACKETS, SLOTS, core_dispatch, core_ingest, core_work};
+use crate::lap::{Candidate, Cost, SLOTS, core_dispatch, core_ingest, core_work};
 use crate::rings::{HEADROOM, Left, MemoryRings, SLOT_BYTES};
 use crate::traffic::{FRAME_PORT, INPUT_PORT, SEED, Traffic};
 
@@ -42,29 +42,43 @@ const TURN_NS: Nanos = 30_000;
 pub enum Threads {
     One,
     /// Workers run on a second thread.
-    Two,
+    Stages,
+    /// Two shards run on a thread each.
+    Shards,
+}
+
+/// The parts of an engine that its shards have in common.
+#[derive(Clone)]
+struct Common {
+    frames: Frames,
+    state: StateCell,
+    inputs: Arc<InputCell>,
+    topics: Arc<TopicTableCell>,
+    clock: Clock,
+    /// Current time of the manual clock, if one is used.
+    time: Option<Arc<AtomicU64>>,
 }
 
 pub struct Pipeline {
+    shards: Vec<Shard>,
+    /// The workers that run on their own thread.
+    workers: Vec<Box<dyn Agent>>,
+}
+
+struct Shard {
     traffic: Traffic,
     left: Left,
     /// Base address of the memory region that holds the packets.
     region: usize,
     next_number: u64,
     clock: Clock,
-    /// Current time of the manual clock, if one is used.
     time: Option<Arc<AtomicU64>>,
     source: Box<dyn Agent>,
     dispatcher: Box<dyn Agent>,
-    workers: Workers,
+    workers: Vec<Box<dyn Agent>>,
     blocks: Vec<Arc<CounterBlock>>,
     samples: spsc::Consumer<TrafficSample>,
     next_housekeeping: Nanos,
-}
-
-enum Workers {
-    Here(Vec<Box<dyn Agent>>),
-    There { is_over: Arc<AtomicBool>, thread: Option<JoinHandle<()>> },
 }
 
 impl Pipeline {
@@ -80,26 +94,86 @@ impl Pipeline {
     }
 
     fn with_clock(traffic: Traffic, threads: Threads, clock: Clock, time: Option<Arc<AtomicU64>>) -> Self {
-        let state = StateCell::new(State::Running);
-        let source = pool(0, SLOTS, SLOT_BYTES);
-        let spill = [1, 2, 3].map(|index| pool(index, 64, 1 << 16));
-        let frames = Frames::new(&[&source, &spill[0], &spill[1], &spill[2]]);
+        let count = if threads == Threads::Shards { 2 } else { 1 };
+        let sizes = [(traffic.slots, SLOT_BYTES), (64, 1 << 16), (64, 1 << 16), (64, 1 << 16)];
+        let pools_of = |shard| std::array::from_fn(|index| pool((shard * sizes.len() + index) as u8, sizes[index]));
+        let pools: Vec<[FramePool; 4]> = (0..count).map(pools_of).collect();
+        let inputs = format!("inputs: [{{udp_port: {INPUT_PORT}, format: datagram, topic: 'syslog/{{source}}'}}]");
+        let common = Common {
+            frames: Frames::new(&Vec::from_iter(pools.as_flattened())),
+            state: StateCell::new(State::Running),
+            inputs: InputCell::new(&Config::parse(&inputs, "inputs").expect("a valid input").inputs),
+            topics: TopicTableCell::new(&entries(&traffic), parser(Transport::Udp)),
+            clock,
+            time,
+        };
+        let mut claimers = claimers(&traffic, count);
+        let shard = |pools| Shard::new(traffic, threads, common.clone(), pools, claimers.pop());
+        let mut shards = Vec::from_iter(pools.into_iter().map(shard));
+        let workers = if threads == Threads::Stages { std::mem::take(&mut shards[0].workers) } else { Vec::new() };
+        Self { shards, workers }
+    }
+}
+
+impl Candidate for Pipeline {
+    fn lap(&mut self) -> Cost {
+        self.laps(1)
+    }
+
+    fn laps(&mut self, count: usize) -> Cost {
+        let Self { shards, workers } = self;
+        let count = (count * SLOTS).div_ceil(shards[0].traffic.slots);
+        if let ([shard], []) = (&mut shards[..], &workers[..]) {
+            return shard.laps(count);
+        }
+        let (start, is_over, clock) = (Barrier::new(2), AtomicBool::new(false), shards[0].clock.clone());
+        let begin_on = |core| {
+            pin(core);
+            start.wait();
+        };
+        let costs: Vec<Cost> = std::thread::scope(|scope| {
+            if !workers.is_empty() {
+                scope.spawn(|| {
+                    begin_on(1);
+                    work(workers, &clock, &is_over);
+                });
+            }
+            let threads = Vec::from_iter(shards.iter_mut().enumerate().map(|(core, shard)| {
+                scope.spawn(move || {
+                    begin_on(core);
+                    shard.laps(count)
+                })
+            }));
+            let costs = Vec::from_iter(threads.into_iter().map(|thread| thread.join()));
+            is_over.store(true, Ordering::Relaxed);
+            costs.into_iter().map(Result::unwrap).collect()
+        });
+        let total_ns = costs.iter().map(|cost| cost.total_ns).max().unwrap_or(0);
+        Cost { total_ns, stages_ns: [0; 3], ..costs.into_iter().sum() }
+    }
+}
+
+impl Shard {
+    fn new(
+        traffic: Traffic,
+        threads: Threads,
+        common: Common,
+        pools: [FramePool; 4],
+        mut claimer: Option<Claimer>,
+    ) -> Self {
+        let (Common { frames, state, inputs, topics, clock, time }, [source, spill @ ..]) = (common, pools);
+        // Each shard has its own range of ids.
+        let next_number = u64::from(source.index()) << 48;
         let (region, left) = (source.region_address(), Left::default());
         write_packets(&traffic, source.region_address());
         let (mut producers, events) = mpsc::queue(1 << 16, 1);
         let xsk = XskQueue::new(MemoryRings::new(&traffic, left.clone()), &source);
-        let parser = |transport| {
-            let limits = Limits { frame_bytes: 1 << 20, topic_bytes: 255 };
-            Parser::new(limits, transport, Priority::Critical, 42)
-        };
         let intake = Intake::new(IntakeSpec {
             pool: source,
             queue: producers.remove(0),
             parser: parser(Transport::Udp),
             waker: None,
         });
-        let inputs = format!("inputs: [{{udp_port: {INPUT_PORT}, format: datagram, topic: 'syslog/{{source}}'}}]");
-        let inputs = InputCell::new(&Config::parse(&inputs, "inputs").expect("a valid input").inputs);
         let intake = intake.with_inputs(InputReader::new(inputs, FRAME_PORT, parser(Transport::Udp)));
         let mut blocks = vec![intake.counters.block()];
         let source = IngestAgent::new("xdp-0".into(), XdpBackend::new(xsk, clock.clone()), intake, state.clone());
@@ -110,7 +184,6 @@ impl Pipeline {
             letters.push(consumer);
             DeadLetterSender::new(producer, ShedBudget::new(1 << 30), None)
         };
-        let mut claimers = claimers(&traffic);
         for class in Class::ALL {
             let (producer, ring) = spsc::ring(1 << 15);
             let spec = LinkSpec {
@@ -120,7 +193,7 @@ impl Pipeline {
                 reserved_critical: 1024,
                 stall_ns: 1_000_000_000,
                 // As in the engine, a waker also indicates that the worker runs on another thread.
-                waker: matches!(threads, Threads::Two).then(|| Waker::new().expect("failed to create an eventfd")),
+                waker: matches!(threads, Threads::Stages).then(|| Waker::new().expect("failed to create an eventfd")),
                 waits: None,
             };
             links.push(Link::new(spec, &frames));
@@ -132,7 +205,7 @@ impl Pipeline {
                 frames: frames.clone(),
                 dead_letters: dead_letters(),
                 acks: AckSender::none(),
-                claimer: claimers.pop(),
+                claimer: claimer.take(),
                 retries: None,
                 windows: None,
                 log: None,
@@ -150,7 +223,7 @@ impl Pipeline {
             links,
             spill: spill.map(SpillPool::new),
             frames: frames.clone(),
-            topics: TopicTableCell::new(&entries(&traffic), parser(Transport::Udp)),
+            topics,
             state,
             dead_letters: dead_letters(),
             acks: AckSender::none(),
@@ -166,15 +239,11 @@ impl Pipeline {
         let (mut source, mut dispatcher) = (Box::new(source), Box::new(dispatcher));
         source.start();
         dispatcher.start();
-        let workers = match threads {
-            Threads::One => Workers::Here(workers),
-            Threads::Two => Workers::there(workers, clock.clone()),
-        };
         Self {
             traffic,
             left,
             region,
-            next_number: 0,
+            next_number,
             clock,
             time,
             source,
@@ -191,12 +260,12 @@ impl Pipeline {
     }
 
     fn write_lap(&mut self) {
-        for slot in 0..SLOTS {
+        for slot in 0..self.traffic.slots {
             // SAFETY: No event is in flight between laps, and the simulated rings never write to the slots.
             let packet = unsafe { packet_at(self.region, slot) };
             self.traffic.renew_packet(packet, &mut self.next_number);
         }
-        self.left.store(PACKETS, Ordering::Relaxed);
+        self.left.store(self.traffic.slots / 2, Ordering::Relaxed);
         // Drain the samples, as the control thread would.
         let count = self.samples.available(usize::MAX);
         self.samples.take_each(count, drop);
@@ -204,10 +273,10 @@ impl Pipeline {
     }
 }
 
-impl Candidate for Pipeline {
+impl Candidate for Shard {
     fn lap(&mut self) -> Cost {
         self.write_lap();
-        let events = (PACKETS * self.traffic.events_in_packet()) as u64;
+        let events = (self.traffic.slots / 2 * self.traffic.events_in_packet()) as u64;
         let until = self.handled() + events;
         let started = self.clock.now();
         let mut stages_ns = [0; 3];
@@ -221,16 +290,12 @@ impl Candidate for Pipeline {
             let ingested = self.clock.now();
             core_dispatch(|| self.dispatcher.duty_cycle(&cycle));
             let dispatched = self.clock.now();
-            if let Workers::Here(workers) = &mut self.workers {
-                core_work(|| workers.iter_mut().map(|worker| worker.duty_cycle(&cycle)).sum::<usize>());
-            }
+            core_work(|| self.workers.iter_mut().map(|worker| worker.duty_cycle(&cycle)).sum::<usize>());
             if now >= self.next_housekeeping {
                 self.next_housekeeping = now + HOUSEKEEPING_NS;
                 self.source.housekeeping(now);
                 self.dispatcher.housekeeping(now);
-                if let Workers::Here(workers) = &mut self.workers {
-                    workers.iter_mut().for_each(|worker| worker.housekeeping(now));
-                }
+                self.workers.iter_mut().for_each(|worker| worker.housekeeping(now));
             }
             let before = std::mem::replace(&mut now, self.clock.now());
             for (stage, ns) in [ingested - before, dispatched - ingested, now - dispatched].into_iter().enumerate() {
@@ -238,45 +303,38 @@ impl Candidate for Pipeline {
             }
             assert!(now - started < 60_000_000_000, "{} of {events} events have not arrived", until - self.handled());
         }
-        if let Workers::There { .. } = self.workers {
-            stages_ns = [0; 3];
-        }
         Cost { events, total_ns: now - started, stages_ns }
     }
 }
 
-impl Workers {
-    fn there(mut workers: Vec<Box<dyn Agent>>, clock: Clock) -> Self {
-        let is_over = Arc::new(AtomicBool::new(false));
-        let seen = is_over.clone();
-        let thread = std::thread::spawn(move || {
-            let mut next_housekeeping = 0;
-            while !seen.load(Ordering::Relaxed) {
-                let now = clock.now();
-                let cycle = Cycle { now, busy: true };
-                if workers.iter_mut().map(|worker| worker.duty_cycle(&cycle)).sum::<usize>() == 0 {
-                    std::thread::yield_now();
-                }
-                if now >= next_housekeeping {
-                    next_housekeeping = now + HOUSEKEEPING_NS;
-                    workers.iter_mut().for_each(|worker| worker.housekeeping(now));
-                }
-            }
-        });
-        Self::There { is_over, thread: Some(thread) }
-    }
-}
-
-impl Drop for Workers {
-    fn drop(&mut self) {
-        if let Self::There { is_over, thread } = self {
-            is_over.store(true, Ordering::Relaxed);
-            thread.take().map(JoinHandle::join);
+/// Steps workers until `is_over` is set.
+fn work(workers: &mut [Box<dyn Agent>], clock: &Clock, is_over: &AtomicBool) {
+    let mut next_housekeeping = 0;
+    while !is_over.load(Ordering::Relaxed) {
+        let cycle = Cycle { now: clock.now(), busy: true };
+        if workers.iter_mut().map(|worker| worker.duty_cycle(&cycle)).sum::<usize>() == 0 {
+            std::hint::spin_loop();
+        }
+        if cycle.now >= next_housekeeping {
+            next_housekeeping = cycle.now + HOUSEKEEPING_NS;
+            workers.iter_mut().for_each(|worker| worker.housekeeping(cycle.now));
         }
     }
 }
 
-fn pool(index: u8, slots: usize, slot_bytes: usize) -> FramePool {
+/// Pins the calling thread to the core with this index, if the process has that many.
+fn pin(core: usize) {
+    static MACHINE: LazyLock<Machine> = LazyLock::new(Machine::discover);
+    if let Some(cpu) = MACHINE.cpus.iter().filter(|cpu| cpu.is_usable && cpu.thread == 0).nth(core) {
+        confine(&[cpu.number]).expect("failed to pin a thread");
+    }
+}
+
+fn parser(transport: Transport) -> Parser {
+    Parser::new(Limits { frame_bytes: 1 << 20, topic_bytes: 255 }, transport, Priority::Critical, 42)
+}
+
+fn pool(index: u8, (slots, slot_bytes): (usize, usize)) -> FramePool {
     let region = Region::map(slots * slot_bytes).expect("failed to map memory for a pool");
     let pool = FramePool::new(index, region, &PoolSpec { slot_bytes, reliable: false });
     // On exit, the rings and the dispatcher (for copies) still hold slots.
@@ -286,7 +344,7 @@ fn pool(index: u8, slots: usize, slot_bytes: usize) -> FramePool {
 
 fn write_packets(traffic: &Traffic, region: usize) {
     let mut random = Rng::with_seed(SEED);
-    for slot in 0..SLOTS {
+    for slot in 0..traffic.slots {
         // SAFETY: no slot of the new pool is in use.
         let packet = unsafe { packet_at(region, slot) };
         traffic.write_packet(packet, &mut random);
@@ -315,11 +373,12 @@ fn entries(traffic: &Traffic) -> Vec<TopicEntry> {
     (0..traffic.topics).map(entry).collect()
 }
 
-/// Returns each worker's handle to the deduplication table. Returns no handles if the events have no ids.
-fn claimers(traffic: &Traffic) -> Vec<Claimer> {
+/// Returns a handle to the deduplication table for each shard, if the events have ids. As by default, only one class
+/// deduplicates.
+fn claimers(traffic: &Traffic, shards: usize) -> Vec<Claimer> {
     if !traffic.has_ids {
         return Vec::new();
     }
-    let config = DedupConfig { capacity: IDS, window_ns: WINDOW_NS, claimers: Class::ALL.len() };
+    let config = DedupConfig { capacity: IDS, window_ns: WINDOW_NS, claimers: shards };
     DedupTable::new(config).expect("failed to allocate the deduplication table").1
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use eventstream::nic::{Descriptor, Rings, XskStatistics};
 
-use crate::lap::SLOTS;
+use crate::lap::DEFAULT_SLOTS;
 use crate::traffic::Traffic;
 
 pub const SLOT_BYTES: usize = 2048;
@@ -21,7 +21,8 @@ pub type Left = Arc<AtomicUsize>;
 
 /// Simulated rings. Every slot submitted to the fill ring already holds a packet and is received in FIFO order.
 pub struct MemoryRings {
-    slots: [u32; SLOTS],
+    slots: Box<[u32; DEFAULT_SLOTS]>,
+    capacity: usize,
     given: usize,
     received: usize,
     taken: [u32; TAKEN],
@@ -32,7 +33,15 @@ pub struct MemoryRings {
 impl MemoryRings {
     pub fn new(traffic: &Traffic, left: Left) -> Self {
         let packet_bytes = traffic.packet_bytes() as u64;
-        Self { slots: [0; SLOTS], given: 0, received: 0, taken: [0; TAKEN], left, packet_bytes }
+        Self {
+            slots: Box::new([0; DEFAULT_SLOTS]),
+            capacity: traffic.slots,
+            given: 0,
+            received: 0,
+            taken: [0; TAKEN],
+            left,
+            packet_bytes,
+        }
     }
 
     fn packet_in(&self, slot: u32) -> Descriptor {
@@ -43,12 +52,12 @@ impl MemoryRings {
 
 impl Rings for MemoryRings {
     fn fill_room(&mut self, _wanted: u32) -> u32 {
-        (SLOTS - (self.given - self.received)) as u32
+        (self.capacity - (self.given - self.received)) as u32
     }
 
     unsafe fn fill(&mut self, slots: &[u32]) -> bool {
         for slot in slots {
-            self.slots[self.given % SLOTS] = *slot;
+            self.slots[self.given % DEFAULT_SLOTS] = *slot;
             self.given += 1;
         }
         true
@@ -67,7 +76,7 @@ impl Rings for MemoryRings {
         let left = self.left.load(Ordering::Relaxed);
         let count = limit.min(TAKEN).min(self.given - self.received).min(left);
         for taken in &mut self.taken[..count] {
-            *taken = self.slots[self.received % SLOTS];
+            *taken = self.slots[self.received % DEFAULT_SLOTS];
             self.received += 1;
         }
         self.left.store(left - count, Ordering::Relaxed);
@@ -80,7 +89,7 @@ impl Rings for MemoryRings {
 
     fn waiting(&self, index: usize) -> Option<Descriptor> {
         let count = (self.given - self.received).min(self.left.load(Ordering::Relaxed));
-        (index < count).then(|| self.packet_in(self.slots[(self.received + index) % SLOTS]))
+        (index < count).then(|| self.packet_in(self.slots[(self.received + index) % DEFAULT_SLOTS]))
     }
 
     fn statistics(&self) -> io::Result<XskStatistics> {

@@ -27,6 +27,8 @@ pub struct Traffic {
     pub event_bytes: usize,
     pub has_ids: bool,
     pub packing: Packing,
+    /// Number of frames that the packets cycle through.
+    pub slots: usize,
 }
 
 /// How events are packed into datagrams.

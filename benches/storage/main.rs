@@ -4,6 +4,7 @@
 
 mod data;
 mod interfaces;
+mod layouts;
 mod months;
 mod peers;
 mod size;
@@ -28,7 +29,7 @@ struct Scale {
 /// A name, and the function that measures the case.
 type Case = (&'static str, fn(&str, Scale) -> Vec<Row>);
 
-const CASES: [Case; 12] = [
+const CASES: [Case; 13] = [
     ("size_raw_syslog", size::raw_syslog),
     ("size_decoded_syslog", size::decoded_syslog),
     ("size_decoded_flows", size::decoded_flows),
@@ -36,6 +37,7 @@ const CASES: [Case; 12] = [
     ("flights", peers::flights),
     ("interfaces", interfaces::measure),
     ("stages", stages::flows),
+    ("layouts", layouts::measure),
     ("months", months::measure),
     ("ingest", speed::ingest),
     ("replay", speed::replay),

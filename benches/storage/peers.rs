@@ -76,15 +76,20 @@ fn run_script(package: &Package, arguments: &[&str]) -> String {
 
 /// Sends flows at a steady rate, and returns their number.
 pub fn send_flows(port: u16, count: usize, per_second: f64) -> u64 {
+    send(Traffic::Flows(Flows::default()), port, count, per_second)
+}
+
+/// Sends records at a steady rate, and returns their number.
+pub fn send(traffic: Traffic, port: u16, count: usize, per_second: f64) -> u64 {
     let (socket, began) = (UdpSocket::bind("127.0.0.1:0").unwrap(), Instant::now());
-    let mut routers = Generator::new(Traffic::Flows(Flows::default()), 1);
-    while routers.totals().records < count as u64 {
-        while routers.totals().records as f64 > began.elapsed().as_secs_f64() * per_second {
+    let mut devices = Generator::new(traffic, 1);
+    while devices.totals().records < count as u64 {
+        while devices.totals().records as f64 > began.elapsed().as_secs_f64() * per_second {
             std::thread::sleep(Duration::from_millis(1));
         }
-        socket.send_to(routers.next(unix_now()).0, ("127.0.0.1", port)).unwrap();
+        socket.send_to(devices.next(unix_now()).0, ("127.0.0.1", port)).unwrap();
     }
-    routers.totals().records
+    devices.totals().records
 }
 
 /// The cost of storing a data set, and of each query in each round. All figures are totals.
