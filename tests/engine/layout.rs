@@ -175,7 +175,7 @@ fn topology_can_plan_for_a_synthetic_machine() {
     assert_eq!(shown["interfaces"].as_array().map(Vec::len), Some(0), "this host's interfaces must not be listed");
     let runners = shown["plan"]["runners"].as_array().expect("runners");
     let cpus: Vec<_> = runners.iter().map(|runner| runner["cpu"].as_u64()).collect();
-    assert_eq!(cpus, [2, 4, 6, 8, 10, 12, 14].map(Some), "a core for each agent: {runners:#?}");
+    assert_eq!(cpus, [2, 4].map(Some), "a shard for the socket, and one for TCP: {runners:#?}");
     let text = engine(&["topology"], Some(machine)).stdout;
     let text = String::from_utf8_lossy(&text);
     for line in

@@ -4,9 +4,10 @@ use std::io::Write as _;
 use std::net::UdpSocket;
 
 use eventstream::frame::Priority;
-use eventstream_tests::acks::{Reader, frame_with_ack};
+use eventstream::storage::log::Trust;
+use eventstream_tests::acks::{Reader, frame_with_ack, wire_id};
 use eventstream_tests::client::{WAIT_TIMEOUT, connect};
-use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::data_directory::{DataDir, map_records};
 use eventstream_tests::engine_process::{Engine, Setup, count, sum};
 use eventstream_tests::ports::free_ports;
 
@@ -64,5 +65,6 @@ fn an_id_is_stored_once_and_in_order_whichever_shards_receive_it() {
         exited.assert_balanced();
         assert_eq!(exited.count("/events/duplicate"), ids.len() as u64);
     }
-    assert!(dir.read().0.iter().map(|record| record.id).eq(ids));
+    let (stored, _) = map_records(&dir.path().join("log/default"), Trust::Nothing, |record| record.event().id());
+    assert!(stored.into_iter().eq(ids.into_iter().map(|id| Some(wire_id(id)))));
 }
