@@ -12,9 +12,8 @@ use super::layout::{Floor, Liveness, Word};
 use crate::sync::{AtomicU64, Ordering};
 
 /// Minimum number of arenas per claimer. An id outlasts the filling of all but two per claimer, or 97 % of the cells.
-const ARENAS_PER_CLAIMER: usize = 64;
-/// Smallest arena that is worth an exchange, which reads the turn of every arena.
-const CELLS_MIN: usize = 16;
+/// Loom checks the exchange in a model of its own.
+const ARENAS_PER_CLAIMER: usize = if cfg!(loom_model) { 1 } else { 64 };
 /// The turn of an arena that has an owner.
 const OWNED: u64 = u64::MAX;
 
@@ -31,8 +30,7 @@ pub(super) struct Arenas {
 impl Arenas {
     /// Creates the arenas. Each claimer owns the one with its own index.
     pub fn new(cell_count: usize, claimers: usize) -> Self {
-        let share = cell_count / claimers;
-        let shift = (share / ARENAS_PER_CLAIMER).max(share.min(CELLS_MIN)).ilog2();
+        let shift = (cell_count / claimers / ARENAS_PER_CLAIMER).max(1).ilog2();
         let count = cell_count.div_ceil(1 << shift) as u64;
         Self {
             floors: (0..count).map(|_| AtomicU64::new(Floor::new(0, false).0)).collect(),

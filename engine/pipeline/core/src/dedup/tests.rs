@@ -119,7 +119,7 @@ fn a_full_table_evicts_and_counts_the_oldest_ids() {
 
 #[test]
 fn an_id_outlasts_most_of_the_capacity_however_the_claimers_share_the_load() {
-    const CAPACITY: u64 = 1 << 14;
+    const CAPACITY: u64 = 1 << 11;
     let mut random = fastrand::Rng::with_seed(1);
     for (count, busiest_percent) in [(2, 100), (4, 99), (16, 90), (16, 0)] {
         let (table, mut claimers) = table(CAPACITY as usize, count);
