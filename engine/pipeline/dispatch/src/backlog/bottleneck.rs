@@ -8,6 +8,7 @@
 //! If several dispatchers wait for the bottleneck, each decides from the level and the traffic of all.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use eventstream_core::frame::Priority;
 use eventstream_core::overload::{FairShare, Origin, SenderSlot, ShedNote, WINDOW_S};
@@ -28,6 +29,8 @@ const RESERVE_S: f64 = 4.0;
 const SPARED_DIVISOR: u64 = 32;
 /// Time for which a bottleneck is still watched after its queues have emptied. A slow disk empties them at each sync.
 const WATCH_NS: Nanos = 2_000_000_000;
+/// Time after a worker's progress in which the events that enter the rings count as its result.
+const PROGRESS_NS: Nanos = 100_000_000;
 
 /// Waiting bytes, indexed by priority.
 pub(super) type Levels = [u64; Priority::ALL.len()];
@@ -41,6 +44,8 @@ pub(super) struct Bottleneck {
     /// The bytes that were offered and served here since the last tick.
     offered_bytes: u64,
     served_bytes: u64,
+    /// The total of the served bytes at the last tick.
+    all_served_bytes: u64,
     /// Whether events must be [offered](Self::admit). Otherwise, nothing waits and nothing is shed.
     pub is_watched: bool,
     /// The last time at which an event was waiting.
@@ -63,6 +68,7 @@ impl Bottleneck {
             other_levels: Levels::default(),
             offered_bytes: 0,
             served_bytes: 0,
+            all_served_bytes: 0,
             is_watched: false,
             waited_ns: 0,
             shares: FairShare::default(),
@@ -78,8 +84,8 @@ impl Bottleneck {
     pub fn watch(&mut self, now: Nanos) {
         self.waited_ns = now;
         if !std::mem::replace(&mut self.is_watched, true) {
-            self.trend =
-                Trend::new(self.burst_ns, now, self.totals.offered_bytes.get(), self.totals.served_bytes.get());
+            self.all_served_bytes = self.totals.served_bytes.get();
+            self.trend = Trend::new(self.burst_ns, now, self.totals.offered_bytes.get(), self.all_served_bytes);
         }
     }
 
@@ -169,6 +175,11 @@ impl Bottleneck {
         self.served_bytes += bytes;
     }
 
+    /// Records that a worker that is behind has taken events from its ring.
+    pub fn note_progress(&self, now: Nanos) {
+        self.totals.progress_ns.fetch_max(now, Ordering::Relaxed);
+    }
+
     /// Events of moved topics can wait for a stall while others pass, so they alone do not show an overload.
     pub fn tick(&mut self, now: Nanos, has_only_moved: bool, free_bytes: u64, notes: &mut spsc::Producer<ShedNote>) {
         for (priority, total) in self.totals.levels.iter().enumerate() {
@@ -181,8 +192,13 @@ impl Bottleneck {
         self.is_watched &= now < self.waited_ns + WATCH_NS;
         self.trend.offered_bytes = self.totals.offered_bytes.add(std::mem::take(&mut self.offered_bytes));
         let served_bytes = self.totals.served_bytes.add(std::mem::take(&mut self.served_bytes));
-        self.shares.serve(served_bytes - std::mem::replace(&mut self.trend.served_bytes, served_bytes));
-        self.trend.tick([self.published_levels, self.other_levels] == [Levels::default(); 2], now);
+        self.shares.serve(served_bytes - std::mem::replace(&mut self.all_served_bytes, served_bytes));
+        let is_empty = [self.published_levels, self.other_levels] == [Levels::default(); 2];
+        // In a stall, the ring of a quiet shard or class still accepts events. That trickle is not the capacity.
+        if is_empty || now < self.totals.progress_ns.load(Ordering::Relaxed) + PROGRESS_NS {
+            self.trend.served_bytes = served_bytes;
+        }
+        self.trend.tick(is_empty, now);
         if self.shares.tick(now, notes) {
             self.shares.exchange(&self.totals.demand);
             self.divide(free_bytes);
@@ -221,6 +237,7 @@ mod tests {
                 let Some(index) = waiting else { break };
                 shards[index].levels[loads[index].0 as usize] -= EVENT_BYTES;
                 shards[index].serve(EVENT_BYTES);
+                shards[index].note_progress(ms * 1_000_000);
                 served += 1;
             }
             shards.iter_mut().for_each(|shard| shard.tick(ms * 1_000_000, false, 1 << 30, &mut notes));
@@ -244,17 +261,19 @@ mod tests {
     }
 
     #[test]
-    fn events_that_only_wait_for_a_move_are_no_overload() {
-        for has_only_moved in [false, true] {
+    fn neither_a_move_nor_a_stall_with_a_trickle_is_an_overload() {
+        for (has_only_moved, is_stalled) in [(false, false), (true, false), (false, true)] {
             let (mut bottleneck, mut notes) = (Bottleneck::new(5_000_000_000, Arc::default()), spsc::ring(8).0);
             bottleneck.watch(0);
             for step in 1..1000 {
                 bottleneck.offer_unshed(200);
                 bottleneck.serve(100);
+                bottleneck.note_progress(if is_stalled { 0 } else { step * 10_000_000 });
                 bottleneck.levels[Priority::Medium as usize] += 100;
                 bottleneck.tick(step * 10_000_000, has_only_moved, u32::MAX.into(), &mut notes);
             }
-            assert_eq!(bottleneck.is_standing(), !has_only_moved);
+            assert_eq!(bottleneck.is_standing(), !has_only_moved && !is_stalled);
+            assert_eq!(bottleneck.has_stopped(10_000_000_000), is_stalled);
         }
     }
 }

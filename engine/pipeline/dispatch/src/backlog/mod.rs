@@ -79,6 +79,8 @@ struct LinkBacklog {
     barrier: u64,
     /// Number of waiting events whose topics have moved away from this link.
     moved_count: u64,
+    /// The ring's consumer index at the last tick.
+    consumed: u64,
 }
 
 pub(super) struct Backlog {
@@ -109,7 +111,15 @@ impl Backlog {
             let own = spec.threads.get(index);
             let thread = spec.threads.iter().position(|thread| Some(thread) == own).unwrap_or(index);
             let is_local = replicated != Some(index);
-            LinkBacklog { bottleneck: thread, thread, is_local, levels: Levels::default(), barrier: 0, moved_count: 0 }
+            LinkBacklog {
+                bottleneck: thread,
+                thread,
+                is_local,
+                levels: Levels::default(),
+                barrier: 0,
+                moved_count: 0,
+                consumed: 0,
+            }
         };
         let totals = |index| match index {
             _ if index == links.len() => shared.log.clone(),
@@ -246,6 +256,12 @@ impl Backlog {
                 self.bottlenecks[old].levels[priority] -= bytes;
                 self.bottlenecks[new].levels[priority] += bytes;
                 self.bottlenecks[new].watch(now);
+            }
+        }
+        for (own, link) in self.links.iter_mut().zip(links) {
+            let has_advanced = std::mem::replace(&mut own.consumed, link.consumed()) != link.consumed();
+            if has_advanced && own.levels != Levels::default() {
+                self.bottlenecks[own.bottleneck].note_progress(now);
             }
         }
         let has_only_moved = self.links.iter().map(|link| link.moved_count).sum::<u64>() == self.len;

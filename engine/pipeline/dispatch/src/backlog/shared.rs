@@ -31,6 +31,8 @@ pub(super) struct BottleneckTotals {
     pub levels: [Total; Priority::ALL.len()],
     pub offered_bytes: Total,
     pub served_bytes: Total,
+    /// The last time at which a worker that is behind took events from its ring.
+    pub progress_ns: AtomicU64,
     pub demand: SharedDemand,
 }
 
