@@ -19,7 +19,7 @@ use crate::tls::{Tls, TlsStream};
 pub(crate) type LocalConnect = Arc<dyn Fn() -> io::Result<UnixStream> + Send + Sync>;
 
 /// The address of an engine, or the addresses of all cluster nodes. Connection attempts use them in round-robin order.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct Addresses {
     all: Arc<[String]>,
     next: Arc<AtomicUsize>,

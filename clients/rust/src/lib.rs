@@ -53,6 +53,7 @@ mod heartbeat;
 mod logs;
 mod message;
 mod ordinals;
+mod own_engine;
 mod positions;
 mod publisher;
 mod publishing;
@@ -78,6 +79,8 @@ pub use endpoint::Endpoint;
 pub use error::Error;
 pub use logs::LogIds;
 pub use message::Message;
+#[doc(hidden)]
+pub use own_engine::mark_engine_thread;
 pub use publisher::{Options, Publisher};
 pub use receipt::Receipt;
 pub use search::{Omission, Search, SearchEnd, SearchError, SearchItem, SearchProgress, SearchStart};

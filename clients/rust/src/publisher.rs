@@ -15,6 +15,7 @@ use crate::endpoint::{Endpoint, Token};
 use crate::error::{Error, Failure};
 use crate::heartbeat::{CHECK_INTERVAL, UNAVAILABLE};
 use crate::message::{EventIds, Message};
+use crate::own_engine::StallWatch;
 use crate::publishing::Publishing;
 use crate::receipt::{Receipt, Receipts};
 use crate::reconnect::{Attempts, random};
@@ -76,6 +77,7 @@ struct PublisherInner {
     has_capacity: Signal,
     /// Signaled when no events are outstanding.
     is_settled: Signal,
+    watch: Arc<StallWatch>,
 }
 
 #[derive(Debug)]
@@ -128,10 +130,11 @@ impl Publisher {
         if options.max_outstanding == 0 {
             return Err(Error::Usage("max_outstanding must be at least 1".into()));
         }
+        let watch = Arc::new(StallWatch::new(target.addresses().cloned()));
         let state = State {
             publishing: Publishing::new(target.watch()),
             ids: EventIds::new(),
-            receipts: Receipts::default(),
+            receipts: Receipts::new(watch.clone()),
             is_closed: false,
             stream: None,
             failure: None,
@@ -145,6 +148,7 @@ impl Publisher {
             has_work: Signal::default(),
             has_capacity: Signal::default(),
             is_settled: Signal::default(),
+            watch,
         });
         let thread = thread::Builder::new().name("eventstream-publisher".into());
         let started = thread.spawn({
@@ -209,7 +213,7 @@ impl PublisherInner {
 
     /// Blocks while `condition` holds. Fails if the publisher is closed.
     fn wait(&self, signal: &Signal, condition: impl Fn(&State) -> bool) -> Result<MutexGuard<'_, State>, Error> {
-        let state = signal.wait_while(self.lock(), |state| condition(state) && !state.is_closed);
+        let state = self.watch.wait_while(signal, self.lock(), |state| condition(state) && !state.is_closed)?;
         if state.is_closed { Err(Error::Closed) } else { Ok(state) }
     }
 
@@ -317,7 +321,9 @@ impl PublisherInner {
             last_read_at = Instant::now();
             let mut state = self.lock();
             let had_output = state.publishing.has_output();
+            let outstanding = state.publishing.outstanding();
             let received = state.publishing.receive(&buffer[..count]);
+            self.watch.count_acknowledged(outstanding.saturating_sub(state.publishing.outstanding()));
             let can_write = !had_output && state.publishing.has_output();
             let is_searching = state.publishing.is_searching();
             self.wake_waiters(state);

@@ -13,6 +13,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crate::error::Error;
+use crate::own_engine::StallWatch;
 use crate::signal::Signal;
 use crate::types::Acknowledgement;
 
@@ -25,6 +26,7 @@ const BLOCK: usize = u64::BITS as usize;
 struct Block {
     results: Mutex<Results>,
     is_known: Signal,
+    watch: Arc<StallWatch>,
 }
 
 #[derive(Debug)]
@@ -88,7 +90,8 @@ impl Receipt {
 
     /// Waits for the acknowledgement.
     pub fn wait(&self) -> Outcome {
-        let results = self.block.is_known.wait_while(self.awaited(), |results| self.is_open(results));
+        let Block { watch, is_known, .. } = &*self.block;
+        let results = watch.wait_while(is_known, self.awaited(), |results| self.is_open(results))?;
         self.outcome(&results).unwrap_or(Err(Error::Closed))
     }
 
@@ -171,9 +174,13 @@ pub(crate) struct Receipts {
 }
 
 impl Receipts {
+    pub fn new(watch: Arc<StallWatch>) -> Self {
+        Self { block: Arc::new(Block { results: Mutex::default(), is_known: Signal::default(), watch }), used: 0 }
+    }
+
     pub fn issue(&mut self, id: [u8; 16]) -> (Settler, Receipt) {
         if self.used == BLOCK {
-            *self = Self::default();
+            *self = Self::new(self.block.watch.clone());
         }
         let index = self.used;
         self.used += 1;

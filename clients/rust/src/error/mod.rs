@@ -31,6 +31,9 @@ pub enum Error {
     CannotResume,
     /// A socket or TLS error.
     Socket(String),
+    /// A handler waited for its own engine, which has acknowledged nothing for 2 s. The events that were published
+    /// earlier may still be processed.
+    WouldDeadlock,
 }
 
 impl fmt::Display for Error {
@@ -68,6 +71,9 @@ impl fmt::Display for Error {
                  start position",
             ),
             Self::Socket(what) => f.write_str(what),
+            Self::WouldDeadlock => f.write_str(
+                "the engine cannot acknowledge events while its handler waits for them; use `HandlerContext::emit`",
+            ),
         }
     }
 }
