@@ -48,7 +48,7 @@ groups:
           description: Raise udp.receive_buffer_bytes or udp.sockets.
 
       - alert: EventStreamRestartLostData
-        expr: (eventstream_datagrams_socket_restart_dropped_total > 0 or eventstream_restart_lost_events > 0 or eventstream_restart_interrupted_connections > 0 or eventstream_restart_after_crash == 1) and eventstream_uptime_seconds < 900
+        expr: (eventstream_datagrams_socket_restart_dropped_total > 0 or eventstream_restart_lost_events > 0 or eventstream_restart_interrupted_connections > 0 or eventstream_restart_unsaved_handlers == 1 or eventstream_restart_after_crash == 1) and eventstream_uptime_seconds < 900
         labels: {severity: warning}
         annotations:
           summary: The engine lost data during its last restart, or restarted after a crash.

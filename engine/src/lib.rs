@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`engine`] | start, observe and drain an engine |
 //! | [`config`] | load or build its configuration |
-//! | [`worker`] | handle events |
+//! | [`worker`] | handle and emit events, and test a handler |
 //! | [`publish`], [`subscribe`] | publish and receive events in the same process |
 //! | [`metrics`] | read the report and the ledger |
 //! | [`frame`] | encode and parse the wire format |
@@ -68,10 +68,15 @@ pub use released::*;
 /// per worker at startup, and again if the engine resumes after a failed takeover.
 ///
 /// Call this from your `main`, outside any async runtime. `run` handles signals, installs a logger and a panic hook,
-/// and switches to `process.user`. Handlers have no capabilities, and cannot run programs; see `docs/embedding.md`.
+/// and switches to `process.user`. The factory has no capabilities, and handlers cannot run programs either; see
+/// `docs/embedding.md`.
 ///
 /// ```no_run
-#[doc = include_str!("../examples/orders.rs")]
+/// use eventstream::worker::handler_fn;
+///
+/// fn main() -> std::process::ExitCode {
+///     eventstream::run_cli(|_class, _worker| handler_fn(|event, context| context.emit("copy", event.payload()).into()))
+/// }
 /// ```
 #[cfg(feature = "cli")]
 pub fn run_cli(handlers: impl worker::Handlers + 'static) -> std::process::ExitCode {

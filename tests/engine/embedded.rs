@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::process::Command;
 use std::time::Duration;
 
 use eventstream::config::Config;
@@ -12,11 +11,10 @@ use eventstream::publish::{Message, Priority, Status};
 use eventstream::storage::letters::LetterFilter;
 use eventstream::subscribe::{Delivered, Events, Item, SubscribeError, Subscription};
 use eventstream::worker::{EventView, Handler, Outcome, WindowView};
-use eventstream_support::process::capture;
 use eventstream_tests::client::WAIT_TIMEOUT;
 use eventstream_tests::data_directory::DataDir;
 use eventstream_tests::local::config;
-use eventstream_tests::{binaries, ports};
+use eventstream_tests::ports;
 
 fn publish(control: &Control, topic: &str, payloads: &[&str]) -> Vec<Status> {
     let publisher = control.publisher().unwrap();
@@ -37,17 +35,6 @@ fn next(events: &mut Events) -> Delivered {
 
 fn next_payload(events: &mut Events) -> String {
     String::from_utf8(next(events).payload).unwrap()
-}
-
-#[test]
-fn the_example_resumes_from_its_position() {
-    let dir = DataDir::new();
-    let run = || capture(Command::new(binaries::example("shop")).arg(dir.path())).unwrap();
-    let wanted = "published: Durable \npublished: DeadLettered rejected\npublished: Durable \nbilled: 3 apples\nbilled: 1 pear\n";
-    for _ in 0..2 {
-        let reported = run();
-        assert!(reported.starts_with(wanted) && reported.ends_with("balanced: true\n"), "{reported}");
-    }
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod durables;
 mod embedded;
 mod faults;
 mod files;
+mod handlers;
 mod inputs;
 mod layout;
 // Uses libbpf, which `cargo xtask check` does not build.

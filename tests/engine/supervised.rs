@@ -32,8 +32,8 @@ fn the_supervisor_receives_status_notifications() {
     engine.drain().assert_balanced();
     let end = supervisor.wait_for("STOPPING=1");
     assert!(
-        end.contains("EXTEND_TIMEOUT_USEC=45000000"),
-        "five seconds for the drain, plus the rest of the shutdown: {end}"
+        end.contains("EXTEND_TIMEOUT_USEC=50000000"),
+        "five seconds each for the drain and the handlers, plus the rest of the shutdown: {end}"
     );
 }
 

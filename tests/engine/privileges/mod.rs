@@ -1,7 +1,7 @@
 //! Process privileges: running without any, dropping them after startup, and switching users.
 
 mod interface;
-mod threads;
+pub mod threads;
 mod user;
 
 use eventstream_client::{Message, Publisher};

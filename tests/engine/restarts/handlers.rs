@@ -1,38 +1,85 @@
-//! A program that calls `run_cli` has the whole product, and keeps its handler through takeovers.
+//! A program that calls `run_cli` has the whole product, and its handlers keep their state through restarts.
 
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use eventstream_support::process::capture;
 use eventstream_tests::data_directory::DataDir;
-use eventstream_tests::engine_process::{Engine, count};
+use eventstream_tests::numbered::total;
 use eventstream_tests::{binaries, http};
+use rustix::fs::{CWD, Mode, mkfifoat};
 
 use super::failures::{blocked_successor, wait_for_failures};
 use super::{balanced, setup, take_over};
+use crate::handlers::{stored, telemetry};
+use crate::privileges::threads::threads;
 
-/// Sends two orders. The default handler would accept both.
-fn assert_checks_orders(engine: &Engine) {
-    let is_accepted = |order| {
-        let mut send = std::process::Command::new(binaries::example("orders"));
-        send.args(["send", "--address", &format!("127.0.0.1:{}", engine.tcp_port()), "orders/new", order]);
-        send.output().unwrap().status.success()
-    };
-    assert_eq!(["7 apples", "apples"].map(is_accepted), [true, false], "{:#?}", engine.log());
+/// Sends five readings from each of 40 devices.
+fn generate(port: u16) {
+    let address = format!("127.0.0.1:{port}");
+    capture(Command::new(binaries::example("telemetry")).args(["generate", &address, "40", "5"])).unwrap();
 }
 
 #[test]
-fn a_handler_survives_a_reload_a_failed_takeover_and_a_successful_one() {
+fn counts_stay_exact_through_a_reload_takeovers_and_a_restart() {
     let dir = DataDir::new();
-    let setup = setup(&dir).binary(&binaries::example("orders")).with_http();
+    let setup = telemetry(setup(&dir), &dir).config("workers: {transactional: 4}\n").with_http();
     let mut engine = setup.start();
-    engine.ask(&["reload"]);
-    assert_checks_orders(&engine);
-    assert!(http::get(engine.http_port(), "/metrics").unwrap().body.contains("\neventstream_events_accepted_total "));
+    let (port, is_over, mut reports) = (engine.tcp_port(), AtomicBool::new(false), Vec::new());
+    generate(port);
+    assert!(http::get(engine.http_port(), "/metrics").unwrap().body.contains("\neventstream_events_emitted_total "));
+    let (engine, runs) = std::thread::scope(|scope| {
+        let load = scope.spawn(|| std::iter::from_fn(|| (!is_over.load(Relaxed)).then(|| generate(port))).count());
+        engine.ask(&["reload"]);
+        let (successor, _pipe) = blocked_successor(&dir, &setup);
+        successor.kill();
+        wait_for_failures(&engine, 1);
+        for _ in 0..2 {
+            generate(port);
+            reports.push(take_over(&mut engine, &setup));
+        }
+        is_over.store(true, Relaxed);
+        (engine, load.join().unwrap() as u64 + 4)
+    });
+    reports.push(balanced(engine.drain()));
+    let engine = setup.start();
+    generate(engine.tcp_port());
+    reports.push(balanced(engine.drain()));
 
-    let (successor, _pipe) = blocked_successor(&dir, &setup);
-    successor.kill();
-    wait_for_failures(&engine, 1);
-    assert_checks_orders(&engine);
+    let mut counts = BTreeMap::<_, u64>::new();
+    for (device, payload) in stored(&dir, "count/") {
+        let count = counts.entry(device).or_default();
+        *count += 1;
+        assert!(payload.starts_with(&format!("{count} ")), "{payload} is number {count}");
+    }
+    assert_eq!(Vec::from_iter(counts.into_values()), [5 * runs; 40]);
+    assert_eq!(total(&reports, "/events/emitted"), 200 * runs + stored(&dir, "alarm/").len() as u64);
+}
 
-    let first = take_over(&mut engine, &setup);
-    assert_checks_orders(&engine);
-    let counts = |report| ["/events/accepted", "/events/dead_lettered/rejected"].map(|path| count(&report, path));
-    assert_eq!([first, balanced(engine.drain())].map(counts), [[4, 2], [2, 1]]);
+/// Makes the example block when it opens this file.
+fn pipe(dir: &DataDir, name: &str) -> PathBuf {
+    let path = dir.path().with_file_name(name);
+    mkfifoat(CWD, &path, Mode::RWXU).unwrap();
+    path
+}
+
+#[test]
+fn a_factory_has_no_capabilities_and_a_late_save_is_a_failure() {
+    let dir = DataDir::new();
+    let setup = telemetry(setup(&dir), &dir).config("drain: {timeout_ms: 900}\n");
+    let [loaded, _saved] = ["devices-batch-0", "devices-transactional-0.new"].map(|name| pipe(&dir, name));
+    let old = setup.launch();
+    let writer = fs::File::create(&loaded).unwrap();
+    assert_eq!(threads(&old)["factory"].capabilities, 0);
+    fs::remove_file(loaded).unwrap();
+    drop(writer);
+    let old = old.ready();
+    generate(old.tcp_port());
+    let new = setup.start();
+    assert_eq!(old.exited().status.code(), Some(3));
+    let restart = &balanced(new.drain())["restart"];
+    assert!(restart["has_unsaved_handlers"] == true && restart["gap_seconds"].as_f64() > Some(0.9), "{restart}");
 }

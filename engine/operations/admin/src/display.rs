@@ -205,6 +205,7 @@ pub fn ledger_table(report: &Report) -> String {
     table.note("plus replayed dead letters", e.replayed);
     table.note("plus events from cluster nodes", e.from_nodes);
     table.note("plus events from the previous run", e.inherited);
+    table.note("plus events emitted by handlers", e.emitted);
     table.row("processed realtime", e.processed.realtime);
     table.row("processed transactional", e.processed.transactional);
     table.row("processed batch", e.processed.batch);

@@ -80,6 +80,7 @@ pub use pipeline::{Dedup, Dlq, GapTracking, Queues, Retry, Spill, Workers};
 pub use places::Places;
 pub use process::Process;
 pub use prometheus::StatsdPrometheus;
+#[doc(hidden)]
 pub use reload::{ReloadDiff, diff_reload, refused_file, refused_move};
 pub use search::Search;
 pub use sender_tracking::SenderTracking;
@@ -93,8 +94,8 @@ pub use tracing::Tracing;
 #[doc(hidden)]
 pub use umem::UmemHost;
 #[doc(hidden)]
-pub use users::{AdminRight, check_durable_name};
-pub use users::{TokenHash, User, check_name, hex_of, load_users, parse_users};
+pub use users::{AdminRight, check_durable_name, check_name, hex_of};
+pub use users::{TokenHash, User, load_users, parse_users};
 #[doc(hidden)]
 pub use words::PRIORITY;
 pub use words::{

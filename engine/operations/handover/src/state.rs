@@ -35,6 +35,10 @@ pub struct State {
     pub lost_events: u64,
     /// The part of `lost_events` that is in the spool, and is lost only if the next release does not know spools.
     pub spooled_events: u64,
+    /// Whether a handler may not have saved its state.
+    pub has_unsaved_handlers: bool,
+    /// The seed of the topic hash that selects a worker.
+    pub hash_seed: Option<u64>,
     /// Whether an operator had paused the run.
     pub is_paused: bool,
     /// The interface and number of each queue in zero-copy mode.

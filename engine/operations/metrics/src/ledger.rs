@@ -141,6 +141,8 @@ pub struct Events {
     pub from_nodes: u64,
     /// Events that the previous run could not write, and passed to this one.
     pub inherited: u64,
+    /// Events that handlers emitted. They reach no handler, but have the same outcomes as the others.
+    pub emitted: u64,
     /// Events that a handler completed, by class.
     pub processed: Processed,
     /// Events on replicated topics that the leader has acknowledged. Their outcomes are in the leader's ledger.
@@ -404,6 +406,7 @@ impl Ledger {
     /// Outcomes are read before accepted events. While the engine is running, outcomes can therefore be undercounted
     /// but never overcounted. The caller must add the kernel counts and queue occupancy before calling
     /// [`settle`](Self::settle).
+    #[doc(hidden)]
     pub fn read(totals: &Totals<'_>) -> Self {
         let dlq = totals.dead_letters();
         let acks = totals.acks();
@@ -414,6 +417,7 @@ impl Ledger {
         events.replayed = totals.sum(Counter::EVENTS_REPLAYED);
         events.from_nodes = totals.sum(Counter::EVENTS_FROM_NODES);
         events.inherited = totals.sum(Counter::EVENTS_INHERITED);
+        events.emitted = totals.sum(Counter::EVENTS_EMITTED);
         let tcp_frames = totals.tcp_frames();
         let datagrams = totals.datagrams();
         Self { datagrams, tcp_frames, events, dlq, acks, subscriptions, stages, ..Self::default() }
@@ -471,9 +475,9 @@ impl Ledger {
                 t.accepted + t.control + t.refused + sum(&t.malformed)
             }),
             (
-                "accepted + replayed + from nodes + inherited = processed + forwarded + returned + handed over + \
-                 duplicate + dead-lettered + lost + in flight",
-                e.accepted + e.replayed + e.from_nodes + e.inherited,
+                "accepted + replayed + from nodes + inherited + emitted = processed + forwarded + returned + \
+                 handed over + duplicate + dead-lettered + lost + in flight",
+                e.accepted + e.replayed + e.from_nodes + e.inherited + e.emitted,
                 outcomes + e.in_flight,
             ),
             (
@@ -497,8 +501,8 @@ impl Ledger {
                 on_rings,
             ),
             (
-                "taken by workers + inherited = outcomes in workers + waiting for retry or in windows",
-                s.taken.total() + e.inherited,
+                "taken by workers + inherited + emitted = outcomes in workers + waiting for retry or in windows",
+                s.taken.total() + e.inherited + e.emitted,
                 (outcomes + s.waiting_for_retry).saturating_sub(before_workers),
             ),
             (

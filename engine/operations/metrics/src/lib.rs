@@ -34,9 +34,9 @@ pub use eventstream_storage::{DiskTrouble, StorageReport};
 pub use exporters::ExporterReport;
 pub use finding::{Finding, Severity};
 pub use inputs::{InputDatagrams, InputFlow, InputSequence, InputStream};
-pub use latency::{Latencies, Rx, Span, Spans};
+pub use latency::{Latencies, Rx, Span};
 pub use ledger::{
-    Acks, ByReason, Datagrams, DeadLetters, Events, KernelDrops, Ledger, Processed, Subscriptions, TcpFrames, Totals,
+    Acks, ByReason, Datagrams, DeadLetters, Events, KernelDrops, Ledger, Processed, Subscriptions, TcpFrames,
 };
 pub use lookups::{LookupCounts, LookupTableReport};
 pub use nic::NicDrops;
@@ -50,7 +50,9 @@ pub use report::{
     WorkerReport,
 };
 pub use restart::RestartReport;
-pub use senders::{SenderCounts, SenderListing, SenderReport, SenderState, rate_text, seconds_text};
+pub use senders::{SenderCounts, SenderListing, SenderReport, SenderState};
+#[doc(hidden)]
+pub use {latency::Spans, ledger::Totals, senders::rate_text, senders::seconds_text};
 
 /// Evaluates a struct expression for a `#[non_exhaustive]` type, which only its own crate could write directly. Fields
 /// that are not listed come from the base, which is evaluated first, or have their default values.

@@ -353,6 +353,9 @@ pub struct Report {
     /// Names of the data threads that have made no progress for 5 s.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hung_threads: Vec<String>,
+    /// Names of the threads that panicked or did not stop in time, so that their handlers may not have saved their state.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unfinished_threads: Vec<String>,
     /// Number of worker queues that hold events but have made no progress for `workers.stall_ms`.
     pub stalled_links: u64,
     /// Components that currently cannot write to disk, with their errors.

@@ -19,6 +19,8 @@ pub struct RestartReport {
     /// Events that the previous run accepted, but could not write or complete before it handed over. They are counted
     /// in that run's ledger.
     pub previous_run_lost_events: u64,
+    /// Whether the previous run handed over before all its handlers had saved their state.
+    pub has_unsaved_handlers: bool,
     /// Time for which no engine read the sockets. After a crash, it starts at the previous run's last checkpoint.
     /// Absent if the sockets were closed in between.
     pub gap_seconds: Option<f64>,

@@ -2,7 +2,7 @@
 //!
 //! - **Thread**: its runner's.
 //! - **Input**: one ring from each dispatcher.
-//! - **Output**: outcomes, acknowledgements and dead letters.
+//! - **Output**: outcomes, acknowledgements, emitted events and dead letters.
 //! - **Overload**: the worker's rings fill up, which the dispatcher detects. Retries are copied to a bounded queue, and
 //!   windows use bounded memory.
 //! - **Invariant**: every dequeued event is processed, dropped as a duplicate, dead-lettered or lost, or is waiting for
@@ -10,14 +10,18 @@
 
 mod claiming;
 mod completion;
+mod emitting;
 #[cfg(test)]
 mod fixture;
 mod logged;
+mod replicated;
 mod retrying;
 mod setup;
 mod traced;
 mod windowed;
 
+use std::cell::RefCell;
+use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,13 +40,17 @@ use eventstream_dispatch::trace::Probe;
 use eventstream_metrics::{Counter, Counters, DeadLetterReason};
 use eventstream_storage::{DeadLetterSender, LogProducer};
 use eventstream_subscribe::LiveProducer;
-use logged::Logged;
 
+pub(crate) use self::emitting::next_tick_ns;
+use self::logged::{FROM_INPUT, Logged};
+use self::replicated::Replicated;
+pub use self::setup::{Application, QueueGauge};
 use super::acks::Acks;
 use super::burst::{Burst, Verdict};
+use super::context::{HandlerContext, Outbox};
 use super::handler::{EventView, Handler, Outcome};
 use super::pace::Pace;
-use super::retry::RetryQueue;
+use super::retry::{RetryQueue, RetryTimes};
 use super::waits::Waits;
 use super::windows::Windows;
 
@@ -89,8 +97,15 @@ pub struct Worker<H> {
     outlet: Option<LiveProducer>,
     /// Records traced events.
     probe: Option<Box<Probe>>,
-    /// Whether this worker writes to the cluster's replicated log.
-    is_replicated: bool,
+    /// Present if this worker writes to the cluster's replicated log.
+    replicated: Option<Replicated>,
+    /// In a cell, because the events of a window share it.
+    outbox: RefCell<Outbox>,
+    /// Time of the handler's next tick.
+    tick_ns: Nanos,
+    retry_times: Arc<RetryTimes>,
+    /// The address at which this engine accepts publishers.
+    own_address: Option<SocketAddr>,
     held: Arc<AtomicU64>,
     /// Queueing delay of the most recent burst, in nanoseconds. Zero when idle.
     lag_ns: Arc<AtomicU64>,
@@ -103,6 +118,11 @@ impl<H: Handler> Worker<H> {
         let retries = self.spec.retries.as_ref().map_or(0, RetryQueue::len);
         let windows = self.spec.windows.as_ref().map_or(0, Windows::held);
         retries + windows + self.logged.as_ref().map_or(0, Logged::len)
+    }
+
+    fn add_busy(&self, spent: Nanos) {
+        // A load and a store are sufficient, because only this thread writes the value.
+        self.busy_ns.store(self.busy_ns.load(Ordering::Relaxed) + spent, Ordering::Relaxed);
     }
 
     /// Marks the events that must be deferred, because their topic is waiting for a retry or uses windows.
@@ -145,13 +165,15 @@ impl<H: Handler> Worker<H> {
         while next < count {
             let WorkerSpec { handler, rings, frames, class, retries, .. } = &mut self.spec;
             let Burst { verdicts, has_failures, rejections, .. } = &mut self.burst;
+            let outbox = self.outbox.get_mut();
             // The cursor survives a panic, and then points to the event that caused it.
             let cursor = &mut next;
             let holds_back = catch_unwind(AssertUnwindSafe(|| {
                 for (event, verdict) in rings[ring].peek(*cursor..count).contiguous().zip(&mut verdicts[*cursor..]) {
                     if let Verdict::Done = verdict {
                         let view = EventView::new(frames, event, *class, 1);
-                        let outcome = handler.handle(&view, *cursor == last);
+                        let context = &mut HandlerContext::new(outbox, &view, *cursor as u32, *cursor == last);
+                        let outcome = handler.handle_with(&view, context);
                         if outcome != Outcome::Done {
                             *verdict = verdict_of(outcome, retries.is_some());
                             *has_failures = true;
@@ -211,6 +233,7 @@ impl<H: Handler> Worker<H> {
         if self.burst.may_request_ack {
             self.acknowledge_burst(ring, count, true);
         }
+        self.emit_since(0, FROM_INPUT, started, |_, _| true);
         if self.outlet.as_ref().is_some_and(LiveProducer::is_wanted) {
             self.offer_all(ring, count);
         }
@@ -241,6 +264,9 @@ impl<H: Handler> Worker<H> {
                 if let Some((_, text)) = next_rejection.next_if(|(of, _)| *of as usize == index) {
                     self.spec.dead_letters.explain(text);
                 }
+                if !self.outbox.get_mut().frames.is_empty() {
+                    self.emit_for(index, matches!(self.burst.verdicts[index], Verdict::Done), now);
+                }
                 if fault::drops(Stage::of(class)) {
                     self.releaser.release(event);
                     continue;
@@ -261,6 +287,7 @@ impl<H: Handler> Worker<H> {
                 }
             }
         }
+        self.outbox.get_mut().frames.truncate(0);
         self.burst.tokens = tokens;
         self.burst.rejections = rejections;
     }
@@ -269,8 +296,11 @@ impl<H: Handler> Worker<H> {
     #[inline]
     fn burst(&mut self, ring: usize, now: Nanos) -> usize {
         let mut count = self.spec.rings[ring].available(self.pace.burst());
-        if count > 0 && self.spec.windows.as_ref().is_some_and(Windows::has_interrupted) {
-            // Further events would only fill the window memory, so they wait in the ring.
+        if count == 0 {
+            return 0;
+        }
+        if !self.can_emit() || self.spec.windows.as_ref().is_some_and(Windows::has_interrupted) {
+            // Further events would only fill the worker's memory, so they wait in the ring.
             self.logged.iter_mut().for_each(Logged::report_if_full);
             return 0;
         }
@@ -299,6 +329,7 @@ impl<H: Handler> Worker<H> {
             if self.spec.windows.is_some() || self.spec.retries.as_ref().is_some_and(RetryQueue::holds_back) {
                 self.set_aside(ring, count);
             }
+            self.outbox.get_mut().begin(started);
             self.handle(ring, count);
             if self.probe.is_some() {
                 self.trace(ring, started);
@@ -346,9 +377,23 @@ impl<H: Handler> Agent for Worker<H> {
         &self.spec.name
     }
 
+    fn start(&mut self) {
+        self.own_address.into_iter().for_each(eventstream_client::mark_engine_thread);
+        let now = self.spec.clock.now();
+        self.tick_ns = next_tick_ns(self.spec.handler.tick_interval(), now, now);
+    }
+
     fn duty_cycle(&mut self, cycle: &Cycle) -> usize {
         let mut work = self.settle_logged();
-        work += self.run_retries(cycle.now);
+        if self.replicated.is_some() {
+            work += self.follow_leadership(cycle.now);
+        }
+        if cycle.now >= self.tick_ns {
+            work += self.tick(cycle.now);
+        }
+        if self.spec.retries.as_ref().is_some_and(|retries| !retries.is_empty()) {
+            work += self.run_retries(cycle.now);
+        }
         if self.spec.windows.is_some() {
             work += self.run_windows(cycle.now);
         }
@@ -364,8 +409,7 @@ impl<H: Handler> Agent for Worker<H> {
             }
         }
         let spent = self.pace.end(taken, || self.spec.clock.now());
-        // A load and a store are sufficient, because only this thread writes the value.
-        self.busy_ns.store(self.busy_ns.load(Ordering::Relaxed) + spent, Ordering::Relaxed);
+        self.add_busy(spent);
         work += taken;
         if let Some(logged) = &mut self.logged {
             logged.publish(cycle.now);
@@ -394,6 +438,8 @@ impl<H: Handler> Agent for Worker<H> {
         if let Some(windows) = &mut self.spec.windows {
             windows.housekeeping();
         }
+        let last_due_ns = self.retry_schedules().map(|schedule| schedule.last_due_ns).max();
+        self.retry_times.last_due_ns.store(last_due_ns.unwrap_or(0), Ordering::Relaxed);
         if let Some(claimer) = &mut self.spec.claimer {
             claimer.housekeep(now);
         }
@@ -407,9 +453,13 @@ impl<H: Handler> Agent for Worker<H> {
         let windows = self.spec.windows.as_ref().map(Windows::next_due_ns);
         let dead_letters = self.spec.dead_letters.due_ns();
         let log = self.logged.as_ref().and_then(Logged::due_ns);
-        match [retries, windows, self.acks.due_ns(), dead_letters, log].into_iter().flatten().min() {
-            None | Some(Nanos::MAX) => Blocking::Allowed,
-            Some(due) => Blocking::Until(due),
+        match [retries, windows, self.acks.due_ns(), dead_letters, log]
+            .into_iter()
+            .flatten()
+            .fold(self.tick_ns, Nanos::min)
+        {
+            Nanos::MAX => Blocking::Allowed,
+            due => Blocking::Until(due),
         }
     }
 }

@@ -1,20 +1,27 @@
 //! The handler API, which applications implement to process events.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use eventstream_core::acks::FORWARDED;
+use eventstream_core::acks::{FORWARDED, is_replay};
 use eventstream_core::frame::{Class, FrameView, Priority, word_at};
 use eventstream_core::memory::{Event, Frames};
 use eventstream_core::runtime::clock::Nanos;
 
+use super::context::{EmitError, HandlerContext};
 use super::window_view::WindowView;
 
 /// A view of an event, borrowed from its frame for the duration of a handler call.
+///
+/// The cluster and the dead letter queue carry only the frame. A replicated or replayed event therefore has no
+/// [source](Self::source) or [connection](Self::connection), and its [priority](Self::priority) is not capped. It
+/// [arrives](Self::arrival_ns) when the leader admits it or when it is replayed, and its [attempts](Self::attempt) count
+/// from then. A replicated event is always transactional.
 #[derive(Clone, Copy)]
 pub struct EventView<'a> {
     frames: &'a Frames,
     event: &'a Event,
-    frame: FrameView<'a>,
+    pub(super) frame: FrameView<'a>,
     class: Class,
     attempt: u32,
 }
@@ -83,7 +90,8 @@ impl<'a> EventView<'a> {
     /// Returns the TCP connection number, or `None` for a datagram.
     #[inline]
     pub fn connection(&self) -> Option<u32> {
-        Some(self.event.connection()).filter(|connection| ![0, FORWARDED].contains(connection))
+        Some(self.event.connection())
+            .filter(|connection| ![0, FORWARDED].contains(connection) && !is_replay(*connection))
     }
 
     /// Returns the attempt number: 1 for the first call, 2 for the first retry, and so on.
@@ -104,23 +112,96 @@ pub enum Outcome {
     Reject(&'static str),
 }
 
+/// Rejects an event whose output could not be emitted.
+impl From<Result<(), EmitError>> for Outcome {
+    #[inline]
+    fn from(emitted: Result<(), EmitError>) -> Self {
+        emitted.map_or_else(|error| Self::Reject(error.as_str()), |()| Self::Done)
+    }
+}
+
 /// Processes events. Each handler belongs to one worker, which calls it on its own thread with one event at a time.
 ///
 /// If the handler panics, the event is dead-lettered with reason `handler_panic`. The worker then continues to use the
 /// handler, in whatever state the panic left it.
+///
+/// Implement either [`handle`](Self::handle) or [`handle_with`](Self::handle_with). To keep state across a restart, save
+/// it in [`Drop`], within `drain.timeout_ms`, and load it in the factory.
 pub trait Handler: Send {
     /// Handles one event. `end_of_batch` is set for the last event in the worker's current batch, which is a good time
     /// to flush buffered output.
-    fn handle(&mut self, event: &EventView<'_>, end_of_batch: bool) -> Outcome;
+    fn handle(&mut self, event: &EventView<'_>, end_of_batch: bool) -> Outcome {
+        let _ = (event, end_of_batch);
+        Outcome::Reject("the handler does not implement `handle`")
+    }
+
+    /// Handles one event, and may [emit](HandlerContext::emit) others. The default implementation calls `handle`.
+    #[inline(always)]
+    fn handle_with(&mut self, event: &EventView<'_>, context: &mut HandlerContext<'_>) -> Outcome {
+        self.handle(event, context.is_end_of_batch())
+    }
 
     /// Handles a window of events. Called instead of [`handle`](Self::handle) for batch topics that use windows.
     ///
     /// The returned outcome applies to every event that was not [settled](super::WindowEvent::settle) individually. On
     /// a retry, those events are handled again together. If this method panics, they are all dead-lettered.
     ///
-    /// The default implementation calls `handle` for each event, so each gets its own outcome.
+    /// The default implementation calls `handle_with` for each event, so each gets its own outcome.
     fn handle_window(&mut self, window: &WindowView<'_>) -> Outcome {
-        window.each(|event, end_of_batch| self.handle(event, end_of_batch))
+        window.each_with(self)
+    }
+
+    /// Returns the time until the next tick, which is at least 1 ms, or `None` for no further ticks. The worker calls
+    /// this at startup and after each tick.
+    fn tick_interval(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Runs at each [interval](Self::tick_interval), between batches and also if no events arrive.
+    ///
+    /// Ticks are delayed while emitted events wait for space in the log, and missed ones are skipped. There are none
+    /// during a drain. The worker for replicated topics ticks only on the leader.
+    fn handle_tick(&mut self, context: &mut HandlerContext<'_>) {
+        let _ = context;
+    }
+}
+
+/// Lets a factory return a different type of handler for each class.
+impl Handler for Box<dyn Handler + '_> {
+    #[inline]
+    fn handle(&mut self, event: &EventView<'_>, end_of_batch: bool) -> Outcome {
+        (**self).handle(event, end_of_batch)
+    }
+
+    #[inline]
+    fn handle_with(&mut self, event: &EventView<'_>, context: &mut HandlerContext<'_>) -> Outcome {
+        (**self).handle_with(event, context)
+    }
+
+    fn handle_window(&mut self, window: &WindowView<'_>) -> Outcome {
+        (**self).handle_window(window)
+    }
+
+    fn tick_interval(&self) -> Option<Duration> {
+        (**self).tick_interval()
+    }
+
+    fn handle_tick(&mut self, context: &mut HandlerContext<'_>) {
+        (**self).handle_tick(context);
+    }
+}
+
+/// Returns a handler whose [`handle_with`](Handler::handle_with) is this closure.
+pub fn handler_fn(handle: impl FnMut(&EventView<'_>, &mut HandlerContext<'_>) -> Outcome + Send) -> impl Handler {
+    FnHandler(handle)
+}
+
+struct FnHandler<F>(F);
+
+impl<F: FnMut(&EventView<'_>, &mut HandlerContext<'_>) -> Outcome + Send> Handler for FnHandler<F> {
+    #[inline]
+    fn handle_with(&mut self, event: &EventView<'_>, context: &mut HandlerContext<'_>) -> Outcome {
+        self.0(event, context)
     }
 }
 
@@ -131,7 +212,8 @@ pub trait HandlerFactory: Send {
 
     /// Creates the handler for one worker. `worker` is its zero-based index within `class`.
     ///
-    /// A cluster node has one extra transactional worker for replicated topics, with index `workers.transactional`.
+    /// A cluster node has one extra transactional worker for replicated topics, with the next index. With
+    /// `layout.shards`, each shard has a worker of each class, and an event's source selects it instead of its topic.
     fn make(&mut self, class: Class, worker: usize) -> Self::Handler;
 }
 

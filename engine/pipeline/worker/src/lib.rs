@@ -1,4 +1,4 @@
-//! Workers, which run the handler. All three classes use the same loop.
+//! Workers, which run your [`Handler`]. [`TestWorker`] runs it in a unit test. All three classes use the same loop:
 //!
 //! ```text
 //!   ring ─► peek a burst ─► claim ids (transactional; batch if enabled) ─► handler ─► outcome ─► release frames, ring
@@ -10,7 +10,10 @@ mod acks;
 mod agent;
 mod backlog;
 mod burst;
+#[deny(missing_docs)]
+mod context;
 mod deadlines;
+mod frame_queue;
 #[deny(missing_docs)]
 mod handler;
 #[deny(missing_docs)]
@@ -18,17 +21,21 @@ mod handlers;
 mod key_index;
 mod pace;
 mod retry;
+#[deny(missing_docs)]
+mod testing;
 mod waits;
 #[deny(missing_docs)]
 mod window_view;
 mod windows;
 
 #[doc(hidden)]
-pub use agent::{Worker, WorkerSpec};
-pub use handler::{CountingHandler, EventView, Handler, HandlerFactory, Outcome};
+pub use agent::{Application, QueueGauge, Worker, WorkerSpec};
+pub use context::{EmitError, HandlerContext};
+pub use handler::{CountingHandler, EventView, Handler, HandlerFactory, Outcome, handler_fn};
 pub use handlers::{DefaultHandlers, Handlers, SharedHandlers};
 #[doc(hidden)]
-pub use retry::{RetryPolicy, RetryQueue};
+pub use retry::{RetryPolicy, RetryQueue, RetryTimes};
+pub use testing::TestWorker;
 pub use window_view::{WindowEvent, WindowView};
 #[doc(hidden)]
 pub use windows::{Windows, WindowsSpec};

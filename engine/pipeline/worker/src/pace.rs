@@ -5,8 +5,6 @@
 
 use eventstream_core::runtime::clock::Nanos;
 
-use super::burst::BURST;
-
 /// Target duration of a burst. A duty cycle starts no new burst after twice this time.
 const BURST_NS: Nanos = 50_000;
 pub const CYCLE_NS: Nanos = 2 * BURST_NS;
@@ -15,13 +13,14 @@ pub const CYCLE_NS: Nanos = 2 * BURST_NS;
 #[derive(Debug)]
 pub struct Pace {
     burst: usize,
+    burst_max: usize,
     /// Start time of the current cycle's first burst.
     began: Option<Nanos>,
 }
 
 impl Pace {
-    pub const fn new() -> Self {
-        Self { burst: BURST, began: None }
+    pub const fn new(burst_max: usize) -> Self {
+        Self { burst: burst_max, burst_max, began: None }
     }
 
     /// Returns the maximum number of events in the next burst.
@@ -43,7 +42,7 @@ impl Pace {
         let Some(began) = self.began.take() else { return 0 };
         let spent = now().saturating_sub(began);
         let event_ns = spent / taken.max(1) as u64;
-        self.burst = (BURST_NS / event_ns.max(1)).clamp(1, BURST as u64) as usize;
+        self.burst = (BURST_NS / event_ns.max(1)).min(self.burst_max as u64).max(1) as usize;
         spent
     }
 }
@@ -51,10 +50,11 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::burst::BURST;
 
     #[test]
     fn bursts_shrink_with_a_slow_handler_and_grow_again() {
-        let mut pace = Pace::new();
+        let mut pace = Pace::new(BURST);
         for (event_ns, burst) in [(100, BURST), (10_000, 5), (60_000_000, 1), (20_000, 2), (0, BURST)] {
             assert!(pace.begins(1_000));
             assert_eq!(pace.end(10, || 1_000 + 10 * event_ns), 10 * event_ns);
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn no_burst_starts_after_the_cycle_budget_is_used() {
-        let mut pace = Pace::new();
+        let mut pace = Pace::new(BURST);
         assert!([0, 1, CYCLE_NS].into_iter().all(|now| pace.begins(now)));
         assert!(!pace.begins(CYCLE_NS + 1));
         pace.end(1, || CYCLE_NS + 1);

@@ -1,6 +1,8 @@
 //! The retry queue. Holds copies of events that are waiting for another attempt, and of later events on strictly
 //! ordered topics.
 
+use std::sync::atomic::AtomicU64;
+
 use eventstream_core::dedup::ClaimToken;
 use eventstream_core::memory::{Event, Frames};
 use eventstream_core::runtime::clock::Nanos;
@@ -19,7 +21,7 @@ pub struct RetryPolicy {
 
 impl RetryPolicy {
     /// Returns when the attempt after `attempt` is due. The backoff doubles after each attempt, up to the maximum.
-    pub(super) fn due_ns(&self, attempt: u32, now: Nanos) -> Nanos {
+    fn due_ns(&self, attempt: u32, now: Nanos) -> Nanos {
         now.saturating_add(self.backoff_ns(attempt))
     }
 
@@ -27,6 +29,38 @@ impl RetryPolicy {
         let factor = 1u64.checked_shl(attempt.saturating_sub(1)).unwrap_or(Nanos::MAX);
         self.backoff_initial_ns.saturating_mul(factor).min(self.backoff_max_ns)
     }
+}
+
+/// A policy, and how long the retries that it has scheduled can take.
+pub(super) struct RetrySchedule {
+    pub policy: RetryPolicy,
+    /// The time of the last attempt if all attempts fail, or zero if nothing waits.
+    pub last_due_ns: Nanos,
+}
+
+impl From<RetryPolicy> for RetrySchedule {
+    fn from(policy: RetryPolicy) -> Self {
+        Self { policy, last_due_ns: 0 }
+    }
+}
+
+impl RetrySchedule {
+    /// Schedules the attempt after `attempt`, and returns when it is due.
+    pub fn due_ns(&mut self, attempt: u32, now: Nanos) -> Nanos {
+        let last = (attempt..self.policy.max_attempts).fold(now, |time, attempt| self.policy.due_ns(attempt, time));
+        self.last_due_ns = self.last_due_ns.max(last);
+        self.policy.due_ns(attempt, now)
+    }
+}
+
+/// The times with which a restart and a worker agree on its retries. They publish no other data.
+#[derive(Default)]
+#[doc(hidden)]
+pub struct RetryTimes {
+    /// The time until which the waiting events may need retries. Set by the worker.
+    pub last_due_ns: AtomicU64,
+    /// The time until which a drain keeps the backoff. Set by a restart, and zero in a shutdown.
+    pub deadline_ns: AtomicU64,
 }
 
 /// An event in the retry queue.
@@ -39,7 +73,7 @@ pub(super) struct RetryEntry {
 
 /// A bounded retry queue, owned by one worker.
 pub struct RetryQueue {
-    policy: RetryPolicy,
+    pub(super) schedule: RetrySchedule,
     waiting: Backlog<RetryEntry>,
     spill: SpillPool,
 }
@@ -47,7 +81,7 @@ pub struct RetryQueue {
 impl RetryQueue {
     /// Creates a queue for up to `depth` events, which are copied into `spill`.
     pub fn new(policy: RetryPolicy, depth: usize, spill: SpillPool) -> Self {
-        Self { policy, waiting: Backlog::new(depth), spill }
+        Self { schedule: policy.into(), waiting: Backlog::new(depth), spill }
     }
 
     pub fn len(&self) -> usize {
@@ -59,7 +93,7 @@ impl RetryQueue {
     }
 
     pub fn policy(&self) -> &RetryPolicy {
-        &self.policy
+        &self.schedule.policy
     }
 
     /// Returns when the next retry is due, or [`Nanos::MAX`] if the queue is empty.
@@ -87,7 +121,7 @@ impl RetryQueue {
         now: Nanos,
         frames: &Frames,
     ) -> Result<(), Option<ClaimToken>> {
-        let due_ns = self.policy.due_ns(1, now);
+        let due_ns = self.schedule.due_ns(1, now);
         self.copy_in(event, token, 1, due_ns, frames)
     }
 
@@ -122,7 +156,7 @@ impl RetryQueue {
 
     /// Schedules another attempt for an event.
     pub(super) fn put_back(&mut self, place: BacklogSlot, waiting: RetryEntry, now: Nanos) {
-        let due_ns = self.policy.due_ns(waiting.attempts, now);
+        let due_ns = self.schedule.due_ns(waiting.attempts, now);
         self.waiting.put_back(place, waiting, due_ns);
     }
 
@@ -132,7 +166,7 @@ impl RetryQueue {
         self.waiting.take_due(now)
     }
 
-    /// Takes the next event even if it is not due yet. Used while draining.
+    /// Takes the next event even if it is not due yet.
     pub(super) fn take_next(&mut self) -> Option<(BacklogSlot, RetryEntry)> {
         self.waiting.take_next()
     }
@@ -144,6 +178,9 @@ impl RetryQueue {
 
     pub fn housekeeping(&mut self) {
         self.spill.housekeeping();
+        if self.is_empty() {
+            self.schedule.last_due_ns = 0;
+        }
     }
 
     pub fn pool(&self) -> &eventstream_core::memory::FramePool {

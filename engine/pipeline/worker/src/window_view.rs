@@ -1,6 +1,6 @@
 //! The handler's view of a window, and the outcomes of the window's events.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ops::Deref;
 
 use eventstream_core::dedup::ClaimToken;
@@ -8,7 +8,8 @@ use eventstream_core::frame::Class;
 use eventstream_core::memory::{Event, Frames};
 use eventstream_dispatch::topic_word;
 
-use super::handler::{EventView, Outcome};
+use super::context::{EmitError, HandlerContext, Outbox};
+use super::handler::{EventView, Handler, Outcome};
 use super::key_index::NONE;
 
 /// The outcome of an event in a window.
@@ -36,12 +37,19 @@ pub(super) struct Entry {
 }
 
 /// The progress of a handler call, which is preserved if the handler panics.
-#[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct Progress<'a> {
     /// The event that is currently being handled individually.
     pub(super) current: Cell<Option<u32>>,
     /// Whether a retry on a strictly ordered topic caused the remaining events to be skipped.
     pub(super) stopped: Cell<bool>,
+    outbox: &'a RefCell<Outbox>,
+}
+
+impl<'a> Progress<'a> {
+    #[inline]
+    pub(super) fn new(outbox: &'a RefCell<Outbox>) -> Self {
+        Self { current: Cell::new(None), stopped: Cell::new(false), outbox }
+    }
 }
 
 /// A group of events that are handled together, in arrival order. Valid for the duration of a handler call.
@@ -56,13 +64,15 @@ pub struct WindowView<'a> {
     /// The window's topic word.
     word: u32,
     class: Class,
-    progress: &'a Progress,
+    progress: &'a Progress<'a>,
 }
 
 /// An event in a window.
 pub struct WindowEvent<'a> {
     view: EventView<'a>,
     entry: &'a Entry,
+    number: u32,
+    outbox: &'a RefCell<Outbox>,
 }
 
 impl<'a> Deref for WindowEvent<'a> {
@@ -74,6 +84,12 @@ impl<'a> Deref for WindowEvent<'a> {
 }
 
 impl WindowEvent<'_> {
+    /// Like [`HandlerContext::emit`], with this event as the input. Emitted events precede all inputs of their window,
+    /// so you can emit a result for the whole window from any event that will be done.
+    pub fn emit(&self, topic: &str, payload: impl AsRef<[u8]>) -> Result<(), EmitError> {
+        HandlerContext::new(&mut self.outbox.borrow_mut(), &self.view, self.number, false).emit(topic, payload)
+    }
+
     /// Sets this event's outcome, overriding the outcome that the handler returns for the window.
     pub fn settle(&self, outcome: Outcome) {
         let outcome = WindowEventOutcome::from(outcome);
@@ -101,7 +117,7 @@ impl<'a> WindowView<'a> {
         first: u32,
         word: u32,
         class: Class,
-        progress: &'a Progress,
+        progress: &'a Progress<'a>,
     ) -> Self {
         let mut view = Self { frames, entries, first, count: 0, bytes: 0, word, class, progress };
         let lengths =
@@ -154,11 +170,11 @@ impl<'a> WindowView<'a> {
 
     /// Iterates over the events that have no outcome yet.
     pub fn events(&self) -> impl Iterator<Item = WindowEvent<'a>> + use<'a> {
-        let (frames, class) = (self.frames, self.class);
-        self.without_outcome().filter_map(move |(_, entry)| {
+        let (frames, class, outbox) = (self.frames, self.class, self.progress.outbox);
+        self.without_outcome().filter_map(move |(number, entry)| {
             let event = entry.event.as_ref()?;
             let view = EventView::new(frames, event, class, entry.attempts.get() + 1);
-            Some(WindowEvent { view, entry })
+            Some(WindowEvent { view, entry, number, outbox })
         })
     }
 
@@ -184,5 +200,14 @@ impl<'a> WindowView<'a> {
             }
         }
         Outcome::Done
+    }
+
+    /// Like [`each`](Self::each), with [`Handler::handle_with`].
+    pub fn each_with(&self, handler: &mut (impl Handler + ?Sized)) -> Outcome {
+        let outbox = &mut *self.progress.outbox.borrow_mut();
+        self.each(|event, is_last| {
+            let number = self.progress.current.get().unwrap_or(NONE);
+            handler.handle_with(event, &mut HandlerContext::new(outbox, event, number, is_last))
+        })
     }
 }

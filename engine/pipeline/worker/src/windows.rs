@@ -23,7 +23,7 @@ use eventstream_storage::format::rows::printed_bytes;
 use super::backlog::{Backlog, BacklogSlot};
 use super::deadlines::Deadlines;
 use super::key_index::{KeyIndex, NONE};
-use super::retry::RetryPolicy;
+use super::retry::{RetryPolicy, RetrySchedule};
 use super::window_view::{Entry, Progress, WindowEventOutcome, WindowView};
 
 /// The inputs for constructing [`Windows`].
@@ -89,7 +89,7 @@ pub struct Windows {
     /// Windows waiting for a retry, followed by later windows of the same strictly ordered topic.
     waiting: Backlog<u32>,
     profiles: Arc<WindowProfiles>,
-    retry: RetryPolicy,
+    pub(super) retry: RetrySchedule,
     held: usize,
 }
 
@@ -111,7 +111,7 @@ impl Windows {
             closing: Deadlines::new(windows),
             waiting: Backlog::new(windows),
             profiles,
-            retry,
+            retry: retry.into(),
             held: 0,
         }
     }
@@ -131,7 +131,7 @@ impl Windows {
     }
 
     pub(super) fn policy(&self) -> &RetryPolicy {
-        &self.retry
+        &self.retry.policy
     }
 
     /// Returns when the next window is due to close or be retried, or [`Nanos::MAX`] if there is none.
@@ -246,13 +246,17 @@ impl Windows {
         self.windows[window as usize].count
     }
 
+    pub(super) fn is_done(&self, entry: u32) -> bool {
+        self.entries[entry as usize].outcome.get() == WindowEventOutcome::Done
+    }
+
     pub(super) fn is_ending(&self, window: u32) -> bool {
         self.windows[window as usize].is_ending
     }
 
-    /// Takes the next window that is due for a retry. Ignores the backoff while draining.
-    pub(super) fn take_waiting(&mut self, now: Nanos, draining: bool) -> Option<(BacklogSlot, u32)> {
-        if draining { self.waiting.take_next() } else { self.waiting.take_due(now) }
+    /// Takes the next window that is due for a retry.
+    pub(super) fn take_waiting(&mut self, now: Nanos, skips_backoff: bool) -> Option<(BacklogSlot, u32)> {
+        if skips_backoff { self.waiting.take_next() } else { self.waiting.take_due(now) }
     }
 
     pub(super) fn view<'a>(
@@ -260,7 +264,7 @@ impl Windows {
         window: u32,
         frames: &'a Frames,
         class: Class,
-        progress: &'a Progress,
+        progress: &'a Progress<'a>,
     ) -> WindowView<'a> {
         let Window { first, word, .. } = self.windows[window as usize];
         WindowView::new(frames, &self.entries, first, word, class, progress)
@@ -272,7 +276,7 @@ impl Windows {
         event: Event,
         frames: &'a Frames,
         class: Class,
-        progress: &'a Progress,
+        progress: &'a Progress<'a>,
     ) -> WindowView<'a> {
         let (word, place) = (event.topic(), self.entries.len() - 1);
         self.entries[place] = Entry { event: Some(event), next: NONE, ..Entry::default() };
@@ -290,7 +294,7 @@ impl Windows {
     ///
     /// If the handler was processing a single event, only that event is marked as failed. Otherwise, all pending events
     /// are marked.
-    pub(super) fn mark_panicked(&mut self, window: u32, progress: &Progress) -> bool {
+    pub(super) fn mark_panicked(&mut self, window: u32, progress: &Progress<'_>) -> bool {
         let current = progress.current.take();
         self.for_each(window, |number, entry| {
             if entry.outcome.get() == WindowEventOutcome::Pending && current.is_none_or(|current| current == number) {
@@ -304,8 +308,8 @@ impl Windows {
 
     /// Applies the handler's window outcome to every pending event, and marks the window as [ending](Self::is_ending).
     /// Returns the number of events that requested a retry.
-    pub(super) fn apply_outcome(&mut self, window: u32, answer: WindowEventOutcome, progress: &Progress) -> u64 {
-        let (max_attempts, stopped) = (self.retry.max_attempts, progress.stopped.get());
+    pub(super) fn apply_outcome(&mut self, window: u32, answer: WindowEventOutcome, progress: &Progress<'_>) -> u64 {
+        let (max_attempts, stopped) = (self.retry.policy.max_attempts, progress.stopped.get());
         let mut retries = 0;
         self.for_each(window, |_, entry| {
             if entry.outcome.get() == WindowEventOutcome::Pending && !stopped {
@@ -414,5 +418,8 @@ impl Windows {
 
     pub(super) fn housekeeping(&mut self) {
         self.spill.housekeeping();
+        if self.waiting.len() == 0 {
+            self.retry.last_due_ns = 0;
+        }
     }
 }

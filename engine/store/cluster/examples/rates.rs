@@ -110,7 +110,14 @@ fn log(handle: &Handle, next_id: &AtomicU64, events: usize) {
     let claims = ask(handle, |answer| Request::Claim { ids, arrival: None, answer });
     let Some(Claim::New { term }) = claims.first().copied() else { panic!("{:?}", claims.first()) };
     let events = events as u32;
-    match ask(handle, |answer| Request::Propose { term, records, events, receipt: Default::default(), answer }) {
+    match ask(handle, |answer| Request::Propose {
+        term,
+        records,
+        events,
+        receipt: Default::default(),
+        is_cancelled: None,
+        answer,
+    }) {
         Proposed::Replicated(_) => {}
         other => panic!("{other:?}"),
     }

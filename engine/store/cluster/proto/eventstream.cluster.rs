@@ -220,6 +220,9 @@ pub struct Waited {
     /// The log time known to the calling node when the events arrived.
     #[prost(uint64, tag = "3")]
     pub log_time_ns: u64,
+    /// Set unless the events are replays of dead letters that failed. Older nodes never set it.
+    #[prost(bool, tag = "4")]
+    pub is_first_delivery: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardAnswer {

@@ -46,6 +46,6 @@ mod safeguard;
 mod simulator;
 pub mod transport;
 
-pub use ids::{Age, EventId};
+pub use ids::{Age, CommittedIds, EventId, Lookup};
 pub use log::{Extent, Job, Log, LogOptions, OpenError, Retention, create, read_identity};
 pub use node::{Change, Claim, Node, NodeOptions, Output, Place, Records, Refused, Role, Stopped};

@@ -184,7 +184,14 @@ fn log(driver: &Driver, number: u8) -> Place {
         assert!(
             driver
                 .handle()
-                .ask(Request::Propose { term, records: record(&id), events: 1, receipt: Default::default(), answer })
+                .ask(Request::Propose {
+                    term,
+                    records: record(&id),
+                    events: 1,
+                    receipt: Default::default(),
+                    is_cancelled: None,
+                    answer
+                })
                 .is_ok()
         );
         if let Proposed::Replicated(place) = answered.recv().unwrap() {

@@ -10,6 +10,7 @@
 //!   raft were claimed in the same raft term. If a batch cannot be logged, the whole batch is returned to its sender,
 //!   which resends it to the next leader.
 
+mod failed;
 mod resent;
 
 use std::collections::VecDeque;
@@ -31,6 +32,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::waker::Waker;
 use eventstream_metrics::{Counter, Counters};
 
+pub use self::failed::FailedIds;
 use self::resent::ReceiptCheck;
 use super::batch::{EXPIRED, Statuses};
 use super::id_scope::IdScope;
@@ -40,7 +42,7 @@ use super::promise::Answers;
 const LOG_TARGET: &str = "eventstream::cluster::admission";
 
 /// Maximum number of batches in progress. This leaves room for two of the largest batches, which occupy a slot each,
-/// and for several more that are waiting for their duplicate check.
+/// and for several more that are waiting for their duplicate check. Each event that waits for a retry adds one.
 const OPEN_MAX: usize = 32;
 /// Delay before an event is retried. A retry is needed if there was no capacity, or if an earlier event with the same
 /// ID is still in flight.
@@ -54,6 +56,7 @@ pub struct AdmissionSpec {
     pub pool: FramePool,
     pub parser: Parser,
     pub scope: IdScope,
+    pub failed: FailedIds,
     /// The ring to the replication worker.
     pub ring: spsc::Producer<Event>,
     /// The ack rings from the worker and from the dead letter agent.
@@ -67,9 +70,12 @@ pub struct AdmissionSpec {
 
 /// A batch whose response has not been sent yet.
 struct OpenBatch {
+    number: u64,
     /// The forwarded request, or `None` once the batch has been returned to its node.
     forwarded: Option<Forwarded>,
     frames: Vec<ParsedFrame>,
+    /// The deduplication key of each event.
+    ids: Vec<Option<EventId>>,
     /// The numbers of the events without IDs.
     sequence: Option<Sequence>,
     receipt_check: ReceiptCheck,
@@ -84,13 +90,6 @@ struct OpenBatch {
 }
 
 impl OpenBatch {
-    fn id(&self, event: usize, scope: &IdScope) -> Option<EventId> {
-        let (frame, events) = (self.frames.get(event)?, &self.forwarded.as_ref()?.events);
-        let body = events.get(frame.offset as usize..(frame.offset + frame.length) as usize)?;
-        let view = FrameView::new(body, frame.shape);
-        Some(scope.key(view.id()?, view.topic_bytes()))
-    }
-
     /// Returns the indexes of the events without IDs.
     fn without_ids(&self) -> Vec<usize> {
         (0..self.frames.len()).filter(|event| !self.frames[*event].shape.has(FLAG_ID)).collect()
@@ -114,9 +113,9 @@ struct ClaimRequest {
 pub struct Admission {
     spec: AdmissionSpec,
     forwarded: Option<ForwardedEvents>,
-    /// The open batches, in order. The front batch has the number `first`.
+    /// The open batches, in order.
     open: VecDeque<OpenBatch>,
-    first: u64,
+    last_number: u64,
     /// The batch number and event index of each event that the worker is processing, indexed by ordinal.
     places: Vec<(u64, u32)>,
     free: Vec<u32>,
@@ -140,7 +139,7 @@ impl Admission {
             waiting_events: 0,
             forwarded: None,
             open: VecDeque::new(),
-            first: 0,
+            last_number: 0,
             places: vec![(0, 0); places as usize],
             free: (0..places).rev().collect(),
             waiting: Arc::default(),
@@ -159,11 +158,29 @@ impl Admission {
         self.waiting.clone()
     }
 
+    /// Returns the index of a batch, which is out of range if the batch has completed.
+    fn index_of(&self, number: u64) -> usize {
+        self.open.binary_search_by_key(&number, |batch| batch.number).unwrap_or(usize::MAX)
+    }
+
+    /// Lets the worker run only while this node leads. An idle pipeline moves to the current term, for the ticks.
+    fn follow_leadership(&self) {
+        let Some(status) = self.spec.node.get().map(|handle| handle.status()) else { return };
+        let (pipeline, is_leader) = (&self.spec.pipeline, status.role == Role::Leader);
+        if is_leader && status.applied.term == status.term && self.free.len() == self.places.len() {
+            pipeline.set_term(status.term.max(pipeline.term()));
+        }
+        // A claim can be more recent than the status.
+        let is_elected = pipeline.term() > status.term && status.failure.is_none();
+        let is_leading = is_elected || is_leader && pipeline.term() == status.term;
+        pipeline.is_leading.store(is_leading, Ordering::Relaxed);
+    }
+
     /// Starts processing newly arrived batches. Returns the number of events in them.
     fn receive_batches(&mut self) -> usize {
         self.forwarded = self.forwarded.take().or_else(|| self.spec.forwarded.try_recv().ok());
         let mut count = 0;
-        while self.open.len() < OPEN_MAX
+        while self.open.len() < OPEN_MAX + self.spec.pipeline.retrying_count.load(Ordering::Relaxed) as usize
             && !self.spec.pipeline.is_closed()
             && let Some(forwarded) = self.forwarded.as_mut().and_then(ForwardedEvents::try_recv)
         {
@@ -180,6 +197,8 @@ impl Admission {
                 forwarded.answer(Vec::new().into());
                 continue;
             }
+            let views = frames.iter().map(|it| FrameView::new(&forwarded.events[it.offset as usize..], it.shape));
+            let ids = views.map(|view| Some(self.spec.scope.key(view.id()?, view.topic_bytes()))).collect();
             let events = frames.len();
             self.counters.add(Counter::EVENTS_FROM_NODES, events as u64);
             count += events;
@@ -191,9 +210,12 @@ impl Admission {
             let sequence = forwarded.sequence.filter(|sequence| sequence.count as usize == without_id);
             let receipt_check = sequence.filter(|_| forwarded.is_resent).map_or(ReceiptCheck::Done, ReceiptCheck::Due);
             let progress = BatchProgress::new(have_ids, term.unwrap_or_default());
+            self.last_number += 1;
             self.open.push_back(OpenBatch {
+                number: self.last_number,
                 forwarded: Some(forwarded),
                 frames,
+                ids,
                 sequence,
                 receipt_check,
                 progress,
@@ -210,10 +232,8 @@ impl Admission {
     /// Claims the IDs of a batch's events in order to detect duplicates. Events without an ID are not checked.
     fn claim(&mut self, at: usize) {
         let (Some(batch), Some(handle)) = (self.open.get_mut(at), self.spec.node.get()) else { return };
-        let mut claiming = ClaimRequest { batch: self.first + at as u64, events: Vec::new(), ids: Vec::new() };
-        for (event, id) in
-            batch.progress.at(Stage::Unclaimed).filter_map(|event| Some((event, batch.id(event, &self.spec.scope)?)))
-        {
+        let mut claiming = ClaimRequest { batch: batch.number, events: Vec::new(), ids: Vec::new() };
+        for (event, id) in batch.progress.at(Stage::Unclaimed).filter_map(|event| Some((event, batch.ids[event]?))) {
             claiming.events.push(event as u32);
             claiming.ids.push(id);
         }
@@ -232,7 +252,7 @@ impl Admission {
     fn process_claims(&mut self) -> usize {
         let mut count = 0;
         while let Ok((ClaimRequest { batch: number, events, ids }, claims)) = self.claims.receiver.try_recv() {
-            let at = number.checked_sub(self.first).map_or(usize::MAX, |at| at as usize);
+            let at = self.index_of(number);
             let batch = self.open.get_mut(at).filter(|batch| batch.forwarded.is_some());
             let Some(batch) = batch else {
                 // The batch was returned in the meantime, so release its new claims.
@@ -245,9 +265,18 @@ impl Admission {
             };
             batch.is_claiming = false;
             batch.claim_at = self.now + RETRY_NS;
+            let arrival = batch.forwarded.as_ref().and_then(|forwarded| forwarded.arrival);
+            let mut failed = Vec::new();
             let (mut duplicates, mut expired, mut is_leading) = (0, 0, true);
             for ((event, id), claim) in events.into_iter().zip(ids).zip(claims.into_iter().flatten()) {
                 match batch.progress.claimed(event as usize, claim) {
+                    Verdict::Continue
+                        if claim != Claim::UnderWay && self.spec.failed.has_original(&id, arrival, self.now) =>
+                    {
+                        batch.end(event as usize, AckStatus::FIRST_DEAD_LETTERED);
+                        failed.push(id);
+                        duplicates += 1;
+                    }
                     Verdict::Continue => {}
                     Verdict::Duplicate => {
                         batch.end(event as usize, AckStatus::REPLICATED.of_duplicate());
@@ -264,6 +293,7 @@ impl Admission {
                 }
                 count += 1;
             }
+            self.releases.extend((!failed.is_empty()).then(|| (batch.progress.term(), failed)));
             self.waiting_events -= duplicates + expired;
             self.counters.add(Counter::DUPLICATE, duplicates);
             self.counters.add(Counter::EVENTS_RETURNED, expired);
@@ -278,8 +308,7 @@ impl Admission {
     /// Returns a batch to the node that sent it. Events that have already reached the worker are still processed.
     fn return_batch(&mut self, at: usize) {
         let Some(batch) = self.open.get_mut(at) else { return };
-        let claimed =
-            batch.progress.at(Stage::Admitted).filter_map(|event| batch.id(event, &self.spec.scope)).collect();
+        let claimed = batch.progress.at(Stage::Admitted).filter_map(|event| batch.ids[event]).collect();
         self.releases.push((batch.progress.term(), claimed));
         let waiting: Vec<usize> =
             batch.progress.at(Stage::Unclaimed).chain(batch.progress.at(Stage::Admitted)).collect();
@@ -317,7 +346,7 @@ impl Admission {
 
     /// Passes the given events of one batch to the worker. Returns `false` if there is no capacity for them yet.
     fn push_events(&mut self, at: usize, admitted: &[usize]) -> bool {
-        let Self { spec, open, places, free, first, .. } = self;
+        let Self { spec, open, places, free, .. } = self;
         let (batch, count) = (&mut open[at], admitted.len());
         let is_other_term = spec.pipeline.term() != batch.progress.term() && free.len() < places.len();
         if is_other_term || free.len() < count || spec.ring.room(count) < count {
@@ -335,7 +364,7 @@ impl Admission {
         for (event, ordinal) in admitted.iter().zip(&ordinals) {
             let numbered = batch.sequence.zip(without_ids.binary_search(event).ok());
             sequences[*ordinal as usize] = numbered.map(|(sequence, index)| sequence.event(index as u32));
-            places[*ordinal as usize] = (*first + at as u64, *event as u32);
+            places[*ordinal as usize] = (batch.number, *event as u32);
             let length_at = batch.frames[*event].offset as usize - LENGTH_BYTES;
             bytes[length_at..length_at + LENGTH_BYTES].copy_from_slice(&ordinal.to_be_bytes());
             batch.progress.set(*event, Stage::AtWorker);
@@ -360,18 +389,21 @@ impl Admission {
     fn process_acks(&mut self) -> usize {
         let mut count = 0;
         for link in 0..self.spec.acks.len() {
-            while let Some(Ack { ordinal, id, told, .. }) = self.spec.acks[link].take() {
+            while let Some(Ack { ordinal, told, .. }) = self.spec.acks[link].take() {
                 count += 1;
                 self.free.push(ordinal);
                 let (number, event) = self.places[ordinal as usize];
-                let at = (number - self.first) as usize;
+                let at = self.index_of(number);
                 let Some(batch) = self.open.get_mut(at) else { continue };
                 batch.end(event as usize, told);
-                if told.ended() != Ended::Well || told == AckStatus::RETURNED {
-                    // Release the claim, so that a retransmission is treated as a new event.
+                let is_logged = told.ended() == Ended::Well && told != AckStatus::RETURNED;
+                if let Some(id) = batch.ids[event as usize].filter(|_| !is_logged) {
+                    if told.ended() == Ended::DeadLettered {
+                        self.spec.failed.insert(id, self.now);
+                    }
                     self.releases.push((batch.progress.term(), vec![id]));
                 }
-                if told == AckStatus::RETURNED {
+                if told == AckStatus::RETURNED && batch.forwarded.is_some() {
                     self.return_batch(at);
                 }
             }
@@ -387,9 +419,7 @@ impl Admission {
                 forwarded.answer(std::mem::take(&mut batch.statuses).into_bytes().into());
             }
         }
-        while self.open.pop_front_if(|batch| batch.left == 0).is_some() {
-            self.first += 1;
-        }
+        self.open.retain(|batch| batch.left > 0);
     }
 
     /// Releases the claims of events that will not be logged.
@@ -432,6 +462,7 @@ impl Agent for Admission {
             self.request_receipts();
             self.answer();
             self.release();
+            self.follow_leadership();
             work
         })
     }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use eventstream_cluster::driver::Request;
 use eventstream_cluster::transport::Arrival;
-use eventstream_core::acks::{AckRequest, AckSender, AckStatus};
+use eventstream_core::acks::{AckRequest, AckSender, AckStatus, Ended, REPLAY};
 use eventstream_core::frame::{Class, FLAG_ACK, FLAG_ID, LENGTH_BYTES, ParsedFrame, Parser, Shape};
 use eventstream_core::memory::{Event, FramePool, Frames, Peer, Releaser, Route, off_data_path};
 use eventstream_core::queue::spsc;
@@ -35,8 +35,8 @@ use super::promise::Answers;
 
 /// Maximum number of events read from one ring per duty cycle.
 const BURST: usize = 1024;
-/// Limit on outstanding batches for sending a batch early. Once this many batches are outstanding, a batch is sent only
-/// when it is full.
+/// Limit on outstanding batches for sending a batch early. Once this many batches are outstanding in a row, a batch is
+/// sent only when it is full or old.
 const SMALL_BATCHES: usize = 8;
 /// Delay before resubmitting a batch when the node's queue was full or the node had not started.
 const RETRY_NS: Nanos = 1_000_000;
@@ -79,12 +79,14 @@ struct Batch {
     without_id: u32,
     /// The arrival time of the batch's first event.
     date: Date,
+    /// Whether the events are replays of dead letters that failed, which the leader must handle despite their ids.
+    is_replay: bool,
 }
 
 impl Batch {
     fn close(self) -> ClosedBatch {
-        let Self { frames, requests, without_id, date } = self;
-        ClosedBatch { frames: frames.into(), requests, without_id, date, is_expired: false }
+        let Self { frames, requests, without_id, date, is_replay } = self;
+        ClosedBatch { frames: frames.into(), requests, without_id, date, is_replay, is_expired: false }
     }
 }
 
@@ -94,6 +96,7 @@ struct ClosedBatch {
     requests: Vec<Option<AckRequest>>,
     without_id: u32,
     date: Date,
+    is_replay: bool,
     /// Whether the leader rejected these events as too old.
     is_expired: bool,
 }
@@ -104,6 +107,8 @@ pub struct Forwarding {
     releaser: Releaser,
     printer: FramePrinter,
     filling: Batch,
+    /// The time from which `filling` is sent even if many batches are outstanding.
+    close_at: Nanos,
     /// Batches that the node has not accepted yet, oldest first.
     queued: VecDeque<ClosedBatch>,
     input_clock: InputClock,
@@ -112,8 +117,6 @@ pub struct Forwarding {
     /// arrives.
     sent: VecDeque<Option<ClosedBatch>>,
     first: u64,
-    /// Number of batches in `sent` that are awaiting a response.
-    unanswered: usize,
     /// Batches to dead-letter, each with the index of the next event to process.
     abandoned: VecDeque<(ClosedBatch, usize)>,
     answers: Answers<u64, Bytes>,
@@ -133,12 +136,12 @@ impl Forwarding {
             answers: Answers::new(spec.waker.clone()),
             spec,
             filling: Batch::default(),
+            close_at: 0,
             queued: VecDeque::new(),
             input_clock: InputClock::default(),
             log_time_ns: 0,
             sent: VecDeque::new(),
             first: 0,
-            unanswered: 0,
             abandoned: VecDeque::new(),
             held_bytes: 0,
             printer: FramePrinter::default(),
@@ -170,13 +173,16 @@ impl Forwarding {
                 let Some(event) = self.spec.rings[ring].take() else { break };
                 let bytes = frame_bytes(printed_bytes(self.spec.frames.bytes(&event)));
                 let date = date.no_later_than(self.spec.frames.arrival_ns(&event) + BATCH_SPAN_NS);
-                let is_over = self.filling.frames.len() + bytes > BATCH_BYTES
+                let is_replay = event.connection() == REPLAY;
+                let is_over = is_replay != self.filling.is_replay
+                    || self.filling.frames.len() + bytes > BATCH_BYTES
                     || date.clock_ns.abs_diff(self.filling.date.clock_ns) > BATCH_SPAN_NS;
                 if is_over {
                     self.close_batch();
                 }
                 if self.filling.requests.is_empty() {
-                    self.filling.date = date;
+                    (self.filling.date, self.filling.is_replay, self.close_at) =
+                        (date, is_replay, self.now + BATCH_SPAN_NS);
                 }
                 self.filling.requests.push(self.spec.acks.request(&event, &self.spec.frames));
                 self.filling.without_id += u32::from(!event.shape().has(FLAG_ID));
@@ -210,13 +216,13 @@ impl Forwarding {
         {
             let promise = self.answers.promise(self.first + self.sent.len() as u64);
             let (now, waited) = (Instant::now(), Duration::from_nanos(self.now.saturating_sub(batch.date.clock_ns)));
-            let arrival = Arrival { at: now.checked_sub(waited).unwrap_or(now), log_time_ns: batch.date.log_time_ns };
+            let at = now.checked_sub(waited).unwrap_or(now);
+            let arrival = Arrival { at, log_time_ns: batch.date.log_time_ns, is_first_delivery: !batch.is_replay };
             let answer = Box::new(move |answer| promise.keep(answer));
             if handle.forward(batch.frames.clone(), batch.without_id, arrival, answer).is_err() {
                 return self.queued.push_front(batch);
             }
             self.sent.push_back(Some(batch));
-            self.unanswered += 1;
         }
     }
 
@@ -228,7 +234,6 @@ impl Forwarding {
             // batch is resubmitted.
             let place = number.checked_sub(self.first).and_then(|at| self.sent.get_mut(at as usize));
             let Some(batch) = place.and_then(Option::take) else { continue };
-            self.unanswered -= 1;
             match answer {
                 Some(answer) => count += self.end(batch, &answer),
                 None => self.abandoned.push_back((batch, 0)),
@@ -249,7 +254,11 @@ impl Forwarding {
                 expired.frames.extend_from_slice(frame);
                 expired.requests.push(request);
             } else if let Some(request) = request {
-                self.spec.acks.acknowledge(request, status);
+                let has_moved =
+                    request.replayed().is_some() && status.ended() == Ended::DeadLettered && !status.is_duplicate();
+                self.spec
+                    .acks
+                    .acknowledge(request, if has_moved { AckStatus::DEAD_LETTERED_BY_LEADER } else { status });
             }
         }
         let forwarded = events - expired.requests.len();
@@ -287,7 +296,6 @@ impl Forwarding {
             self.close_batch();
             let sent = self.sent.iter_mut().filter_map(Option::take);
             self.abandoned.extend(sent.chain(self.queued.drain(..)).map(|batch| (batch, 0)));
-            self.unanswered = 0;
         }
     }
 
@@ -374,7 +382,9 @@ impl Agent for Forwarding {
             let now = Date { clock_ns: self.now, log_time_ns: self.log_time_ns };
             let date = self.input_clock.cycle(now, self.spec.waits.load(Ordering::Relaxed), work > 0);
             work += self.read_rings(date);
-            if self.unanswered + self.queued.len() < SMALL_BATCHES {
+            // A batch that a later one has overtaken is waiting for a retry, and is no sign of load.
+            let outstanding = self.sent.iter().rev().take(SMALL_BATCHES).take_while(|sent| sent.is_some()).count();
+            if outstanding + self.queued.len() < SMALL_BATCHES || self.now >= self.close_at {
                 self.close_batch();
             }
             self.submit();

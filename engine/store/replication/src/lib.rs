@@ -32,7 +32,7 @@ mod promise;
 mod proposer;
 mod verify;
 
-pub use admission::{Admission, AdmissionSpec};
+pub use admission::{Admission, AdmissionSpec, FailedIds};
 pub use batch::BATCH_BYTES;
 pub use forwarding::{Forwarding, ForwardingSpec};
 pub use id_scope::{IdScope, ScopedRecords};

@@ -159,6 +159,10 @@ fn retention(config: &Config) -> Retention {
 pub struct PipelineState {
     term: Arc<AtomicU64>,
     is_closed: Arc<AtomicBool>,
+    /// Whether this node leads in `term`, as far as the admission agent knows.
+    pub is_leading: Arc<AtomicBool>,
+    /// Number of events in the worker's retry queue.
+    pub retrying_count: Arc<AtomicU64>,
     sequences: Arc<Mutex<Vec<Option<Sequence>>>>,
 }
 

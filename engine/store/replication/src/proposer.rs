@@ -6,12 +6,15 @@
 //! - **Overload**: the number of bytes in flight at the node is bounded. At the limit, the worker's feed fills up and
 //!   the worker pauses.
 //! - **Invariant**: an entry is proposed only in the term in which its events were claimed. Events that fail to commit
-//!   are returned to their node, unless they were too large.
+//!   are returned to their node, unless they were too large. An event never commits without those emitted for it.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use eventstream_cluster::Refused;
 use eventstream_cluster::driver::{Proposed, Request};
+use eventstream_core::acks::FROM_INPUT;
 use eventstream_core::memory::off_data_path;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
@@ -49,6 +52,9 @@ pub struct Proposer {
     first: u64,
     unanswered_bytes: usize,
     answers: Answers<u64, Proposed>,
+    /// Present if the last entry ends with emitted events, whose input is in a later one. Relaxed, because the raft
+    /// thread sets it itself, or receives the next request afterwards.
+    is_output_refused: Option<Arc<AtomicBool>>,
 }
 
 impl Proposer {
@@ -72,6 +78,7 @@ impl Proposer {
             first,
             unanswered_bytes,
             answers: Answers::new(waker),
+            is_output_refused: None,
         }
     }
 
@@ -108,17 +115,8 @@ impl Proposer {
             && let Some(batch) = self.feed.full.take()
         {
             for (records, events) in entries_of(batch.records(), self.entry_bytes_max) {
-                let promise = self.answers.promise(self.first + self.open.len() as u64);
-                let (bytes, term) = (records.len(), self.pipeline.term());
-                self.open.push_back(PendingEntry { events, bytes, outcome: None });
-                self.unanswered_bytes += bytes;
+                self.propose_entry(records, events);
                 count += events as usize;
-                let answer = Box::new(move |proposed| promise.keep(proposed));
-                let sequences = self.pipeline.sequences();
-                let receipt = (0..events).filter_map(|_| *sequences.get(self.ordinals.take()? as usize)?).collect();
-                let request = Request::Propose { term, records: records.to_vec(), events, receipt, answer };
-                // If the node has not started or its queue is full, the promise is dropped and the events are returned.
-                let _ = self.node.get().map(|handle| handle.ask(request));
             }
             self.feed.give_back(batch);
         }
@@ -126,6 +124,29 @@ impl Proposer {
         self.ordinals.release();
         self.feed.empty.publish();
         count
+    }
+
+    fn propose_entry(&mut self, records: &[u8], events: u32) {
+        let promise = self.answers.promise(self.first + self.open.len() as u64);
+        let (bytes, term) = (records.len(), self.pipeline.term());
+        self.open.push_back(PendingEntry { events, bytes, outcome: None });
+        self.unanswered_bytes += bytes;
+        let (sequences, mut last) = (self.pipeline.sequences(), 0);
+        let ordinals = (0..events).filter_map(|_| self.ordinals.take()).inspect(|ordinal| last = *ordinal);
+        let receipt = ordinals.filter_map(|ordinal| *sequences.get(ordinal as usize)?).collect();
+        let is_refused = (last == FROM_INPUT).then(Arc::<AtomicBool>::default);
+        let is_cancelled = std::mem::replace(&mut self.is_output_refused, is_refused.clone());
+        let answer = Box::new(move |proposed| {
+            if let (Proposed::Refused(_), Some(flag)) = (&proposed, is_refused) {
+                flag.store(true, Ordering::Relaxed);
+            }
+            promise.keep(proposed);
+        });
+        let request = Request::Propose { term, records: records.to_vec(), events, receipt, is_cancelled, answer };
+        // If the node has not started, the promise is dropped and the events are returned.
+        if let Some(Err(Request::Propose { answer, .. })) = self.node.get().map(|handle| handle.ask(request)) {
+            answer(Proposed::Refused(Refused::Busy));
+        }
     }
 }
 

@@ -10,6 +10,7 @@
 //!   retention       each stream's last retention limits and age clock
 //!   templates       the templates and options of flow exporters
 //!   senders         the senders of each input, with their totals and rhythms
+//!   topic-seed      the secret that assigns topics to workers
 //!   subscriptions/  positions of durable subscriptions and consumer groups
 //!   inventory/      the offsets and files that should exist
 //! ```

@@ -61,6 +61,7 @@ mod streams;
 #[cfg(test)]
 mod testing;
 pub mod topics;
+pub mod torn_writes;
 #[doc(hidden)]
 pub mod version;
 

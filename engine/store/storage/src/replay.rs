@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use eventstream_core::acks::{Ack, AcksWanted, Ended, REPLAY, REPLAY_UNCLAIMED};
+use eventstream_core::acks::{Ack, AckStatus, AcksWanted, Ended, REPLAY, REPLAY_UNCLAIMED};
 use eventstream_core::clock::{Nanos, unix_now};
 use eventstream_core::counters::{Counter, Counters};
 use eventstream_core::frame::{FLAG_ACK, LENGTH_BYTES, ParsedFrame, Parser, Shape};
@@ -312,6 +312,10 @@ impl Replayer {
             (Ended::Well, true) if of_group => self.status.kept += 1,
             (Ended::Well, duplicate) => {
                 *if duplicate { &mut self.status.duplicate } else { &mut self.status.processed } += 1;
+                self.removals.push_back(Removal { was, after: None });
+            }
+            (Ended::DeadLettered, false) if ack.told == AckStatus::DEAD_LETTERED_BY_LEADER => {
+                self.status.dead_lettered += 1;
                 self.removals.push_back(Removal { was, after: None });
             }
             (Ended::DeadLettered, false) => {

@@ -141,10 +141,15 @@ impl LiveProducer {
 
     /// Copies the event into the current batch if it may have subscribers.
     pub fn offer(&mut self, event: &Event, frames: &Frames) {
-        if !self.wants(frames.view(event).topic_bytes()) {
+        self.offer_frame(frames.view(event).topic_bytes(), frames.bytes(event), || frames.arrival_ns(event));
+    }
+
+    /// Like [`offer`](Self::offer), for a frame that need not be in a pool.
+    #[inline]
+    pub fn offer_frame(&mut self, topic: &[u8], body: &[u8], arrival_ns: impl FnOnce() -> u64) {
+        if !self.wants(topic) {
             return;
         }
-        let body = frames.bytes(event);
         let bytes = LENGTH_BYTES + DELIVERY_BYTES + printed_bytes(body);
         let fits = |batch: &Batch| batch.frames.capacity() - batch.frames.len() >= bytes;
         if self.current.as_ref().is_some_and(|batch| !fits(batch)) {
@@ -156,9 +161,9 @@ impl LiveProducer {
         let Some(batch) = self.current.as_mut().filter(|batch| fits(batch)) else {
             // Relaxed: this counter does not synchronize other data.
             self.overflowed.fetch_add(1, Ordering::Relaxed);
-            return self.missed.add(frames.view(event).topic_bytes());
+            return self.missed.add(topic);
         };
-        let received_ns = frames.arrival_ns(event).saturating_add_signed(self.to_unix);
+        let received_ns = arrival_ns().saturating_add_signed(self.to_unix);
         let origin = Origin { class: self.class, epoch: 0, offset: NO_OFFSET, received_ns };
         frames::event(&mut batch.frames, 0, 1, &origin, self.printer.body(body));
     }

@@ -19,6 +19,9 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("restart_lost_events", &[], "Events that the previous run lost while it handed over.", |all, out| {
         out.add(&[], all.report.restart.as_ref().map_or(0, |restart| restart.previous_run_lost_events));
     }),
+    gauge("restart_unsaved_handlers", &[], "1 if a previous handler did not save its state in time.", |all, out| {
+        out.add(&[], u8::from(all.report.restart.as_ref().is_some_and(|restart| restart.has_unsaved_handlers)));
+    }),
     counter(
         "datagrams_socket_restart_dropped",
         &[],

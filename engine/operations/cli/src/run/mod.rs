@@ -32,7 +32,8 @@ const LOG_TARGET: &str = "eventstream::run";
 
 /// Exit code of `eventstream run` when the ledger does not balance.
 const UNBALANCED: u8 = 1;
-/// Exit code of `eventstream run` when events were lost because event log writes were still failing at shutdown.
+/// Exit code of `eventstream run` when events were lost because event log writes were still failing at shutdown,
+/// or when a handler did not save its state in time.
 const LOST_AT_SHUTDOWN: u8 = 3;
 
 /// How long to wait at shutdown for the ledger to be read from standard output. This allows for a pager, without
@@ -126,7 +127,7 @@ fn run_configured(options: &RunOptions, config: &Config, handlers: SharedHandler
     if let Err(error) = raised {
         tracing::warn!(target: LOG_TARGET, %error, "cannot raise the open file limit; fewer TCP clients will be able to connect");
     }
-    let result = run_engine(options, config.clone(), handlers, &log, &privileges, bridges);
+    let result = run_engine(options, config.clone(), privileges.confine(handlers), &log, &privileges, bridges);
     log.print_rest();
     if let Err(message) = &result {
         log.error(&format!("eventstream: {message}"));
@@ -165,6 +166,7 @@ fn run_engine(
     Ok(match &report.ledger {
         ledger if !ledger.balanced => UNBALANCED,
         ledger if ledger.events.lost.contains_key(LostReason::LogDisk.name()) => LOST_AT_SHUTDOWN,
+        _ if !report.unfinished_threads.is_empty() => LOST_AT_SHUTDOWN,
         _ => 0,
     })
 }

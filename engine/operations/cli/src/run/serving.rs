@@ -86,7 +86,8 @@ impl Process<'_> {
             Ending::Shutdown => {
                 // Dropping the task removes the socket file. The HTTP interface stays, and reports the draining state.
                 stop(control_socket).await;
-                notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_stopping(timeout));
+                // The handlers have another timeout to save their state.
+                notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_stopping(2 * timeout));
                 return Ok(Outcome::Stopped(Box::new(notifier.during(|| engine.drain()).await?)));
             }
             Ending::Restart => {
@@ -97,8 +98,8 @@ impl Process<'_> {
             Ending::Takeover(successor) => Some(successor),
         };
         tracing::info!(target: LOG_TARGET, "handing the sockets over to the next process");
-        // The inputs, the clients, the cluster and the drain each have their own timeout.
-        notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_stopping(4 * timeout));
+        // The inputs, the clients, the cluster, the drain and the handlers each have their own timeout.
+        notifier.supervisor.iter_mut().for_each(|supervisor| supervisor.notify_stopping(5 * timeout));
         let closing = notifier.during(|| {
             let wanted =
                 successor.as_ref().map_or_else(WantedConnections::after_restart, Successor::wanted_connections);

@@ -8,7 +8,7 @@
 //!
 //! | thread | keeps | needed for |
 //! |---|---|---|
-//! | data threads, TLS, output | nothing | |
+//! | data threads, TLS, output, a handler factory | nothing | |
 //! | main, event log, subscribers | `CAP_DAC_OVERRIDE` and `CAP_CHOWN`, only if the engine runs as root and its files belong to another user | new log files, reloads, the report |
 //! | control | the same, plus any of [`FOR_PORTS`] and [`FOR_XDP`] that the process had, and `CAP_NET_RAW` with a UDP input | inputs added by a reload; reattaching to an interface, and restoring it at shutdown |
 //!
@@ -18,6 +18,7 @@
 //! but it could not open AF_XDP sockets over this process's memory. The retained capabilities are therefore kept to a
 //! minimum. A process running as root also owns root's files without any capability; use `process.user` to avoid that.
 
+mod factory;
 pub mod files;
 mod filter;
 pub mod user;
@@ -59,6 +60,8 @@ pub struct Privileges {
     foreign_file: Option<String>,
     has_xdp: bool,
     is_filtered: bool,
+    /// Number of privileged threads that the application had already started.
+    earlier_thread_count: usize,
     /// The restrictions that the kernel rejected, each with its error.
     refused: Mutex<BTreeMap<&'static str, String>>,
 }
@@ -98,6 +101,7 @@ impl Privileges {
             foreign_file: beyond.first().map(ToString::to_string),
             has_xdp,
             is_filtered: config.process.filter_system_calls,
+            earlier_thread_count: factory::privileged_thread_count(),
             refused: Mutex::default(),
         });
         let limiting = privileges.clone();
@@ -111,13 +115,17 @@ impl Privileges {
             ThreadWork::Files => self.files,
             ThreadWork::Control => self.control,
         };
-        self.note(CAPABILITIES, keep(kept));
-        self.note("gaining new privileges", set_no_new_privs(true).map_err(io::Error::from));
+        self.keep_only(kept);
         if self.is_filtered {
             let filter = filter::of(work).map_err(io::Error::other);
             let applied = filter.and_then(|filter| seccompiler::apply_filter(&filter).map_err(io::Error::other));
             self.note("system calls", applied);
         }
+    }
+
+    fn keep_only(&self, kept: CapabilitySet) {
+        self.note(CAPABILITIES, keep(kept));
+        self.note("gaining new privileges", set_no_new_privs(true).map_err(io::Error::from));
     }
 
     /// Records the error if the kernel did not allow a privilege to be dropped.
@@ -188,7 +196,16 @@ mod tests {
         let for_network = if has_xdp { FOR_PORTS | FOR_XDP } else { FOR_PORTS };
         let foreign_file = (!files.is_empty()).then(|| "write /data (storage.directory)".to_owned());
         let control = files | for_network & had;
-        Privileges { had, files, control, foreign_file, has_xdp, is_filtered: true, refused: Mutex::default() }
+        Privileges {
+            had,
+            files,
+            control,
+            foreign_file,
+            has_xdp,
+            is_filtered: true,
+            earlier_thread_count: 0,
+            refused: Mutex::default(),
+        }
     }
 
     #[test]

@@ -13,6 +13,7 @@
 //! A restart splits the start in two (`prepared`), and replaces the drain with a handover (`retired`).
 
 pub(crate) mod control;
+mod hash_seed;
 mod prepared;
 mod retired;
 mod run;

@@ -30,7 +30,7 @@ use super::wiring::napi::PinnedNapi;
 use super::wiring::nic::{open_nic, prepare_nic};
 use super::wiring::reserved::Reserved;
 use super::wiring::{self, Credentials, Resources, sources};
-use super::{Engine, EngineBuilder, EngineError, Run, check_multicast, wait_until};
+use super::{Engine, EngineBuilder, EngineError, Run, check_multicast, hash_seed, wait_until};
 use crate::topology::{Machine, Nic, Plan, PlanError};
 
 const LOG_TARGET: &str = "eventstream::engine";
@@ -188,7 +188,8 @@ impl<F: Handlers> PreparedEngine<F> {
         let got = Nic { queues: ready.iter().map(|ready| ready.queue).collect(), ..wanted };
         let plan = Plan::derive(&config, &machine, &got)?.with_jumbo_pools(&config, is_multi_buffer)?;
         let inherited_udp = descriptors.inherited_udp();
-        let run = Run::new(&config, plan, clock, descriptors, is_restart);
+        let seed = hash_seed::choose(previous.as_ref(), config.storage.directory.as_deref());
+        let run = Run::new(&config, plan, clock, descriptors, is_restart, seed);
         let resources = Resources { xsk: ready, is_multi_buffer, reserved, credentials, previous: previous.as_mut() };
         let mut built =
             wiring::paging(&config, &run.plan).scope(|| wiring::build(&config, &run, resources, handlers))?;

@@ -24,14 +24,22 @@ pub(crate) struct Run {
     pub data_directory: Option<PathBuf>,
     /// Whether this run inherited descriptors.
     pub is_restart: bool,
+    pub hash_seed: u64,
 }
 
 impl Run {
-    pub fn new(config: &Config, plan: Plan, clock: Clock, descriptors: Descriptors, is_restart: bool) -> Self {
+    pub fn new(
+        config: &Config,
+        plan: Plan,
+        clock: Clock,
+        descriptors: Descriptors,
+        is_restart: bool,
+        hash_seed: u64,
+    ) -> Self {
         let id = format!("{:016x}", RandomState::new().hash_one(Instant::now()));
         let [state, shedding] = [State::Running; 2].map(StateCell::new);
         let data_directory = config.storage.directory.clone();
-        Self { id, plan, clock, state, shedding, descriptors, data_directory, is_restart }
+        Self { id, plan, clock, state, shedding, descriptors, data_directory, is_restart, hash_seed }
     }
 
     /// Returns the more severe of the state that was set and the one that describes the shedding.

@@ -51,6 +51,9 @@ impl AckStatus {
     /// The event was not logged because this node lost leadership, or its disk failed during a restart. Used only
     /// between agents: a client gets no ack, and sends the event again when it reconnects.
     pub const RETURNED: Self = Self { status: 0, reason: 0 };
+    /// A replayed event has failed again, and the cluster's leader has stored its new dead letter. Used only between
+    /// agents.
+    pub const DEAD_LETTERED_BY_LEADER: Self = Self { status: Self::DEAD_LETTERED, reason: 0 };
 
     pub const fn dead_lettered(reason: DeadLetterReason) -> Self {
         Self { status: Self::DEAD_LETTERED, reason: reason.code() }
@@ -90,6 +93,11 @@ pub const REPLAY_UNCLAIMED: u32 = u32::MAX - 1;
 
 /// The connection number reserved for events forwarded by cluster nodes. These events are not replays.
 pub const FORWARDED: u32 = u32::MAX - 2;
+
+/// The ordinal reserved for an event that a handler emitted for the next input in the replicated log.
+pub const FROM_INPUT: u32 = u32::MAX;
+/// The ordinal reserved for an event that a handler emitted in a tick.
+pub const FROM_TICK: u32 = u32::MAX - 1;
 
 /// Whether the event was replayed from the dead letter queue.
 #[inline]

@@ -158,6 +158,8 @@ named! {
         EventsHandedOver = "events_handed_over",
         /// Events that the previous run could not write, and passed to this one.
         EventsInherited = "events_inherited",
+        /// Events that a handler emitted in a tick, or for an event that it completed.
+        EventsEmitted = "events_emitted",
         /// Payload bytes that the default handler has read.
         HandledBytes = "handled_bytes",
         /// Records appended to the event log.
@@ -323,6 +325,7 @@ scalars! {
     EVENTS_RETURNED = EventsReturned;
     EVENTS_HANDED_OVER = EventsHandedOver;
     EVENTS_INHERITED = EventsInherited;
+    EVENTS_EMITTED = EventsEmitted;
     HANDLED_BYTES = HandledBytes;
     LOG_RECORDS_APPENDED = LogRecordsAppended;
     LOG_BYTES_WRITTEN = LogBytesWritten;

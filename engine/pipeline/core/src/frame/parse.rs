@@ -90,7 +90,7 @@ pub struct Parser {
 }
 
 impl Parser {
-    /// Creates a parser. `hash_seed` is the per-process random seed, which all parsers and the topic table must share.
+    /// Creates a parser. `hash_seed` is the secret random seed, which all parsers and the topic table must share.
     pub fn new(limits: Limits, transport: Transport, max_priority: Priority, hash_seed: u64) -> Self {
         Self { limits, transport, max_priority, hash: TopicHash::new(hash_seed), ignored_flags: 0 }
     }
@@ -268,6 +268,20 @@ impl Parser {
     /// Hashes a topic in the same way as [`ParsedFrame::topic_hash`].
     pub fn topic_hash(&self, topic: &[u8]) -> u32 {
         self.hash.of(topic)
+    }
+
+    /// Validates the topic and the frame length of an event that has not been encoded yet.
+    #[inline]
+    #[doc(hidden)]
+    pub fn check_event(&self, topic: &[u8], length: usize) -> Result<(), MalformedReason> {
+        self.check_length(length.try_into().unwrap_or(u32::MAX))?;
+        match topic.len() {
+            0 => Err(MalformedReason::TopicEmpty),
+            length if length > self.limits.topic_bytes.into() => Err(MalformedReason::TopicLimit),
+            1..8 if topic.iter().all(|byte| (b','..0x80).contains(byte)) => Ok(()),
+            8.. if matches!(self.hash.of_end(topic, 0), Some((_, false))) => Ok(()),
+            _ => self.check_topic(topic).map(drop).map_err(|(reason, _)| reason),
+        }
     }
 
     #[inline]

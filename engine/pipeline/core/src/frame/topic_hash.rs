@@ -14,7 +14,7 @@ use crate::fold::fold;
 const LOWEST: u64 = u64::from_ne_bytes([b','; 8]);
 const HIGHS: u64 = 0x8080_8080_8080_8080;
 
-/// Per-process keys for the topic hash.
+/// Secret keys for the topic hash.
 #[derive(Clone, Debug)]
 pub(super) struct TopicHash {
     key: u64,

@@ -5,6 +5,7 @@
 //! and its wakeup eventfd, until the earliest deadline.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -245,6 +246,9 @@ impl Runner {
         let now = self.spec.clock.now();
         self.housekeeping(now);
         self.load.ended_ns.store(now, Ordering::Relaxed);
+        // Handlers save their state as they are dropped. A second panic during unwinding would abort the process.
+        let results = self.spec.agents.drain(..).map(|agent| catch_unwind(AssertUnwindSafe(|| drop(agent))));
+        results.fold(Ok(()), Result::and).unwrap_or_else(|panic| resume_unwind(panic));
     }
 
     /// Runs one round, depth first. Downstream agents run after each source that produced events, so each burst is

@@ -67,7 +67,7 @@ impl<H: Handler> Worker<H> {
     pub(super) fn succeed(&mut self, event: Event, token: Option<ClaimToken>) {
         let request = self.acks.request(&event, &self.spec.frames);
         match &mut self.logged {
-            Some(logged) => logged.append(self.spec.frames.bytes(&event), token, request),
+            Some(logged) => logged.append_input(self.spec.frames.bytes(&event), token, request),
             None => {
                 if let Some(outlet) = self.outlet.as_mut().filter(|outlet| outlet.is_wanted()) {
                     outlet.offer(&event, &self.spec.frames);

@@ -4,16 +4,22 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use eventstream_core::acks::{AckRequest, AckStatus};
+pub(super) use eventstream_core::acks::{FROM_INPUT, FROM_TICK};
 use eventstream_core::dedup::ClaimToken;
 use eventstream_core::memory::Event;
 use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, LostReason};
-use eventstream_storage::{FeedProgress, LogOutcome, LogProducer, OUTSTANDING_MAX};
+use eventstream_storage::{FeedProgress, LogOutcome, LogProducer, OUTSTANDING_MAX, feed_bytes};
 
 use super::Worker;
 use crate::burst::{BURST, Verdict};
+use crate::context::OUTBOX_BYTES;
+use crate::frame_queue::FrameQueue;
 use crate::handler::Handler;
+
+/// The tag of an input in the overflow queue. An emitted event is tagged with its origin.
+const INPUT: u32 = 0;
 
 /// A group of consecutive events that are waiting for the log writer. An event with a deduplication claim or an ack
 /// request is always in a group of its own.
@@ -41,18 +47,48 @@ pub(super) struct Logged {
     /// Start time of the last duty cycle.
     now: Nanos,
     /// The ring that reports the ack ordinal of each appended record. Only the replication worker has one, and all of
-    /// its events request an ack.
+    /// its inputs request an ack. For an emitted event, it reports the origin.
     pub(super) ordinals: Option<spsc::Producer<u32>>,
+    overflow: Overflow,
+}
+
+/// Emitted events for which the feed had no capacity, and the rest of their burst.
+#[derive(Default)]
+struct Overflow {
+    frames: FrameQueue,
+    count: usize,
+    /// The claim and the ack request of each input among the frames.
+    inputs: VecDeque<(Option<ClaimToken>, Option<AckRequest>)>,
+}
+
+impl Overflow {
+    #[cold]
+    fn push(&mut self, tag: u32, body: &[u8]) {
+        self.frames.push(tag, [body]);
+        self.count += 1;
+    }
 }
 
 impl Logged {
     pub(super) fn new(producer: LogProducer) -> Self {
         let unsettled = VecDeque::with_capacity(OUTSTANDING_MAX + BURST);
-        Self { progress: producer.progress(), producer, unsettled, count: 0, awaited: 0, now: 0, ordinals: None }
+        let (progress, overflow) = (producer.progress(), Overflow::default());
+        Self { progress, producer, unsettled, count: 0, awaited: 0, now: 0, ordinals: None, overflow }
+    }
+
+    /// Allocates space for a full outbox and a burst of inputs, which is never larger than the feed.
+    pub(super) fn allow_emitting(&mut self, frame_bytes: usize) {
+        let frames = FrameQueue::with_capacity(OUTBOX_BYTES + feed_bytes(frame_bytes));
+        self.overflow = Overflow { frames, count: 0, inputs: VecDeque::with_capacity(BURST) };
+    }
+
+    #[inline]
+    pub(super) fn has_overflow(&self) -> bool {
+        self.overflow.count > 0
     }
 
     pub(super) fn len(&self) -> usize {
-        self.count
+        self.count + self.overflow.count
     }
 
     /// Returns how many of these events the log producer has capacity for.
@@ -60,8 +96,9 @@ impl Logged {
         self.producer.fits(events.map(Event::length))
     }
 
+    #[inline]
     pub(super) fn has_room(&mut self) -> bool {
-        self.producer.has_room()
+        !self.has_overflow() && self.producer.has_room()
     }
 
     /// Tells the dispatchers that the worker is waiting for the log, unless an event of any size fits.
@@ -71,17 +108,61 @@ impl Logged {
         }
     }
 
-    pub(super) fn append(&mut self, body: &[u8], token: Option<ClaimToken>, request: Option<AckRequest>) {
-        if request.is_some() {
+    /// Appends an emitted event. It leaves the feed's spare batch to the inputs that [`fits`](Self::fits) has counted.
+    #[inline]
+    pub(super) fn append_emitted(&mut self, body: &[u8], origin: u32) {
+        if !self.has_room() {
+            return self.overflow.push(origin, body);
+        }
+        self.producer.append(body, None);
+        self.report_ordinal(origin);
+        self.push(Unsettled { count: 1, token: None, request: None });
+    }
+
+    /// Appends an event that may follow emitted ones.
+    #[inline]
+    pub(super) fn append_input(&mut self, body: &[u8], token: Option<ClaimToken>, request: Option<AckRequest>) {
+        if !self.has_overflow() {
+            return self.append(body, token, request);
+        }
+        self.overflow.push(INPUT, body);
+        self.overflow.inputs.push_back((token, request));
+    }
+
+    /// Moves events from the overflow queue to the feed while they fit, and returns their number.
+    #[cold]
+    fn append_overflow(&mut self) -> usize {
+        let (mut overflow, mut count) = (std::mem::take(&mut self.overflow), 0);
+        while let Some((tag, body)) = overflow.frames.take_if(|_| self.has_room()) {
+            match overflow.inputs.pop_front_if(|_| tag == INPUT) {
+                Some((token, request)) => self.append(body, token, request),
+                None => self.append_emitted(body, tag),
+            }
+            count += 1;
+        }
+        if overflow.frames.is_empty() {
+            overflow.frames.truncate(0);
+        }
+        self.overflow = Overflow { count: overflow.count - count, ..overflow };
+        count
+    }
+
+    #[inline]
+    fn report_ordinal(&mut self, ordinal: u32) {
+        if let Some(ordinals) = &mut self.ordinals {
+            let pushed = ordinals.push(ordinal);
+            debug_assert!(pushed.is_ok(), "the ring can hold all events in flight");
+            ordinals.publish();
+        }
+    }
+
+    fn append(&mut self, body: &[u8], token: Option<ClaimToken>, request: Option<AckRequest>) {
+        if let Some(request) = &request {
+            self.report_ordinal(request.ordinal());
             self.awaited += 1;
             self.progress.set_awaited(self.progress.appended(), true);
         }
         self.producer.append(body, request.as_ref().and_then(AckRequest::replayed));
-        if let (Some(ordinals), Some(request)) = (&mut self.ordinals, &request) {
-            let pushed = ordinals.push(request.ordinal());
-            debug_assert!(pushed.is_ok(), "the ring can hold all events in flight");
-            ordinals.publish();
-        }
         self.push(Unsettled { count: 1, token, request });
     }
 
@@ -112,7 +193,7 @@ impl Logged {
 
     pub(super) fn publish(&mut self, now: Nanos) {
         self.now = now;
-        self.producer.publish_when_due(now, self.awaited > 0);
+        self.producer.publish_when_due(now, self.awaited + self.overflow.count > 0);
     }
 
     /// Returns the time by which the worker must run again.
@@ -138,7 +219,7 @@ impl Logged {
 }
 
 impl<H: Handler> Worker<H> {
-    /// Completes the events whose outcome the log writer has reported, and returns how many there were.
+    /// Completes the events whose outcome the log writer has reported, and refills the feed. Returns the work done.
     pub(super) fn settle_logged(&mut self) -> usize {
         let mut count = 0;
         while let Some(settled) = self.logged.as_mut().and_then(|logged| logged.producer.take_settled()) {
@@ -146,10 +227,10 @@ impl<H: Handler> Worker<H> {
             while let Some(next) = self.logged.as_mut().filter(|_| left > 0).and_then(|logged| logged.take(left)) {
                 left -= next.count;
                 match settled.kept {
-                    LogOutcome::Durable if self.is_replicated => {
+                    LogOutcome::Durable if self.replicated.is_some() => {
                         self.record_success(next.count, next.token, next.request, AckStatus::REPLICATED);
                     }
-                    LogOutcome::GivenUp if self.is_replicated => self.returned(next),
+                    LogOutcome::GivenUp if self.replicated.is_some() => self.returned(next),
                     LogOutcome::Durable => {
                         self.record_success(next.count, next.token, next.request, AckStatus::DURABLE)
                     }
@@ -170,7 +251,7 @@ impl<H: Handler> Worker<H> {
         {
             logged.producer.release();
         }
-        count
+        count + self.logged.as_mut().filter(|logged| logged.has_overflow()).map_or(0, Logged::append_overflow)
     }
 
     /// Sends events that this node could not log back to the nodes that forwarded them. Those nodes resend the events
@@ -219,11 +300,13 @@ impl<H: Handler> Worker<H> {
         if self.burst.may_request_ack && self.burst.duplicates > 0 {
             self.acknowledge_burst(ring, count, false);
         }
-        let Self { spec, burst, acks, logged, waits, .. } = self;
+        let Self { spec, burst, acks, logged, waits, outbox, counters, .. } = self;
+        let emitted = &mut outbox.get_mut().frames;
+        let has_emitted = !emitted.is_empty();
         let Some(logged) = logged else { return };
         burst.tokens.sort_unstable_by_key(|(index, _)| *index);
         let events = spec.rings[ring].peek(0..count);
-        if burst.tokens.is_empty() && !burst.may_request_ack && burst.duplicates == 0 {
+        if burst.tokens.is_empty() && !burst.may_request_ack && burst.duplicates == 0 && !has_emitted {
             logged.append_bare(events.map(|event| spec.frames.bytes(event)));
         } else {
             let mut tokens = burst.tokens.drain(..).peekable();
@@ -232,8 +315,13 @@ impl<H: Handler> Worker<H> {
             {
                 let token = tokens.next_if(|(of, _)| *of as usize == index).map(|(_, token)| token);
                 let request = if burst.may_request_ack { acks.request(event, &spec.frames) } else { None };
-                logged.append(spec.frames.bytes(event), token, request);
+                while has_emitted && let Some((_, frame)) = emitted.take_if(|input| input as usize == index) {
+                    counters.add(Counter::EVENTS_EMITTED, 1);
+                    logged.append_emitted(frame, FROM_INPUT);
+                }
+                logged.append_input(spec.frames.bytes(event), token, request);
             }
+            emitted.truncate(0);
         }
         logged.checksum_bodies();
         super::release(&mut spec.rings[ring], count, &spec.frames, waits, started);

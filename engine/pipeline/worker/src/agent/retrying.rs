@@ -1,6 +1,7 @@
 //! Schedules and runs a worker's retries, and holds back the events that are ordered after them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
 
 use eventstream_core::dedup::ClaimToken;
 use eventstream_core::memory::Event;
@@ -8,11 +9,12 @@ use eventstream_core::runtime::State;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason};
 
-use super::{Worker, verdict_of};
+use super::{FROM_INPUT, Worker, verdict_of};
 use crate::backlog::BacklogSlot;
-use crate::burst::{BURST, Verdict};
+use crate::burst::Verdict;
+use crate::context::HandlerContext;
 use crate::handler::{EventView, Handler, Outcome};
-use crate::retry::RetryEntry;
+use crate::retry::{RetryEntry, RetrySchedule};
 
 impl<H: Handler> Worker<H> {
     #[cold]
@@ -47,20 +49,38 @@ impl<H: Handler> Worker<H> {
                     Err(token) => self.dead_letter(event, token, DeadLetterReason::RetryOverflow, now),
                 }
             }
-            _ => match self.call(&event, 1) {
+            _ => match self.call(&event, 1, now) {
                 Verdict::Retry => self.retry(event, token, now),
                 verdict => self.end(event, token, verdict, now),
             },
         }
     }
 
-    /// Runs the retries that are due. While draining, all remaining attempts run without backoff.
+    pub(super) fn retry_schedules(&mut self) -> impl Iterator<Item = &mut RetrySchedule> {
+        let of_windows = self.spec.windows.iter_mut().map(|windows| &mut windows.retry);
+        self.spec.retries.iter_mut().map(|retries| &mut retries.schedule).chain(of_windows)
+    }
+
+    /// Returns whether retries must run now. A shutdown runs all remaining attempts at once. A restart keeps the
+    /// backoff until its deadline, and then gives each event one last attempt.
+    pub(super) fn skips_backoff(&mut self, now: Nanos) -> bool {
+        if self.spec.state.get() != State::Draining {
+            return false;
+        }
+        let deadline_ns = self.retry_times.deadline_ns.load(Ordering::Relaxed);
+        if (1..=now).contains(&deadline_ns) {
+            self.retry_schedules().for_each(|schedule| schedule.policy.max_attempts = 1);
+        }
+        now >= deadline_ns
+    }
+
+    /// Runs the retries that are due.
     pub(super) fn run_retries(&mut self, now: Nanos) -> usize {
-        let draining = self.spec.state.get() == State::Draining;
+        let skips_backoff = self.skips_backoff(now);
         let mut count = 0;
-        while count < BURST && self.can_end() {
+        while count < self.pace.burst() && self.can_end() {
             let Some(retries) = &mut self.spec.retries else { break };
-            let due = if draining { retries.take_next() } else { retries.take_due(now) };
+            let due = if skips_backoff { retries.take_next() } else { retries.take_due(now) };
             let Some((place, waiting)) = due else { break };
             self.attempt(place, waiting, now);
             count += 1;
@@ -70,7 +90,7 @@ impl<H: Handler> Worker<H> {
 
     fn attempt(&mut self, place: BacklogSlot, mut waiting: RetryEntry, now: Nanos) {
         waiting.attempts += 1;
-        let mut verdict = self.call(&waiting.event, waiting.attempts);
+        let mut verdict = self.call(&waiting.event, waiting.attempts, now);
         let Some(retries) = &mut self.spec.retries else { return };
         if let Verdict::Retry = verdict {
             self.counters.add(Counter::HANDLER_RETRIES, 1);
@@ -84,11 +104,14 @@ impl<H: Handler> Worker<H> {
     }
 
     /// Calls the handler with a single event.
-    fn call(&mut self, event: &Event, attempt: u32) -> Verdict {
-        let spec = &mut self.spec;
+    fn call(&mut self, event: &Event, attempt: u32, now: Nanos) -> Verdict {
+        let (spec, outbox) = (&mut self.spec, self.outbox.get_mut());
+        let start = outbox.begin(now);
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            spec.handler.handle(&EventView::new(&spec.frames, event, spec.class, attempt), true)
+            let view = EventView::new(&spec.frames, event, spec.class, attempt);
+            spec.handler.handle_with(&view, &mut HandlerContext::new(outbox, &view, 0, true))
         }));
+        self.emit_since(start, FROM_INPUT, now, |_, _| matches!(outcome, Ok(Outcome::Done)));
         match outcome {
             Ok(Outcome::Reject(text)) => self.rejected(text),
             Ok(outcome) => verdict_of(outcome, self.spec.retries.is_some()),

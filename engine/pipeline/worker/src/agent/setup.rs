@@ -1,18 +1,49 @@
 //! Builds a worker, and hands out its gauges. None of this depends on the handler, which can be added last.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use eventstream_core::acks::AckSender;
-use eventstream_core::frame::Class;
+use eventstream_core::frame::{Class, Limits};
 use eventstream_core::memory::Releaser;
 use eventstream_core::queue::spsc;
+use eventstream_core::runtime::clock::Nanos;
 use eventstream_dispatch::trace::Probe;
-use eventstream_metrics::{Counters, Spans};
-use eventstream_storage::StreamAnswers;
+use eventstream_metrics::{Counter, CounterBlock, Counters, Spans};
+use eventstream_storage::{StreamAnswers, TopicFilter};
 use eventstream_subscribe::LiveProducer;
 
-use super::{Acks, Burst, Logged, Pace, RetryQueue, Waits, Worker, WorkerSpec};
+use super::replicated::{self, Replicated};
+use super::{Acks, Burst, Logged, Pace, RetryQueue, RetryTimes, Waits, Worker, WorkerSpec};
+use crate::burst::BURST;
+use crate::context::{Outbox, Streams};
+
+/// The settings that only an application's handlers need.
+#[doc(hidden)]
+pub struct Application {
+    pub limits: Limits,
+    /// The topics of each named stream.
+    pub streams: Vec<Vec<TopicFilter>>,
+    pub replicated: Vec<TopicFilter>,
+    /// The address at which the engine accepts publishers.
+    pub address: Option<SocketAddr>,
+}
+
+/// Lets the control thread measure how quickly a queue of events is handled.
+#[doc(hidden)]
+pub struct QueueGauge {
+    pub name: String,
+    pub waiting: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// Counts the events that have left the queue.
+    pub counter: (Arc<CounterBlock>, Counter),
+}
+
+impl QueueGauge {
+    pub fn completed(&self) -> u64 {
+        self.counter.0.get(self.counter.1)
+    }
+}
 
 impl<H> Worker<H> {
     pub fn new(mut spec: WorkerSpec<H>) -> Self {
@@ -22,12 +53,16 @@ impl<H> Worker<H> {
             waits: Waits::new(&spec.clock),
             releaser: Releaser::new(spec.frames.clone()),
             burst: Burst::new(),
-            pace: Pace::new(),
+            pace: Pace::new(BURST),
             acks: Acks::new(acks, spec.claimer.is_some(), spec.done),
             logged: spec.log.take().map(Logged::new),
             outlet: None,
             probe: None,
-            is_replicated: false,
+            replicated: None,
+            outbox: Outbox::closed().into(),
+            tick_ns: Nanos::MAX,
+            retry_times: Arc::default(),
+            own_address: None,
             held: Arc::default(),
             lag_ns: Arc::default(),
             busy_ns: Arc::default(),
@@ -83,11 +118,44 @@ impl<H> Worker<H> {
 
     /// Marks this worker as writing to the cluster's replicated log.
     /// `ordinals` receives the ack ordinal of each record.
-    pub fn replicated(mut self, ordinals: spsc::Producer<u32>) -> Self {
+    pub fn replicated(
+        mut self,
+        ordinals: spsc::Producer<u32>,
+        is_leading: Arc<AtomicBool>,
+        retrying_count: Arc<AtomicU64>,
+    ) -> Self {
         if let Some(logged) = &mut self.logged {
             logged.ordinals = Some(ordinals);
         }
-        Self { is_replicated: true, ..self }
+        Self { replicated: Some(Replicated { is_leading, retrying_count }), ..self }
+    }
+
+    /// Prepares the worker for an application's handler, which may emit and publish. Call this last.
+    pub fn for_application(mut self, application: &Application) -> Self {
+        let (limits, is_replicated) = (application.limits, self.replicated.is_some());
+        let named = if self.logged.is_some() && !is_replicated { application.streams.clone() } else { Vec::new() };
+        let streams = Some(Streams { named, replicated: application.replicated.clone(), is_replicated })
+            .filter(|streams| streams.named.len() + streams.replicated.len() > 0);
+        self.logged.iter_mut().for_each(|logged| logged.allow_emitting(limits.frame_bytes as usize));
+        Self {
+            outbox: Outbox::new(self.spec.class, limits, streams).into(),
+            pace: Pace::new(if is_replicated { replicated::BURST_MAX } else { BURST }),
+            own_address: application.address,
+            ..self
+        }
+    }
+
+    pub fn queue_gauge(&self) -> QueueGauge {
+        let depths: Vec<_> = self.spec.rings.iter().map(spsc::Consumer::depth).collect();
+        QueueGauge {
+            name: format!("the worker {}", self.spec.name),
+            waiting: Box::new(move || depths.iter().map(spsc::Depth::len).sum()),
+            counter: (self.counters.block(), Counter::taken(self.spec.class)),
+        }
+    }
+
+    pub fn retry_times(&self) -> Arc<RetryTimes> {
+        self.retry_times.clone()
     }
 
     /// Sets the probe that traces the events marked by dispatchers.
@@ -125,7 +193,11 @@ impl Worker<()> {
             logged: self.logged,
             outlet: self.outlet,
             probe: self.probe,
-            is_replicated: self.is_replicated,
+            replicated: self.replicated,
+            outbox: self.outbox,
+            tick_ns: self.tick_ns,
+            retry_times: self.retry_times,
+            own_address: self.own_address,
             held: self.held,
             lag_ns: self.lag_ns,
             busy_ns: self.busy_ns,

@@ -10,7 +10,7 @@ use eventstream_core::runtime::State;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason};
 
-use super::{BURSTS, Worker};
+use super::{BURSTS, FROM_INPUT, Worker};
 use crate::backlog::BacklogSlot;
 use crate::burst::{BURST, Verdict};
 use crate::handler::Handler;
@@ -55,7 +55,8 @@ impl<H: Handler> Worker<H> {
         if windows.is_blocked(event.topic()) {
             return self.dead_letter(event, token, DeadLetterReason::RetryOverflow, now);
         }
-        let (progress, handler) = (Progress::default(), &mut self.spec.handler);
+        let start = self.outbox.get_mut().begin(now);
+        let (progress, handler) = (Progress::new(&self.outbox), &mut self.spec.handler);
         let view = windows.single_view(event, &self.spec.frames, self.spec.class, &progress);
         let answer = catch_unwind(AssertUnwindSafe(|| handler.handle_window(&view)));
         let Some((event, its_own)) = windows.take_single() else { return };
@@ -75,17 +76,19 @@ impl<H: Handler> Worker<H> {
         };
         self.counters.add(Counter::HANDLER_RETRIES, u64::from(outcome == WindowEventOutcome::Retry));
         self.counters.add(Counter::HANDLER_PANICS, u64::from(outcome == WindowEventOutcome::Panicked));
+        self.emit_since(start, FROM_INPUT, now, |_, _| outcome == WindowEventOutcome::Done);
         self.end(event, token, verdict, now);
     }
 
     /// Handles the windows that are due or, while draining, all windows.
     pub(super) fn run_windows(&mut self, now: Nanos) -> usize {
         let draining = self.spec.state.get() == State::Draining;
+        let skips_backoff = draining && self.skips_backoff(now);
         let (mut work, began) = (0, self.spec.clock.now());
         // Use the same time budget as for bursts, so that other agents are not starved.
         while work < BURST * BURSTS && self.spec.clock.now().saturating_sub(began) <= CYCLE_NS {
             let Some(windows) = &mut self.spec.windows else { break };
-            if let Some((place, window)) = windows.take_waiting(now, draining) {
+            if let Some((place, window)) = windows.take_waiting(now, skips_backoff) {
                 work += windows.count(window).max(1) as usize;
                 self.handle_window(window, Some(place), now);
                 if !self.can_end() {
@@ -125,8 +128,9 @@ impl<H: Handler> Worker<H> {
 
     /// Calls the handler for a window if that has not happened yet, and completes the events that have a final outcome.
     fn handle_window(&mut self, window: u32, place: Option<BacklogSlot>, now: Nanos) {
-        if self.spec.windows.as_ref().is_some_and(|windows| !windows.is_ending(window)) {
-            self.call_with_window(window);
+        // Without space for its output, the window is interrupted before the call.
+        if self.can_emit() {
+            self.call_with_window(window, now);
         }
         // The last event that stays in the window. The search for completed events resumes after it.
         let mut kept = NONE;
@@ -156,24 +160,23 @@ impl<H: Handler> Worker<H> {
 
     /// Calls the handler until every event in the window has an outcome. A panic while handling a single event only
     /// fails that event.
-    fn call_with_window(&mut self, window: u32) {
-        let Some(windows) = &mut self.spec.windows else { return };
-        let progress = Progress::default();
-        let answer = loop {
+    fn call_with_window(&mut self, window: u32, now: Nanos) {
+        let start = self.outbox.get_mut().begin(now);
+        while let Some(windows) = self.spec.windows.as_mut().filter(|windows| !windows.is_ending(window)) {
+            let (progress, handler) = (Progress::new(&self.outbox), &mut self.spec.handler);
             let view = windows.view(window, &self.spec.frames, self.spec.class, &progress);
-            let handler = &mut self.spec.handler;
-            match catch_unwind(AssertUnwindSafe(|| handler.handle_window(&view))) {
-                Ok(answer) => break WindowEventOutcome::from(answer),
+            let answer = match catch_unwind(AssertUnwindSafe(|| handler.handle_window(&view))) {
+                Ok(answer) => Some(WindowEventOutcome::from(answer)),
                 Err(_) => {
                     self.counters.add(Counter::HANDLER_PANICS, 1);
-                    if !windows.mark_panicked(window, &progress) {
-                        break WindowEventOutcome::Done;
-                    }
+                    (!windows.mark_panicked(window, &progress)).then_some(WindowEventOutcome::Done)
                 }
+            };
+            if let Some(answer) = answer {
+                self.counters.add(Counter::HANDLER_RETRIES, windows.apply_outcome(window, answer, &progress));
             }
-        };
-        let retries = windows.apply_outcome(window, answer, &progress);
-        self.counters.add(Counter::HANDLER_RETRIES, retries);
+            self.emit_since(start, FROM_INPUT, now, |spec, entry| spec.windows.iter().any(|all| all.is_done(entry)));
+        }
     }
 }
 

@@ -32,6 +32,7 @@ use std::net::TcpListener;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -103,8 +104,16 @@ pub enum Request {
     Release { term: u64, ids: Vec<EventId> },
     /// See [`Node::logged`].
     Logged { events: Sequence, answer: Answer<Option<Vec<bool>>> },
-    /// See [`Node::propose_forwarded`]. The response is sent once the entry's outcome is known.
-    Propose { term: u64, records: Vec<u8>, events: u32, receipt: Receipt, answer: Answer<Proposed> },
+    /// See [`Node::propose_forwarded`]. The response is sent once the entry's outcome is known. A refusal is sent
+    /// before the next request is served, so its response can set `is_cancelled` for an entry that depends on it.
+    Propose {
+        term: u64,
+        records: Vec<u8>,
+        events: u32,
+        receipt: Receipt,
+        is_cancelled: Option<Arc<AtomicBool>>,
+        answer: Answer<Proposed>,
+    },
     /// See [`Node::propose_change`], which also explains when a removed node may be shut down.
     Change { change: Change, answer: Answer<Proposed> },
     /// See [`Node::propose_position`].

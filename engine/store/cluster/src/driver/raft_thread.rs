@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -193,7 +194,10 @@ impl<R: Records> RaftThread<R> {
             }
             Request::Release { term, ids } => ids.iter().for_each(|id| self.node.release(term, id)),
             Request::Logged { events, answer } => answer(self.node.logged(events)),
-            Request::Propose { term, records, events, receipt, answer } => {
+            Request::Propose { is_cancelled: Some(flag), answer, .. } if flag.load(Ordering::Relaxed) => {
+                answer(Proposed::Refused(Refused::Busy));
+            }
+            Request::Propose { term, records, events, receipt, answer, .. } => {
                 let proposed = self.node.propose_forwarded(self.clock.now_ns(), term, records, events, &receipt);
                 return self.answer_later(proposed, answer);
             }

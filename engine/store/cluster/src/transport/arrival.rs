@@ -16,6 +16,8 @@ pub struct Arrival {
     pub at: Instant,
     /// See [`Age::log_time_ns`].
     pub log_time_ns: u64,
+    /// Set unless the events are replays of dead letters that failed. Older nodes never set it.
+    pub is_first_delivery: bool,
 }
 
 impl Arrival {
@@ -26,7 +28,7 @@ impl Arrival {
     /// Converts the arrival to its wire format, for a call that started at `begun`.
     pub(super) fn to_wire(self, begun: Instant) -> Waited {
         let Age { waited_ns, log_time_ns } = self.age();
-        Waited { waited_ns, sent_ns: nanos(begun.elapsed()), log_time_ns }
+        Waited { waited_ns, sent_ns: nanos(begun.elapsed()), log_time_ns, is_first_delivery: self.is_first_delivery }
     }
 }
 
@@ -55,7 +57,8 @@ impl Transit {
         (self.offset_ns, self.last_ns) = (difference_ns.min(self.offset_ns + i128::from(drift_ns)), received_ns);
         let transit_ns = u64::try_from(difference_ns - self.offset_ns).unwrap_or(u64::MAX);
         let age = Duration::from_nanos(waited.waited_ns.saturating_add(transit_ns));
-        Arrival { at: now.checked_sub(age).unwrap_or(self.begun), log_time_ns: waited.log_time_ns }
+        let Waited { log_time_ns, is_first_delivery, .. } = *waited;
+        Arrival { at: now.checked_sub(age).unwrap_or(self.begun), log_time_ns, is_first_delivery }
     }
 }
 
@@ -68,7 +71,7 @@ mod tests {
         let begun = Instant::now();
         let mut transit = Transit::new(begun);
         let mut age_s = |sent_s: u64, received_s| {
-            let waited = Waited { waited_ns: 2_000_000_000, sent_ns: sent_s * 1_000_000_000, log_time_ns: 0 };
+            let waited = Waited { waited_ns: 2_000_000_000, sent_ns: sent_s * 1_000_000_000, ..Waited::default() };
             let now = begun + Duration::from_secs(received_s);
             (now - transit.arrival(&waited, now).at).as_secs_f64().round()
         };

@@ -90,6 +90,8 @@ struct Unacknowledged {
     first: u64,
     /// Pending batches. `None` marks a batch that was acknowledged out of order.
     batches: VecDeque<Option<PendingBatch>>,
+    /// Number of those marks. They take no capacity, so that a batch with a retry does not stop the later ones.
+    overtaking: usize,
     /// Number of pending batches already sent in the current call.
     sent: usize,
     /// This node, its run, and the number of its next event without an id.
@@ -100,7 +102,7 @@ impl Unacknowledged {
     /// Renumbers the remaining batches from zero, so that a new call resends all of them.
     fn begin_call(&mut self) {
         self.batches.retain(Option::is_some);
-        (self.first, self.sent) = (0, 0);
+        (self.first, self.sent, self.overtaking) = (0, 0, 0);
     }
 
     fn push(&mut self, mut batch: PendingBatch) {
@@ -110,7 +112,7 @@ impl Unacknowledged {
     }
 
     fn has_room(&self) -> bool {
-        self.batches.len() < UNACKNOWLEDGED_MAX
+        self.batches.len() - self.overtaking < UNACKNOWLEDGED_MAX
     }
 
     /// Returns the next batch for the call that began at `begun`.
@@ -128,8 +130,9 @@ impl Unacknowledged {
     fn take(&mut self, number: u64) -> Option<PendingBatch> {
         let at = usize::try_from(number.checked_sub(self.first)?).ok().filter(|at| *at < self.sent)?;
         let answered = self.batches.get_mut(at)?.take();
+        self.overtaking += usize::from(answered.is_some());
         while self.batches.pop_front_if(|first| first.is_none()).is_some() {
-            (self.first, self.sent) = (self.first + 1, self.sent - 1);
+            (self.first, self.sent, self.overtaking) = (self.first + 1, self.sent - 1, self.overtaking - 1);
         }
         answered
     }
@@ -213,7 +216,7 @@ mod tests {
     use super::*;
 
     fn waiting(name: &'static str) -> Option<PendingBatch> {
-        let arrival = Arrival { at: Instant::now(), log_time_ns: 0 };
+        let arrival = Arrival { at: Instant::now(), log_time_ns: 0, is_first_delivery: true };
         let (events, numbering) =
             (Bytes::from_static(name.as_bytes()), Numbering { count: 10, ..Numbering::default() });
         Some(PendingBatch { events, numbering, arrival, answer: Box::new(|_| {}) })

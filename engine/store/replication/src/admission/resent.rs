@@ -28,7 +28,7 @@ impl Admission {
                 continue;
             }
             self.open[at].receipt_check = ReceiptCheck::Requested;
-            let promise = self.receipts.promise(self.first + at as u64);
+            let promise = self.receipts.promise(self.open[at].number);
             // If the node's queue is full, the promise is dropped and the batch is returned.
             let _ = handle.ask(Request::Logged { events, answer: Box::new(move |logged| promise.keep(logged)) });
         }
@@ -38,7 +38,7 @@ impl Admission {
     pub(super) fn process_receipts(&mut self) -> usize {
         let mut count = 0;
         while let Ok((number, logged)) = self.receipts.receiver.try_recv() {
-            let at = number.checked_sub(self.first).map_or(usize::MAX, |at| at as usize);
+            let at = self.index_of(number);
             let Some(batch) = self.open.get_mut(at).filter(|batch| batch.forwarded.is_some()) else { continue };
             let Some(logged) = logged.flatten() else {
                 self.return_batch(at);

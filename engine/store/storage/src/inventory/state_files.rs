@@ -25,12 +25,15 @@ const TEMPLATES: &str = "templates";
 pub const INPUT_STATE: &str = "input-state";
 /// The file with the active alerts, and with those of their events that may not be in the log.
 pub const ALERTS: &str = "alerts";
+/// The file with the seed of the topic hash, which only an engine with an application's handlers writes.
+pub const TOPIC_SEED: &str = "topic-seed";
 /// The files that the engine cannot rebuild.
-pub(crate) const IRREPLACEABLE: [&str; 9] =
-    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, INPUT_STATE, ALERTS, RUNS];
+pub(crate) const IRREPLACEABLE: [&str; 10] =
+    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, INPUT_STATE, ALERTS, RUNS, TOPIC_SEED];
 /// The files that a backup captures together, in the order in which it must read them. The engine
 /// moves entries from `added` to `positions`.
-pub(crate) const NAMES: [&str; 8] = [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, RETENTION, ACCEPTED];
+pub(crate) const NAMES: [&str; 9] =
+    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, RETENTION, ACCEPTED, TOPIC_SEED];
 pub(crate) const LOST_FILES: &str = "lost-files";
 
 pub(crate) const UNREADABLE: &str = "cannot be read";

@@ -175,6 +175,7 @@ impl ControlPlane {
 
     /// Stops without draining.
     pub fn abandon(&self) {
-        self.lock().pipeline.abandon(self);
+        let guarded = &mut *self.lock();
+        guarded.pipeline.abandon(self, guarded.config.drain.timeout);
     }
 }

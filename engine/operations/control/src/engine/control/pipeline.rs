@@ -69,12 +69,12 @@ impl Pipeline {
         }
         // The stages drain in order. An agent's gauges lag behind its rings, so check again after every agent has
         // published its counters.
-        let mut is_log_behind = false;
+        let mut is_extended = run.descriptors.is_handed_over() && observers.handlers.are_custom();
         let ended = loop {
             let seemed_empty = wait_until(left(), || {
-                is_log_behind |= observers.is_log_awaited();
+                is_extended |= observers.is_log_awaited();
                 is_quiescent(observers)
-            }) || (is_log_behind && wait_for_log(observers));
+            }) || (is_extended && wait_for_progress(observers));
             self.runners.wait_for_counters(left().max(Duration::from_millis(250)));
             if is_quiescent(observers) || left().is_zero() {
                 break seemed_empty;
@@ -84,7 +84,7 @@ impl Pipeline {
         self.interface.detach();
         let gap_timeout = run.descriptors.is_handed_over().then_some(GAP_FLUSH_TIMEOUT);
         services.subscriptions.iter().zip(gap_timeout).for_each(|(link, timeout)| link.set_close_timeout(timeout));
-        self.stop_runners(observers);
+        self.stop_runners(observers, timeout);
         self.background.tls.iter_mut().for_each(|tls| tls.end(gap_timeout.unwrap_or(TLS_FLUSH_TIMEOUT)));
         self.inputs.handshakes.stop();
         if let Some(exporter) = self.background.exporter.take() {
@@ -101,10 +101,10 @@ impl Pipeline {
         all_ended
     }
 
-    fn stop_runners(&mut self, observers: &Observers) {
+    fn stop_runners(&mut self, observers: &Observers, timeout: Duration) {
         // If the drain timed out, the events that the threads still hold are not leaks.
         observers.defer_leak_check();
-        self.runners.stop();
+        self.runners.stop(observers.handlers.are_custom().then_some(timeout));
         self.inputs.copies.stop();
         // Stop the cluster node last, because it had to complete the events that were in flight.
         if let Some(cluster) = self.background.cluster.take() {
@@ -113,7 +113,7 @@ impl Pipeline {
     }
 
     /// Stops without draining.
-    pub fn abandon(&mut self, ControlPlane { run, observers, .. }: &ControlPlane) {
+    pub fn abandon(&mut self, ControlPlane { run, observers, .. }: &ControlPlane, timeout: Duration) {
         if self.runners.are_stopped() {
             return;
         }
@@ -121,7 +121,7 @@ impl Pipeline {
         run.descriptors.set_handed_over();
         run.descriptors.close();
         self.interface.detach();
-        self.stop_runners(observers);
+        self.stop_runners(observers, timeout);
         self.background.tls = None;
         self.background.summaries = None;
         self.background.senders.take().into_iter().for_each(|file| file.abandon());
@@ -130,12 +130,14 @@ impl Pipeline {
 }
 
 /// Waits beyond the drain's timeout for a slow log to complete the events that the workers hold. Closing the log
-/// would write most of them anyway, but leave them uncounted. Returns whether all events have completed.
-fn wait_for_log(observers: &Observers) -> bool {
+/// would write most of them anyway, but leave them uncounted. A restart also waits for slow handlers. Returns whether
+/// all events have completed.
+fn wait_for_progress(observers: &Observers) -> bool {
     let mut progress = (0, Instant::now());
     wait_until(LOG_CLOSE_TIMEOUT, || {
         let appended = observers.sum(Counter::LOG_RECORDS_APPENDED);
-        let count = appended + observers.ledger().stages.waiting_for_retry;
+        let stages = observers.ledger().stages;
+        let count = appended + stages.waiting_for_retry + stages.taken.total();
         progress = if count == progress.0 { progress } else { (count, Instant::now()) };
         is_quiescent(observers) || progress.1.elapsed() > LOG_PROGRESS_TIMEOUT
     });

@@ -71,6 +71,7 @@ pub(super) fn check_health(plane: &ControlPlane, guarded: &mut ControlState) -> 
         backlog: guarded.states.overload.report(plane.observers.backlog()),
         dedup: plane.observers.dedup(),
         hung_threads: plane.liveness.hung_threads(),
+        unfinished_threads: guarded.pipeline.runners.unfinished.clone(),
         stalled_links: plane.observers.stalled_links(),
         disk_troubles: plane.observers.disk.list(),
         is_log_stalled: guarded.watches.log.is_stalled(),

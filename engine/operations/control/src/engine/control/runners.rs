@@ -8,15 +8,20 @@ use eventstream_core::runtime::{RunnerHandle, RunnerLoad, Shutdown};
 use eventstream_metrics::RunnerReport;
 
 use crate::engine::wait_until;
-use crate::topology::{LOG, Plan, RunnerPlan};
+use crate::topology::{LOG, Plan, RunnerPlan, SUBSCRIBERS};
 
 const LOG_TARGET: &str = "eventstream::engine::shared::drain";
 
 /// Time allowed for writing and syncing the last records at shutdown.
 pub(super) const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Minimum time allowed for any other thread to stop.
+const STOP_TIMEOUT: Duration = Duration::from_millis(500);
+
 pub(super) struct Runners {
     pub started: Instant,
+    /// The threads with an application's handlers that panicked or did not stop.
+    pub unfinished: Vec<String>,
     handles: Vec<RunnerHandle>,
     shutdown: Shutdown,
     /// The data threads, which are still reported after they have stopped.
@@ -26,7 +31,7 @@ pub(super) struct Runners {
 impl Runners {
     pub fn new(plan: &Plan, handles: Vec<RunnerHandle>, shutdown: Shutdown) -> Self {
         let loads = plan.runners.iter().zip(&handles).map(runner_report).collect();
-        Self { started: Instant::now(), handles, shutdown, loads }
+        Self { started: Instant::now(), unfinished: Vec::new(), handles, shutdown, loads }
     }
 
     pub fn wake(&self) {
@@ -71,28 +76,34 @@ impl Runners {
         }
     }
 
-    /// Stops the threads. A thread that is stuck in a handler is logged and left running.
-    pub fn stop(&mut self) {
+    /// Stops the threads. An application's handlers have `save_timeout` to be dropped. A thread that is stuck is logged
+    /// and left running.
+    pub fn stop(&mut self, save_timeout: Option<Duration>) {
+        let started = Instant::now();
         self.shutdown.request();
         self.wake();
         for runner in self.handles.drain(..) {
+            let name = runner.name.clone();
+            let save_timeout = save_timeout.filter(|_| name != LOG && name != SUBSCRIBERS);
+            let left = save_timeout.unwrap_or_default().saturating_sub(started.elapsed());
             // The log writer needs longer, because it writes and syncs the last records and the index.
-            let timeout = if runner.name == LOG { LOG_CLOSE_TIMEOUT } else { Duration::from_millis(500) };
+            let timeout = if name == LOG { LOG_CLOSE_TIMEOUT } else { left.max(STOP_TIMEOUT) };
             if !wait_until(timeout, || runner.is_finished()) {
                 tracing::error!(
                     target: LOG_TARGET, runner = %runner.name,
-                    "a handler has not returned; shutting down without waiting for its thread"
+                    "a handler has not returned or saved its state within drain.timeout_ms; shutting down without \
+                     waiting for its thread"
                 );
+            } else if runner.join() {
                 continue;
-            }
-            let name = runner.name.clone();
-            if !runner.join() {
+            } else {
                 tracing::error!(
                     target: LOG_TARGET, runner = %name,
-                    "a data thread panicked; its events are missing from the ledger. This is a bug, please report \
-                     it"
+                    "a data thread panicked; its events and its handlers' state may be lost. Unless a handler \
+                     caused this, please report it"
                 );
             }
+            self.unfinished.extend(save_timeout.map(|_| name));
         }
     }
 

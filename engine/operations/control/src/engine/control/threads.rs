@@ -1,4 +1,4 @@
-//! Detects data threads that hang, usually in a handler.
+//! Detects data threads that hang, usually in a handler. The thread of the replicated topics' worker is one of them.
 //!
 //! - **Thread**: the control thread, and any thread that serves a probe. The state has its own lock, because the holder
 //!   of the control plane's lock may be waiting for the hung thread.
@@ -59,8 +59,9 @@ pub(super) struct Liveness {
 
 impl Liveness {
     pub fn new(run: &Run, runners: &[RunnerHandle]) -> Self {
-        let data_runners = run.plan.runners.iter().zip(runners);
-        let threads = data_runners.map(|(plan, runner)| ThreadWatch::new(&plan.name, runner.rounds())).collect();
+        let (planned, others) = runners.split_at(run.plan.runners.len());
+        let watched = planned.iter().chain(others.iter().filter(|runner| runner.name == eventstream_replication::NAME));
+        let threads = watched.map(|runner| ThreadWatch::new(&runner.name, runner.rounds())).collect();
         Self { threads, clock: run.clock.clone(), state: run.state.clone() }
     }
 

@@ -23,15 +23,16 @@ use eventstream_core::runtime::RunnerHandle;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::threads::{self, ThreadWork};
 use eventstream_dispatch::{Link, ReplicatedRoute, SpillPool};
+use eventstream_metrics::Counter;
 use eventstream_replication::{
-    Admission, AdmissionSpec, ENTRY_BYTES_MIN, Forwarding, ForwardingSpec, IdScope, NAME, NodeLink, PipelineState,
-    Proposer, ScopedRecords, Topics,
+    Admission, AdmissionSpec, ENTRY_BYTES_MIN, FailedIds, Forwarding, ForwardingSpec, IdScope, NAME, NodeLink,
+    PipelineState, Proposer, ScopedRecords, Topics,
 };
 use eventstream_server::tls;
 use eventstream_storage::format::event_bytes;
 use eventstream_storage::log::View;
-use eventstream_storage::{EventRecords, LogReaders, ReplicatedView, TopicFilter, disk, feed};
-use eventstream_worker::{Handlers, Worker, WorkerSpec};
+use eventstream_storage::{EventRecords, LogReaders, OUTSTANDING_MAX, ReplicatedView, TopicFilter, disk, feed};
+use eventstream_worker::{Handlers, QueueGauge, Worker, WorkerSpec};
 
 use super::acks::ClusterAcks;
 use super::cluster_address::listen_address;
@@ -150,6 +151,7 @@ impl Clustering {
             pool: assembly.pool(ADMISSION)?,
             parser: parser.clone(),
             scope: IdScope::new(config),
+            failed: FailedIds::new(&config.dedup),
             ring,
             acks: acks.admission,
             places: IN_FLIGHT_MAX,
@@ -158,7 +160,9 @@ impl Clustering {
         });
         let frame_bytes = config.limits.frame_bytes as usize;
         let (producer, records) = feed(Class::Transactional, frame_bytes, None, None);
-        let (appended, ordinals) = spsc::ring(IN_FLIGHT_MAX as usize);
+        // Emitted events can fill the feed, and a burst of inputs can follow them.
+        let (appended, ordinals) =
+            spsc::ring(if handlers.are_custom() { 2 * OUTSTANDING_MAX } else { IN_FLIGHT_MAX as usize });
         let wanted = AcksWanted::default();
         // Every event that admission passes to the worker requests an ack.
         wanted.begin();
@@ -178,7 +182,7 @@ impl Clustering {
             clock: context.run.clock.clone(),
             state: context.run.state.clone(),
         })
-        .replicated(appended);
+        .replicated(appended, pipeline.is_leading.clone(), pipeline.retrying_count.clone());
         let entry_bytes_max = ENTRY_BYTES_MIN.max(event_bytes(frame_bytes));
         let proposer = Proposer::new(records, ordinals, node.clone(), pipeline.clone(), entry_bytes_max, waker.clone());
         let forwarding = Forwarding::new(ForwardingSpec {
@@ -203,6 +207,12 @@ impl Clustering {
             forwarding.counters().block(),
         ]);
         observers.held.extend([worker.held_gauge(), forwarding.held_gauge()]);
+        let held = forwarding.held_gauge();
+        observers.forwarding = handlers.are_custom().then(|| QueueGauge {
+            name: "the cluster's leader".into(),
+            waiting: Box::new(move || held.load(Ordering::Relaxed)),
+            counter: (forwarding.counters().block(), Counter::EVENTS_FORWARDED),
+        });
         observers.from_nodes = Some(admission.waiting_gauge());
         observers.workers.push((WORKER.into(), worker.busy_gauge()));
         observers.spans.extend(worker.spans());

@@ -1,6 +1,5 @@
 //! The inputs that every step of the build can read. They are complete before the first step, and never change.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
 use eventstream_config::{Config, Window};
@@ -71,8 +70,6 @@ pub(super) struct Context<'a> {
     pub config: &'a Config,
     pub run: &'a Run,
     pub topics: Arc<TopicTableCell>,
-    /// Random, because senders choose the topics and must not be able to predict their hashes.
-    pub hash_seed: u64,
     pub shutdown: Shutdown,
     agents: Vec<PlacedAgent>,
     pub data_runners: Vec<Runner>,
@@ -100,14 +97,12 @@ impl<'a> Context<'a> {
             data_runners.push(runner);
         }
         agents.sort_by_key(|agent| (agent.role, agent.index));
-        let hash_seed = RandomState::new().hash_one(0u8);
         let default_window = Some(config.batch.window).filter(Window::is_on).map(limits);
-        let parser = Parser::new(frame_limits(config), Transport::Tcp, Priority::Critical, hash_seed);
+        let parser = Parser::new(frame_limits(config), Transport::Tcp, Priority::Critical, run.hash_seed);
         Ok(Self {
             config,
             run,
             topics: TopicTableCell::with_windows(&topic_entries(config), default_window, parser),
-            hash_seed,
             shutdown: Shutdown::default(),
             agents,
             data_runners,
@@ -127,10 +122,10 @@ impl<'a> Context<'a> {
     }
 
     pub fn parser(&self, transport: Transport, max_priority: Priority) -> Parser {
-        Parser::new(frame_limits(self.config), transport, max_priority, self.hash_seed)
+        Parser::new(frame_limits(self.config), transport, max_priority, self.run.hash_seed)
     }
 }
 
-const fn frame_limits(config: &Config) -> Limits {
+pub(super) const fn frame_limits(config: &Config) -> Limits {
     Limits { frame_bytes: config.limits.frame_bytes, topic_bytes: config.limits.topic_bytes }
 }

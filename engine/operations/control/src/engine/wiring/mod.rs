@@ -14,6 +14,7 @@ mod decoding;
 pub(super) mod deduplication;
 pub(super) mod disk_space;
 mod dispatchers;
+mod handlers;
 pub(super) mod inputs;
 mod linger;
 mod logging;
@@ -59,6 +60,7 @@ use self::cluster::{ClusterNode, ClusterParts, Clustering};
 use self::context::{Context, PlacedAgent};
 use self::dead_letters::DeadLetterLinks;
 use self::dispatchers::{DispatcherParts, Dispatchers};
+use self::handlers::WiredHandlers;
 use self::inputs::InputPorts;
 use self::logging::{Logging, WriterParts};
 use self::observe::Observers;
@@ -68,7 +70,7 @@ use self::subscriptions::Subscribing;
 use self::topics::ReloadableTopics;
 use self::workers::WorkerParts;
 use super::sender_file::SenderFile;
-use super::{EngineError, Run};
+use super::{EngineError, Run, hash_seed};
 use crate::topology::Plan;
 
 const LOG_TARGET: &str = "eventstream::engine::build";
@@ -168,6 +170,11 @@ pub(crate) fn build(
     let (sources, mut inputs, relayed) = sources::open(context, assembly, xsk, acks.tcp, cell, &clients)?;
     let ports = sources.ports;
 
+    let handlers = &mut WiredHandlers::new(context, handlers, ports.tcp);
+    if let Some(directory) = directory.as_ref().filter(|_| handlers.are_custom()) {
+        eventstream_storage::torn_writes::cut_at_first_hole(directory)?;
+        hash_seed::save(run.hash_seed, directory);
+    }
     let mut log = directory.map(|directory| Logging::open(context, directory)).transpose()?;
     let crashed_run = log.as_ref().and_then(|log| log.crashed_run.clone());
     let open = |requests| Subscribing::open(context, assembly, requests, log.as_mut(), clustering.as_ref());
@@ -232,6 +239,7 @@ pub(crate) fn build(
     let exporter = Exporter::start(&config.tracing, traces, about).map_err(EngineError)?;
     let tls = certificates.map(|certificates| TlsThreads::start(relayed, certificates, &run.plan.control_cpus));
     let tls = tls.transpose().map_err(EngineError)?;
+    observers.handlers = std::mem::take(&mut handlers.gauges);
     observers.blocks.push(searches.counters());
     observers.blocks.extend(exporter.as_ref().map(Exporter::counters));
     observers.blocks.extend(tls.as_ref().map(TlsThreads::counters));

@@ -122,6 +122,9 @@ pub(crate) struct Observers {
     pub backlog_bytes: u64,
     /// The pools that fill up by design during a stall, and so do not count as frame pools in reports and thresholds.
     overflow_pools: Vec<Arc<PoolGauges>>,
+    pub handlers: super::handlers::HandlerGauges,
+    /// The events that wait for an application's handler on the cluster's leader.
+    pub forwarding: Option<eventstream_worker::QueueGauge>,
     pub disk: DiskTroubles,
     pub spools: super::spools::Spools,
     pub retention: eventstream_storage::RetentionUpdates,

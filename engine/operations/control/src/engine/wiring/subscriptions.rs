@@ -66,7 +66,7 @@ impl Subscribing {
             assembly.observers.queue(Edge::DeadLetter, name, u64::MAX, move || depth.load(Ordering::Acquire));
             (durable.store, durable.saved, durable.letters) = (Some(store), saved, Some(letters));
         }
-        let interest = Arc::new(Interest::new(context.hash_seed));
+        let interest = Arc::new(Interest::new(context.run.hash_seed));
         Ok(Self { requests, interest, ends: Vec::new(), streams, durable, readers })
     }
 

@@ -121,6 +121,17 @@ fn slow_handler(all: &Evidence<'_>) -> Option<String> {
     if let Some((name, share)) = saturated.map(|thread| (&thread.name, thread.work_percent)) {
         return Some(format!("Thread {name} is saturated and spends {share:.0} % of its time in handlers."));
     }
+    // The worker for replicated topics has neither a listed thread nor a limit on its queue.
+    for (index, worker) in all.step.now.workers.iter().enumerate() {
+        let share = all.step.rate(|report| report.workers.get(index).map_or(0, |worker| worker.busy_ns)) / 1e7;
+        if share > 90.0 {
+            return Some(format!(
+                "Worker {} spends {:.0} % of its time in its handler.",
+                worker.agent,
+                share.min(100.0)
+            ));
+        }
+    }
     let is_worker = |name: &str| !name.starts_with("ingest") && !name.ends_with("dead-letter");
     let to_workers = all.overview.links.iter().filter(|link| is_worker(&link.name));
     let fullest = to_workers.max_by(|one, other| one.percent.total_cmp(&other.percent))?;

@@ -28,6 +28,7 @@ const BACKLOG_TIMEOUT: Duration = Duration::from_millis(250);
 const LOST_IN_CRASH: &str = "events that were in the crashed run's memory, AF_XDP rings or open TCP connections";
 const LOST_IN_RESTORE: &str = "events that arrived after the backup";
 const LOST_WHILE_CLOSED: &str = "datagrams that were queued in the sockets, or arrived while the ports were closed";
+const LOST_IN_HANDLERS: &str = "state that the previous run's handlers did not save within drain.timeout_ms";
 const LOST_IN_RESET: &str = "packets that were in the NIC's zero-copy queues when the driver reset them";
 const LOST_WITHOUT_STATE: &str =
     "datagrams that the kernel dropped before this run, because the saved state is missing";
@@ -51,7 +52,7 @@ pub(super) fn initial_report(inheritance: Option<&Inheritance>, crashed_run: Opt
         Some(None) => (crashed_run.unwrap_or_else(|| "unknown".to_owned()), true, Some(LOST_WITHOUT_STATE)),
         None => (crashed_run?, true, Some(LOST_WHILE_CLOSED)),
     };
-    let unknown_losses: Vec<String> =
+    let mut unknown_losses: Vec<String> =
         is_after_crash.then_some(LOST_IN_CRASH).into_iter().chain(other_loss).map(Into::into).collect();
     if is_after_crash {
         tracing::warn!(
@@ -68,8 +69,11 @@ pub(super) fn initial_report(inheritance: Option<&Inheritance>, crashed_run: Opt
             "the previous run lost events while it handed over; its log gives the cause"
         );
     }
+    let has_unsaved_handlers = previous.is_some_and(|previous| previous.has_unsaved_handlers);
+    unknown_losses.extend(has_unsaved_handlers.then(|| LOST_IN_HANDLERS.to_owned()));
     Some(RestartReport {
         previous_run_id,
+        has_unsaved_handlers,
         is_after_crash,
         previous_run_lost_events,
         unknown_losses,

@@ -8,7 +8,7 @@ use eventstream_metrics::Counter;
 use eventstream_nic::{NicSetup, PreparedNic};
 
 use super::super::{ControlPlane, Drained};
-use super::{checkpoint, disk, hold_udp};
+use super::{checkpoint, disk, handlers, hold_udp};
 use crate::engine::wiring::deduplication;
 use crate::topology::Machine;
 
@@ -47,6 +47,7 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
     let spools = &plane.observers.spools.control;
     spools.start_restart(u64::MAX);
     disk::flush_backlog(plane);
+    handlers::keep_backoff(plane, guarded.config.drain.timeout);
     let drained = plane.drain_stages(guarded);
     let ledger = &drained.report.ledger;
     let lost_events = ledger.events.in_flight + plane.observers.lost_to_disk() + spools.lost_count();
@@ -57,6 +58,7 @@ pub(in crate::engine) fn retire(plane: &ControlPlane) -> Drained {
         is_final: true,
         lost_events: lost_events + spooled_events,
         spooled_events,
+        has_unsaved_handlers: !drained.report.unfinished_threads.is_empty(),
         is_paused,
         zero_copy_queues,
         stopped_ns,

@@ -4,6 +4,7 @@
 
 pub(crate) mod connections;
 pub(crate) mod disk;
+mod handlers;
 mod inherit;
 pub(crate) mod leave;
 
@@ -170,6 +171,7 @@ impl Control {
         wait_until(BACKLOG_TIMEOUT, || !self.is_behind());
         self.takeover_obstacle()
             .or_else(|| self.0.services.cluster.as_ref()?.takeover_obstacle())
+            .or_else(|| handlers::takeover_obstacle(&self.0))
             .or_else(|| connections::stalled_senders(&self.0))
     }
 
@@ -183,6 +185,7 @@ impl Control {
 fn checkpoint(run: &Run, interface: &Interface) -> State {
     State {
         run_id: run.id.clone(),
+        hash_seed: Some(run.hash_seed),
         stopped_ns: kernel_now(),
         counted_drops: run.descriptors.counted_drops(),
         is_paused: run.state.get() == eventstream_core::runtime::State::Paused,

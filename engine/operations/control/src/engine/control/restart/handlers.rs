@@ -1,0 +1,53 @@
+//! Keeps a restart from cutting short the work that waits for an application's handlers.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_worker::QueueGauge;
+
+use super::super::ControlPlane;
+use crate::engine::wait_until;
+
+/// Maximum time for which the handlers are observed. Beyond it, their speed is extrapolated.
+const OBSERVATION_MAX: Duration = Duration::from_secs(5);
+
+/// Returns the part of the drain's timeout that the handlers may use. The drain waits as long for a cluster's leader.
+fn allowance(drain_timeout: Duration) -> Duration {
+    drain_timeout / 3
+}
+
+fn deadline_ns(plane: &ControlPlane, drain_timeout: Duration) -> Nanos {
+    plane.run.clock.now() + allowance(drain_timeout).as_nanos() as Nanos
+}
+
+/// Returns the reason why a drain would not finish the waiting events, if there is one. May block for 10 s.
+pub(super) fn takeover_obstacle(plane: &ControlPlane) -> Option<String> {
+    let (gauges, timeout) = (&plane.observers.handlers, plane.lock().config.drain.timeout);
+    let observation = allowance(timeout).min(OBSERVATION_MAX);
+    let share = observation.div_duration_f64(allowance(timeout));
+    let goal = |queue: &QueueGauge| queue.completed() + ((queue.waiting)() as f64 * share).ceil() as u64;
+    let mut slow: Vec<_> = gauges.queues.iter().chain(&plane.observers.forwarding).map(|it| (it, goal(it))).collect();
+    wait_until(observation, || {
+        slow.retain(|(queue, goal)| queue.completed() < *goal && (queue.waiting)() > 0);
+        slow.is_empty()
+    });
+    let retries_fit =
+        || gauges.retries.iter().all(|times| times.last_due_ns.load(Ordering::Relaxed) <= deadline_ns(plane, timeout));
+    let work = match slow.first() {
+        Some((queue, _)) => format!("the {} events that wait for {}", (queue.waiting)(), queue.name),
+        None if wait_until(observation, retries_fit) => return None,
+        None => "its handler's retries".to_owned(),
+    };
+    Some(format!(
+        "the running engine cannot finish {work} within a third of drain.timeout_ms; try again when the handler has \
+         caught up, or stop the engine"
+    ))
+}
+
+/// Makes the drain that follows wait between retries.
+pub(super) fn keep_backoff(plane: &ControlPlane, drain_timeout: Duration) {
+    for times in &plane.observers.handlers.retries {
+        times.deadline_ns.store(deadline_ns(plane, drain_timeout), Ordering::Relaxed);
+    }
+}

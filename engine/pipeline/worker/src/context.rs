@@ -1,0 +1,179 @@
+//! The context of a handler call, and the outbox in which emitted events wait for the outcome of their input.
+
+use std::fmt;
+
+use eventstream_core::frame::{Class, FrameView, HEADER_BYTES, Limits, Parser, Priority, Shape, Transport};
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::MalformedReason;
+use eventstream_storage::TopicFilter;
+
+use crate::burst::BURST;
+use crate::frame_queue::{FrameQueue, PREFIX_BYTES};
+use crate::handler::EventView;
+
+/// Space for the events that are emitted for one input.
+const EVENT_BYTES: usize = 64 << 10;
+/// Space for the events that are emitted in one burst, window or tick.
+const CALL_BYTES: usize = BURST * EVENT_BYTES;
+/// A window can close while the events of a burst are still in the outbox.
+pub(super) const OUTBOX_BYTES: usize = 2 * CALL_BYTES;
+
+/// The reason why an event was not emitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EmitError {
+    /// The call has used up its space: see [`HandlerContext::emit`].
+    Full,
+    /// The topic is invalid, or the event exceeds the engine's `limits`.
+    Malformed(MalformedReason),
+    /// The topic belongs to another stream than the input. In a tick, only one of the topic and the worker is
+    /// replicated.
+    OtherStream,
+}
+
+impl EmitError {
+    /// Returns a description that suits [`Outcome::Reject`](crate::Outcome::Reject).
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Full => "cannot emit more than 64 KiB for an event, or 16 MiB in a window or tick",
+            Self::Malformed(MalformedReason::LengthLimit) => "cannot emit an event that exceeds limits.frame_bytes",
+            Self::Malformed(MalformedReason::TopicLimit) => "cannot emit to a topic that exceeds limits.topic_bytes",
+            Self::Malformed(_) => "cannot emit to a topic that is empty, starts with $esc/, or has a wildcard or NUL",
+            Self::OtherStream => "cannot emit to a topic of another stream; check storage.streams and cluster.topics",
+        }
+    }
+}
+
+impl fmt::Display for EmitError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl std::error::Error for EmitError {}
+
+/// A handler's access to the engine during one call.
+pub struct HandlerContext<'a> {
+    outbox: &'a mut Outbox,
+    /// `None` in a tick.
+    input: Option<FrameView<'a>>,
+    /// The input's index in its burst or window.
+    index: u32,
+    left_bytes: usize,
+    is_end_of_batch: bool,
+}
+
+impl<'a> HandlerContext<'a> {
+    #[inline]
+    pub(super) fn new(outbox: &'a mut Outbox, input: &EventView<'a>, index: u32, is_end_of_batch: bool) -> Self {
+        Self { outbox, input: Some(input.frame), index, left_bytes: EVENT_BYTES, is_end_of_batch }
+    }
+
+    pub(super) fn of_tick(outbox: &'a mut Outbox) -> Self {
+        Self { outbox, input: None, index: 0, left_bytes: CALL_BYTES, is_end_of_batch: true }
+    }
+
+    /// Emits an event to the log and the subscribers, without blocking or allocating. It has the worker's class and no
+    /// id, and reaches no handler.
+    ///
+    /// The event is discarded if the call panics, or if its input is not [`Done`](crate::Outcome::Done). Otherwise it
+    /// precedes the input in the same stream. It can repeat after a crash or a failover.
+    ///
+    /// There is always space for 64 KiB per input, within 16 MiB per window or tick. An event takes its topic, its
+    /// payload and 11 bytes.
+    #[inline]
+    pub fn emit(&mut self, topic: &str, payload: impl AsRef<[u8]>) -> Result<(), EmitError> {
+        self.push(topic.as_bytes(), payload.as_ref())
+    }
+
+    #[inline]
+    fn push(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), EmitError> {
+        let (outbox, length) = (&mut *self.outbox, HEADER_BYTES + topic.len() + payload.len());
+        let bytes = PREFIX_BYTES + length;
+        outbox.parser.check_event(topic, length).map_err(EmitError::Malformed)?;
+        if bytes > self.left_bytes.min(outbox.left_bytes) {
+            return Err(EmitError::Full);
+        }
+        if outbox.streams.as_ref().is_some_and(|streams| !streams.allow(topic, self.input)) {
+            return Err(EmitError::OtherStream);
+        }
+        let [high, low] = (topic.len() as u16).to_be_bytes();
+        outbox.frames.push(self.index, [&[outbox.priority as u8, high, low], topic, payload]);
+        self.left_bytes -= bytes;
+        outbox.left_bytes -= bytes;
+        Ok(())
+    }
+
+    /// Returns whether this is the last call in the worker's current batch, which is a good time to flush output.
+    #[inline]
+    pub fn is_end_of_batch(&self) -> bool {
+        self.is_end_of_batch
+    }
+
+    /// Returns the time at which the batch or tick began, on the clock of [`EventView::arrival_ns`].
+    #[inline]
+    pub fn now_ns(&self) -> Nanos {
+        self.outbox.now
+    }
+}
+
+/// The topic filters that decide to which topics a worker can emit.
+pub(super) struct Streams {
+    pub named: Vec<Vec<TopicFilter>>,
+    pub replicated: Vec<TopicFilter>,
+    pub is_replicated: bool,
+}
+
+impl Streams {
+    fn allow(&self, topic: &[u8], input: Option<FrameView<'_>>) -> bool {
+        let has = |filters: &[TopicFilter], topic: &[u8]| filters.iter().any(|filter| filter.matches(topic));
+        let stream_of = |topic| self.named.iter().position(|filters| has(filters, topic));
+        has(&self.replicated, topic) == self.is_replicated
+            && input.is_none_or(|input| stream_of(input.topic_bytes()) == stream_of(topic))
+    }
+}
+
+pub(super) struct Outbox {
+    /// The emitted frames, tagged with the index of their input.
+    pub frames: FrameQueue,
+    parser: Parser,
+    /// `None` if the worker can emit to every topic.
+    streams: Option<Streams>,
+    priority: Priority,
+    left_bytes: usize,
+    now: Nanos,
+}
+
+impl Outbox {
+    /// Returns an outbox that has no memory, and accepts no event.
+    pub fn closed() -> Self {
+        let parser = parser(Limits { frame_bytes: 0, topic_bytes: 0 });
+        Self { frames: FrameQueue::default(), parser, streams: None, priority: Priority::Low, left_bytes: 0, now: 0 }
+    }
+
+    pub fn new(class: Class, limits: Limits, streams: Option<Streams>) -> Self {
+        let priority = match class {
+            Class::Realtime => Priority::High,
+            Class::Transactional => Priority::Medium,
+            Class::Batch => Priority::Batch,
+        };
+        let frames = FrameQueue::with_capacity(OUTBOX_BYTES);
+        Self { frames, parser: parser(limits), streams, priority, ..Self::closed() }
+    }
+
+    /// Reserves the space for a burst, a window or a tick. Returns the position of its first frame.
+    #[inline]
+    pub fn begin(&mut self, now: Nanos) -> usize {
+        (self.left_bytes, self.now) = (CALL_BYTES, now);
+        self.frames.end()
+    }
+}
+
+pub(super) fn parser(limits: Limits) -> Parser {
+    Parser::new(limits, Transport::Udp, Priority::Critical, 0)
+}
+
+/// Returns the view of a frame from the outbox.
+pub(super) fn view_of(frame: &[u8]) -> FrameView<'_> {
+    FrameView::new(frame, Shape::from_header(frame.first_chunk().copied().unwrap_or_default()))
+}

@@ -1,0 +1,124 @@
+//! Handlers that are slow, wait for their own engine, or outlast their node's leadership.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use eventstream::publish::{Message, PublishError, Publisher, Status};
+use eventstream::worker::{EventView, Handler, HandlerContext, Outcome, handler_fn};
+use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::ports::free_ports;
+
+use super::{cluster, eventually, numbers, publish, sleep_ms, start};
+
+#[test]
+fn a_publisher_that_waits_for_its_own_thread_fails() {
+    static OWN: OnceLock<Publisher> = OnceLock::new();
+    let engine = start("", || {
+        handler_fn(|event, _| {
+            if event.topic() == "in" {
+                let send = |_| OWN.wait().publish(Message::new("out", ""));
+                let errors =
+                    [send(0).unwrap().wait().err(), (0..1024).find_map(|n| send(n).err()), OWN.wait().flush().err()];
+                assert_eq!(errors, [const { Some(PublishError::WouldDeadlock) }; 3]);
+            }
+            Outcome::Done
+        })
+    });
+    OWN.set(engine.control().publisher().unwrap()).unwrap();
+    assert_eq!(publish(&engine.control(), "in", &["1"])[0].status, Status::Processed);
+    OWN.wait().flush().unwrap();
+    let ledger = engine.drain().ledger;
+    assert!(ledger.balanced && ledger.events.accepted == 1025, "{ledger:#?}");
+}
+
+#[test]
+fn a_takeover_waits_for_the_queue_and_keeps_the_backoff() {
+    static IS_STUCK: AtomicBool = AtomicBool::new(true);
+    static CALLS: Mutex<Vec<Instant>> = Mutex::new(Vec::new());
+    let retry = "retry: {max_attempts: 9, backoff_initial_ms: 60000, backoff_max_ms: 60000}";
+    let engine = start(&format!("drain: {{timeout_ms: 600}}\n{retry}"), || {
+        handler_fn(|_, _| {
+            CALLS.lock().unwrap().push(Instant::now());
+            eventually(|| !IS_STUCK.load(Relaxed));
+            Outcome::Retry
+        })
+    });
+    let control = engine.control();
+    let is_refused_for = |cause| control.wait_for_takeover().is_some_and(|reason| reason.contains(cause));
+    assert_eq!(control.wait_for_takeover(), None);
+    let sender = eventstream_client::UdpPublisher::new(&format!("127.0.0.1:{}", control.ports().udp)).unwrap();
+    sender.publish(Message::new("in", "")).and_then(|()| sender.flush()).unwrap();
+    eventually(|| !CALLS.lock().unwrap().is_empty());
+    assert!(is_refused_for("1 events that wait for the worker transactional-0"));
+    IS_STUCK.store(false, Relaxed);
+    eventually(|| is_refused_for("retries"));
+
+    // A restart under systemd cannot be refused. It waits for a third of the timeout, and then tries once more.
+    let (_descriptors, began) = (engine.commit_to_restart(), Instant::now());
+    let ledger = engine.retire().report().ledger;
+    assert!(ledger.balanced && ledger.dlq.held == 1, "{ledger:#?}");
+    assert!(matches!(CALLS.lock().unwrap()[..], [_, last] if last - began >= Duration::from_millis(190)));
+}
+
+/// The calls of each node's handlers, and the ticks of its worker for replicated topics.
+static HANDLED: [AtomicUsize; 2] = [const { AtomicUsize::new(0) }; 2];
+static TICKS: [AtomicUsize; 2] = [const { AtomicUsize::new(0) }; 2];
+
+/// The first node is slow, and cannot complete the event `retry`.
+struct Node(usize);
+
+impl Handler for Node {
+    fn handle(&mut self, event: &EventView<'_>, _end_of_batch: bool) -> Outcome {
+        HANDLED[self.0].fetch_add(1, Relaxed);
+        match (self.0, event.topic()) {
+            (0, "app/retry") => return Outcome::Retry,
+            (0, "app/slow") => sleep_ms(10),
+            _ => {}
+        }
+        Outcome::Done
+    }
+
+    fn tick_interval(&self) -> Option<Duration> {
+        Some(Duration::from_millis(20))
+    }
+
+    fn handle_tick(&mut self, context: &mut HandlerContext<'_>) {
+        TICKS[self.0].fetch_add(context.emit("app/tick", "").is_ok().into(), Relaxed);
+    }
+}
+
+#[test]
+fn only_the_leader_handles_retries_and_ticks() {
+    let (dirs, ports) = ([DataDir::new(), DataDir::new()], free_ports::<2>());
+    let retry = "retry: {backoff_initial_ms: 60000, backoff_max_ms: 60000}";
+    let engines =
+        [0, 1].map(|node| start(&(dirs[node].storage("") + &cluster(node + 1, &ports) + retry), || Node(node)));
+    let control = engines[0].control();
+    let node = control.cluster().unwrap();
+    let lead =
+        |id| eventually(|| node.report().leader == Some(id) || node.transfer_lead(Some(id)).is_ok_and(|new| new == id));
+    lead(1);
+    eventually(|| TICKS[0].load(Relaxed) > 0);
+    assert!(control.data_thread_rounds().iter().any(|(name, _)| *name == "cluster"), "a hang would be detected");
+    let handled = || HANDLED[0].load(Relaxed);
+    let at_transfer = std::thread::scope(|scope| {
+        scope.spawn(|| assert_eq!(publish(&control, "app/retry", &["retry"])[0].status, Status::Durable));
+        eventually(|| handled() == 1);
+        // More batches than the leader keeps open overtake the retry.
+        (0..40).for_each(|number| _ = publish(&control, "app/fast", &[format!("fast {number}")]));
+        scope.spawn(|| publish(&control, "app/slow", &numbers(1000)));
+        eventually(|| handled() > 41);
+        lead(2);
+        handled()
+    });
+    let ticks = || TICKS.each_ref().map(|count| count.load(Relaxed));
+    let before = ticks();
+    eventually(|| ticks()[1] > before[1] + 3);
+    assert_eq!(ticks()[0], before[0]);
+    let ledgers =
+        std::thread::scope(|scope| engines.map(|it| scope.spawn(|| it.drain().ledger)).map(|it| it.join().unwrap()));
+    assert!(handled() <= at_transfer + 32, "{} calls after {at_transfer}", handled());
+    assert!(ledgers.iter().all(|ledger| ledger.balanced && ledger.dlq.held == 0), "{ledgers:#?}");
+    assert_eq!(ledgers[0].events.forwarded, 1041);
+}
