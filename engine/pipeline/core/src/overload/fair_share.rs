@@ -23,6 +23,11 @@ const WAYS: usize = 4;
 const INPUTS: usize = 129;
 /// Maximum number of senders that one tick names.
 const NAMED_MAX: usize = 8;
+/// Number of cells in each row of the count-min sketch that sums a sender's traffic over the dispatchers.
+const SKETCH_CELLS: usize = 1024;
+const SKETCH_ROWS: usize = 3;
+/// The sketch has only the senders with at least this part of a dispatcher's traffic, which keeps collisions rare.
+const SKETCHED_FRACTION: f64 = 1.0 / 32.0;
 
 /// The source of a datagram.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +47,8 @@ pub struct SenderSlot(usize);
 struct Sender {
     address: [u8; 16],
     bytes: f64,
+    /// The same sender's bytes at the other dispatchers, which its source ports may spread over.
+    other_bytes: f64,
     shed_count: u32,
     group: u16,
 }
@@ -69,11 +76,19 @@ impl Group {
 /// The traffic of all dispatchers at one bottleneck. For each input and priority, it has the count and the bytes of the
 /// senders within their share, and of those above it. That is enough for the shares to converge in a few ticks.
 #[doc(hidden)]
-pub struct SharedDemand(Box<[[[Total; 2]; 2]]>);
+pub struct SharedDemand {
+    groups: Box<[[[Total; 2]; 2]]>,
+    sketch: Box<[Total]>,
+    hasher: foldhash::quality::RandomState,
+}
 
 impl Default for SharedDemand {
     fn default() -> Self {
-        Self((0..Priority::ALL.len() * INPUTS).map(|_| Default::default()).collect())
+        Self {
+            groups: (0..Priority::ALL.len() * INPUTS).map(|_| Default::default()).collect(),
+            sketch: (0..SKETCH_ROWS * SKETCH_CELLS).map(|_| Total::default()).collect(),
+            hasher: foldhash::quality::RandomState::default(),
+        }
     }
 }
 
@@ -81,7 +96,9 @@ impl Default for SharedDemand {
 fn own_demands(senders: &[Sender], index: usize, group: Group) -> impl Iterator<Item = Demand> {
     let candidates = if group.bytes >= 1.0 { senders } else { &[] };
     let own = candidates.iter().filter(move |sender| usize::from(sender.group) == index);
-    own.map(|sender| Demand { count: 1.0, bytes: sender.bytes }).chain([group.crowd]).filter(|own| own.bytes >= 1.0)
+    own.map(|sender| Demand { count: sender.bytes / (sender.bytes + sender.other_bytes), bytes: sender.bytes })
+        .chain([group.crowd])
+        .filter(|own| own.bytes >= 1.0)
 }
 
 /// A number of claimants that want `bytes` in total, in equal parts.
@@ -122,6 +139,8 @@ pub struct FairShare {
     hasher: foldhash::fast::RandomState,
     random: fastrand::Rng,
     demands: Vec<Demand>,
+    /// This dispatcher's part of the shared sketch.
+    sketched: Box<[u64]>,
 }
 
 impl Default for FairShare {
@@ -136,6 +155,7 @@ impl Default for FairShare {
             hasher: foldhash::fast::RandomState::default(),
             random: fastrand::Rng::new(),
             demands: Vec::with_capacity(SETS * WAYS + 3),
+            sketched: vec![0; SKETCH_ROWS * SKETCH_CELLS].into(),
         }
     }
 }
@@ -207,18 +227,38 @@ impl FairShare {
 
     /// Publishes this dispatcher's traffic, and reads that of the others for the next division.
     pub fn exchange(&mut self, shared: &SharedDemand) {
-        for (index, (group, totals)) in self.groups.iter_mut().zip(&shared.0).enumerate() {
+        self.exchange_senders(shared);
+        for (index, (group, totals)) in self.groups.iter_mut().zip(&shared.groups).enumerate() {
             let mut own = [Demand::default(); 2];
             for Demand { count, bytes } in own_demands(&self.senders, index, *group) {
                 let sum = &mut own[usize::from(bytes > count * group.share_bytes)];
                 *sum = Demand { count: sum.count + count, bytes: sum.bytes + bytes };
             }
             for (side, ([counts, bytes], published)) in totals.iter().zip(&mut group.published).enumerate() {
-                // The two totals do not change together, so the count may lag behind.
-                let count = counts.replace(&mut published[0], own[side].count.ceil() as u64).max(1) as f64;
+                // The two totals do not change together, so the count, in thousandths, may lag behind.
+                let count =
+                    counts.replace(&mut published[0], (own[side].count * 1e3).ceil() as u64).max(1) as f64 / 1e3;
                 let bytes = bytes.replace(&mut published[1], own[side].bytes as u64) as f64;
                 group.others[side] = Demand { count, bytes };
             }
+        }
+    }
+
+    /// Finds each sender's bytes at the other dispatchers, so that it gets one share in all.
+    fn exchange_senders(&mut self, shared: &SharedDemand) {
+        let least_bytes = (self.offered_bytes() * SKETCHED_FRACTION).max(1.0);
+        let cells_of = |sender: &Sender| {
+            let hash = shared.hasher.hash_one((sender.address, sender.group));
+            let rows = if sender.bytes >= least_bytes { SKETCH_ROWS } else { 0 };
+            (0..rows).map(move |row| row * SKETCH_CELLS + (hash >> (16 * row)) as usize % SKETCH_CELLS)
+        };
+        let mut cells = [0; SKETCH_ROWS * SKETCH_CELLS];
+        self.senders.iter().for_each(|sender| cells_of(sender).for_each(|index| cells[index] += sender.bytes as u64));
+        for ((cell, total), published) in cells.iter_mut().zip(&shared.sketch).zip(&mut self.sketched) {
+            *cell = total.replace(published, *cell);
+        }
+        for sender in &mut self.senders {
+            sender.other_bytes = cells_of(sender).map(|index| cells[index]).min().unwrap_or(0) as f64;
         }
     }
 
@@ -228,7 +268,8 @@ impl FairShare {
     pub fn admits(&mut self, slot: SenderSlot, fraction: f64) -> bool {
         let sender = &self.senders[slot.0];
         let share_bytes = self.groups[usize::from(sender.group)].share_bytes;
-        sender.bytes <= share_bytes || self.random.f64() * sender.bytes < fraction * share_bytes
+        let bytes = sender.bytes + sender.other_bytes;
+        bytes <= share_bytes || self.random.f64() * bytes < fraction * share_bytes
     }
 
     #[inline]

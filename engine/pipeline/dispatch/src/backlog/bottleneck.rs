@@ -222,7 +222,9 @@ mod tests {
         for ms in 1..=30_000 {
             for (index, (shard, &(priority, senders, rate))) in shards.iter_mut().zip(loads).enumerate() {
                 for number in ms * rate..(ms + 1) * rate {
-                    let origin = Origin { address: [(number % senders) as u8; 16], input: 0, priority };
+                    // The shards after the first get their events from one address.
+                    let address = [(number % senders) as u8 + u8::from(index == 0); 16];
+                    let origin = Origin { address, input: 0, priority };
                     match shard.admit(origin, EVENT_BYTES, 1 << 30) {
                         (_, true) => shard.levels[priority as usize] += EVENT_BYTES,
                         (sender, false) => {
@@ -248,9 +250,10 @@ mod tests {
     #[test]
     fn priorities_and_quiet_senders_are_protected_from_other_shards() {
         use Priority::{Low, Medium};
-        // The first shard needs 70 % of the log, which is more than its turns give it.
+        // The first shard needs more of the log than its turns give it.
         for (case, loads) in [
             ("quiet senders", &[(Medium, 100, 7), (Medium, 1, 20)][..]),
+            ("a flood from many ports", &[(Medium, 1, 4), (Medium, 1, 9), (Medium, 1, 9), (Medium, 1, 9)]),
             ("a higher priority", &[(Medium, 1, 7), (Low, 1, 20)]),
             ("low priorities that never wait", &[(Medium, 1, 7), (Low, 1, 2), (Low, 1, 2), (Low, 1, 2)]),
         ] {
