@@ -63,8 +63,8 @@ pub(super) fn shards(config: &Config, nic: &Nic, cores: &Cores, agents: Vec<Agen
 
 /// Distributes the agents over stages, and moves the cores for them to the front.
 ///
-/// Dispatchers get cores first, then workers, and then further sources. Only the dispatchers and workers that the
-/// operator has added may exceed one L3 cache, because they gain more from a core than they lose to the distance.
+/// Dispatchers get cores first, then workers, and then further sources. The threads exceed one L3 cache only
+/// where a core gains more than the distance costs: for what the operator added, for handlers, and for a few decoders.
 pub(super) fn stages(
     config: &Config,
     machine: &Machine,
@@ -76,16 +76,18 @@ pub(super) fn stages(
     let may_block = config.places.has_custom_handlers || config.layout.mode == LayoutMode::Shared;
     let is_separate = |role| matches!(role, Role::Worker(class) if may_block || config.workers.count(class) > 1);
     let (dispatchers, workers) = (config.dispatchers as usize, count(&is_separate));
-    let mut sources =
-        count(&|role| takes_datagram_load(config, nic, role) || role == Role::Tcp && config.tcp.agents > 1);
-    if config.inputs.iter().all(|input| input.decoding.is_none()) {
-        sources = sources.min(dispatchers * INGEST_THREADS_PER_DISPATCHER);
-    }
+    let sources = count(&|role| takes_datagram_load(config, nic, role) || role == Role::Tcp && config.tcp.agents > 1);
+    let saturating = sources.min(dispatchers * INGEST_THREADS_PER_DISPATCHER);
+    let decodes = config.inputs.iter().any(|input| input.decoding.is_some());
+    let sockets = config.udp.sockets.max(config.tcp.agents) as usize;
+    let needed = workers + dispatchers.max(sockets).max(if decodes { saturating } else { 0 });
+    let added = if config.key_against_shards().is_some() { dispatchers + workers } else { 1 + workers.min(1) };
+    let least = needed.min(cores.preferred_count).max(added.min(cores.cpus.len()));
+    let sources = if decodes { sources } else { saturating.max(sockets) };
     if config.layout.cpus.is_empty() {
         cores.keep_together(machine, sources.max(dispatchers) + workers);
     }
-    let least = if config.key_against_shards().is_some() { dispatchers + workers } else { 1 + workers.min(1) };
-    let available = cores.preferred_count.max(least.min(cores.cpus.len()));
+    let available = cores.preferred_count.max(least);
     let worker_threads = workers.min(available.saturating_sub(dispatchers).max(1)).min(available - 1);
     let front_threads = sources.max(dispatchers).min(available - worker_threads);
 

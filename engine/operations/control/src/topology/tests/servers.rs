@@ -136,6 +136,17 @@ fn stages_share_an_l3_cache_and_give_idle_agents_no_core() {
 }
 
 #[test]
+fn a_small_cache_does_not_take_the_threads_of_handlers_and_decoders() {
+    let machine = machine("package:1 [numa(memory=64GB)] l3:32 core:1 pu:1");
+    // Each count includes the three workers.
+    for (text, queue_count, threads) in [("", 64, 4), (FLOWS, 64, 7), ("udp: {sockets: 8}", 0, 11)] {
+        let mut config = config(text);
+        config.places.has_custom_handlers = true;
+        assert_eq!(Plan::derive(&config, &machine, &nic(queue_count, 0)).unwrap().runners.len(), threads, "{text}");
+    }
+}
+
+#[test]
 fn only_added_workers_overflow_to_the_other_node() {
     let plan = derive("workers: {batch: 10}", &machine(TWO_SOCKETS), &nic(32, 0));
     let far = plan.runners.iter().filter(|runner| runner.cpu >= Some(16)).map(|runner| &runner.name);
