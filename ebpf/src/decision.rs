@@ -11,7 +11,7 @@
 use crate::checksum::{self, VERIFIED_BYTES_MAX};
 use crate::maps::{
     self, ANY_SOURCE, AddressKey, AddressWords, CHECKSUM_DROP, CHECKSUM_UNVERIFIED, ChannelKey, LinkKey, MODE_STEER,
-    PASS_PARTIAL_CHECKSUMS, SteerConfig, VlanTags, v4_mapped,
+    PASS_PARTIAL_CHECKSUMS, STEER_PARTIAL_CHECKSUMS, SteerConfig, VlanTags, v4_mapped,
 };
 use crate::packet::Packet;
 pub use crate::verdict::Verdict;
@@ -360,8 +360,8 @@ impl Headers {
         }
         let seed =
             checksum::pseudo_header(packet, self.addresses_at, self.is_v6, self.udp_bytes).ok_or(Verdict::Truncated)?;
-        if policy & PASS_PARTIAL_CHECKSUMS != 0 && checksum::is_partial(field, seed) {
-            return Err(Verdict::WrongChecksum);
+        if policy & (PASS_PARTIAL_CHECKSUMS | STEER_PARTIAL_CHECKSUMS) != 0 && checksum::is_partial(field, seed) {
+            return if policy & PASS_PARTIAL_CHECKSUMS == 0 { Ok(true) } else { Err(Verdict::WrongChecksum) };
         }
         if policy == PASS_PARTIAL_CHECKSUMS {
             return Ok(true);

@@ -127,6 +127,9 @@ pub const CHECKSUM_PASS: u32 = 2;
 /// Flag for any of these policies: packets with a partial checksum pass to the kernel. That checksum is the only sign
 /// that a packet may hold several datagrams (GRO or GSO), and only the kernel knows their boundaries.
 pub const PASS_PARTIAL_CHECKSUMS: u32 = 4;
+/// Flag for a policy that verifies: a partial checksum counts as valid, because no NIC was there to complete it.
+/// [`PASS_PARTIAL_CHECKSUMS`] takes precedence.
+pub const STEER_PARTIAL_CHECKSUMS: u32 = 8;
 
 /// The single value in [`CONFIG`]. The initial all-zero value steers nothing, because no packet fits in zero bytes.
 #[repr(C)]
@@ -135,7 +138,7 @@ pub struct SteerConfig {
     /// The steering mode: [`MODE_STEER`] or [`MODE_REFUSE`].
     pub mode: u32,
     /// The checksum policy: [`CHECKSUM_UNVERIFIED`], [`CHECKSUM_DROP`] or [`CHECKSUM_PASS`], optionally with
-    /// [`PASS_PARTIAL_CHECKSUMS`].
+    /// [`PASS_PARTIAL_CHECKSUMS`] or [`STEER_PARTIAL_CHECKSUMS`].
     pub verify_checksum: u32,
     /// Maximum packet size that the sockets can receive, in bytes: one UMEM frame after the headroom, or at most
     /// [`JUMBO_PACKET_BYTES_MAX`] with multi-buffer sockets. A longer packet passes to the kernel socket.

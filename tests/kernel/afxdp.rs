@@ -14,7 +14,7 @@ use eventstream::frame::{FrameHeader, Priority, encode};
 use eventstream::metrics::{Counter, MalformedReason};
 use eventstream::nic::{self, Attach, ChecksumPolicy, Mode, NetEvent, Require, Switch, XdpOptions};
 use eventstream_steer::Verdict;
-use eventstream_steer::maps::{CHECKSUM_DROP, CHECKSUM_UNVERIFIED};
+use eventstream_steer::maps::{CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, STEER_PARTIAL_CHECKSUMS};
 use eventstream_steer::stamp::STAMP_INTERVAL;
 use eventstream_support::process::Process;
 use eventstream_tests::{child, skipped};
@@ -203,7 +203,11 @@ fn every_kind_of_packet_gets_its_verdict() {
     on_link(TEST, |link| {
         // A socket stays in the namespace in which it was created.
         let sender = link.at_sender(|| RawSender::new(SENDER)).unwrap();
-        for (verify, policy) in [(CHECKSUM_UNVERIFIED, ChecksumPolicy::Auto), (CHECKSUM_DROP, ChecksumPolicy::Always)] {
+        for (verify, policy) in [
+            (CHECKSUM_UNVERIFIED, ChecksumPolicy::Never),
+            (CHECKSUM_PASS | STEER_PARTIAL_CHECKSUMS, ChecksumPolicy::Auto),
+            (CHECKSUM_DROP, ChecksumPolicy::Always),
+        ] {
             let group = "239.1.2.3".parse().unwrap();
             let options = XdpOptions {
                 verify_udp_checksum: policy,

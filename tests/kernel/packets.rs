@@ -5,8 +5,8 @@
 
 use eventstream_steer::Verdict;
 use eventstream_steer::maps::{
-    AddressKey, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, LinkKey, VlanTags, link_key, mac, v4_mapped,
-    with_tag,
+    AddressKey, CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, LinkKey, PASS_PARTIAL_CHECKSUMS,
+    STEER_PARTIAL_CHECKSUMS, VlanTags, link_key, mac, v4_mapped, with_tag,
 };
 
 pub const PORT: u16 = 8082;
@@ -34,6 +34,8 @@ pub fn own_links() -> Vec<LinkKey> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checksum {
+    /// The sum of the pseudo-header, which a sender leaves for its NIC to complete.
+    Partial,
     Absent,
     Right,
     Wrong,
@@ -105,6 +107,7 @@ impl UdpPacket {
         packet.extend([0, 0]);
         packet.extend(&self.payload);
         let checksum = match self.checksum {
+            Checksum::Partial => !udp_checksum(&addresses, &vec![0; packet.len() - udp_at]),
             Checksum::Absent => 0,
             Checksum::Right => udp_checksum(&addresses, &packet[udp_at..]),
             Checksum::Wrong => match udp_checksum(&addresses, &packet[udp_at..]) ^ 0x0100 {
@@ -379,7 +382,7 @@ fn checksum_cases() -> Vec<Case> {
     for own in [OWN_V4, OWN_V6] {
         // Cover every length modulo eight, and the largest sizes that fit.
         for payload_bytes in (0..=24).chain([1_471, 1_472, 1_700]) {
-            for checksum in [Checksum::Absent, Checksum::Right, Checksum::Wrong] {
+            for checksum in [Checksum::Absent, Checksum::Right, Checksum::Wrong, Checksum::Partial] {
                 let packet = UdpPacket {
                     checksum,
                     tags: vec![0x8100; payload_bytes % 3],
@@ -389,14 +392,19 @@ fn checksum_cases() -> Vec<Case> {
                 let is_right = match checksum {
                     Checksum::Right => true,
                     Checksum::Absent => !packet.is_v6(),
-                    Checksum::Wrong => false,
+                    Checksum::Wrong | Checksum::Partial => false,
                 };
                 let name = format!("{checksum:?} checksum, v6 {}, {payload_bytes} bytes", packet.is_v6());
                 let built = packet.build();
                 all.push(case(&format!("{name}, unverified"), built.clone(), Verdict::Steered));
-                for (verify_checksum, wrong) in
-                    [(CHECKSUM_DROP, Verdict::Filtered), (CHECKSUM_PASS, Verdict::WrongChecksum)]
-                {
+                let on_virtual_link =
+                    if matches!(checksum, Checksum::Partial) { Verdict::Steered } else { Verdict::WrongChecksum };
+                for (verify_checksum, wrong) in [
+                    (CHECKSUM_DROP, Verdict::Filtered),
+                    (CHECKSUM_PASS, Verdict::WrongChecksum),
+                    (CHECKSUM_PASS | STEER_PARTIAL_CHECKSUMS, on_virtual_link),
+                    (CHECKSUM_PASS | STEER_PARTIAL_CHECKSUMS | PASS_PARTIAL_CHECKSUMS, Verdict::WrongChecksum),
+                ] {
                     let verdict = if is_right { Verdict::Steered } else { wrong };
                     all.push(Case { verify_checksum, ..case(&name, built.clone(), verdict) });
                 }

@@ -180,12 +180,13 @@ fn packet(to: [u8; 6], own: IpAddr, port: u16, payload_bytes: usize) -> Result<V
 fn main() -> Result<(), Box<dyn Error>> {
     let (v4, v6): (IpAddr, IpAddr) = ("198.18.0.1".parse()?, "fd00::1".parse()?);
     let mut steer = Steer::load(&[v4, v6], Rules::default())?;
-    // The IPv4 packets have no UDP checksum, so there is nothing to verify.
     for (what, to, own, port, payload_bytes, verify_checksum) in [
         ("another port, IPv4, 64 bytes", OWN_MAC, v4, PORT + 1, 64, false),
         ("ours, IPv4, 64 bytes", OWN_MAC, v4, PORT, 64, false),
         ("ours, IPv4, 64 bytes, via a bridge", BRIDGE_MAC, v4, PORT, 64, false),
         ("ours, IPv4, 1472 bytes", OWN_MAC, v4, PORT, 1_472, false),
+        ("ours, IPv4, 64 bytes, verified", OWN_MAC, v4, PORT, 64, true),
+        ("ours, IPv4, 1472 bytes, verified", OWN_MAC, v4, PORT, 1_472, true),
         ("ours, IPv6, 64 bytes", OWN_MAC, v6, PORT, 64, false),
         ("ours, IPv6, 64 bytes, verified", OWN_MAC, v6, PORT, 64, true),
         ("ours, IPv6, 1452 bytes, verified", OWN_MAC, v6, PORT, 1_452, true),

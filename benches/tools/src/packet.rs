@@ -24,9 +24,8 @@ pub struct Endpoints {
 #[derive(Clone, Debug)]
 pub struct Headers {
     bytes: Vec<u8>,
-    /// Offset of the UDP checksum, and the sum of the pseudo-header. `None` for IPv4, where the optional checksum is
-    /// omitted to avoid reading the whole payload.
-    checksum: Option<(usize, u32)>,
+    /// The sum of the pseudo-header, with which the UDP checksum starts.
+    pseudo_header: u32,
     endpoints: Endpoints,
 }
 
@@ -34,7 +33,7 @@ impl Headers {
     /// Builds the headers. Returns `None` if the address families differ or the payload is too large for UDP.
     pub fn new(endpoints: &Endpoints, payload_bytes: usize) -> Option<Self> {
         let bytes = Vec::with_capacity(ETHERNET_BYTES + IPV6_BYTES + UDP_BYTES);
-        let mut headers = Self { bytes, checksum: None, endpoints: *endpoints };
+        let mut headers = Self { bytes, pseudo_header: 0, endpoints: *endpoints };
         headers.resize(payload_bytes).map(|()| headers)
     }
 
@@ -45,24 +44,22 @@ impl Headers {
         bytes.clear();
         bytes.extend(endpoints.destination_mac);
         bytes.extend(endpoints.source_mac);
-        let mut pseudo_header = None;
-        match (endpoints.source, endpoints.destination) {
+        let addresses = match (endpoints.source, endpoints.destination) {
             (IpAddr::V4(source), IpAddr::V4(destination)) => {
                 write_ipv4(bytes, source, destination, udp_bytes)?;
+                sum(&source.octets()) + sum(&destination.octets())
             }
             (IpAddr::V6(source), IpAddr::V6(destination)) => {
                 write_ipv6(bytes, source, destination, udp_bytes);
-                let addresses = sum(&source.octets()) + sum(&destination.octets());
-                pseudo_header = Some(addresses + u32::from(udp_bytes) + u32::from(PROTOCOL_UDP));
+                sum(&source.octets()) + sum(&destination.octets())
             }
             _ => return None,
-        }
+        };
         bytes.extend(endpoints.source_port.to_be_bytes());
         bytes.extend(endpoints.destination_port.to_be_bytes());
         bytes.extend(udp_bytes.to_be_bytes());
         bytes.extend([0, 0]);
-        let checksum_at = bytes.len() - 2;
-        self.checksum = pseudo_header.map(|sum| (checksum_at, sum));
+        self.pseudo_header = addresses + u32::from(udp_bytes) + u32::from(PROTOCOL_UDP);
         Some(())
     }
 
@@ -70,14 +67,14 @@ impl Headers {
         &self.bytes
     }
 
-    /// Fills in the UDP checksum, if one is needed. `packet` must start with [`Headers::bytes`].
+    /// Fills in the UDP checksum. `packet` must start with [`Headers::bytes`].
     #[inline]
     pub fn finish(&self, packet: &mut [u8]) {
-        let Some((checksum_at, pseudo_header)) = self.checksum else { return };
+        let checksum_at = self.bytes.len() - 2;
         packet[checksum_at..checksum_at + 2].fill(0);
         let udp = &packet[checksum_at - 6..];
-        let checksum = match !fold(pseudo_header + sum(udp)) {
-            // Zero means "no checksum", which IPv6 does not allow.
+        let checksum = match !fold(self.pseudo_header + sum(udp)) {
+            // Zero means "no checksum".
             0 => 0xffff,
             checksum => checksum,
         };
@@ -109,11 +106,12 @@ fn write_ipv6(bytes: &mut Vec<u8>, source: Ipv6Addr, destination: Ipv6Addr, udp_
     bytes.extend(destination.octets());
 }
 
-/// Sums 16-bit words without folding the carries. The sum of 64 KiB stays below 2^31.
+/// Returns the ones' complement sum of big-endian 16-bit words. It swaps the bytes only once, at the end (RFC 1071).
 fn sum(bytes: &[u8]) -> u32 {
-    let words = bytes.chunks_exact(2);
-    let last = words.remainder().first().map_or(0, |byte| u32::from(*byte) << 8);
-    words.map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum::<u32>() + last
+    let (words, rest) = bytes.as_chunks();
+    let last = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    let total = words.iter().map(|word| u64::from(u32::from_le_bytes(*word))).sum::<u64>() + last;
+    fold((total >> 16) as u32 + (total & 0xffff) as u32).swap_bytes().into()
 }
 
 fn fold(sum: u32) -> u16 {
@@ -137,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv4_has_a_header_checksum_and_no_other() {
+    fn ipv4_has_a_header_checksum_and_a_udp_checksum() {
         let headers = Headers::new(&endpoints("198.18.0.2", "198.18.0.1"), 1_472).unwrap();
         let bytes = headers.bytes();
         assert_eq!(bytes.len(), 42);
@@ -146,7 +144,7 @@ mod tests {
         assert_eq!(bytes[38..42], [0x05, 0xc8, 0, 0]);
         let mut packet = [bytes, &[7; 1_472]].concat();
         headers.finish(&mut packet);
-        assert_eq!(packet[40..42], [0, 0]);
+        assert_eq!(fold(sum(&packet[26..]) + 17 + 1_480), 0xffff);
     }
 
     #[test]

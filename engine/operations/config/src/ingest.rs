@@ -167,8 +167,8 @@ settings! {
         pub rx_ring: u32 = Self::AUTO
             => word_or("auto", Self::AUTO, power_of_two(SIZE_MIN.into(), RX_RING_MAX.into(), "descriptors"));
         /// Whether XDP verifies UDP checksums. `always` drops datagrams with a bad checksum. `auto` passes them to the
-        /// kernel, which accepts datagrams from local senders whose checksum has not been computed yet. On veth, where
-        /// that is the usual case, `auto` skips verification in native mode.
+        /// kernel, which drops them too, but accepts a checksum that a local sender has left incomplete. On veth, virtio,
+        /// tap and Xen devices, `auto` accepts those in XDP.
         pub verify_udp_checksum: ChecksumPolicy = ChecksumPolicy::Auto => ChecksumPolicy::WORDS;
         /// Multicast groups to join on the interface. They apply to listen.udp_port, and to inputs that have neither
         /// their own groups nor their own address.

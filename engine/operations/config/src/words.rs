@@ -258,7 +258,7 @@ words! {
 words! {
     /// Whether the engine verifies the UDP checksum of steered datagrams itself.
     ChecksumPolicy {
-        /// Verifies on all interfaces except veth, where local senders leave checksums incomplete.
+        /// Verifies every checksum, unless a sender on a virtual link has left it incomplete.
         Auto = "auto",
         /// Verifies on every interface, and drops datagrams with a wrong checksum.
         Always = "always",

@@ -46,7 +46,7 @@ pub enum Attach {
 /// Whether the program verifies UDP checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChecksumPolicy {
-    /// Verify checksums, except on interfaces where local senders leave them incomplete.
+    /// Verify checksums, except for those that a local sender has left incomplete.
     Auto,
     Always,
     Never,

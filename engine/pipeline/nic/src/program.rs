@@ -119,14 +119,19 @@ pub struct SteerProgram {
 impl SteerProgram {
     /// Loads the program and fills the maps that do not depend on sockets. The error message is meant for the operator.
     pub fn load(options: &XdpOptions, verify_checksum: bool) -> Result<Self, String> {
-        Self::load_variant(options, maps::STEER_PROGRAM, verify_checksum, None)
+        let policy = match options.verify_udp_checksum {
+            _ if !verify_checksum => CHECKSUM_UNVERIFIED,
+            ChecksumPolicy::Always => CHECKSUM_DROP,
+            _ => CHECKSUM_PASS,
+        };
+        Self::load_variant(options, maps::STEER_PROGRAM, policy, None)
     }
 
     /// Like [`load`](Self::load), but loads the named variant of the program, optionally for the members of a `bond`.
     pub(super) fn load_variant(
         options: &XdpOptions,
         name: &'static str,
-        verify_checksum: bool,
+        verify_checksum: u32,
         bond: Option<&Interface>,
     ) -> Result<Self, String> {
         let Loaded { mut ebpf, without_stamps } = load(options, name, bond.is_some())?;
@@ -144,11 +149,7 @@ impl SteerProgram {
         let refused_sources = RefusedSources::take_map(&mut ebpf)?;
         let settings = SteerConfig {
             mode: MODE_STEER,
-            verify_checksum: match options.verify_udp_checksum {
-                _ if !verify_checksum => CHECKSUM_UNVERIFIED,
-                ChecksumPolicy::Always => CHECKSUM_DROP,
-                _ => CHECKSUM_PASS,
-            },
+            verify_checksum,
             frame_room: options.frame_bytes.saturating_sub(PACKET_HEADROOM_BYTES),
             check_networks: 0,
         };

@@ -5,7 +5,9 @@
 use std::os::fd::OwnedFd;
 
 use eventstream_core::memory::{Backing, FramePool, Paging, Placement, PoolSpec, Region};
-use eventstream_steer::maps::{STEER_FRAGS_PROGRAM, STEER_PROGRAM};
+use eventstream_steer::maps::{
+    CHECKSUM_DROP, CHECKSUM_PASS, CHECKSUM_UNVERIFIED, STEER_FRAGS_PROGRAM, STEER_PARTIAL_CHECKSUMS, STEER_PROGRAM,
+};
 
 use super::binder::{explain, without_zero_copy};
 use super::{NicSetup, open_prepared};
@@ -175,9 +177,12 @@ fn load_program(
     fallback: &mut Option<String>,
 ) -> Result<SteerProgram, String> {
     let verify = match options.verify_udp_checksum {
-        ChecksumPolicy::Auto => !assignment.devices.iter().all(Interface::has_partial_checksums),
-        ChecksumPolicy::Always => true,
-        ChecksumPolicy::Never => false,
+        ChecksumPolicy::Auto if assignment.devices.iter().all(Interface::has_partial_checksums) => {
+            CHECKSUM_PASS | STEER_PARTIAL_CHECKSUMS
+        }
+        ChecksumPolicy::Auto => CHECKSUM_PASS,
+        ChecksumPolicy::Always => CHECKSUM_DROP,
+        ChecksumPolicy::Never => CHECKSUM_UNVERIFIED,
     };
     let bond = assignment.has_members().then_some(&assignment.interface);
     let is_allowed = std::mem::take(&mut options.multi_buffer);
