@@ -38,7 +38,7 @@ const HOLD_NS: Nanos = 60_000_000_000;
 /// up.
 const SAMPLES_PER_WINDOW: usize = 512;
 /// Socket buffer space that the kernel charges for a datagram of up to 1,500 bytes.
-const DATAGRAM_BUFFER_BYTES: usize = 2304;
+pub(super) const DATAGRAM_BUFFER_BYTES: usize = 2304;
 
 /// The time that events wait for the event log's next sync. Nothing observes a logged event before then, so an input's
 /// datagrams can spend this time in their socket instead, and share one wakeup with the sync.

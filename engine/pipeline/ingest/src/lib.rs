@@ -7,13 +7,13 @@
 
 mod changes;
 mod coalescing;
+mod drop_checks;
 pub mod framing;
 pub mod inputs;
 pub mod intake;
 mod kernel_queue;
 pub mod memory;
 pub mod pktgen;
-mod readiness;
 pub mod senders;
 pub mod udp;
 pub mod xdp;
@@ -25,7 +25,7 @@ pub use coalescing::LogWait;
 pub use eventstream_core::runtime::DrainStatus;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
-use eventstream_core::runtime::{State, StateCell};
+use eventstream_core::runtime::{Readiness, State, StateCell};
 use eventstream_metrics::Spans;
 pub use intake::{Arrival, Intake, IntakeSpec};
 
@@ -75,6 +75,10 @@ pub trait Backend: Send {
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>>;
+
+    /// See [`Agent::watched_by`].
+    #[doc(hidden)]
+    fn watched_by(&mut self, _readiness: Readiness) {}
 
     /// Returns whether the file descriptors have changed since the last call.
     fn has_new_descriptors(&mut self) -> bool {
@@ -189,6 +193,10 @@ impl<B: Backend> Agent for IngestAgent<B> {
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.backend.descriptors()
+    }
+
+    fn watched_by(&mut self, readiness: Readiness) {
+        self.backend.watched_by(readiness);
     }
 
     fn has_new_descriptors(&mut self) -> bool {

@@ -23,17 +23,17 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering;
 
 use eventstream_core::memory::{Peer, Slot};
-use eventstream_core::runtime::State;
 use eventstream_core::runtime::agent::{Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::{Readiness, State};
 use eventstream_metrics::Counter;
 use eventstream_nic::{Messages, UdpSocket};
 
 pub use self::ports::{GroupChange, UdpChange, UdpPorts, UdpRestartStep};
-use super::coalescing::{Coalescer, Traffic};
+use super::coalescing::{Coalescer, DATAGRAM_BUFFER_BYTES, Traffic};
+use super::drop_checks::DropChecks;
 use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
 use super::kernel_queue::KernelQueue;
-use super::readiness::Readiness;
 use super::senders::Gate;
 use super::{Backend, Intake};
 
@@ -128,6 +128,7 @@ pub struct UdpBackend {
     is_held: bool,
     drain: Drain,
     drops: Drops,
+    drop_checks: DropChecks,
     readiness: Readiness,
     /// Whether a new datagram should wake the runner.
     needs_wakeups: bool,
@@ -143,16 +144,12 @@ pub struct UdpBackend {
 
 impl UdpBackend {
     /// Creates a backend for `socket`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the epoll instance cannot be created.
     pub fn new(socket: UdpSocket, options: UdpOptions) -> io::Result<Self> {
-        let readiness = Readiness::new([socket.as_fd()])?;
         let coalescer = Coalescer::for_socket(socket.receive_buffer_bytes());
         let batch = options.batch.max(1);
         Ok(Self {
             drops: Drops(socket.counted_drops().load(Ordering::Relaxed)),
+            drop_checks: DropChecks::new(socket.receive_buffer_bytes()),
             socket,
             options,
             messages: Messages::new(batch),
@@ -167,7 +164,7 @@ impl UdpBackend {
             refuses: false,
             is_held: false,
             drain: Drain::Open,
-            readiness,
+            readiness: Readiness::default(),
             needs_wakeups: true,
             coalescer,
             is_input: false,
@@ -203,7 +200,7 @@ impl UdpBackend {
 
     /// Returns whether the backend has work to do even if no new datagram arrives.
     fn has_pending_work(&self) -> bool {
-        // An unwatched socket raises no events until a cycle on an idle runner watches it again.
+        // An unwatched socket raises no events until a cycle watches it again.
         !self.pending.is_empty()
             || !self.needs_wakeups
             || !self.readiness.is_watching()
@@ -256,6 +253,7 @@ impl UdpBackend {
         let (mut truncated, mut copies) = (0, 0);
         for (index, slot) in self.slots.drain(..received).enumerate() {
             let message = self.messages.message(index);
+            self.drop_checks.read += DATAGRAM_BUFFER_BYTES + message.bytes;
             if message.bytes == 0 && self.socket.leaves_copies() {
                 copies += 1;
                 intake.pool.give_back(slot);
@@ -409,8 +407,8 @@ impl Backend for UdpBackend {
         }
         let waits = self.starving || self.is_suspended(state);
         self.needs_wakeups = !waits && self.coalescer.deadline().is_none();
-        if !cycle.busy {
-            // The runner may block after this cycle.
+        // On a busy runner, a wait for slots is too brief to be worth two system calls.
+        if !(cycle.busy && waits) {
             self.readiness.watch([self.socket.as_fd()], self.needs_wakeups);
         }
         done
@@ -431,7 +429,9 @@ impl Backend for UdpBackend {
     fn housekeeping(&mut self, intake: &mut Intake, now: Nanos) {
         self.now = self.now.max(now);
         self.apply_refusal(intake);
-        self.count_drops(intake);
+        if self.drop_checks.take_due(now) || self.should_refuse {
+            self.count_drops(intake);
+        }
     }
 
     fn end(&mut self, intake: &mut Intake) {
@@ -448,6 +448,7 @@ impl Backend for UdpBackend {
         }
         match self.drain {
             Drain::EmptySince(since) => Blocking::Until(since + DRAIN_PAUSE_NS),
+            Drain::Open if self.refuses && !self.is_held => Blocking::Until(self.next_poll),
             _ => self.coalescer.deadline().map_or(Blocking::Allowed, Blocking::Until),
         }
     }
@@ -459,7 +460,11 @@ impl Backend for UdpBackend {
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.readiness.as_fd()]
+        vec![self.socket.as_fd()]
+    }
+
+    fn watched_by(&mut self, readiness: Readiness) {
+        self.readiness = readiness;
     }
 }
 

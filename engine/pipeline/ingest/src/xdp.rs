@@ -16,12 +16,12 @@ mod rx_waits;
 mod single_events;
 
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 
 use eventstream_core::memory::{CACHE_LINE_BYTES, FramePool, Peer, Slot};
-use eventstream_core::runtime::State;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::{Clock, Nanos};
+use eventstream_core::runtime::{Readiness, State};
 use eventstream_metrics::{Counter, MalformedReason, Span, Spans};
 use eventstream_nic::{BURST, Batch, PREFETCH_AHEAD, Received, Rings, XskQueue, XskRings};
 use eventstream_steer::maps::{AddressKey, v4_mapped};
@@ -30,9 +30,9 @@ use eventstream_steer::{Datagram, Packet};
 
 use self::rx_waits::RxWaits;
 use super::coalescing::Coalescer;
+use super::drop_checks::DropChecks;
 use super::inputs::{Destination, InterfaceId, Multicast};
 use super::kernel_queue::KernelQueue;
-use super::readiness::Readiness;
 use super::{Arrival, Backend, BoxedBackend, IngestAgent, Intake};
 
 /// How long the rx ring must stay empty to count as drained. This must exceed a NAPI poll, whose packets become visible
@@ -45,8 +45,6 @@ const REFILL_PAUSE_NS: Nanos = 1_000_000;
 /// Minimum interval between driver wakeups while the rx ring is empty. Each wakeup is a system call, and some drivers
 /// request one constantly. Without this limit, a spinning agent would spend all of its time in the kernel.
 const WAKE_INTERVAL_NS: Nanos = 50_000;
-/// Interval between readings of idle sockets' statistics. Each is a system call, and a thread may have hundreds.
-const IDLE_STATISTICS_NS: Nanos = 50_000_000;
 
 /// Progress in draining the rx ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,8 +65,7 @@ pub struct XdpBackend<R: Rings = XskRings> {
     last_wake: Nanos,
     now: Nanos,
     starving: bool,
-    /// Time at which the sockets' statistics are next read. Zero if packets have arrived since the last reading.
-    statistics_due: Nanos,
+    drop_checks: DropChecks,
     /// Whether the queue's socket was replaced since the runner last fetched the descriptors.
     is_renewed: bool,
     interface: InterfaceId,
@@ -78,14 +75,15 @@ pub struct XdpBackend<R: Rings = XskRings> {
     /// Whether an input has a decoder, which is the only work that the agent can shed.
     decodes: bool,
     kernel_queue: KernelQueue,
-    /// Set if the backend may coalesce wakeups.
-    readiness: Option<Readiness>,
+    may_coalesce: bool,
+    readiness: Readiness,
 }
 
 impl<R: Rings> XdpBackend<R> {
     /// Creates a backend for `queue`. It must be used with the intake that owns the queue's frame pool.
     pub fn new(queue: XskQueue<R>, clock: Clock) -> Self {
         Self {
+            drop_checks: DropChecks::new(queue.rx_ring() as usize),
             queue,
             batch: XskQueue::<R>::batch(),
             waits: RxWaits::new(clock),
@@ -93,14 +91,14 @@ impl<R: Rings> XdpBackend<R> {
             last_wake: 0,
             now: 0,
             starving: false,
-            statistics_due: 0,
             is_renewed: false,
             interface: InterfaceId::default(),
             expects_single_events: false,
             coalescer: Coalescer::default(),
             decodes: false,
             kernel_queue: KernelQueue::default(),
-            readiness: None,
+            may_coalesce: false,
+            readiness: Readiness::default(),
         }
     }
 
@@ -110,15 +108,8 @@ impl<R: Rings> XdpBackend<R> {
     }
 
     /// Allows the backend to coalesce wakeups.
-    pub fn coalescing(mut self) -> Self {
-        self.coalescer = Coalescer::for_ring(self.queue.rx_ring());
-        self.watch_sockets();
-        self
-    }
-
-    /// Creates the epoll set for the current sockets. Without one, the runner watches them directly.
-    fn watch_sockets(&mut self) {
-        self.readiness = Readiness::new(self.queue.files()).ok();
+    pub fn coalescing(self) -> Self {
+        Self { coalescer: Coalescer::for_ring(self.queue.rx_ring()), may_coalesce: true, ..self }
     }
 
     /// Refills the fill ring, then polls the rx ring and returns the indices of its descriptors. Refilling first gives
@@ -133,7 +124,8 @@ impl<R: Rings> XdpBackend<R> {
         if polled.is_empty() {
             self.found_empty(intake, now);
         } else {
-            (self.drain, self.statistics_due) = (Drain::Open, 0);
+            self.drain = Drain::Open;
+            self.drop_checks.read += polled.len();
             intake.nic_queue = self.queue.polled_index();
             // The cycle's timestamp may be stale, because other sources and their later stages may have run since.
             self.waits.consumed_ns = self.waits.stamps.now();
@@ -273,6 +265,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
             if self.batch.is_empty() && !polled.is_empty() {
                 if self.expects_single_events {
                     singles = self.ingest_single_events(intake, polled.clone());
+                    self.queue.warm_frames(&intake.pool, singles);
                     polled.start += singles;
                     ingested += singles;
                 }
@@ -291,6 +284,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
             }
             let Some(events) = self.ingest_packet(intake, received, ahead, arrival) else { break };
             self.expects_single_events = events == 1 || singles > 0;
+            self.queue.warm_frames(&intake.pool, 1);
             ingested += 1;
             if intake.is_blocked() {
                 break;
@@ -301,8 +295,12 @@ impl<R: Rings> Backend for XdpBackend<R> {
         }
         if ingested > 0 {
             intake.wake();
+            // A lack of frames causes drops too, and a drain needs the final counts.
+            if self.starving || !state.takes_in() {
+                self.drop_checks.request();
+            }
         }
-        if let Some(readiness) = &mut self.readiness {
+        if self.may_coalesce {
             if reads && state.takes_in() {
                 let is_empty = !self.queue.had_fragments()
                     && self.batch.is_empty()
@@ -310,9 +308,7 @@ impl<R: Rings> Backend for XdpBackend<R> {
                     && !self.queue.has_unpolled_packets();
                 self.coalescer.after_read(&mut intake.realtime, cycle.now, ingested, is_empty);
             }
-            if !cycle.busy {
-                readiness.watch(self.queue.files(), self.coalescer.deadline().is_none());
-            }
+            self.readiness.watch(self.queue.files(), self.coalescer.deadline().is_none());
         }
         ingested
     }
@@ -326,7 +322,8 @@ impl<R: Rings> Backend for XdpBackend<R> {
     }
 
     fn state_changed(&mut self, _intake: &mut Intake, state: State) {
-        (self.drain, self.statistics_due) = (Drain::Open, 0);
+        self.drain = Drain::Open;
+        self.drop_checks.request();
         self.coalescer.stop();
         if state.takes_in() {
             // A driver that went idle while steering was off needs a wakeup to see the available frames.
@@ -352,15 +349,12 @@ impl<R: Rings> Backend for XdpBackend<R> {
         }
         if self.batch.is_empty() && self.queue.renew(&mut intake.pool) {
             self.is_renewed = true;
-            if self.readiness.is_some() {
-                self.coalescer.stop();
-                self.watch_sockets();
-            }
+            self.coalescer.stop();
         }
-        if now < self.statistics_due {
+        self.queue.follow_receiving_cpus();
+        if !self.drop_checks.take_due(now) {
             return;
         }
-        self.statistics_due = now + IDLE_STATISTICS_NS;
         // This fails only if the socket is gone. Keep the last values.
         if let Ok(statistics) = self.queue.statistics() {
             let counted =
@@ -376,8 +370,8 @@ impl<R: Rings> Backend for XdpBackend<R> {
     }
 
     fn blocking(&self) -> Blocking {
-        let needs_switch = |readiness: &Readiness| readiness.is_watching() == self.coalescer.deadline().is_some();
-        if !self.batch.is_empty() || self.starving || self.readiness.as_ref().is_some_and(needs_switch) {
+        let needs_switch = self.readiness.is_watching() == self.coalescer.deadline().is_some();
+        if !self.batch.is_empty() || self.starving || needs_switch {
             return Blocking::Forbidden;
         }
         if let Some(deadline) = self.coalescer.deadline() {
@@ -392,7 +386,11 @@ impl<R: Rings> Backend for XdpBackend<R> {
     }
 
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        self.readiness.as_ref().map_or_else(|| self.queue.files().collect(), |readiness| vec![readiness.as_fd()])
+        self.queue.files().collect()
+    }
+
+    fn watched_by(&mut self, readiness: Readiness) {
+        self.readiness = readiness;
     }
 
     fn has_new_descriptors(&mut self) -> bool {

@@ -460,6 +460,11 @@ impl SteerProgram {
         Ok(total)
     }
 
+    /// Returns the number of a queue's packets that each CPU has handled, if the queue has its own counters.
+    pub(super) fn runs_by_cpu(&self, queue: u32) -> Option<Vec<u64>> {
+        (queue < maps::SHARED_ROW).then(|| Some(self.runs.get(&queue, 0).ok()?.to_vec()))?
+    }
+
     /// Returns the kernel's ID for the program.
     pub fn id(&mut self) -> Option<u32> {
         steer(&mut self.ebpf, self.name).ok()?.info().ok().map(|info| info.id())

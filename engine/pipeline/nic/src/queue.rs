@@ -81,6 +81,8 @@ pub struct XskQueue<R> {
     lacks_frames: bool,
     /// Number of free slots that are withheld from the kernel.
     kept: usize,
+    /// Number of bytes to [warm](Self::warm_frames) in each frame of the socket that was polled last.
+    warmed_bytes: usize,
 }
 
 impl<R: Rings> XskQueue<R> {
@@ -102,6 +104,7 @@ impl<R: Rings> XskQueue<R> {
             fragments: Fragments::default(),
             lacks_frames: true,
             kept: 0,
+            warmed_bytes: 0,
         }
     }
 
@@ -226,6 +229,8 @@ impl<R: Rings> XskQueue<R> {
         if count == 0 {
             self.prefetch_next(pool);
         }
+        let warms = count > 0 && self.sockets[self.current].is_filled_here;
+        self.warmed_bytes = if warms { pool.slot_bytes().min(self.rings().descriptor(0).length as usize) } else { 0 };
         self.prefetch(pool, 0..count.min(prefetched));
         self.addresses(prefetched..count).for_each(|position| pool.prefetch_state_at(position));
         0..count

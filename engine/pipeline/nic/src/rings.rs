@@ -94,6 +94,16 @@ pub trait Rings: Send {
         None
     }
 
+    /// Returns whether the kernel copies this queue's packets on the caller's CPU.
+    fn is_filled_here(&self) -> bool {
+        false
+    }
+
+    /// Returns the position of a packet that the kernel will soon copy. Each call returns a later one, up to a limit.
+    fn next_unfilled(&mut self) -> Option<u64> {
+        None
+    }
+
     fn statistics(&self) -> io::Result<XskStatistics>;
 
     /// Returns a file descriptor that is readable when the rx ring is not empty.

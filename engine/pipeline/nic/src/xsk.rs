@@ -14,7 +14,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
@@ -31,6 +31,9 @@ use super::umem::{SocketError, UnboundSocket};
 const PACKET_CONTINUES: u32 = 1;
 /// Size of the completion ring. The engine never transmits, but the kernel requires this ring to bind a socket.
 const COMPLETION_RING: u32 = 2;
+/// Number of the fill ring's frames that are worth having in the cache: a little more than arrive during one sleep.
+const UNFILLED_AHEAD: u32 = 384;
+const NO_CPU: usize = usize::MAX;
 
 /// How a socket is bound to its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +65,8 @@ struct Socket {
     last: OnceLock<XskStatistics>,
     /// Whether the agent busy-polls the driver. Set by the control thread, and not used to synchronize other data.
     is_busy_polling: AtomicBool,
+    /// The CPU on which the kernel copies most packets into the frames. A hint from the control thread.
+    copying_cpu: AtomicUsize,
 }
 
 impl Socket {
@@ -118,11 +123,19 @@ impl XskHandle {
         self.socket.is_busy_polling.store(is_on, Ordering::Relaxed);
     }
 
+    pub fn set_copying_cpu(&self, cpu: Option<usize>) {
+        self.socket.copying_cpu.store(cpu.unwrap_or(NO_CPU), Ordering::Relaxed);
+    }
+
+    /// Returns the number of descriptors that the kernel has produced, modulo 2^32.
+    pub fn produced(&self) -> u32 {
+        // Relaxed: no entries are read.
+        self.rx.producer().load(Ordering::Relaxed)
+    }
+
     /// Returns whether any packet has reached the socket, even if it was then dropped.
     pub fn has_seen_packets(&self) -> bool {
-        // Relaxed: no entries are read. The index wraps to zero once every 2^32 packets.
-        let received = self.rx.producer().load(Ordering::Relaxed) != 0;
-        received || self.socket.statistics().is_ok_and(|found| found.rx_dropped + found.rx_ring_full > 0)
+        self.produced() != 0 || self.socket.statistics().is_ok_and(|found| found.rx_dropped + found.rx_ring_full > 0)
     }
 
     /// Returns whether the socket is still bound to its queue. The binding is lost permanently, without notification,
@@ -169,6 +182,8 @@ pub struct XskRings {
     received: u32,
     /// Cached producer index of the rx ring.
     rx_produced: u32,
+    /// Index in the fill ring of the frame that `next_unfilled` returns next.
+    unfilled: u32,
     /// Position of the UMEM in the pool. The kernel's addresses are relative to it.
     base: u64,
     slot_shift: u32,
@@ -182,12 +197,31 @@ impl XskRings {
         let (fill, rx) = rings(descriptor.as_fd(), spec).map_err(SocketError::at("AF_XDP rings"))?;
         let mappings = [fill.mapping(), rx.mapping()];
         let is_busy_polling = AtomicBool::new(false);
-        let socket = Arc::new(Socket { descriptor, mappings, last: OnceLock::new(), is_busy_polling });
+        let socket = Arc::new(Socket {
+            descriptor,
+            mappings,
+            last: OnceLock::new(),
+            is_busy_polling,
+            copying_cpu: NO_CPU.into(),
+        });
         let hold = XskHandle { socket: socket.clone(), rx: rx.view() };
         let binding = spec.binding;
         let (filled, fill_consumed, first, received, rx_produced) = (0, 0, 0, 0, 0);
         Ok((
-            Self { socket, fill, rx, filled, fill_consumed, first, received, rx_produced, base, slot_shift, binding },
+            Self {
+                socket,
+                fill,
+                rx,
+                filled,
+                fill_consumed,
+                first,
+                received,
+                rx_produced,
+                unfilled: 0,
+                base,
+                slot_shift,
+                binding,
+            },
             hold,
         ))
     }
@@ -322,6 +356,23 @@ impl Rings for XskRings {
             self.fill.read(self.received).wrapping_add(self.base + u64::from(PACKET_HEADROOM_BYTES)),
             self.descriptor_at(self.received).address,
         ])
+    }
+
+    fn is_filled_here(&self) -> bool {
+        let cpu = self.socket.copying_cpu.load(Ordering::Relaxed);
+        cpu != NO_CPU && cpu == rustix::thread::sched_getcpu()
+    }
+
+    /// In copy mode, the kernel uses the frames in order, so a frame has the same index in both rings.
+    #[inline]
+    fn next_unfilled(&mut self) -> Option<u64> {
+        let index = match self.unfilled.wrapping_sub(self.rx_produced) {
+            UNFILLED_AHEAD => return None,
+            ..UNFILLED_AHEAD => self.unfilled,
+            _ => self.rx_produced,
+        };
+        self.unfilled = index.wrapping_add(1);
+        Some(self.fill.read(index).wrapping_add(self.base + u64::from(PACKET_HEADROOM_BYTES)))
     }
 
     fn statistics(&self) -> io::Result<XskStatistics> {

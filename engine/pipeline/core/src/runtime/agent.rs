@@ -2,6 +2,7 @@
 
 use std::os::fd::BorrowedFd;
 
+use super::Readiness;
 use crate::clock::Nanos;
 
 /// The context that a runner passes to each duty cycle.
@@ -54,7 +55,7 @@ pub trait Agent: Send {
         true
     }
 
-    /// Publishes counters and gauges. Called about once per millisecond, before blocking, and at shutdown.
+    /// Publishes counters and gauges. Called about once per millisecond, before a long sleep, and at shutdown.
     fn housekeeping(&mut self, now: Nanos);
 
     fn blocking(&self) -> Blocking {
@@ -66,6 +67,11 @@ pub trait Agent: Send {
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         Vec::new()
     }
+
+    /// Called once the runner watches the [descriptors](Self::descriptors). The agent can mute them with `readiness`.
+    /// One that is watched again counts as the first descriptor.
+    #[doc(hidden)]
+    fn watched_by(&mut self, _readiness: Readiness) {}
 
     /// Returns whether the descriptors have changed since the last call. Called after each `housekeeping` call.
     fn has_new_descriptors(&mut self) -> bool {

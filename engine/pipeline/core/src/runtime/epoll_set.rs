@@ -2,11 +2,13 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
 use super::agent::Agent;
+use super::readiness::Readiness;
 use super::waker::Waker;
 
 /// Maximum number of ready descriptors that one wait reports.
@@ -15,7 +17,7 @@ const EVENTS_MAX: usize = 8;
 const PRECISE_BELOW: Duration = Duration::from_millis(2);
 
 /// An epoll set with a runner's waker and its agents' descriptors.
-pub(super) struct EpollSet(OwnedFd);
+pub(super) struct EpollSet(Arc<OwnedFd>);
 
 /// The descriptors that were ready when a wait returned. Each is identified by an agent index and a descriptor index.
 pub(super) struct Ready {
@@ -24,8 +26,8 @@ pub(super) struct Ready {
 }
 
 impl EpollSet {
-    pub fn new(waker: &Waker, agents: &[Box<dyn Agent>]) -> io::Result<Self> {
-        let set = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+    pub fn new(waker: &Waker, agents: &mut [Box<dyn Agent>]) -> io::Result<Self> {
+        let set = Arc::new(epoll::create(epoll::CreateFlags::CLOEXEC)?);
         // Each write to the eventfd is an edge, so the runner never has to read it.
         let edges = epoll::EventFlags::IN | epoll::EventFlags::ET;
         epoll::add(&set, waker.descriptor(), epoll::EventData::new_u64(u64::MAX), edges)?;
@@ -39,6 +41,9 @@ impl EpollSet {
                     epoll::EventFlags::IN,
                 )?;
             }
+        }
+        for (agent, owner) in agents.iter_mut().zip(0_u64..) {
+            agent.watched_by(Readiness::new(set.clone(), owner << u32::BITS | 1));
         }
         Ok(Self(set))
     }

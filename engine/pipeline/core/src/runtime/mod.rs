@@ -11,6 +11,7 @@ mod lock;
 #[cfg(all(test, loom_model))]
 mod models;
 mod polling;
+mod readiness;
 mod runner;
 mod spin;
 mod state;
@@ -21,6 +22,7 @@ pub use affinity::confine;
 pub use drain::DrainStatus;
 pub use idle::IdleStrategy;
 pub use lock::lock;
+pub use readiness::Readiness;
 pub use runner::{RunnerHandle, RunnerLoad, RunnerSpec, Shutdown};
 pub use state::{State, StateCell};
 

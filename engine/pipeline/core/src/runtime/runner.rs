@@ -73,7 +73,7 @@ impl RunnerLoad {
     /// Returns the thread's elapsed time and busy time, in nanoseconds.
     ///
     /// Elapsed time runs until `now`, or until the thread exited. Busy time is published about once per millisecond and
-    /// before blocking. Both use the engine's clock, so they include time when the thread was preempted.
+    /// before a long sleep. Both use the engine's clock, so they include time when the thread was preempted.
     pub fn get(&self, now: Nanos) -> (Nanos, Nanos) {
         // Relaxed: these values are only used for reporting.
         let ended = self.ended_ns.load(Ordering::Relaxed);
@@ -136,7 +136,7 @@ impl RunnerSpec {
         let (report, pinned) = std::sync::mpsc::channel();
         let rounds = Arc::new(AtomicU64::new(0));
         let (name, waker) = (self.name.clone(), self.waker.clone());
-        let poll = EpollSet::new(&self.waker, &self.agents)?;
+        let poll = EpollSet::new(&self.waker, &mut self.agents)?;
         let started_ns = self.clock.now();
         let load = Arc::new(RunnerLoad { started_ns, ended_ns: AtomicU64::new(0), busy_ns: AtomicU64::new(0) });
         let (runner_rounds, runner_load) = (rounds.clone(), load.clone());
@@ -149,6 +149,7 @@ impl RunnerSpec {
             idle_at_busy_ns: 0,
             has_worked: false,
             worked_ns: 0,
+            slept_ns: 0,
             housekept_ns: 0,
             next_housekeeping_ns: 0,
             spin: Spin::default(),
@@ -204,6 +205,8 @@ struct Runner {
     has_worked: bool,
     /// Time at which the last idle period started.
     worked_ns: Nanos,
+    /// Time at which the last sleep started.
+    slept_ns: Nanos,
     spin: Spin,
     /// Time of the last housekeeping.
     housekept_ns: Nanos,
@@ -289,7 +292,7 @@ impl Runner {
         }
         if has_new_descriptors {
             // Even with the old set, the runner finds the work when its 100 ms timeout expires.
-            match EpollSet::new(&self.spec.waker, &self.spec.agents) {
+            match EpollSet::new(&self.spec.waker, &mut self.spec.agents) {
                 Ok(set) => self.poll = set,
                 Err(error) => {
                     tracing::warn!(
@@ -339,9 +342,9 @@ impl Runner {
         let mut is_light = false;
         loop {
             self.spec.waker.park();
-            // Pick up any work that was published before producers could see the parked flag. After a wakeup, the
-            // descriptors need not be polled again, because the next wait reports them.
-            let has_work = self.step(now, is_light) > 0;
+            // Pick up any work that was published before producers could see the parked flag. The descriptors need
+            // not be polled, because the wait reports them.
+            let has_work = self.step(now, true) > 0;
             let finished = self.spec.clock.now();
             if has_work || is_light {
                 self.busy_ns += finished.saturating_sub(now);
@@ -350,10 +353,8 @@ impl Runner {
                 self.has_worked = true;
                 return self.spec.waker.resume();
             }
-            if !is_light || finished >= self.housekept_ns + LIGHT_HOUSEKEEPING_NS {
-                self.housekeeping(finished);
-            }
-            let woken = self.wait(finished);
+            let until = self.housekeep_before_sleep(finished, is_light);
+            let woken = self.wait(finished, until);
             self.spec.waker.resume();
             let Some(woken) = woken else { return };
             is_light = self.step(woken, true) > 0;
@@ -370,12 +371,24 @@ impl Runner {
         }
     }
 
+    /// Does the housekeeping, unless more work is likely to arrive before it is due. Returns the latest time to wake up.
+    fn housekeep_before_sleep(&mut self, now: Nanos, is_light: bool) -> Nanos {
+        let slept_ns = std::mem::replace(&mut self.slept_ns, now);
+        // Under a steady load, work ends the wait before a doubled interval does, which saves a wakeup.
+        if is_light && now < self.housekept_ns + LIGHT_HOUSEKEEPING_NS {
+            self.housekept_ns + 2 * LIGHT_HOUSEKEEPING_NS
+        } else if !is_light && slept_ns < self.worked_ns && now < slept_ns + HOUSEKEEPING_NS {
+            // The sleeps are brief, and the rounds between them do the housekeeping.
+            now + 2 * HOUSEKEEPING_NS
+        } else {
+            self.housekeeping(now);
+            now + BLOCK_MAX_NS
+        }
+    }
+
     /// Waits for a descriptor or the earliest deadline. Returns the time of the wakeup, or `None` if the next round must
     /// poll everything.
-    fn wait(&mut self, now: Nanos) -> Option<Nanos> {
-        let is_published = self.housekept_ns == now;
-        // Under a steady load, work ends the wait before the doubled interval does, which saves a wakeup.
-        let mut until = if is_published { now + BLOCK_MAX_NS } else { self.housekept_ns + 2 * LIGHT_HOUSEKEEPING_NS };
+    fn wait(&mut self, now: Nanos, mut until: Nanos) -> Option<Nanos> {
         for agent in &self.spec.agents {
             match agent.blocking() {
                 Blocking::Allowed => {}

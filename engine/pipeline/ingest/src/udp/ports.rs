@@ -12,9 +12,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use eventstream_core::memory::off_data_path;
-use eventstream_core::runtime::State;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::{Readiness, State};
 use eventstream_nic::UdpSocket;
 use rustix::event::{Timespec, epoll};
 
@@ -68,7 +68,7 @@ pub struct UdpPorts {
     options: UdpOptions,
     inputs: Vec<Option<InputSocket>>,
     count: usize,
-    watched: OwnedFd,
+    watched: Arc<OwnedFd>,
     /// Round-robin queue of the indices of sockets that may have data or pending work. It has capacity for all sockets.
     ready: VecDeque<usize>,
     next_poll: Nanos,
@@ -95,7 +95,7 @@ impl UdpPorts {
             options,
             inputs: Vec::new(),
             count: 0,
-            watched: epoll::create(epoll::CreateFlags::CLOEXEC)?,
+            watched: epoll::create(epoll::CreateFlags::CLOEXEC)?.into(),
             ready: VecDeque::new(),
             next_poll: 0,
             changes: Changes::default(),
@@ -190,6 +190,8 @@ impl UdpPorts {
 
     fn close(&mut self, index: usize, intake: &mut Intake) {
         if let Some(mut input) = self.inputs[index].take() {
+            // Closing the descriptor would leave the socket in the set for as long as it has a duplicate.
+            input.backend.readiness.watch([input.backend.socket.as_fd()], false);
             input.backend.housekeeping(intake, 0);
             input.backend.end(intake);
             self.count -= 1;
@@ -258,12 +260,14 @@ impl UdpPorts {
         });
         let watch = |socket| {
             let is_held = self.frames.is_held;
-            let backend = UdpBackend { multicast, is_held, ..UdpBackend::new(socket, self.options.clone())? };
+            let readiness = Readiness::new(self.watched.clone(), index as u64);
+            let backend =
+                UdpBackend { multicast, is_held, readiness, ..UdpBackend::new(socket, self.options.clone())? };
             let backend = if port == self.frames.socket.local_port() { backend } else { backend.for_input() };
             let gate = self.senders.as_ref().map(|senders| senders.gate(backend.input())).unwrap_or_default();
             epoll::add(
                 &self.watched,
-                backend.readiness.as_fd(),
+                backend.socket.as_fd(),
                 epoll::EventData::new_u64(index as u64),
                 epoll::EventFlags::IN,
             )?;
@@ -365,5 +369,9 @@ impl Backend for UdpPorts {
         let mut all = self.frames.descriptors();
         all.push(self.watched.as_fd());
         all
+    }
+
+    fn watched_by(&mut self, readiness: Readiness) {
+        self.frames.watched_by(readiness);
     }
 }

@@ -160,6 +160,7 @@ impl Bench {
     }
 
     fn dropped(&mut self) -> u64 {
+        self.backend.drop_checks.request();
         self.backend.housekeeping(&mut self.intake, self.now);
         self.count(Counter::DATAGRAMS_SOCKET_DROPPED)
     }
@@ -168,7 +169,8 @@ impl Bench {
     fn is_ready(&self) -> bool {
         let mut ready =
             [rustix::event::PollFd::from_borrowed_fd(self.backend.descriptors()[0], rustix::event::PollFlags::IN)];
-        rustix::event::poll(&mut ready, Some(&rustix::event::Timespec::default())).unwrap() > 0
+        self.backend.readiness.is_watching()
+            && rustix::event::poll(&mut ready, Some(&rustix::event::Timespec::default())).unwrap() > 0
     }
 }
 

@@ -151,7 +151,10 @@ impl NicSetup {
     /// attached until the device is up again.
     pub fn keep_with(&mut self, mut restore: impl FnMut(&str) -> bool) -> Kept {
         let (now, keeper) = (Instant::now(), &mut self.keeper);
-        keeper.devices.iter_mut().flat_map(|device| &mut device.queues).for_each(|queue| queue.record_heartbeat(now));
+        for queue in keeper.devices.iter_mut().flat_map(|device| &mut device.queues) {
+            queue.record_heartbeat(now);
+            self.program.iter().for_each(|program| queue.find_copying_cpu(program));
+        }
         if now < keeper.next_check || keeper.has_ended {
             return Kept::default();
         }

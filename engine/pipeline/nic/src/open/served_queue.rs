@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::binder::Socket;
 use crate::options::Mode;
+use crate::program::SteerProgram;
 use crate::renewal::Renewal;
 use crate::umem::Umem;
 use crate::xsk::XskRings;
@@ -17,6 +18,8 @@ const STUCK_AFTER: Duration = Duration::from_secs(2);
 /// Number of packets that must be steered to a socket, with none arriving, before the socket is considered broken. The
 /// condition must hold on two consecutive checks.
 const VANISHED_PACKETS: u64 = 32;
+/// Number of packets after which the CPU that receives them is determined again.
+const CPU_SAMPLE_PACKETS: u32 = 1024;
 /// Maximum number of threads that close sockets at once.
 const CLOSING_THREADS: usize = 64;
 
@@ -35,6 +38,8 @@ pub(super) struct ServedQueue {
     /// The agent's heartbeat count. `last_heartbeat` is the time when it was last seen to increase.
     rounds: u64,
     last_heartbeat: Instant,
+    /// The rx ring's index, and the program's runs on each CPU, when the receiving CPU was last determined.
+    cpu_sample: (u32, Vec<u64>),
 }
 
 impl ServedQueue {
@@ -50,6 +55,7 @@ impl ServedQueue {
             counted_fill_ring_empty: 0,
             rounds: 0,
             last_heartbeat: Instant::now(),
+            cpu_sample: (0, Vec::new()),
         };
         queue.serve(0);
         queue
@@ -74,6 +80,18 @@ impl ServedQueue {
         let rounds = self.renewal.rounds();
         if rounds != self.rounds {
             (self.rounds, self.last_heartbeat) = (rounds, now);
+        }
+    }
+
+    /// Notifies the agent of the CPU that has copied most of the recent packets. Interrupts and NAPI threads can move.
+    pub fn find_copying_cpu(&mut self, program: &SteerProgram) {
+        let Some(socket) = self.served_socket().filter(|_| !self.is_zero_copy()) else { return };
+        let (produced, (sampled, before)) = (socket.hold.produced(), &self.cpu_sample);
+        if produced.wrapping_sub(*sampled) >= CPU_SAMPLE_PACKETS
+            && let Some(runs) = program.runs_by_cpu(self.number)
+        {
+            socket.hold.set_copying_cpu(dominant_cpu(before, &runs));
+            self.cpu_sample = (produced, runs);
         }
     }
 
@@ -110,6 +128,13 @@ impl ServedQueue {
     }
 }
 
+/// Returns the CPU whose counter accounts for more than three quarters of the growth.
+fn dominant_cpu(before: &[u64], after: &[u64]) -> Option<usize> {
+    let growth = |cpu: usize| after[cpu].saturating_sub(before.get(cpu).copied().unwrap_or(0));
+    let total: u64 = (0..after.len()).map(growth).sum();
+    (0..after.len()).find(|cpu| 4 * growth(*cpu) > 3 * total)
+}
+
 /// Closes the queues' sockets concurrently, because each close waits for an RCU grace period.
 pub(super) fn close_all<'a>(queues: impl IntoIterator<Item = &'a mut ServedQueue>) {
     let mut queues: Vec<_> = queues.into_iter().filter(|queue| queue.socket.is_some()).collect();
@@ -124,4 +149,16 @@ pub(super) fn close_all<'a>(queues: impl IntoIterator<Item = &'a mut ServedQueue
         });
     }
     close(&mut queues);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_copying_cpu_follows_the_recent_packets() {
+        assert_eq!(dominant_cpu(&[], &[9000, 10]), Some(0));
+        let later = [[9010, 900], [9500, 600], [9000, 10]].map(|after| dominant_cpu(&[9000, 10], &after));
+        assert_eq!(later, [Some(1), None, None]);
+    }
 }

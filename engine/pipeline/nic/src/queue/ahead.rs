@@ -42,6 +42,25 @@ impl<R: Rings> XskQueue<R> {
         self.addresses(indices).for_each(|position| prefetch_packet(pool, position));
     }
 
+    /// Notes for which sockets [`warm_frames`](Self::warm_frames) is useful. Call this periodically.
+    pub fn follow_receiving_cpus(&mut self) {
+        self.sockets.iter_mut().for_each(|socket| socket.is_filled_here = socket.rings.is_filled_here());
+    }
+
+    /// Prefetches `count` of the frames that the kernel fills next, for packets of the size that was just polled.
+    ///
+    /// A frame leaves the cache while it waits in a deep fill ring, and the kernel's copy would stall on each one. This
+    /// does nothing unless that copy runs on our CPU: a NIC or another core would have to take the lines back.
+    #[inline(always)]
+    pub fn warm_frames(&mut self, pool: &FramePool, count: usize) {
+        if self.warmed_bytes > 0 {
+            let rings = &mut self.sockets[self.current].rings;
+            for position in (0..count).map_while(|_| rings.next_unfilled()) {
+                pool.prefetch_positions(position as usize..position as usize + self.warmed_bytes);
+            }
+        }
+    }
+
     /// Returns whether [`receive`](Self::receive) may find a packet. This is cheaper than calling `receive`, and also
     /// prefetches the next packet.
     #[inline]

@@ -33,6 +33,8 @@ pub(crate) const fn zero_copy_rx_ring(frames: u32, hardware_ring: u32) -> u32 {
 pub(super) struct Socket<R> {
     pub rings: R,
     pub renewal: Arc<Renewal<R>>,
+    /// The last result of [`Rings::is_filled_here`].
+    pub is_filled_here: bool,
     /// The pool's slots that make up this socket's UMEM.
     slots: Range<u32>,
     /// Number of frames in the fill ring, the driver and the rx ring.
@@ -56,6 +58,7 @@ impl<R: Rings> Socket<R> {
             kernel_count_min: if rings.is_zero_copy() { kernel_share(frames) + margin } else { 0 },
             rings,
             renewal: Arc::default(),
+            is_filled_here: false,
             slots,
             kernel_count: 0,
             retired: XskStatistics::default(),
