@@ -84,6 +84,7 @@ fn cases() -> Vec<Case> {
         case.baselines.push(("AF_XDP loop", Setup::PlainWithSocket(traffic)));
         case
     };
+    let single = |packing| Setup::Pipeline(Traffic { event_bytes: 128, packing, ..one }, Threads::One);
     let with_ids = Setup::Pipeline(Traffic { has_ids: true, ..one }, Threads::One);
     let small = Traffic { event_bytes: 128, packing: Packing::Single, ..one };
     let on_two_cores = |name, traffic| Case {
@@ -100,6 +101,11 @@ fn cases() -> Vec<Case> {
         against_plain("100000_topics", Traffic { topics: 100_000, ..one }),
         one_per_packet("single_events", Packing::Single),
         one_per_packet("inputs", Packing::Input),
+        Case {
+            name: "pktgen",
+            ours: single(Packing::Pktgen),
+            baselines: vec![("native frames", single(Packing::Single))],
+        },
         against_plain("1kb_events", Traffic { event_bytes: 1024, ..one }),
         against_plain("1_topic_ids", Traffic { has_ids: true, ..one }),
         Case { name: "deduplicated", ours: with_ids, baselines: vec![("no ids", Setup::Pipeline(one, Threads::One))] },

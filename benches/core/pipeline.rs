@@ -174,7 +174,8 @@ impl Shard {
             parser: parser(Transport::Udp),
             waker: None,
         });
-        let intake = intake.with_inputs(InputReader::new(inputs, FRAME_PORT, parser(Transport::Udp)));
+        let mut intake = intake.with_inputs(InputReader::new(inputs, FRAME_PORT, parser(Transport::Udp)));
+        intake.pktgen.push(eventstream::ingest::pktgen::Runs::default().recorder());
         let mut blocks = vec![intake.counters.block()];
         let source = IngestAgent::new("xdp-0".into(), XdpBackend::new(xsk, clock.clone()), intake, state.clone());
 

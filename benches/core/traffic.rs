@@ -40,13 +40,15 @@ pub enum Packing {
     Single,
     /// One unframed payload per datagram, sent to an input. Each sender has its own topic.
     Input,
+    /// One datagram of the kernel's packet generator, from one of four threads.
+    Pktgen,
 }
 
 impl Traffic {
     pub const fn events_in_packet(&self) -> usize {
         match self.packing {
             Packing::Full => PAYLOAD_BYTES / self.event_bytes,
-            Packing::Single | Packing::Input => 1,
+            Packing::Single | Packing::Input | Packing::Pktgen => 1,
         }
     }
 
@@ -90,6 +92,15 @@ impl Traffic {
     /// Writes a new sequence number into each event of a packet. The number goes in the id field if events have ids,
     /// and in the payload otherwise. Both cases touch the same number of cache lines.
     pub fn renew_packet(&self, packet: &mut [u8], next: &mut u64) {
+        if self.packing == Packing::Pktgen {
+            // As in `cargo xtask run --iface`, each thread has a block of source ports.
+            packet[..HEADERS].copy_from_slice(&self.headers(9));
+            packet[34..36].copy_from_slice(&[0xf0 + (*next % 4) as u8, *next as u8]);
+            let fields = [0xbe9b_e955, (*next / 4) as u32 + 1, 0, 0];
+            packet[HEADERS..][..16].copy_from_slice(fields.map(u32::to_be_bytes).as_flattened());
+            *next += 1;
+            return;
+        }
         if self.packing == Packing::Input {
             // The engine has overwritten the headers with those of a frame.
             packet[..HEADERS].copy_from_slice(&self.headers((*next % SENDERS) as u8));

@@ -71,6 +71,8 @@ pub struct Intake {
     inputs: Option<Box<InputReader>>,
     /// A recorder for each of the agent's NIC queues, because only within a queue do packets keep their order.
     pub pktgen: Vec<pktgen::Recorder>,
+    /// The fast path's pattern, while the datagrams come from pktgen.
+    pub(super) pktgen_template: Option<pktgen::Template>,
     /// Index of the queue that is being read.
     pub(super) nic_queue: usize,
     /// The TTL or hop limit of the datagram that is being passed to an input. Only copies use it.
@@ -107,6 +109,7 @@ impl Intake {
             pending_gauge: Arc::default(),
             inputs: None,
             pktgen: Vec::new(),
+            pktgen_template: None,
             nic_queue: 0,
             hop_limit: 0,
             split: None,
@@ -197,6 +200,7 @@ impl Intake {
             bytes[start..start + HEAD_BYTES].copy_from_slice(&head);
             let start = start + HEAD_BYTES - head_bytes;
             if self.parser.datagram(&bytes[start..end], &mut self.frames).is_ok() {
+                self.pktgen_template = Some(pktgen::Template { head, payload_bytes: length, frame: self.frames[0] });
                 self.counters.add(Counter::DATAGRAMS_PARSED, 1);
                 return self.accept(slot, start, arrival, (peer, 0));
             }

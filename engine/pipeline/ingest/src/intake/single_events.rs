@@ -5,6 +5,7 @@
 
 use eventstream_core::frame::{FLAG_ACK, ParsedFrame, Parser};
 use eventstream_core::memory::{CACHE_LINE_BYTES, KernelPacket, PacketEvent, PacketSealer, Peer, Route};
+use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::Counter;
 use eventstream_nic::{Descriptor, PREFETCHED_BYTES};
 
@@ -28,8 +29,10 @@ impl Intake {
     ///
     /// `locate` gets each packet with its length, and returns the datagram in it. For each packet, the start of a
     /// later one is prefetched from the positions in `upcoming`.
+    ///
+    /// pktgen's datagrams have their own instance of the loop, so that they cost the others no registers.
     #[inline(always)]
-    pub(crate) fn single_events(
+    pub(crate) fn single_events<const IS_PKTGEN: bool>(
         &mut self,
         packets: impl Iterator<Item = Descriptor>,
         mut upcoming: impl Iterator<Item = usize>,
@@ -39,7 +42,9 @@ impl Intake {
         if self.realtime.is_sampling() {
             return 0;
         }
-        let Self { pool, counters, parser, inputs, queue, .. } = self;
+        let Self { pool, counters, parser, inputs, queue, pktgen, pktgen_template, nic_queue, .. } = self;
+        let mut run = pktgen_template.filter(|_| IS_PKTGEN).zip(pktgen.get_mut(*nic_queue));
+        let frame_port = inputs.as_ref().map(|inputs| inputs.frame_port());
         let Some(claim) = queue.claim(limit) else { return 0 };
         let (mut sealer, mut inputs, mut bytes) = (pool.packet_sealer(), inputs.as_deref_mut(), 0);
         let events = packets.map_while(
@@ -55,9 +60,18 @@ impl Intake {
                     #[inline(always)]
                     |packet| {
                         let (datagram, arrival) = locate(&packet, length as usize)?;
-                        let event = parse(packet.bytes, &datagram, arrival, parser, inputs.as_deref_mut())?;
-                        bytes += datagram.length as u64;
-                        Some(event)
+                        let UnicastDatagram { at, length, port, address, source_port } = datagram;
+                        let (frame, input) = if IS_PKTGEN {
+                            let (template, recorder) =
+                                run.as_mut().filter(|_| frame_port.is_none_or(|own| own == port))?;
+                            let (frame, number) = template.apply(packet.bytes, at, length)?;
+                            recorder.add(address, source_port, number, arrival.consumed_ns);
+                            (frame, 0)
+                        } else {
+                            parse(packet.bytes, &datagram, arrival.consumed_ns, parser, inputs.as_deref_mut())?
+                        };
+                        bytes += length as u64;
+                        Some(event(frame, input, arrival, Peer { address: address.to_le_bytes(), port: source_port }))
                     },
                 )
             },
@@ -68,6 +82,8 @@ impl Intake {
             counters.add(Counter::DATAGRAMS_CONSUMED, count as u64);
             counters.add(Counter::DATAGRAMS_PARSED, count as u64);
             counters.add(Counter::EVENTS_ACCEPTED, (count as u64).wrapping_add(miscount()));
+        } else if IS_PKTGEN {
+            *pktgen_template = None;
         }
         count
     }
@@ -82,29 +98,33 @@ fn prefetch_rest(sealer: &PacketSealer<'_>, position: usize, length: usize) {
     }
 }
 
-/// Returns the only event of a datagram in `slot`, or `None` if the datagram needs the general path.
+/// Returns the only frame of a datagram in `slot` with its input's number, or `None` if it needs the general path.
 #[inline(always)]
 fn parse(
     slot: &mut [u8],
     datagram: &UnicastDatagram,
-    Arrival { consumed_ns, waited_ns }: Arrival,
+    consumed_ns: Nanos,
     parser: &Parser,
     inputs: Option<&mut InputReader>,
-) -> Option<PacketEvent> {
-    let UnicastDatagram { at, length, port, address, source_port } = *datagram;
+) -> Option<(ParsedFrame, u8)> {
+    let UnicastDatagram { at, length, port, address, .. } = *datagram;
     let (headroom, rest) = slot.split_at_mut_checked(at)?;
-    let (ParsedFrame { offset, length, shape, topic_hash }, input) = match inputs {
+    match inputs {
         Some(inputs) if inputs.frame_port() != port => {
             let (frame, index) = inputs.single_event(port, address, headroom, length)?;
             inputs.count_sender(index, address, consumed_ns);
-            (frame, input_number(index))
+            Some((frame, input_number(index)))
         }
         _ => parser
             .single_frame(rest.get(..length)?)
             .filter(|frame| !frame.shape.has(FLAG_ACK))
-            .map(|frame| (ParsedFrame { offset: at as u32 + frame.offset, ..frame }, 0))?,
-    };
+            .map(|frame| (ParsedFrame { offset: at as u32 + frame.offset, ..frame }, 0)),
+    }
+}
+
+#[inline(always)]
+fn event(frame: ParsedFrame, input: u8, Arrival { consumed_ns, waited_ns }: Arrival, peer: Peer) -> PacketEvent {
+    let ParsedFrame { offset, length, shape, topic_hash } = frame;
     let route = Route { shape, topic: topic_hash, connection: 0, arrival_delta_ns: waited_ns };
-    let peer = Peer { address: address.to_le_bytes(), port: source_port };
-    Some(PacketEvent { offset, length, route, arrival_ns: consumed_ns - u64::from(waited_ns), peer, input })
+    PacketEvent { offset, length, route, arrival_ns: consumed_ns - u64::from(waited_ns), peer, input }
 }

@@ -13,7 +13,7 @@ use eventstream_core::queue::spsc;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{PktgenReport, filled};
 
-use super::sequences::{self, Tally};
+use super::sequences::{self, Flow, Tally};
 
 /// Time for which every agent must read without finding a pktgen packet before a run counts as finished. An idle agent
 /// reports every 100 ms.
@@ -32,9 +32,15 @@ impl Recorder {
     #[inline]
     pub fn note(&mut self, peer: Peer, payload: &[u8], now: Nanos) {
         if let Some([number, ..]) = super::fields(payload) {
-            self.tally.add(peer, number);
-            self.last_packet_ns = now;
+            self.add(u128::from_le_bytes(peer.address), peer.port, number, now);
         }
+    }
+
+    /// Records a sequence number. The sender's address is a little-endian integer.
+    #[inline(always)]
+    pub(crate) fn add(&mut self, address: u128, port: u16, number: u32, now: Nanos) {
+        self.tally.add(Flow::new(address, port), number);
+        self.last_packet_ns = now;
     }
 
     /// Offers the tally to the control plane. `is_reading` is false while the agent leaves packets in its queue.

@@ -5,23 +5,44 @@
 //! `burst 3` sends 1, 1, 1, 4, 4, 4. In all cases, exactly `n - 1` packets precede the first one with the number `n`.
 //!
 //! A packet does not identify its thread. The loss is therefore known only if there is a single thread, or if each
-//! thread has a flow to itself.
+//! thread has a [`Flow`] to itself.
 //!
 //! Additional threads are detected by numbers that repeat or go backwards. A thread whose first 128 packets are all
 //! lost can go undetected, and so can threads that send identical clones in lockstep while most are lost.
 
 use std::collections::BTreeMap;
 
-use eventstream_core::memory::Peer;
-
 /// Number of flows that an agent tracks separately.
 const FLOWS_MAX: usize = 16;
+/// The first source port that belongs to a block. It is above the ports that Linux assigns to sockets.
+const BLOCKS_FROM_PORT: u16 = 61_440;
 /// Largest step across 2^32 that counts as a wraparound rather than a restart: about a second at 10 Gbit/s.
 const WRAP_STEP_MAX: u32 = 1 << 24;
 
 const NO_START: &str = "the run's first packet was not received";
 const MIXED: &str = "several threads or runs share their flows, or packets were reordered";
 const ONE_NUMBER: &str = "all packets have the same sequence number";
+
+/// A source address and port. From [`BLOCKS_FROM_PORT`], each block of 256 ports counts as one, so that a thread can
+/// spread its packets over the NIC's queues and still be recognized.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Flow {
+    port: u16,
+    address: u128,
+}
+
+impl Flow {
+    #[inline(always)]
+    pub fn new(address: u128, port: u16) -> Self {
+        Self { address, port: if port < BLOCKS_FROM_PORT { port } else { port & 0xff00 } }
+    }
+
+    /// Returns the entry of a tally at which the search for this flow starts. Consecutive ports or blocks do not collide.
+    #[inline(always)]
+    fn first_index(self) -> usize {
+        usize::from(self.port ^ self.port >> 8) % FLOWS_MAX
+    }
+}
 
 /// A summary of sequence numbers that arrived in succession on one queue.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,7 +77,27 @@ impl Trace {
         }
     }
 
+    /// Appends one number, with a shortcut for the middle of a run.
     #[inline(always)]
+    fn add(&mut self, number: u32) {
+        if self.first_step != 0 && self.last > u128::BITS.into() {
+            match number.checked_sub(self.last as u32).map(u64::from) {
+                Some(0) => self.last_copies += 1,
+                Some(step) if step >= self.last_copies => (self.last, self.last_copies) = (self.last + step, 1),
+                _ => return self.add_slowly(number),
+            }
+            self.count += 1;
+        } else {
+            self.add_slowly(number);
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn add_slowly(&mut self, number: u32) {
+        self.append(&Self::of(number));
+    }
+
     fn append(&mut self, next: &Self) {
         if self.count == 0 {
             *self = *next;
@@ -80,17 +121,11 @@ impl Trace {
 }
 
 /// The pktgen packets that one agent has received during some period.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Tally {
     all: Trace,
-    flows: [(Peer, Trace); FLOWS_MAX],
+    flows: [(Flow, Trace); FLOWS_MAX],
     has_more_flows: bool,
-}
-
-impl Default for Tally {
-    fn default() -> Self {
-        Self { all: Trace::default(), flows: [(Peer::NONE, Trace::default()); _], has_more_flows: false }
-    }
 }
 
 impl Tally {
@@ -106,11 +141,15 @@ impl Tally {
         self.all.last
     }
 
-    #[inline]
-    pub fn add(&mut self, peer: Peer, number: u32) {
-        let trace = Trace::of(number);
-        self.all.append(&trace);
-        self.append_to_flow(peer, &trace);
+    #[inline(always)]
+    pub fn add(&mut self, flow: Flow, number: u32) {
+        self.all.add(number);
+        if !self.has_more_flows {
+            match &mut self.flows[flow.first_index()] {
+                (known, trace) if *known == flow => trace.add(number),
+                _ => self.trace_of(flow.address, flow.port).into_iter().for_each(|trace| trace.add_slowly(number)),
+            }
+        }
     }
 
     /// Adds the same agent's tally for the following period.
@@ -118,26 +157,27 @@ impl Tally {
         if next.count() > 0 {
             self.all.append(&next.all);
             self.has_more_flows |= next.has_more_flows;
-            next.flows().for_each(|(peer, trace)| self.append_to_flow(*peer, trace));
-        }
-    }
-
-    #[inline(always)]
-    fn append_to_flow(&mut self, peer: Peer, next: &Trace) {
-        if self.has_more_flows {
-            return;
-        }
-        match self.flows.iter_mut().find(|(flow, trace)| trace.count == 0 || *flow == peer) {
-            Some((flow, trace)) => {
-                *flow = peer;
-                trace.append(next);
+            for (flow, more) in next.flows() {
+                self.trace_of(flow.address, flow.port).into_iter().for_each(|trace| trace.append(more));
             }
-            None => self.has_more_flows = true,
         }
     }
 
-    fn flows(&self) -> impl Iterator<Item = &(Peer, Trace)> {
-        self.flows.iter().take_while(|(_, trace)| trace.count > 0)
+    /// Finds or adds the entry of a flow. Returns `None` if there are too many.
+    #[cold]
+    #[inline(never)]
+    fn trace_of(&mut self, address: u128, port: u16) -> Option<&mut Trace> {
+        let flow = Flow { address, port };
+        let (before, after) = self.flows.split_at_mut(flow.first_index());
+        let found = after.iter_mut().chain(before).find(|(known, trace)| trace.count == 0 || *known == flow);
+        self.has_more_flows |= found.is_none();
+        let (known, trace) = found?;
+        *known = flow;
+        Some(trace)
+    }
+
+    fn flows(&self) -> impl Iterator<Item = &(Flow, Trace)> {
+        self.flows.iter().filter(|(_, trace)| trace.count > 0)
     }
 }
 
@@ -151,8 +191,8 @@ pub(super) struct Loss {
 /// Returns the loss of a run, given every agent's tally, or the reason why it cannot be known.
 pub(super) fn loss<'a>(tallies: impl Iterator<Item = &'a Tally> + Clone) -> Result<Loss, &'static str> {
     let mut flows = BTreeMap::<_, Vec<Trace>>::new();
-    for (peer, trace) in tallies.clone().flat_map(Tally::flows) {
-        flows.entry((peer.address, peer.port)).or_default().push(*trace);
+    for (flow, trace) in tallies.clone().flat_map(Tally::flows) {
+        flows.entry(*flow).or_default().push(*trace);
     }
     // Copies of a packet belong to the same flow, so each flow with the number 1 has a different thread.
     let thread_count = flows.values().filter(|traces| traces.iter().any(|trace| trace.first == 1)).count();
@@ -170,12 +210,12 @@ pub(super) fn loss<'a>(tallies: impl Iterator<Item = &'a Tally> + Clone) -> Resu
 
 /// Returns whether each thread of an `earlier` run had one flow, and one of them continues in the `later` tallies.
 pub(super) fn continues_thread(earlier: &BTreeMap<usize, Tally>, later: &BTreeMap<usize, Tally>) -> bool {
-    let continues = |peer: &Peer, trace: &Trace, next: &Tally| {
-        next.flows().any(|(flow, next)| flow == peer && next.first > trace.last as u32)
+    let continues = |own: &Flow, trace: &Trace, next: &Tally| {
+        next.flows().any(|(flow, next)| flow == own && next.first > trace.last as u32)
     };
     let mut pairs = earlier.iter().filter_map(|(source, tally)| Some((tally, later.get(source)?)));
     earlier.values().flat_map(Tally::flows).all(|(_, trace)| trace.first == 1)
-        && pairs.any(|(tally, next)| tally.flows().any(|(peer, trace)| continues(peer, trace, next)))
+        && pairs.any(|(tally, next)| tally.flows().any(|(flow, trace)| continues(flow, trace, next)))
 }
 
 /// Returns the loss of one thread from its trace on each queue, after checking that one thread explains them.

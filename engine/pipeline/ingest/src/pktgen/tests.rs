@@ -42,7 +42,8 @@ impl Host {
     }
 
     fn receive(&mut self, flow: u16, numbers: &[u32]) {
-        let peer = Peer { address: [(flow >> 8) as u8; 16], port: flow & 0xff };
+        let (host, port) = if flow < 61_440 { (flow >> 8, flow & 0xff) } else { (0, flow) };
+        let peer = Peer { address: [host as u8; 16], port };
         let queue = usize::from(flow) % self.queues.len();
         for number in numbers {
             self.queues[queue].note(peer, [MAGIC, *number, 0, 0].map(u32::to_be_bytes).as_flattened(), self.now);
@@ -84,12 +85,13 @@ impl Host {
 #[test]
 fn the_loss_is_exact_unless_threads_share_flows() {
     type FlowOfThread = fn(u16) -> u16;
-    let flows: [(&str, FlowOfThread); 5] = [
+    let flows: [(&str, FlowOfThread); _] = [
         ("one flow", |_| 9),
         ("two ports", |_| fastrand::u16(9..11)),
         ("random ports", |_| fastrand::u16(9..109)),
-        ("random addresses", |_| fastrand::u16(..)),
+        ("random addresses", |_| fastrand::u16(..61_440)),
         ("flow per thread", |thread| thread << 8),
+        ("block of ports per thread", |thread| 61_440 + 256 * thread + fastrand::u16(..256)),
     ];
     fastrand::seed(1);
     for (queues, copies) in [(1, 1), (1, 32), (7, 1), (7, 32), (64, 4)] {
@@ -97,7 +99,7 @@ fn the_loss_is_exact_unless_threads_share_flows() {
         for (name, flow_of) in flows {
             for (threads, loss_percent) in [(1, 0), (2, 0), (1, 10), (4, 10), (2, 80), (1, 80)] {
                 let lost = host.run(threads, copies, loss_percent, flow_of);
-                let missing = (threads == 1 || name == "flow per thread").then_some(lost);
+                let missing = (threads == 1 || name.ends_with("per thread")).then_some(lost);
                 total += missing.unwrap_or(0);
                 unknown += u64::from(missing.is_none());
                 let report = host.after_ms(300);

@@ -25,8 +25,16 @@ impl<R: Rings> XdpBackend<R> {
 
     /// Ingests the polled packets with the given indices, until a packet needs the general path. Returns the number of
     /// packets ingested.
-    #[inline(never)]
+    #[inline]
     pub(super) fn ingest_single_events(&mut self, intake: &mut Intake, indices: Range<usize>) -> usize {
+        match intake.pktgen_template {
+            Some(_) => self.ingest_burst::<true>(intake, indices),
+            None => self.ingest_burst::<false>(intake, indices),
+        }
+    }
+
+    #[inline(never)]
+    fn ingest_burst<const IS_PKTGEN: bool>(&mut self, intake: &mut Intake, indices: Range<usize>) -> usize {
         let Self { queue, waits, .. } = self;
         let stamped = indices.start + waits.stamps.packets_until_due();
         let checked_count = if waits.is_searching { indices.len() } else { 1 };
@@ -35,7 +43,7 @@ impl<R: Rings> XdpBackend<R> {
         }
         let upcoming = indices.start + PREFETCH_DISTANCE..indices.end;
         let (mut offered, mut waited_ns) = (0, 0);
-        let count = intake.single_events(
+        let count = intake.single_events::<IS_PKTGEN>(
             queue.whole_packets(indices.clone()),
             queue.addresses(upcoming.clone()),
             indices.len(),

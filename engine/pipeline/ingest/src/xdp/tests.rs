@@ -355,6 +355,8 @@ fn outcome(packets: &[Vec<u8>], burst: usize) -> impl PartialEq + std::fmt::Debu
     let mut bench = bench(128, 1024);
     let parser = bench.intake.parser.clone();
     bench.intake = bench.intake.with_inputs(InputReader::new(cell.clone(), 8082, parser));
+    let mut runs = crate::pktgen::Runs::default();
+    bench.intake.pktgen.push(runs.recorder());
     let mut events = Vec::new();
     for burst in packets.chunks(burst) {
         bench.step();
@@ -371,21 +373,34 @@ fn outcome(packets: &[Vec<u8>], burst: usize) -> impl PartialEq + std::fmt::Debu
     let counters =
         [Counter::BYTES_RECEIVED, Counter::DATAGRAMS_CONSUMED, Counter::DATAGRAMS_PARSED, Counter::EVENTS_ACCEPTED];
     let flows: Vec<_> = cell.known().iter().map(|input| format!("{:?}", input.flow())).collect();
-    (events, counters.map(|counter| bench.count(counter)), bench.count(Counter::ACK_FLAG_IGNORED), flows)
+    bench.intake.pktgen.remove(0).close();
+    (
+        events,
+        counters.map(|counter| bench.count(counter)),
+        bench.count(Counter::ACK_FLAG_IGNORED),
+        flows,
+        runs.collect(),
+    )
 }
 
 #[test]
 fn the_path_for_single_events_agrees_with_the_general_path() {
     let mut random = fastrand::Rng::with_seed(1);
-    let mut make = || {
+    let make = |number: u32| {
         let mut payload = events([0, 1, 1, 1, 1, 1, 2][random.usize(..7)]);
+        let is_pktgen = number > 2_000 && random.u8(..8) > 0;
+        if is_pktgen {
+            let time = number / 50 % 2 * number;
+            payload = [0xbe9b_e955, number, time, time].map(u32::to_be_bytes).concat();
+            payload.resize(15 + number as usize / 30 % 4, 7);
+        }
         if !payload.is_empty() && random.usize(..8) == 0 {
             let at = random.usize(..8);
             payload[at] = random.u8(..);
         }
         let mut packet = packet(&payload);
         packet[28..30].copy_from_slice(&random.u16(..2_000).to_be_bytes());
-        let port = [8082, 8082, 8082, 1, 1, 1, 2, 3, 4, 5, 6, 7, 8, 9][random.usize(..14)];
+        let port = [8082, 8082, 8082, 1, 1, 1, 2, 3, 4, 5, 6, 7, 8, 9][random.usize(..if is_pktgen { 4 } else { 14 })];
         packet[36..38].copy_from_slice(&u16::to_be_bytes(port));
         if random.usize(..8) == 0 {
             let at = random.usize(12..42);
@@ -398,6 +413,6 @@ fn the_path_for_single_events_agrees_with_the_general_path() {
         }
         packet
     };
-    let packets: Vec<_> = (0..3_000).map(|_| make()).collect();
+    let packets: Vec<_> = (0..3_000).map(make).collect();
     assert_eq!(outcome(&packets, BURST), outcome(&packets, 1));
 }
