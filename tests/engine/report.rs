@@ -3,6 +3,7 @@
 
 use std::io::Write as _;
 use std::net::{TcpStream, UdpSocket};
+use std::time::Duration;
 
 use eventstream::admin::{ledger_table, prometheus, time_table};
 use eventstream::control::State;
@@ -89,6 +90,25 @@ fn only_measured_latencies_are_reported() {
         assert!(text.contains(&format!("eventstream_{name}")), "{name}: {text}");
     }
     assert!(time_table(&report).contains("send to handler"));
+}
+
+#[test]
+fn the_reported_latency_includes_the_coalescing_delay() {
+    let engine = start("layout: {coalesce_us: 4000}");
+    let (control, client) = (engine.control(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    for number in 0..6000 {
+        let mut bytes = Vec::new();
+        let header = FrameHeader { sent_time_ns: Some(unix_now()), ..FrameHeader::new(Priority::Medium) };
+        encode(&mut bytes, &header, b"t", b"");
+        client.send_to(&bytes, ("127.0.0.1", control.ports().udp)).unwrap();
+        if number % 2 == 0 {
+            std::thread::sleep(Duration::from_micros(50));
+        }
+    }
+    let report = engine.drain();
+    let (true_ns, (span, shown_ns, _)) = (report.latency_ns.send_to_handler.unwrap().p50, report.latency_ns.headline());
+    assert!(span == "socket→handler" && shown_ns.abs_diff(true_ns) <= true_ns / 4, "{:#?}", report.latency_ns);
+    assert!(prometheus(&report).contains("eventstream_socket_to_handler_seconds{quantile=\"0.5\"} 0."));
 }
 
 #[test]

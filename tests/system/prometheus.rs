@@ -217,7 +217,10 @@ fn prometheus_scrapes_an_engine_under_load() {
     let engine = start(&dir);
     let mut prometheus = Prometheus::start(programs, &dir.path().with_file_name("prometheus"), &engine, "/metrics");
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    let (mut sent, mut seen) = (0, BTreeSet::new());
+    // One of the dashboard's latencies needs a datagram.
+    let datagram = eventstream_tests::client::event(Priority::Medium, "t", b"");
+    std::net::UdpSocket::bind("127.0.0.1:0").unwrap().send_to(&datagram, ("127.0.0.1", engine.udp_port())).unwrap();
+    let (mut sent, mut seen) = (1, BTreeSet::new());
     while seen.len() < 3 {
         assert!(Instant::now() < deadline, "scraped: {seen:?}");
         publish(engine.tcp_port(), Priority::Medium, 1000);

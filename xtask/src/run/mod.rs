@@ -6,6 +6,7 @@
 //! it stops the load, then the engine, and then removes the testbed.
 
 pub mod engine;
+mod latency;
 mod nic;
 mod phase;
 mod recipe;
@@ -28,6 +29,7 @@ use eventstream_support::{Error, Result, TCP_PORT, UDP_PORT, wait};
 use serde_json::Value;
 
 use self::engine::{Engine, Settings};
+use self::latency::Latency;
 use self::nic::trials::Trials;
 use self::phase::{Phase, SOCKETS_ON_LINK, SOCKETS_ON_LOOPBACK, XDP};
 use self::report::PhaseResult;
@@ -394,8 +396,8 @@ impl Session<'_> {
         if let (Some(before), Some(after)) = (link_before, self.link_counters()?) {
             sum.link_dropped = after.dropped_since(&before, engine.redirects_failed());
         }
-        let p99_ns = verdict::p99_ns(&status, &self.engine.status()?);
-        self.phases.push(PhaseResult { name: name.into(), sent: sum, engine, p99_ns });
+        let latency = Latency::between(&status, &self.engine.status()?);
+        self.phases.push(PhaseResult { name: name.into(), sent: sum, engine, latency });
         Ok(first)
     }
 

@@ -7,6 +7,8 @@ use eventstream_support::load::Sent;
 use eventstream_support::totals::Totals;
 use serde_json::{Value, json};
 
+use super::latency::Latency;
+
 /// The measurements of one phase.
 #[derive(Clone, Debug)]
 pub struct PhaseResult {
@@ -14,8 +16,7 @@ pub struct PhaseResult {
     pub sent: Sent,
     /// The change in the engine's ledger during this phase.
     pub engine: Totals,
-    /// The 99th percentile of `rx_to_handler` during this phase.
-    pub p99_ns: Option<u64>,
+    pub latency: Option<Latency>,
 }
 
 impl PhaseResult {
@@ -63,7 +64,7 @@ impl PhaseResult {
             },
             "busy_share": engine.busy_share(),
             "busy_ns_per_event": engine.busy_ns_per_event(),
-            "latency_p99_ns": self.p99_ns,
+            "latency_p99_ns": self.latency.map(|latency| latency.p99_ns),
             "loss": loss,
             "load": self.sent.to_json(),
             "events": {
@@ -172,7 +173,7 @@ mod tests {
     use super::*;
 
     fn phase(sent: Sent, engine: Totals) -> PhaseResult {
-        PhaseResult { name: "paced".into(), sent, engine, p99_ns: None }
+        PhaseResult { name: "paced".into(), sent, engine, latency: None }
     }
 
     #[test]

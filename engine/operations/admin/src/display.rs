@@ -85,12 +85,12 @@ impl StatusLine {
         let rate = |now: u64, before: u64| short(now.saturating_sub(before) as f64 / seconds);
         let queued: u64 = report.depths.values().sum::<u64>() + report.backlog.events;
         let pool = &report.frames;
-        let latency = &report.latency_ns.rx_to_handler;
+        let (span, p50, p99) = report.latency_ns.headline();
         let loads = report.runners.iter().map(|runner| (runner.busy_ns, runner.elapsed_ns)).collect();
         let busy = busiest(&loads, &self.loads);
         self.loads = loads;
         let mut line = format!(
-            "{:>5.0}s {:<9} {:>7} dgram/s {:>7} events/s {:>6.2} Gbit/s  queued {:>6}  frames {:>3}% free  drops {:>7}/s  dead {:>6}  busy {:>3}%  rx→handler p50 {} p99 {} µs",
+            "{:>5.0}s {:<9} {:>7} dgram/s {:>7} events/s {:>6.2} Gbit/s  queued {:>6}  frames {:>3}% free  drops {:>7}/s  dead {:>6}  busy {:>3}%  {span} p50 {} p99 {} µs",
             report.seconds,
             report.state,
             rate(now.datagrams, before.datagrams),
@@ -101,8 +101,8 @@ impl StatusLine {
             rate(now.drops, before.drops),
             short(total(&ledger.events.dead_lettered) as f64),
             busy,
-            micros(latency.p50),
-            micros(latency.p99),
+            micros(p50),
+            micros(p99),
         );
         if now.malformed > before.malformed {
             line += &format!("  malformed {}/s", rate(now.malformed, before.malformed));
@@ -299,7 +299,7 @@ pub fn time_table(report: &Report) -> String {
         let is_from_dequeue = name == "rx_to_handler" && latency.rx_is == Rx::Consumed;
         let mut name = name.replace("_to_", " to ");
         if is_from_dequeue {
-            name += " (measured from dequeue)";
+            name += " (without kernel queue)";
         }
         let [p50, p99, p999, max] = [span.p50, span.p99, span.p999, span.max].map(micros);
         let _ = writeln!(out, "  {name:<42}{p50:>10}{p99:>10}{p999:>10}{max:>10}");

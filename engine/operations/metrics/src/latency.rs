@@ -29,6 +29,34 @@ pub enum Span {
 /// Latency histograms, each with its span. Several agents may record the same span.
 pub type Spans = Vec<(Span, Histogram)>;
 
+/// The origin of a datagram's receive timestamp.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum StampOrigin {
+    Xdp = 0,
+    Socket = 1,
+}
+
+impl StampOrigin {
+    /// One in this many of a socket's datagrams is timed. It is prime, so as not to favor a position in a sender's bursts.
+    pub const SOCKET_INTERVAL: u64 = 17;
+    /// The same for the packets of the XDP program.
+    pub const XDP_INTERVAL: u64 = 64;
+
+    /// Returns a wait as an event carries it: at most 4.3 s, and never zero, which means unknown. An event has no spare
+    /// bit, so the origin replaces the last nanosecond.
+    #[inline]
+    pub fn mark(self, waited_ns: u64) -> u32 {
+        waited_ns.clamp(2, u32::MAX.into()) as u32 & !1 | self as u32
+    }
+
+    /// Returns the origin of a [marked](Self::mark) wait.
+    #[inline]
+    pub fn of(waited_ns: u32) -> Self {
+        if waited_ns & 1 == 0 { Self::Xdp } else { Self::Socket }
+    }
+}
+
 /// The `latency_ns` section of the report. Spans without samples are omitted.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -38,6 +66,10 @@ pub struct Latencies {
     pub rx_to_handler: LatencySummary,
     /// The starting point of `rx_to_handler`.
     pub rx_is: Rx,
+    /// Time from the kernel's receive timestamp, through a UDP socket's buffer, until a worker starts the burst that
+    /// contains the event. Only a sample of datagrams is measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub socket_to_handler: Option<LatencySummary>,
     /// Time from arrival at the XDP program until the ingest agent takes the packet off the AF_XDP ring. Only a sample
     /// of packets is measured.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -89,6 +121,7 @@ impl Latencies {
         Self {
             rx_to_handler: rx_to_handler.or(consumed_to_handler).unwrap_or_default(),
             rx_is: if rx_to_handler.is_some() { Rx::XdpProgram } else { Rx::Consumed },
+            socket_to_handler: None,
             rx_to_consumed: of(Span::RxToConsumed),
             consumed_to_dispatched: of(Span::ConsumedToDispatched),
             consumed_to_handler,
@@ -101,11 +134,35 @@ impl Latencies {
     #[doc(hidden)]
     pub fn histogram(&self, spans: &[(Span, Histogram)]) -> BTreeMap<u64, u64> {
         let wanted = if self.rx_is == Rx::XdpProgram { Span::RxToHandler } else { Span::ConsumedToHandler };
+        Self::buckets(spans.iter().filter(|(span, _)| *span == wanted).map(|(_, histogram)| histogram))
+    }
+
+    /// Returns the number of samples in `histograms` by their upper bound.
+    #[doc(hidden)]
+    pub fn buckets<'a>(histograms: impl IntoIterator<Item = &'a Histogram>) -> BTreeMap<u64, u64> {
         let mut counts = BTreeMap::new();
-        for (top_ns, count) in spans.iter().filter(|(span, _)| *span == wanted).flat_map(|(_, one)| one.ranges()) {
+        for (top_ns, count) in histograms.into_iter().flat_map(Histogram::ranges) {
             *counts.entry(top_ns).or_default() += count;
         }
         counts
+    }
+
+    /// Returns the label, the median and the 99th percentile that a one-line summary shows. They start at the kernel's
+    /// timestamps if those represent at least a third of the events. Otherwise, the label says what is left out.
+    #[doc(hidden)]
+    pub fn headline(&self) -> (&'static str, u64, u64) {
+        let all = self.consumed_to_handler.unwrap_or(self.rx_to_handler);
+        let xdp = Some(self.rx_to_handler).filter(|_| self.rx_is == Rx::XdpProgram);
+        let xdp = xdp.map(|span| (span.count * StampOrigin::XDP_INTERVAL, "rx→handler", span));
+        let socket =
+            self.socket_to_handler.map(|span| (span.count * StampOrigin::SOCKET_INTERVAL, "socket→handler", span));
+        match xdp.into_iter().chain(socket).max_by_key(|(count, ..)| *count) {
+            // An event that is copied loses its timestamp, so only `all` has the waits in the backlog.
+            Some((count, label, span)) if 3 * count >= all.count => {
+                (label, span.p50.max(all.p50), span.p99.max(all.p99))
+            }
+            _ => ("read→handler (without kernel queue)", all.p50, all.p99),
+        }
     }
 
     /// Returns every span that has samples, with its key in the report.
@@ -116,6 +173,7 @@ impl Latencies {
             ("consumed_to_dispatched", self.consumed_to_dispatched),
             ("consumed_to_handler", self.consumed_to_handler),
             ("rx_to_handler", rx_to_handler),
+            ("socket_to_handler", self.socket_to_handler),
             ("send_to_handler", self.send_to_handler),
             ("log_sync", self.log_sync),
         ];
@@ -143,6 +201,24 @@ mod tests {
         let latencies = Latencies::read(&spans);
         assert_eq!((latencies.rx_is, latencies.rx_to_handler.max), (Rx::XdpProgram, 25));
         assert_eq!(latencies.consumed_to_handler.map(|summary| summary.max), Some(10));
+    }
+
+    #[test]
+    fn the_headline_starts_at_the_timestamps_that_represent_the_traffic() {
+        let span = |count, p50, p99| LatencySummary { count, p50, p99, ..LatencySummary::default() };
+        let headline = |xdp_count, socket_count| {
+            let latencies = Latencies {
+                rx_is: if xdp_count > 0 { Rx::XdpProgram } else { Rx::Consumed },
+                rx_to_handler: span(xdp_count, 300, 6000),
+                socket_to_handler: Some(span(socket_count, 500, 900)),
+                consumed_to_handler: Some(span(1700, 20, 5000)),
+                ..Latencies::default()
+            };
+            latencies.headline()
+        };
+        assert_eq!(headline(1, 90), ("socket→handler", 500, 5000));
+        assert_eq!(headline(25, 2), ("rx→handler", 300, 6000));
+        assert_eq!(headline(0, 2), ("read→handler (without kernel queue)", 20, 5000));
     }
 
     #[test]

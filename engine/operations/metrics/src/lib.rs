@@ -34,7 +34,7 @@ pub use eventstream_storage::{DiskTrouble, StorageReport};
 pub use exporters::ExporterReport;
 pub use finding::{Finding, Severity};
 pub use inputs::{InputDatagrams, InputFlow, InputSequence, InputStream};
-pub use latency::{Latencies, Rx, Span};
+pub use latency::{Latencies, Rx, Span, StampOrigin};
 pub use ledger::{
     Acks, ByReason, Datagrams, DeadLetters, Events, KernelDrops, Ledger, Processed, Subscriptions, TcpFrames,
 };

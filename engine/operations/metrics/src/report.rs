@@ -341,6 +341,8 @@ pub struct Report {
     /// Number of samples of `rx_to_handler` by their upper bound in nanoseconds. The difference between two reports
     /// gives the percentiles of the time between them.
     pub latency_histogram: BTreeMap<u64, u64>,
+    /// The same for `socket_to_handler`.
+    pub socket_latency_histogram: BTreeMap<u64, u64>,
     /// Average CPU time per event in nanoseconds, from reception until its handler returns, summed over all runners.
     pub busy_ns_per_event: f64,
     /// Current occupancy of the frame pools.

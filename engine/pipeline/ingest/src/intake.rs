@@ -41,8 +41,14 @@ const CLAIM_EVENTS: usize = 256;
 pub struct Arrival {
     /// Time at which the engine took the datagram from the rx ring or socket.
     pub consumed_ns: Nanos,
-    /// Time that the packet waited in the rx ring; zero if unknown.
+    /// Time that the packet waited there; zero if unknown.
     pub waited_ns: u32,
+}
+
+impl From<Nanos> for Arrival {
+    fn from(consumed_ns: Nanos) -> Self {
+        Self { consumed_ns, waited_ns: 0 }
+    }
 }
 
 /// The parts needed to construct an [`Intake`].
@@ -132,8 +138,7 @@ impl Intake {
     /// The caller must have counted the datagram as consumed or received. This method counts it as parsed or malformed.
     #[inline]
     pub fn datagram(&mut self, slot: Slot, offset: usize, length: usize, arrival_ns: Nanos, peer: Peer) -> usize {
-        let arrival = Arrival { consumed_ns: arrival_ns, waited_ns: 0 };
-        self.datagram_with_prefetch(slot, offset, length, arrival, peer, |_| {})
+        self.datagram_with_prefetch(slot, offset, length, arrival_ns.into(), peer, |_| {})
     }
 
     /// Like [`datagram`](Self::datagram), but calls `prefetch_next` between validation and publishing, so that the next
@@ -225,12 +230,13 @@ impl Intake {
         slot: Slot,
         length: usize,
         segment_bytes: usize,
-        arrival_ns: Nanos,
+        arrival: impl Into<Arrival>,
         peer: Peer,
     ) -> usize {
+        let arrival = arrival.into();
         debug_assert!(length <= self.pool.slot_bytes());
         if segment_bytes == 0 || segment_bytes >= length {
-            return self.datagram(slot, 0, length, arrival_ns, peer);
+            return self.datagram_with_prefetch(slot, 0, length, arrival, peer, |_| {});
         }
         debug_assert!(!self.is_blocked());
         self.counters.add(Counter::BYTES_RECEIVED, length as u64);
@@ -247,7 +253,7 @@ impl Intake {
                 }
                 Err(malformed) => {
                     if let Some(recorder) = self.pktgen.get_mut(self.nic_queue) {
-                        recorder.note(peer, segment, arrival_ns);
+                        recorder.note(peer, segment, arrival.consumed_ns);
                     }
                     self.counters.add(Counter::datagram_malformed(malformed.reason), 1);
                 }
@@ -258,7 +264,7 @@ impl Intake {
             self.pool.give_back(slot);
             return 0;
         }
-        self.accept(slot, 0, Arrival { consumed_ns: arrival_ns, waited_ns: 0 }, (peer, 0))
+        self.accept(slot, 0, arrival, (peer, 0))
     }
 
     /// Publishes the validated `frames` as events, and returns the number of events. Frame offsets are relative to

@@ -16,6 +16,7 @@
 //! and is not read.
 
 mod ports;
+mod waits;
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,16 +27,17 @@ use eventstream_core::memory::{Peer, Slot};
 use eventstream_core::runtime::agent::{Blocking, Cycle};
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_core::runtime::{Readiness, State};
-use eventstream_metrics::Counter;
+use eventstream_metrics::{Counter, StampOrigin};
 use eventstream_nic::{Messages, UdpSocket};
 
 pub use self::ports::{GroupChange, UdpChange, UdpPorts, UdpRestartStep};
+use self::waits::SocketWaits;
 use super::coalescing::{Coalescer, DATAGRAM_BUFFER_BYTES, Traffic};
 use super::drop_checks::DropChecks;
 use super::inputs::{Destination, HEAD_BYTES_MAX, Multicast};
 use super::kernel_queue::KernelQueue;
 use super::senders::Gate;
-use super::{Backend, Intake};
+use super::{Arrival, Backend, Intake};
 
 /// How long a filtered socket must stay empty to count as drained. A packet that arrived just before the filter was
 /// attached may still be in a softirq on another core.
@@ -80,6 +82,8 @@ struct Received {
     datagrams: usize,
     peer: Peer,
     hop_limit: u8,
+    /// The kernel's timestamp, if the message is in the latency sample.
+    stamp_ns: Option<Nanos>,
 }
 
 /// Progress in draining a socket that rejects new datagrams.
@@ -140,6 +144,7 @@ pub struct UdpBackend {
     /// Set if the socket receives a multicast channel.
     multicast: Option<Multicast>,
     gate: Gate,
+    waits: Option<SocketWaits>,
 }
 
 impl UdpBackend {
@@ -171,6 +176,7 @@ impl UdpBackend {
             has_hop_limits: false,
             multicast: None,
             gate: Gate::default(),
+            waits: None,
         })
     }
 
@@ -196,6 +202,10 @@ impl UdpBackend {
             let _ = self.socket.stamp_arrivals();
         }
         Self { gate, ..self }
+    }
+
+    fn with_waits(self, waits: Option<SocketWaits>) -> Self {
+        Self { waits: waits.filter(|_| self.socket.stamp_arrivals().is_ok()), ..self }
     }
 
     /// Returns whether the backend has work to do even if no new datagram arrives.
@@ -277,7 +287,9 @@ impl UdpBackend {
                 continue;
             }
             let hop_limit = if self.has_hop_limits { self.messages.hop_limit(index).unwrap_or(0) } else { 0 };
-            self.pending.push_back(Received { slot, bytes, segment_bytes, datagrams, peer: message.peer, hop_limit });
+            let stamp_ns = self.waits.as_mut().and_then(|waits| waits.sample(|| self.messages.arrived_ns(index)));
+            let peer = message.peer;
+            self.pending.push_back(Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit, stamp_ns });
         }
         if !self.keeps_slots() {
             self.return_slots(intake);
@@ -382,14 +394,16 @@ impl Backend for UdpBackend {
         }
         let mut events = 0;
         while let Some(message) = self.pending.pop_front() {
-            let Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit } = message;
+            let Received { slot, bytes, segment_bytes, datagrams, peer, hop_limit, stamp_ns } = message;
+            let waited_ns = stamp_ns.map_or(0, |stamp_ns| StampOrigin::Socket.mark(cycle.now.saturating_sub(stamp_ns)));
+            let arrival = Arrival { consumed_ns: cycle.now, waited_ns };
             intake.counters.add(Counter::DATAGRAMS_SOCKET_RECEIVED, datagrams as u64);
             events += if let Some(to) = self.input() {
                 let payload = HEADROOM..HEADROOM + bytes;
                 intake.hop_limit = hop_limit;
-                intake.payloads(to, slot, payload, segment_bytes, cycle.now, peer)
+                intake.payloads(to, slot, payload, segment_bytes, arrival, peer)
             } else {
-                intake.segments(slot, bytes, segment_bytes, cycle.now, peer)
+                intake.segments(slot, bytes, segment_bytes, arrival, peer)
             };
             done += datagrams;
             if intake.is_blocked() || events >= if self.is_input { INPUT_BURST_EVENTS } else { BURST_EVENTS } {

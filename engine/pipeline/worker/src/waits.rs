@@ -3,12 +3,13 @@
 use eventstream_core::frame::FLAG_TIME;
 use eventstream_core::memory::{ArrivalBatch, Event, EventSlot, Frames};
 use eventstream_core::runtime::clock::{Clock, Nanos};
-use eventstream_metrics::{Histogram, Span, Spans};
+use eventstream_metrics::{Histogram, Span, Spans, StampOrigin};
 
 /// A worker's latency histograms.
 pub(super) struct Waits {
     consumed_to_handler: Histogram,
     rx_to_handler: Histogram,
+    pub(super) socket_to_handler: Histogram,
     send_to_handler: Histogram,
     /// Offset from the engine's clock to UNIX time, in nanoseconds.
     to_unix: i64,
@@ -19,6 +20,7 @@ impl Waits {
         Self {
             consumed_to_handler: Histogram::default(),
             rx_to_handler: Histogram::default(),
+            socket_to_handler: Histogram::default(),
             send_to_handler: Histogram::default(),
             to_unix: clock.to_unix_at_first(),
         }
@@ -63,12 +65,16 @@ impl Waits {
         let waited_here = started.saturating_sub(arrived_ns);
         self.consumed_to_handler.record(waited_here, count.into());
         if waited_ns > 0 {
-            self.stamped(waited_here + u64::from(waited_ns), count);
+            self.stamped(waited_ns, waited_here, count);
         }
     }
 
     #[cold]
-    fn stamped(&self, waited_ns: Nanos, count: u32) {
-        self.rx_to_handler.record(waited_ns, count.into());
+    fn stamped(&self, in_kernel_ns: u32, here_ns: Nanos, count: u32) {
+        let span = match StampOrigin::of(in_kernel_ns) {
+            StampOrigin::Xdp => &self.rx_to_handler,
+            StampOrigin::Socket => &self.socket_to_handler,
+        };
+        span.record(u64::from(in_kernel_ns) + here_ns, count.into());
     }
 }

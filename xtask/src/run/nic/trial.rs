@@ -9,8 +9,8 @@ use eventstream_support::totals::Totals;
 use serde_json::Value;
 
 use super::{list, number};
+use crate::run::latency::{Latency, Start};
 use crate::run::report::grouped;
-use crate::run::verdict::percentile_ns;
 
 /// Minimum time over which a rate is measured. The script sends for 10 s, so a shorter run may have broken the link.
 const SECONDS_MIN: f64 = 9.0;
@@ -130,21 +130,18 @@ fn losses(before: &Value, after: &Value, totals: &Totals, is_settled: bool) -> V
 }
 
 fn latency(before: &Value, after: &Value) -> String {
-    let origin = &after["latency_ns"]["rx_is"];
+    let Some(Latency { start, p50_ns, p99_ns, p999_ns }) = Latency::between(before, after) else {
+        return "no samples".into();
+    };
+    let span = match start {
+        Start::Xdp => "from XDP",
+        Start::Socket => "from the socket's timestamp",
+        Start::Read => "without the wait in the rx ring",
+    };
     let has_copies = number(&after["frames"]["copied_out"]) > number(&before["frames"]["copied_out"]);
-    let span = match (origin == "xdp_program", has_copies) {
-        (true, false) => "from XDP to the handler, for 1 in 64 packets",
-        (true, true) => "from XDP to the handler, for 1 in 64 packets, except those copied out of a full queue",
-        (false, _) => "from leaving the ring or socket to the handler",
-    };
-    // The first XDP timestamp starts a new histogram.
-    let before = if before["latency_ns"]["rx_is"] == *origin { before } else { &Value::Null };
-    let format = |per_mille: u16| {
-        let micros = percentile_ns(before, after, per_mille.into())? as f64 / 1e3;
-        Some(format!("p{} {micros:.1} µs", f64::from(per_mille) / 10.0))
-    };
-    let percentiles: Option<Vec<String>> = [500, 990, 999].into_iter().map(format).collect();
-    percentiles.map_or("no samples".into(), |all| format!("{}\n{span}; without the wire and the NIC", all.join(", ")))
+    let omitted = if has_copies && start != Start::Read { ", without events that overflowed a queue" } else { "" };
+    let [p50, p99, p999] = [p50_ns, p99_ns, p999_ns].map(|ns| ns as f64 / 1e3);
+    format!("p50 {p50:.1} µs, p99 {p99:.1} µs, p99.9 {p999:.1} µs {span}{omitted}")
 }
 
 fn traffic(before: &Value, after: &Value, totals: &Totals) -> String {

@@ -19,6 +19,7 @@ import { traffic } from './traffic.js';
  * @property {number} dead_letters_held
  * @property {number} latency_p50_ns
  * @property {number} latency_p99_ns
+ * @property {string} latency_span
  * @property {import('./findings.js').Finding[]} findings
  */
 /** @typedef {{node: HTMLElement, show?: (overview: Overview & import('./pipeline.js').Activity) => void}} Panel */
@@ -38,7 +39,7 @@ const POLL_INTERVAL_MS = 1000;
 function statusText(now) {
   const [p50, p99] = [now.latency_p50_ns, now.latency_p99_ns].map((ns) => (ns / 1e3).toFixed(0));
   return `${now.state} for ${duration(now.seconds)} · ${measure(now.bits_per_s, 'bit/s')} received · ${short(now.in_flight)} in flight · `
-    + `${short(now.dead_letters_held)} dead letters · latency p50 ${p50} µs, p99 ${p99} µs`;
+    + `${short(now.dead_letters_held)} dead letters · ${now.latency_span} p50 ${p50} µs, p99 ${p99} µs`;
 }
 
 /** @param {HTMLElement} root @param {AbortSignal} signal */

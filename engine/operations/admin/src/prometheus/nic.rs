@@ -1,6 +1,6 @@
-//! The metrics of the losses in network devices.
+//! The metrics of the losses and delays before the engine reads a datagram.
 
-use super::table::{Metric, counter};
+use super::table::{Metric, counter, quantiles_ns, summary};
 
 pub(super) const METRICS: &[Metric] = &[
     counter(
@@ -18,5 +18,14 @@ pub(super) const METRICS: &[Metric] = &[
         &["interface"],
         "Times that the driver found a zero-copy fill ring empty. The NIC may then drop packets before XDP.",
         |all, out| all.report.nic_drops.iter().for_each(|drops| out.add(&[&drops.interface], drops.fill_ring_empty)),
+    ),
+    summary(
+        "socket_to_handler_seconds",
+        "Latency from a datagram's arrival in the kernel, through a UDP socket, until a worker starts its batch.",
+        |all, out| {
+            for (quantile, ns) in quantiles_ns(all.report.latency_ns.socket_to_handler) {
+                out.add(&[quantile], ns as f64 / 1e9);
+            }
+        },
     ),
 ];

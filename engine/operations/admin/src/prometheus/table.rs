@@ -110,7 +110,7 @@ pub(super) const fn gauge(
     Metric { name, kind: Kind::Gauge, labels, help, source: Source::Read(read) }
 }
 
-const fn summary(name: &'static str, help: &'static str, read: Read) -> Metric {
+pub(super) const fn summary(name: &'static str, help: &'static str, read: Read) -> Metric {
     Metric { name, kind: Kind::Summary, labels: &["quantile"], help, source: Source::Read(read) }
 }
 
@@ -552,9 +552,10 @@ fn per_feed(all: &Readings<'_>, out: &mut Samples<'_>, value: fn(&InputSequence)
 }
 
 fn quantiles(latency: Option<LatencySummary>, out: &mut Samples<'_>) {
-    let Some(latency) = latency.filter(|latency| latency.count > 0) else { return };
-    for (quantile, value) in [("0.5", latency.p50), ("0.99", latency.p99), ("0.999", latency.p999), ("1", latency.max)]
-    {
-        out.add(&[quantile], value);
-    }
+    quantiles_ns(latency).for_each(|(quantile, ns)| out.add(&[quantile], ns));
+}
+
+pub(super) fn quantiles_ns(latency: Option<LatencySummary>) -> impl Iterator<Item = (&'static str, u64)> {
+    let sampled = latency.into_iter().filter(|latency| latency.count > 0);
+    sampled.flat_map(|span| [("0.5", span.p50), ("0.99", span.p99), ("0.999", span.p999), ("1", span.max)])
 }

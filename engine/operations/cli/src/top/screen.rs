@@ -56,10 +56,11 @@ fn headline(overview: &Overview) -> Line<'static> {
     Line::from(vec![
         Span::from(format!("{} ", overview.state)).bold(),
         Span::from(format!(
-            "for {time}   {:.2} Gbit/s   in flight {}   dead letters {}   latency p50 {:.0} µs, p99 {:.0} µs",
+            "for {time}   {:.2} Gbit/s   in flight {}   dead letters {}   {} p50 {:.0} µs, p99 {:.0} µs",
             overview.bits_per_s / 1e9,
             overview.in_flight,
             overview.dead_letters_held,
+            overview.latency_span,
             micros(overview.latency_p50_ns),
             micros(overview.latency_p99_ns),
         )),

@@ -97,10 +97,10 @@ impl Intake {
         slot: Slot,
         bytes: Range<usize>,
         segment_bytes: usize,
-        arrival_ns: Nanos,
+        arrival: impl Into<Arrival>,
         peer: Peer,
     ) -> usize {
-        let arrival = Arrival { consumed_ns: arrival_ns, waited_ns: 0 };
+        let arrival = arrival.into();
         let is_run = segment_bytes > 0 && segment_bytes < bytes.len();
         match self.inputs.as_mut().and_then(|inputs| inputs.find(to.into())) {
             Some((index, format)) if is_run => {

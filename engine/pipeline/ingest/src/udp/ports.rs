@@ -13,12 +13,12 @@ use std::sync::Arc;
 
 use eventstream_core::memory::off_data_path;
 use eventstream_core::runtime::agent::{Agent, Blocking, Cycle};
-use eventstream_core::runtime::clock::Nanos;
+use eventstream_core::runtime::clock::{Clock, Nanos};
 use eventstream_core::runtime::{Readiness, State};
 use eventstream_nic::UdpSocket;
 use rustix::event::{Timespec, epoll};
 
-use super::{UdpBackend, UdpOptions};
+use super::{SocketWaits, UdpBackend, UdpOptions};
 use crate::inputs::Multicast;
 use crate::senders::SenderRules;
 use crate::{Backend, BoxedBackend, Changes, IngestAgent, Intake};
@@ -112,6 +112,12 @@ impl UdpPorts {
     pub fn with_senders(self, senders: Arc<SenderRules>) -> Self {
         let senders_version = senders.version();
         Self { frames: self.frames.with_gate(senders.gate(None)), senders: Some(senders), senders_version, ..self }
+    }
+
+    /// Measures how long datagrams wait in all sockets.
+    #[doc(hidden)]
+    pub fn timed_by(self, clock: Clock) -> Self {
+        Self { frames: self.frames.with_waits(Some(SocketWaits::new(clock))), ..self }
     }
 
     /// Loads the sender limits that the control thread last published.
@@ -271,7 +277,7 @@ impl UdpPorts {
                 epoll::EventData::new_u64(index as u64),
                 epoll::EventFlags::IN,
             )?;
-            io::Result::Ok(backend.with_gate(gate))
+            io::Result::Ok(backend.with_gate(gate).with_waits(self.frames.waits.clone()))
         };
         match watch(socket) {
             Ok(mut backend) => {

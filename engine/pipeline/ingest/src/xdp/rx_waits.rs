@@ -1,10 +1,12 @@
 //! Measures how long packets wait in the rx ring, from the timestamps that the XDP program adds to some of them.
 
 use eventstream_core::runtime::clock::{Clock, Nanos};
-use eventstream_metrics::Histogram;
+use eventstream_metrics::{Histogram, StampOrigin};
 use eventstream_nic::StampReader;
 
 use crate::Arrival;
+
+const _: () = assert!(StampOrigin::XDP_INTERVAL == eventstream_steer::stamp::STAMP_INTERVAL);
 
 pub(super) struct RxWaits {
     pub stamps: StampReader,
@@ -43,7 +45,6 @@ impl RxWaits {
         self.is_searching = waited.is_none();
         let waited = waited?;
         self.histogram.record(waited, 1);
-        // Zero means unknown; waits above 4.3 s are recorded as 4.3 s.
-        Some(waited.clamp(1, u64::from(u32::MAX)).min(self.consumed_ns) as u32)
+        Some(StampOrigin::Xdp.mark(waited)).filter(|waited| u64::from(*waited) <= self.consumed_ns)
     }
 }

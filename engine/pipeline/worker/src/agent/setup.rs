@@ -96,6 +96,12 @@ impl<H> Worker<H> {
         self.waits.spans()
     }
 
+    /// Returns the histogram of `socket_to_handler`.
+    #[doc(hidden)]
+    pub fn socket_span(&self) -> eventstream_metrics::Histogram {
+        self.waits.socket_to_handler.clone()
+    }
+
     /// Returns the gauge that counts the events held by this worker. These are events in a window, and events waiting
     /// for a retry, for an earlier event's retry, or for the event log.
     pub fn held_gauge(&self) -> Arc<AtomicU64> {

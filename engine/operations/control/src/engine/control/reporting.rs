@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use eventstream_metrics::{Counter, ExporterReport, Ledger, LookupTableReport, Rates, Report};
+use eventstream_metrics::{Counter, ExporterReport, Latencies, Ledger, LookupTableReport, Rates, Report};
 use eventstream_replication::NodeLink;
 
 use super::{ControlPlane, ControlState};
@@ -23,7 +23,9 @@ pub(super) fn report(plane: &ControlPlane, guarded: &mut ControlState) -> Report
     let report = check_health(plane, guarded);
     let exporters = ExporterReport::with_most_loss(&plane.services.decoding.exporters());
     let latency_ns = plane.observers.latencies();
-    Report { latency_ns, latency_histogram: latency_ns.histogram(&plane.observers.spans), exporters, ..report }
+    let latency_histogram = latency_ns.histogram(&plane.observers.spans);
+    let socket_latency_histogram = Latencies::buckets(&plane.observers.socket_spans);
+    Report { latency_ns, latency_histogram, socket_latency_histogram, exporters, ..report }
 }
 
 /// Returns every exporter with losses, because the one that is losing now may not be among those that have lost most.

@@ -95,7 +95,7 @@ pub(crate) fn open_nic(nic: PreparedNic, inherited: Option<&Descriptors>) -> Res
     if let Some(reason) = setup.program.as_ref().and_then(SteerProgram::without_stamps) {
         tracing::info!(
             target: LOG_TARGET, %interface, %reason,
-            "no XDP timestamps are available; the rx_to_handler latency is measured from the ingest agent instead"
+            "no XDP timestamps are available; latencies leave out the wait in the rx ring, including wakeup coalescing"
         );
     }
     Ok(setup)

@@ -13,8 +13,8 @@ use eventstream_core::runtime::DrainStatus;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_ingest::pktgen;
 use eventstream_metrics::{
-    BacklogReport, Counter, CounterBlock, DeadLetterReason, DedupLevels, FrameLevels, IngestReport, Latencies, Ledger,
-    LostReason, MemoryReport, PoolLevels, Processed, Spans, Totals, WorkerReport,
+    BacklogReport, Counter, CounterBlock, DeadLetterReason, DedupLevels, FrameLevels, Histogram, IngestReport,
+    Latencies, Ledger, LostReason, MemoryReport, PoolLevels, Processed, Spans, Totals, WorkerReport,
 };
 use eventstream_storage::{DeadLetterGauges, DiskTroubles};
 
@@ -113,6 +113,8 @@ pub(crate) struct Observers {
     /// The name and total busy time of each worker.
     pub workers: Vec<(String, Arc<AtomicU64>)>,
     pub spans: Spans,
+    /// The workers' histograms of `socket_to_handler`.
+    pub socket_spans: Vec<Histogram>,
     pub drains: Vec<(String, DrainStatus)>,
     pub dead_letters: Option<Arc<DeadLetterGauges>>,
     /// Number of links to stalled workers, per dispatcher.
@@ -336,7 +338,8 @@ impl Observers {
     }
 
     pub fn latencies(&self) -> Latencies {
-        Latencies::read(&self.spans)
+        let socket_to_handler = Some(Histogram::summarize(&self.socket_spans)).filter(|span| span.count > 0);
+        Latencies { socket_to_handler, ..Latencies::read(&self.spans) }
     }
 
     pub fn frames(&self) -> FrameLevels {

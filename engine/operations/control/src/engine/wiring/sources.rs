@@ -165,7 +165,7 @@ fn bind_udp(context: &Context<'_>, count: usize, senders: &Arc<SenderRules>) -> 
         if context.run.is_restart {
             backend.restart_steps().push(UdpRestartStep::Hold(true));
         }
-        Ok(backend.with_senders(senders.clone()))
+        Ok(backend.with_senders(senders.clone()).timed_by(context.run.clock.clone()))
     };
     udp_sockets::bind(&context.run.descriptors, config, count)?.into_iter().map(backend).collect()
 }

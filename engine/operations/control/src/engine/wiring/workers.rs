@@ -91,6 +91,7 @@ pub(super) fn build(
         observers.lags.push(worker.lag_gauge());
         observers.workers.push((agent.name.clone(), worker.busy_gauge()));
         observers.spans.extend(worker.spans());
+        observers.socket_spans.push(worker.socket_span());
         assembly.add(agent, handlers.attach(worker, agent.index));
     }
     links

@@ -31,6 +31,8 @@ pub struct Overview {
     /// started.
     pub latency_p50_ns: u64,
     pub latency_p99_ns: u64,
+    /// Label of the span that these latencies cover.
+    pub latency_span: String,
     pub ingest: Vec<Ingest>,
     /// The inputs that have a decoder.
     pub decoders: Vec<DecoderRates>,
@@ -131,6 +133,7 @@ impl Watcher {
     /// Returns the overview of `step`, without findings.
     pub(super) fn measure(&mut self, step: &Step<'_>, names: Vec<Listed>) -> Overview {
         let now = step.now;
+        let (span, latency_p50_ns, latency_p99_ns) = now.latency_ns.headline();
         Overview {
             seconds: now.seconds,
             state: now.state.clone(),
@@ -139,8 +142,9 @@ impl Watcher {
             bits_per_s: step.rate(|report| report.counters.get("bytes_received").copied().unwrap_or(0)) * 8.0,
             in_flight: now.ledger.events.in_flight,
             dead_letters_held: now.ledger.dlq.held,
-            latency_p50_ns: now.latency_ns.rx_to_handler.p50,
-            latency_p99_ns: now.latency_ns.rx_to_handler.p99,
+            latency_p50_ns,
+            latency_p99_ns,
+            latency_span: span.into(),
             ingest: step.ingest(),
             decoders: step.decoders(),
             exporter_losses: step.exporter_losses(),
