@@ -163,15 +163,12 @@ fn a_sender_that_floods_is_named() {
 #[test]
 fn a_hot_receive_queue_is_named() {
     let Some(link) = Veth::create("a_hot_receive_queue_is_named") else { return };
-    let engine = Setup::default().interface(&link.iface).start();
-    // A single flow uses a single queue.
-    let load = Blast::datagrams(&link, engine.udp_port(), "--datagram-rate 5000 --seconds 60");
-    let screen = wait_for(&engine, "! One NIC queue is hot: ");
+    let engine = Setup::default().interface(&link.iface).config("xdp: {frames: 256}\n").start();
+    // A single flow uses a single queue. That only matters if the queue drops packets, or its thread is busy.
+    let load = Blast::datagrams(&link, engine.udp_port(), "--seconds 60");
+    let screen = wait_for(&engine, " One NIC queue is hot: ");
     assert!(screen.contains("1 other"), "{screen}");
-    let sent = load.stop();
-    engine.wait_until("all events to arrive", |report| {
-        report["ledger"]["datagrams"]["parsed"].as_u64() >= Some(sent.datagrams - sent.link_dropped)
-    });
+    load.stop();
     engine.drain().assert_balanced();
 }
 

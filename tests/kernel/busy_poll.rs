@@ -11,7 +11,7 @@ use eventstream_tests::client::{WAIT_TIMEOUT, event};
 use eventstream_tests::engine_process::{Engine, Setup, count};
 
 use crate::interface::WITH_SYSFS;
-use crate::link::{ENGINE, Link, with_host};
+use crate::link::{ENGINE, Link, ip, with_host};
 
 /// Runs a shell script in the interface's directory in sysfs.
 fn in_sysfs(script: &str) -> String {
@@ -32,7 +32,11 @@ fn wait_for_settings(expected: [&str; 2]) {
 }
 
 fn start(mode: &str) -> Engine {
-    let setup = Setup::default().interface(ENGINE).listen("udp_address: '::'").wrapped_by(&WITH_SYSFS);
+    start_on(ENGINE, mode)
+}
+
+fn start_on(interface: &str, mode: &str) -> Engine {
+    let setup = Setup::default().interface(interface).listen("udp_address: '::'").wrapped_by(&WITH_SYSFS);
     setup.config(&format!("xdp: {{busy_poll: true, mode: {mode}}}\n")).start()
 }
 
@@ -48,7 +52,8 @@ fn send(link: &Link, engine: &Engine, total: u64) {
 #[test]
 fn busy_polling_restores_the_interface_and_keeps_the_operators_settings() {
     with_host("busy_polling_restores_the_interface_and_keeps_the_operators_settings", 1, |_link| {
-        let engine = start("native");
+        ip(&format!("link property add dev {ENGINE} altname enp65s0")).unwrap();
+        let engine = start_on("enp65s0", "native");
         wait_for_settings(["2", "200000"]);
         engine.drain().assert_balanced();
         wait_for_settings(["0", "0"]);

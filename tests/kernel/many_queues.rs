@@ -38,7 +38,7 @@ fn jumbo_frames_on_256_queues_outlast_a_reload_and_takeovers() {
         let status = first.status();
         let pools =
             status["memory"].as_array().unwrap().iter().filter(|pool| pool["owner"].to_string().contains("xdp-"));
-        assert!(pools.map(|pool| pool["bytes"].as_u64().unwrap()).sum::<u64>() <= (256 + 32) << 20);
+        assert!(pools.map(|pool| pool["bytes"].as_u64().unwrap()).sum::<u64>() <= (1024 + 32) << 20);
         first.rewrite_config(&config(5141, "require: native"));
         first.ask(&["reload"]);
         send(&link, &first, 5141);
@@ -52,7 +52,7 @@ fn jumbo_frames_on_256_queues_outlast_a_reload_and_takeovers() {
         }
         assert_eq!(first.status()["run_id"], status["run_id"], "the first engine was told to stop");
 
-        let second = with(5141, "require: native").start();
+        let second = with(5141, "frames: 256, require: native").start();
         first.exited().assert_balanced();
         assert_eq!(second.modes().iter().filter(|(mode, _)| mode == "xdp-native-copy").count(), 256);
         send(&link, &second, 5141);

@@ -42,6 +42,8 @@ pub struct PipelineSpec {
     pub sources: usize,
     pub source_slots: usize,
     pub source_slot_bytes: usize,
+    /// Number of sources whose pools count as a NIC queue's UMEM.
+    pub umems: usize,
     /// Whether the sources support flow control, as TCP does.
     pub reliable: bool,
     pub max_priority: Priority,
@@ -85,6 +87,7 @@ impl Default for PipelineSpec {
             sources: 1,
             source_slots: 64,
             source_slot_bytes: 2048,
+            umems: 0,
             reliable: false,
             max_priority: Priority::Critical,
             workers: [1; 3],
@@ -273,7 +276,7 @@ impl Maker<'_> {
             accounts,
             clock: self.clock.clone(),
         };
-        let mut agent = Dispatcher::new(spec);
+        let mut agent = Dispatcher::new(spec).with_umems(self.spec.umems, self.spec.source_slots as u32);
         if let Some(pool) = backlog {
             let ((notes, noted), gauges) = (shed_notes(), self.observed.backlog.clone());
             self.observed.shed_notes = Some(noted);

@@ -88,6 +88,24 @@ fn in_flight(pipeline: &Pipeline, pool: &str) -> u64 {
 }
 
 #[test]
+fn a_burst_stays_in_its_umem_frames_but_stalled_workers_pin_under_an_eighth() {
+    let (mut pipeline, _) = watched(&PipelineSpec { umems: 1, source_slots: 8192, source_slot_bytes: 256, ..spec() });
+    let mut pinned_after = |priority, count| {
+        for _ in 0..count {
+            send(&mut pipeline, priority, 1);
+            settle_without(&mut pipeline, &["realtime-0", "transactional-0", "batch-0"]);
+        }
+        in_flight(&pipeline, "source-0")
+    };
+    assert_eq!(pinned_after(Priority::Medium, 512), 512);
+    let borrowed = pinned_after(Priority::Medium, 100);
+    assert_eq!(pinned_after(Priority::Batch, 170), borrowed + 170, "another class keeps its own share");
+    pinned_after(Priority::Batch, 100);
+    assert!(pinned_after(Priority::Critical, 300) < 8192 / 8);
+    settle_without(&mut pipeline, &[]);
+}
+
+#[test]
 fn a_stalled_class_pins_its_share_then_is_copied_out_then_dead_lettered() {
     let (mut pipeline, seen) = watched(&spec());
     let batch = PIN_LIMIT + COPIES + 30;

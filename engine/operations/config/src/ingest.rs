@@ -159,8 +159,9 @@ settings! {
         /// if the driver needs that for zero-copy mode.
         pub frame_bytes: u32 = 2048 => power_of_two(2048, 4096, "bytes");
         /// Number of UMEM frames per queue, and the size of the queue's fill ring. With `auto`, the queues divide 256
-        /// MiB, or an eighth of the cgroup's memory limit if that is less, and get up to 32768 frames each. More frames
-        /// absorb longer bursts, but can lower the peak packet rate.
+        /// MiB, and get up to 32768 frames each. To give each 8192, they use up to 1 GiB or an eighth of the host's memory.
+        /// They stay within an eighth of the cgroup's memory limit. More frames absorb longer bursts, but can lower the
+        /// peak packet rate.
         pub frames: u32 = Self::AUTO => word_or("auto", Self::AUTO, power_of_two(SIZE_MIN.into(), 1 << 20, "frames"));
         /// Size of each queue's RX ring, at most `frames`. `auto` makes it as large as possible, so that the queue
         /// absorbs the longest possible pause in reading. In zero-copy mode, the ring is at most half of `frames`.
@@ -181,6 +182,9 @@ settings! {
 impl Xdp {
     /// The default of `frames` and `rx_ring`, written as `auto` in a file. The engine chooses the size when it starts.
     pub const AUTO: u32 = 0;
+    /// Number of frames with which a queue holds about as long a burst as a kernel socket. One sender uses one queue.
+    #[doc(hidden)]
+    pub const BURST_FRAMES: u32 = 8192;
 }
 
 pub(super) fn interface_name(name: &str) -> Result<String, String> {

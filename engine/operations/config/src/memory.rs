@@ -10,7 +10,7 @@ pub(super) const BUDGET_BYTES: u64 = 256 * MIB;
 /// Minimum size of the backlog.
 pub(super) const BACKLOG_BYTES_MIN: u64 = 2 * MIB;
 /// Each of these two budgets is at most one part in this many of the memory limit.
-const BUDGET_SHARE: u64 = 8;
+pub(super) const BUDGET_SHARE: u64 = 8;
 /// All searches together may use one part in this many of the memory limit.
 const SEARCHES_SHARE: u64 = 8;
 /// Memory that a search uses for reading the log and sending its result, in addition to `search.memory_bytes`.

@@ -1,11 +1,13 @@
 //! The automatic sizes of the UMEMs and RX rings: the NIC queues divide one memory budget.
 
+use super::memory::BUDGET_SHARE;
 use super::{Config, Xdp, XdpMode};
 
 /// Largest automatic UMEM, in frames. It holds 300 ms of 100,000 packets per second, which is more than a kernel socket
-/// holds by default. The price is cache misses: on veth, 16,384 frames had a peak rate of 2.7 M packets per second, and
-/// 4,096 had 4.0 to 4.2 M.
+/// holds by default. The price is cache misses, which prefetching hides only in part.
 const FRAMES_MAX: u32 = 32_768;
+/// The size to which the budget can grow to give each queue [`Xdp::BURST_FRAMES`]. It is enough for 64 queues.
+const GROWN_BUDGET_BYTES: u64 = 1 << 30;
 /// The jumbo pools together add at most one part in this many to the budget.
 const JUMBO_SHARE: u64 = 8;
 const JUMBO_SLOTS_MIN: u64 = 8;
@@ -26,6 +28,8 @@ pub struct UmemHost {
     pub zero_copy_frame_bytes: u32,
     /// The limit on locked memory, if one applies.
     pub lockable_bytes: Option<u64>,
+    /// The host's memory, if known.
+    pub memory_bytes: Option<u64>,
 }
 
 impl Config {
@@ -47,7 +51,17 @@ impl Config {
         let most = half_of(host.lockable_bytes).min(half_of(self.places.memory_limit_bytes));
         // If zero-copy mode does not fit, the queues use copy mode within the budget.
         let needed = if self.tries_zero_copy() && host.zero_copy_frames <= most { host.zero_copy_frames } else { 0 };
-        useful.min(frames_in(self.budget_bytes())).max(needed).min(most).max(xdp.rx_ring)
+        let limits = host.memory_bytes.into_iter().chain(self.places.memory_limit_bytes);
+        let grown_bytes = limits.map(|bytes| bytes / BUDGET_SHARE).fold(GROWN_BUDGET_BYTES, u64::min);
+        let share = frames_in(self.budget_bytes()).max(frames_in(grown_bytes).min(Xdp::BURST_FRAMES));
+        useful.min(share).max(needed).min(most).max(xdp.rx_ring)
+    }
+
+    /// Returns the number of queues above which the automatic UMEMs shrink below [`Xdp::BURST_FRAMES`].
+    #[doc(hidden)]
+    pub fn affordable_queues(&self, host: UmemHost) -> u32 {
+        let frames = |queue_count| self.umem_frames(UmemHost { queue_count, ..host });
+        (1..=256).take_while(|count| frames(*count) >= frames(1).min(Xdp::BURST_FRAMES)).count() as u32
     }
 
     fn tries_zero_copy(&self) -> bool {
@@ -119,12 +133,15 @@ mod tests {
             ("", 0, 5, 0, None, (16_384, 16_384)),
             ("frame_bytes: 4096", 0, 4, 0, None, (16_384, 16_384)),
             ("", 128, 2, 0, None, (4096, 4096)),
-            ("", 0, 256, 0, None, (512, 512)),
+            ("", 0, 17, 0, None, (8192, 8192)),
+            ("", 0, 64, 0, None, (8192, 8192)),
+            ("", 4096, 64, 0, None, (4096, 4096)),
+            ("", 0, 256, 0, None, (2048, 2048)),
             ("", 128, 64, 0, None, (128, 128)),
             ("", 1024, 64, 4096, None, (4096, 4096)),
             ("", 1024, 64, 8192, None, (1024, 1024)),
-            ("", 0, 64, 8192, None, (8192, 8192)),
-            ("zero_copy: false", 0, 64, 4096, None, (2048, 2048)),
+            ("", 0, 64, 16_384, None, (16_384, 16_384)),
+            ("zero_copy: false", 0, 64, 16_384, None, (8192, 8192)),
             ("", 0, 4, 4096, Some(8), (512, 512)),
             ("frames: 512", 0, 1, 4096, None, (512, 512)),
             ("frames: 131072", 128, 4, 0, Some(8), (131_072, 65_536)),
@@ -138,6 +155,12 @@ mod tests {
             assert_eq!((config.xdp.frames, config.xdp.rx_ring), expected, "{keys}, {queue_count} queues");
             config.validate().unwrap();
         }
+    }
+
+    #[test]
+    fn a_small_host_affords_fewer_queues() {
+        let host = |gib: u64| UmemHost { memory_bytes: Some(gib << 30), ..UmemHost::default() };
+        assert_eq!([1, 4, 8, 512].map(|gib| parse("").affordable_queues(host(gib))), [16, 32, 64, 64]);
     }
 
     #[test]

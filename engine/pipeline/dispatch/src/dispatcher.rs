@@ -47,7 +47,9 @@ use super::waits::Waits;
 const BURST: usize = 2048;
 /// Factor by which the pin limits of a UMEM are lower. Its source keeps an eighth of the frames from the kernel, to
 /// write lines and decoded records to, and would block if the rings could pin all of those.
-const UMEM_PIN_DIVISOR: u32 = 10;
+const UMEM_PIN_DIVISOR: u32 = 12;
+/// The part of a UMEM, in 128ths, that the rings may pin together: slightly less than that eighth.
+const UMEM_PINNED_SHARE: u32 = 15;
 
 /// The inputs for constructing a [`Dispatcher`].
 pub struct DispatcherSpec {
@@ -103,6 +105,8 @@ pub(super) struct Router {
     /// Maximum number of slots that one worker may pin, indexed by class and pool. Each worker gets a fixed share of
     /// its class's quota, so a stalled worker cannot starve the others.
     pub(super) pin_limits: [Box<[u32]>; 3],
+    /// Number of slots that all workers together may pin, indexed by pool. Zero if they cannot exceed their limits.
+    pin_budgets: Box<[u32]>,
     /// Number of events whose credit has been returned, indexed by pool.
     pub(super) settled: Box<[u64]>,
     /// The route for events on replicated topics.
@@ -145,6 +149,7 @@ impl Dispatcher {
             transition: None,
             barriers: Some(vec![0; links.len()].into()),
             pin_limits,
+            pin_budgets: vec![0; frames.pool_count()].into(),
             settled: vec![0; frames.pool_count()].into(),
             replicated: None,
             backlog: None,
@@ -179,6 +184,7 @@ impl Dispatcher {
             let umem_count = self.router.frames.slots(pool) as u32 / frames;
             *limit = (*limit / umem_count / UMEM_PIN_DIVISOR).max(1);
         }
+        self.router.pin_budgets[..count].fill(frames / 128 * UMEM_PINNED_SHARE);
         self
     }
 
@@ -307,7 +313,7 @@ impl Router {
         // Critical events may exceed the limit by a quarter. They are rare, and some slots are not assigned to any
         // class.
         let limit = if priority == AdmissionPriority::Critical { limit + limit / 4 } else { limit };
-        if self.links[link].pins(slot.pool()) < limit {
+        if self.links[link].pins(slot.pool()) < limit || self.may_borrow_pin(link, slot.pool()) {
             self.links[link].pin_slot(&slot);
             return Ok(event);
         }
@@ -317,6 +323,17 @@ impl Router {
             self.links[link].pin_slot(&slot);
         }
         Ok(event)
+    }
+
+    /// Returns whether a worker may exceed its pin limit, so that a burst stays in its frames. It can use the part of the
+    /// pool's budget that no other worker holds or has a right to.
+    fn may_borrow_pin(&self, link: usize, pool: u8) -> bool {
+        let claimed = |link: &Link| {
+            let limit = self.pin_limits[link.class() as usize][usize::from(pool)];
+            link.pins(pool).max(limit + limit / 4)
+        };
+        let budget = self.pin_budgets[usize::from(pool)];
+        budget > 0 && !self.links[link].waits() && self.links.iter().map(claimed).sum::<u32>() < budget
     }
 
     /// Copies an event to the spill pool when its worker may not pin any more slots.

@@ -152,6 +152,8 @@ impl Interface {
         };
         for (kind, content) in attributes(message.body.get(LINK_HEADER_BYTES..)?) {
             match kind {
+                // The caller may have used an alternative name, which sysfs and the NAPI threads do not have.
+                libc::IFLA_IFNAME => interface.name = text(content),
                 libc::IFLA_MTU => interface.mtu = u32_at(content, 0)?,
                 // This is the number of allocated queues. The number in use comes from the driver later.
                 libc::IFLA_NUM_RX_QUEUES => interface.queue_count = u32_at(content, 0)?,

@@ -57,6 +57,13 @@ pub fn lockable_bytes() -> Option<u64> {
     getrlimit(Resource::Memlock).maximum.filter(|_| !is_exempt)
 }
 
+/// Returns the size of the host's memory.
+#[doc(hidden)]
+pub fn host_memory_bytes() -> u64 {
+    let host = rustix::system::sysinfo();
+    host.totalram * u64::from(host.mem_unit)
+}
+
 /// Appends any missing capabilities to `message`, if its `cause` is a permission error.
 pub(super) fn explain(message: String, cause: &(dyn Error + 'static), required: &[Capability]) -> String {
     let mut errnos = std::iter::successors(Some(cause), |&error| error.source())

@@ -32,15 +32,18 @@ pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
         }
     };
     let mut sized = config.clone();
-    Nic::wanted(config).unwrap_or_default().0.size_umems(&mut sized);
+    let host = Nic::wanted(config).unwrap_or_default().0.umem_host(config).unwrap_or_default();
+    sized.choose_umem_sizes(host);
     let (queues, attach) = Nic::selection(config);
     let selected = Assignment::of(name, queues, attach).ok();
     let excess = selected.and_then(|found| Some(found.explain_excess(*found.excess.first()?)));
     let devices = Assignment::of(name, None, attach).map_or(Vec::new(), |found| found.devices);
+    // The members of a bond share the memory.
+    let affordable = (config.affordable_queues(host) / devices.len().max(1) as u32).max(1);
     let runners = Plan::for_host(config, machine).map_or(Vec::new(), |plan| plan.runners);
     let data_cpus: Vec<u32> = runners.iter().filter_map(|runner| runner.cpu).collect();
     let mut checks: Vec<Check> =
-        devices.iter().flat_map(|found| device(found, &sized.xdp, machine, &data_cpus, is_root)).collect();
+        devices.iter().flat_map(|found| device(found, &sized.xdp, machine, &data_cpus, affordable, is_root)).collect();
     checks.extend(link(&interface).filter(|_| devices.iter().all(|device| device.index != interface.index)));
     checks.extend(excess.map(|found| obstacle(found, &config.xdp)));
     checks.extend(small_umem(config));
@@ -53,7 +56,14 @@ pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
 }
 
 /// Checks one device that receives packets. The automatic sizes in `xdp` must have been chosen.
-fn device(interface: &Interface, xdp: &Xdp, machine: &Machine, data_cpus: &[u32], is_root: bool) -> Vec<Check> {
+fn device(
+    interface: &Interface,
+    xdp: &Xdp,
+    machine: &Machine,
+    data_cpus: &[u32],
+    affordable_queues: u32,
+    is_root: bool,
+) -> Vec<Check> {
     let (name, settings) = (&interface.name, interface.settings().unwrap_or_default());
     let is_generic = xdp.mode == XdpMode::Generic || interface.receives_through_others();
     let mut obstacles =
@@ -73,9 +83,11 @@ fn device(interface: &Interface, xdp: &Xdp, machine: &Machine, data_cpus: &[u32]
         members(interface),
         mtu(interface, xdp).filter(|_| is_free(Remedy::Mtu) && is_free(Remedy::XdpFrameBytes)),
         xdp.busy_poll.then(|| busy_polling(interface, is_root)),
-        // On a software device, the sender chooses the queue.
-        queues(name, interface.queue_count, cpus, |wanted| interface.native_queues(wanted))
-            .filter(|_| !interface.is_virtual() && is_free(Remedy::QueueCount)),
+        // On a software device, the sender chooses the queue, so only the memory matters.
+        queues(name, interface.queue_count, cpus, |wanted| interface.native_queues(wanted.min(affordable_queues)))
+            .filter(|_| !interface.is_virtual())
+            .or_else(|| shallow_queues(interface, xdp, affordable_queues))
+            .filter(|_| is_free(Remedy::QueueCount)),
         flow_hash(name, &settings),
         ring(name, &settings, xdp),
         vlan_tags(name, &settings),
@@ -193,6 +205,17 @@ fn queues(name: &str, in_use: u32, cpus: u32, allowed: impl Fn(u32) -> Option<(u
     };
     let found = format!("{name} has {in_use} receive queues for {cpus} nearby CPUs");
     Some(Check::advice("nic queues", found, costs).with_fix(fix))
+}
+
+/// Reports that the memory does not give every queue enough frames for a burst.
+fn shallow_queues(interface: &Interface, xdp: &Xdp, affordable: u32) -> Option<Check> {
+    let (name, count, frames) = (&interface.name, interface.queue_count, xdp.frames);
+    (count > affordable && frames < Xdp::BURST_FRAMES).then(|| {
+        let found = format!("{name} has {count} receive queues, so each gets only {frames} frames");
+        let fix = interface.native_queues(affordable).map(|(_, command)| command);
+        Check::advice("nic queues", found, "a queue drops a burst from one sender that a kernel socket would keep")
+            .with_fix(fix.unwrap_or_else(|| format!("use fewer queues: at most {affordable}")))
+    })
 }
 
 fn flow_hash(name: &str, settings: &Settings) -> Option<Check> {

@@ -157,6 +157,8 @@ fn a_queue_with_most_of_the_traffic_is_reported_as_hot() {
     let hot = run.after(1.0, |report| grow(report, [100, 100, 90_000, 100]));
     assert_eq!(Run::titles(&hot), ["One NIC queue is hot: eth0:2"]);
     assert!(hot.findings[0].detail.contains("100 % busy"), "{:?}", hot.findings);
+    let idle = run.after(1.0, |report| grow(report, [90_000, 0, 0, 0]));
+    assert!(idle.findings.is_empty(), "this queue's thread is not busy: {:?}", idle.findings);
     let slight = run.after(1.0, |report| grow(report, [0, 0, 900, 0]));
     assert!(slight.findings.is_empty(), "{:?}", slight.findings);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use eventstream_config::{Config, UmemHost, XdpMode, XdpQueues};
-use eventstream_nic::{Assignment, Attach, Interface, NicError, lockable_bytes, zero_copy_frames};
+use eventstream_nic::{Assignment, Attach, Interface, NicError, host_memory_bytes, lockable_bytes, zero_copy_frames};
 
 use super::check::parse_ranges;
 use super::plan::PlanError;
@@ -75,13 +75,20 @@ impl Nic {
 
     /// Chooses `xdp.frames` and `xdp.rx_ring` for these queues, where they are `auto`.
     pub fn size_umems(&self, config: &mut Config) {
-        let Some(name) = &config.xdp.interface else { return };
+        self.umem_host(config).into_iter().for_each(|host| config.choose_umem_sizes(host));
+    }
+
+    /// Returns the properties on which the automatic sizes depend, if XDP is configured.
+    #[doc(hidden)]
+    pub fn umem_host(&self, config: &Config) -> Option<UmemHost> {
+        let name = config.xdp.interface.as_ref()?;
         let devices = Assignment::of(name, None, Self::selection(config).1).map_or(Vec::new(), |found| found.devices);
-        config.choose_umem_sizes(UmemHost {
+        Some(UmemHost {
             queue_count: self.queue_count(),
             zero_copy_frames: devices.iter().map(Interface::hardware_ring).max().map_or(0, zero_copy_frames),
             zero_copy_frame_bytes: devices.iter().filter_map(Interface::zero_copy_frame_bytes).max().unwrap_or(0),
             lockable_bytes: lockable_bytes(),
-        });
+            memory_bytes: Some(host_memory_bytes()),
+        })
     }
 }

@@ -1,6 +1,6 @@
 //! Translates the configuration into the options for `xdp.interface`, opens it, and logs any fallback.
 
-use eventstream_config::Config;
+use eventstream_config::{Config, Xdp};
 use eventstream_handover::Descriptors;
 use eventstream_nic::{ChecksumPolicy, NicSetup, PortSenders, PreparedNic, Require, SteerProgram, XdpOptions};
 
@@ -10,9 +10,8 @@ use crate::topology::Nic;
 
 const LOG_TARGET: &str = "eventstream::engine::sources";
 
-/// The engine warns if more than this many queues have fewer than [`FEW_FRAMES`] each.
+/// The engine warns if more than this many queues have fewer than [`Xdp::BURST_FRAMES`] each.
 const MANY_QUEUES: usize = 16;
-const FEW_FRAMES: u32 = 1024;
 
 pub(crate) const fn required(require: eventstream_config::XdpRequire) -> Require {
     match require {
@@ -79,7 +78,7 @@ pub(crate) fn open_nic(nic: PreparedNic, inherited: Option<&Descriptors>) -> Res
             "replaced XDP programs left attached by an engine that was killed"
         );
     }
-    if setup.queues.len() > MANY_QUEUES && setup.frames() < FEW_FRAMES {
+    if setup.queues.len() > MANY_QUEUES && setup.frames() < Xdp::BURST_FRAMES {
         tracing::warn!(
             target: LOG_TARGET, %interface, queues = setup.modes.len(), frames = setup.frames(),
             "each NIC queue has so few frames that it may drop a short burst; use fewer queues (`ethtool -L`), or \

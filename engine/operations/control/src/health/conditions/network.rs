@@ -9,6 +9,8 @@ use crate::health::overview::stages::{SOURCE_OVER_RATE, SOURCE_REFUSED};
 
 /// Reasons for datagram drops that are intentional, because of the configuration or an operator's command.
 const DELIBERATE: [&str; 4] = ["filtered", "refused", SOURCE_REFUSED, SOURCE_OVER_RATE];
+/// Load of its thread from which an uneven share matters, even without drops.
+const HOT_BUSY_PERCENT: f64 = 50.0;
 
 pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
@@ -23,8 +25,8 @@ pub(super) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "datagrams_dropped",
         title: "Datagrams are being lost before the engine reads them",
-        remedy: "Traffic is arriving faster than the engine can read it. Add CPUs and NIC queues, or increase the \
-                 buffer sizes.",
+        remedy: "Traffic is arriving faster than the engine can read it. If a thread is saturated, add CPUs. Otherwise, \
+                 enlarge the buffers, or use fewer NIC queues, which then get more frames each.",
         alert: Alert::Rules(&["SocketBufferFull", "RingFull", "FramesExhausted", "RedirectFailed"]),
         detect: kernel_drops,
         ..PROBLEM
@@ -100,7 +102,8 @@ fn hot_queue(all: &Evidence<'_>, out: &mut Findings) {
     let (count, total) = (queues().count(), queues().map(|queue| queue.datagrams_per_s).sum::<f64>());
     // With two queues, one can get more than half of the traffic by chance. A single queue never reaches the limit.
     let limit = total * LARGE_SHARE.max(1.5 / count as f64);
-    let Some(hot) = queues().find(|queue| total >= MIN_RATE_PER_S && queue.datagrams_per_s > limit) else { return };
+    let mut strained = queues().filter(|queue| queue.busy_percent >= HOT_BUSY_PERCENT || queue.dropped_per_s > 0.0);
+    let Some(hot) = strained.find(|queue| total >= MIN_RATE_PER_S && queue.datagrams_per_s > limit) else { return };
     let (share, busy, others) = (hot.datagrams_per_s * 100.0 / total, hot.busy_percent, count - 1);
     let detail = format!(
         "This queue receives {share:.0} % of the datagrams and its thread is {busy:.0} % busy, while {others} other \
