@@ -58,7 +58,14 @@ fn configurations_are_read_in_every_form() {
     fs::create_dir_all(dir.path()).unwrap();
     let path = dir.path().join("engine.yaml");
     let read = |name: &str| fs::read_to_string(workspace_root().join("configs").join(name)).unwrap();
-    let configurations = [read("default.yaml"), read("dedicated.yaml"), SHOP.into(), NIC.into(), DATABASE.into()];
+    let configurations = [
+        read("default.yaml"),
+        read("dedicated.yaml"),
+        read("low-latency.yaml"),
+        SHOP.into(),
+        NIC.into(),
+        DATABASE.into(),
+    ];
     for configuration in &configurations {
         let wanted = Config::parse(configuration, "as it is").unwrap();
         for form in same(configuration) {

@@ -13,6 +13,7 @@ use super::netlink::u32_at;
 
 const SIOCETHTOOL: libc::c_ulong = 0x8946;
 const ETHTOOL_GDRVINFO: u32 = 0x03;
+const ETHTOOL_GCOALESCE: u32 = 0x0e;
 const ETHTOOL_GRINGPARAM: u32 = 0x10;
 const ETHTOOL_GSTRINGS: u32 = 0x1b;
 const ETHTOOL_GSTATS: u32 = 0x1d;
@@ -74,6 +75,17 @@ struct RingParameters {
     others: [u32; 3],
 }
 
+/// `struct ethtool_coalesce`.
+#[repr(C)]
+#[derive(Default)]
+struct Coalesce {
+    command: u32,
+    receive_us: u32,
+    other_limits: [u32; 8],
+    is_receive_adaptive: u32,
+    rest: [u32; 12],
+}
+
 /// `struct ethtool_value`.
 #[repr(C)]
 #[derive(Default)]
@@ -91,7 +103,8 @@ struct FlowHash {
     rest: [u64; 24],
 }
 
-const _: () = assert!(size_of::<DriverInformation>() == 196 && size_of::<Channels>() == 36);
+const _: () =
+    assert!(size_of::<DriverInformation>() == 196 && size_of::<Channels>() == 36 && size_of::<Coalesce>() == 92);
 const _: () = assert!(size_of::<RingParameters>() == 36 && size_of::<Value>() == 8 && size_of::<FlowHash>() >= 192);
 
 /// Marker for ethtool request structs, which consist of plain integers and start with the command.
@@ -99,6 +112,7 @@ trait EthtoolRequest {}
 impl EthtoolRequest for DriverInformation {}
 impl EthtoolRequest for Channels {}
 impl EthtoolRequest for RingParameters {}
+impl EthtoolRequest for Coalesce {}
 impl EthtoolRequest for Value {}
 impl EthtoolRequest for FlowHash {}
 
@@ -188,6 +202,11 @@ impl<'a> Driver<'a> {
             merges_packets: flags.map(|flags| flags & ETH_FLAG_LRO != 0),
             has_hardware_gro: self.has_feature("rx-gro-hw"),
         }
+    }
+
+    pub fn moderation(&self) -> Option<(u32, bool)> {
+        let reply = self.query(Coalesce { command: ETHTOOL_GCOALESCE, ..Coalesce::default() })?;
+        Some((reply.receive_us, reply.is_receive_adaptive != 0))
     }
 
     /// Returns the counters that `ethtool -S` prints.

@@ -92,6 +92,11 @@ impl Interface {
         Ok(ethtool::Driver::of(&self.name)?.settings())
     }
 
+    /// Returns the delay of receive interrupts in microseconds, and whether the driver adapts it to the load.
+    pub fn moderation(&self) -> Option<(u32, bool)> {
+        ethtool::Driver::of(&self.name).ok()?.moderation()
+    }
+
     /// Returns the number of descriptors in each queue's hardware ring, all of which need a frame in zero-copy mode.
     /// Returns 0 if the driver does not report it, or has no such mode.
     pub fn hardware_ring(&self) -> u32 {

@@ -4,6 +4,7 @@
 //! ```text
 //! configuration ─┬► host    kernel, capabilities, ports, limits, memory, clock
 //!                ├► nic     queues, RSS, rings, offloads, MTU, interrupts
+//!                ├► latency interrupt moderation, irqbalance, C-states
 //!                ├► disk    sync latency, space
 //!                ├► process the user and files of the systemd service, or of this shell
 //!                ├► cluster the status of the running node
@@ -17,6 +18,7 @@ mod check;
 mod cluster;
 mod disk;
 mod host;
+mod latency;
 mod nic;
 mod process;
 mod restart;

@@ -9,6 +9,7 @@ use eventstream_nic::{
 
 use super::check::{Check, Level};
 
+pub(super) const QUEUE_CHECK: &str = "nic queues";
 /// Largest MTU whose packets fit in a UMEM frame of 4096 bytes.
 const SINGLE_FRAME_MTU_MAX: u32 = 3826;
 /// Minimum recommended ring size. A smaller ring fills in under a millisecond at one million packets per second.
@@ -36,7 +37,7 @@ pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
     sized.choose_umem_sizes(host);
     let (queues, attach) = Nic::selection(config);
     let selected = Assignment::of(name, queues, attach).ok();
-    let excess = selected.and_then(|found| Some(found.explain_excess(*found.excess.first()?)));
+    let excess = selected.as_ref().and_then(|found| Some(found.explain_excess(*found.excess.first()?)));
     let devices = Assignment::of(name, None, attach).map_or(Vec::new(), |found| found.devices);
     // The members of a bond share the memory.
     let affordable = (config.affordable_queues(host) / devices.len().max(1) as u32).max(1);
@@ -47,6 +48,12 @@ pub fn checks(config: &Config, machine: &Machine, is_root: bool) -> Vec<Check> {
     checks.extend(link(&interface).filter(|_| devices.iter().all(|device| device.index != interface.index)));
     checks.extend(excess.map(|found| obstacle(found, &config.xdp)));
     checks.extend(small_umem(config));
+    let latency = selected.map_or(Vec::new(), |nic| super::latency::checks(&nic, &runners));
+    // Advise only one queue count.
+    if latency.iter().any(|check| check.check == QUEUE_CHECK && check.fix.is_some()) {
+        checks.retain(|check| check.check != QUEUE_CHECK);
+    }
+    checks.extend(latency);
     if checks.iter().all(|check| check.level == Level::Ok) {
         let (driver, count) = (&interface.driver, devices.iter().map(|device| device.queue_count).sum::<u32>());
         checks
@@ -204,7 +211,7 @@ fn queues(name: &str, in_use: u32, cpus: u32, allowed: impl Fn(u32) -> Option<(u
         return None;
     };
     let found = format!("{name} has {in_use} receive queues for {cpus} nearby CPUs");
-    Some(Check::advice("nic queues", found, costs).with_fix(fix))
+    Some(Check::advice(QUEUE_CHECK, found, costs).with_fix(fix))
 }
 
 /// Reports that the memory does not give every queue enough frames for a burst.
@@ -213,7 +220,7 @@ fn shallow_queues(interface: &Interface, xdp: &Xdp, affordable: u32) -> Option<C
     (count > affordable && frames < Xdp::BURST_FRAMES).then(|| {
         let found = format!("{name} has {count} receive queues, so each gets only {frames} frames");
         let fix = interface.native_queues(affordable).map(|(_, command)| command);
-        Check::advice("nic queues", found, "a queue drops a burst from one sender that a kernel socket would keep")
+        Check::advice(QUEUE_CHECK, found, "a queue drops a burst from one sender that a kernel socket would keep")
             .with_fix(fix.unwrap_or_else(|| format!("use fewer queues: at most {affordable}")))
     })
 }
