@@ -19,6 +19,8 @@ tests:
     input_series:
       - {series: 'eventstream_nic_missed_packets_total{interface="eth0", instance="bad"}', values: '0x5 3x5'}
       - {series: 'eventstream_nic_missed_packets_total{interface="eth0", instance="good"}', values: '7x10'}
+      - {series: 'eventstream_nic_over_allowance_packets_total{interface="eth0", instance="bad"}', values: '0x5 3x5'}
+      - {series: 'eventstream_nic_over_allowance_packets_total{interface="eth0", instance="good"}', values: '7x10'}
       - {series: 'eventstream_nic_fill_ring_empty_total{interface="eth1", instance="bad"}', values: '0x5 3x5'}
       - {series: 'eventstream_nic_fill_ring_empty_total{interface="eth0", instance="good"}', values: '0x5 3x5'}
     promql_expr_test:
@@ -27,6 +29,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="EventStreamNicDropping", instance="bad"}', value: 1}
           - {labels: '{alertname="EventStreamNicLossUnknown", instance="bad"}', value: 1}
+          - {labels: '{alertname="EventStreamNicOverAllowance", instance="bad"}', value: 1}
 
   - name: packets dropped at a full ring
     interval: 1m

@@ -32,6 +32,13 @@ groups:
           summary: NIC {{ $labels.interface }} ran out of UMEM frames, and its driver does not count the packets that it drops.
           description: Set xdp.frames to auto, or to at least twice the size of the hardware ring.
 
+      - alert: EventStreamNicOverAllowance
+        expr: increase(eventstream_nic_over_allowance_packets_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: EC2 delayed or dropped packets of {{ $labels.interface }} ({{ $labels.counter }}).
+          description: The traffic exceeds a limit of the instance. Use a larger instance type.
+
       - alert: EventStreamRedirectFailed
         expr: increase(eventstream_kernel_redirect_failed_total[5m]) > 0
         labels: {severity: warning}

@@ -31,14 +31,17 @@ fn the_nic_report_agrees_with_the_sender() {
     let script = printed.split_once("DEV=eth0").unwrap().1.split_once("\n\n").unwrap().0;
     // Such a request can still take seconds.
     let script = script.replace("sleep 10", "sleep 20").replace("sleep 5", "sleep 10");
+    // Only the flood is too slow, and is repeated with a second thread.
+    let script = script.replace("head -n 16", "head -n 2").replace("* 980", "* 500");
+    assert!(printed.split_once("READY").unwrap().0.contains("problems: "), "doctor runs first: {printed}");
 
     let output = capture(&mut wire.senders(&format!("KPPS='1 3000' DEV=nic0{script}"))).unwrap();
     let sent = |line: &str| line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap();
-    let [paced, flood] = Vec::from_iter(output.lines().map(sent))[..] else { panic!("{output}") };
-    run.expect_line("run 2: ", TIMEOUT).unwrap();
+    let [paced, _, flood] = Vec::from_iter(output.lines().map(sent))[..] else { panic!("{output}") };
+    run.expect_line("run 3: ", TIMEOUT).unwrap();
     kill_process_group(run.pid(), Signal::INT).unwrap();
     let report = run.finish(TIMEOUT).unwrap().join("\n");
-    println!("{printed}\n{report}\npktgen sent {paced} and {flood} packets");
+    println!("{printed}\n{report}\n{output}");
 
     let line = |label: &str| report.lines().find_map(|line| line.strip_prefix(label)).expect(label).trim();
     let numbers = |label| Vec::from_iter(line(label).replace(',', "").split(' ').flat_map(str::parse::<u64>));
@@ -48,6 +51,10 @@ fn the_nic_report_agrees_with_the_sender() {
     assert!(line("latency  ").starts_with("p50 ") && line("traffic").starts_with("18 bytes"));
     assert!(line("first loss").starts_with("run 2 lost") && line("first loss").contains("source_refused"));
     assert_eq!(numbers("run 1"), [paced]);
+    assert!(line("run 3").starts_with("offered ") && report.matches("; busiest thread ").count() == 3);
+    let last: serde_json::Value =
+        serde_json::from_slice(&fs::read(directory.path().join("report.json")).unwrap()).unwrap();
+    assert_eq!(last["pktgen"]["unknown_runs"], 0, "the loss of two threads is known");
     // The emulator's network can drop the end of a flood, which nothing counts.
-    assert!((flood * 9 / 10..=flood).contains(&numbers("run 2").iter().sum()));
+    assert!((flood * 9 / 10..=flood).contains(&numbers("run 3").iter().sum()));
 }

@@ -189,6 +189,9 @@ fn drive(arguments: &Arguments, binaries: &Binaries, network: &Network, work: Wo
     };
     let report_file = std::path::absolute(&report_file).unwrap_or(report_file);
     let config = arguments.config.clone().unwrap_or_else(|| workspace_root().join("configs/default.yaml"));
+    if let Network::Interface(iface) = network {
+        screen::print(&nic::advice(&binaries.eventstream, &config, iface));
+    }
     let cpus = allowed_cpus();
     // Ignore configuration errors here. The engine reports them when it starts.
     let load_cpu = left_cpu(&binaries.eventstream, &config).ok().filter(|cpu| cpus.contains(cpu)).unwrap_or(cpus[0]);

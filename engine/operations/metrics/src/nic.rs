@@ -26,7 +26,13 @@ pub struct NicDrops {
 impl NicDrops {
     #[doc(hidden)]
     pub fn has_loss(&self) -> bool {
-        self.is_loss_unknown || self.missed > Some(0)
+        self.is_loss_unknown || self.missed > Some(0) || self.over_allowances().any(|(_, count)| *count > 0)
+    }
+
+    /// Returns the counters of the packets that a cloud has delayed or dropped because of the instance's limits.
+    #[doc(hidden)]
+    pub fn over_allowances(&self) -> impl Iterator<Item = (&String, &u64)> {
+        self.counters.iter().filter(|(name, _)| name.ends_with("_allowance_exceeded"))
     }
 
     /// Adds the device's losses during an earlier run of this process.
@@ -44,11 +50,15 @@ impl fmt::Display for NicDrops {
         let Self { interface, fill_ring_empty, .. } = self;
         match self.missed {
             Some(missed) => write!(f, "{interface} dropped {missed} packets before XDP"),
+            None if *fill_ring_empty == 0 => write!(f, "{interface} does not count drops"),
             None => write!(
                 f,
                 "{interface} found its fill ring empty {fill_ring_empty} times and does not count drops, so the loss \
                  is unknown"
             ),
-        }
+        }?;
+        self.over_allowances().filter(|(_, count)| **count > 0).try_for_each(|(name, count)| {
+            write!(f, "; the instance's limit delayed or dropped {count} packets ({name})")
+        })
     }
 }

@@ -13,6 +13,8 @@ pub struct PktgenReport {
     pub is_finished: bool,
     /// Packets received in the latest run.
     pub received: u64,
+    /// Time from the latest run's first packet to its last, to within 40 ms.
+    pub duration_ns: u64,
     /// Packets that the run had sent up to the last one received. `None` if unknown.
     pub expected: Option<u64>,
     /// Expected packets that were not received. `None` if unknown.

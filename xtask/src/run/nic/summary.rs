@@ -32,7 +32,8 @@ pub fn text(engine: &Path, config: Option<&Path>, report: &Value, trials: &[Tria
     let format = |(label, text): &Line| format!("{label:<15}{}\n", text.replace('\n', &format!("\n{:15}", "")));
     format!(
         "Paste this into an issue:\n\n```text\n{}\
-         Packets that the network loses at the very end of a run leave no gap: compare `received` with pkts-sofar.\n```",
+         Latencies end at the handler, and leave out the wire and the NIC.\n\
+         Packets that the network loses at the very end of a run leave no gap: compare `received` with `sent`.\n```",
         String::from_iter(lines.iter().map(format))
     )
 }
@@ -94,6 +95,7 @@ pub(super) fn results(trials: &[Trial]) -> Vec<Line> {
     }
     let first = numbered().find(|(trial, _)| matches!(trial.outcome, Outcome::Lost(_)));
     add("first loss", first.map_or("none was counted".into(), |(trial, run)| format!("run {run} {}", trial.outcome)));
-    numbered().for_each(|(trial, run)| add(&format!("run {run}"), trial.to_string()));
+    numbered()
+        .for_each(|(trial, run)| add(&format!("run {run}"), format!("{trial}\n{}; {}", trial.latency, trial.limits)));
     lines
 }

@@ -30,6 +30,7 @@ enum Fault {
 struct Model {
     trials: Trials,
     tick: u64,
+    busy_ns: u64,
     accepted: u64,
     processed: u64,
     shed: u64,
@@ -60,6 +61,7 @@ impl Model {
             last_packet = if arrived > 0 { tick } else { last_packet };
             received = received * (1 - once(Fault::Restart)) + arrived;
             missing += gap + once(Fault::Outage) * 30 * per_tick;
+            self.busy_ns += arrived.min(1) * 40_000_000;
             self.nic_missed += at_end;
             self.ring_full += once(Fault::Ring);
             self.shed += once(Fault::Shedding);
@@ -73,6 +75,7 @@ impl Model {
             let known = (is_finished && fault != Fault::SharedFlows).then_some(missing);
             self.shown_run = json!({
                 "is_finished": is_finished, "received": received, "missing": known,
+                "duration_ns": (last_packet + 1) * 1_000_000_000 / TICKS_PER_S,
                 "missing_total": self.missing_total + known.unwrap_or(0),
             });
         }
@@ -92,6 +95,7 @@ impl Model {
             self.trials.observe(json!({
                 "seconds": self.tick as f64 / TICKS_PER_S as f64, "pktgen": self.shown_run,
                 "nic_drops": [{"missed": self.shown_nic_missed}], "latency_histogram": self.histogram,
+                "runners": [{"name": "a", "busy_ns": self.tick}, {"name": "b", "busy_ns": self.busy_ns}],
                 "ledger": {"events": events, "datagrams": {"kernel": {"rx_ring_full": self.ring_full}}},
             }));
         }
@@ -117,11 +121,14 @@ fn only_a_run_without_a_fault_gives_the_lossless_rate() {
     for seed in 0..60 {
         let (mut random, mut model) = (Rng::with_seed(seed), Model::default());
         let (mut expected, mut best) = (Vec::<&str>::new(), None);
+        let mut offered = Vec::new();
         for _ in 0..random.u8(1..6) {
             let (fault, outcomes) = cases[if random.bool() { 0 } else { random.usize(..cases.len()) }];
             let per_tick = random.u64(100..1000);
             model.run(per_tick, fault, &mut random);
             expected.extend(outcomes);
+            let is_steady = !matches!(fault, Fault::Restart | Fault::OtherTraffic | Fault::Outage | Fault::Interrupt);
+            offered.resize(expected.len(), is_steady.then_some(per_tick * TICKS_PER_S));
             match fault {
                 Fault::None => best = best.max(Some(per_tick)),
                 Fault::Interrupt => break,
@@ -132,7 +139,9 @@ fn only_a_run_without_a_fault_gives_the_lossless_rate() {
         let text = String::from_iter(results(&trials).iter().map(|(label, text)| format!("{label} {text}\n")));
         let check = |holds: bool| assert!(holds, "seed {seed}: expected {best:?} and {expected:?}, but got\n{text}");
         check(trials.len() == expected.len());
-        for (trial, expected) in trials.iter().zip(&expected) {
+        for ((trial, expected), offered) in trials.iter().zip(&expected).zip(offered) {
+            check(offered.is_none() || trial.offered_per_s == offered);
+            check(offered.is_none() || trial.limits == "busiest thread b at 40 %");
             check(trial.outcome.to_string().starts_with(expected));
             check(!matches!(&trial.outcome, Outcome::Lost(losses) if losses.len() > 1));
         }

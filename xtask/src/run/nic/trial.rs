@@ -52,12 +52,16 @@ pub enum Outcome {
 #[derive(Debug)]
 pub struct Trial {
     pub received: u64,
+    /// The sender's rate, as far as the arrivals and the known losses show it.
+    pub offered_per_s: Option<u64>,
     pub handled_per_s: Option<u64>,
     pub outcome: Outcome,
     /// The percentiles, and the span that they cover.
     pub latency: String,
     /// The size of the packets, and the agents that received them.
     pub traffic: String,
+    /// The busiest thread, and any limit of a cloud instance that the run exceeded.
+    pub limits: String,
 }
 
 impl Trial {
@@ -78,7 +82,11 @@ impl Trial {
             2 * inside.iter().filter(|sample| sample.queued as f64 > rate * QUEUED_SECONDS_MAX).count() > inside.len()
         };
         let (losses, run) = (losses(before, after, &totals, is_settled), &after["pktgen"]);
+        let sent =
+            totals.accepted + losses.iter().map(|(_, count)| count).sum::<u64>() - totals.dead_lettered - totals.lost;
         let is_alone = !is_settled || run["received"] == totals.accepted;
+        // A flood can delay the samples, so the engine times the run itself.
+        let seconds = Some(number(&run["duration_ns"]) as f64 / 1e9).filter(|seconds| is_alone && *seconds >= 1.0);
         let unknown = |reason: &str| Outcome::Unknown(reason.to_owned());
         let outcome = match rate {
             _ if !losses.is_empty() => Outcome::Lost(losses),
@@ -93,16 +101,39 @@ impl Trial {
         };
         Self {
             received: totals.accepted,
+            offered_per_s: seconds.map(|seconds| three_digits(sent as f64 / seconds)),
             handled_per_s: rate.filter(|_| is_alone).map(three_digits),
             outcome,
             latency: latency(before, after),
             traffic: traffic(before, after, &totals),
+            limits: limits(before, after, seconds),
         }
     }
 
     pub fn is_lossless(&self) -> bool {
         self.outcome == Outcome::Lossless
     }
+}
+
+fn limits(before: &Value, after: &Value, seconds: Option<f64>) -> String {
+    let busiest = || {
+        let threads = list(&after["runners"]).enumerate().map(|(index, runner)| {
+            let busy_ns = number(&runner["busy_ns"]).saturating_sub(number(&before["runners"][index]["busy_ns"]));
+            (busy_ns, runner["name"].as_str())
+        });
+        let (busy_ns, name) = threads.max()?;
+        // A saturated thread also works after the run's last packet.
+        Some(format!("{} at {:.0} %", name?, (busy_ns as f64 / 1e7 / seconds?).min(100.0)))
+    };
+    let mut text = format!("busiest thread {}", busiest().unwrap_or("unknown".into()));
+    for name in ["pps_allowance_exceeded", "bw_in_allowance_exceeded"] {
+        let count =
+            |status: &Value| list(&status["nic_drops"]).map(|drops| number(&drops["counters"][name])).sum::<u64>();
+        if let added @ 1.. = count(after).saturating_sub(count(before)) {
+            text += &format!("; EC2 delayed or dropped {} ({name})", grouped(added as i64));
+        }
+    }
+    text
 }
 
 /// Rounds a rate to the precision that sampling supports.
@@ -171,6 +202,7 @@ impl fmt::Display for Outcome {
 impl fmt::Display for Trial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rate = self.handled_per_s.map(|rate| format!(", handled {}/s", grouped(rate as i64)));
+        self.offered_per_s.iter().try_for_each(|rate| write!(f, "offered {}/s, ", grouped(*rate as i64)))?;
         write!(f, "received {}{}, {}", grouped(self.received as i64), rate.unwrap_or_default(), self.outcome)
     }
 }

@@ -19,6 +19,16 @@ pub(super) const METRICS: &[Metric] = &[
         "Times that the driver found a zero-copy fill ring empty. The NIC may then drop packets before XDP.",
         |all, out| all.report.nic_drops.iter().for_each(|drops| out.add(&[&drops.interface], drops.fill_ring_empty)),
     ),
+    counter(
+        "nic_over_allowance_packets",
+        &["interface", "counter"],
+        "Packets that EC2 delayed or dropped because they exceeded a limit of the instance.",
+        |all, out| {
+            for drops in &all.report.nic_drops {
+                drops.over_allowances().for_each(|(name, count)| out.add(&[&drops.interface, name], count));
+            }
+        },
+    ),
     summary(
         "socket_to_handler_seconds",
         "Latency from a datagram's arrival in the kernel, through a UDP socket, until a worker starts its batch.",

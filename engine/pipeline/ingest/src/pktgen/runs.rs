@@ -83,6 +83,7 @@ pub struct Runs {
     sources: Vec<Source>,
     /// The latest run's packets up to its last pause, by source.
     run: BTreeMap<usize, Tally>,
+    run_since_ns: Nanos,
     /// Whether the run before may hold this run's start: it had only the number 1, or one of its threads continued.
     may_lack_start: bool,
     /// The packets since that pause. They either start a new run or continue the latest one.
@@ -112,7 +113,7 @@ impl Runs {
             for _ in 0..source.tallies.available(2) {
                 let Some((tally, last_packet_ns)) = source.tallies.take() else { break };
                 source.tallies.release();
-                if self.recent.is_empty() {
+                if self.recent.is_empty() || last_packet_ns < self.recent_since_ns {
                     self.recent_since_ns = last_packet_ns;
                 }
                 self.recent.entry(index).or_default().append(&tally);
@@ -157,9 +158,11 @@ impl Runs {
         } else {
             Err("the run is in progress")
         };
+        let since_ns = if is_new || self.run.is_empty() { self.recent_since_ns } else { self.run_since_ns };
         let report = filled!(PktgenReport {
             is_finished: is_paused,
             received: run.values().map(Tally::count).sum(),
+            duration_ns: self.last_packet_ns - since_ns,
             expected: loss.ok().map(|loss| loss.expected),
             missing: loss.ok().map(|loss| loss.missing),
             unknown_reason: loss.err().map(str::to_owned),
@@ -169,7 +172,7 @@ impl Runs {
         });
         if is_paused {
             (self.run, self.before_run, self.at_pause) = (run, before, report.clone());
-            self.may_lack_start = may_lack_start;
+            (self.may_lack_start, self.run_since_ns) = (may_lack_start, since_ns);
             self.recent.clear();
         }
         self.report = Some(report);

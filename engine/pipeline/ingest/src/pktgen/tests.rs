@@ -163,6 +163,7 @@ fn a_run_on_one_queue_is_counted_live_and_across_pauses() {
         host.receive(0, &[number]);
         let report = host.after_ms(ms);
         assert_eq!((report.missing, report.missing_total), (Some(missing), missing));
+        assert_eq!(report.duration_ns, host.now - ms * 1_000_000);
     }
 }
 

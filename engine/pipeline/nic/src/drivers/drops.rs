@@ -14,6 +14,10 @@ use crate::interface::Interface;
 /// Names and indexes of the fields of `struct rtnl_link_stats64` that count missed packets.
 const LINK_FIELDS: [(&str, usize); 3] = [("rx_over_errors", 11), ("rx_fifo_errors", 14), ("rx_missed_errors", 15)];
 
+/// ena's counters of the packets that exceeded an EC2 instance's limits. The hypervisor either delays or drops such a
+/// packet, and the first counter covers both directions, so they are not added to the missed packets.
+const ALLOWANCES: [&str; 2] = ["pps_allowance_exceeded", "bw_in_allowance_exceeded"];
+
 /// A device's drop counters. They cover all of its traffic, and can decrease when the driver recreates its queues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -22,8 +26,8 @@ pub struct InterfaceDrops {
     pub missed: u64,
     /// Whether the driver is known to count these packets. Otherwise, a `missed` of zero means nothing.
     pub counts_missed: bool,
-    /// The counters that `missed` comes from, by their names in the link statistics or in `ethtool -S`. Those of
-    /// individual queues are summed.
+    /// The counters that `missed` comes from, and those of a cloud's limits, by their names in the link statistics or
+    /// in `ethtool -S`. Those of individual queues are summed.
     pub counters: Vec<(String, u64)>,
 }
 
@@ -73,7 +77,7 @@ impl Interface {
         let driver = Driver::of(&name)?;
         let version = if self.driver == "ena" { driver.version() } else { String::new() };
         let sources = sources(&self.driver, &version);
-        let needs_ethtool = sources.iter().any(|source| matches!(source, Source::Ethtool(_)));
+        let needs_ethtool = self.driver == "ena" || sources.iter().any(|source| matches!(source, Source::Ethtool(_)));
         Ok(count(sources, &fields, &if needs_ethtool { driver.statistics()? } else { Vec::new() }))
     }
 }
@@ -81,10 +85,15 @@ impl Interface {
 fn count(sources: &[Source], fields: &[u64], statistics: &[(String, u64)]) -> InterfaceDrops {
     let link: Vec<(String, u64)> =
         LINK_FIELDS.iter().filter_map(|(name, index)| Some(((*name).to_owned(), *fields.get(*index)?))).collect();
+    let allowances = ALLOWANCES.iter().filter_map(|name| total(statistics, name));
     let Some(first) = sources.first() else {
         // Some drivers report one hardware counter in several of these fields.
         let missed = link.iter().map(|(_, value)| *value).max().unwrap_or(0);
-        return InterfaceDrops { missed, counts_missed: missed > 0, counters: link };
+        return InterfaceDrops {
+            missed,
+            counts_missed: missed > 0,
+            counters: link.into_iter().chain(allowances).collect(),
+        };
     };
     let read = |source: &Source| match source {
         Source::Link(name) => total(&link, name),
@@ -92,7 +101,11 @@ fn count(sources: &[Source], fields: &[u64], statistics: &[(String, u64)]) -> In
     };
     let counters: Vec<(String, u64)> = sources.iter().filter_map(read).collect();
     let missed = counters.iter().map(|(_, value)| *value).fold(0, u64::saturating_add);
-    InterfaceDrops { missed, counts_missed: read(first).is_some(), counters }
+    InterfaceDrops {
+        missed,
+        counts_missed: read(first).is_some(),
+        counters: counters.into_iter().chain(allowances).collect(),
+    }
 }
 
 /// Sums a counter over all queues. gve appends `[queue]` to the name, and vmxnet3 repeats it with an indent.
@@ -123,7 +136,11 @@ mod tests {
         assert_eq!(missed("i40e", "", &[("rx_dropped", 1), ("rx_missed_errors", 400)]), Some(400));
         assert_eq!(missed("ixgbe", "", &[("rx_no_dma_resources", 1), ("rx_missed_errors", 400)]), Some(401));
         assert_eq!(missed("igb", "", &[]), Some(600));
-        assert_eq!(missed("ena", "2.13.0g", &[]), Some(100));
+        assert_eq!(missed("ena", "2.13.0g", &[("pps_allowance_exceeded", 7)]), Some(100));
+        let exceeded = [("pps_allowance_exceeded".to_owned(), 7)];
+        for version in ["2.13.0g", "6.12.0"] {
+            assert!(count(sources("ena", version), &[0; 24], &exceeded).counters.ends_with(&exceeded));
+        }
         assert_eq!(missed("gve", "", &[("rx_no_buffers_posted[0]", 1), ("rx_no_buffers_posted[1]", 2)]), Some(3));
         assert_eq!(missed("vmxnet3", "", &[("  pkts rx OOB", 1), ("  pkts rx OOB", 2)]), Some(3));
         assert_eq!(missed("unknown", "", &[]), Some(400));

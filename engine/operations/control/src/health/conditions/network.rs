@@ -59,7 +59,7 @@ pub(super) const CONDITIONS: &[Condition] = &[
         name: "nic_dropped",
         title: "NIC {} has dropped packets",
         remedy: "Run `eventstream doctor` to check the hardware rings, the interrupts and xdp.frames.",
-        alert: Alert::Rules(&["NicDropping", "NicLossUnknown"]),
+        alert: Alert::Rules(&["NicDropping", "NicLossUnknown", "NicOverAllowance"]),
         detect: nic_drops,
         ..WARNING
     },
@@ -136,7 +136,7 @@ fn nic_drops(all: &Evidence<'_>, out: &mut Findings) {
         if all.step.before.nic_drops.iter().any(|old| old.interface == drops.interface && count(old) < count(drops)) {
             finding.severity = Severity::Problem;
         }
-        if drops.is_loss_unknown {
+        if drops.missed.unwrap_or(0) == 0 {
             finding.title = format!("NIC {} may have dropped packets", drops.interface);
         }
     }
