@@ -78,9 +78,9 @@ xdp:
   # a power of two in 2048..=4096 (bytes)
   frame_bytes: 2048
 
-  # Number of UMEM frames per queue, and the size of the queue's fill ring. With `auto`, the queues divide 256 MiB, or
-  # an eighth of the cgroup's memory limit if that is less, and get up to 32768 frames each. More frames absorb longer
-  # bursts, but can lower the peak packet rate.
+  # Number of UMEM frames per queue, and the size of the queue's fill ring. With `auto`, the queues divide 256 MiB, and
+  # get up to 32768 frames each. To give each 8192, they use up to 1 GiB or an eighth of the host's memory. They stay
+  # within an eighth of the cgroup's memory limit. More frames absorb longer bursts, but can lower the peak packet rate.
   # auto | a power of two in 64..=1048576 (frames)
   frames: auto
 
@@ -90,8 +90,8 @@ xdp:
   rx_ring: auto
 
   # Whether XDP verifies UDP checksums. `always` drops datagrams with a bad checksum. `auto` passes them to the kernel,
-  # which accepts datagrams from local senders whose checksum has not been computed yet. On veth, where that is the
-  # usual case, `auto` skips verification in native mode.
+  # which drops them too, but accepts a checksum that a local sender has left incomplete. On veth, virtio, tap and Xen
+  # devices, `auto` accepts those in XDP.
   # auto | always | never
   verify_udp_checksum: auto
 
