@@ -63,6 +63,11 @@ fn overlaps(filter: &TopicFilter, others: &[TopicFilter]) -> bool {
 }
 
 impl Catalog {
+    /// Returns the stream with this name.
+    pub fn view(&self, name: &str) -> Option<&Arc<View>> {
+        self.streams.iter().map(|stream| &stream.view).find(|view| view.stream == name)
+    }
+
     /// Creates a catalog of streams whose configuration is unknown.
     pub fn of_views(views: Vec<Arc<View>>) -> Self {
         Self::of_streams(views.into_iter().map(Stream::new).collect())

@@ -3,6 +3,7 @@
 mod aggregate;
 mod largest;
 mod late_rows;
+mod order;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -20,6 +21,7 @@ use eventstream_storage::log::{Gap, Query, Searched};
 use serde_json::Value;
 
 use self::largest::Largest;
+use self::order::TimeOrder;
 use super::catalog::{Catalog, omission};
 use super::paging::Page;
 use super::plan::{Output, Plan, chart};
@@ -61,6 +63,7 @@ struct Execution<'a, E> {
     /// The end of the newest interval that has been emitted, and whether a summary's row came too late for that.
     emitted_ns: i64,
     has_late_row: bool,
+    order: TimeOrder,
 }
 
 impl Plan {
@@ -107,6 +110,7 @@ impl Plan {
             row_delay_ns: catalog.row_delay_ns(&self.topics),
             emitted_ns: i64::MIN,
             has_late_row: false,
+            order: TimeOrder::new(scan.step_back_ns()),
             plan: self,
             emit,
             result_count: 0,
@@ -171,6 +175,7 @@ impl<E> Execution<'_, E> {
                     while flow.is_continue()
                         && let Some(record) = records.next()
                     {
+                        self.order.note_event(record.time_ns, &self.plan.output);
                         let matched = self.end.matched;
                         let is_unconfirmed = record.offset >= catalog.streams[stream].committed_offset;
                         match self.plan.output {
@@ -317,6 +322,7 @@ impl<E> Execution<'_, E> {
     fn add_warnings(&mut self, catalog: &Catalog) {
         self.end.warnings.extend(self.plan.take_warnings());
         self.warn_about_late_rows();
+        self.end.warnings.extend(self.order.warning(&self.plan.output).filter(|_| !self.has_late_row));
         let query = &self.plan.query;
         self.end.warnings.extend(query.one_sided_warning(&catalog.one_sided_fields(&self.plan.topics)));
         // The web page spreads by default, also events that have no times.

@@ -98,6 +98,10 @@ impl Scan {
         self.cursors.iter().filter(|cursor| !cursor.is_done).map(|cursor| cursor.time_ns).min().unwrap_or(0)
     }
 
+    pub(super) fn step_back_ns(&self) -> u64 {
+        self.cursors.iter().map(|cursor| cursor.search.step_back_ns()).max().unwrap_or(0)
+    }
+
     pub(super) fn progress(&self) -> SearchProgress {
         let mut sum = SearchProgress::default();
         for progress in self.cursors.iter().map(|cursor| cursor.search.progress()) {

@@ -94,6 +94,8 @@ pub use eventstream_protocol::DEFAULT_STREAM;
 pub use log::Position;
 pub use log::{EventRecords, ReplicatedView, entries_of};
 pub use retainer::{RetentionLimits, RetentionUpdates, StreamRetention, retain_offline};
+#[doc(hidden)]
+pub use retention_file::last_limits;
 pub use spool::{Spool, SpoolControl};
 pub use streams::{StreamAnswers, StreamSpec, StreamSpecs, Streams};
 pub use topics::TopicFilter;

@@ -34,6 +34,12 @@ pub(crate) struct Unreleased {
     pub expected_bytes: u64,
 }
 
+/// Returns the size and age limits with which an engine last ran a stream.
+#[doc(hidden)]
+pub fn last_limits(directory: &DataDirectory, stream: &str) -> Option<(u64, Option<Duration>)> {
+    RetentionFile::read(directory).ok()?.limits.remove(stream)
+}
+
 impl RetentionFile {
     /// Returns the empty state if the file is missing, and an error if it is corrupt.
     pub fn read(directory: &DataDirectory) -> Result<Self, StorageError> {

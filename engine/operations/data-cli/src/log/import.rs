@@ -5,7 +5,7 @@ use std::io::{BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 use eventstream_admin::record_line::{frame_of, record_of};
-use eventstream_config::{Cluster, FRAME_BYTES_MAX};
+use eventstream_config::{Cluster, Compression, Config, FRAME_BYTES_MAX, Storage};
 use eventstream_core::frame::{Class, LENGTH_BYTES, Limits, Parser, Priority, StreamStep, Transport};
 use eventstream_core::runtime::clock::{kernel_now, unix_now};
 use eventstream_json::{Dialect, ParsedLine};
@@ -16,6 +16,7 @@ use eventstream_storage::runs::Runs;
 use eventstream_storage::{DEFAULT_STREAM, disk, run_loader};
 use eventstream_text::{Encoding, Lines};
 
+use super::expiry::Expiry;
 use super::export::Format;
 use super::unfinished::{Stored, Unfinished};
 use crate::progress::Progress;
@@ -26,6 +27,10 @@ pub struct Import {
     /// The data directory. It is created if it does not exist.
     #[arg(long)]
     directory: PathBuf,
+    /// The engine's configuration file, for its compression, segment size and retention. Default: compress, and warn
+    /// according to the limits of the directory's last engine, or else the default limits.
+    #[arg(long)]
+    config: Option<PathBuf>,
     /// The stream to append all records to. Default: each line's `stream` key, or `default` if it has none.
     #[arg(long)]
     stream: Option<String>,
@@ -58,6 +63,8 @@ impl Import {
         if self.format == Format::Frames && (self.text || self.encoding.is_some()) {
             return Err("--text and --encoding cannot be combined with --format frames".to_owned());
         }
+        let config = self.config.as_ref().map(Config::load).transpose().map_err(|error| error.to_string())?;
+        let storage = config.map(|config| config.storage);
         let owner = Owner::this("eventstream log import", "");
         let directory = DataDirectory::lock_or_make(&self.directory, owner).map_err(|error| error.to_string())?;
         let input: Box<dyn Read> = match self.file.as_deref().filter(|file| *file != Path::new("-")) {
@@ -66,7 +73,8 @@ impl Import {
         };
         let progress = Progress::shown_unless(false, "records imported");
         let runs = run_loader::for_import(&directory).map_err(|error| error.to_string())?;
-        let mut sinks = Sinks { import: self, directory: &directory, runs, open: BTreeMap::new(), taken: 0, progress };
+        let mut sinks =
+            Sinks { import: self, directory: &directory, storage, runs, open: BTreeMap::new(), taken: 0, progress };
         if self.stream.is_some() {
             sinks.of(None)?;
         }
@@ -116,6 +124,7 @@ impl Import {
 struct Sinks<'i> {
     import: &'i Import,
     directory: &'i DataDirectory,
+    storage: Option<Storage>,
     runs: Option<Runs>,
     open: BTreeMap<String, Sink>,
     taken: u64,
@@ -129,7 +138,7 @@ impl Sinks<'_> {
         Ok(match self.open.entry(stream.to_owned()) {
             Entry::Occupied(sink) => sink.into_mut(),
             Entry::Vacant(place) => {
-                let sink = Sink::open(self.directory, stream, self.import.sync_each)?;
+                let sink = Sink::open(self.directory, stream, self.storage.as_ref(), self.import.sync_each)?;
                 if let Some(runs) = &self.runs {
                     runs.begin_import(sink.log.view()).map_err(|error| error.to_string())?;
                 }
@@ -152,8 +161,13 @@ impl Sinks<'_> {
         }
         drop(self.progress);
         let mut stored = 0;
-        for (stream, Sink { log, first, skipped, .. }) in &mut self.open {
-            result = result.and(log.close(kernel_now()).map_err(|error| error.to_string()));
+        for (stream, sink) in &mut self.open {
+            result = result.and(sink.log.close(kernel_now()).map_err(|error| error.to_string()));
+            sink.compress();
+            let Sink { log, first, skipped, expiry, .. } = sink;
+            for warning in expiry.warnings(self.directory, stream) {
+                eprintln!("eventstream: warning: stream {stream}: {warning}");
+            }
             let (count, end) = (log.durable_offset() - *first, log.durable_offset());
             stored += count + *skipped;
             let skipped = match skipped {
@@ -192,16 +206,25 @@ struct Sink {
     /// Records that an earlier, interrupted import already stored.
     already_stored: Stored,
     skipped: u64,
+    compresses: bool,
+    expiry: Expiry,
 }
 
 impl Sink {
-    fn open(directory: &DataDirectory, stream: &str, sync_each: bool) -> Result<Self, String> {
+    fn open(
+        directory: &DataDirectory,
+        stream: &str,
+        storage: Option<&Storage>,
+        sync_each: bool,
+    ) -> Result<Self, String> {
         let named = stream.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         if !named || stream.is_empty() {
             return Err(format!("`{}` is not a stream name: use only letters, digits, - and _", stream.escape_debug()));
         }
         Self::check_not_replicated(directory, stream)?;
-        let options = LogOptions { fsync: Fsync::Always, ..LogOptions::new(stream) };
+        let expiry = Expiry::new(directory, stream, storage);
+        let Storage { segment_bytes, compression, .. } = storage.cloned().unwrap_or_default();
+        let options = LogOptions { fsync: Fsync::Always, segment_bytes, ..LogOptions::new(stream) };
         let dir = directory.stream(stream);
         let before = Unfinished::of(&dir)?;
         let (log, recovery) = EventLog::open(disk::for_process()?, &dir, options).map_err(|error| error.to_string())?;
@@ -210,7 +233,16 @@ impl Sink {
         }
         let first = log.next_offset();
         let (attempts, already_stored) = before.begin(Position { epoch: log.epoch(), offset: first })?;
-        Ok(Self { log, sync_each, first, attempts, already_stored, skipped: 0 })
+        Ok(Self {
+            log,
+            sync_each,
+            first,
+            attempts,
+            already_stored,
+            skipped: 0,
+            compresses: compression != Compression::None,
+            expiry,
+        })
     }
 
     /// Rejects imports into the replicated stream, because the records would exist on only one node and never reach
@@ -232,6 +264,7 @@ impl Sink {
     }
 
     fn take(&mut self, record: &Record<'_>, has_time: bool) -> Result<(), String> {
+        self.expiry.note(record.time_ns);
         if self.already_stored.take(record, has_time) {
             self.skipped += 1;
             return Ok(());
@@ -255,7 +288,19 @@ impl Sink {
 
     fn flush(&mut self) -> Result<(), String> {
         let now = kernel_now();
-        self.log.write(now).and_then(|()| self.log.sync(now)).map_err(|error| error.to_string())
+        self.log.write(now).and_then(|()| self.log.sync(now)).map_err(|error| error.to_string())?;
+        self.compress();
+        Ok(())
+    }
+
+    /// Compresses the closed segments. An engine applies its size limit before it would get to that.
+    fn compress(&mut self) {
+        if self.compresses
+            && let Err(error) = self.log.view().compress_closed()
+        {
+            eprintln!("eventstream: warning: {error}; the records are stored without compression");
+            self.compresses = false;
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod accept;
 mod decompress;
+mod expiry;
 mod export;
 mod import;
 mod replicated;

@@ -34,7 +34,12 @@ impl<E> Execution<'_, E> {
 
     /// Emits the windows to which an event at `time_ns` cannot add.
     pub(super) fn emit_closed(&mut self, time_ns: i64, catalog: &Catalog) -> Result<ControlFlow<()>, E> {
-        while let Some(tally) = self.plan.query.take_closed(time_ns, self.row_wait_ns()) {
+        let wait_ns =
+            self.row_wait_ns().max(signed(self.plan.spread_ns())).saturating_add(signed(self.order.step_back_ns));
+        while let Some(tally) = self.plan.query.take_closed(time_ns, wait_ns) {
+            if self.plan.chart.as_ref().is_none_or(|chart| self.is_second_pass || !chart.has_keys) {
+                self.order.note_interval(tally.window.start_ns);
+            }
             if let Some(chart) = self.plan.chart.as_mut().filter(|chart| chart.keys.is_none()) {
                 chart.sources.clone_from(&tally.sources);
             }

@@ -122,6 +122,7 @@ pub struct Search {
     offsets: Range<u64>,
     /// The job whose matches are current.
     current: Job,
+    step_back_ns: u64,
 }
 
 impl View {
@@ -134,6 +135,7 @@ impl View {
     #[doc(hidden)]
     pub fn search_within(self: &Arc<Self>, query: Query, offsets: Range<u64>) -> Search {
         let (mut tasks, mut total_records) = (Vec::new(), 0);
+        let (mut newest_ns, mut step_back_ns) = (0, 0);
         let (end_offset, outline) = (self.end_offset().min(offsets.end), self.outline());
         let segments = &outline.segments;
         let skipped_count = segments
@@ -164,6 +166,11 @@ impl View {
             if base < next_offset && has_topic && query.overlaps(earliest_ns.min(from_ns), latest_ns.max(until_ns)) {
                 total_records += next_offset - base;
                 tasks.push(Pending::Segment(segment.clone(), next_offset));
+                if let Some(index) = segment.index().filter(|_| earliest_ns > 0 && latest_ns < u64::MAX) {
+                    let before_ns = index.first_time_ns.max(newest_ns).min(query.times.end);
+                    step_back_ns = before_ns.saturating_sub(earliest_ns.max(query.times.start)).max(step_back_ns);
+                    newest_ns = newest_ns.max(latest_ns);
+                }
             }
             previous = Some((segment.next_offset(), latest_ns));
             if base >= offsets.end {
@@ -186,6 +193,7 @@ impl View {
             thread_count: 0,
             offsets: 0..u64::MAX,
             current: Job::default(),
+            step_back_ns,
         };
         search.schedule(tasks);
         search.near(offsets)
@@ -249,6 +257,12 @@ impl Search {
     #[doc(hidden)]
     pub const fn matched(&self) -> &Matched {
         &self.current.matches.matched
+    }
+
+    /// Returns how far the times of the searched segments step back, as far as their indexes show that.
+    #[doc(hidden)]
+    pub const fn step_back_ns(&self) -> u64 {
+        self.step_back_ns
     }
 
     pub const fn progress(&self) -> SearchProgress {
