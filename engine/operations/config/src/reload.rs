@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use eventstream_protocol::{DEFAULT_STREAM, TopicFilter};
 use eventstream_settings::{Settings, Written};
 
 use super::document::{Node, Value};
@@ -28,13 +29,30 @@ impl Config {
     /// Copies the keys that are declared as live from `new`.
     #[doc(hidden)]
     pub fn apply_live_keys(&mut self, new: &Self) {
-        // A limit that is meant for another log must not delete events in this one.
-        let is_same_log = new.cluster.is_on() && new.storage.directory == self.storage.directory;
-        let retention_bytes = self.cluster.retention_bytes;
+        let (storage, retention_bytes) = (self.storage.clone(), self.cluster.retention_bytes);
+        let has_same_streams = self.has_same_streams(new);
         self.reload_keys(new);
-        if self.cluster.is_on() && !is_same_log {
-            self.cluster.retention_bytes = retention_bytes;
+        // A limit that is meant for other topics, or for another log, must not delete the events that are here.
+        if !has_same_streams {
+            self.storage.keep_at_least(&storage);
+            if self.cluster.is_on() {
+                self.cluster.retention_bytes = retention_bytes;
+            }
         }
+    }
+
+    /// Returns each stream with its topics, in the order in which they are tried. The default stream has none.
+    #[doc(hidden)]
+    pub fn routes(&self) -> Vec<(&str, &[TopicFilter])> {
+        let replicated = self.cluster.is_on().then_some((&*self.cluster.stream, &self.cluster.topics[..]));
+        let named = self.storage.streams.iter().map(|stream| (&*stream.name, &stream.topics[..]));
+        replicated.into_iter().chain(named).chain([(DEFAULT_STREAM, &[][..])]).collect()
+    }
+
+    /// Returns whether `other` stores every topic in the same directory and stream.
+    #[doc(hidden)]
+    pub fn has_same_streams(&self, other: &Self) -> bool {
+        self.storage.directory == other.storage.directory && self.routes() == other.routes()
     }
 }
 
@@ -137,6 +155,8 @@ mod tests {
         check("directory: /a, streams: [{name: s, topics: [s], retention_age_ms: 0}]", &["streams"], &[]);
         check("directory: /a, streams: [{name: s, topics: [t], retention_age_ms: 0}]", &["streams"], &["streams"]);
         check("directory: /a, retention_age_ms: 0, fsync: never", &["retention_age_ms"], &["fsync", "streams"]);
+        check("directory: /a, retention_age_ms: 1d", &[], &["retention_age_ms", "streams"]);
+        check("directory: /a, streams: [{name: s, topics: [t], retention_bytes: 1GiB}]", &[], &["streams"]);
         check("directory: /b, retention_age_ms: 0", &[], &["directory", "retention_age_ms", "streams"]);
     }
 

@@ -99,12 +99,13 @@ impl Storage {
         section::<Self>().reload_if(|running, new| running.directory == new.directory)
     }
 
-    /// Returns a copy with the live keys of `new`.
-    #[doc(hidden)]
-    pub fn with_retention_of(&self, new: &Self) -> Self {
-        let mut this = self.clone();
-        Self::kind().reload(&mut this, new, false);
-        this
+    /// Raises each retention limit to that of `before`, which has the same streams.
+    pub(super) fn keep_at_least(&mut self, before: &Self) {
+        let policies = self.streams.iter_mut().map(|stream| &mut stream.policy).chain([&mut self.policy]);
+        for (policy, (_, before)) in policies.zip(before.policies()) {
+            policy.retention_bytes = policy.retention_bytes.max(before.retention_bytes);
+            policy.retention_age = policy.retention_age.zip(before.retention_age).map(|(new, old)| new.max(old));
+        }
     }
 }
 

@@ -50,6 +50,15 @@ pub fn letter_options(config: &Config, bytes: u64, after_crash: bool) -> LetterO
     }
 }
 
+impl Config {
+    /// Returns the age limit of the replicated stream, which has one only if it is set explicitly.
+    #[doc(hidden)]
+    pub fn replicated_retention_age(&self) -> Option<std::time::Duration> {
+        let age = self.storage.policy.retention_age;
+        age.filter(|_| self.places.has("storage.retention_age_ms") || age != Storage::default().policy.retention_age)
+    }
+}
+
 impl From<&Storage> for RetentionLimits {
     fn from(config: &Storage) -> Self {
         let streams = config.policies().map(|(stream, policy)| StreamRetention {

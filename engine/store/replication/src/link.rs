@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use eventstream_cluster::Retention;
 use eventstream_cluster::driver::{Handle, Maintenance};
 use eventstream_cluster::format::{Member, Sequence};
-use eventstream_config::{Config, Storage};
+use eventstream_config::Config;
 use eventstream_metrics::{ClusterMember, ClusterReport};
 use eventstream_storage::TopicFilter;
 
@@ -148,9 +148,7 @@ impl NodeLink {
 /// Returns the retention of the replicated stream. The default age limit does not apply, because earlier releases
 /// limited this stream by size only, and an upgrade must not delete events.
 fn retention(config: &Config) -> Retention {
-    let age = config.storage.policy.retention_age;
-    let is_set = config.places.has("storage.retention_age_ms") || age != Storage::default().policy.retention_age;
-    let age_ns = age.filter(|_| is_set).map(|age| u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
+    let age_ns = config.replicated_retention_age().map(|age| u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
     Retention { bytes: config.cluster.retention_bytes, age_ns }
 }
 

@@ -74,24 +74,22 @@ pub(super) fn reload(plane: &ControlPlane, mut config: Config) -> Result<Vec<Str
         guarded.pipeline.inputs.handshakes.apply(certificates);
     }
     apply_files(plane, files, &guarded);
-    let storage = guarded.config.storage.with_retention_of(&config.storage);
-    if storage != guarded.config.storage {
-        plane.observers.retention.send((&storage).into());
-        guarded.config.storage = storage;
-        warn_if_disk_is_too_small(&guarded.config, None);
-    }
     let count = guarded.topics.table.publish(&topic_entries(&config));
     guarded.states.controller.configure(&config.control);
-    // Retention limits intended for a different directory must not delete events in this one.
-    let is_same_log = config.cluster.is_on() && config.storage.directory == guarded.config.storage.directory;
-    if let Some(cluster) = plane.services.cluster.as_ref().filter(|_| is_same_log) {
+    // Retention limits intended for other streams must not delete events in these.
+    if let Some(cluster) = plane.services.cluster.as_ref().filter(|_| guarded.config.has_same_streams(&config)) {
         cluster.set_retention(&config);
     }
     if guarded.config.log != config.log {
         plane.log.apply(&config.log);
     }
     // Keep the old values of settings that need a restart, so that every reload reports them until then.
+    let storage = guarded.config.storage.clone();
     guarded.config.apply_live_keys(&config);
+    if storage != guarded.config.storage {
+        plane.observers.retention.send((&guarded.config.storage).into());
+        warn_if_disk_is_too_small(&guarded.config, None);
+    }
     plane.services.searches.reload(&guarded.config);
     tracing::info!(
         target: LOG_TARGET, topics = count, live = ?diff.live, restart = ?diff.restart,
