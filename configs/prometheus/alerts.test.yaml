@@ -618,6 +618,33 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="bridge_events_expired", instance="bad"}', values: '1x1'}
+      - {series: 'eventstream_condition{condition="bridge_events_expired", instance="good"}', values: '0 1x1'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{alertname="EventStreamBridgeEventsExpired", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="gateway_displaced", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="gateway_displaced", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamGatewayDisplaced", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="bridge_points_overwritten", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="bridge_points_overwritten", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamBridgePointsOverwritten", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="field_never_seen", instance="bad"}', values: '1x5'}
       - {series: 'eventstream_condition{condition="field_never_seen", instance="good"}', values: '0 1x5'}
     promql_expr_test:
@@ -705,6 +732,15 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples: [{labels: '{alertname="EventStreamPaused", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'eventstream_condition{condition="reload_failed", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="reload_failed", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamReloadFailed", instance="bad"}', value: 1}]
 
   - interval: 1m
     input_series:

@@ -522,6 +522,30 @@ groups:
           summary: "A bridge is not delivering."
           description: "Correct the error, which the gateway also logs. Events wait for as long as retention allows. `eventstream status` shows the details."
 
+      - alert: EventStreamBridgeEventsExpired
+        expr: eventstream_condition{condition="bridge_events_expired"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Events expired before a bridge delivered them."
+          description: "Increase the stream's retention, so that it outlasts the target's outages. `eventstream status` shows the details."
+
+      - alert: EventStreamGatewayDisplaced
+        expr: eventstream_condition{condition="gateway_displaced"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A separate gateway also has this bridge."
+          description: "Stop that gateway, or give its bridge another `group`. `eventstream status` shows the details."
+
+      - alert: EventStreamBridgePointsOverwritten
+        expr: eventstream_condition{condition="bridge_points_overwritten"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Several gateways may overwrite each other's points."
+          description: "Run the bridge in one gateway. In a cluster, replicate its topics, or use a separate gateway. `eventstream status` shows the details."
+
       - alert: EventStreamFieldNeverSeen
         expr: eventstream_condition{condition="field_never_seen"} == 1
         for: 5m
@@ -601,6 +625,14 @@ groups:
         annotations:
           summary: "The engine is paused."
           description: "Run `eventstream state set running` to resume. `eventstream status` shows the details."
+
+      - alert: EventStreamReloadFailed
+        expr: eventstream_condition{condition="reload_failed"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last reload failed."
+          description: "Correct the file, and reload it. Until then, the earlier settings apply, and a restart may fail. `eventstream status` shows the details."
 
       - alert: EventStreamRestartResetQueues
         expr: eventstream_condition{condition="restart_reset_queues"} == 1

@@ -58,7 +58,6 @@ use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
@@ -69,7 +68,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use crate::bridge::{Bridges, Stop};
+use crate::bridge::Bridges;
 use crate::check::Findings;
 use crate::config::{Config, Log, LogFormat, ServeConfig};
 use crate::schema::{Database, Records};
@@ -132,7 +131,7 @@ enum Command {
     /// Serves one request of the engine, which starts this process.
     #[command(hide = true)]
     Attached,
-    /// Runs the bridges in the engine's file until the engine accepts others, for eventstream-bridges.service.
+    /// Runs the bridges in the engine's file, for eventstream-bridges.service.
     #[command(hide = true)]
     Follow {
         /// The engine's configuration file.
@@ -164,6 +163,8 @@ const INVALID: u8 = 2;
 /// Time allowed for in-flight events during a graceful shutdown. Events not acked by then are redelivered after the
 /// next start.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which the bridges are started, replaced and checked.
+const STEP_INTERVAL: Duration = Duration::from_millis(50);
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
@@ -216,7 +217,7 @@ fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     }
     config.warnings().iter().chain(&config.mistakes()).for_each(|warning| print_warning(path, warning));
     start_log(&config.log);
-    run(path, config, true).map_err(|error| (FAILED, error))
+    run(path, config, true, &mut |_| {}).map_err(|error| (FAILED, error))
 }
 
 /// Runs the `serve` command. On failure, returns the exit code and an error message.
@@ -299,17 +300,26 @@ fn signalled(writes_files: bool) -> Result<impl Future<Output = ()>, String> {
     })
 }
 
-/// Runs the bridges until a signal arrives or one of them fails.
+/// Runs the bridges until a signal arrives or they shut down. Calls `steer` before each step.
 #[tokio::main(flavor = "current_thread")]
-async fn run(path: &Path, config: Config, prints_ready: bool) -> Result<(), String> {
+async fn run(
+    path: &Path,
+    config: Config,
+    prints_ready: bool,
+    steer: &mut dyn FnMut(&mut Bridges),
+) -> Result<(), String> {
     let signalled = signalled(config.bridges.iter().any(|bridge| bridge.target.is_file()))?;
-    let stop = Arc::new(Stop::default());
     let address = config.status.as_ref().map(|status| status.address);
     let is_restarted = config.bridges.iter().all(|bridge| bridge.is_in_engine_file);
     let routers = config.snmp.clone().map(snmp::start).transpose()?.unwrap_or_default();
-    let mut bridges = Bridges::start(config, &stop).map_err(|error| format!("{}: {error}", path.display()))?;
+    let (mut bridges, count) = (Bridges::default(), config.bridges.len());
+    bridges.replace(config);
+    bridges.step();
+    if let Some(error) = &bridges.failure {
+        return Err(format!("{}: {error}", path.display()));
+    }
     let bound = match address {
-        Some(address) => match status::serve(address, bridges.statuses(), move || routers.metrics()).await {
+        Some(address) => match status::serve(address, bridges.statuses.clone(), move || routers.metrics()).await {
             // An exit would interrupt the bridges again at each restart.
             Err(error) if is_restarted => {
                 tracing::error!(%error, "the bridges run without `gateway.status`");
@@ -320,20 +330,23 @@ async fn run(path: &Path, config: Config, prints_ready: bool) -> Result<(), Stri
         None => String::new(),
     };
     if prints_ready {
-        println!("READY {} bridges{bound}", bridges.statuses().len());
+        println!("READY {count} bridges{bound}");
     }
     notify_supervisor(&[NotifyState::Ready]);
-    let ended = tokio::select! {
-        () = signalled => Ok(()),
-        failure = bridges.failure() => Err(failure),
-    };
-    notify_supervisor(&[NotifyState::Stopping]);
-    stop.request();
-    let finished = tokio::time::timeout(SHUTDOWN_TIMEOUT, bridges.finish()).await;
-    if finished.is_err() {
-        tracing::warn!("some events are still unacknowledged; the engine will redeliver them after the next start");
+    let (mut signalled, mut is_signalled) = (std::pin::pin!(signalled), false);
+    while !bridges.has_shut_down() {
+        tokio::select! {
+            () = &mut signalled, if !is_signalled => {
+                is_signalled = true;
+                notify_supervisor(&[NotifyState::Stopping]);
+                bridges.shut_down();
+            }
+            () = tokio::time::sleep(STEP_INTERVAL) => {}
+        }
+        steer(&mut bridges);
+        bridges.step();
     }
-    ended
+    bridges.failure.map_or(Ok(()), Err)
 }
 
 /// Notifies the service manager, such as systemd, if `NOTIFY_SOCKET` is set.

@@ -1,6 +1,6 @@
 //! The status endpoint for bridges: Prometheus metrics and readiness.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -22,6 +22,8 @@ pub struct BridgeStatus {
     /// Readers that have stopped stay in the list, so that no counter decreases.
     readers: Mutex<Vec<Arc<Status>>>,
     connection_log: Throttle<60>,
+    /// The reason why the bridge has not started, or has stopped.
+    pub failure: Mutex<Option<String>>,
 }
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -30,11 +32,25 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl BridgeStatus {
     pub fn new(name: String) -> Self {
-        Self { name, readers: Mutex::default(), connection_log: Throttle::default() }
+        Self { name, readers: Mutex::default(), connection_log: Throttle::default(), failure: Mutex::default() }
     }
 
-    pub fn add_reader(&self, node: Option<String>, lanes: Vec<Arc<BridgeLane>>) -> Arc<Status> {
-        let status = Arc::new(Status { name: self.name.clone(), node, lanes, ..Status::default() });
+    pub fn fail(&self, error: &str) {
+        tracing::error!(bridge = self.name, error, "a bridge is not running; its events wait in the log");
+        *lock(&self.failure) = Some(error.to_owned());
+    }
+
+    pub fn failure(&self) -> Option<String> {
+        lock(&self.failure).clone()
+    }
+
+    pub fn add_reader(
+        &self,
+        node: Option<String>,
+        replicated: Option<bool>,
+        lanes: Vec<Arc<BridgeLane>>,
+    ) -> Arc<Status> {
+        let status = Arc::new(Status { name: self.name.clone(), node, replicated, lanes, ..Status::default() });
         lock(&self.readers).push(status.clone());
         status
     }
@@ -58,30 +74,41 @@ impl BridgeStatus {
         lock(&self.readers).iter().map(|reader| counter(reader).load(Ordering::Relaxed)).sum()
     }
 
-    /// Describes the readers that should be subscribed, but are not. Only one node serves a replicated stream.
-    fn disconnected(&self) -> Vec<String> {
+    /// Returns the readers that should be subscribed, but are not. Only one node serves a replicated stream.
+    pub fn disconnected(&self) -> Vec<Arc<Status>> {
         let mut readers = self.running();
-        let is_replicated = readers.iter().filter_map(|reader| reader.source()).any(|source| source.is_replicated());
+        let reads = |wanted| readers.iter().filter_map(|it| it.source()).any(|source| source.is_replicated() == wanted);
+        let (is_replicated, is_local) = (reads(true), reads(false));
+        let is_needed =
+            |it: &Status| !is_replicated || (it.replicated == Some(false) && (is_local || it.node.is_none()));
+        readers.retain(|it| is_needed(it) && !it.is_subscribed() && !it.is_standby.load(Ordering::Relaxed));
         readers
-            .retain(|reader| !is_replicated && !reader.is_subscribed() && !reader.is_standby.load(Ordering::Relaxed));
+    }
+
+    /// Returns the reasons why the bridge does not read all of its events.
+    fn engine_problems(&self) -> Vec<String> {
+        if let Some(reason) = self.failure().or_else(|| self.running().is_empty().then(|| "not running".to_owned())) {
+            return vec![reason];
+        }
         let describe = |reader: &Arc<Status>| match &reader.node {
             Some(node) => {
                 format!("no connection to the engine at {node}, whose unreplicated events are not being read")
             }
             None => "no connection to the engine".to_owned(),
         };
-        readers.iter().map(describe).collect()
+        self.disconnected().iter().map(describe).collect()
     }
 
     pub fn log_disconnected(&self) {
-        let problems = self.disconnected();
+        let problems = self.engine_problems();
         if !problems.is_empty() && self.connection_log.allows() {
             problems.iter().for_each(|problem| tracing::warn!(bridge = self.name, "{problem}; retrying"));
         }
     }
 
-    fn is_standby(&self) -> bool {
-        self.running().iter().all(|reader| reader.is_standby.load(Ordering::Relaxed))
+    pub fn is_standby(&self) -> bool {
+        let readers = self.running();
+        !readers.is_empty() && readers.iter().all(|reader| reader.is_standby.load(Ordering::Relaxed))
     }
 
     fn target_error(&self) -> Option<String> {
@@ -90,7 +117,7 @@ impl BridgeStatus {
 
     /// Returns the reasons why the bridge is not ready.
     fn problems(&self) -> Vec<String> {
-        let engine = self.disconnected().into_iter();
+        let engine = self.engine_problems().into_iter();
         let target = self.target_error().map(|reason| format!("the target is failing: {reason}"));
         let moved = self.running().iter().find_map(|reader| reader.pinning_problem());
         engine.chain(target).chain(moved).map(|problem| format!("bridge {}: {problem}\n", self.name)).collect()
@@ -103,6 +130,13 @@ pub struct Status {
     pub name: String,
     /// The reader's only address, if the bridge has a reader for each node.
     pub node: Option<String>,
+    /// Whether it reads the replicated log or the node's own, if the bridge has a reader for each.
+    pub replicated: Option<bool>,
+    /// The reason why it cannot subscribe.
+    pub engine_error: Mutex<Option<String>>,
+    /// A description of the matching streams that it does not read.
+    pub omission: Mutex<Option<String>>,
+    pub unseen_fields: Mutex<BTreeSet<String>>,
     pub read: AtomicU64,
     pub delivered: AtomicU64,
     pub rejected: AtomicU64,
@@ -212,7 +246,7 @@ impl Status {
     }
 
     /// Returns the log that the reader is currently subscribed to.
-    fn source(&self) -> Option<Arc<LogIds>> {
+    pub fn source(&self) -> Option<Arc<LogIds>> {
         let subscription = lock(&self.subscription).clone();
         subscription.filter(|(handle, _)| handle.is_subscribed()).map(|(_, ids)| ids)
     }
@@ -229,15 +263,15 @@ impl Status {
 /// Serves `/metrics`, `/livez` and `/readyz`. Returns the bound address.
 pub async fn serve(
     address: SocketAddr,
-    statuses: Vec<Arc<BridgeStatus>>,
+    statuses: Arc<Mutex<Vec<Arc<BridgeStatus>>>>,
     other_metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
 ) -> Result<SocketAddr, String> {
     let asked = statuses.clone();
     let metrics = move || async move {
-        ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(&asked) + &other_metrics())
+        ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(&lock(&asked)) + &other_metrics())
     };
     let readiness = move || async move {
-        let problems: String = statuses.iter().flat_map(|status| status.problems()).collect();
+        let problems: String = lock(&statuses).iter().flat_map(|status| status.problems()).collect();
         let is_ready = problems.is_empty();
         if is_ready { (StatusCode::OK, "ready\n".to_owned()) } else { (StatusCode::SERVICE_UNAVAILABLE, problems) }
     };
@@ -285,9 +319,9 @@ pub fn families() -> [Metric; 15] {
             u64::from(s.target_error().is_none())
         }),
         ("engine_up", "gauge", "1 if the bridge is subscribed to every node that it needs, or is a standby.", |s| {
-            u64::from(s.disconnected().is_empty())
+            u64::from(s.engine_problems().is_empty())
         }),
-        ("standby", "gauge", "1 if another gateway is running this Parquet bridge, 0 otherwise.", |s| {
+        ("standby", "gauge", "1 if another gateway is running this bridge, 0 otherwise.", |s| {
             u64::from(s.is_standby())
         }),
         ("events_over_value_limit_total", "counter", "Events named `other` because of max_field_values.", |s| {
@@ -322,7 +356,7 @@ mod tests {
     #[test]
     fn every_family_has_help_and_a_value_for_each_bridge() {
         let statuses = ["a", "b\"c"].map(|name| Arc::new(BridgeStatus::new(name.to_owned())));
-        let readers = [0, 0, 1].map(|bridge| statuses[bridge].add_reader(None, Vec::new()));
+        let readers = [0, 0, 1].map(|bridge| statuses[bridge].add_reader(None, None, Vec::new()));
         readers[0].read.store(1, Ordering::Relaxed);
         readers[1].read.store(2, Ordering::Relaxed);
         readers[2].note(0, Some("down"));

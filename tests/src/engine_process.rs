@@ -282,7 +282,7 @@ impl Engine {
 
     /// Replaces the test-supplied configuration in preparation for a reload.
     pub fn rewrite_config(&self, yaml: &str) {
-        let path = self.dir.path().join("config.yaml");
+        let path = self.config_file();
         let text = fs::read_to_string(&path).expect("the configuration is readable");
         // Keep the first three lines, which the harness wrote.
         let own: String = text.split_inclusive('\n').take(3).collect();
@@ -293,8 +293,12 @@ impl Engine {
     /// Returns a CLI command for this engine without running it.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
-        command.args(arguments).arg("--config").arg(self.dir.path().join("config.yaml"));
+        command.args(arguments).arg("--config").arg(self.config_file());
         command
+    }
+
+    pub fn config_file(&self) -> PathBuf {
+        self.dir.path().join("config.yaml")
     }
 
     pub fn socket(&self) -> PathBuf {

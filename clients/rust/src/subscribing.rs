@@ -173,6 +173,9 @@ impl Subscribing {
         if self.request.hold_ms > 0 && self.supports("hold_ms") {
             payload["hold_ms"] = self.request.hold_ms.into();
         }
+        if let Some(claim) = self.request.bridge.as_ref().filter(|_| self.supports("bridge")) {
+            payload["bridge"] = claim.clone();
+        }
         wire::encode_subscribe(&mut self.connection.output, &payload)
     }
 
@@ -451,7 +454,7 @@ impl Subscribing {
             // Retry: the next address may be the leader, or this node may become the leader.
             return Err(Failure::Broken(message));
         }
-        if code == "durable_in_use" && self.was_granted {
+        if code == "durable_in_use" && self.was_granted && self.request.bridge.is_none() {
             // The engine has not yet detected that the previous connection is dead.
             return Err(Failure::Broken(format!("the engine has not yet closed the previous connection: {message}")));
         }

@@ -40,6 +40,7 @@ pub struct Subscription {
     pub(crate) takes_over: bool,
     pub(crate) wants_runs: bool,
     pub(crate) hold_ms: u64,
+    pub(crate) bridge: Option<Value>,
     pub(crate) max_in_flight: Option<u32>,
     /// Whether an option was set that is valid only for consumer groups.
     is_for_group: bool,
@@ -69,6 +70,7 @@ impl Subscription {
             takes_over: false,
             wants_runs: false,
             hold_ms: 0,
+            bridge: None,
             max_in_flight: None,
             is_for_group: false,
             more: Map::new(),
@@ -156,6 +158,12 @@ impl Subscription {
     /// does not report it as stalled. The ack timeout of a group still applies.
     pub fn hold_ms(self, hold_ms: u64) -> Self {
         Self { hold_ms, ..self }
+    }
+
+    /// Identifies the gateway's bridge, to an engine that supports that.
+    #[doc(hidden)]
+    pub fn bridge(self, claim: Value) -> Self {
+        Self { bridge: Some(claim), ..self }
     }
 
     fn with(mut self, key: &str, value: Value) -> Self {

@@ -2,6 +2,9 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::channel;
+use std::thread;
+use std::time::Duration;
 
 use eventstream_bridging::{Request, Review};
 use eventstream_text::yaml::{Lookup, environment};
@@ -10,6 +13,9 @@ use crate::check::Findings;
 use crate::config::{Bridge, Config, Target};
 use crate::targets::Permissions;
 use crate::template::Part;
+
+/// Less than the time for which the engine waits for a verdict.
+const FILES_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub fn load(Request { path, text, engine, .. }: &Request, lookup: Lookup<'_>) -> Result<Config, String> {
     let Some(text) = text else { return Config::load(path) };
@@ -42,13 +48,43 @@ pub fn of(request: &Request) -> Result<Review, String> {
             return unknown_key.map_or(Ok(Review { warnings: vec![warning], ..Review::default() }), Err);
         }
     };
-    let Findings { mut warnings, errors: mistakes, missing_files } = match request.is_other_user || !unset.is_empty() {
-        true => Findings { warnings: config.warnings(), errors: config.mistakes(), ..Findings::default() },
-        false => Findings::of_bridges(&config),
-    };
+    let mut findings =
+        if request.is_other_user || !unset.is_empty() { without_files(&config) } else { with_files(&config) };
     if !unset.is_empty() && !request.is_other_user {
-        warnings.push(format!("the bridges need these variables, which are not set here: {unset}"));
+        findings.warnings.push(format!("the bridges need these variables, which are not set here: {unset}"));
     }
+    Ok(describe(&config, findings))
+}
+
+/// Refuses a reload if a bridge cannot start, unless it is unchanged: its fingerprint is among the `accepted`.
+pub fn of_reload(config: &Config, accepted: &[u64]) -> Result<Review, String> {
+    let mut changed = config.clone();
+    changed.bridges.retain(|bridge| !accepted.contains(&bridge.origin.fingerprint));
+    if let Some((name, error)) = changed.bridges.iter().find_map(|it| Some((&it.name, it.origin.error.as_ref()?))) {
+        return Err(format!("the gateway refuses bridge {name}: {error}"));
+    }
+    let mut findings = with_files(&changed);
+    findings.errors.iter().chain(&findings.missing_files).next().cloned().map_or(Ok(()), Err)?;
+    findings.warnings =
+        BTreeSet::from_iter(findings.warnings.into_iter().chain(config.warnings())).into_iter().collect();
+    Ok(describe(config, findings))
+}
+
+fn without_files(config: &Config) -> Findings {
+    Findings { warnings: config.warnings(), errors: config.mistakes(), ..Findings::default() }
+}
+
+fn with_files(config: &Config) -> Findings {
+    let ((sender, receiver), own) = (channel(), config.clone());
+    thread::spawn(move || sender.send(Findings::of_bridges(&own)));
+    receiver.recv_timeout(FILES_TIMEOUT).unwrap_or_else(|_| {
+        let mut findings = without_files(config);
+        findings.warnings.push("the bridges' files are unchecked, because reading one of them blocks".to_owned());
+        findings
+    })
+}
+
+fn describe(config: &Config, Findings { mut warnings, errors: mistakes, missing_files }: Findings) -> Review {
     let (mut file_groups, mut writers) = (Vec::new(), BTreeMap::new());
     for Bridge { name, target, .. } in config.bridges.iter().filter(|bridge| bridge.is_in_engine_file) {
         let Target::File(file) = target else { continue };
@@ -66,11 +102,11 @@ pub fn of(request: &Request) -> Result<Review, String> {
             warnings.push(format!("bridge {name}: target.file.owner: files cannot be given to another user; {advice}"));
         }
     }
-    Ok(Review {
+    Review {
         bridges: config.bridges.iter().map(Bridge::outline).collect(),
         warnings,
         mistakes,
         missing_files,
         file_groups,
-    })
+    }
 }

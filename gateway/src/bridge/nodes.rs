@@ -7,6 +7,9 @@
 //! events under its own keys. The reader of the first address takes them. The others *pin* their subscriptions to the
 //! original stream. They ack none of the copies, because nothing proves that the first address delivers them.
 //!
+//! A bridge in the engine's file instead has a reader for each log: the node's own, and the replicated one. The engine
+//! keeps those on standby that have nothing to read.
+//!
 //! - **Threads**: each reader has its own threads, lanes and connections to the target.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,17 +18,16 @@ use std::sync::{Arc, Mutex};
 
 use eventstream_client::{Event, LogIds, Subscription};
 use eventstream_protocol::FOLLOWED_STREAM_SHIFT;
-use tokio::sync::mpsc;
 
 use super::reader::{Exit, Reader};
 use super::{Stop, spawn};
 use crate::lane::BridgeLane;
-use crate::status::{BridgeStatus, Status};
+use crate::status::{BridgeStatus, Status, lock};
 use crate::{config, targets};
 
 /// Returns a reader's durable or group subscription.
 pub fn subscription(config: &config::Bridge, status: &Status) -> Subscription {
-    let subscription = config.subscription(status.filters_in_gateway.load(Ordering::Relaxed));
+    let subscription = config.subscription(status.filters_in_gateway.load(Ordering::Relaxed), status.replicated);
     status.pinned_stream.get().into_iter().fold(subscription, |all, stream| all.stream(stream))
 }
 
@@ -45,13 +47,11 @@ pub struct Launcher {
     pub engine: config::Engine,
     pub status: Arc<BridgeStatus>,
     pub merger: Arc<Mutex<targets::Merger>>,
-    pub stop: Arc<Stop>,
-    /// Receives the errors that stop a reader.
-    pub failed: mpsc::UnboundedSender<String>,
+    pub stop: Stop,
 }
 
 impl Launcher {
-    pub fn start(self: Arc<Self>) -> Result<(), String> {
+    pub fn start(self: &Arc<Self>) -> Result<(), String> {
         if matches!(&self.config.target, config::Target::Http(http) if http.format == config::Format::Loki) {
             tracing::info!(
                 bridge = self.config.name,
@@ -59,21 +59,32 @@ impl Launcher {
                  offset, so that Loki does not drop equal lines"
             );
         }
-        self.start_reader(None).map_err(|error| self.in_bridge(&error))
+        if self.config.origin.holder.is_none() {
+            return self.start_reader(None, None);
+        }
+        let nodes = self.engine.nodes();
+        let logs: &[_] = match self.config.stream {
+            Some(_) => &[None],
+            None if self.config.origin.is_in_cluster || nodes.len() > 1 => &[Some(false), Some(true)],
+            None => &[Some(false)],
+        };
+        let each_node = nodes.iter().map(|node| (nodes.len() > 1).then_some(*node));
+        let mut readers = each_node.flat_map(|node| logs.iter().map(move |log| (node, *log)));
+        readers.try_for_each(|(node, log)| self.start_reader(node, log))
     }
 
-    fn in_bridge(&self, error: &str) -> String {
-        format!("bridge {}: {error}", self.config.name)
-    }
-
-    fn start_reader(self: &Arc<Self>, node: Option<&str>) -> Result<(), String> {
+    fn start_reader(self: &Arc<Self>, node: Option<&str>, replicated: Option<bool>) -> Result<(), String> {
         let targets = (0..self.config.lanes())
             .map(|_| targets::open(&self.config, &self.merger))
             .collect::<Result<Vec<_>, _>>()?;
+        if self.status.running().is_empty() {
+            // The error of an earlier attempt was shown until now.
+            lock(&self.status.failure).take_if(|_| self.config.is_in_engine_file);
+        }
         let lanes = targets.iter().map(|_| Arc::new(BridgeLane::new(self.config.batch()))).collect();
-        let (launcher, status) = (self.clone(), self.status.add_reader(node.map(str::to_owned), lanes));
+        let (launcher, status) = (self.clone(), self.status.add_reader(node.map(str::to_owned), replicated, lanes));
         let run = move || {
-            let Self { config, engine, status: bridge, stop, failed, .. } = &*launcher;
+            let Self { config, engine, status: bridge, stop, .. } = &*launcher;
             let reader = Reader::new(config, engine, bridge, status.clone(), stop);
             let result = match catch_unwind(AssertUnwindSafe(|| reader.run(targets))) {
                 Ok(Ok(Exit::Stopped)) => Ok(()),
@@ -82,16 +93,13 @@ impl Launcher {
                 Err(_) => Err("a reader thread failed".to_owned()),
             };
             status.has_stopped.store(true, Ordering::Relaxed);
-            if let Err(error) = result {
-                // The receiver is gone if the process is exiting.
-                let _ = failed.send(launcher.in_bridge(&error));
-            }
+            result.unwrap_or_else(|error| bridge.fail(&error));
         };
         spawn("reader", run).map(drop)
     }
 
     fn read_each_node(self: &Arc<Self>) -> Result<(), String> {
         tracing::info!(bridge = self.config.name, "each node has its own events on these topics; reading all nodes");
-        self.engine.nodes().into_iter().try_for_each(|node| self.start_reader(Some(node)))
+        self.engine.nodes().into_iter().try_for_each(|node| self.start_reader(Some(node), None))
     }
 }

@@ -22,7 +22,7 @@ use super::router::Router;
 use super::{BUSY_POLL_TIMEOUT, IDLE_PAUSE, Stop, spawn};
 use crate::config;
 use crate::policy::{Evidence, Policy};
-use crate::status::{BridgeStatus, Status};
+use crate::status::{BridgeStatus, Status, lock};
 use crate::targets::Target;
 
 /// How often an idle reader checks for shutdown.
@@ -33,6 +33,8 @@ const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 /// Delay before a refused subscription is requested again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The same for a log without the bridge's topics, in which only a replayed dead letter can appear.
+const NO_TOPICS_DELAY: Duration = Duration::from_secs(10);
 
 /// The reason why a reader has stopped.
 pub enum Exit {
@@ -121,6 +123,7 @@ impl<'a> Reader<'a> {
             // The engine continues to evaluate a `where` that it has stored with the group.
             Err(Error::SubscriptionRefused { code, .. })
                 if matches!(&*code, "group_mismatch" | "durable_mismatch")
+                    && self.config.origin.holder.is_none()
                     && self.status.filters_in_gateway.swap(false, Ordering::Relaxed) =>
             {
                 self.join(endpoint)
@@ -134,7 +137,9 @@ impl<'a> Reader<'a> {
         if self.config.is_exclusive() {
             return Subscriber::connect(endpoint, request(), Some(GIVE_UP_AFTER));
         }
-        let join = |most| Subscriber::connect(endpoint, request().max_deliveries(most), None);
+        // A reload must be able to stop the reader, and the engine's report needs the reason.
+        let timeout = self.config.is_in_engine_file.then_some(GIVE_UP_AFTER);
+        let join = |most| Subscriber::connect(endpoint, request().max_deliveries(most), timeout);
         match join(0) {
             // Older engines do not support unlimited deliveries.
             Err(Error::SubscriptionRefused { code, message, .. })
@@ -155,18 +160,22 @@ impl<'a> Reader<'a> {
             let subscribed = self.subscribe(&self.endpoints[first]);
             if subscribed.is_ok() {
                 refusal_count = 0;
-            }
-            let is_standby =
-                matches!(&subscribed, Err(Error::SubscriptionRefused { code, .. }) if code == "durable_in_use");
-            if !self.status.is_standby.swap(is_standby, Ordering::Relaxed) && is_standby {
-                tracing::info!(bridge, node, "another gateway is running this bridge; waiting as a standby");
+                *lock(&self.status.engine_error) = None;
+                self.status.is_standby.store(false, Ordering::Relaxed);
             }
             let followed = subscribed.and_then(|subscriber| self.follow(subscriber, &mut router, &mut ahead));
             ahead.close();
+            let code = if let Err(Error::SubscriptionRefused { code, .. }) = &followed { &**code } else { "" };
+            let (has_topics, is_standby) =
+                (code != "no_topics", matches!(code, "durable_in_use" | "standby" | "no_topics"));
+            if !self.status.is_standby.swap(is_standby, Ordering::Relaxed) && is_standby && has_topics {
+                tracing::info!(bridge, node, "another gateway is running this bridge; waiting as a standby");
+            }
+            *lock(&self.status.engine_error) = followed.as_ref().err().filter(|_| !is_standby).map(Error::to_string);
             match followed {
                 Ok(Some(exit)) => return Ok(exit),
                 Ok(None) => {}
-                Err(_) if is_standby => _ = self.stop.wait(RETRY_DELAY),
+                Err(_) if is_standby => _ = self.stop.wait(if has_topics { RETRY_DELAY } else { NO_TOPICS_DELAY }),
                 Err(Error::Unreachable(_)) => {}
                 // One misconfigured node must not stop the readers of the others.
                 Err(error) if node.is_some() => {
@@ -182,8 +191,9 @@ impl<'a> Reader<'a> {
                     (first, refusal_count) = ((first + 1) % self.endpoints.len(), refusal_count + 1);
                     ahead.endpoint = &self.endpoints[first];
                 }
-                // An exit would interrupt the other bridges again at each restart.
-                Err(error @ Error::SubscriptionRefused { .. }) if self.config.is_in_engine_file => {
+                Err(error @ (Error::AccessRefused { .. } | Error::SubscriptionRefused { .. }))
+                    if self.config.is_in_engine_file =>
+                {
                     if self.refusal_log.allows() {
                         tracing::error!(bridge, %error, "the engine refuses the bridge; retrying");
                     }
@@ -223,13 +233,16 @@ impl<'a> Reader<'a> {
                 }
                 self.warn_of_other_streams(&subscriber);
                 ahead.switch_to(ids.clone(), stream.clone(), subscriber.handle());
-                reporter.repeat(&if self.config.is_in_engine_file && self.config.stream.is_none() {
-                    subscriber.left_out()
-                } else {
-                    Vec::new()
-                });
+                reporter.repeat(
+                    &self.status,
+                    &if self.config.is_in_engine_file && self.config.stream.is_none() {
+                        subscriber.left_out()
+                    } else {
+                        Vec::new()
+                    },
+                );
             }
-            reporter.report(&subscriber, &self.status, |now| {
+            reporter.report(&subscriber, self.config, &self.status, |now| {
                 let in_rules = router.shaper.iter().flat_map(|shaper| shaper.unseen_fields(now));
                 in_rules.chain(self.progress.unseen_fields(now)).collect()
             });

@@ -1,18 +1,23 @@
 //! Reports a bridge's state to the engine, for `eventstream status`, `top` and the web page.
 //!
-//! - **Thread**: the reader thread.
+//! - **Thread**: each reader reports through its subscription. The main thread reports whole bridges in the engine's
+//!   file, also those that are not subscribed.
 //! - **Overload**: only changes are sent, so an engine that does not read cannot fill the socket.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use eventstream_client::Subscriber;
 use serde_json::{Value, json};
 
-use crate::status::{Status, lock};
+use crate::config::{Bridge, Target};
+use crate::status::{BridgeStatus, Status, lock};
 
 const INTERVAL: Duration = Duration::from_millis(250);
+/// Time after which a bridge that has not subscribed is down.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// These limits keep a report within the size of a request.
 const ERROR_BYTES_MAX: usize = 400;
 const FIELDS_MAX: usize = 8;
@@ -21,14 +26,13 @@ const FIELDS_MAX: usize = 8;
 pub struct Reporter {
     checked_at: Option<Instant>,
     sent: Value,
-    omission: Option<String>,
     logged_fields: BTreeSet<String>,
 }
 
 impl Reporter {
     /// Makes the next call send the state even if it is unchanged, for a new connection that omits `left_out` streams.
-    pub fn repeat(&mut self, left_out: &[String]) {
-        self.omission = (!left_out.is_empty()).then(|| {
+    pub fn repeat(&mut self, status: &Status, left_out: &[String]) {
+        *lock(&status.omission) = (!left_out.is_empty()).then(|| {
             format!("it omits its topics in the streams {}; use one bridge with `stream` for each", left_out.join(", "))
         });
         (self.checked_at, self.sent) = (None, Value::Null);
@@ -38,7 +42,8 @@ impl Reporter {
     pub fn report(
         &mut self,
         subscriber: &Subscriber,
-        status: &Status,
+        config: &Bridge,
+        status: &Arc<Status>,
         unseen: impl FnOnce(Instant) -> BTreeSet<String>,
     ) {
         let now = Instant::now();
@@ -54,27 +59,54 @@ impl Reporter {
                 "a `where` tests a field that no event has had; check its name, and the input's `decode`"
             );
         }
-        let [delivered, discarded, filtered, rejected] =
-            [&status.delivered, &status.discarded, &status.filtered, &status.rejected]
-                .map(|it| it.load(Ordering::Relaxed));
-        let (is_failing, error) = (status.is_failing(), lock(&status.last_error).clone());
-        let (state, error) = match &self.omission {
-            _ if is_failing => ("failing", error),
-            Some(omission) => ("partial", Some(omission.clone())),
-            None => ("running", error),
-        };
-        let state = json!({
-            "name": status.name,
-            "state": state,
-            "delivered": delivered.saturating_sub(discarded),
-            "skipped": discarded + filtered,
-            "rejected": rejected,
-            "last_error": error.as_ref().map(|error| &error[..error.floor_char_boundary(ERROR_BYTES_MAX)]),
-            "unseen_fields": Vec::from_iter(unseen.iter().take(FIELDS_MAX)),
-        });
+        *lock(&status.unseen_fields) = unseen;
+        let state = of_readers(config, std::slice::from_ref(status), None);
         if state != self.sent {
             status.log_report_error(subscriber.handle().report_bridge(&state));
             self.sent = state;
         }
     }
+}
+
+/// Returns the state of a whole bridge.
+pub fn of_bridge(config: &Bridge, status: &BridgeStatus, started_at: Option<Instant>) -> Value {
+    let (readers, disconnected) = (status.running(), status.disconnected());
+    let error = status.failure().or_else(|| disconnected.iter().find_map(|reader| lock(&reader.engine_error).clone()));
+    let is_overdue = started_at.is_some_and(|at| at.elapsed() > START_TIMEOUT);
+    let idle = match error {
+        Some(_) if config.origin.plan.wait_reason.is_some() => Some(("waiting", error)),
+        Some(_) => Some(("down", error)),
+        None if readers.iter().any(|reader| reader.is_subscribed()) => None,
+        None if status.is_standby() => Some(("standby", None)),
+        None if is_overdue && !readers.iter().any(|reader| reader.has_subscribed()) => {
+            Some(("down", Some("its start hangs; check the files and directories that it uses".to_owned())))
+        }
+        None => Some(("starting", None)),
+    };
+    of_readers(config, &readers, idle)
+}
+
+/// `idle` is the state and the reason of a bridge that does not read.
+fn of_readers(config: &Bridge, readers: &[Arc<Status>], idle: Option<(&str, Option<String>)>) -> Value {
+    let total =
+        |counter: fn(&Status) -> &AtomicU64| readers.iter().map(|it| counter(it).load(Ordering::Relaxed)).sum::<u64>();
+    let last_error = |reader: &Arc<Status>| lock(&reader.last_error).clone();
+    let (state, error) = idle
+        .or_else(|| readers.iter().find(|reader| reader.is_failing()).map(|reader| ("failing", last_error(reader))))
+        .or_else(|| readers.iter().find_map(|reader| lock(&reader.omission).clone()).map(|it| ("partial", Some(it))))
+        .unwrap_or_else(|| ("running", readers.iter().find_map(last_error)));
+    let unseen = BTreeSet::from_iter(readers.iter().flat_map(|reader| lock(&reader.unseen_fields).clone()));
+    let local = Vec::from_iter(readers.iter().filter(|it| it.source().is_some_and(|log| !log.is_replicated())));
+    json!({
+        "name": config.name,
+        "state": state,
+        "delivered": total(|it| &it.delivered).saturating_sub(total(|it| &it.discarded)),
+        "skipped": total(|it| &it.discarded) + total(|it| &it.filtered),
+        "rejected": total(|it| &it.rejected),
+        "missed": total(|it| &it.missed),
+        "merges_rows": matches!(config.target, Target::Graphite(_)),
+        "has_local_events": matches!(local[..], [only] if only.read.load(Ordering::Relaxed) > 0),
+        "last_error": error.as_ref().map(|error| &error[..error.floor_char_boundary(ERROR_BYTES_MAX)]),
+        "unseen_fields": Vec::from_iter(unseen.iter().take(FIELDS_MAX)),
+    })
 }

@@ -1,12 +1,36 @@
 //! Reads the sections `bridges` and `gateway` of the engine's file. Variables in other sections are not expanded.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use eventstream_bridging::EngineSettings;
+use eventstream_bridging::{BridgePlan, EngineSettings, Request};
+use eventstream_settings::Settings as _;
 use eventstream_text::yaml::{Entry, Lookup, Node, Position, Value};
 
-use super::Config;
+use super::{Bridge, Config, TlsFiles};
+
+/// The facts about a bridge in the engine's file, besides its settings. A reload restarts it if they change.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Origin {
+    /// The hash of its text, and of the versions of its certificates and other files.
+    pub fingerprint: u64,
+    pub plan: BridgePlan,
+    pub holder: Option<u64>,
+    pub is_in_cluster: bool,
+    /// The reason why its settings are invalid. It may then have only a name, a group and a filter.
+    pub error: Option<String>,
+}
+
+impl Origin {
+    pub fn may_start(&self) -> bool {
+        self.error.is_none() && self.plan.wait_reason.is_none()
+    }
+}
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
 
 impl Config {
     pub fn of_engine_file(
@@ -15,13 +39,82 @@ impl Config {
         engine: &EngineSettings,
         lookup: Lookup<'_>,
     ) -> Result<Self, String> {
+        Self::read(path, text, engine, lookup, None)
+    }
+
+    /// Like [`of_engine_file`](Self::of_engine_file), but an invalid bridge only gets an error in its [`Origin`].
+    pub fn of_valid_bridges(request: &Request, text: &str, lookup: Lookup<'_>) -> Result<Self, String> {
+        let Request { path, engine, plans, .. } = request;
+        let document = eventstream_settings::parse(text, true).map_err(|error| error.to_string())?;
+        let nodes = match document.child("bridges").map(|node| &node.value) {
+            Some(Value::List(nodes)) => &nodes[..],
+            _ => &[],
+        };
+        let mut config = Self::read(path, text, engine, lookup, None).or_else(|error| {
+            let each =
+                Vec::from_iter((0..nodes.len()).map(|index| Self::read(path, text, engine, lookup, Some(index))));
+            let valid = each.iter().flatten().next().filter(|_| each.iter().any(Result::is_err)).ok_or(error)?.clone();
+            let bridge = |(read, node): (Result<Self, String>, &Node<'_>)| {
+                read.map(|mut config| config.bridges.remove(0)).unwrap_or_else(|error| {
+                    let [name, filter, group] =
+                        ["name", "filter", "group"].map(|key| Some(node.child(key)?.scalar(text)));
+                    let (name, filter) = (name.unwrap_or_default(), filter.unwrap_or_default());
+                    let origin = Origin { error: Some(error), ..Origin::default() };
+                    Bridge { name, filter, group, origin, is_in_engine_file: true, ..Bridge::initial() }
+                })
+            };
+            Ok::<_, String>(Self { bridges: each.into_iter().zip(nodes).map(bridge).collect(), ..valid })
+        })?;
+        config.fail_conflicting_bridges();
+        config.fingerprint = hash((engine, document.child("gateway").map(|node| node.fingerprint(text))));
+        for (Bridge { target, origin, .. }, node) in config.bridges.iter_mut().zip(nodes) {
+            let tls = target.tls();
+            let files = tls.iter().chain(&config.engine.tls).flat_map(TlsFiles::files).chain(target.files());
+            let versions =
+                files.map(|(_, path)| path.metadata().ok().map(|it| (it.ino(), it.ctime(), it.ctime_nsec())));
+            origin.fingerprint = hash((node.fingerprint(text), Vec::from_iter(versions), origin.error.is_some()));
+            (origin.holder, origin.is_in_cluster) = (engine.holder, engine.is_in_cluster);
+            let name = node.child("name").map(|name| name.scalar(text));
+            origin.plan = plans.iter().find(|plan| Some(&plan.name) == name.as_ref()).cloned().unwrap_or_else(|| {
+                let wait_reason = engine.holder.map(|_| "the engine has not accepted it; reload the file".to_owned());
+                BridgePlan { wait_reason, ..BridgePlan::default() }
+            });
+        }
+        Ok(config)
+    }
+
+    /// Stops bridges that would take one position from each other, and move it past each other's events.
+    fn fail_conflicting_bridges(&mut self) {
+        let all = self.bridges.clone();
+        for bridge in &mut self.bridges {
+            let shares = |it: &&Bridge| (it.group(), it.is_exclusive()) == (bridge.group(), bridge.is_exclusive());
+            if let Some(Bridge { name, .. }) = all.iter().filter(shares).find(|other| other.filter != bridge.filter) {
+                let error = format!("bridge {name} has the same group, but another filter; give each its own `group`");
+                bridge.origin.error.get_or_insert(error);
+            }
+        }
+    }
+
+    /// Reads all bridges, or `only` the one with this index.
+    fn read(
+        path: &Path,
+        text: &str,
+        engine: &EngineSettings,
+        lookup: Lookup<'_>,
+        only: Option<usize>,
+    ) -> Result<Self, String> {
         let document = eventstream_settings::parse(text, true).map_err(|error| error.to_string())?;
         let (Value::Map(sections), mut entries) = (document.value, Vec::new()) else {
             return Err("expected a mapping".to_owned());
         };
         for section in sections {
             match (&*section.key, section.node.value) {
-                ("bridges", value) => entries.push(Entry { node: Node::new(section.node.at, value), ..section }),
+                ("bridges", mut value) => {
+                    if let (Value::List(nodes), Some(index)) = (&mut value, only) {
+                        *nodes = vec![nodes.remove(index)];
+                    }
+                    entries.push(Entry { node: Node::new(section.node.at, value), ..section });
+                }
                 ("gateway", Value::Map(inner)) => entries.extend(inner),
                 ("gateway", Value::Null) => {}
                 ("gateway", _) => return Err(format!("line {}: gateway: expected a mapping", section.at.line)),
@@ -38,8 +131,8 @@ impl Config {
         });
         set_default(&mut document, &["engine", "address"], &engine.address);
         set_default(&mut document, &["log", "format"], if engine.logs_json { "json" } else { "text" });
-        let (config, warnings) =
-            eventstream_settings::read_redacted(document, text, lookup).map_err(|error| error.to_string())?;
+        let (config, warnings) = eventstream_settings::read_redacted(document, text, lookup)
+            .map_err(|error| error.to_string().replacen("bridges[0]", &format!("bridges[{}]", only.unwrap_or(0)), 1))?;
         let mut config = Self::complete((config, warnings.iter().map(ToString::to_string).chain(secret).collect()))?;
         config.bridges.iter_mut().for_each(|bridge| bridge.is_in_engine_file = true);
         if config.bridges.is_empty() {

@@ -8,7 +8,7 @@ use super::{Config, Format, HttpTarget, ServeConfig, Target};
 impl Config {
     pub fn mistakes(&self) -> Vec<String> {
         let mut mistakes = Vec::new();
-        for bridge in &self.bridges {
+        for bridge in self.bridges.iter().filter(|bridge| bridge.origin.error.is_none()) {
             let stream = bridge.stream.as_ref().filter(|name| name.is_empty() || name.contains([' ', '/']));
             let stream = stream.map(|name| format!("stream: {name:?} is not a valid stream name"));
             let target = target_mistake(&bridge.target).map(|mistake| format!("target.{mistake}"));

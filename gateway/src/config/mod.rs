@@ -36,6 +36,7 @@ use eventstream_text::yaml;
 use jiff::tz::TimeZone;
 
 pub use self::database::SslMode;
+use self::engine_file::Origin;
 pub use self::files::NamedFile;
 use self::kinds::{ADDRESS, PATH, STRING};
 pub use self::link::{Link, host_of};
@@ -78,6 +79,8 @@ settings! {
         pub snmp: Option<Snmp> => nullable(section());
         /// Warnings about the text of the file.
         yaml_warnings: Vec<String> => Computed;
+        /// For the engine's file, the hash of all settings but the bridges.
+        pub fingerprint: u64 => Computed;
     }
 }
 
@@ -106,14 +109,13 @@ settings! {
     pub struct Bridge {
         /// The name used in log messages and metrics. It is also the default consumer group name.
         pub name: String => STRING, required;
-        /// Topic filter. `+` matches one level, and `#` matches all remaining levels. To change it, use a new `group`.
+        /// Topic filter. `+` matches one level, and `#` matches all remaining levels.
         pub filter: String => STRING, required;
-        /// A condition on the fields of events. To change it in a gateway's own file, use a new `group`. See
-        /// docs/filters.md.
+        /// A condition on the fields of events. See docs/filters.md.
         pub payload_filter as "where": Option<String> => optional(STRING);
         /// The consumer group under which the engine stores the position.
         group: Option<String> => nullable(STRING), defaults_to("`name`");
-        /// The stream to read, if the filter matches topics in several streams.
+        /// The only stream to read. A separate gateway needs it if the filter matches topics in several streams.
         pub stream: Option<String> => nullable(STRING), defaults_to("derived from `filter`");
         /// The start position of a new consumer group.
         start: From = From::Earliest => From::WORDS;
@@ -146,6 +148,8 @@ settings! {
         pub target: Target = Target::Http(HttpTarget::initial().into()) => OneTarget, required;
         /// Whether the bridge is in the engine's file.
         pub is_in_engine_file: bool => Computed;
+        /// Further facts, if it is.
+        pub origin: Origin => Computed;
     }
 }
 
@@ -198,7 +202,7 @@ impl Bridge {
     }
 
     /// Returns whether the gateway evaluates `where`. Otherwise the engine does, which spares the network, but it knows
-    /// only JSON fields, and stores the condition with the group, so that a reload could not change it.
+    /// only JSON fields.
     pub fn filters_in_gateway(&self) -> bool {
         let is_built_in = |(_, name): &(_, String)| match Source::parse(name) {
             Ok(Source::Field(field)) => field != *name || ["message", "raw"].contains(&&*field),
@@ -218,13 +222,26 @@ impl Bridge {
         matches!(self.target, Target::Parquet(_))
     }
 
-    pub fn subscription(&self, filters_in_gateway: bool) -> Subscription {
+    /// Returns the subscription to the bridge's group. `replicated` limits it to one of a node's two logs.
+    pub fn subscription(&self, filters_in_gateway: bool, replicated: Option<bool>) -> Subscription {
+        let Origin { plan, holder, .. } = &self.origin;
+        let claim = serde_json::json!({
+            "name": self.name,
+            "holder": holder,
+            "replicated": replicated,
+            "since_ns": holder.and(Some(plan.since_ns)),
+            "former_filter": plan.former_filter,
+        });
         let start = match self.start {
             From::Earliest => Start::Earliest,
             From::Latest => Start::Latest,
         };
-        let subscription =
-            self.selection(filters_in_gateway).start(start).max_in_flight(self.in_flight() as u32).with_runs();
+        let subscription = self
+            .selection(filters_in_gateway)
+            .start(start)
+            .max_in_flight(self.in_flight() as u32)
+            .with_runs()
+            .bridge(claim);
         let subscription = subscription.hold_ms((self.batch().wait + self.target.hold_time()).as_millis() as u64);
         let subscription = match self.is_exclusive() {
             true => subscription.durable(self.group()),

@@ -47,10 +47,8 @@ impl Bridge {
         uses.placeholders("shape.text", shape.text.iter().flat_map(|text| text.placeholders()));
         uses.placeholders("shape.time", &shape.time);
         uses.placeholders("target", self.target.name_placeholders());
-        let mut paths = Vec::new();
         match &self.target {
             Target::File(file) => {
-                paths.extend(file.all_rules().into_iter().filter_map(|rule| Some(rule.path?.to_string())));
                 if let [rules @ .., last] = &file.all_rules()[..] {
                     (0..).zip(rules).for_each(|(index, rule)| uses.rule(&format!("target.file.rules[{index}]"), rule));
                     uses.rule("target.file", last);
@@ -78,7 +76,7 @@ impl Bridge {
             condition: self.payload_filter.clone(),
             stream: self.stream.clone(),
             target: self.target.describe(),
-            paths,
+            reads_all_streams: self.is_in_engine_file,
             uses: uses.0,
         }
     }

@@ -84,6 +84,11 @@ fn a_split_group_shares_its_limit_and_keeps_its_topics_and_positions() {
     let engine = restart(engine, &dir, both);
     let again = join(&engine, None).event().unwrap();
     assert_eq!((again.epoch, again.offset, again.delivery), (held[1].epoch, held[1].offset, 2));
+
+    // With only one stream, no topic is left out.
+    let engine = restart(engine, &dir, "");
+    publish(&engine, "orders/asia", &[b"d"]);
+    assert_eq!(text(&join(&engine, None).take(1, 2)), "bd");
     engine.drain().assert_balanced();
 }
 

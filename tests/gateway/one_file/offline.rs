@@ -5,6 +5,7 @@ use std::process::Command;
 
 use eventstream_support::recipe::{ENGINE_FILE, directory};
 use eventstream_tests::binaries;
+use serde_json::json;
 use tempfile::TempDir;
 
 const INPUTS: &str = r#"storage: {directory: '${ROOT}/data', retention_age_ms: 30d}
@@ -86,11 +87,16 @@ fn check_describes_a_file_and_reports_its_mistakes() {
     ] {
         Directory::with(&config.replace(right, wrong)).expect(&check, code, &[message]);
     }
-    let split = config.replace("30d", "30d, streams: [{name: own, topics: [counts]}]").replace("logs/#", "'#'");
-    Directory::with(&split).expect(&check, 1, &["and counts are in different streams"]);
-    let (separate, bridges) = (Directory::with(INPUTS), BRIDGES.replace("{message}", "{mesage}"));
+    let streams = "30d, streams: [{name: own, topics: [counts]}]";
+    let (separate, bridges) =
+        (Directory::with(&INPUTS.replace("30d", streams)), BRIDGES.replace("{message}", "{mesage}"));
+    let bridges = bridges.replace("syslog/#", "'#'");
     separate.write("gateway.yaml", &format!("engine: {{address: '127.0.0.1:1'}}\n{bridges}"));
-    separate.expect(&["check", "--config", ENGINE_FILE, "--gateway", "gateway.yaml"], 0, &["`mesage` cannot exist"]);
+    separate.expect(
+        &["check", "--config", ENGINE_FILE, "--gateway", "gateway.yaml"],
+        0,
+        &["`mesage` cannot exist", "and counts are in different streams"],
+    );
 }
 
 #[test]
@@ -157,4 +163,29 @@ fn a_recipe_that_would_delete_history_needs_force() {
         assert_eq!(install(&["own/"]).status.success(), is_accepted, "{old} to {new}");
     }
     assert!(install(&["syslog-to-files", "--force"]).status.success());
+}
+
+#[test]
+fn imports_and_checks_warn_before_retention_deletes_events() {
+    let streams = |topics| {
+        format!(
+            "storage: {{directory: '${{ROOT}}/data', streams: [{{name: audit, topics: [{topics}], retention_age_ms: 365d}}]}}"
+        )
+    };
+    let (directory, check) = (Directory::with(&streams("other")), ["check", "--strict", "--config", ENGINE_FILE]);
+    // Three hours of 2020, and enough bytes to be compressed.
+    let line = |at: u64| json!({"topic": "logs", "received_time_ns": (1_599_998_400 + 9 * at) * 1_000_000_000, "payload": "a".repeat(1000)});
+    directory.write("lines", &String::from_iter((0..1200).map(|at| format!("{}\n", line(at)))));
+    for _ in 0..2 {
+        directory.expect(&["log", "import", "--text", "--directory", "data", "lines"], 0, &["1200 records are older"]);
+    }
+    let files = fs::read_dir(directory.0.path().join("data/log/default")).unwrap();
+    assert!(files.map(|file| file.unwrap().metadata().unwrap().len()).sum::<u64>() < 1 << 20);
+    let search = ["search", "logs", "--directory", "data", "--json"];
+    directory.expect(&[&search[..], &["--count", "--every", "1h"]].concat(), 0, &[r#""count":800"#]);
+    directory.expect(&[&search[..], &["--last", "1"]].concat(), 0, &["step back"]);
+
+    directory.expect(&check, 0, &[]);
+    directory.write(ENGINE_FILE, &streams("logs"));
+    directory.expect(&check, 1, &["such as on logs,", "deletes them after 7 days"]);
 }

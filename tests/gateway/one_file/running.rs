@@ -1,4 +1,4 @@
-//! The gateway as the engine's child: its state, reloads, kills and takeovers.
+//! The gateway as the engine's child: its state, reloads, kills and rivals.
 
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ use std::{fs, thread};
 
 use eventstream::storage::log::Trust;
 use eventstream_support::process::capture;
-use eventstream_tests::bridge::{Gateway, WAIT_TIMEOUT, child_of, publish, wait_until};
+use eventstream_tests::bridge::{Gateway, WAIT_TIMEOUT, child_of, publish, publish_to, wait_until};
 use eventstream_tests::data_directory::{DataDir, map_records};
 use eventstream_tests::engine_process::{Engine, Setup};
 use eventstream_tests::flag::SetWhenDropped;
@@ -41,11 +41,11 @@ fn has_exited(pid: Pid) -> bool {
 }
 
 #[test]
-fn kills_reloads_and_takeovers_keep_each_stored_line_once() {
+fn kills_keep_each_stored_line_once() {
     let (dir, [port], is_done) = (DataDir::new(), ports::free_ports(), AtomicBool::new(false));
     let input = format!("inputs: [{{udp_port: {port}, format: datagram, topic: orders/udp}}]\n");
     let config = dir.storage("") + &input + "bridges:\n" + &file_bridge(&dir, "first", "");
-    let setup = setup(&config).same_tcp_port().taking_over(&dir.path().with_file_name("control.sock"));
+    let setup = setup(&config).same_tcp_port();
     // Returns the gateway that replaces `old`, once it has written something.
     let successor = |engine: &Engine, old: Option<Pid>| {
         wait_until("the old gateway's exit", || old.is_none_or(has_exited));
@@ -74,11 +74,6 @@ fn kills_reloads_and_takeovers_keep_each_stored_line_once() {
             engine.kill();
             engine = setup.start();
             gateway = successor(&engine, gateway);
-            std::mem::replace(&mut engine, setup.start()).exited().assert_balanced();
-            gateway = successor(&engine, gateway);
-            engine.rewrite_config(&(config.clone() + &file_bridge(&dir, "second", "")));
-            engine.ask(&["reload", "--strict"]);
-            gateway = successor(&engine, gateway);
         }
         (engine, gateway.unwrap())
     });
@@ -88,14 +83,10 @@ fn kills_reloads_and_takeovers_keep_each_stored_line_once() {
     let line = |payload: &[u8]| String::from_utf8_lossy(payload).into_owned() + "\n";
     let (lines, _) = map_records(&dir.path().join("log/default"), Trust::Nothing, |it| line(it.event().payload()));
     // Another run delivers the events that were stored after the gateway had stopped.
-    let (engine, stored) = (setup.config(&file_bridge(&dir, "second", "")).start(), lines.concat());
-    wait_until("the last line", || {
-        ["first", "second"].iter().all(|it| text(&dir, it).ends_with(lines.last().unwrap()))
-    });
+    let (engine, stored) = (setup.start(), lines.concat());
+    wait_until("the last line", || text(&dir, "first").ends_with(lines.last().unwrap()));
     engine.drain().assert_balanced();
-    for written in ["first", "second"].map(|name| text(&dir, name)) {
-        assert!(written == stored, "{} lines for {} events", written.lines().count(), lines.len());
-    }
+    assert!(text(&dir, "first") == stored, "{} lines for {} events", text(&dir, "first").lines().count(), lines.len());
 }
 
 #[test]
@@ -106,7 +97,8 @@ fn a_reload_adds_changes_and_removes_bridges_or_changes_nothing() {
         engine.rewrite_config(&format!("{}bridges:\n{bridges}", dir.storage("")));
         capture(&mut engine.command(&["reload", "--strict"])).map_err(|error| error.to_string())
     };
-    publish(&engine, ["<11>a", "<14>b"].map(String::from).into_iter());
+    let event = |(topic, line): (&str, &str)| (topic.to_owned(), line.into());
+    publish_to(&engine, [("orders/1", "<11>a"), ("other", "<11>b"), ("orders/1", "<14>c")].map(event));
     let target = format!("{{syslog: {{address: '127.0.0.1:{}', transport: tcp}}}}", ports::reserved());
     reload(&format!("- {{name: out, filter: 'orders/#', target: {target}}}")).unwrap();
     let status = engine.wait_until("a failure", |status| status["bridges"][0]["state"] == "failing");
@@ -114,18 +106,82 @@ fn a_reload_adds_changes_and_removes_bridges_or_changes_nothing() {
     assert!(engine.wait_for_log("no input feeds `orders/#`", WAIT_TIMEOUT).is_some());
 
     let (gateway, bridge) = (child_of(&engine), file_bridge(&dir, "out", "where: syslog.severity == err"));
-    for (right, wrong, message) in [("where", "were", "unknown key"), ("orders/#", "other", "a new `group`")] {
-        let error = reload(&bridge.replace(right, wrong)).unwrap_err();
-        assert!(error.contains(message) && child_of(&engine) == gateway, "{error}");
-    }
-    assert!(reload(&bridge).unwrap().contains("warning: "));
+    assert!(reload(&bridge.replace("where", "were")).unwrap_err().contains("unknown key"));
+    assert!(engine.status()["findings"].to_string().contains("reload_failed"));
+    // The wider filter also applies to the backlog.
+    assert!(reload(&bridge.replace("orders/#", "#")).unwrap().contains("warning: "));
+    assert!(!engine.status()["findings"].to_string().contains("reload_failed"));
     let secret = "- {name: a, filter: a, target: {http: {url: 'http://127.0.0.1:1', token_file: /absent}}}";
     assert!(reload(&(bridge.clone() + secret)).unwrap_err().contains("/absent"));
-    assert!(reload(&bridge.replace("name: out", "name: new")).unwrap_err().contains("`group: out`"));
-    wait_until("the line", || text(&dir, "out") == "<11>a\n");
+    let copy = file_bridge(&dir, "copy", "group: out").replace("orders/#", "other");
+    assert!(reload(&(copy + &bridge)).unwrap_err().contains("the same group, but another filter"));
+    wait_until("the lines", || text(&dir, "out") == "<11>a\n<11>b\n");
+
+    let parquet = json!({"parquet": {"directory": dir.path().with_file_name("parquet")}});
+    reload(&format!("- {{name: out, filter: 'orders/#', target: {parquet}}}")).unwrap();
+    wait_until("a durable subscription", || engine.ask(&["subscriptions", "list", "--json"]).contains("durable"));
+    reload(&file_bridge(&dir, "later", "group: out")).unwrap();
+    publish_to(&engine, [event(("orders/1", "d"))]);
+    wait_until("only the new line", || text(&dir, "later") == "d\n");
+    assert_eq!(child_of(&engine), gateway);
     reload("  []").unwrap();
     wait_until("the gateway's exit", || child_of(&engine).is_none());
     engine.drain().assert_balanced();
+}
+
+#[test]
+fn a_bad_bridge_stops_no_other_in_a_service_and_a_separate_gateway_is_displaced() {
+    let (dir, is_done) = (DataDir::new(), AtomicBool::new(false));
+    let bad = |name| format!("- {{name: {name}, filter: a, target: {{http: {{url: '${{NO_SUCH_URL}}'}}}}}}\n");
+    let (config, notice) = (dir.storage("") + "bridges:\n" + &bad("old"), dir.path().with_file_name("notice.json"));
+    let engine = setup(&config).environment("EVENTSTREAM_BRIDGES_NOTICE", notice.to_str().unwrap()).start();
+    let _separate = Gateway::start(&engine, "", "http: {url: 'http://127.0.0.1:1'}");
+    let (config, file) = (config + &file_bridge(&dir, "archive", ""), engine.config_file());
+    engine.rewrite_config(&config);
+    assert!(engine.ask(&["reload"]).contains("unchecked"));
+    thread::scope(|scope| {
+        let _stop = SetWhenDropped(&is_done);
+        scope.spawn(|| super::edits::supervise(&file, &notice, &is_done));
+        publish(&engine, ["a", "b"].map(String::from).into_iter());
+        wait_until("the lines", || text(&dir, "archive") == "a\nb\n");
+        for finding in ["NO_SUCH_URL", "gateway_displaced"] {
+            engine.wait_until(finding, |status| status["findings"].to_string().contains(finding));
+        }
+        engine.rewrite_config(&(config + &bad("new")));
+        assert!(capture(&mut engine.command(&["reload"])).unwrap_err().to_string().contains("refuses bridge new"));
+        engine.drain().assert_balanced();
+    });
+}
+
+#[test]
+fn nodes_that_share_a_file_deliver_each_log_once() {
+    let (dirs, ports) = ([(); 3].map(|()| DataDir::new()), ports::free_ports::<3>());
+    let members = json!([0, 1, 2].map(|at| json!({"id": at + 1, "address": format!("127.0.0.1:{}", ports[at])})));
+    let nodes = [0, 1, 2].map(|at| {
+        let cluster = format!("cluster: {{topics: [orders/all], node: {}, nodes: {members}}}\nbridges:\n", at + 1);
+        setup(&(dirs[at].storage("") + &cluster + &file_bridge(&dirs[at], "out", ""))).launch()
+    });
+    let mut nodes = nodes.map(Engine::ready);
+    for (at, node) in nodes.iter().enumerate() {
+        publish_to(node, ["all", "own"].map(|log| (format!("orders/{log}"), format!("{log}{at}").into_bytes())));
+    }
+    let written = || String::from_iter(dirs.iter().map(|dir| text(dir, "out")));
+    wait_until("the lines", || written().lines().count() >= 6);
+    nodes.iter().for_each(|node| _ = node.wait_until("its state", |status| status["bridges"][0]["state"] == "running"));
+    // The next leader continues after an event that has only just been delivered.
+    nodes.sort_by_cached_key(|node| node.status()["cluster"]["role"] != "leader");
+    let [leader, second, third] = nodes;
+    let deliver = |node: &Engine, line: &str| {
+        publish_to(node, [("orders/all".to_owned(), line.into())]);
+        wait_until(line, || written().contains(line));
+    };
+    deliver(&leader, "all3");
+    leader.drain().assert_balanced();
+    deliver(&second, "all4");
+    let mut lines = Vec::from_iter(written().lines().map(str::to_owned));
+    lines.sort();
+    assert_eq!(lines, ["all0", "all1", "all2", "all3", "all4", "own0", "own1", "own2"]);
+    [second, third].into_iter().for_each(|node| node.drain().assert_balanced());
 }
 
 #[test]

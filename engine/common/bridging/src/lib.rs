@@ -6,12 +6,14 @@
 
 #![forbid(unsafe_code)]
 
+mod link;
 mod process;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::link::Link;
 pub use self::process::GatewayProcess;
 
 /// The work that the gateway does for a request.
@@ -22,7 +24,8 @@ pub enum Task {
     Check,
     /// Responds once it is ready, and then to each [`Sample`] with lines of text.
     Preview,
-    /// Runs the bridges until SIGTERM, or until standard input closes. Responds only with a fatal error.
+    /// Runs the bridges until SIGTERM, or until standard input closes. Meanwhile, it sends [`Message`]s, and
+    /// takes further requests to check or run.
     Run,
 }
 
@@ -38,16 +41,55 @@ pub struct Request {
     pub may_lack_variables: bool,
     /// Whether they run as another user, whose files this process cannot read.
     pub is_other_user: bool,
+    /// The Unix time at which the engine read the file, by which responses refer to the request.
+    pub time_ns: u64,
+    /// The checksum of the text, for a service, which reads the file itself.
+    pub checksum: u32,
+    pub plans: Vec<BridgePlan>,
+}
+
+/// The result of comparing a bridge with those that the file had before.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BridgePlan {
+    /// The name as it is written, with any variables.
+    pub name: String,
+    /// The Unix time at which its filter and stream were set, and the filter before that.
+    pub since_ns: u64,
+    pub former_filter: Option<String>,
+    /// The reason why it must not start.
+    pub wait_reason: Option<String>,
+}
+
+/// A message from a running gateway.
+#[derive(Serialize, Deserialize)]
+pub enum Message {
+    /// The response to a check. An error refuses the reload.
+    Verdict { time_ns: u64, review: Result<Review, String> },
+    /// The bridges of the request from `applied_ns`. There are none while the gateway exits.
+    States { applied_ns: u64, bridges: Vec<BridgeState> },
+    /// The reason why no bridge can run.
+    Err(String),
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct BridgeState {
+    pub group: String,
+    /// Its entry in the engine's report.
+    pub report: serde_json::Value,
 }
 
 /// The engine's settings that affect its gateway.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EngineSettings {
     pub address: String,
     pub needs_tls: bool,
     pub needs_credentials: bool,
     pub logs_json: bool,
+    pub is_in_cluster: bool,
+    /// The number for which this run of the engine reserves the bridges' groups. An older engine has none.
+    pub holder: Option<u64>,
 }
 
 /// The file through which the engine controls a gateway that is a service of its own. It exists while there are bridges.
@@ -55,13 +97,19 @@ pub struct EngineSettings {
 #[serde(default)]
 pub struct Notice {
     pub engine: EngineSettings,
-    /// The Unix time at which the engine accepted the bridges. A change makes the gateway restart.
+    /// The Unix time at which the engine accepted the bridges.
     pub accepted_ns: u64,
     /// The checksum of the accepted file, which may have been edited since.
     pub checksum: u32,
+    pub plans: Vec<BridgePlan>,
 }
 
 impl Notice {
+    /// Returns the path of the socket on which the engine sends checks, and receives [`Message`]s.
+    pub fn socket_beside(notice: &Path) -> PathBuf {
+        notice.with_extension("sock")
+    }
+
     pub fn checksum_of(text: &str) -> u32 {
         crc32c::crc32c(text.as_bytes())
     }
@@ -92,8 +140,8 @@ pub struct BridgeOutline {
     pub stream: Option<String>,
     /// The destination, in one or more lines.
     pub target: String,
-    /// The templates of its text files.
-    pub paths: Vec<String>,
+    /// Whether it is in the engine's file, and its gateway is new enough to request whole logs as their holder.
+    pub reads_all_streams: bool,
     /// Each key that refers to fields.
     pub uses: Vec<(String, FieldUse)>,
 }

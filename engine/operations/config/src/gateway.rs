@@ -1,7 +1,6 @@
 //! The sections of the file that only the gateway reads. The engine neither expands their variables nor prints them.
 //! The one exception is `gateway.snmp.file`, the table that the gateway writes and the engine reads.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -28,8 +27,7 @@ impl GatewaySection {
     /// Takes the value of a top-level key out of a document.
     pub(super) fn take(document: &mut Node<'_>, key: &str, text: &str, lookup: Lookup<'_>) -> Self {
         let Some(section) = child(document, key) else { return Self::default() };
-        let mut hasher = DefaultHasher::new();
-        hash(section, text, &mut hasher);
+        let hash = section.fingerprint(text);
         let snmp_file = child(section, "snmp").map(|snmp| {
             let Some(file) = child(snmp, "file") else { return SNMP_FILE.into() };
             // The gateway reports an invalid value.
@@ -38,7 +36,7 @@ impl GatewaySection {
         });
         match std::mem::replace(&mut section.value, Value::Null) {
             Value::List(items) if items.is_empty() => Self::default(),
-            _ => Self { content: Some((hasher.finish(), text.into())), snmp_file },
+            _ => Self { content: Some((hash, text.into())), snmp_file },
         }
     }
 
@@ -62,20 +60,6 @@ fn child<'n, 'a>(node: &'n mut Node<'a>, key: &str) -> Option<&'n mut Node<'a>> 
     let Value::Map(entries) = &mut node.value else { return None };
     let entry = entries.iter_mut().find(|entry| entry.key == key)?;
     (!matches!(entry.node.value, Value::Null)).then_some(&mut entry.node)
-}
-
-fn hash(node: &Node<'_>, text: &str, hasher: &mut DefaultHasher) {
-    std::mem::discriminant(&node.value).hash(hasher);
-    match &node.value {
-        Value::List(items) => items.iter().for_each(|item| hash(item, text, hasher)),
-        Value::Map(entries) => entries.iter().for_each(|entry| {
-            entry.key.hash(hasher);
-            hash(&entry.node, text, hasher);
-        }),
-        Value::Text(value) => (**value).hash(hasher),
-        _ => node.source(text).hash(hasher),
-    }
-    hasher.write_u8(0xfe);
 }
 
 /// Ignores comments, and the rest of the file.

@@ -10,7 +10,8 @@ pub struct BridgeReport {
     /// Name of the bridge.
     pub name: String,
     /// `running`, or `failing` while the target accepts no events. A bridge in the engine's file that is not connected
-    /// is `starting`, `down`, or on `standby` for a cluster's leader. It is `partial` if it omits some streams.
+    /// is `starting`, `down`, `waiting` for its `group`, or on `standby` for a cluster's leader. It is `partial` if it
+    /// omits some streams.
     pub state: String,
     /// Events that the target has confirmed since the gateway started.
     pub delivered: u64,
@@ -18,6 +19,18 @@ pub struct BridgeReport {
     pub skipped: u64,
     /// Events that the target has rejected, which are dead letters.
     pub rejected: u64,
+    /// Upper bound on the events that retention deleted before the bridge read them. It includes other topics.
+    pub missed: u64,
+    /// Those of them that were found in the last hour, even if the gateway has restarted since.
+    pub recently_missed: u64,
+    /// Whether the gateway merges rows, because the target keeps only one value for each series and time.
+    pub merges_rows: bool,
+    /// Whether it has read unreplicated events, of only one node.
+    pub has_local_events: bool,
+    /// Whether another gateway may send values for the same series and time.
+    pub may_overwrite: bool,
+    /// Whether a separate gateway keeps requesting the group of this bridge in the engine's file.
+    pub has_rival: bool,
     /// The most recent error, even if the bridge has recovered.
     pub last_error: Option<String>,
     /// The fields in its conditions that no event has had.

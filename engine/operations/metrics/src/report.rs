@@ -315,6 +315,9 @@ pub struct Report {
     /// The bridges in the configuration, and those of other connected gateways.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub bridges: Vec<super::BridgeReport>,
+    /// The reason why the latest reload failed, if it did.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reload_error: Option<String>,
     /// Mode of each receive queue.
     pub queues: Vec<QueueReport>,
     /// The queues that no longer meet `xdp.require`, such as `eth0:2`, each with the reason.

@@ -35,10 +35,10 @@ const SUBSCRIBE_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 ///
 /// - `announce`: a client may send a second `$esc/hello` to list the optional notices that it supports.
 /// - `reject`, `working`: the `$esc/reject` and `$esc/working` requests are supported.
-/// - `take_over`, `resume`, `where`, `runs`: `$esc/subscribe` accepts these keys.
+/// - `take_over`, `resume`, `where`, `runs`, `hold_ms`, `bridge`: `$esc/subscribe` accepts these keys.
 /// - `heartbeat`: a client may opt in to heartbeats.
 /// - `search`: the `$esc/search` request is supported.
-const FEATURES: [&str; 12] = [
+const FEATURES: [&str; 13] = [
     "ack",
     "subscribe",
     "announce",
@@ -51,6 +51,7 @@ const FEATURES: [&str; 12] = [
     "search",
     "runs",
     "hold_ms",
+    "bridge",
 ];
 /// The feature name for `$esc/auth`. Advertised only if access control is enabled.
 const AUTH_FEATURE: &str = "auth";

@@ -77,6 +77,8 @@ pub enum Message {
 #[derive(Debug)]
 pub enum NameCommand {
     List(Sender<Vec<Listed>>),
+    SaveReplicated(Sender<Result<(), String>>),
+    Reserve { groups: Vec<String>, holder: u64 },
     Delete { kind: Option<NameKind>, name: String, answer: Sender<Result<NameKind, String>> },
 }
 
@@ -101,6 +103,17 @@ impl NameControl {
 
     pub fn list(&self) -> Result<Vec<Listed>, String> {
         self.ask(NameCommand::List)
+    }
+
+    /// Reserves the groups of the bridges in the engine's file for the gateway with the number `holder`. This applies to
+    /// all later requests.
+    pub fn reserve(&self, groups: Vec<String>, holder: u64) {
+        self.0.send_surely(Message::Names(NameCommand::Reserve { groups, holder }));
+    }
+
+    /// Waits until a majority has the positions in the replicated stream, if this node is the leader.
+    pub fn save_replicated(&self) -> Result<(), String> {
+        self.ask(NameCommand::SaveReplicated)?
     }
 
     pub fn delete(&self, kind: Option<NameKind>, name: String) -> Result<NameKind, String> {

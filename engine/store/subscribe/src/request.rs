@@ -65,6 +65,22 @@ pub struct ConsumerOptions {
     pub wants_runs: bool,
     /// Time for which a healthy member may hold an event before it acknowledges it.
     pub hold_ms: u64,
+    pub bridge: Option<BridgeClaim>,
+}
+
+/// Identifies a member as a bridge, whose position outlasts a change of its settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BridgeClaim {
+    pub name: String,
+    /// The number that an engine has given to the gateway of its own file.
+    pub holder: Option<u64>,
+    /// Requests only the replicated stream, or all other streams.
+    pub replicated: Option<bool>,
+    /// The UNIX time at which the filter was set, and the filter before that.
+    pub since_ns: Option<u64>,
+    pub former_filter: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -164,6 +180,7 @@ struct Wire {
     runs: bool,
     #[serde(default)]
     hold_ms: u64,
+    bridge: Option<BridgeClaim>,
     #[serde(default)]
     take_over: bool,
     resume: Option<ResumePositions>,
@@ -284,6 +301,9 @@ pub fn subscribe(payload: &[u8]) -> Result<(Subscribe, Extensions), Refused> {
 
 /// Validates and returns the options of a durable subscription or group, if the request specifies one.
 fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
+    if wire.bridge.as_ref().is_some_and(|claim| !wire.runs || (claim.replicated.is_some() && wire.stream.is_some())) {
+        return Err("`bridge` requires `runs`, and its `replicated` cannot be combined with `stream`".into());
+    }
     let (name, is_group) = match (&wire.durable, &wire.group) {
         (Some(_), Some(_)) => return Err("`durable` and `group` cannot be combined".into()),
         (Some(name), None) => (name, false),
@@ -326,6 +346,7 @@ fn kept(wire: &Wire) -> Result<Option<ConsumerOptions>, String> {
         max_deliveries: within("max_deliveries", max_deliveries, 5, 0..=255)? as u8,
         wants_runs: wire.runs,
         hold_ms: wire.hold_ms,
+        bridge: wire.bridge.clone(),
     }))
 }
 

@@ -7,12 +7,14 @@
 //! The path and the line must be the ones that the event gets now, because the configuration may have changed.
 //! A lost, stale or corrupt journal can therefore double lines, but never lose one.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use eventstream_protocol::FOLLOWED_STREAM_SHIFT;
 use foldhash::{HashMap, HashSet};
 use rustix::fs::OFlags;
 use xxhash_rust::xxh3::xxh3_64;
@@ -107,19 +109,23 @@ impl<'a> Entry<'a> {
 pub struct History {
     /// Each line with the hash of its path.
     written: HashSet<(Line, u64)>,
-    /// The highest position in the journal.
-    newest: Option<LogPosition>,
+    /// The highest position in the journal, for each of the subscription's streams.
+    newest: BTreeMap<u64, LogPosition>,
 }
 
 impl History {
+    fn newest(&self, (_, offset): LogPosition) -> Option<LogPosition> {
+        self.newest.get(&(offset >> FOLLOWED_STREAM_SHIFT)).copied()
+    }
+
     pub fn is_written(&self, position: LogPosition, line: &FileLine<'_>) -> bool {
-        self.newest >= Some(position)
+        self.newest(position) >= Some(position)
             && self.written.contains(&(Line::new(Some(position), line.text), xxh3_64(line.path.as_bytes())))
     }
 
     /// Returns whether an event whose line was not found may be in a rotated file, or be older than the journal.
     pub fn may_be_written(&self, item: &Item) -> bool {
-        self.newest.map_or(item.event.delivery_count > 1, |newest| newest >= item.position())
+        self.newest(item.position()).map_or(item.event.delivery_count > 1, |newest| newest >= item.position())
     }
 }
 
@@ -235,7 +241,8 @@ fn recover<'a>(newest_first: impl Iterator<Item = &'a Entry<'a>>) -> HashMap<Str
         *end = entry.start.min(*end);
         let history = histories.entry(entry.log.to_owned()).or_default();
         for (index, line) in entry.lines.iter().enumerate().filter(|(_, line)| line.position != NO_EVENT) {
-            history.newest = history.newest.max(Some(line.position));
+            let newest = history.newest.entry(line.position.1 >> FOLLOWED_STREAM_SHIFT).or_default();
+            *newest = line.position.max(*newest);
             if index < found_count {
                 history.written.insert((*line, xxh3_64(entry.path.as_bytes())));
             }

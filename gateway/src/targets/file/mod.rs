@@ -79,8 +79,9 @@ struct Append<'a> {
 
 impl Files {
     pub fn new(config: &FileTarget, bridge: &config::Bridge) -> Result<Self, String> {
-        let mut writers = lock(&WRITERS);
-        if let Some(writer) = writers.get(&bridge.name).and_then(Weak::upgrade) {
+        // The list stays unlocked, because the disk can hang. One thread opens all targets of a bridge.
+        let key = format!("{} {}", bridge.name, bridge.origin.fingerprint);
+        if let Some(writer) = lock(&WRITERS).get(&key).and_then(Weak::upgrade) {
             return Ok(Self(writer));
         }
         let mut writer = Writer {
@@ -98,7 +99,9 @@ impl Files {
         // This repairs the files even if the engine is down. The first batch reports any error.
         writer.journal = writer.take_journal().ok();
         let writer = Arc::new(Mutex::new(writer));
-        writers.insert(bridge.name.clone(), Arc::downgrade(&writer));
+        let mut writers = lock(&WRITERS);
+        writers.retain(|_, writer| writer.strong_count() > 0);
+        writers.insert(key, Arc::downgrade(&writer));
         Ok(Self(writer))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Deref;
 
 const HIDDEN: &str = "<hidden>";
@@ -81,6 +82,29 @@ impl<'a> Node<'a> {
     pub fn source<'t>(&self, document: &'t str) -> &'t str {
         let (start, length) = (self.span.0 as usize, self.span.1 as usize);
         document.get(start..start + length).unwrap_or_default().trim()
+    }
+
+    /// Returns the value of a key in a mapping, unless it is null.
+    pub fn child(&self, key: &str) -> Option<&Self> {
+        let Value::Map(entries) = &self.value else { return None };
+        entries.iter().find(|it| it.key == key && !matches!(it.node.value, Value::Null)).map(|entry| &entry.node)
+    }
+
+    /// Returns a scalar of any type as text.
+    pub fn scalar(&self, document: &str) -> String {
+        if let Value::Text(text) = &self.value { text } else { self.source(document) }.to_owned()
+    }
+
+    /// Returns a hash that ignores comments and positions. It is valid only within one process.
+    pub fn fingerprint(&self, document: &str) -> u64 {
+        let hasher = &mut DefaultHasher::new();
+        std::mem::discriminant(&self.value).hash(hasher);
+        match &self.value {
+            Value::List(items) => items.iter().for_each(|item| item.fingerprint(document).hash(hasher)),
+            Value::Map(entries) => entries.iter().for_each(|it| (&it.key, it.node.fingerprint(document)).hash(hasher)),
+            _ => self.scalar(document).hash(hasher),
+        }
+        hasher.finish()
     }
 
     pub(super) fn each_scalar(&mut self, visit: &mut impl FnMut(&mut Self)) {

@@ -26,6 +26,7 @@ pub fn request(config: &Config, path: Option<&Path>) -> Result<Option<Request>, 
         needs_tls: config.tls.is_on(),
         needs_credentials: has_only_named_users && config.access.allow_anonymous != Some(true),
         logs_json: config.log.format == LogFormat::Json,
+        ..EngineSettings::default()
     };
     Ok(Some(Request { path: path.to_owned(), text: Some(text.to_owned()), engine, ..Request::default() }))
 }

@@ -43,6 +43,7 @@ pub fn warnings(config: &Config, all: &[Feed<'_>], bridge: &BridgeOutline) -> Ve
     let mut warnings = Vec::new();
     if let (None, Some(other)) =
         (&bridge.stream, feeds.iter().find(|feed| feed.stream(config) != feeds[0].stream(config)))
+        && !bridge.reads_all_streams
     {
         warnings.push(format!(
             "bridge {name}: filter: {} and {} are in different streams; use one bridge with `stream` for each",

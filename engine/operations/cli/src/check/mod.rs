@@ -3,6 +3,7 @@
 pub mod bridges;
 mod feeds;
 mod fields;
+pub mod retention;
 mod summary;
 
 use std::path::{Path, PathBuf};
@@ -53,7 +54,7 @@ pub fn examine(
     gateway: Option<&Path>,
 ) -> Result<(Vec<BridgeOutline>, Vec<String>), String> {
     let separate = gateway.map(|path| Request { path: path.to_owned(), ..Request::default() });
-    let (mut outlines, mut warnings) = (Vec::new(), config.warnings());
+    let (mut outlines, mut warnings) = (Vec::new(), [config.warnings(), retention::warnings(config)].concat());
     for request in bridges::request(config, path)?.into_iter().chain(separate) {
         let request = Request { may_lack_variables: true, ..request };
         let review = bridges::review(&request, |mut command| command.spawn())??;

@@ -1,6 +1,7 @@
 //! Describes a configuration in plain lines: what listens where, who may send, what is stored, and where it goes.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use eventstream_bridging::BridgeOutline;
 use eventstream_config::{Config, Input, Senders};
@@ -76,13 +77,7 @@ fn storage(Config { storage, cluster, .. }: &Config) -> Vec<String> {
     let rest = if storage.streams.is_empty() && !cluster.is_on() { "events" } else { "other events" };
     let streams = storage.streams.iter().map(|stream| (list(&stream.topics), &stream.policy));
     for (topics, policy) in streams.chain([(rest.to_owned(), &storage.policy)]) {
-        let age = match policy.retention_age.map(|age| age.as_secs()) {
-            None => String::new(),
-            Some(seconds) if seconds >= 2 * DAY_S && seconds % DAY_S == 0 => {
-                format!("for {} days, or ", seconds / DAY_S)
-            }
-            Some(seconds) => format!("for {}, or ", seconds_text(seconds as f64)),
-        };
+        let age = policy.retention_age.map(|age| format!("for {}, or ", age_text(age))).unwrap_or_default();
         lines.push(format!(
             "{} keeps {topics} {age}until they exceed {}",
             directory.display(),
@@ -90,4 +85,11 @@ fn storage(Config { storage, cluster, .. }: &Config) -> Vec<String> {
         ));
     }
     lines
+}
+
+pub fn age_text(age: Duration) -> String {
+    match age.as_secs() {
+        seconds if seconds >= 2 * DAY_S && seconds % DAY_S == 0 => format!("{} days", seconds / DAY_S),
+        seconds => seconds_text(seconds as f64),
+    }
 }

@@ -3,7 +3,6 @@
 mod announcement;
 mod bridges;
 pub mod failed_start;
-mod gateway;
 mod process;
 mod reloads;
 mod report_file;
@@ -127,6 +126,7 @@ fn run_configured(options: &RunOptions, config: &Config, handlers: SharedHandler
     if let Err(error) = raised {
         tracing::warn!(target: LOG_TARGET, %error, "cannot raise the open file limit; fewer TCP clients will be able to connect");
     }
+    crate::check::retention::warnings(config).iter().for_each(|it| tracing::warn!(target: LOG_TARGET, "{it}"));
     let result = run_engine(options, config.clone(), privileges.confine(handlers), &log, &privileges, bridges);
     log.print_rest();
     if let Err(message) = &result {

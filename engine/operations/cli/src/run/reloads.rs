@@ -5,6 +5,7 @@ use eventstream_control::engine::Control;
 use tokio::sync::mpsc::Receiver;
 
 use super::bridges::Bridges;
+use crate::check::retention;
 use crate::options::{LayoutOptions, configured};
 
 const LOG_TARGET: &str = "eventstream::run::reloads";
@@ -13,22 +14,35 @@ const LOG_TARGET: &str = "eventstream::run::reloads";
 pub async fn serve(mut requests: Receiver<ReloadRequest>, control: Control, layout: LayoutOptions, bridges: Bridges) {
     while let Some(request) = requests.recv().await {
         let (control, layout, bridges) = (control.clone(), layout.clone(), bridges.clone());
-        let reloaded =
-            tokio::task::spawn_blocking(move || (reload(&control, &layout, &bridges), bridges.warnings())).await;
+        let reloaded = tokio::task::spawn_blocking(move || {
+            let mut warnings = Vec::new();
+            (reload(&control, &layout, &bridges, &mut warnings), warnings)
+        });
+        let reloaded = reloaded.await;
         let (reloaded, warnings) = reloaded.unwrap_or_else(|error| (Err(error.to_string()), Vec::new()));
         request.answer_with(reloaded, &warnings);
     }
 }
 
 /// Reloads the configuration. Returns the changed keys that need a restart.
-fn reload(control: &Control, layout: &LayoutOptions, bridges: &Bridges) -> Result<Vec<String>, String> {
+fn reload(
+    control: &Control,
+    layout: &LayoutOptions,
+    bridges: &Bridges,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<String>, String> {
     let reloaded = match &layout.config {
         None => Err("the engine was started without --config, so it has no configuration file to reload".to_owned()),
         // Reapply the command-line overrides, or they would be seen as changes.
-        Some(_) => configured(layout).and_then(|config| bridges.reload(control, config)),
+        Some(_) => configured(layout).and_then(|config| {
+            *warnings = retention::warnings(&config);
+            warnings.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
+            bridges.reload(control, config).inspect(|_| warnings.extend(bridges.warnings()))
+        }),
     };
     let reloaded = reloaded
         .map_err(|error| if control.reload_users() { error + "; only the users file was applied" } else { error });
+    control.set_reload_error(reloaded.clone().err().filter(|_| layout.config.is_some()));
     match &reloaded {
         Err(error) => tracing::error!(target: LOG_TARGET, %error, "cannot reload; keeping the current configuration"),
         Ok(restart) if !restart.is_empty() => {

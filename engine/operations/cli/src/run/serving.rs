@@ -168,6 +168,7 @@ impl Process<'_> {
             );
         }
         self.predecessor.take().into_iter().for_each(|mut predecessor| predecessor.confirm());
+        self.bridges.reserve(control);
         // Admit clients last. They all reconnect at once after a restart, and must not crowd out the admin interfaces.
         control.start_serving(self.store.take());
         tokio::spawn(self.bridges.start(control.clone()));

@@ -1,67 +1,74 @@
-//! Combines the states that connected bridges report with the bridges that the configuration expects.
+//! Combines the states from the engine's own gateway with those that other gateways send through their subscriptions.
 
-use eventstream_metrics::{BridgeReport, Report, filled};
+use std::collections::HashMap;
+
+use eventstream_metrics::{BridgeReport, Report};
 use eventstream_subscribe::Listed;
 
-/// Time for which a bridge may be unconnected, in seconds. It covers a restart of the gateway.
-const STARTING_S: f64 = 15.0;
+/// Time for which missed events stay a finding, in seconds.
+const MISSED_S: f64 = 3600.0;
 
 /// A bridge in the engine's own file.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 #[doc(hidden)]
-pub struct ExpectedBridge {
-    pub name: String,
+pub struct OwnBridge {
     pub group: String,
-    pub filter: String,
-    /// Whether only a cluster's leader may be able to serve it.
-    pub is_replicated: bool,
+    pub state: BridgeReport,
+    /// Whether the gateway has no link to the engine, as an older one, so that a subscription may know more.
+    pub is_unlinked: bool,
 }
 
-impl ExpectedBridge {
-    /// Returns an error if the bridge's position was stored for other topics.
-    pub fn conflict(&self, consumers: &[Listed]) -> Option<String> {
-        let Listed { name, filter, .. } =
-            consumers.iter().find(|it| it.name == self.group && it.filter != self.filter)?;
-        Some(format!(
-            "the position of the group `{name}` belongs to the filter `{filter}`; give the bridge a new `group`, and \
-             `start: latest` unless it should send the stored events again"
-        ))
-    }
+#[derive(Default)]
+struct Missed {
+    total: u64,
+    recent: u64,
+    until_s: f64,
 }
 
 #[derive(Default)]
 pub(crate) struct BridgeWatch {
-    /// Each bridge, with the time since which it has been unconnected.
-    expected: Vec<(ExpectedBridge, Option<f64>)>,
-    /// The reason why the gateway last exited, or could not start.
-    pub gateway_error: Option<String>,
+    pub own: Vec<OwnBridge>,
+    /// By the bridge's name.
+    missed: HashMap<String, Missed>,
 }
 
 impl BridgeWatch {
-    pub fn expect(&mut self, bridges: Vec<ExpectedBridge>) {
-        self.expected = bridges.into_iter().map(|bridge| (bridge, None)).collect();
+    pub fn states(&mut self, report: &Report, consumers: &[Listed]) -> Vec<BridgeReport> {
+        let (mut states, has_peers) = (Vec::new(), report.cluster.as_ref().is_some_and(|it| it.members.len() > 1));
+        for OwnBridge { group, state, is_unlinked } in &self.own {
+            let consumers = || consumers.iter().filter(|consumer| consumer.name == *group);
+            let subscribed = consumers().flat_map(|it| &it.bridges).find(|it| *is_unlinked && it.name == state.name);
+            let mut state = subscribed.unwrap_or(state).clone();
+            state.has_rival = consumers().any(|consumer| consumer.has_rival);
+            state.may_overwrite = state.merges_rows && state.has_local_events && has_peers;
+            states.push(state);
+        }
+        for Listed { bridges, .. } in consumers.iter().filter(|it| self.own.iter().all(|own| own.group != it.name)) {
+            for mut state in bridges.iter().cloned() {
+                (state.has_rival, state.may_overwrite) = (false, state.merges_rows && bridges.len() > 1);
+                states.push(state);
+            }
+        }
+        self.track_missed(&mut states, report.seconds);
+        states
     }
 
-    pub fn states(&mut self, report: &Report, consumers: &[Listed]) -> Vec<BridgeReport> {
-        let mut states = Vec::from_iter(consumers.iter().flat_map(|consumer| consumer.bridges.clone()));
-        let is_follower = report.cluster.as_ref().is_some_and(|cluster| cluster.leader != Some(cluster.node));
-        for (bridge, since_s) in &mut self.expected {
-            if let Some(state) = states.iter_mut().find(|state| state.name == bridge.name) {
-                (*since_s, state.last_error) = (None, state.last_error.take().or_else(|| self.gateway_error.clone()));
-                continue;
-            }
-            let last_error = bridge.conflict(consumers).or_else(|| self.gateway_error.clone());
-            let state = if bridge.is_replicated && is_follower {
-                *since_s = None;
-                "standby"
-            } else if last_error.is_none() && report.seconds < *since_s.get_or_insert(report.seconds) + STARTING_S {
-                "starting"
-            } else {
-                "down"
-            };
-            states.push(filled!(BridgeReport { name: bridge.name.clone(), state: state.to_owned(), last_error }));
+    fn track_missed(&mut self, states: &mut [BridgeReport], now_s: f64) {
+        let mut totals = HashMap::<String, u64>::new();
+        for state in &*states {
+            totals.entry(state.name.clone()).and_modify(|it| *it = state.missed.max(*it)).or_insert(state.missed);
         }
-        states
+        self.missed.retain(|name, _| totals.contains_key(name));
+        for state in states {
+            let (missed, total) = (self.missed.entry(state.name.clone()).or_default(), totals[&state.name]);
+            // A lower total comes from a restarted bridge.
+            match total.checked_sub(std::mem::replace(&mut missed.total, total)).unwrap_or(total) {
+                0 if now_s >= missed.until_s => missed.recent = 0,
+                0 => {}
+                count => (missed.recent, missed.until_s) = (missed.recent.saturating_add(count), now_s + MISSED_S),
+            }
+            state.recently_missed = missed.recent;
+        }
     }
 }
 
@@ -70,10 +77,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bridge_that_does_not_connect_is_down() {
-        let mut watch = BridgeWatch::default();
-        watch.expect(vec![ExpectedBridge::default()]);
-        let state = |seconds| watch.states(&Report { seconds, ..Report::default() }, &[]).remove(0).state;
-        assert_eq!([100.0, 101.0, 100.0 + STARTING_S].map(state), ["starting", "starting", "down"]);
+    fn missed_events_are_reported_for_an_hour_even_if_the_gateway_restarts() {
+        let mut watch = BridgeWatch { own: vec![OwnBridge::default()], ..BridgeWatch::default() };
+        let recent = |(seconds, missed)| {
+            watch.own[0].state.missed = missed;
+            watch.states(&Report { seconds, ..Report::default() }, &[])[0].recently_missed
+        };
+        assert_eq!([(0.0, 0), (1.0, 7), (2.0, 0), (3.0, 2), (3.0 + MISSED_S, 2)].map(recent), [0, 7, 7, 9, 0]);
     }
 }

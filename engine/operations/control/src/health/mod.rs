@@ -20,7 +20,7 @@ pub mod overview;
 mod tests;
 
 #[doc(hidden)]
-pub use bridges::ExpectedBridge;
+pub use bridges::OwnBridge;
 pub use conditions::{hide_largest_sender, silent_sender};
 use eventstream_metrics::{Finding, Report};
 pub(crate) use monitor::Monitor;

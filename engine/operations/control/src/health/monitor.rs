@@ -33,6 +33,7 @@ pub(crate) struct Monitor {
     last_check: Option<(Instant, String, Vec<Finding>)>,
     log: FindingLog,
     pub bridges: BridgeWatch,
+    pub reload_error: Option<String>,
 }
 
 impl Monitor {
@@ -54,7 +55,8 @@ impl Monitor {
                 (before, now)
             }
         };
-        let report = Report { bridges: self.bridges.states(&report, &self.consumers), ..report };
+        let bridges = self.bridges.states(&report, &self.consumers);
+        let report = Report { bridges, reload_error: self.reload_error.clone(), ..report };
         let findings = conditions::detect(&report, &Step::between(&before, &now), &self.overview);
         self.interval = Some((before, now));
         // A drain stops the parts that are monitored, which is neither a fault nor a recovery.

@@ -201,6 +201,8 @@ fn a_consumer_that_acknowledges_nothing_is_reported_as_stalled() {
         unread_streams: Vec::new(),
         unseen_fields: Vec::new(),
         bridges: Vec::new(),
+        is_of_bridge: false,
+        has_rival: false,
     }];
     assert!(run.after(1.0, |_| {}).findings.is_empty());
     assert!(run.after(4.0, |_| {}).findings.is_empty(), "the consumer may just be slow");

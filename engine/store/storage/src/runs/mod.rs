@@ -184,6 +184,11 @@ impl Runs {
         ids
     }
 
+    /// Returns whether a consumer's latest member has requested the ids.
+    pub fn are_used_by(&self, stream: &str, consumer: &str) -> bool {
+        self.lock().stream(stream).is_some_and(|(runs, _)| runs.consumers.get(consumer).is_some_and(|it| it.uses_runs))
+    }
+
     /// Records that a member which keys events by the log's identity may receive all offsets starting at `from`.
     pub fn pin(&self, stream: &str, consumer: &str, from: u64) {
         self.update(stream, consumer, |runs, _| runs.pin(consumer, from, &self.identity));

@@ -12,7 +12,7 @@ use rustix::net::sockopt;
 
 use super::super::client::{Client, LogFeed, Sub};
 use super::super::client_request::ClientRequest;
-use super::super::durable::{IN_USE, Joined, Joining, Key, NOT_LEADER};
+use super::super::durable::{IN_USE, Joined, Joining, Key, NO_TOPICS, NOT_LEADER, STANDBY};
 use super::super::fan_out::{Kind, wants_logged};
 use super::super::filter::MeteredFilter;
 use super::super::frames::{self, Count, Refusal};
@@ -127,7 +127,8 @@ impl DeliveryAgent {
             && let Some(client) = self.clients.get_mut(&connection)
         {
             client.push_control(|out| frames::error(out, about, &refusal, at_byte, false));
-            self.counters.add(Counter::SUBSCRIPTION_REQUESTS_REFUSED, 1);
+            self.counters
+                .add(Counter::SUBSCRIPTION_REQUESTS_REFUSED, u64::from(![STANDBY, NO_TOPICS].contains(&refusal.code)));
         }
         // Disconnect a client that keeps sending requests without reading the responses, so that it cannot exhaust
         // memory.
@@ -330,16 +331,19 @@ impl DeliveryAgent {
     }
 
     /// Serves the replicated stream's durable subscriptions while this node is the leader. When it loses leadership,
-    /// disconnects their clients so that they move to the new leader.
+    /// disconnects their clients so that they move to the new leader. Also disconnects displaced gateways.
     pub(super) fn follow_cluster(&mut self) {
         const DEPOSED: &str = "this node is no longer the leader of the cluster; reconnect to the new leader, which serves this subscription";
         const MOVED: &str = "the topics of this subscription are now replicated; reconnect to continue";
-        let deposed = self.durable.follow_cluster(&self.spec.streams, self.now).into_iter().map(|key| (key, DEPOSED));
-        let moved = self.durable.hand_off(&self.spec.streams, self.now).into_iter().map(|key| (key, MOVED));
-        for ((connection, sub), message) in deposed.chain(moved) {
+        const DISPLACED: &str = "this group now belongs to a bridge in the engine's file";
+        let deposed =
+            self.durable.follow_cluster(&self.spec.streams, self.now).into_iter().map(|key| (key, NOT_LEADER, DEPOSED));
+        let moved = self.durable.hand_off(&self.spec.streams, self.now).into_iter().map(|key| (key, NOT_LEADER, MOVED));
+        let displaced = self.durable.take_displaced(self.now).into_iter().map(|key| (key, IN_USE, DISPLACED));
+        for ((connection, sub), code, message) in deposed.chain(moved).chain(displaced) {
             if let Some(client) = self.clients.get_mut(&connection) {
                 client.push_control(|out| {
-                    frames::error(out, Some(sub), &Refusal::new(NOT_LEADER, message.to_owned()), 0, true)
+                    frames::error(out, Some(sub), &Refusal::new(code, message.to_owned()), 0, true)
                 });
                 let _ = client.flush();
                 client.disconnect();
@@ -367,6 +371,10 @@ impl DeliveryAgent {
         // Ignore send errors, because the operator may have stopped waiting for the reply.
         match command {
             NameCommand::List(answer) => _ = answer.send(self.durable.list(&self.spec.streams)),
+            NameCommand::SaveReplicated(answer) => {
+                _ = answer.send(self.durable.save_shared().map_err(|it| it.to_string()))
+            }
+            NameCommand::Reserve { groups, holder } => self.durable.reserve(groups, holder, self.now),
             NameCommand::Delete { kind, name, answer } => _ = answer.send(self.durable.delete(kind, &name)),
         }
     }

@@ -138,6 +138,13 @@ impl Consumer {
             (from, records) = (offset + 1, records + 1);
             self.is_dirty = true;
             match fetch(&mut self.again, view, offset)? {
+                // A bridge's filters can change while its records wait.
+                Fetched::Record(record)
+                    if !self.filter.matches(record.event().topic_bytes())
+                        || !is_wanted(&record, self.classes, &mut self.compiled_filter) =>
+                {
+                    self.pending.end(offset);
+                }
                 Fetched::Record(record) => {
                     let topic = self.pending.number_of(record.event().topic_bytes());
                     if let Some(given) = self.pending.give(offset, topic, context.now) {

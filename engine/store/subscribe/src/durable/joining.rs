@@ -4,7 +4,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, Counters};
 use eventstream_storage::log::Start;
 
-use super::consumer::{Consumer, start};
+use super::consumer::Consumer;
 use super::pending::{Key, Member};
 use super::shared::{Cluster, not_leader};
 use super::store::NameKind;
@@ -41,6 +41,12 @@ pub struct Joined {
 impl Joining<'_> {
     pub(super) const fn kind(&self) -> NameKind {
         if self.options.is_group { NameKind::Group } else { NameKind::Durable }
+    }
+
+    /// Returns whether the request is for the replicated log, or `None` if it leaves that open.
+    pub(super) fn wants_replicated(&self) -> Option<bool> {
+        let index = self.asked.stream.as_ref().and_then(|stream| self.streams.find(stream));
+        index.map(|index| self.streams.is_replicated(index)).or_else(|| self.options.bridge.as_ref()?.replicated)
     }
 
     /// Returns the stream for a new consumer that does not specify one. If the request has a start position, this is
@@ -95,7 +101,7 @@ pub const IN_USE: &str = "durable_in_use";
 impl DurableConsumers {
     /// Returns the member that currently holds the requested durable subscription.
     pub fn holder(&self, joining: &Joining<'_>) -> Option<Key> {
-        let id = self.known(joining)?;
+        let id = self.known(joining, joining.kind())?;
         self.consumers.get(&id)?.pending.members().first().map(|member| member.key)
     }
 
@@ -114,13 +120,11 @@ impl DurableConsumers {
     }
 
     /// Returns the ID of the requested consumer, if it exists.
-    fn known(&self, joining: &Joining<'_>) -> Option<u32> {
-        let Joining { asked, options, streams, .. } = joining;
-        let index = asked.stream.as_ref().and_then(|stream| streams.find(stream));
-        let wanted = index.map(|index| streams.is_replicated(index));
+    pub(super) fn known(&self, joining: &Joining<'_>, kind: NameKind) -> Option<u32> {
+        let (Joining { options, streams, .. }, wanted) = (joining, joining.wants_replicated());
         let homes = [false, true].into_iter().filter(|is_shared| wanted.is_none_or(|wanted| wanted == *is_shared));
         let name: std::sync::Arc<str> = options.name.as_str().into();
-        let mut ids = homes.filter_map(|is_shared| self.ids.get(&(joining.kind(), is_shared, name.clone())).copied());
+        let mut ids = homes.filter_map(|is_shared| self.ids.get(&(kind, is_shared, name.clone())).copied());
         ids.find(|id| wanted.is_some() || !self.is_handed_off(*id, streams))
     }
 
@@ -139,8 +143,10 @@ impl DurableConsumers {
             return Err(Refusal::new("no_log", message));
         }
         let Joining { asked, streams, .. } = joining;
+        self.check_holder(joining, now)?;
+        self.prepare_bridge(joining, now, counters)?;
         self.take_back(joining, now)?;
-        let known = self.known(joining);
+        let known = self.known(joining, joining.kind());
         let consumer = known.and_then(|id| self.consumers.get(&id));
         let stream = match (&asked.stream, consumer) {
             (Some(stream), _) => stream,
@@ -175,18 +181,9 @@ impl DurableConsumers {
                 id
             }
             None => {
-                if self.ids.len() >= self.names_max {
-                    counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1);
-                    let most = self.names_max;
-                    let message = format!(
-                        "the limit of {most} durable subscriptions and groups (subscriptions.names) has been \
-                         reached; delete an unused one"
-                    );
-                    return Err(Refusal::new("too_many_names", message));
-                }
-                self.check_quota(joining.user).inspect_err(|_| counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1))?;
+                self.check_limits(joining, counters)?;
                 let (index, view) = found.ok_or(missing)?;
-                let next = start(asked, joining.classes, streams, index)?;
+                let next = joining.first_offset(index)?;
                 self.create_with_history(joining, (view, next), &earlier, now)?
             }
         };
@@ -196,12 +193,28 @@ impl DurableConsumers {
             joined.left_out.retain(|stream| !self.consumers[&part].reads_all_of(stream, streams));
         }
         // The leader delivers the replicated part after the backlog.
-        let local = self.local_parts(id);
-        for part in self.parts(id).into_iter().filter(|part| asked.stream.is_none() && !local.contains(part)) {
+        let (local, follows) = (self.local_parts(id), asked.stream.is_none() && !self.is_per_log(id));
+        for part in self.parts(id).into_iter().filter(|part| follows && !local.contains(part)) {
             joined.left_out.retain(|stream| *stream != self.consumers[&part].stream);
         }
+        joined.left_out.retain(|stream| asked.stream.is_some() || joining.reads(stream));
         self.members.insert(key, id);
+        self.holders.join(key, joining);
         Ok(joined)
+    }
+
+    /// Checks that the engine and the user may have another consumer.
+    pub(super) fn check_limits(&self, joining: &Joining<'_>, counters: &mut Counters) -> Result<(), Refusal> {
+        if self.ids.len() >= self.names_max {
+            counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1);
+            let most = self.names_max;
+            let message = format!(
+                "the limit of {most} durable subscriptions and groups (subscriptions.names) has been reached; delete \
+                 an unused one"
+            );
+            return Err(Refusal::new("too_many_names", message));
+        }
+        self.check_quota(joining.user).inspect_err(|_| counters.add(Counter::SUBSCRIPTION_NAMES_REFUSED, 1))
     }
 
     fn join_part(&mut self, id: u32, key: Key, joining: &Joining<'_>) -> Result<(), Refusal> {

@@ -40,6 +40,11 @@ impl DurableConsumers {
         }
     }
 
+    /// Returns whether the latest member of a local consumer requested the runs, as gateways do.
+    pub(super) fn is_of_bridge(&self, consumer: &Consumer) -> bool {
+        self.keys.runs.as_ref().is_some_and(|runs| runs.are_used_by(&consumer.stream, &name(consumer)))
+    }
+
     /// Records how a new member of the consumer `id` keys its events.
     pub(super) fn add_member_keys(&mut self, key: Key, id: u32, wants_runs: bool) {
         if wants_runs && self.keys.members.insert(key) {

@@ -3,6 +3,8 @@
 //!
 //! ```text
 //!   joining        adds members to a consumer, and selects its stream
+//!   holders        keeps other gateways from the bridges in the engine's file
+//!   listing        describes the consumers to operators
 //!   consumer       creates, restores and saves one consumer
 //!   keys           provides the log ids by which members key their events
 //!   owners         records which user created each consumer, for quotas
@@ -30,8 +32,10 @@ mod consumer;
 mod cycle;
 mod delivery;
 mod following;
+mod holders;
 mod joining;
 mod keys;
+mod listing;
 mod owners;
 mod pending;
 mod returning;
@@ -51,8 +55,12 @@ use eventstream_metrics::BridgeReport;
 use eventstream_storage::log::{Position, Truncated};
 use eventstream_storage::{ConsumerLetters, StorageError, TopicFilter};
 use following::Following;
+pub use following::SavedLayouts;
+pub(super) use following::{NO_TOPICS, STANDBY};
+use holders::Holders;
 pub(super) use joining::{IN_USE, Joined, Joining};
 use keys::EventKeys;
+pub use listing::Listed;
 pub use pending::Key;
 use schedule::Schedule;
 use shared::Cluster;
@@ -96,6 +104,7 @@ pub struct DurableConsumers {
     members: HashMap<Key, u32>,
     /// The last report of each member that is a bridge, by consumer.
     bridges: BTreeMap<(u32, Key), BridgeReport>,
+    holders: Holders,
     keys: EventKeys,
     schedule: Schedule,
     shared_readers: SharedReaders,
@@ -120,44 +129,6 @@ type Name = (NameKind, bool, Arc<str>);
 
 fn name_of(consumer: &Consumer) -> Name {
     (consumer.kind, consumer.is_shared, consumer.name.clone())
-}
-
-/// A durable subscription or consumer group, as listed for operators.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Listed {
-    pub kind: NameKind,
-    pub name: String,
-    pub filter: String,
-    /// The text of the `where` filter.
-    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
-    pub payload_filter: Option<String>,
-    pub classes: Vec<String>,
-    pub stream: String,
-    pub by_topic: bool,
-    /// The position of the first unacknowledged record.
-    pub position: Position,
-    /// Number of records from `position` to the end of the stream, whether or not they match the filter. It includes
-    /// the streams that the topics have moved to. `None` if the stream no longer exists.
-    pub lag: Option<u64>,
-    pub members: usize,
-    /// Number of records that were delivered but not yet acknowledged.
-    pub in_flight: u64,
-    /// Number of members that have timed out and acknowledged nothing since. They receive no new records while other
-    /// members are healthy.
-    #[serde(default)]
-    pub late_members: usize,
-    /// The longest time for which a member has announced that it holds events.
-    #[serde(default)]
-    pub hold_ms: u64,
-    /// The streams that some of the topics have moved to, but that the members do not read.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unread_streams: Vec<String>,
-    /// The fields in `where` that no event has had.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unseen_fields: Vec<String>,
-    /// The state of each member that is a bridge.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub bridges: Vec<BridgeReport>,
 }
 
 pub(super) fn truncated(Truncated { first_valid }: Truncated) -> Refusal {
@@ -186,6 +157,7 @@ impl DurableConsumers {
             ids: HashMap::new(),
             members: HashMap::new(),
             bridges: BTreeMap::new(),
+            holders: Holders::default(),
             keys: EventKeys::default(),
             schedule: Schedule::default(),
             shared_readers: SharedReaders::default(),
@@ -267,6 +239,7 @@ impl DurableConsumers {
         let Some(id) = self.members.remove(&key) else { return };
         self.parts(id).into_iter().for_each(|part| self.leave_part(part, key, now));
         self.keys.members.remove(&key);
+        self.holders.leave(key);
         self.bridges.remove(&(id, key));
     }
 
@@ -428,18 +401,6 @@ impl DurableConsumers {
         [self.schedule.due(), self.save_due, self.cluster.as_ref().map(Cluster::due)].into_iter().flatten().min()
     }
 
-    /// Lists all consumers, sorted by kind and name.
-    pub fn list(&self, streams: &Streams) -> Vec<Listed> {
-        let idle_twin = |(local, shared)| if self.is_handed_off(local, streams) { local } else { shared };
-        let hidden: Vec<u32> = self.adopted_twins().map(idle_twin).collect();
-        let ids = self.ids.values().filter(|id| !hidden.contains(id));
-        let bridges = |id: u32| self.bridges.range((id, (0, 0))..(id + 1, (0, 0))).map(|(_, it)| it.clone()).collect();
-        let mut all: Vec<Listed> =
-            ids.map(|id| Listed { bridges: bridges(*id), ..self.list_one(*id, streams) }).collect();
-        all.sort_by(|one, other| (one.kind, &one.name).cmp(&(other.kind, &other.name)));
-        all
-    }
-
     /// Deletes a consumer that has no members. `kind` is required if a durable subscription and a group have the same
     /// name.
     pub fn delete(&mut self, kind: Option<NameKind>, name: &str) -> Result<NameKind, String> {
@@ -463,7 +424,7 @@ impl DurableConsumers {
             }
         };
         let id = find(kind).copied().ok_or_else(|| format!("{name} has already been deleted"))?;
-        let twin = self.adopted_twins().find(|(local, _)| *local == id).map(|(_, shared)| shared);
+        let twin = self.twins().find(|(local, _)| *local == id).map(|(_, shared)| shared);
         let ids = [Some(id), twin].into_iter().flatten();
         let members: usize = ids.clone().map(|id| self.consumers[&id].pending.members().len()).sum();
         if members > 0 {

@@ -210,7 +210,7 @@ impl DurableConsumers {
     }
 
     /// Saves the changed positions of replicated consumers, and waits until a majority has them.
-    pub(super) fn save_shared(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn save_shared(&mut self) -> Result<(), StorageError> {
         // If the last save failed, its positions are marked dirty and saved again below.
         let _ = self.check_last_save();
         self.hand_over_changes(|cluster, term, changed| cluster.positions.save(term, changed))

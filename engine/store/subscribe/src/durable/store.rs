@@ -38,7 +38,7 @@ const NEW: &str = "positions.new";
 const ADDED: &str = "added";
 const OWNERS: &str = "owners";
 const FILTERS: &str = "filters";
-const MOVES: &str = "moves";
+pub(super) const MOVES: &str = "moves";
 const MOVES_UNSAVED: &str = "moves-unsaved";
 
 /// The kind of a consumer: a durable subscription, which has one member at a time, or a group, which can have many.

@@ -18,7 +18,7 @@ use eventstream_subscribe::{Events, NameControl, SubscribeError, Subscription};
 
 use super::{ControlPlane, LOG_TARGET, reload, reporting};
 use crate::engine::Ports;
-use crate::health::ExpectedBridge;
+use crate::health::OwnBridge;
 use crate::topology::Plan;
 
 /// A handle for monitoring and controlling a running engine.
@@ -164,16 +164,16 @@ impl Control {
         self.0.on_control_thread(move |_| command.spawn())
     }
 
-    /// Sets the bridges that the report lists even if they are not connected.
+    /// Sets the states of the bridges in the engine's file.
     #[doc(hidden)]
-    pub fn expect_bridges(&self, bridges: Vec<ExpectedBridge>) {
-        self.0.lock().watches.health.bridges.expect(bridges);
+    pub fn set_bridges(&self, bridges: Vec<OwnBridge>) {
+        self.0.lock().watches.health.bridges.own = bridges;
     }
 
-    /// Sets the reason why the gateway of those bridges last failed.
+    /// Sets or clears the reason why the configuration file is not in effect.
     #[doc(hidden)]
-    pub fn set_gateway_error(&self, error: Option<String>) {
-        self.0.lock().watches.health.bridges.gateway_error = error;
+    pub fn set_reload_error(&self, error: Option<String>) {
+        self.0.lock().watches.health.reload_error = error;
     }
 
     /// Returns `admin.hosts`.

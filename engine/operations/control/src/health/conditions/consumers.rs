@@ -1,6 +1,8 @@
 //! Conditions of subscribers, durable subscriptions, consumer groups and bridges.
 
-use eventstream_metrics::Subscriptions;
+use std::collections::BTreeMap;
+
+use eventstream_metrics::{BridgeReport, Subscriptions};
 
 use super::{Alert, Condition, Evidence, PROBLEM, WARNING, at_least_one};
 use crate::health::overview::Consumer;
@@ -56,8 +58,11 @@ pub(super) const CONDITIONS: &[Condition] = &[
         title: "A bridge is not delivering: {}",
         remedy: "Correct the error, which the gateway also logs. Events wait for as long as retention allows.",
         detect: |all, out| {
-            for bridge in
-                all.report.bridges.iter().filter(|bridge| matches!(&*bridge.state, "failing" | "down" | "partial"))
+            for bridge in all
+                .report
+                .bridges
+                .iter()
+                .filter(|bridge| matches!(&*bridge.state, "failing" | "down" | "partial" | "waiting"))
             {
                 out.add(
                     &bridge.name,
@@ -66,6 +71,40 @@ pub(super) const CONDITIONS: &[Condition] = &[
             }
         },
         ..PROBLEM
+    },
+    Condition {
+        name: "bridge_events_expired",
+        title: "Events expired before a bridge delivered them: {}",
+        remedy: "Increase the stream's retention, so that it outlasts the target's outages.",
+        alert: Alert::AfterMinutes(1),
+        detect: |all, out| {
+            for (name, BridgeReport { recently_missed, .. }) in bridges(all, |it| it.recently_missed > 0) {
+                out.add(name, format!("It has missed up to {recently_missed} events; that includes other topics."));
+            }
+        },
+        ..PROBLEM
+    },
+    Condition {
+        name: "gateway_displaced",
+        title: "A separate gateway also has this bridge: {}",
+        remedy: "Stop that gateway, or give its bridge another `group`.",
+        detect: |all, out| {
+            for name in bridges(all, |it| it.has_rival).keys() {
+                out.add(name, "The bridge in the engine's file gets all events, and the separate gateway none.");
+            }
+        },
+        ..WARNING
+    },
+    Condition {
+        name: "bridge_points_overwritten",
+        title: "Several gateways may overwrite each other's points: {}",
+        remedy: "Run the bridge in one gateway. In a cluster, replicate its topics, or use a separate gateway.",
+        detect: |all, out| {
+            for name in bridges(all, |it| it.may_overwrite).keys() {
+                out.add(name, "Each gateway adds up only its own rows, and Graphite keeps the last total.");
+            }
+        },
+        ..WARNING
     },
     Condition {
         name: "field_never_seen",
@@ -97,6 +136,11 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..PROBLEM
     },
 ];
+
+/// Returns the bridges that match, once for each name.
+fn bridges<'a>(all: &Evidence<'a>, matches: fn(&&BridgeReport) -> bool) -> BTreeMap<&'a str, &'a BridgeReport> {
+    all.report.bridges.iter().filter(matches).map(|bridge| (&*bridge.name, bridge)).collect()
+}
 
 /// Returns each consumer that is behind, with its display name and its lag.
 fn lagging<'a>(all: &Evidence<'a>) -> impl Iterator<Item = (&'a Consumer, String, u64)> {

@@ -30,6 +30,13 @@ pub(super) const CONDITIONS: &[Condition] = &[
         ..WARNING
     },
     Condition {
+        name: "reload_failed",
+        title: "The last reload failed",
+        remedy: "Correct the file, and reload it. Until then, the earlier settings apply, and a restart may fail.",
+        detect: |all, out| out.add_some(all.report.reload_error.as_deref()),
+        ..WARNING
+    },
+    Condition {
         name: "restart_lost_data",
         title: "The last restart lost data",
         remedy: "See docs/restarts.md#what-carries-over, and run `eventstream doctor`.",

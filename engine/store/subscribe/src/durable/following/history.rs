@@ -89,7 +89,7 @@ impl DurableConsumers {
     pub(in super::super) fn report_unread_history(&mut self, joining: &Joining<'_>, stream: &str) {
         let Joining { asked, options, streams, .. } = joining;
         let has_local_part = self.ids.contains_key(&(joining.kind(), false, options.name.as_str().into()));
-        if asked.stream.is_none()
+        if joining.wants_replicated().is_none()
             && !has_local_part
             && !self.following.reported_names.contains(&options.name)
             && let Some((view, _)) = self.earlier(asked, stream, streams).first()

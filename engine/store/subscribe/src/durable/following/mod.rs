@@ -10,12 +10,16 @@
 //!   serving     delivers the parts' records in the order of the moves
 //!   replicated  hands consumers to the cluster's leader
 //!   take_back   takes them back when their topics are no longer replicated
+//!   logs        gives a bridge in the engine's file one consumer for each log instead
+//!   edits       adapts a bridge's consumer to its changed settings
 //! ```
 //!
 //! - **Thread**: the delivery agent's runner.
 //! - **Invariant**: a record that was logged before a move is delivered before any that was logged after it.
 
+mod edits;
 mod history;
+mod logs;
 mod moves;
 mod replicated;
 mod serving;
@@ -26,7 +30,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::logs::{NO_TOPICS, STANDBY};
 use self::moves::Layout;
+pub use self::moves::SavedLayouts;
 use self::replicated::Handoffs;
 use super::consumer::{Consumer, listed};
 use super::{DurableConsumers, Key, Listed};
@@ -73,7 +79,13 @@ struct Follower {
     /// Whether the leader may still have that position, although the topics are no longer all replicated.
     #[serde(default)]
     awaits_take_back: bool,
-    /// The ID of the replicated part, if all topics are replicated. The leader serves that part.
+    /// Whether a replicated consumer with the same name reads the replicated stream. See [`logs`].
+    #[serde(default)]
+    is_per_log: bool,
+    /// Whether a bridge has changed the filter or the kind, so that a crash may have left others in the first part.
+    #[serde(default)]
+    is_edited: bool,
+    /// The ID of the replicated part, if the leader serves it.
     #[serde(skip)]
     leader_part: Option<u32>,
     #[serde(skip)]
@@ -109,6 +121,10 @@ impl DurableConsumers {
     /// Like [`parts`](Self::parts), without the part that the cluster's leader serves.
     pub(super) fn local_parts(&self, id: u32) -> Vec<u32> {
         self.following.followers.get(&id).map_or_else(|| vec![id], |follower| follower.local_parts().collect())
+    }
+
+    pub(super) fn is_per_log(&self, id: u32) -> bool {
+        self.following.followers.get(&id).is_some_and(|follower| follower.is_per_log)
     }
 
     /// Returns the part that delivered `offset` to a member, and the record's offset in its stream.
@@ -160,7 +176,9 @@ impl DurableConsumers {
             }
             return all;
         };
-        let is_listed = |part: &&u32| Some(**part) != follower.leader_part || !self.is_handed_off(id, streams);
+        let is_listed = |part: &&u32| {
+            Some(**part) != follower.leader_part || !(follower.is_per_log || self.is_handed_off(id, streams))
+        };
         let parts: Vec<_> = follower.parts.iter().filter(is_listed).map(|part| &self.consumers[part]).collect();
         let is_open =
             |part: &&&Consumer| !follower.left_at.contains_key(&part.stream) || follower.lag(part, streams) > 0;

@@ -8,14 +8,16 @@ use std::sync::Arc;
 
 use eventstream_core::runtime::clock::unix_now;
 use eventstream_search::StoredUntil;
-use eventstream_storage::{StorageError, TopicFilter};
+use eventstream_storage::directory::DataDirectory;
+use eventstream_storage::{StorageError, TopicFilter, checked_line};
 use serde::{Deserialize, Serialize};
 
 use super::super::consumer::{Consumer, restored, saved};
-use super::super::{DurableConsumers, Saved};
+use super::super::store::MOVES;
+use super::super::{DurableConsumers, NameKind, Saved};
 use super::{Follower, Following};
 use crate::reading::Streams;
-use crate::routing::{MovedTopics, Routing, Selection, StreamTag};
+use crate::routing::{MovedTopics, Routing, SavedFilter, Selection, StreamTag};
 
 const LOG_TARGET: &str = "eventstream::subscribe::durable::following::moves";
 
@@ -73,6 +75,28 @@ struct MovesFile {
     tags: Vec<String>,
     /// Each follower with its parts. The first part only identifies the consumer.
     followers: Vec<(Follower, Vec<Saved>)>,
+}
+
+/// The layouts that a data directory has had, if they are known.
+#[doc(hidden)]
+pub struct SavedLayouts(Option<MovesFile>);
+
+impl SavedLayouts {
+    pub fn of(directory: &DataDirectory) -> Self {
+        let bytes = std::fs::read(directory.subscriptions().join(MOVES)).unwrap_or_default();
+        Self(checked_line::decode(bytes.trim_ascii_end()))
+    }
+
+    /// Returns whether the stream `from` may have events whose topics `streams` assigns to the stream `to`.
+    pub fn may_move(&self, from: &str, to: &str, streams: &[(&str, &[TopicFilter])]) -> bool {
+        let (Some(file), Ok(all)) = (&self.0, TopicFilter::parse("#")) else { return true };
+        let saved = |filters: &[TopicFilter]| filters.iter().cloned().map(SavedFilter).collect();
+        let new = Routing(streams.iter().map(|(name, filters)| ((*name).to_owned(), saved(filters))).collect());
+        file.history.iter().chain([&file.layout]).any(|Layout { routing, unknown, .. }| {
+            unknown.iter().any(|stream| stream == from)
+                || routing.selection(from, &all).is_some_and(|topics| new.streams_of(&all, &topics).contains(&to))
+        })
+    }
 }
 
 /// Warns if topics may have entered or left the replicated stream, which has its own table of ids.
@@ -181,9 +205,12 @@ impl DurableConsumers {
     fn restore_follower(&mut self, follower: Follower, parts: Vec<Saved>, streams: &Streams) {
         let mut parts = parts.into_iter();
         let Some(first) = parts.next() else { return };
-        let Some(&id) = self.ids.get(&(first.kind, false, first.name.into())) else { return };
+        let other_kinds = [NameKind::Group, NameKind::Durable].into_iter().filter(|_| follower.is_edited);
+        let mut kinds = std::iter::once(first.kind).chain(other_kinds);
+        let Some(&id) = kinds.find_map(|kind| self.ids.get(&(kind, false, first.name.as_str().into()))) else { return };
         // An older version may have deleted the consumer, and reused its name.
-        if self.consumers[&id].stream == first.stream && self.consumers[&id].filter.to_string() == first.filter {
+        let Consumer { stream, filter, .. } = &self.consumers[&id];
+        if *stream == first.stream && (follower.is_edited || filter.as_str() == first.filter) {
             self.make_follower(id, follower);
             parts.for_each(|part| self.set_part(id, part, streams));
         }
@@ -238,8 +265,9 @@ impl DurableConsumers {
     fn extend_follower(&mut self, id: u32, previous: &Layout, uncertain: &[&str], streams: &Streams) {
         let Some(follower) = self.following.followers.get(&id) else { return };
         let (filter, replicated) = (&self.consumers[&id].filter, streams.replicated_name());
-        let current = streams.routing().streams_of(filter, &follower.selection);
-        let all_replicated = replicated.filter(|name| streams.of_filter(filter) == [*name]);
+        let mut current = streams.routing().streams_of(filter, &follower.selection);
+        current.retain(|stream| !follower.is_per_log || replicated != Some(stream));
+        let all_replicated = replicated.filter(|name| follower.is_per_log || streams.of_filter(filter) == [*name]);
         let has_moved = previous.routing != *streams.routing() || follower.parts.len() == 1;
         // The leader has delivered the replicated records since it adopted the consumer.
         let outdated = replicated.filter(|_| follower.is_adopted && all_replicated.is_none());
@@ -261,14 +289,20 @@ impl DurableConsumers {
                  same name on another node receives the replicated events too"
             );
         }
+        let is_reunited = streams.of_filter(&self.consumers[&id].filter) == [&self.consumers[&id].stream];
         let leader_part = all_replicated.and_then(|stream| self.part_in(id, stream));
         let Some(follower) = self.following.followers.get_mut(&id) else { return };
         follower.leader_part = leader_part;
+        if is_reunited {
+            // Like a consumer whose topics never moved, it reads all that its own stream has.
+            follower.selection = Selection::default();
+        }
         follower.awaits_take_back |= outdated.is_some();
         follower.is_adopted &= leader_part.is_some();
         follower.barriers.extend(has_moved.then(|| previous.moved_at.clone()));
         for part in &follower.parts {
             let Some(part) = self.consumers.get_mut(part) else { continue };
+            part.moved.iter_mut().for_each(|moved| moved.selection = Arc::new(follower.selection.clone()));
             let (known_end, end) = (previous.next_offset(&part.stream, streams), streams.end_at_startup(&part.stream));
             let left_at = follower.left_at.remove(&part.stream);
             if streams.named(&part.stream).is_none() && part.pending.position() < left_at.unwrap_or(known_end) {

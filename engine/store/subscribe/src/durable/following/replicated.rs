@@ -71,14 +71,17 @@ impl DurableConsumers {
 
     /// Returns whether only the leader has records for a local consumer.
     pub(in super::super) fn is_handed_off(&self, id: u32, streams: &Streams) -> bool {
-        let follower = self.following.followers.get(&id);
-        follower
-            .is_some_and(|follower| follower.is_adopted && !follower.is_pinned && !self.has_backlog(follower, streams))
+        let Some(follower) = self.following.followers.get(&id) else { return false };
+        let has_left = match streams.replicated_name().filter(|_| follower.is_per_log) {
+            Some(stream) => streams.of_filter(&self.consumers[&id].filter) == [stream],
+            None => follower.is_adopted,
+        };
+        has_left && !follower.is_pinned && !self.has_backlog(follower, streams)
     }
 
-    /// Returns the local and the replicated ID of each consumer that this node has both handed off and adopted.
-    pub(in super::super) fn adopted_twins(&self) -> impl Iterator<Item = (u32, u32)> {
-        self.following.followers.iter().filter(|(_, follower)| follower.is_adopted).filter_map(|(id, _)| {
+    /// Returns the local and the replicated ID of each consumer that this node has in both logs.
+    pub(in super::super) fn twins(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.following.followers.iter().filter(|(_, it)| it.is_adopted || it.is_per_log).filter_map(|(id, _)| {
             let Consumer { kind, name, .. } = &self.consumers[id];
             Some((*id, *self.ids.get(&(*kind, true, name.clone()))?))
         })
@@ -109,7 +112,7 @@ impl DurableConsumers {
         let adoption = |(id, follower): (&u32, &Follower)| {
             let first = &self.consumers[id];
             let adoption = Adoption {
-                consumer: saved(&self.consumers[&follower.leader_part?]),
+                consumer: saved(&self.consumers[&follower.leader_part.filter(|_| !follower.is_per_log)?]),
                 payload_filter: first.payload_filter.clone(),
                 owner: first.owner.clone(),
                 is_confirmed: follower.is_adopted,

@@ -44,7 +44,8 @@ struct ReplicatedConsumer {
 impl DurableConsumers {
     /// Returns the local streams that a replicated consumer's topics have moved to, each with its offset at the move.
     pub(super) fn unreplicated_starts(&self, consumer: &Consumer, streams: &Streams) -> Vec<(String, u64)> {
-        if consumer.is_shared { self.local_starts(&consumer.filter, streams) } else { Vec::new() }
+        let is_alone = consumer.is_shared && !self.holders.is_reserved(&consumer.name);
+        if is_alone { self.local_starts(&consumer.filter, streams) } else { Vec::new() }
     }
 
     fn local_starts(&self, filter: &TopicFilter, streams: &Streams) -> Vec<(String, u64)> {
@@ -68,7 +69,7 @@ impl DurableConsumers {
                 && self.member_keys(id).is_empty()
                 && joining.check(&self.consumers[&id], true).is_ok()
         };
-        let may_move = asked.stream.is_none() && local.is_none_or(may_receive);
+        let may_move = asked.stream.is_none() && joining.wants_replicated().is_none() && local.is_none_or(may_receive);
         let starts = self.local_starts(&asked.filter, streams);
         if !may_move || starts.is_empty() {
             return Ok(());

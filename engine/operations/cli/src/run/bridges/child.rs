@@ -4,16 +4,15 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use eventstream_bridging::{GatewayProcess, Request};
+use eventstream_bridging::{GatewayProcess, Link, Request};
 use eventstream_control::engine::Control;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
-use super::LOG_TARGET;
-
 /// The gateway gives its last batches 10 s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(12);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(12);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
@@ -30,9 +29,21 @@ pub struct ChildGateway {
 }
 
 impl ChildGateway {
-    /// Lets the current process finish its batches. A later step then starts one for `wanted`.
-    pub fn replace(&mut self, wanted: Option<Request>) {
+    /// Passes `wanted` to a process that `has_checked` it. Any other process is replaced.
+    pub fn replace(&mut self, wanted: Option<Request>, has_checked: bool) {
+        let link = self.link().filter(|_| has_checked);
+        if link.zip(wanted.as_ref()).is_none_or(|(link, request)| link.send(request).is_err()) {
+            self.restart();
+        }
         (self.wanted, self.retry_delay) = (wanted, Duration::ZERO);
+    }
+
+    pub fn link(&mut self) -> Option<&mut Link> {
+        self.process.as_mut().map(|process| &mut process.link)
+    }
+
+    /// Lets the current process finish its batches. A later step then starts the next.
+    pub fn restart(&mut self) {
         if let Some(process) = self.process.as_ref().filter(|_| self.kill_at.is_none()) {
             let _ = kill_process(Pid::from_child(&process.child), Signal::TERM);
             self.kill_at = Some(Instant::now() + STOP_TIMEOUT);
@@ -43,22 +54,31 @@ impl ChildGateway {
         self.wanted.is_none() && self.process.is_none()
     }
 
-    /// Collects a process that has exited, and starts the next when that is due.
-    pub fn step(&mut self, control: &Control) {
-        if let Some(process) = &mut self.process {
-            match (process.child.try_wait(), self.kill_at) {
-                (Ok(None), deadline) if deadline.is_none_or(|at| Instant::now() < at) => return,
-                (Ok(None), _) => tracing::warn!(target: LOG_TARGET, "the gateway has not stopped in time; killing it"),
-                (_, Some(_)) => {}
-                (status, None) => {
-                    let status = status.ok().flatten().map(|status| format!(" ({status})")).unwrap_or_default();
-                    let reason = process.receive::<()>().ok().and_then(Result::err);
-                    self.fail(control, reason.unwrap_or_else(|| format!("the gateway has exited{status}")));
+    /// Returns the status of a process that has exited, whose last messages can still be read. Kills an overdue one.
+    pub fn exit(&mut self) -> Option<ExitStatus> {
+        let child = &mut self.process.as_mut()?.child;
+        if self.kill_at.is_some_and(|at| at <= Instant::now()) {
+            let _ = child.kill();
+        }
+        child.try_wait().ok()?
+    }
+
+    /// Collects the process after its `exit`, and starts the next when that is due. Returns the reason for a failure.
+    pub fn step(&mut self, control: &Control, exit: Option<ExitStatus>) -> Option<String> {
+        if let Some(status) = exit {
+            self.process = None;
+            return match self.kill_at.take() {
+                Some(at) => {
+                    (at <= Instant::now()).then(|| "the gateway did not stop in time, and was killed".to_owned())
                 }
-            }
-            (self.process, self.kill_at) = (None, None);
+                None => {
+                    self.back_off();
+                    (!status.success()).then(|| format!("the gateway has exited ({status})"))
+                }
+            };
         }
         if let Some(request) = &self.wanted
+            && self.process.is_none()
             && self.started_at.is_none_or(|at| at.elapsed() >= self.retry_delay)
         {
             self.started_at = Some(Instant::now());
@@ -78,14 +98,16 @@ impl ChildGateway {
             };
             match GatewayProcess::start(request, spawn) {
                 Ok(process) => self.process = Some(process),
-                Err(error) => self.fail(control, error),
+                Err(error) => {
+                    self.back_off();
+                    return Some(error);
+                }
             }
         }
+        None
     }
 
-    fn fail(&mut self, control: &Control, error: String) {
-        tracing::error!(target: LOG_TARGET, %error, "the bridges are not running; retrying, while their events wait in the log");
-        control.set_gateway_error(Some(error));
+    fn back_off(&mut self) {
         let has_worked = self.started_at.is_some_and(|at| at.elapsed() > RETRY_DELAY_MAX);
         let delay = if has_worked { Duration::ZERO } else { 2 * self.retry_delay };
         self.retry_delay = delay.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);

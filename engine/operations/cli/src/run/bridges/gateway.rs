@@ -1,0 +1,134 @@
+//! Exchanges messages with the running gateway, whether it is a child or a service.
+//!
+//! **Invariant**: every wait has a timeout.
+
+use std::time::{Duration, Instant};
+
+use eventstream_bridging::{BridgeState, Link, Message, Request, Review};
+use eventstream_control::engine::Control;
+
+use super::child::{ChildGateway, STOP_TIMEOUT};
+use super::service::ServiceGateway;
+use crate::run::LOG_TARGET;
+
+pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time in which a running service connects to a new engine.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time without a message after which the gateway is down. It sends several each second.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub struct Gateway {
+    /// `None` if the gateway is a child.
+    pub service: Option<ServiceGateway>,
+    child: ChildGateway,
+    /// The time of the request that should be running, and of the one that the connected gateway has applied.
+    wanted_ns: Option<u64>,
+    applied_ns: Option<u64>,
+    pub states: Vec<BridgeState>,
+    verdict: Option<(u64, Result<Review, String>)>,
+    /// It grows by steps, so that a pause of the whole host does not count.
+    silence: Duration,
+    /// The reason why the gateway last exited, or could not start.
+    pub error: Option<String>,
+}
+
+impl Gateway {
+    pub fn is_idle(&self) -> bool {
+        self.wanted_ns.is_none() && self.child.is_idle()
+    }
+
+    pub fn is_silent(&self) -> bool {
+        self.silence >= SILENCE_MAX
+    }
+
+    pub fn is_up_to_date(&self) -> bool {
+        self.applied_ns == self.wanted_ns
+    }
+
+    fn link(&mut self) -> Option<&mut Link> {
+        self.service.as_mut().map_or(self.child.link(), |service| service.link.as_mut())
+    }
+
+    /// Reads the gateway's messages, and restarts a child that has exited or hangs.
+    pub fn step(&mut self, control: &Control, elapsed: Duration) {
+        self.silence += elapsed;
+        let exit = self.child.exit();
+        let mut reason = None;
+        while let Some(message) = self.link().and_then(|link| link.receive(false).transpose()) {
+            match message {
+                Ok(Message::States { applied_ns, bridges }) => {
+                    (self.applied_ns, self.states) = (Some(applied_ns), bridges)
+                }
+                Ok(Message::Verdict { time_ns, review }) => self.verdict = Some((time_ns, review)),
+                Ok(Message::Err(error)) => reason = Some(error),
+                Err(_) => {
+                    (self.applied_ns, self.states) = (None, Vec::new());
+                    self.service.iter_mut().for_each(|service| service.link = None);
+                    break;
+                }
+            }
+            self.silence = Duration::ZERO;
+        }
+        self.service.iter_mut().for_each(ServiceGateway::accept);
+        if self.is_silent() && self.applied_ns.is_some() && exit.is_none() {
+            self.child.restart();
+        }
+        if let Some(error) = reason.or(self.child.step(control, exit)).filter(|it| self.error.as_ref() != Some(it)) {
+            tracing::error!(target: LOG_TARGET, %error, "the bridges are not running; retrying, while their events wait in the log");
+            self.error = Some(error);
+        }
+    }
+
+    fn wait(&mut self, control: &Control, timeout: Duration, is_done: impl Fn(&mut Self) -> bool) -> bool {
+        let (deadline, pause) = (Instant::now() + timeout, STEP_INTERVAL / 10);
+        self.step(control, Duration::ZERO);
+        while !is_done(self) && Instant::now() < deadline {
+            std::thread::sleep(pause);
+            self.step(control, pause);
+        }
+        is_done(self)
+    }
+
+    /// Returns whether a gateway should be there to check a reload.
+    pub fn is_expected(&self) -> bool {
+        self.service.is_some() || self.wanted_ns.is_some()
+    }
+
+    /// Returns the running gateway's verdict, if it gives one in time.
+    pub fn check(&mut self, control: &Control, request: &Request) -> Option<Result<Review, String>> {
+        self.wait(control, CONNECT_TIMEOUT, |this| this.link().is_some() || !this.is_expected());
+        let text = request.text.clone().filter(|_| self.service.is_none());
+        self.link()?.send(&Request { text, ..request.clone() }).ok()?;
+        let has_verdict = |this: &mut Self| this.verdict.as_ref().is_some_and(|(at, _)| *at == request.time_ns);
+        self.wait(control, RESPONSE_TIMEOUT, |this| has_verdict(this) || this.link().is_none());
+        self.verdict.take().filter(|(at, _)| *at == request.time_ns).map(|(_, verdict)| verdict)
+    }
+
+    /// Passes on the bridges to run. If the gateway `has_checked` them, returns once the old ones take no more events.
+    pub fn run(&mut self, control: &Control, wanted: Option<Request>, has_checked: bool) -> Result<(), String> {
+        if self.wanted_ns.is_none() {
+            self.silence = Duration::ZERO;
+        }
+        (self.wanted_ns, self.error) = (wanted.as_ref().map(|request| request.time_ns), None);
+        match &self.service {
+            Some(service) => service.notify(wanted).inspect_err(|error| self.error = Some(error.clone()))?,
+            None => self.child.replace(wanted, has_checked),
+        }
+        if has_checked || self.wanted_ns.is_none() {
+            self.wait(control, RESPONSE_TIMEOUT, |this| this.is_up_to_date() || this.is_silent());
+        }
+        Ok(())
+    }
+
+    /// Waits until the bridges have sent their last acks.
+    pub fn stop(&mut self, control: &Control) {
+        if self.run(control, None, false).is_ok() {
+            self.wait(control, STOP_TIMEOUT + STEP_INTERVAL, |it| {
+                it.is_idle() && (it.is_up_to_date() || it.is_silent())
+            });
+        }
+        self.service.iter_mut().for_each(ServiceGateway::close);
+    }
+}

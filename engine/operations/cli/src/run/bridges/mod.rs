@@ -1,0 +1,291 @@
+//! Runs the bridges in the engine's file, and applies their changes.
+//!
+//! The gateway is a child process, unless [`NOTICE_VARIABLE`] names a file through which to control its own service.
+//!
+//! ```text
+//!   roster   finds the bridges that were edited or renamed
+//!   gateway  has the running gateway check and apply a reload, and collects its states
+//!   child    runs it as a child process
+//!   service  reaches it as a service
+//! ```
+//!
+//! - **Threads**: the runtime's blocking threads. Once the sandbox is closed, the control thread starts processes.
+//! - **Invariant**: a missing or failing gateway never stops ingest.
+
+mod child;
+mod gateway;
+mod roster;
+mod service;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use eventstream_bridging::{BridgeState, Notice, Request, Review, Task};
+use eventstream_config::Config;
+use eventstream_control::engine::Control;
+use eventstream_control::health::OwnBridge;
+use eventstream_core::runtime::clock::unix_now;
+use eventstream_core::runtime::lock;
+use eventstream_metrics::{BridgeReport, filled};
+use eventstream_server::publish::own_address;
+use nix::unistd::{Gid, getegid, geteuid, getgroups, setgroups};
+use tokio::sync::Notify;
+
+use self::gateway::{Gateway, STEP_INTERVAL};
+use self::roster::{Roster, RosterEntry};
+use self::service::ServiceGateway;
+use super::LOG_TARGET;
+use crate::check::bridges::{request, review, warnings};
+
+const NOTICE_VARIABLE: &str = "EVENTSTREAM_BRIDGES_NOTICE";
+/// Time between attempts to write the roster or the notice.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const UNCHECKED: &str = "the bridges are unchecked, because no gateway has responded; see `eventstream status`";
+
+#[derive(Clone)]
+pub struct Bridges(Arc<Mutex<BridgeSupervisor>>);
+
+#[derive(Default)]
+struct BridgeSupervisor {
+    path: Option<PathBuf>,
+    /// The number by which the engine recognizes its own gateway.
+    holder: u64,
+    /// The bridges of the running configuration.
+    accepted: Option<Request>,
+    /// Their review, which is empty if no gateway could make one.
+    review: Review,
+    /// `None` until the data directory belongs to this process.
+    roster: Option<Roster>,
+    is_roster_unsaved: bool,
+    /// The time of the next attempt, if the roster or the notice could not be written.
+    retry_at: Option<Instant>,
+    is_serving: bool,
+    warnings: Vec<String>,
+    gateway: Gateway,
+    reserved: Vec<String>,
+    reported: Vec<OwnBridge>,
+    /// Wakes the supervising task, which sleeps while there is no gateway to watch.
+    changed: Arc<Notify>,
+}
+
+impl Bridges {
+    /// Checks the bridges. Call this after the switch to `process.user`, and before any thread starts.
+    pub fn prepare(config: &Config, path: Option<&Path>) -> Result<Self, String> {
+        let mut supervisor =
+            BridgeSupervisor { path: path.map(Path::to_owned), holder: unix_now(), ..Default::default() };
+        supervisor.gateway.service = std::env::var_os(NOTICE_VARIABLE).map(|path| ServiceGateway::new(path.into()));
+        supervisor.accepted = supervisor.request(config)?;
+        // A missing gateway is reported when it should start.
+        if let Some(Ok(verdict)) = supervisor.accepted.as_ref().map(|it| review(it, |mut command| command.spawn())) {
+            supervisor.review = verdict?;
+        }
+        // Without capabilities, even root can give files only to its own groups. A failure causes a warning later.
+        if let missing @ [_, ..] = &supervisor.missing_groups()[..]
+            && geteuid().is_root()
+        {
+            let _ = setgroups(&[&getgroups().unwrap_or_default(), missing].concat());
+        }
+        Ok(Self(Arc::new(Mutex::new(supervisor))))
+    }
+
+    /// Keeps other gateways from the bridges' groups. Call this before clients are admitted.
+    pub fn reserve(&self, control: &Control) {
+        lock(&self.0).reserve_reviewed(control);
+    }
+
+    /// Logs the warnings. Returns the task that keeps the bridges running until [`stop`](Self::stop).
+    pub fn start(&self, control: Control) -> impl Future<Output = ()> + use<> {
+        let (this, mut supervisor) = (self.clone(), lock(&self.0));
+        supervisor.is_serving = true;
+        supervisor.gateway.service.iter_mut().for_each(ServiceGateway::listen);
+        supervisor.apply(&control, false);
+        let changed = supervisor.changed.clone();
+        async move {
+            loop {
+                if this.0.try_lock().is_ok_and(|it| it.gateway.is_idle() && it.retry_at.is_none()) {
+                    changed.notified().await;
+                }
+                let (this, control) = (this.clone(), control.clone());
+                let _ = tokio::task::spawn_blocking(move || lock(&this.0).step(&control)).await;
+                tokio::time::sleep(STEP_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Applies a configuration to the engine and the bridges, or to neither. Returns the keys that need a restart.
+    pub fn reload(&self, control: &Control, config: Config) -> Result<Vec<String>, String> {
+        let (supervisor, running) = (&mut *lock(&self.0), control.config());
+        let is_changed = (&running.bridges, &running.gateway) != (&config.bridges, &config.gateway);
+        let (mut request, mut reviewed, mut has_checked) = (supervisor.request(&config)?, None, false);
+        if let Some(request) = &mut request {
+            if let Some(accepted) = supervisor.accepted.as_ref().filter(|_| !is_changed) {
+                request.engine = accepted.engine.clone();
+            } else if request.engine.needs_tls != running.tls.is_on() {
+                return Err("turning `tls` on or off needs a restart, and the changed bridges depend on it".to_owned());
+            }
+            let verdict = supervisor.gateway.check(control, request);
+            // An error that already keeps all bridges down must not block the engine's own changes.
+            let may_refuse = is_changed || !supervisor.gateway.states.is_empty();
+            reviewed = verdict.filter(|verdict| may_refuse || verdict.is_ok()).transpose()?;
+            has_checked = reviewed.is_some();
+            if !has_checked && let Ok(verdict) = review(request, |command| control.spawn(command)) {
+                // A new process finds most mistakes too.
+                let review = reviewed.insert(verdict?);
+                let mistake = review.mistakes.iter().chain(&review.missing_files).next();
+                mistake.filter(|_| is_changed).cloned().map_or(Ok(()), Err)?;
+            }
+        }
+        let is_unchecked =
+            request.is_some() && !has_checked && (supervisor.gateway.is_expected() || reviewed.is_none());
+        let mut restart_keys = control.reload_from_file(config).map_err(|error| error.to_string())?;
+        (supervisor.accepted, supervisor.review) = (request, reviewed.unwrap_or_default());
+        supervisor.review.warnings.extend(is_unchecked.then(|| UNCHECKED.to_owned()));
+        if supervisor.is_serving {
+            supervisor.reserve_reviewed(control);
+            supervisor.apply(control, has_checked);
+        }
+        restart_keys
+            .extend((!supervisor.missing_groups().is_empty()).then(|| "bridges[].target.file.group".to_owned()));
+        Ok(restart_keys)
+    }
+
+    /// Returns the warnings about the running bridges.
+    pub fn warnings(&self) -> Vec<String> {
+        lock(&self.0).warnings.clone()
+    }
+
+    /// Waits until the gateway has exited. The engine must still be serving, to receive the last acks.
+    pub fn stop(&self, control: &Control) {
+        let supervisor = &mut *lock(&self.0);
+        (supervisor.is_serving, supervisor.retry_at) = (false, None);
+        supervisor.gateway.stop(control);
+        // A leader steps down before the next periodic save.
+        let names = control.names().filter(|_| supervisor.accepted.is_some() && control.cluster().is_ok());
+        if let Some(Err(error)) = names.map(|names| names.save_replicated()) {
+            tracing::warn!(target: LOG_TARGET, %error, "cannot save the bridges' positions; the next leader repeats their last events");
+        }
+        (supervisor.reserved, supervisor.reported) = Default::default();
+    }
+}
+
+impl BridgeSupervisor {
+    fn request(&self, config: &Config) -> Result<Option<Request>, String> {
+        let is_service = self.gateway.service.is_some();
+        Ok(request(config, self.path.as_deref())?.map(|request| Request {
+            may_lack_variables: is_service,
+            is_other_user: is_service,
+            time_ns: unix_now(),
+            checksum: Notice::checksum_of(request.text.as_deref().unwrap_or_default()),
+            ..request
+        }))
+    }
+
+    /// Returns the groups of text files that a child process would not be a member of.
+    fn missing_groups(&self) -> Vec<Gid> {
+        let (own, needed) =
+            (getgroups().unwrap_or_default(), self.review.file_groups.iter().map(|id| Gid::from_raw(*id)));
+        needed.filter(|id| self.gateway.service.is_none() && *id != getegid() && !own.contains(id)).collect()
+    }
+
+    fn step(&mut self, control: &Control) {
+        if self.retry_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.pass_on(control, self.gateway.is_up_to_date());
+        }
+        if self.is_serving {
+            self.gateway.step(control, STEP_INTERVAL);
+            self.report(control);
+        }
+    }
+
+    /// Reserves no group for an older gateway, which could not claim it.
+    fn reserve_reviewed(&mut self, control: &Control) {
+        let claimed = self.review.bridges.iter().filter(|bridge| bridge.reads_all_streams);
+        self.reserve(control, claimed.map(|bridge| bridge.group.clone()).collect());
+    }
+
+    fn reserve(&mut self, control: &Control, groups: Vec<String>) {
+        if let Some(names) = control.names().filter(|_| groups != self.reserved) {
+            names.reserve(groups.clone(), self.holder);
+            self.reserved = groups;
+        }
+    }
+
+    /// Runs the accepted bridges, and logs the warnings, which also depend on the inputs.
+    fn apply(&mut self, control: &Control, has_checked: bool) {
+        let (config, Request { path, text, time_ns, .. }) =
+            (control.config(), self.accepted.clone().unwrap_or_default());
+        let written = Roster::of(&text.unwrap_or_default(), time_ns);
+        let previous = self.roster.take().or_else(|| Roster::load(config.storage.directory.as_ref()?));
+        let roster = written.after(&previous.clone().unwrap_or_else(|| {
+            let names = control.names().filter(|_| !written.0.is_empty());
+            written.guess_previous(&names.and_then(|names| names.list().ok()).unwrap_or_default())
+        }));
+        self.is_roster_unsaved |= roster != previous.unwrap_or_default();
+        self.warnings = warnings(&config, &path, &self.review);
+        for RosterEntry { plan, .. } in &self.roster.insert(roster).0 {
+            self.warnings.extend(plan.wait_reason.as_ref().map(|reason| format!("bridge {}: {reason}", plan.name)));
+        }
+        for warning in self.warnings.iter().chain(&self.review.mistakes) {
+            tracing::warn!(target: LOG_TARGET, "{warning}");
+        }
+        for group in self.missing_groups() {
+            tracing::warn!(target: LOG_TARGET, %group, "this process is not in a file target's `group`, so the bridge cannot create files; add its user to that group, and restart it");
+        }
+        let errors = self.pass_on(control, has_checked);
+        errors
+            .iter()
+            .for_each(|error| tracing::error!(target: LOG_TARGET, %error, "cannot record the bridges; retrying"));
+        self.warnings.extend(errors);
+        self.report(control);
+        self.changed.notify_one();
+    }
+
+    /// Saves the roster, and gives the bridges to the gateway. Returns the errors.
+    fn pass_on(&mut self, control: &Control, has_checked: bool) -> Vec<String> {
+        let (config, roster) = (control.config(), self.roster.get_or_insert_default());
+        let directory = config.storage.directory.as_ref().filter(|_| self.is_roster_unsaved);
+        let mut errors = Vec::from_iter(directory.and_then(|directory| roster.save(directory).err()));
+        self.is_roster_unsaved = !errors.is_empty();
+        let wanted = self.accepted.clone().map(|mut request| {
+            let port = control.ports().tcp.unwrap_or_default();
+            request.engine.address = own_address(config.listen.tcp_address, port).to_string();
+            (request.engine.holder, request.engine.is_in_cluster) = (Some(self.holder), config.cluster.is_on());
+            Request { task: Task::Run, plans: roster.0.iter().map(|entry| entry.plan.clone()).collect(), ..request }
+        });
+        errors.extend(self.gateway.run(control, wanted, has_checked).err());
+        self.retry_at = (!errors.is_empty()).then(|| Instant::now() + RETRY_INTERVAL);
+        errors
+    }
+
+    /// Passes the states to the engine's report.
+    fn report(&mut self, control: &Control) {
+        let Gateway { states, error, .. } = &self.gateway;
+        let is_unlinked = states.is_empty() || self.accepted.is_none();
+        let unknown = |RosterEntry { plan, group, .. }: &RosterEntry| {
+            let state = if error.is_some() { "down" } else { "starting" }.to_owned();
+            (group.clone(), filled!(BridgeReport { name: plan.name.clone(), state }))
+        };
+        let known =
+            |it: &BridgeState| (it.group.clone(), serde_json::from_value(it.report.clone()).unwrap_or_default());
+        let own = |(group, mut state): (String, BridgeReport)| {
+            state.last_error = state.last_error.or(error.clone());
+            if self.gateway.is_silent() && state.state != "down" {
+                let reason = "the gateway is not running, or does not respond; see its log";
+                (state.state, state.last_error) = ("down".to_owned(), Some(reason.to_owned()));
+            }
+            OwnBridge { group, state, is_unlinked }
+        };
+        let bridges = match is_unlinked {
+            true => Vec::from_iter(self.roster.iter().flat_map(|roster| &roster.0).map(unknown).map(own)),
+            false => Vec::from_iter(states.iter().map(known).map(own)),
+        };
+        if !is_unlinked && self.gateway.is_up_to_date() {
+            self.reserve(control, bridges.iter().map(|bridge| bridge.group.clone()).collect());
+        }
+        if bridges != self.reported {
+            control.set_bridges(bridges.clone());
+            self.reported = bridges;
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Compares the bridges in the file with the previous ones, also across restarts.
+//!
+//! It reads the file as it is written, because only the gateway knows the values of variables.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use eventstream_bridging::BridgePlan;
+use eventstream_storage::checked_line;
+use eventstream_storage::directory::DataDirectory;
+use eventstream_subscribe::Listed;
+use eventstream_text::yaml::{Node, Value};
+use serde::{Deserialize, Serialize};
+
+use crate::run::LOG_TARGET;
+
+const FILE: &str = "bridge-roster";
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Roster(pub Vec<RosterEntry>);
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RosterEntry {
+    pub plan: BridgePlan,
+    pub group: String,
+    has_explicit_group: bool,
+    filter: String,
+    stream: Option<String>,
+    /// The key under `target`.
+    target: String,
+    /// The removed bridges whose positions it may be meant to continue.
+    predecessors: Vec<RosterEntry>,
+}
+
+impl Roster {
+    /// Reads the bridges of a file that took effect at `since_ns`.
+    pub fn of(text: &str, since_ns: u64) -> Self {
+        let document = eventstream_settings::parse(text, true).ok();
+        let entry = |bridge: &Node<'_>| {
+            let value = |key| bridge.child(key).map(|node| node.scalar(text));
+            let Value::Map(target) = &bridge.child("target")?.value else { return None };
+            Some(RosterEntry {
+                plan: BridgePlan { name: value("name")?, since_ns, ..BridgePlan::default() },
+                group: value("group").or_else(|| value("name"))?,
+                has_explicit_group: value("group").is_some(),
+                filter: value("filter")?,
+                stream: value("stream"),
+                target: target.first()?.key.to_string(),
+                predecessors: Vec::new(),
+            })
+        };
+        match document.as_ref().and_then(|document| document.child("bridges")).map(|node| &node.value) {
+            Some(Value::List(bridges)) => Self(bridges.iter().filter_map(entry).collect()),
+            _ => Self::default(),
+        }
+    }
+
+    pub fn load(directory: &Path) -> Option<Self> {
+        let path = directory.join(FILE);
+        let read = std::fs::read(&path).and_then(|it| checked_line::decode(&it).ok_or(ErrorKind::InvalidData.into()));
+        if let Some(error) = read.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound) {
+            tracing::warn!(target: LOG_TARGET, file = %path.display(), %error, "cannot read the last run's bridges; a renamed one may start over");
+        }
+        read.ok()
+    }
+
+    pub fn save(&self, directory: &Path) -> Result<(), String> {
+        let saved =
+            DataDirectory::open_read_only(directory).and_then(|it| it.replace(FILE, &checked_line::encode(self)));
+        saved.map_err(|error| format!("{error}; after a restart, a renamed bridge may start over"))
+    }
+
+    /// Returns the likely previous bridges of a directory without a roster. A position does not show its kind of
+    /// target, so one with the filter of a new bridge is taken to have its target too.
+    pub fn guess_previous(&self, stored: &[Listed]) -> Self {
+        let is_new =
+            |entry: &&RosterEntry| stored.iter().all(|it| it.name != entry.group) && !entry.group.contains('$');
+        let previous = |Listed { name, filter, is_of_bridge, .. }: &Listed| {
+            let alike = self.0.iter().filter(is_new).find(|entry| *is_of_bridge && entry.filter == *filter);
+            Some(RosterEntry { group: name.clone(), filter: filter.clone(), ..self.find(name).or(alike)?.clone() })
+        };
+        Self(stored.iter().filter_map(previous).collect())
+    }
+
+    fn find(&self, group: &str) -> Option<&RosterEntry> {
+        self.0.iter().find(|entry| entry.group == group)
+    }
+
+    /// Completes the plans, given the `previous` bridges.
+    pub fn after(&self, previous: &Self) -> Self {
+        let is_removed = |old: &&RosterEntry| self.find(&old.group).is_none();
+        let planned = |mut entry: RosterEntry| {
+            let started = previous.0.iter().flat_map(RosterEntry::origins).find(|old| old.group == entry.group);
+            let known = started.or(previous.find(&entry.group));
+            match known {
+                Some(old) if (&old.filter, &old.stream) == (&entry.filter, &entry.stream) => {
+                    (entry.plan.since_ns, entry.plan.former_filter) =
+                        (old.plan.since_ns, old.plan.former_filter.clone());
+                }
+                _ => {
+                    // The filter may have changed when the bridge began to wait.
+                    let is_waiting = |old: &&RosterEntry| old.predecessors.iter().any(|it| it.group == entry.group);
+                    let waiting = previous.0.iter().filter(is_waiting).find(|old| old.filter == entry.filter);
+                    entry.plan.since_ns = waiting.unwrap_or(&entry).plan.since_ns;
+                    entry.plan.former_filter = started.map(|old| old.filter.clone());
+                }
+            }
+            if !entry.has_explicit_group {
+                let alike = previous.0.iter().filter(is_removed).filter(|old| old.target == entry.target);
+                let origins = known.map_or_else(|| Vec::from_iter(alike), |old| vec![old]);
+                entry.predecessors =
+                    origins.into_iter().flat_map(RosterEntry::origins).filter(is_removed).cloned().collect();
+            }
+            let groups = Vec::from_iter(entry.predecessors.iter().map(|old| &*old.group)).join("` or `group: ");
+            entry.plan.wait_reason = (!groups.is_empty()).then(|| {
+                format!(
+                    "it may be a renamed bridge, and waits until you set `group: {groups}` to continue where that \
+                     stopped, or `group: {}` for its own position",
+                    entry.group
+                )
+            });
+            entry
+        };
+        Self(self.0.iter().cloned().map(planned).collect())
+    }
+}
+
+impl RosterEntry {
+    /// Returns the bridge itself or, if it is waiting, those that it stands for.
+    fn origins(&self) -> &[Self] {
+        if self.predecessors.is_empty() { std::slice::from_ref(self) } else { &self.predecessors }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bridge_waits_while_it_may_be_a_renamed_one() {
+        let mut roster = Roster::default();
+        for (case, keys, target, predecessor) in [
+            ("the first", "a", "file", None),
+            ("renamed", "b", "file", Some("a")),
+            ("edited while it waits", "b", "http", Some("a")),
+            ("renamed again", "c", "http", Some("a")),
+            ("renamed back", "a", "file", None),
+            ("another kind of target", "d", "http", None),
+            ("renamed with its group", "e, group: d", "http", None),
+            ("its group is removed", "e", "http", Some("d")),
+            ("starts over", "e, group: e", "http", None),
+        ] {
+            let text = format!("bridges: [{{name: {keys}, filter: x, target: {{{target}: {{}}}}}}]");
+            roster = Roster::of(&text, 0).after(&roster);
+            assert_eq!(roster.0[0].predecessors.first().map(|it| &*it.group), predecessor, "{case}");
+        }
+    }
+}

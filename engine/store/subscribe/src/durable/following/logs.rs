@@ -1,0 +1,139 @@
+//! Gives a bridge in the engine's file one consumer for each log: the node's own streams, and the replicated one.
+//!
+//! Every node can then run the same bridge. Topics that move between the logs need no handoff, because the gateway
+//! always requests both consumers.
+//!
+//! - **Thread**: the delivery agent's runner.
+//! - **Invariant**: the local consumer delivers no replicated record.
+
+use eventstream_core::runtime::clock::Nanos;
+use eventstream_metrics::Counters;
+use eventstream_storage::TopicFilter;
+
+use super::super::consumer::{Consumer, made, restored, saved, start};
+use super::super::{DurableConsumers, Joining, NameKind};
+use super::Follower;
+use crate::frames::Refusal;
+
+/// The error code for a bridge whose replicated events the leader's gateway delivers.
+pub const STANDBY: &str = "standby";
+/// The error code for a bridge that has nothing to read in the requested log.
+pub const NO_TOPICS: &str = "no_topics";
+
+fn no_topics() -> Refusal {
+    Refusal::new(NO_TOPICS, "this log has none of the bridge's topics")
+}
+
+impl DurableConsumers {
+    /// Adapts a bridge's consumer to the request. If that is for a whole log, also creates the consumer.
+    pub(in super::super) fn prepare_bridge(
+        &mut self,
+        joining: &Joining<'_>,
+        now: Nanos,
+        counters: &mut Counters,
+    ) -> Result<(), Refusal> {
+        let Some(claim) = &joining.options.bridge else { return Ok(()) };
+        if (claim.holder.is_some() || claim.replicated.is_some())
+            && joining.wants_replicated() == Some(true)
+            && !self.is_leader()
+        {
+            return Err(Refusal::new(STANDBY, "the gateway of the cluster's leader reads the replicated stream"));
+        }
+        self.apply_edits(joining, claim, now)?;
+        let Some(is_replicated) = claim.replicated else { return Ok(()) };
+        let id = match self.known(joining, joining.kind()) {
+            Some(id) => id,
+            None => self.create_for_log(joining, now, counters)?,
+        };
+        if !is_replicated && joining.check(&self.consumers[&id], true).is_ok() {
+            self.confine_to_node(id, joining);
+            if self.is_handed_off(id, joining.streams) {
+                return Err(no_topics());
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops a local consumer from following its topics to the replicated stream.
+    fn confine_to_node(&mut self, id: u32, joining: &Joining<'_>) {
+        let Joining { asked, streams, .. } = joining;
+        let Some(replicated) = streams.replicated_name() else { return };
+        let selection = streams.routing().selection(&self.consumers[&id].stream, &asked.filter);
+        let selection = selection.filter(|_| joining.wanted_streams().len() > 1).unwrap_or_default();
+        self.make_follower(id, Follower { selection, selects_from: u64::MAX, ..Follower::default() });
+        let leader_part = self.part_in(id, replicated);
+        if let Some(follower) = self.following.followers.get_mut(&id).filter(|follower| !follower.is_per_log) {
+            (follower.is_per_log, follower.leader_part) = (true, leader_part);
+            (self.following.is_dirty, self.save_due) = (true, Some(0));
+        }
+    }
+
+    fn create_for_log(&mut self, joining: &Joining<'_>, now: Nanos, counters: &mut Counters) -> Result<u32, Refusal> {
+        let Joining { asked, streams, .. } = joining;
+        if let Some(consumer) = self.followed_replica(joining) {
+            let id = self.create(consumer, now)?;
+            return joining.options.bridge.iter().try_for_each(|it| self.apply_edits(joining, it, now)).map(|()| id);
+        }
+        let current = joining.wanted_streams();
+        let earlier = streams.of_filter(&asked.filter).into_iter().flat_map(|name| self.earlier(asked, name, streams));
+        let earlier = earlier.map(|(view, _)| (view.stream.clone(), view.end_offset()));
+        let follower = Follower {
+            left_at: earlier.filter(|(name, _)| joining.reads(name) && !current.contains(&&**name)).collect(),
+            barriers: self.barriers(&asked.filter, streams),
+            ..Follower::default()
+        };
+        // Reversed, so that the default stream is the first part, as it is for other consumers.
+        let names = current.iter().rev().copied().chain(follower.left_at.keys().map(String::as_str));
+        let found = names.filter_map(|name| streams.find(name).zip(streams.named(name)));
+        let starts = found.map(|(index, view)| Ok((view, joining.first_offset(index)?)));
+        let starts = starts.collect::<Result<Vec<_>, Refusal>>()?;
+        let ((view, next), others) = starts.split_first().ok_or_else(no_topics)?;
+        self.check_limits(joining, counters)?;
+        let id = self.insert(made(joining.kind(), joining, view, *next), now);
+        if !self.consumers[&id].is_shared && (current.is_empty() || !others.is_empty()) {
+            self.make_follower(id, follower);
+            for (view, next) in others {
+                self.set_part(id, self.starting_at(id, &view.stream, *next, streams), streams);
+            }
+        }
+        self.save_new(id)
+    }
+
+    /// Returns a replicated consumer at the position to which the local one has followed that stream, if it has.
+    fn followed_replica(&self, Joining { options, streams, .. }: &Joining<'_>) -> Option<Consumer> {
+        options.bridge.as_ref()?.replicated.filter(|is_replicated| *is_replicated)?;
+        let local = |kind| self.ids.get(&(kind, false, options.name.as_str().into()));
+        let id = *local(NameKind::Group).or_else(|| local(NameKind::Durable))?;
+        let mut part = saved(&self.consumers[&self.part_in(id, streams.replicated_name()?)?]);
+        part.epoch = streams.named(&part.stream)?.last_epoch();
+        let is_new = !self.ids.contains_key(&(part.kind, true, options.name.as_str().into()));
+        Some(Consumer { is_shared: true, ..restored(part, streams).ok().filter(|_| is_new)? })
+    }
+}
+
+impl Joining<'_> {
+    /// Returns whether the request covers a stream.
+    pub(in super::super) fn reads(&self, stream: &str) -> bool {
+        self.asked.stream.as_ref().is_none_or(|only| only == stream)
+            && self.wants_replicated().is_none_or(|wanted| wanted == (self.streams.replicated_name() == Some(stream)))
+    }
+
+    /// Returns those of the requested streams that store matching topics now.
+    pub(super) fn wanted_streams(&self) -> Vec<&str> {
+        self.streams.of_filter(&self.asked.filter).into_iter().filter(|stream| self.reads(stream)).collect()
+    }
+
+    /// Returns the offset at which a new consumer starts in a stream.
+    pub(in super::super) fn first_offset(&self, index: usize) -> Result<u64, Refusal> {
+        let Self { asked, options, classes, streams, .. } = self;
+        let former = options.bridge.as_ref().and_then(|claim| TopicFilter::parse(claim.former_filter.as_ref()?).ok());
+        let is_this_log = |name: &&str| (streams.replicated_name() == Some(name)) == streams.is_replicated(index);
+        let changed_at = self.change_offset(index)?;
+        if former.is_some_and(|former| !streams.of_filter(&former).iter().any(is_this_log)) {
+            // The bridge is not new, but its position is in the other log.
+            return Ok(changed_at);
+        }
+        let next = start(asked, *classes, streams, index)?;
+        Ok(if options.bridge.is_some() { next.min(changed_at) } else { next })
+    }
+}

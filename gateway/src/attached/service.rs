@@ -1,0 +1,106 @@
+//! Follows the engine as a service of its own, which reads the engine's file itself.
+//!
+//! - **Threads**: one watches the notice, and one keeps the connection to the engine's socket.
+
+use std::io::BufReader;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::thread;
+use std::time::Duration;
+
+use eventstream_bridging::{Message, Notice, Request, Task};
+
+use super::running::EngineLink;
+use crate::print_warning;
+use crate::status::lock;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Waits for the engine's notice, and runs the bridges in its file.
+pub fn follow(path: &Path, notice_path: &Path) -> Result<(), String> {
+    let (link, orders) = EngineLink::new(Some(EngineFile { path: path.to_owned(), checked: Mutex::default() }));
+    let (own, socket) = (link.clone(), Notice::socket_beside(notice_path));
+    thread::spawn(move || stay_connected(&own, &socket));
+    let (own, paths) = (link.clone(), [path, notice_path].map(Path::to_owned));
+    thread::spawn(move || watch_notice(&own, &paths));
+    let mut order = None;
+    loop {
+        order = orders.recv_timeout(RETRY_DELAY).unwrap_or(order);
+        let Some(request) = &order else { continue };
+        match link.load(request) {
+            Ok(config) => {
+                config.warnings().iter().chain(&config.mistakes()).for_each(|warning| print_warning(path, warning));
+                return link.run(request, config, &orders);
+            }
+            Err(error) => {
+                eprintln!("eventstream-gateway: {error}; retrying");
+                link.send(&Message::Err(error));
+            }
+        }
+    }
+}
+
+fn stay_connected(link: &EngineLink, socket: &Path) {
+    loop {
+        if let Ok((output, input)) = UnixStream::connect(socket).and_then(|stream| Ok((stream.try_clone()?, stream))) {
+            *lock(&link.output) = Some(Box::new(output));
+            link.listen(BufReader::new(input));
+            *lock(&link.output) = None;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn watch_notice(link: &EngineLink, [path, notice_path]: &[PathBuf; 2]) {
+    let request = |Notice { engine, accepted_ns: time_ns, checksum, plans }| Request {
+        task: Task::Run,
+        path: path.clone(),
+        engine,
+        time_ns,
+        checksum,
+        plans,
+        ..Request::default()
+    };
+    let mut seen = Vec::new();
+    loop {
+        let notice = std::fs::read(notice_path).unwrap_or_default();
+        if notice != seen {
+            let _ = link.orders.send(serde_json::from_slice(&notice).ok().map(request));
+            seen = notice;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+pub struct EngineFile {
+    path: PathBuf,
+    /// The text of the last request.
+    checked: Mutex<String>,
+}
+
+impl EngineFile {
+    /// Returns the text that the engine has read. The service keeps a private copy, because the file may be edited.
+    pub fn text(&self, request: &Request) -> Result<String, String> {
+        let read = |path: &Path| {
+            let bytes = std::fs::read(path).map_err(|error| format!("the gateway cannot read it: {error}"))?;
+            eventstream_text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
+        };
+        let state = std::env::var_os("STATE_DIRECTORY").and_then(|all| std::env::split_paths(&all).next());
+        let (current, copy) = (read(&self.path), state.map(|directory| directory.join("accepted.yaml")));
+        let known = [current.clone(), Ok(lock(&self.checked).clone())].into_iter().chain(copy.as_deref().map(read));
+        let Some(text) = known.flatten().find(|text| Notice::checksum_of(text) == request.checksum) else {
+            if request.task != Task::Run {
+                return current.and(Err("the file has changed during the reload; reload it again".to_owned()));
+            }
+            let warning = "the file has changed since the engine accepted its bridges; using it as it is now";
+            return current.inspect(|_| print_warning(&self.path, warning));
+        };
+        lock(&self.checked).clone_from(&text);
+        if let Some(copy) = copy.filter(|_| request.task == Task::Run) {
+            std::fs::write(&copy, &text).unwrap_or_else(|error| print_warning(&copy, &error.to_string()));
+        }
+        Ok(text)
+    }
+}
