@@ -43,24 +43,54 @@
 //! ```
 #![forbid(unsafe_code)]
 
+// When rustdoc inlines another crate's module, it ignores `#[doc(hidden)]` on that module's re-exports. The modules
+// with many internal items therefore list their supported ones.
+
+#[cfg(not(doc))]
 mod released;
 
 #[doc(inline)]
 pub use eventstream_config as config;
-#[doc(inline)]
-pub use eventstream_control::engine;
 #[doc(inline)]
 pub use eventstream_core::frame;
 #[doc(inline)]
 pub use eventstream_metrics as metrics;
 #[doc(inline)]
 pub use eventstream_server::publish;
-#[doc(inline)]
-pub use eventstream_subscribe as subscribe;
-#[doc(inline)]
-pub use eventstream_worker as worker;
-#[doc(hidden)]
+#[cfg(not(doc))]
 pub use released::*;
+
+/// Starts, monitors, controls and shuts down an [`Engine`](engine::Engine).
+pub mod engine {
+    #[cfg(not(doc))]
+    pub use eventstream_control::engine::*;
+    #[doc(inline)]
+    pub use eventstream_control::engine::{
+        Control, Engine, EngineBuilder, EngineError, LetterControl, LetterFilter, LetterQueue, Ports, ReloadError,
+        ReplayOrder, ReplayStatus, State, check_files, is_operator_state,
+    };
+}
+
+/// Receives events in the process that embeds the engine.
+pub mod subscribe {
+    #[cfg(not(doc))]
+    pub use eventstream_subscribe::*;
+    #[doc(inline)]
+    pub use eventstream_subscribe::{
+        Delivered, Events, EventsHandle, Item, Position, SubscribeError, Subscription, TopicFilter,
+    };
+}
+
+/// Runs your [`Handler`](worker::Handler) on each event. [`TestWorker`](worker::TestWorker) runs it in a unit test.
+pub mod worker {
+    #[cfg(not(doc))]
+    pub use eventstream_worker::*;
+    #[doc(inline)]
+    pub use eventstream_worker::{
+        CountingHandler, DefaultHandlers, EmitError, EventView, Handler, HandlerContext, HandlerFactory, Handlers,
+        Outcome, TestWorker, WindowEvent, WindowView, handler_fn,
+    };
+}
 
 /// Runs the `eventstream` command line with your handlers, and returns the process's exit code.
 ///
@@ -80,5 +110,5 @@ pub use released::*;
 /// ```
 #[cfg(feature = "cli")]
 pub fn run_cli(handlers: impl worker::Handlers + 'static) -> std::process::ExitCode {
-    eventstream_cli::main(env!("EVENTSTREAM_VERSION"), worker::SharedHandlers::new(handlers))
+    eventstream_cli::main(env!("EVENTSTREAM_VERSION"), eventstream_worker::SharedHandlers::new(handlers))
 }
