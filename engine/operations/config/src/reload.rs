@@ -11,6 +11,7 @@ use super::{Class, Config, DedupScope, Input, Topic};
 
 /// The keys that differ between two configurations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct ReloadDiff {
     /// Changed keys that are applied immediately.
     pub live: Vec<String>,
@@ -57,6 +58,7 @@ impl Config {
 }
 
 /// Compares two configurations, and groups the changed keys by whether they need a restart.
+#[doc(hidden)]
 pub fn diff_reload(old: &Config, new: &Config) -> ReloadDiff {
     // Compare the topics directly, because they can be far larger than the rest when written out.
     let mut live = Vec::from_iter((old.topics != new.topics).then(|| "topics".to_owned()));
@@ -92,6 +94,7 @@ fn new_id_scopes(old: &Config, new: &Config) -> Vec<String> {
 /// Such a topic's events can stay queued in the old class indefinitely, in a window or behind a retry, so events in the
 /// new class would overtake them. Other topics may change class. Their events only wait for retries, during which
 /// reordering is already allowed.
+#[doc(hidden)]
 pub fn refused_move(old: &Config, new: &Config) -> Option<String> {
     let waits = |topic: &&Topic| topic.order == TopicOrder::Strict || old.window_of(topic).is_some();
     let mut waiting = old.topics.iter().filter(waits).peekable();
@@ -121,6 +124,7 @@ pub(super) fn valueless_lists(document: &Node<'_>) -> Vec<&'static str> {
 
 /// Returns an error message if a reloaded file looks incomplete or truncated, because applying it would remove every
 /// topic, input or bridge.
+#[doc(hidden)]
 pub fn refused_file(old: &Config, new: &Config) -> Option<String> {
     if new.places.is_empty() {
         return Some("the file is empty or contains only comments; to use the defaults, write `topics: []`".to_owned());

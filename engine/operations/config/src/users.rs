@@ -142,6 +142,7 @@ impl User {
 }
 
 /// Formats a hash as hexadecimal.
+#[doc(hidden)]
 pub fn hex_of(hash: &TokenHash) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -199,6 +200,7 @@ fn certificate_name(name: &str) -> Result<Box<str>, String> {
 }
 
 /// Validates a user name. The error message is intended for the operator.
+#[doc(hidden)]
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-@".contains(&byte);
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {

@@ -27,6 +27,7 @@ pub enum Span {
 }
 
 /// Latency histograms, each with its span. Several agents may record the same span.
+#[doc(hidden)]
 pub type Spans = Vec<(Span, Histogram)>;
 
 /// The origin of a datagram's receive timestamp.

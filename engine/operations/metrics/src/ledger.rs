@@ -272,6 +272,7 @@ pub struct Ledger {
 }
 
 /// Sums counters across all agents.
+#[doc(hidden)]
 pub struct Totals<'a>(pub &'a [std::sync::Arc<CounterBlock>]);
 
 impl Totals<'_> {
