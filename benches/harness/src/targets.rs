@@ -38,6 +38,7 @@ pub const TARGETS: &[Target] = &[
     ("e2e/job_lookup", "process time", AtMost(0.5, "nfacctd")),
     ("core/single_events", "all", AtMost(1.5, "plain loop")),
     ("core/inputs", "all", AtMost(1.7, "plain loop")),
+    ("core/pktgen", "instructions, all", AtMost(1.15, "native frames")),
     ("core/shards_single", "throughput", AtLeast(1.7, "one thread")),
     ("core/shards_packed", "throughput", AtLeast(1.7, "one thread")),
     ("core/shards_ids", "throughput", AtLeast(1.5, "one thread")),
