@@ -165,7 +165,9 @@ impl NicSetup {
         let found = self.find_devices();
         let mut kept = Kept::default();
         for index in 0..self.keeper.devices.len() {
-            let found = found.iter().find(|found| found.name == self.keeper.devices[index].interface.name);
+            // The configured name may be an alternative one, which outlasts a change of the main name.
+            let name = &self.keeper.devices[index].interface.name;
+            let found = found.iter().find(|found| !self.keeper.has_members || found.name == *name);
             kept.is_back |= self.keep_device(index, found, &mut restore, now);
         }
         self.collect_modes();
@@ -185,7 +187,7 @@ impl NicSetup {
 
     /// Queries the interface, and returns the devices on which it now receives.
     fn find_devices(&mut self) -> Vec<Interface> {
-        let Ok(found) = Interface::named(&self.interface.name) else { return Vec::new() };
+        let Ok(found) = Interface::named(&self.keeper.options.interface) else { return Vec::new() };
         if found.index != self.interface.index {
             match NetWatch::new(found.index) {
                 Ok(watch) => self.watch = watch,
