@@ -151,7 +151,13 @@ impl Router {
         let link = &mut self.links[index];
         let pin_limit = backlog.pin_limit + u32::from(is_critical) * backlog.pin_limit.div_ceil(4);
         let is_closing = backlog.draining_since.is_some() && link.sequence() - link.consumed() >= DRAINING_RING_EVENTS;
-        if is_closing || !link.has_room(priority) || link.pins(backlog.spec.pool.index()) > pin_limit {
+        // Spilled events count too. Otherwise, nothing would be served until the worker had finished all of them.
+        let spill = match &self.replicated {
+            Some(lane) if lane.link == index => lane.spill.pool(),
+            _ => self.spill[link.class() as usize].pool(),
+        };
+        let spilled = link.pins(spill.index()).min(spill.slots() as u32) * backlog.pin_limit / spill.slots() as u32;
+        if is_closing || !link.has_room(priority) || link.pins(backlog.spec.pool.index()) + spilled > pin_limit {
             return None;
         }
         backlog.queues[queue].prepare_pop(&mut backlog.spec.pool)?;
