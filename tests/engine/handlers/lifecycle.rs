@@ -61,6 +61,26 @@ fn a_takeover_waits_for_the_queue_and_keeps_the_backoff() {
     assert!(matches!(CALLS.lock().unwrap()[..], [_, last] if last - began >= Duration::from_millis(190)));
 }
 
+#[test]
+fn a_takeover_waits_for_open_windows() {
+    static IS_STUCK: AtomicBool = AtomicBool::new(true);
+    let topics = "topics: [{name: in, class: batch, window: {max_events: 9, max_ms: 30000}}]";
+    let engine = start(&format!("drain: {{timeout_ms: 600}}\n{topics}"), || {
+        handler_fn(|_, _| {
+            eventually(|| !IS_STUCK.load(Relaxed));
+            Outcome::Done
+        })
+    });
+    let control = engine.control();
+    let sender = eventstream_client::UdpPublisher::new(&format!("127.0.0.1:{}", control.ports().udp)).unwrap();
+    sender.publish(Message::new("in", "")).and_then(|()| sender.flush()).unwrap();
+    eventually(|| control.wait_for_takeover().is_some());
+    IS_STUCK.store(false, Relaxed);
+    eventually(|| control.wait_for_takeover().is_none());
+    let ledger = engine.drain().ledger;
+    assert!(ledger.balanced && ledger.events.accepted == 1, "{ledger:#?}");
+}
+
 /// The calls of each node's handlers, and the ticks of its worker for replicated topics.
 static HANDLED: [AtomicUsize; 2] = [const { AtomicUsize::new(0) }; 2];
 static TICKS: [AtomicUsize; 2] = [const { AtomicUsize::new(0) }; 2];

@@ -1,7 +1,7 @@
 //! The retry queue. Holds copies of events that are waiting for another attempt, and of later events on strictly
 //! ordered topics.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use eventstream_core::dedup::ClaimToken;
 use eventstream_core::memory::{Event, Frames};
@@ -61,6 +61,12 @@ pub struct RetryTimes {
     pub last_due_ns: AtomicU64,
     /// The time until which a drain keeps the backoff. Set by a restart, and zero in a shutdown.
     pub deadline_ns: AtomicU64,
+    /// Whether events wait behind a strictly ordered one. Set by the worker.
+    pub holds_back: AtomicBool,
+    /// Whether the worker has window memory.
+    pub has_windows: AtomicBool,
+    /// Set by a takeover, and cleared by the worker once it has handled all open windows.
+    pub closes_windows: AtomicBool,
 }
 
 /// An event in the retry queue.

@@ -61,7 +61,7 @@ impl<H> Worker<H> {
             replicated: None,
             outbox: Outbox::closed().into(),
             tick_ns: Nanos::MAX,
-            retry_times: Arc::default(),
+            retry_times: Arc::new(RetryTimes { has_windows: spec.windows.is_some().into(), ..RetryTimes::default() }),
             own_address: None,
             held: Arc::default(),
             lag_ns: Arc::default(),

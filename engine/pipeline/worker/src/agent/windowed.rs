@@ -2,6 +2,7 @@
 //! unit.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
 
 use eventstream_core::dedup::ClaimToken;
 use eventstream_core::fault::{self, Stage};
@@ -84,6 +85,7 @@ impl<H: Handler> Worker<H> {
     pub(super) fn run_windows(&mut self, now: Nanos) -> usize {
         let draining = self.spec.state.get() == State::Draining;
         let skips_backoff = draining && self.skips_backoff(now);
+        let closes_all = self.retry_times.closes_windows.load(Ordering::Relaxed);
         let (mut work, began) = (0, self.spec.clock.now());
         // Use the same time budget as for bursts, so that other agents are not starved.
         while work < BURST * BURSTS && self.spec.clock.now().saturating_sub(began) <= CYCLE_NS {
@@ -96,13 +98,16 @@ impl<H: Handler> Worker<H> {
                 }
                 continue;
             }
-            let (open, cause) = match draining {
+            let (open, cause) = match draining || closes_all {
                 true => (windows.next_open(), Cause::Drain),
                 false => (windows.next_due_open(now), Cause::Time),
             };
             let Some(window) = open else { break };
             work += windows.count(window).max(1) as usize;
             self.close_window(window, cause, now);
+        }
+        if closes_all && self.spec.windows.iter().all(|all| all.next_open().is_none() && !all.has_interrupted()) {
+            self.retry_times.closes_windows.store(false, Ordering::Relaxed);
         }
         work
     }

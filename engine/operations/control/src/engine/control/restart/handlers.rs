@@ -28,14 +28,23 @@ pub(super) fn takeover_obstacle(plane: &ControlPlane) -> Option<String> {
     let share = observation.div_duration_f64(allowance(timeout));
     let goal = |queue: &QueueGauge| queue.completed() + ((queue.waiting)() as f64 * share).ceil() as u64;
     let mut slow: Vec<_> = gauges.queues.iter().chain(&plane.observers.forwarding).map(|it| (it, goal(it))).collect();
+    // The time that a window takes is known only once it has been handled.
+    for times in &gauges.retries {
+        times.closes_windows.store(times.has_windows.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+    plane.lock().pipeline.runners.wake();
+    let mut holding: Vec<_> = gauges.retries.iter().collect();
     wait_until(observation, || {
+        holding.retain(|it| it.closes_windows.load(Ordering::Relaxed) || it.holds_back.load(Ordering::Relaxed));
         slow.retain(|(queue, goal)| queue.completed() < *goal && (queue.waiting)() > 0);
-        slow.is_empty()
+        slow.is_empty() && holding.is_empty()
     });
+    holding.iter().for_each(|times| times.closes_windows.store(false, Ordering::Relaxed));
     let retries_fit =
         || gauges.retries.iter().all(|times| times.last_due_ns.load(Ordering::Relaxed) <= deadline_ns(plane, timeout));
     let work = match slow.first() {
         Some((queue, _)) => format!("the {} events that wait for {}", (queue.waiting)(), queue.name),
+        None if !holding.is_empty() => "the events in windows or behind a retry".to_owned(),
         None if wait_until(observation, retries_fit) => return None,
         None => "its handler's retries".to_owned(),
     };
