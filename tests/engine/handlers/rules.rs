@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use eventstream::engine::{Control, LetterFilter, ReplayOrder};
 use eventstream::metrics::MalformedReason::{ReservedTopic, TopicEmpty, TopicWildcard};
-use eventstream::publish::Status;
+use eventstream::publish::{Message, Status};
 use eventstream::subscribe::{Events, Item, Subscription};
 use eventstream::worker::{EmitError, EventView, HandlerContext, Outcome, handler_fn};
 use eventstream_tests::client::WAIT_TIMEOUT;
@@ -139,4 +139,19 @@ fn every_event_has_its_space_while_the_log_is_behind() {
         let ledger = engine.drain().ledger;
         assert!(ledger.balanced && ledger.events.emitted == 2 * count as u64, "{ledger:#?}");
     }
+}
+
+#[test]
+fn a_large_event_waits_behind_a_window_whose_output_fills_the_log() {
+    let (dir, topic) = (DataDir::new(), "class: batch, order: strict, window: {max_events: 1000, max_ms: 1000}");
+    let engine = start(&format!("{}topics: [{{name: in, {topic}}}]", dir.storage("")), || {
+        handler_fn(|_, context| (0..100).try_for_each(|_| context.emit("out", [b' '; 100])).into())
+    });
+    let publisher = engine.control().publisher().unwrap();
+    for length in [1; 499].into_iter().chain([70_000]) {
+        let _receipt = publisher.publish(Message::new("in", "x".repeat(length))).unwrap();
+    }
+    publisher.flush().unwrap();
+    let ledger = engine.drain().ledger;
+    assert!(ledger.balanced && (ledger.dlq.held, ledger.events.emitted) == (0, 50_000), "{ledger:#?}");
 }

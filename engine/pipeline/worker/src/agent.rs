@@ -299,6 +299,9 @@ impl<H: Handler> Worker<H> {
         if count == 0 {
             return 0;
         }
+        if self.spec.windows.is_some() && self.logged.is_some() && self.outbox.get_mut().frames.is_allocated() {
+            count = self.make_window_room(ring, count, now);
+        }
         if !self.can_emit() || self.spec.windows.as_ref().is_some_and(Windows::has_interrupted) {
             // Further events would only fill the worker's memory, so they wait in the ring.
             self.logged.iter_mut().for_each(Logged::report_if_full);

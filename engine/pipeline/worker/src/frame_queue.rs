@@ -20,6 +20,10 @@ impl FrameQueue {
         self.front == self.bytes.len()
     }
 
+    pub fn is_allocated(&self) -> bool {
+        self.bytes.capacity() > 0
+    }
+
     /// Returns the position of the next frame to be pushed.
     #[inline]
     pub fn end(&self) -> usize {

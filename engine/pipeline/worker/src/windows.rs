@@ -167,6 +167,15 @@ impl Windows {
         self.spill.can_hold(event)
     }
 
+    /// Returns how many of these events are sure to fit, even if each needs a slot and a window of its own.
+    pub(super) fn fits<'a>(&mut self, events: impl Iterator<Item = &'a Event>) -> usize {
+        if self.pool().free() < self.pool().slots() / 2 {
+            self.spill.housekeeping();
+        }
+        let mut room = 0..self.pool().free().min(self.free_windows.len()).min(self.entries.len() - 1 - self.held);
+        events.take_while(|event| !self.gathers(event.topic()) || self.can_hold(event) && room.next().is_some()).count()
+    }
+
     /// Copies an event into its topic's window, and reports whether the window is now full.
     ///
     /// If there is no capacity, gives the deduplication token back as the error. The caller always keeps the original

@@ -49,6 +49,27 @@ impl<H: Handler> Worker<H> {
         self.handle_in_place(event, token, now);
     }
 
+    /// Closes windows until the next event fits, and returns the size of the burst. This precedes the burst, because
+    /// a window's output can fill the log's feed, and the event must then wait in its ring.
+    #[inline(never)]
+    pub(super) fn make_window_room(&mut self, ring: usize, count: usize, now: Nanos) -> usize {
+        while self.can_emit()
+            && let Some(windows) = self.spec.windows.as_mut().filter(|windows| !windows.has_interrupted())
+        {
+            let events = &self.spec.rings[ring];
+            let fitting = windows.fits(events.peek(0..count));
+            let (window, cause) = match events.peek(0..1).next().filter(|_| fitting == 0) {
+                None => return fitting,
+                Some(event) if windows.can_hold(event) => (windows.next_open(), Cause::Memory),
+                Some(event) => (windows.outgrown_by(event, &self.spec.frames), Cause::Bytes),
+            };
+            let Some(window) = window else { return 1 };
+            self.close_window(window, cause, now);
+            self.releaser.flush();
+        }
+        0
+    }
+
     /// Handles an event that does not fit in window memory as a one-event window, without copying it.
     #[cold]
     fn handle_in_place(&mut self, event: Event, token: Option<ClaimToken>, now: Nanos) {
