@@ -27,6 +27,8 @@ struct Unsettled {
     count: u32,
     token: Option<ClaimToken>,
     request: Option<AckRequest>,
+    /// Whether a tick has emitted these events, so that nobody resends them.
+    is_tick: bool,
 }
 
 impl Unsettled {
@@ -116,7 +118,7 @@ impl Logged {
         }
         self.producer.append(body, None);
         self.report_ordinal(origin);
-        self.push(Unsettled { count: 1, token: None, request: None });
+        self.push(Unsettled { count: 1, token: None, request: None, is_tick: origin == FROM_TICK });
     }
 
     /// Appends an event that may follow emitted ones.
@@ -163,7 +165,7 @@ impl Logged {
             self.progress.set_awaited(self.progress.appended(), true);
         }
         self.producer.append(body, request.as_ref().and_then(AckRequest::replayed));
-        self.push(Unsettled { count: 1, token, request });
+        self.push(Unsettled { count: 1, token, request, is_tick: false });
     }
 
     /// Appends events that have neither a deduplication claim nor an ack request.
@@ -174,14 +176,14 @@ impl Logged {
             self.producer.append(body, None);
             count += 1;
         }
-        self.push(Unsettled { count, token: None, request: None });
+        self.push(Unsettled { count, token: None, request: None, is_tick: false });
     }
 
     #[inline]
     fn push(&mut self, new: Unsettled) {
         self.count += new.count as usize;
         match self.unsettled.back_mut() {
-            Some(last) if last.is_bare() && new.is_bare() => last.count += new.count,
+            Some(last) if last.is_bare() && new.is_bare() && last.is_tick == new.is_tick => last.count += new.count,
             _ => self.unsettled.push_back(new),
         }
     }
@@ -214,7 +216,7 @@ impl Logged {
             return self.unsettled.pop_front();
         }
         next.count -= taken;
-        Some(Unsettled { count: taken, token: None, request: None })
+        Some(Unsettled { count: taken, token: None, request: None, is_tick: next.is_tick })
     }
 }
 
@@ -258,6 +260,9 @@ impl<H: Handler> Worker<H> {
     /// to the next leader.
     #[cold]
     fn returned(&mut self, ended: Unsettled) {
+        if ended.is_tick {
+            return self.lost(ended, LostReason::LogRefused);
+        }
         self.counters.add(Counter::EVENTS_RETURNED, ended.count.into());
         if let Some(request) = ended.request {
             self.acks.acknowledge(request, AckStatus::RETURNED);
