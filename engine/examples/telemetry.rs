@@ -22,14 +22,14 @@ use std::time::Duration;
 use eventstream::publish::{Message, Publisher, Status};
 use eventstream::worker::{EventView, Handler, HandlerContext, Outcome};
 
-const SILENCE_NS: u64 = 5_000_000_000;
+const SILENCE_TICKS: u64 = 5;
 
 #[derive(Default)]
 struct Device {
     count: u64,
     is_silent: bool,
-    /// The time of the last reading, or of this run's first tick.
-    seen_ns: Option<u64>,
+    /// The ticks since the last reading. Unlike the clock, they stop while the engine is paused or stalled.
+    ticks: u64,
 }
 
 #[derive(Default)]
@@ -51,7 +51,7 @@ impl Handler for Telemetry {
         }
         // The engine discards the output of a rejected event, but cannot undo a change of state.
         if emitted.is_ok() {
-            *device = Device { count: device.count + 1, is_silent: false, seen_ns: Some(context.now_ns()) };
+            *device = Device { count: device.count + 1, is_silent: false, ticks: 0 };
         }
         emitted.into()
     }
@@ -62,7 +62,8 @@ impl Handler for Telemetry {
 
     fn handle_tick(&mut self, context: &mut HandlerContext<'_>) {
         for (name, device) in self.devices.iter_mut().filter(|(_, device)| !device.is_silent) {
-            if context.now_ns() >= *device.seen_ns.get_or_insert(context.now_ns()) + SILENCE_NS {
+            device.ticks += 1;
+            if device.ticks > SILENCE_TICKS {
                 // If this tick has used up its space, the next one raises the alarm.
                 device.is_silent = context.emit(&format!("alarm/{name}"), "silent").is_ok();
             }
@@ -82,7 +83,7 @@ impl Telemetry {
             let [count, is_silent, name] = entry.splitn(3, ' ').collect::<Vec<_>>()[..] else {
                 return Err(format!("{} is corrupt", file.display()).into());
             };
-            devices.insert(name.into(), Device { count: count.parse()?, is_silent: is_silent.parse()?, seen_ns: None });
+            devices.insert(name.into(), Device { count: count.parse()?, is_silent: is_silent.parse()?, ticks: 0 });
         }
         Ok(Self { devices, file: Some(file) })
     }

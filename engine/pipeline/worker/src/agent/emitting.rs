@@ -7,7 +7,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use eventstream_core::runtime::State;
 use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::Counter;
 
@@ -34,7 +33,7 @@ impl<H: Handler> Worker<H> {
             self.tick_ns = now + TICK_NS_MIN;
             return 0;
         }
-        let is_wanted = self.spec.state.get() != State::Draining && !self.is_follower();
+        let is_wanted = self.spec.state.get().takes_in() && !self.is_follower();
         if is_wanted {
             let (handler, outbox) = (&mut self.spec.handler, self.outbox.get_mut());
             let start = outbox.begin(now);
