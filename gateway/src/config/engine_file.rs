@@ -20,6 +20,8 @@ pub struct Origin {
     pub is_in_cluster: bool,
     /// The reason why its settings are invalid. It may then have only a name, a group and a filter.
     pub error: Option<String>,
+    /// A bridge in the same file with the same group, but another filter.
+    pub rival: Option<String>,
 }
 
 impl Origin {
@@ -83,12 +85,20 @@ impl Config {
         Ok(config)
     }
 
-    /// Stops bridges that would take one position from each other, and move it past each other's events.
-    fn fail_conflicting_bridges(&mut self) {
+    /// Finds bridges that would take one position from each other, and move it past each other's events.
+    pub(super) fn find_rivals(&mut self) {
         let all = self.bridges.clone();
         for bridge in &mut self.bridges {
             let shares = |it: &&Bridge| (it.group(), it.is_exclusive()) == (bridge.group(), bridge.is_exclusive());
-            if let Some(Bridge { name, .. }) = all.iter().filter(shares).find(|other| other.filter != bridge.filter) {
+            let rival = all.iter().filter(shares).find(|other| other.filter != bridge.filter);
+            bridge.origin.rival = rival.map(|it| it.name.clone());
+        }
+    }
+
+    fn fail_conflicting_bridges(&mut self) {
+        self.find_rivals();
+        for bridge in &mut self.bridges {
+            if let Some(name) = &bridge.origin.rival {
                 let error = format!("bridge {name} has the same group, but another filter; give each its own `group`");
                 bridge.origin.error.get_or_insert(error);
             }

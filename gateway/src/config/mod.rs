@@ -236,12 +236,10 @@ impl Bridge {
             From::Earliest => Start::Earliest,
             From::Latest => Start::Latest,
         };
-        let subscription = self
-            .selection(filters_in_gateway)
-            .start(start)
-            .max_in_flight(self.in_flight() as u32)
-            .with_runs()
-            .bridge(claim);
+        let subscription =
+            self.selection(filters_in_gateway).start(start).max_in_flight(self.in_flight() as u32).with_runs();
+        // Without the claim, the engine refuses the second filter, instead of taking it for an edit.
+        let subscription = if self.origin.rival.is_some() { subscription } else { subscription.bridge(claim) };
         let subscription = subscription.hold_ms((self.batch().wait + self.target.hold_time()).as_millis() as u64);
         let subscription = match self.is_exclusive() {
             true => subscription.durable(self.group()),
@@ -381,7 +379,9 @@ impl Config {
     }
 
     pub fn parse(text: &str) -> Result<Self, String> {
-        from_yaml(text).and_then(Self::complete)
+        let mut config = from_yaml(text).and_then(Self::complete)?;
+        config.find_rivals();
+        Ok(config)
     }
 
     fn complete((config, yaml_warnings): (Self, Vec<String>)) -> Result<Self, String> {

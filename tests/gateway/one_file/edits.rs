@@ -27,6 +27,8 @@ const TOPICS: [&str; 3] = ["b/x", "a/y", "a/x"];
 #[derive(Clone, Copy, Debug)]
 enum Edit {
     Filter,
+    /// A new filter with an unknown stream, which is then undone.
+    Typo,
     Where,
     Target,
     Rename,
@@ -46,6 +48,7 @@ struct Bridge {
     name: String,
     group: Option<String>,
     filter_index: usize,
+    stream: Option<&'static str>,
     has_where: bool,
     /// The last one is the current target.
     files: Vec<PathBuf>,
@@ -60,6 +63,7 @@ impl Bridge {
         let (filter, batch) = (FILTERS[self.filter_index], json!({"wait_ms": 5}));
         let mut all =
             json!({"name": self.name, "group": self.group, "filter": filter, "batch": batch, "target": target});
+        all["stream"] = self.stream.into();
         if self.has_where {
             all["where"] = "level > 0".into();
         }
@@ -153,7 +157,7 @@ fn send_load(port: u16, is_done: &AtomicBool) {
 
 /// Makes the edits. Returns the bridges that were removed.
 fn edit(job: &mut Job, random: &mut fastrand::Rng) -> Vec<Bridge> {
-    let mut edits = [Edit::Filter, Edit::Filter, Edit::Where, Edit::Target, Edit::Rename, Edit::Add, Edit::Remove];
+    let mut edits = [Edit::Filter, Edit::Typo, Edit::Where, Edit::Target, Edit::Rename, Edit::Add, Edit::Remove];
     let (ways, mut removed) = ([Way::Reload, Way::Restart, Way::Takeover], Vec::new());
     let rounds = if std::env::var_os("EVENTSTREAM_TEST_FULL").is_some() { 6 } else { 1 };
     random.shuffle(&mut edits);
@@ -165,6 +169,13 @@ fn edit(job: &mut Job, random: &mut fastrand::Rng) -> Vec<Bridge> {
         eprintln!("{name}: {edit:?} by {way:?}: {}", bridge.settings());
         match edit {
             Edit::Filter => bridge.filter_index = filter_index,
+            Edit::Typo => {
+                let correct = std::mem::replace(&mut bridge.filter_index, filter_index);
+                bridge.stream = Some("defualt");
+                job.apply(Way::Reload);
+                job.engine().wait_until("the refusal", |it| it["bridges"].to_string().contains("defualt"));
+                (job.bridges[index].filter_index, job.bridges[index].stream) = (correct, None);
+            }
             Edit::Where => bridge.has_where ^= true,
             Edit::Target => bridge.files.push(file),
             Edit::Add => job.bridges.push(Bridge { name, filter_index, files: vec![file], ..Bridge::default() }),

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::{Child, Command};
 
-use eventstream_bridging::{EngineSettings, GatewayProcess, Request, Review};
+use eventstream_bridging::{BridgeOutline, EngineSettings, GatewayProcess, Request, Review};
 use eventstream_config::{Config, LogFormat, load_users};
 use eventstream_server::publish::own_address;
 
@@ -44,4 +44,9 @@ pub fn warnings(config: &Config, path: &Path, review: &Review) -> Vec<String> {
     let feeds = Feed::all(config);
     let own = review.bridges.iter().flat_map(|bridge| fields::warnings(config, &feeds, bridge));
     review.warnings.iter().cloned().chain(own).map(|warning| format!("{}: {warning}", path.display())).collect()
+}
+
+/// Returns the warning for a bridge whose filter matches no known topic.
+pub fn unfed_warning(config: &Config, bridge: &BridgeOutline) -> Option<String> {
+    fields::warnings(config, &Feed::all(config), bridge).into_iter().find(|warning| warning.contains(fields::UNFED))
 }

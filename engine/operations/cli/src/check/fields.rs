@@ -10,6 +10,7 @@ use eventstream_storage::TopicFilter;
 
 use super::feeds::Feed;
 
+pub const UNFED: &str = "filter: no input feeds";
 /// The name in a bridge for each field of the syslog decoder.
 const WITHOUT_DECODER: [(&str, &str); 7] = [
     ("source", "syslog.source"),
@@ -36,7 +37,7 @@ pub fn warnings(config: &Config, all: &[Feed<'_>], bridge: &BridgeOutline) -> Ve
         topics.dedup();
         let topics = if topics.is_empty() { "none".to_owned() } else { topics.join(", ") };
         return vec![format!(
-            "bridge {name}: filter: no input feeds `{filter}`; the stored topics are: {topics}. If clients publish its \
+            "bridge {name}: {UNFED} `{filter}`; the stored topics are: {topics}. If clients publish its \
              events, list one of their topics under `topics`"
         )];
     }

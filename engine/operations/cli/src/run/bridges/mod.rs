@@ -36,7 +36,7 @@ use self::gateway::{Gateway, STEP_INTERVAL};
 use self::roster::{Roster, RosterEntry};
 use self::service::ServiceGateway;
 use super::LOG_TARGET;
-use crate::check::bridges::{request, review, warnings};
+use crate::check::bridges::{request, review, unfed_warning, warnings};
 
 const NOTICE_VARIABLE: &str = "EVENTSTREAM_BRIDGES_NOTICE";
 /// Time between attempts to write the roster or the notice.
@@ -136,6 +136,7 @@ impl Bridges {
                 mistake.filter(|_| is_changed).cloned().map_or(Ok(()), Err)?;
             }
         }
+        reviewed.iter().try_for_each(|review| supervisor.protect_backlogs(&running, &config, review))?;
         let is_unchecked =
             request.is_some() && !has_checked && (supervisor.gateway.is_expected() || reviewed.is_none());
         let mut restart_keys = control.reload_from_file(config).map_err(|error| error.to_string())?;
@@ -181,6 +182,22 @@ impl BridgeSupervisor {
         }))
     }
 
+    /// Refuses a filter that looks mistyped for a bridge that is behind, because it would skip the whole backlog.
+    fn protect_backlogs(&self, running: &Config, config: &Config, review: &Review) -> Result<(), String> {
+        let behind = self.reported.iter().filter(|it| matches!(&*it.state.state, "failing" | "down"));
+        for OwnBridge { group, .. } in behind {
+            if let [Some(old), Some(new)] =
+                [&self.review, review].map(|all| all.bridges.iter().find(|it| it.group == *group))
+                && old.filter != new.filter
+                && unfed_warning(running, old).is_none()
+                && let Some(warning) = unfed_warning(config, new)
+            {
+                return Err(format!("{warning}. The new filter would skip the events that wait for the target"));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the groups of text files that a child process would not be a member of.
     fn missing_groups(&self) -> Vec<Gid> {
         let (own, needed) =
@@ -217,10 +234,13 @@ impl BridgeSupervisor {
             (control.config(), self.accepted.clone().unwrap_or_default());
         let written = Roster::of(&text.unwrap_or_default(), time_ns);
         let previous = self.roster.take().or_else(|| Roster::load(config.storage.directory.as_ref()?));
-        let roster = written.after(&previous.clone().unwrap_or_else(|| {
+        let mut roster = written.after(&previous.clone().unwrap_or_else(|| {
             let names = control.names().filter(|_| !written.0.is_empty());
             written.guess_previous(&names.and_then(|names| names.list().ok()).unwrap_or_default())
         }));
+        if let Some(previous) = previous.as_ref().filter(|previous| **previous != roster) {
+            roster.keep_unapplied(previous, &control.names().and_then(|names| names.list().ok()).unwrap_or_default());
+        }
         self.is_roster_unsaved |= roster != previous.unwrap_or_default();
         self.warnings = warnings(&config, &path, &self.review);
         for RosterEntry { plan, .. } in &self.roster.insert(roster).0 {

@@ -87,6 +87,20 @@ impl Roster {
         self.0.iter().find(|entry| entry.group == group)
     }
 
+    /// Dates a new filter from the previous edit, if that never reached the stored position.
+    pub fn keep_unapplied(&mut self, previous: &Self, stored: &[Listed]) {
+        for RosterEntry { plan, group, filter, .. } in &mut self.0 {
+            if let Some(old) = previous.find(group)
+                && let Some(former) = &old.plan.former_filter
+                && *former != old.filter
+                && *former != *filter
+                && stored.iter().any(|it| it.name == *group && it.filter == *former)
+            {
+                (plan.since_ns, plan.former_filter) = (old.plan.since_ns, Some(former.clone()));
+            }
+        }
+    }
+
     /// Completes the plans, given the `previous` bridges.
     pub fn after(&self, previous: &Self) -> Self {
         let is_removed = |old: &&RosterEntry| self.find(&old.group).is_none();

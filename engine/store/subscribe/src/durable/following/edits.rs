@@ -44,6 +44,10 @@ impl DurableConsumers {
         now: Nanos,
     ) -> Result<(), Refusal> {
         let (Joining { asked, streams, .. }, kind) = (joining, joining.kind());
+        if asked.stream.as_ref().is_some_and(|stream| streams.find(stream).is_none()) {
+            // The join fails, and must leave the position as it is.
+            return Ok(());
+        }
         let found = [kind, NameKind::Group, NameKind::Durable].into_iter().find_map(|kind| self.known(joining, kind));
         let Some(id) = found.filter(|id| self.may_edit(*id, joining)) else { return Ok(()) };
         let (old, condition) = (&self.consumers[&id], asked.payload_filter.as_deref());
@@ -98,11 +102,15 @@ impl DurableConsumers {
         let consumer @ Consumer { owner, filter, stream, .. } = &self.consumers[&id];
         let fits = match consumer.is_shared {
             true => joining.wanted_streams().iter().all(|wanted| wanted == stream),
-            false => self.is_of_bridge(consumer),
+            false => self.parts(id).iter().any(|part| self.is_of_bridge(&self.consumers[part])),
         };
         fits && consumer.pending.members().is_empty()
             && (consumer.classes, consumer.by_topic) == (joining.classes, joining.options.by_topic)
-            && joining.user.is_none_or(|user| owner.as_deref() == Some(user.name()) || user.may_subscribe(filter))
+            && joining.user.is_none_or(|user| {
+                // Only the engine's own gateway gets here with a reserved group.
+                owner.as_deref().map_or(self.holders.is_reserved(&consumer.name), |owner| owner == user.name())
+                    || user.may_subscribe(filter)
+            })
     }
 
     /// Returns whether the consumer would receive new records from other streams than the requested ones.
