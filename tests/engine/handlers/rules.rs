@@ -149,7 +149,7 @@ fn a_large_event_waits_behind_a_window_whose_output_fills_the_log() {
     });
     let publisher = engine.control().publisher().unwrap();
     for length in [1; 499].into_iter().chain([70_000]) {
-        let _receipt = publisher.publish(Message::new("in", "x".repeat(length))).unwrap();
+        let _receipt = publisher.publish(Message::new("in", &"x".repeat(length))).unwrap();
     }
     publisher.flush().unwrap();
     let ledger = engine.drain().ledger;
