@@ -9,6 +9,7 @@ use rustix::thread::{CapabilitySet, Pid, capabilities, gettid};
 
 use super::Privileges;
 
+const LOG_TARGET: &str = "eventstream::run";
 /// The usual size of a main thread's stack.
 const STACK_BYTES: usize = 8 << 20;
 
@@ -31,7 +32,7 @@ impl Privileges {
     pub fn confine(self: &Arc<Self>, handlers: SharedHandlers) -> SharedHandlers {
         if self.earlier_thread_count > 0 {
             tracing::warn!(
-                target: "eventstream::run", threads = self.earlier_thread_count,
+                target: LOG_TARGET, threads = self.earlier_thread_count,
                 "threads that were started before `run_cli` keep their capabilities; start them in the handler factory"
             );
         }

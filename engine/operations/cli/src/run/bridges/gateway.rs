@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use eventstream_bridging::{BridgeState, Link, Message, Request, Review};
 use eventstream_control::engine::Control;
 
+use super::LOG_TARGET;
 use super::child::{ChildGateway, STOP_TIMEOUT};
 use super::service::ServiceGateway;
-use crate::run::LOG_TARGET;
 
 pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,7 +12,7 @@ use eventstream_subscribe::Listed;
 use eventstream_text::yaml::{Node, Value};
 use serde::{Deserialize, Serialize};
 
-use crate::run::LOG_TARGET;
+use super::LOG_TARGET;
 
 const FILE: &str = "bridge-roster";
 

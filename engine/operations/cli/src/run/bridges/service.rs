@@ -11,7 +11,7 @@ use eventstream_bridging::{Link, Notice, Request};
 use nix::unistd::{User, geteuid};
 use rustix::net::sockopt::socket_peercred;
 
-use crate::run::LOG_TARGET;
+use super::LOG_TARGET;
 
 const SERVICE_USER: &str = "eventstream-gateway";
 
