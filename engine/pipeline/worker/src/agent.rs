@@ -441,8 +441,7 @@ impl<H: Handler> Agent for Worker<H> {
         if let Some(windows) = &mut self.spec.windows {
             windows.housekeeping();
         }
-        let holds_back = self.spec.retries.as_ref().is_some_and(|retries| retries.holds_back() && retries.len() > 1);
-        self.retry_times.holds_back.store(holds_back, Ordering::Relaxed);
+        self.report_backlogs();
         let last_due_ns = self.retry_schedules().map(|schedule| schedule.last_due_ns).max();
         self.retry_times.last_due_ns.store(last_due_ns.unwrap_or(0), Ordering::Relaxed);
         if let Some(claimer) = &mut self.spec.claimer {

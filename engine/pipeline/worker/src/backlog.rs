@@ -19,6 +19,8 @@ struct Link {
     next: u32,
     /// The last item with the same key. Only valid in the first item.
     last: u32,
+    /// The backlog's round when the item was added.
+    round: u32,
 }
 
 /// A preallocated retry queue that finds the next due item in logarithmic time.
@@ -31,22 +33,36 @@ pub(super) struct Backlog<T> {
     deadlines: Deadlines,
     /// The first item for each key.
     heads: KeyIndex,
+    round: u32,
+    /// The number of items from earlier rounds.
+    older: usize,
 }
 
 impl<T> Backlog<T> {
     pub(super) fn new(capacity: usize) -> Self {
         Self {
             waiting: (0..capacity).map(|_| None).collect(),
-            links: vec![Link { key: None, next: NONE, last: NONE }; capacity].into(),
+            links: vec![Link { key: None, next: NONE, last: NONE, round: 0 }; capacity].into(),
             free: (0..capacity as u32).rev().collect(),
             deadlines: Deadlines::new(capacity),
             heads: KeyIndex::new(capacity),
+            round: 0,
+            older: 0,
         }
     }
 
     /// Returns the number of items that are waiting or being retried.
     pub(super) fn len(&self) -> usize {
         self.waiting.len() - self.free.len()
+    }
+
+    /// Starts a round, which lasts until the current items have completed.
+    pub(super) fn start_round(&mut self) {
+        (self.round, self.older) = (self.round.wrapping_add(1), self.len());
+    }
+
+    pub(super) fn is_round_over(&self) -> bool {
+        self.older == 0
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -74,7 +90,7 @@ impl<T> Backlog<T> {
     pub(super) fn push(&mut self, key: Option<u32>, item: T, due_ns: Nanos) -> Result<(), T> {
         let Some(place) = self.free.pop() else { return Err(item) };
         self.waiting[place as usize] = Some(item);
-        self.links[place as usize] = Link { key, next: NONE, last: place };
+        self.links[place as usize] = Link { key, next: NONE, last: place, round: self.round };
         match key.and_then(|key| self.heads.find(key)) {
             Some(first) => {
                 let before = std::mem::replace(&mut self.links[first as usize].last, place);
@@ -109,7 +125,8 @@ impl<T> Backlog<T> {
 
     /// Frees a completed item's slot, and makes the next item with the same key due immediately.
     pub(super) fn end(&mut self, BacklogSlot(place): BacklogSlot, now: Nanos) {
-        let Link { key, next, last } = self.links[place as usize];
+        let Link { key, next, last, round } = self.links[place as usize];
+        self.older -= usize::from(round != self.round);
         if let Some(key) = key {
             self.heads.remove(place);
             if next != NONE {

@@ -61,8 +61,10 @@ pub struct RetryTimes {
     pub last_due_ns: AtomicU64,
     /// The time until which a drain keeps the backoff. Set by a restart, and zero in a shutdown.
     pub deadline_ns: AtomicU64,
-    /// Whether events wait behind a strictly ordered one. Set by the worker.
+    /// Whether events in windows, or several others, wait for a retry or behind one. Set by the worker.
     pub holds_back: AtomicBool,
+    /// Once this has grown by two, all the events that waited have completed. Set by the worker.
+    pub rounds: AtomicU64,
     /// Whether the worker has window memory.
     pub has_windows: AtomicBool,
     /// Set by a takeover, and cleared by the worker once it has handled all open windows.
@@ -80,7 +82,7 @@ pub(super) struct RetryEntry {
 /// A bounded retry queue, owned by one worker.
 pub struct RetryQueue {
     pub(super) schedule: RetrySchedule,
-    waiting: Backlog<RetryEntry>,
+    pub(super) waiting: Backlog<RetryEntry>,
     spill: SpillPool,
 }
 

@@ -87,7 +87,7 @@ pub struct Windows {
     /// Deadlines of the open windows.
     closing: Deadlines,
     /// Windows waiting for a retry, followed by later windows of the same strictly ordered topic.
-    waiting: Backlog<u32>,
+    pub(super) waiting: Backlog<u32>,
     profiles: Arc<WindowProfiles>,
     pub(super) retry: RetrySchedule,
     held: usize,

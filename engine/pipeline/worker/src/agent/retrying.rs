@@ -10,7 +10,7 @@ use eventstream_core::runtime::clock::Nanos;
 use eventstream_metrics::{Counter, DeadLetterReason};
 
 use super::{FROM_INPUT, Worker, verdict_of};
-use crate::backlog::BacklogSlot;
+use crate::backlog::{Backlog, BacklogSlot};
 use crate::burst::Verdict;
 use crate::context::HandlerContext;
 use crate::handler::{EventView, Handler, Outcome};
@@ -53,6 +53,19 @@ impl<H: Handler> Worker<H> {
                 Verdict::Retry => self.retry(event, token, now),
                 verdict => self.end(event, token, verdict, now),
             },
+        }
+    }
+
+    /// Tells a takeover whether events wait, and whether they make progress.
+    pub(super) fn report_backlogs(&mut self) {
+        let events = self.spec.retries.as_mut().map(|retries| &mut retries.waiting);
+        let windows = self.spec.windows.as_mut().map(|windows| &mut windows.waiting);
+        let holds_back = events.iter().any(|all| all.len() > 1) || windows.iter().any(|all| all.len() > 0);
+        self.retry_times.holds_back.store(holds_back, Ordering::Relaxed);
+        if holds_back && events.iter().all(|all| all.is_round_over()) && windows.iter().all(|all| all.is_round_over()) {
+            events.into_iter().for_each(Backlog::start_round);
+            windows.into_iter().for_each(Backlog::start_round);
+            self.retry_times.rounds.fetch_add(1, Ordering::Relaxed);
         }
     }
 

@@ -128,7 +128,8 @@ impl<H: Handler> Worker<H> {
             self.close_window(window, cause, now);
         }
         if closes_all && self.spec.windows.iter().all(|all| all.next_open().is_none() && !all.has_interrupted()) {
-            self.retry_times.closes_windows.store(false, Ordering::Relaxed);
+            self.report_backlogs();
+            self.retry_times.closes_windows.store(false, Ordering::Release);
         }
         work
     }

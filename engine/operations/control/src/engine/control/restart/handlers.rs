@@ -33,13 +33,19 @@ pub(super) fn takeover_obstacle(plane: &ControlPlane) -> Option<String> {
         times.closes_windows.store(times.has_windows.load(Ordering::Relaxed), Ordering::Relaxed);
     }
     plane.lock().pipeline.runners.wake();
-    let mut holding: Vec<_> = gauges.retries.iter().collect();
+    let mut holding: Vec<_> = gauges.retries.iter().map(|it| (it, None::<u64>)).collect();
     wait_until(observation, || {
-        holding.retain(|it| it.closes_windows.load(Ordering::Relaxed) || it.holds_back.load(Ordering::Relaxed));
+        holding.retain_mut(|(it, goal)| {
+            if it.closes_windows.load(Ordering::Acquire) {
+                return true;
+            }
+            let rounds = it.rounds.load(Ordering::Relaxed);
+            it.holds_back.load(Ordering::Relaxed) && rounds < *goal.get_or_insert(rounds + 2)
+        });
         slow.retain(|(queue, goal)| queue.completed() < *goal && (queue.waiting)() > 0);
         slow.is_empty() && holding.is_empty()
     });
-    holding.iter().for_each(|times| times.closes_windows.store(false, Ordering::Relaxed));
+    holding.iter().for_each(|(times, _)| times.closes_windows.store(false, Ordering::Relaxed));
     let retries_fit =
         || gauges.retries.iter().all(|times| times.last_due_ns.load(Ordering::Relaxed) <= deadline_ns(plane, timeout));
     let work = match slow.first() {
