@@ -8,6 +8,7 @@
 //!
 //! The engine drops each packet's second copy. The handler restores the order, and requests what both feeds have lost
 //! from the server at `$REQUEST_SERVER`. After a restart, it requests the whole session, and emits its prices again.
+//! On an idle feed, that starts only after `dedup.window_ms`, because repeated heartbeats are dropped as copies.
 //! A message is the text `ORDER bid PRICE`, `ORDER ask PRICE` or `ORDER cancel`. Replace `apply` for your exchange.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
