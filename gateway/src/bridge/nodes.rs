@@ -62,6 +62,7 @@ impl Launcher {
         if self.config.origin.holder.is_none() {
             return self.start_reader(None, None);
         }
+        lock(&self.merger).reset_connections();
         let nodes = self.engine.nodes();
         let logs: &[_] = match self.config.stream {
             Some(_) => &[None],

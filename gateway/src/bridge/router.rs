@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use eventstream_client::{Event, LogIds};
-use foldhash::quality::RandomState;
+use foldhash::quality::FixedState;
 
 use crate::config;
 use crate::item::{Item, Shaped, UniqueTimes};
@@ -16,7 +16,7 @@ use crate::status::Status;
 
 pub struct Router<'a> {
     status: &'a Status,
-    hasher: RandomState,
+    hasher: FixedState,
     /// If the target needs no order, the number of consecutive offsets that go to one lane, whatever their topics.
     run_length: Option<u64>,
     pub shaper: Option<Shaper>,
@@ -30,7 +30,7 @@ impl<'a> Router<'a> {
         let by_lane = status.lanes.iter().map(|_| Default::default()).collect();
         let run_length = config.target.is_unordered().then(|| config.batch().events as u64);
         let (shaper, shaped) = (Shaper::new(config), Vec::new());
-        Self { status, hasher: RandomState::default(), run_length, shaper, shaped, by_lane, items: Vec::new() }
+        Self { status, hasher: FixedState::default(), run_length, shaper, shaped, by_lane, items: Vec::new() }
     }
 
     pub fn add(&mut self, event: Event) {

@@ -10,7 +10,7 @@ use eventstream_bridging::BridgeState;
 
 use super::nodes::Launcher;
 use super::{Stop, report, spawn};
-use crate::config::{Bridge, Config, Engine};
+use crate::config::{Bridge, Config, Engine, Target};
 use crate::status::{BridgeStatus, lock};
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -39,7 +39,10 @@ impl Slot {
         let status = Arc::new(BridgeStatus::new(config.name.clone()));
         config.origin.error.iter().chain(&config.origin.plan.wait_reason).for_each(|reason| status.fail(reason));
         // The rest of a window must be added to the rows that have been sent.
-        let output = |bridge: &Bridge| format!("{:?}", (&bridge.target, &bridge.shape));
+        let output = |bridge: &Bridge| match &bridge.target {
+            Target::Graphite(graphite) => format!("{:?}", (graphite.without_link(), &bridge.shape, bridge.lanes())),
+            _ => String::new(),
+        };
         let merger = replaced.filter(|old| output(&old.config) == output(&config)).map(|old| old.merger.clone());
         let launcher = Launcher { config, engine, status, merger: merger.unwrap_or_default(), stop: Stop::default() };
         Self { launcher: Arc::new(launcher), started_at: None }

@@ -62,6 +62,11 @@ fn refuse<const N: usize>(keys: [(&str, bool); N], requirement: &str) -> Result<
 }
 
 impl GraphiteTarget {
+    /// Returns only the settings that decide the paths and values.
+    pub fn without_link(&self) -> Self {
+        Self { address: String::new(), confirm: false, settle_ms: None, tls: None, timeout_ms: 0, ..self.clone() }
+    }
+
     pub fn link(&self) -> Arc<Link> {
         let plain = Link::new(&self.address, self.timeout_ms, self.settle_ms);
         Arc::new(Link { confirm: self.confirm, settles: !self.confirm, tls: self.tls.clone(), ..plain })

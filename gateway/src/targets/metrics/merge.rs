@@ -130,6 +130,11 @@ pub struct Merge<'a> {
 }
 
 impl Merger {
+    /// Gives the next writers the numbers of those that they replace, so that they continue the same series.
+    pub fn reset_connections(&mut self) {
+        self.connection_count = 0;
+    }
+
     /// Returns the number for a new writer's rows.
     pub fn add_connection(&mut self) -> u32 {
         self.connection_count += 1;
