@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use eventstream_bridging::{BridgePlan, EngineSettings, Request};
 use eventstream_settings::Settings as _;
@@ -32,6 +32,13 @@ impl Origin {
 
 fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
+
+/// Returns the usual places of the system's CAs.
+fn system_ca_paths() -> impl Iterator<Item = PathBuf> {
+    let usual = ["/etc/ssl/certs", "/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+    let chosen = ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().filter_map(std::env::var_os);
+    chosen.map(PathBuf::from).chain(usual.map(PathBuf::from))
 }
 
 impl Config {
@@ -72,8 +79,9 @@ impl Config {
         for (Bridge { target, origin, .. }, node) in config.bridges.iter_mut().zip(nodes) {
             let tls = target.tls();
             let files = tls.iter().chain(&config.engine.tls).flat_map(TlsFiles::files).chain(target.files());
-            let versions =
-                files.map(|(_, path)| path.metadata().ok().map(|it| (it.ino(), it.ctime(), it.ctime_nsec())));
+            let uses_system_cas = tls.iter().chain(&config.engine.tls).any(|tls| tls.ca_file.is_none());
+            let paths = files.map(|(_, path)| path.to_owned()).chain(system_ca_paths().filter(|_| uses_system_cas));
+            let versions = paths.map(|path| path.metadata().ok().map(|it| (it.ino(), it.ctime(), it.ctime_nsec())));
             origin.fingerprint = hash((node.fingerprint(text), Vec::from_iter(versions), origin.error.is_some()));
             (origin.holder, origin.is_in_cluster) = (engine.holder, engine.is_in_cluster);
             let name = node.child("name").map(|name| name.scalar(text));
