@@ -31,7 +31,8 @@ pub struct Import {
     /// according to the limits of the directory's last engine, or else the default limits.
     #[arg(long)]
     config: Option<PathBuf>,
-    /// The stream to append all records to. Default: each line's `stream` key, or `default` if it has none.
+    /// The stream to append all records to. Default: each line's `stream` key, or else its topic's stream in
+    /// --config, or `default`.
     #[arg(long)]
     stream: Option<String>,
     /// Input format.
@@ -101,7 +102,10 @@ impl Import {
             let fields = parsed.record().map_err(at)?;
             let frame = frame_of(&fields).map_err(at)?;
             let record = record_of(&fields, &frame, unix_now()).map_err(at)?;
-            sinks.take(fields.stream.as_deref(), &record, fields.time_ns != 0).map_err(at)?;
+            let mut streams = sinks.storage.iter().flat_map(|storage| &storage.streams);
+            let routed = streams.find(|it| it.topics.iter().any(|filter| filter.matches(fields.topic.as_bytes())));
+            let routed = routed.map(|stream| stream.name.clone());
+            sinks.take(fields.stream.as_deref().or(routed.as_deref()), &record, fields.time_ns != 0).map_err(at)?;
         }
         Ok(())
     }
