@@ -36,7 +36,7 @@ use self::gateway::{Gateway, STEP_INTERVAL};
 use self::roster::{Roster, RosterEntry};
 use self::service::ServiceGateway;
 use super::LOG_TARGET;
-use crate::check::bridges::{request, review, unfed_warning, warnings};
+use crate::check::bridges::{overlap_warning, request, review, unfed_warning, warnings};
 
 const NOTICE_VARIABLE: &str = "EVENTSTREAM_BRIDGES_NOTICE";
 /// Time between attempts to write the roster or the notice.
@@ -137,6 +137,14 @@ impl Bridges {
             }
         }
         reviewed.iter().try_for_each(|review| supervisor.protect_backlogs(&running, &config, review))?;
+        if let Some(review) = &reviewed {
+            let old = &supervisor.review.bridges;
+            let mut edited = review
+                .bridges
+                .iter()
+                .filter(|new| old.iter().any(|it| it.group == new.group && it.filter != new.filter));
+            edited.find_map(|bridge| overlap_warning(&config, review, bridge)).map_or(Ok(()), Err)?;
+        }
         let is_unchecked =
             request.is_some() && !has_checked && (supervisor.gateway.is_expected() || reviewed.is_none());
         let mut restart_keys = control.reload_from_file(config).map_err(|error| error.to_string())?;

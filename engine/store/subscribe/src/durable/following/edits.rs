@@ -51,6 +51,11 @@ impl DurableConsumers {
         let found = [kind, NameKind::Group, NameKind::Durable].into_iter().find_map(|kind| self.known(joining, kind));
         let Some(id) = found.filter(|id| self.may_edit(*id, joining)) else { return Ok(()) };
         let (old, condition) = (&self.consumers[&id], asked.payload_filter.as_deref());
+        let knows_old = claim.former_filter.as_deref().is_some_and(|it| it == old.filter.as_str() || it.contains("${"));
+        if old.is_shared && claim.holder.is_some() && !knows_old && !asked.filter.covers(&old.filter) {
+            // This node's file lacks another node's edit. The join fails, so that the new topics' events wait.
+            return Ok(());
+        }
         let has_new_topics =
             old.filter != asked.filter || (claim.former_filter.is_some() && self.has_other_streams(id, joining));
         if !has_new_topics && old.kind == kind && old.payload_filter.as_deref() == condition {
