@@ -48,7 +48,8 @@ fn exported_records_import_unchanged() {
     let scratch = TempDir::new().unwrap();
     let (first, second) = (scratch.path().join("1"), scratch.path().join("2"));
     let imported = feed("log import", &first, lines(50).as_bytes());
-    assert_eq!((imported.code, imported.err.as_str()), (0, ""));
+    assert_eq!((imported.code, imported.err.lines().count()), (0, 1), "{}", imported.err);
+    assert!(imported.err.contains("50 records are older than the default retention_age_ms"), "{}", imported.err);
     assert!(imported.out.contains("50 records imported, offsets 0 to 50 (exclusive)"), "{}", imported.out);
     let exported = run("log export", &first);
     assert_eq!((exported.code, exported.out.lines().count()), (0, 50));
