@@ -105,6 +105,7 @@ fn nic_metrics() -> String {
     let mut report = Report::default();
     report.nic_drops.push(Default::default());
     report.nic_drops[0].missed = Some(0);
+    report.nic_drops[0].counters.insert("pps_allowance_exceeded".into(), 0);
     eventstream::admin::prometheus(&report)
 }
 
