@@ -116,7 +116,7 @@ named! {
         DeadLetterLinkFull = "dead_letter_link_full",
         /// Dead letters could not be written to disk, and the in-memory buffer was full.
         DeadLetterDisk = "dead_letter_disk",
-        /// The event is larger than an event log segment. This cannot happen with a validated configuration.
+        /// A tick emitted the event while its node stopped leading, or it is larger than an event log segment.
         LogRefused = "log_refused",
         /// The event log was still unwritable or too far behind when the drain finished.
         LogDisk = "log_disk",
