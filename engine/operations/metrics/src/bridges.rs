@@ -21,7 +21,7 @@ pub struct BridgeReport {
     pub rejected: u64,
     /// Upper bound on the events that retention deleted before the bridge read them. It includes other topics.
     pub missed: u64,
-    /// Those of them that were found in the last hour, even if the gateway has restarted since.
+    /// Missed events that were found in the last hour, even if the gateway has restarted since.
     pub recently_missed: u64,
     /// Whether the gateway merges rows, because the target keeps only one value for each series and time.
     pub merges_rows: bool,
