@@ -8,7 +8,7 @@
 # ${NAME} in a value expands to an environment variable. Write $${ for a literal ${.
 #
 # docs/reference/engine.md also describes the keys within lists, such as `inputs`.
-# Generated from the declarations in engine/operations/config/src by its tests. Change the text below there.
+# Generated from the declarations in engine/foundation/config/src by its tests. Change the text below there.
 
 # Addresses and ports for events in the engine's own protocol. For syslog and other formats, see `inputs`.
 listen:

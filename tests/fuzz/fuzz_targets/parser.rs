@@ -10,7 +10,7 @@ use eventstream_core::frame::{
 };
 use libfuzzer_sys::fuzz_target;
 
-#[path = "../../../engine/pipeline/core/src/frame/tests/reference.rs"]
+#[path = "../../../engine/foundation/core/src/frame/tests/reference.rs"]
 mod reference;
 
 use reference::{Frame, Refusal, Rules, Step};

@@ -4,13 +4,13 @@
 /// prefetching and vector instructions. Tests, benchmarks and the XDP program are not part of the engine, and are exempt.
 const UNSAFE_ALLOWED: &[&str] = &[
     "engine/pipeline/nic/",
-    "engine/pipeline/core/src/clock.rs",
-    "engine/pipeline/core/src/dedup/table/",
-    "engine/pipeline/core/src/frame/append.rs",
-    "engine/pipeline/core/src/memory/",
-    "engine/pipeline/core/src/queue/",
-    "engine/pipeline/core/examples/",
-    "engine/pipeline/core/tests/",
+    "engine/foundation/core/src/clock.rs",
+    "engine/foundation/core/src/dedup/table/",
+    "engine/foundation/core/src/frame/append.rs",
+    "engine/foundation/core/src/memory/",
+    "engine/foundation/core/src/queue/",
+    "engine/foundation/core/examples/",
+    "engine/foundation/core/tests/",
     "engine/common/record/src/prefetch.rs",
     "engine/common/record/src/vector.rs",
     "tests/",
@@ -196,14 +196,14 @@ mod tests {
             ["engine/pipeline/worker/src/lib.rs:5: unsafe code outside the modules that allow it"]
         );
         for name in [
-            "engine/pipeline/core/src/queue/mpsc.rs",
-            "engine/pipeline/core/src/clock.rs",
+            "engine/foundation/core/src/queue/mpsc.rs",
+            "engine/foundation/core/src/clock.rs",
             "tests/src/lib.rs",
             "ebpf/program/src/main.rs",
         ] {
             assert!(unsafe_code(name, text).is_empty(), "{name}");
         }
-        assert_eq!(unsafe_code("engine/pipeline/core/src/runtime/idle.rs", text).len(), 1);
+        assert_eq!(unsafe_code("engine/foundation/core/src/runtime/idle.rs", text).len(), 1);
     }
 
     #[test]

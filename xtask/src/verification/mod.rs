@@ -34,7 +34,7 @@ pub fn schedules() -> Command {
 }
 
 /// A sanitizer of the nightly compiler. The standard library is not instrumented, because that would require its
-/// sources. See `engine/pipeline/core/tests/stress.rs` for how this affects the tests.
+/// sources. See `engine/foundation/core/tests/stress.rs` for how this affects the tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sanitizer {
     Thread,
@@ -63,7 +63,7 @@ impl Sanitizer {
         command.args([verb, "--package", PACKAGE, "--profile", PROFILE, "--target", host]);
         let flags = format!("-Zsanitizer={} -Cunsafe-allow-abi-mismatch=sanitizer", self.name());
         command.env("RUSTFLAGS", flags).env("CARGO_TARGET_DIR", target_directory()?.join("sanitizer"));
-        let suppressions = workspace_root().join("engine/pipeline/core/tests/tsan.supp");
+        let suppressions = workspace_root().join("engine/foundation/core/tests/tsan.supp");
         command.env("TSAN_OPTIONS", format!("suppressions={}", suppressions.display()));
         Ok(command)
     }

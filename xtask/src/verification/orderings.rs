@@ -1,7 +1,7 @@
 //! `cargo xtask mutate-orderings`: mutation testing for the memory orderings in the lock-free code.
 //!
 //! The models are built once, with atomics that weaken a single ordering selected by an environment variable
-//! (`engine/pipeline/core/src/sync/mutation.rs`). An initial run without mutations lists the call sites. Each site is then
+//! (`engine/foundation/core/src/sync/mutation.rs`). An initial run without mutations lists the call sites. Each site is then
 //! tested with every weaker ordering, and at least one model must fail. If none does, either the ordering is
 //! unnecessary or a model is missing.
 
@@ -20,7 +20,7 @@ use crate::tidy::code;
 
 /// Timeout for one mutation. Without mutations, all models finish within seconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Directories and files under `engine/pipeline/core/src` whose orderings must be covered by models.
+/// Directories and files under `engine/foundation/core/src` whose orderings must be covered by models.
 const PARTS: &[&str] = &["queue", "memory", "dedup", "runtime/waker.rs"];
 const STRONG: &[&str] = &["Acquire", "Release", "AcqRel", "SeqCst"];
 
@@ -38,7 +38,7 @@ pub struct Arguments {
 /// The call site of an atomic operation, as listed by the initial run.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct CallSite {
-    /// Source file, relative to `engine/pipeline/core/src`.
+    /// Source file, relative to `engine/foundation/core/src`.
     file: String,
     line: u32,
     operation: String,
@@ -90,13 +90,13 @@ impl fmt::Display for Verdict {
 }
 
 impl CallSite {
-    /// Parses a line such as `engine/pipeline/core/src/queue/spsc.rs:127:32:store Release`.
+    /// Parses a line such as `engine/foundation/core/src/queue/spsc.rs:127:32:store Release`.
     fn parse(line: &str) -> Option<Self> {
         let (name, ordering) = line.split_once(' ')?;
         let mut parts = name.rsplitn(4, ':');
         let operation = parts.next()?.to_owned();
         let line = parts.nth(1)?.parse().ok()?;
-        let file = parts.next()?.rsplit_once("engine/pipeline/core/src/")?.1.to_owned();
+        let file = parts.next()?.rsplit_once("engine/foundation/core/src/")?.1.to_owned();
         Some(Self { file, line, operation, ordering: ordering.to_owned(), name: name.to_owned() })
     }
 
@@ -152,7 +152,7 @@ fn list(program: &Path) -> Result<Vec<CallSite>> {
 fn unreached(sites: &[CallSite]) -> Result<Vec<String>> {
     let mut reached = BTreeMap::<&str, usize>::new();
     sites.iter().for_each(|site| *reached.entry(&site.file).or_default() += 1);
-    let source = workspace_root().join("engine/pipeline/core/src");
+    let source = workspace_root().join("engine/foundation/core/src");
     let mut lines = Vec::new();
     for file in files(&source)? {
         let text = fs::read_to_string(source.join(&file)).map_err(|error| Error::of_io(&file, &error))?;
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn places_are_read_as_the_models_write_them() {
-        let site = CallSite::parse("engine/pipeline/core/src/queue/spsc.rs:127:32:store Release").unwrap();
+        let site = CallSite::parse("engine/foundation/core/src/queue/spsc.rs:127:32:store Release").unwrap();
         assert_eq!((site.label().as_str(), site.models().as_str()), ("queue/spsc.rs:127", "queue::models::"));
         assert_eq!((site.operation.as_str(), site.ordering.as_str()), ("store", "Release"));
         assert!(CallSite::parse("nonsense").is_none());
