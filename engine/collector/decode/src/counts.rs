@@ -58,7 +58,7 @@ named! {
         ExportersRefused = "exporters_refused",
         /// Templates beyond a limit.
         TemplatesRefused = "templates_refused",
-        /// Sampling rates, boot times, drop counters and interface names beyond the limit.
+        /// Sampling rates, boot times, drop counters and interfaces beyond the limit.
         OptionsRefused = "options_refused",
         /// Running totals that counted in full, although the limit may have displaced an earlier report of their flow.
         FlowsRefused = "flows_refused",

@@ -23,6 +23,7 @@ mod flow;
 mod frames;
 mod invalid_json;
 mod lookup;
+mod marks;
 mod percentile;
 mod plan;
 mod processor;

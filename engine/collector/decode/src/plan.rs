@@ -13,6 +13,7 @@ use crate::aggregation::Aggregation;
 use crate::extract::Extraction;
 use crate::flow::{ELEMENTS_MAX, ElementKeys};
 use crate::lookup::Lookups;
+use crate::marks::Marks;
 use crate::spec::{Decoder, Keep, Spec};
 use crate::{flow, statsd, syslog, text};
 
@@ -25,6 +26,7 @@ pub struct Plan {
     pub(crate) schema: Schema,
     pub(crate) extraction: Extraction,
     pub(crate) lookups: Lookups,
+    pub(crate) marks: Option<Marks>,
     pub(crate) filter: Option<Filter>,
     pub(crate) topic: Topic,
     pub(crate) syslog: syslog::SyslogOptions,
@@ -71,6 +73,7 @@ impl Plan {
         let mut extraction = Extraction::compile(&spec, &mut schema)?;
         schema.phase = Phase::Render;
         let mut lookups = Lookups::compile(&spec, &mut schema)?;
+        let mut marks = Marks::compile(&spec, &mut schema)?;
         schema.phase = Phase::Filter;
         let filter = compile_filter(spec.filter.as_deref(), &mut schema)?;
         if let Some(filter) = &filter {
@@ -89,6 +92,7 @@ impl Plan {
             // The reverse direction reads the opposite of each field that the summary names.
             (0..schema.fields.len()).for_each(|field| schema.use_in(field, Phase::Summaries));
         }
+        marks.iter_mut().for_each(|marks| marks.schedule(&mut schema));
         lookups.schedule(&mut schema);
         if spec.decoder == Decoder::Statsd && spec.keep == Keep::All {
             if topic.fields().any(|field| schema.is_added(field)) {
@@ -100,12 +104,28 @@ impl Plan {
         let zones = syslog::SenderZones::new(&spec.time_zone, &spec.time_zones);
         let syslog = syslog::SyslogOptions { zones, keeps_raw: spec.raw, replaced: lookups.replaced };
         extraction.schedule(&schema);
-        Ok(Arc::new(Self { spec, schema, extraction, lookups, filter, topic, syslog, element_keys, aggregations }))
+        Ok(Arc::new(Self {
+            spec,
+            schema,
+            extraction,
+            lookups,
+            marks,
+            filter,
+            topic,
+            syslog,
+            element_keys,
+            aggregations,
+        }))
     }
 
     /// Returns the new warnings about values that a filter or summary cannot use. Some are known before any record.
     pub fn take_warnings(&self) -> Vec<String> {
         self.schema.take_warnings()
+    }
+
+    /// Returns whether flows arrive, but `external` matches none of them.
+    pub fn is_external_unmatched(&self) -> bool {
+        self.marks.as_ref().is_some_and(Marks::is_external_unmatched)
     }
 
     /// Returns the fields of the input's records.

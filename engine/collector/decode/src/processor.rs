@@ -148,6 +148,7 @@ impl Processor {
         let State::Flow(decoder) = &mut self.state else { return false };
         let Some((source, port)) = decoder.start_overdue(due_ns, self.now_ns) else { return false };
         self.stages.shed = Shed::Nothing;
+        self.stages.adder.iter_mut().filter(|_| due_ns < i64::MAX).for_each(|adder| adder.now_ns = due_ns);
         let mut output = Output { stages: &mut self.stages, target: Target { buffer: &mut [], used: 0 } };
         while decoder.run(&[], &mut output) == Ok(false) {
             if let Some((topic, payload)) = output.stages.frames.take_pending() {
@@ -158,12 +159,15 @@ impl Processor {
     }
 
     /// Declares that the payloads that are started during `stall` may have arrived at any time in it. Summaries with
-    /// `spread` distribute flows without times evenly over it.
+    /// `spread` distribute flows without times evenly over it, and the delay is not taken for a wrong clock.
     pub fn set_stall(&mut self, stall: Range<i64>) {
         for table in &mut self.stages.tables {
             if let Table::Held(tables) = &mut table.0 {
                 tables.stall = stall.start..stall.end;
             }
+        }
+        if let State::Flow(decoder) = &mut self.state {
+            decoder.stall = stall;
         }
     }
 

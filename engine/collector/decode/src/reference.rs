@@ -7,7 +7,7 @@ use std::path::Path;
 
 use eventstream_record::schema::{Declaration, Kind};
 use eventstream_record::summary;
-use eventstream_record::vocabulary::decoded_kind;
+use eventstream_record::vocabulary::{FLOW_MARKS, decoded_kind};
 
 use crate::{flow, statsd, syslog, text};
 
@@ -58,6 +58,7 @@ const SUMMARY: &[Declaration] = &[
 const RATES: &[Declaration] = &[
     ("count_per_s, FIELD_per_s", Kind::Number, "The count and each sum, per second."),
     ("bits_per_s", Kind::Number, "8 × `bytes_per_s`, if the summary adds up `bytes`."),
+    ("may_count_twice", Kind::Any, "`true` if an input with `mark_copies` has several routers, but no `external`."),
 ];
 
 fn section(title: &str, introduction: &str, lists: &[&[Declaration]]) -> String {
@@ -86,7 +87,7 @@ fn page() -> String {
     let sections = [
         section("syslog", "One record per [message](../decoders.md).", &[&syslog::DECLARED, RAW, MESSAGE]),
         section("text", "One record per [line](../decoders.md).", &[&text::DECLARED, MESSAGE]),
-        section("flow", "One record per [flow](../flows.md) or sampled packet.", &[&flow::DECLARED]),
+        section("flow", "One record per [flow](../flows.md) or sampled packet.", &[&flow::DECLARED, &FLOW_MARKS]),
         section("statsd", statsd_text, &[&statsd::DECLARED, &statsd::TIMER_DECLARED, OPTIONAL_STATISTICS, WINDOW]),
         section("Summary rows", summary_text, &[WINDOW, SUMMARY]),
         section("Alert events", alert_text, &[RATES, &summary::ALERT_DECLARED]),

@@ -108,6 +108,12 @@ pub struct Spec {
     pub default_sampling_rates: Vec<DefaultRate>,
     /// Flow: the sampling rate, whatever the exporter reports.
     pub override_sampling_rate: Option<u32>,
+    /// Flow: whether the times of an exporter with a wrong clock are shifted.
+    pub correct_clocks: bool,
+    /// Flow: whether records that repeat the traffic of others are marked.
+    pub mark_copies: bool,
+    /// Flow: the filter for the external interfaces, or `none`.
+    pub external: Option<String>,
     /// statsd: the flush interval.
     pub flush: Duration,
     /// statsd: maximum number of series per agent and flush.
@@ -144,6 +150,7 @@ impl Spec {
             default_sampling_rate,
             override_sampling_rate,
             reads_interfaces,
+            corrects_clocks: self.correct_clocks,
         }
     }
 
@@ -169,6 +176,9 @@ impl Spec {
             default_sampling_rate: None,
             default_sampling_rates: Vec::new(),
             override_sampling_rate: None,
+            correct_clocks: false,
+            mark_copies: false,
+            external: None,
             flush: Duration::from_secs(10),
             max_series: 100_000,
             max_values: 900_000,

@@ -110,6 +110,7 @@ pub struct RowWriter<'a> {
     cache: HourCache,
     /// The most that a row's first sum or count may lack, because a table was full.
     pub(crate) error_bound: Value<'static>,
+    pub(crate) may_count_twice: bool,
 }
 
 impl<'a> RowWriter<'a> {
@@ -122,6 +123,7 @@ impl<'a> RowWriter<'a> {
             buffer: vec![0; 4096],
             cache: HourCache::default(),
             error_bound: Value::Absent,
+            may_count_twice: false,
         };
         let key = |column: &Column| {
             writer.write(|out, cache| {
@@ -147,12 +149,17 @@ impl<'a> RowWriter<'a> {
     /// Renders a row from one value per column. `record` supplies the fields of the topic.
     pub fn row(&mut self, values: &[Value<'_>], record: &impl Record, is_other: bool) -> Row {
         let (keys, window, error_bound) = (std::mem::take(&mut self.keys), self.window, self.error_bound);
+        let flags = [
+            (key!("other"), is_other),
+            (key!("partial"), window.is_partial),
+            (key!("may_count_twice"), self.may_count_twice),
+        ];
         let payload = self.write(|out, cache| {
             out.member(b"{\"start\":", Value::Time(window.start_ns), cache);
             out.member(key!("end"), Value::Time(window.end_ns), cache);
             keys.iter().zip(values).for_each(|(key, value)| out.member(key, *value, cache));
             out.member(key!("error_bound"), error_bound, cache);
-            for (key, is_set) in [(key!("other"), is_other), (key!("partial"), window.is_partial)] {
+            for (key, is_set) in flags {
                 out.member(key, if is_set { Value::Bool(true) } else { Value::Absent }, cache);
             }
             out.raw(b"}");

@@ -240,6 +240,9 @@ pub enum Flag {
     LongFlow,
     ReverseOmitted,
     NotRanked,
+    CopiesSummed,
+    CopiesUnmarked,
+    SeveralRouters,
 }
 
 impl Flag {
@@ -253,8 +256,8 @@ impl Flag {
         }
     }
 
-    pub(crate) const fn bit(self) -> u16 {
-        1 << self as u16
+    pub(crate) const fn bit(self) -> u32 {
+        1 << self as u32
     }
 }
 

@@ -2,10 +2,35 @@
 //!
 //! A test in the `decode` crate compares them with the decoders' declarations.
 
-use crate::schema::Kind;
+use crate::schema::{Declaration, Kind};
 
 /// The start of a field name that refers to one statsd tag.
 pub const TAG_PREFIX: &str = "tags.";
+
+/// The fields that `mark_copies` and `external` add to a flow. Each is `true` or absent.
+pub const FLOW_MARKS: [Declaration; 5] = [
+    (
+        "in_copy",
+        Kind::Any,
+        "With `mark_copies`: `true` in an egress record if `in_if` has ingress records, and is not `out_if`.",
+    ),
+    (
+        "out_copy",
+        Kind::Any,
+        "With `mark_copies`: `true` in an ingress record if `out_if` has egress records, and is not `in_if`.",
+    ),
+    ("in_external", Kind::Any, "`true` if `external` matches the input interface."),
+    ("out_external", Kind::Any, "`true` if `external` matches the output interface."),
+    (
+        "uncounted",
+        Kind::Any,
+        "`true` if totals should omit the record: it is a copy, or `external` matches neither interface.",
+    ),
+];
+
+pub(crate) fn is_flow_mark(name: &str) -> bool {
+    FLOW_MARKS.iter().any(|mark| mark.0 == name)
+}
 
 #[rustfmt::skip]
 pub(crate) const SEVERITIES: &[(&str, u64)] = &[

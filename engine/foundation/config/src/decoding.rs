@@ -98,16 +98,31 @@ settings! {
         pub default_sampling_rates: Vec<ExporterRate> => list(1024, "rates", section()), sparse, only(FLOW);
         /// Sampling rate of all flows, regardless of what their exporter reports.
         pub override_sampling_rate: Option<u32> => optional(SAMPLING_RATE), only(FLOW);
-        /// Maximum number of flow exporters.
+        /// Whether flows are shifted by the difference between their header's time and their arrival, if that exceeds a
+        /// minute.
+        pub correct_clocks: bool = false => Boolean, sparse, only(FLOW);
+        /// Whether flows get the fields `in_copy`, `out_copy` and `uncounted`. An interface counts as monitored in a
+        /// direction until it has had no such record for 35 minutes, or for 10 in which others reported its traffic.
+        /// With a data directory, that survives restarts. An input tracks four directions of interfaces for each of its
+        /// `max_templates`, between 16,384 and 262,144.
+        pub mark_copies: bool = false => Boolean, sparse, only(FLOW);
+        /// Filter for the interfaces at the edge of your network, such as `in_if_description contains "transit"`, or
+        /// `none` if other inputs have them. Write it for `in_if`; it applies to `out_if` too. Implies `mark_copies`.
+        pub external: Option<String> => nullable(string("a filter")), sparse, only(FLOW);
+        /// Maximum number of flow exporters. An address can have 256, with 256 ports each. Further ones count in
+        /// `refused.exporters`, and their flows are dropped as `exporter_limit`, except for NetFlow v5 and sFlow.
         pub max_exporters: Option<usize>
             => optional(range(1, 1_000_000, "exporters")).or(FlowLimits::default().max_exporters), only(FLOW);
-        /// Maximum number of flow templates.
+        /// Maximum number of flow templates. A source port can have 1,024, with 512 fields each and 64 on average.
+        /// Further ones count in `refused.templates`.
         pub max_templates: Option<usize>
             => optional(range(1, 4_000_000, "templates")).or(FlowLimits::default().max_templates), only(FLOW);
-        /// Maximum size of the flow data that waits for templates.
+        /// Maximum size of the flow data that waits for templates. An exporter can use a quarter. Further data is
+        /// dropped as `held_limit`.
         pub max_held_bytes: Option<usize>
             => optional(range(0, 1 << 30, "bytes")).or(FlowLimits::default().max_held_bytes), only(FLOW);
-        /// Number of flows whose running totals are remembered.
+        /// Number of flows whose running totals are remembered, in 57 bytes each. Set it to three times the number of such
+        /// concurrent flows. `refused.flows` and `refused.flows_before_crash` count the records that may count twice.
         pub max_flows: Option<usize>
             => optional(range(16, 16_000_000, "flows")).or(FlowLimits::default().max_flows), only(FLOW);
         /// Interval at which statsd series are published, in milliseconds.
@@ -158,7 +173,8 @@ settings! {
         pub distinct: Vec<String> => fields();
         /// Number of rows to publish, besides the `other` row.
         pub top: Option<usize> => optional(ROWS), defaults_to("all rows");
-        /// Maximum number of keys per ingest agent and window.
+        /// Maximum number of keys per ingest agent and window. An agent has at least two tables, whose size
+        /// `--check-config` reports. Memory is used only as keys arrive, up to 1 GiB per table.
         pub max_keys: Option<usize> => optional(ROWS).or(SummarySpec::new("", Duration::ZERO).max_keys);
         /// Time for which windows stay open, so that each flow is divided among those that it spans, in milliseconds.
         pub spread_ms as "spread": Option<u64> => optional(INTERVAL), defaults_to("a flow counts when it arrives");
@@ -320,6 +336,9 @@ impl Decoding {
             default_sampling_rate: self.default_sampling_rate,
             default_sampling_rates: self.default_sampling_rates.iter().map(ExporterRate::spec).collect(),
             override_sampling_rate: self.override_sampling_rate,
+            correct_clocks: self.correct_clocks,
+            mark_copies: self.mark_copies,
+            external: self.external.clone(),
             flush: self.flush_ms.map_or(default.flush, Duration::from_millis),
             max_series: self.max_series.unwrap_or(default.max_series),
             max_values: self.max_values.unwrap_or(default.max_values),

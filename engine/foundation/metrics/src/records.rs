@@ -55,6 +55,9 @@ pub struct InputRecords {
     pub metadata: u64,
     /// Number of times that an input refused an exporter, template, option or flow, or forgot a gauge, by limit.
     pub refused: BTreeMap<String, u64>,
+    /// Whether flows arrive, but the input's `external` matches none of them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_external_unmatched: bool,
     /// Summary rows and statsd series.
     pub rows: InputRows,
     /// The results of the input's lookups, in their order, up to the last one that has run.

@@ -15,6 +15,7 @@ mod exporters;
 mod held;
 mod interfaces;
 mod layout;
+mod monitors;
 mod netflow;
 mod options;
 mod packet;
@@ -31,6 +32,8 @@ mod template;
 mod times;
 mod totals;
 
+use std::ops::Range;
+
 use eventstream_record::amount::Rate;
 use eventstream_record::value::Address;
 use serde::{Deserialize, Serialize};
@@ -42,6 +45,7 @@ pub(crate) use self::interfaces::InterfaceCache;
 pub(crate) use self::layout::ELEMENTS_MAX;
 pub use self::layout::{Element, ElementType};
 use self::layout::{Spans, View};
+pub(crate) use self::monitors::MonitorCache;
 pub use self::rates::DefaultRate;
 #[cfg(test)]
 pub(crate) use self::record::DECLARED;
@@ -108,6 +112,8 @@ struct Header {
     sequence: u32,
     export_ms: i64,
     uptime_ms: Option<u32>,
+    /// The correction for the exporter's clock.
+    shift_ns: i64,
 }
 
 impl Header {
@@ -165,6 +171,7 @@ pub(crate) struct FlowSettings {
     pub(crate) override_sampling_rate: Option<u32>,
     /// Whether a lookup needs the names of interfaces.
     pub(crate) reads_interfaces: bool,
+    pub(crate) corrects_clocks: bool,
 }
 
 pub(crate) struct FlowDecoder {
@@ -177,6 +184,9 @@ pub(crate) struct FlowDecoder {
     v5: Spans,
     override_rate: Rate,
     reads_interfaces: bool,
+    corrects_clocks: bool,
+    /// The last stall. A datagram that is read during it may have arrived at its start.
+    pub(crate) stall: Range<i64>,
 }
 
 impl FlowDecoder {
@@ -189,6 +199,8 @@ impl FlowDecoder {
             v5: netflow::v5_spans(),
             override_rate: Rate::whole(settings.override_sampling_rate.unwrap_or(0).into()),
             reads_interfaces: settings.reads_interfaces,
+            corrects_clocks: settings.corrects_clocks,
+            stall: 0..0,
         }
     }
 

@@ -38,6 +38,7 @@ impl FlowDecoder {
                 (V5_HEADER_BYTES, be16(datagram, 2)?.into(), be32(datagram, 16)?);
             self.cache.visit(cursor, sink.counts());
             self.cache.observe(cursor, Some(cursor.remaining), 0);
+            self.check_clock();
         }
         let rate = self.sampling_rate(self.cursor.sampling_rate);
         while self.cursor.remaining > 0 {
@@ -114,6 +115,7 @@ impl FlowDecoder {
         }
         (cursor.record_count, cursor.option_count, cursor.is_deferring) = (Some(0), 0, false);
         self.cache.visit(cursor, counts);
+        self.check_clock();
         if end > datagram.len() {
             self.fail(Undecodable::Truncated);
         }

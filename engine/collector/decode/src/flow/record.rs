@@ -136,9 +136,9 @@ fields! { flow;
     }
     common {
         /// Start of the flow. For sFlow, the arrival time. Absent if IPFIX gives only uptimes and no boot time.
-        start: Time = time(flow.time_ns(Slot::Start)),
+        start: Time = flow.time(flow.time_ns(Slot::Start)),
         /// End of the flow, with the same rules as `start`.
-        end: Time = time(flow.time_ns(Slot::End)),
+        end: Time = flow.time(flow.time_ns(Slot::End)),
         /// Source address. For a tunnel, that of the outer header. An IPv4-mapped address is shown as IPv4.
         src_addr: Address = flow.address(flow.by_family(Slot::Src4, Slot::Src6)),
         /// Destination address, with the same rules as `src_addr`.
@@ -200,7 +200,7 @@ fields! { flow;
         /// The new part of `reverse_packets`.
         delta_reverse_packets: Number = unsigned(flow.delta(3)),
         /// The end of the flow's previous report, if the record has such new parts.
-        delta_start: Time = time(flow.delta.and_then(|delta| delta.start_ns)),
+        delta_start: Time = flow.time(flow.delta.and_then(|delta| delta.start_ns)),
         /// The exact sampling rate, if it is not a whole number.
         sampling_ratio: Number = flow.rate.ratio().map_or(Value::Absent, Value::Float),
         /// `true` if the device dropped or denied the traffic, otherwise absent.
@@ -345,6 +345,11 @@ impl Flow<'_> {
     }
 
     #[inline(always)]
+    fn time(&self, sent_ns: Option<i64>) -> Value<'static> {
+        sent_ns.and_then(|sent_ns| sent_ns.checked_add(self.header.shift_ns)).map_or(Value::Absent, Value::Time)
+    }
+
+    #[inline(always)]
     fn address(&self, slot: Slot) -> AddressBytes<'_> {
         AddressBytes(self.view.bytes.get(self.view.spans.range(slot as usize)).unwrap_or_default())
     }
@@ -444,11 +449,6 @@ impl Flow<'_> {
 #[inline(always)]
 pub(super) fn specified(address: Option<Address>) -> Option<Address> {
     address.filter(|address| address.0 != 0 && address.v4() != Some(0))
-}
-
-#[inline(always)]
-fn time(time_ns: Option<i64>) -> Value<'static> {
-    time_ns.map_or(Value::Absent, Value::Time)
 }
 
 #[inline(always)]

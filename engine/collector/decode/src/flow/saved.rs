@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::drops::{DROP_KINDS, DropKey};
 use super::held::HeldSet;
 use super::interfaces::Interface;
+use super::monitors::MonitorKey;
 use super::options::{Announcement, IN_IF, SAMPLER, Scope, Setting};
 use super::sequence::{Message, Numbering, Port};
 use super::session::Clock;
@@ -93,6 +94,8 @@ pub struct ExporterInfo {
     by_port: Option<ByPort>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     interfaces: Vec<Interface>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    monitors: Vec<MonitorKey<IpAddr>>,
 }
 
 /// A set that is waiting for its template, in the form in which it passes to the next run.
@@ -108,6 +111,8 @@ pub struct HeldData {
     sequence: u32,
     export_ms: i64,
     uptime_ms: Option<u32>,
+    #[serde(default)]
+    shift_ns: i64,
     template_id: u16,
     arrival_ns: i64,
     bytes: Vec<u8>,
@@ -221,7 +226,13 @@ impl ExporterInfo {
             options: Vec::new(),
             by_port: None,
             interfaces: Vec::new(),
+            monitors: Vec::new(),
         }
+    }
+
+    /// Returns whether the next run needs anything of this exporter.
+    pub fn is_worth_saving(&self) -> bool {
+        !self.templates.is_empty() || !self.monitors.is_empty()
     }
 
     /// Returns the templates that differ from those in `templates`, each with the source port that uses it.
@@ -257,13 +268,14 @@ impl Exporters {
     /// counts of the entries that exceeded a limit.
     pub fn restore(&self, saved: &[ExporterInfo], now_ns: i64) -> Counts {
         let (mut store, mut counts) = (self.lock(), Counts::default());
-        for info in saved.iter().filter(|info| !info.templates.is_empty()) {
+        for info in saved.iter().filter(|info| info.is_worth_saving()) {
             let (source, agent) = (info.source.into(), info.agent.into());
             let key = ExporterKey { source, agent, format: info.format, domain: info.domain };
             if store.exporter(key, now_ns, &mut counts).is_none() {
                 continue;
             }
             store.restored_ns = Some(now_ns);
+            store.restore_monitors(source, &info.monitors, now_ns, &mut counts);
             let ByPort { ports, templates, options } = info.by_port.clone().unwrap_or_else(|| info.without_ports());
             ports.into_iter().for_each(|port| store.restore_port(key, port, None));
             for SavedTemplate { id, port, announced_ns, export_ms, template } in templates {
@@ -329,8 +341,8 @@ impl Exporters {
     /// Returns a copy of the sets that are waiting for a template or a sampling rate.
     pub fn held(&self) -> Vec<HeldData> {
         let copy = |&HeldSet { header, template_id, arrival_ns, ref bytes, .. }: &HeldSet| {
-            let Header { key: ExporterKey { source, agent, format, domain }, port, sequence, export_ms, uptime_ms } =
-                header;
+            let Header { key, port, sequence, export_ms, uptime_ms, shift_ns } = header;
+            let ExporterKey { source, agent, format, domain } = key;
             let (source, agent, bytes) = (source.ip(), agent.ip(), bytes.clone());
             HeldData {
                 source,
@@ -341,6 +353,7 @@ impl Exporters {
                 sequence,
                 export_ms,
                 uptime_ms,
+                shift_ns,
                 template_id,
                 arrival_ns,
                 bytes,
@@ -356,7 +369,7 @@ impl Exporters {
         for set in held {
             let HeldData { format, domain, port, sequence, export_ms, uptime_ms, template_id, arrival_ns, .. } = *set;
             let key = ExporterKey { source: set.source.into(), agent: set.agent.into(), format, domain };
-            let header = Header { key, port, sequence, export_ms, uptime_ms };
+            let header = Header { key, port, sequence, export_ms, uptime_ms, shift_ns: set.shift_ns };
             let bytes_max = store.exporter(key, arrival_ns, &mut counts).map_or(0, |_| store.limits.max_held_bytes);
             // A set whose template is known was waiting for its sampling rate.
             let template = store.entries.get(&key).and_then(|entry| entry.template(port, template_id)).cloned();
@@ -422,6 +435,7 @@ impl Store {
             templates: newest.values().copied().cloned().collect(),
             options: plain.into_values().collect(),
             interfaces: interfaces.map(|one| Interface::clone(one)).collect(),
+            monitors: self.saved_monitors(key),
             by_port: Some(ByPort {
                 ports: sequences.ports.iter().map(SavedPort::new).collect(),
                 templates: templates.iter().copied().map(save).collect(),

@@ -15,6 +15,7 @@ use super::drops::{DROP_KINDS, DropKey};
 use super::expiry::{EXPIRY_NS, IDLE_NS};
 use super::held::{HeldSet, HeldSets};
 use super::interfaces::{Interface, PER_ADDRESS_MAX, REPORT_BYTES, REPORTS_MAX};
+use super::monitors::{Monitor, MonitorKey};
 use super::options::{Announcement, DOMAIN, SAMPLER, SELECTION, Scope, Setting};
 use super::reboot::Forgotten;
 use super::sequence::{Port, Sequences};
@@ -129,6 +130,7 @@ pub(super) struct Device {
     pub(super) options: Vec<Announcement>,
     /// By index, the report of each domain and port, from old to new.
     pub(super) interfaces: BTreeMap<u64, Vec<Arc<Interface>>>,
+    pub(super) monitors: BTreeMap<MonitorKey, Arc<Monitor>>,
     version: Arc<AtomicU64>,
 }
 
@@ -149,6 +151,7 @@ pub(super) struct Store {
     pub(super) template_quota: Quota,
     /// Counts each report of an interface, with the size of its texts.
     pub(super) interface_quota: Quota,
+    pub(super) monitor_quota: Quota,
     /// Counts the ports besides each exporter's first.
     pub(super) port_quota: Quota,
     pub(super) version: u64,
@@ -160,6 +163,7 @@ impl Store {
         // This follows `max_templates`, so that a memory limit lowers it too.
         let report_count = (4 * limits.max_templates).clamp(PER_ADDRESS_MAX, REPORTS_MAX);
         self.interface_quota.set_limit(report_count, report_count * REPORT_BYTES);
+        self.monitor_quota.set_limit(report_count, UNLIMITED);
         self.exporter_quota.set_limit(limits.max_exporters, UNLIMITED);
         self.port_quota.set_limit(limits.max_exporters, UNLIMITED);
         self.template_quota.set_limit(limits.max_templates, FIELDS_MIN.max(limits.max_templates * FIELDS_PER_TEMPLATE));

@@ -1,14 +1,32 @@
-//! The start and end of a flow, from the many units in which exporters send them.
+//! The start and end of a flow, from the many units in which exporters send them, and from wrong clocks.
+
+use eventstream_record::time::SECOND_NS;
 
 use super::layout::Slot;
-use super::{Flow, FlowFormat};
+use super::{Flow, FlowDecoder, FlowFormat};
 
 /// The furthest that a flow's uptime can be ahead of the header's. The rest of the counter's 49.7 days is the past.
 const AHEAD_MAX_MS: u32 = 86_400_000;
 /// Seconds from 1900, where NTP time starts, to the Unix epoch.
 const NTP_EPOCH_SECONDS: u32 = 2_208_988_800;
+/// The largest difference between a header's time and its arrival that is not corrected.
+const CLOCK_ERROR_MAX_NS: i64 = 60 * SECOND_NS;
+
+impl FlowDecoder {
+    /// Sets the correction of the header that has just been read. It has whole seconds, as most headers do.
+    #[inline]
+    pub(super) fn check_clock(&mut self) {
+        let (now_ns, header) = (self.cursor.now_ns, &mut self.cursor.header);
+        let export_ns = header.export_ms * 1_000_000;
+        let earliest_ns = if self.stall.contains(&now_ns) { self.stall.start } else { now_ns };
+        let error_ns = export_ns.clamp(earliest_ns, now_ns).saturating_sub(export_ns);
+        let is_wrong = self.corrects_clocks && !(-CLOCK_ERROR_MAX_NS..=CLOCK_ERROR_MAX_NS).contains(&error_ns);
+        header.shift_ns = if is_wrong { error_ns.saturating_sub(error_ns.rem_euclid(SECOND_NS)) } else { 0 };
+    }
+}
 
 impl Flow<'_> {
+    /// Returns a time on the exporter's own clock, which identifies the flow in later reports.
     #[inline(always)]
     pub(super) fn time_ns(&self, slot: Slot) -> Option<i64> {
         self.common_time_ns(slot).or_else(|| self.other_time_ns(slot))

@@ -1,4 +1,4 @@
-//! Runs the stages that [add fields](crate::added): extraction, then lookups.
+//! Runs the stages that [add fields](crate::added): extraction, lookups, then the marks of flows.
 
 use eventstream_record::schema::Phase;
 use eventstream_record::value::Record;
@@ -6,7 +6,7 @@ use eventstream_record::value::Record;
 use crate::added::AddedFields;
 use crate::counts::Counts;
 use crate::extract::Extractor;
-use crate::flow::Exporters;
+use crate::flow::{Exporters, MonitorCache};
 use crate::lookup::Searcher;
 use crate::plan::Plan;
 
@@ -15,6 +15,7 @@ pub(super) struct Adder {
     pub(super) fields: AddedFields,
     extractor: Option<Extractor>,
     searcher: Searcher,
+    monitors: MonitorCache,
     /// The arrival time of the current payload.
     pub(super) now_ns: i64,
 }
@@ -27,6 +28,7 @@ impl Adder {
                 fields: AddedFields::new(&plan.schema),
                 extractor: Extractor::new(&plan.extraction),
                 searcher: Searcher::new(&plan.spec.lookups, exporters),
+                monitors: MonitorCache::new(exporters),
                 now_ns: 0,
             })
         })
@@ -39,5 +41,8 @@ impl Adder {
             extractor.run(&plan.extraction, base, (&plan.syslog.zones, self.now_ns), &mut self.fields, counts);
         }
         self.searcher.run(&plan.lookups, phase, (base, &mut self.fields), counts);
+        if let Some(marks) = plan.marks.as_ref().filter(|marks| marks.phase == phase) {
+            marks.run((base, &mut self.fields), &mut self.monitors, self.now_ns, counts);
+        }
     }
 }

@@ -6,6 +6,7 @@ mod equivalence;
 mod extract;
 mod filters;
 mod flow_exporters;
+mod flow_marks;
 mod flow_sums;
 mod flows;
 mod lookups;

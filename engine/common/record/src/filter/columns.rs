@@ -153,7 +153,7 @@ impl Filter {
     }
 
     /// Evaluates a condition on a value. Returns the result and the bits of its flags.
-    fn evaluate(&self, value: Value<'_>, is_decoded: bool) -> (bool, u16) {
+    fn evaluate(&self, value: Value<'_>, is_decoded: bool) -> (bool, u32) {
         let record = SingleValue { value, is_decoded, flags: Cell::new(0) };
         (self.matches(&record), record.flags.get())
     }
@@ -254,7 +254,7 @@ fn without(rows: &[u32], removed: &[u32]) -> Vec<u32> {
 struct SingleValue<'a> {
     value: Value<'a>,
     is_decoded: bool,
-    flags: Cell<u16>,
+    flags: Cell<u32>,
 }
 
 impl Record for SingleValue<'_> {

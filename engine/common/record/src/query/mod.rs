@@ -43,10 +43,10 @@ use crate::spec::SummarySpec;
 use crate::stored::Overlap;
 use crate::summary::{Aggregator, Distortion, Ranking, Tally, one_sided_message};
 use crate::value::SOURCE;
-use crate::vocabulary::TAG_PREFIX;
+use crate::vocabulary::{TAG_PREFIX, is_flow_mark};
 
 /// Maximum number of fields that the amounts of flows and the warnings about them add to a query.
-const FLOW_FIELDS_MAX: usize = 12;
+const FLOW_FIELDS_MAX: usize = 13;
 
 /// The settings of a query besides its filter and its summary.
 #[derive(Default)]
@@ -96,13 +96,15 @@ impl PayloadQuery {
         let shared = summary.as_ref().map(|it| it.summary.clone());
         let mut special = SpecialFields::new(shared.as_ref().map_or(&[], |it| &it.by), filter.as_ref(), &mut schema)?;
         let is_expected = |field: &usize| {
-            let is_optional = special.is_derived(*field) || has_spread && schema.fields[*field].0 == "delta_start";
+            let name = &schema.fields[*field].0;
+            let is_optional = special.is_derived(*field) || is_flow_mark(name) || has_spread && name == "delta_start";
             !is_optional && (*field != SOURCE || schema.uses_source)
         };
         let expected = (SOURCE + 1..schema.fields.len()).chain([SOURCE]).filter(is_expected).collect();
         special.rates = Rates::new(&mut schema).map_err(|why| SpecError::new("where", why))?;
         let has_capacity = schema.fields.len() + FLOW_FIELDS_MAX <= JSON_FIELDS_MAX;
-        let distortion = spec.filter(|_| has_capacity).and_then(|spec| Distortion::new(spec, &mut schema));
+        let used = Vec::from_iter(0..schema.fields.len());
+        let distortion = spec.filter(|_| has_capacity).and_then(|spec| Distortion::new(spec, &used, &mut schema));
         if both_directions {
             special.add_reverse_counters(&mut schema)?;
         }

@@ -4,13 +4,13 @@
 //!   flags publish no other data, so all accesses are relaxed.
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU16};
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use super::{FIELDS_MAX, Schema, shown};
 use crate::value::{FieldId, Flag};
 
 /// The flags that together cause a warning, and its text after the name of the field.
-const MESSAGES: [(u16, &str); 15] = [
+const MESSAGES: &[(u32, &str)] = &[
     (Flag::NotRanked.bit(), "is not a number in some records, and sorting omits them"),
     (
         Flag::LongFlow.bit(),
@@ -21,6 +21,21 @@ const MESSAGES: [(u16, &str); 15] = [
         Flag::ReverseOmitted.bit(),
         "is summed without the reverse direction of some flows, such as a firewall's downloads; set \
          `both_directions` in a summary, or search with --both-directions",
+    ),
+    (
+        Flag::CopiesSummed.bit(),
+        "is summed over flows that are marked as copies or as internal, so traffic may count twice; filter with \
+         `not uncounted`, or for a router or link with `not in_copy` or `not out_copy`",
+    ),
+    (
+        Flag::CopiesUnmarked.bit(),
+        "is summed over egress records, so traffic counts twice if its ingress is monitored too; set `mark_copies` on \
+         the input, and filter with `not uncounted`",
+    ),
+    (
+        Flag::SeveralRouters.bit(),
+        "names several routers, so totals and alerts count traffic twice if it passes two of them; select the \
+         interfaces at the edge of your network with the input's `external`",
     ),
     (
         Flag::ComparedText.bit(),
@@ -59,7 +74,7 @@ const MESSAGES: [(u16, &str); 15] = [
     (
         Flag::BeyondSpread.bit(),
         "of some flows is further from their arrival than `spread`, so they count in other windows than their own; \
-         raise `spread`, or check the exporter's active timeout and clock",
+         raise `spread`, check the exporter's active timeout and clock, or set `correct_clocks`",
     ),
     (
         Flag::CombinedLater.bit(),
@@ -76,14 +91,14 @@ const MESSAGES: [(u16, &str); 15] = [
 /// The flags of a schema's fields.
 #[derive(Debug)]
 pub struct Warnings {
-    flags: [AtomicU16; FIELDS_MAX],
-    reported: [AtomicU16; FIELDS_MAX],
+    flags: [AtomicU32; FIELDS_MAX],
+    reported: [AtomicU32; FIELDS_MAX],
     has_changed: AtomicBool,
 }
 
 impl Default for Warnings {
     fn default() -> Self {
-        let zeros = || [const { AtomicU16::new(0) }; FIELDS_MAX];
+        let zeros = || [const { AtomicU32::new(0) }; FIELDS_MAX];
         Self { flags: zeros(), reported: zeros(), has_changed: AtomicBool::new(false) }
     }
 }
@@ -97,7 +112,7 @@ impl Warnings {
 
     /// Sets the flags whose bits are given.
     #[inline]
-    pub(crate) fn set_all(&self, field: FieldId, bits: u16) {
+    pub(crate) fn set_all(&self, field: FieldId, bits: u32) {
         if let Some(flags) = self.flags.get(field).filter(|flags| flags.load(Relaxed) & bits != bits) {
             flags.fetch_or(bits, Relaxed);
             self.has_changed.store(true, Relaxed);

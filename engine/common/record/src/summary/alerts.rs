@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::Summary;
+use super::{Distortion, Summary};
 use crate::error::SpecError;
 use crate::filter::Filter;
 use crate::rows::{AlertRows, Column, Role, Row, RowWriter, Window};
@@ -139,8 +139,11 @@ impl<'a> AlertMatcher<'a> {
     pub(super) fn new(summary: &'a Summary, window: Window, left_out: Option<Vec<Value<'static>>>) -> Self {
         let alerts = &summary.alerts;
         let left_out = left_out.map(|row| alerts.with_rates(&row, window));
-        let found =
-            alerts.alerts.iter().map(|alert| (RowWriter::new(&alert.topic, &alerts.columns, window), Vec::new()));
+        let found = alerts.alerts.iter().map(|alert| {
+            let mut writer = RowWriter::new(&alert.topic, &alerts.columns, window);
+            writer.may_count_twice = summary.distortion.as_ref().is_some_and(Distortion::has_several_routers);
+            (writer, Vec::new())
+        });
         Self {
             alerts,
             window,

@@ -1,4 +1,4 @@
-//! Notices the flows that distort a sum without `spread` or `both_directions`, so that it causes a warning.
+//! Notices the flows that distort a sum without `spread`, `both_directions` or a filter on copies, for a warning.
 //!
 //! - **Threads**: a search examines every flow. An ingest agent examines a [`Sample`], and does not allocate.
 
@@ -10,7 +10,8 @@ use crate::amount::COUNTERS;
 use crate::columns::{Cells, ColumnReader, Kind};
 use crate::schema::{Schema, Warnings};
 use crate::spec::SummarySpec;
-use crate::value::{FieldId, Flag, Record};
+use crate::value::{FieldId, Flag, Record, Value};
+use crate::vocabulary::is_flow_mark;
 
 /// Number of flows at the start of each window that are all examined.
 const FIRST_FLOWS: u32 = 256;
@@ -25,19 +26,33 @@ pub(crate) struct Distortion {
     times: Option<FlowTimes>,
     /// The reverse counters that the sums leave out.
     omitted: Vec<FieldId>,
+    /// The field `uncounted`, unless the sum selects or groups by a mark or by `direction`.
+    uncounted: Option<FieldId>,
+    /// In its place on an input without marks: `direction`, `in_if` and `out_if`.
+    unmarked: Option<[FieldId; 3]>,
+    /// The field `exporter`, unless the sum selects or groups by it.
+    exporter: Option<FieldId>,
     /// The counter that the warnings name.
     summed: FieldId,
     warnings: Arc<Warnings>,
 }
 
 impl Distortion {
-    /// Returns `None` if the summary adds up no flow counter.
-    pub(crate) fn new(spec: &SummarySpec, schema: &mut Schema) -> Option<Self> {
+    /// Returns `None` if the summary adds up no flow counter. It names the fields in `used`.
+    pub(crate) fn new(spec: &SummarySpec, used: &[FieldId], schema: &mut Schema) -> Option<Self> {
         let is_summed = |name: &str| spec.sum.iter().any(|summed| summed == name);
         let summed = schema.resolve(COUNTERS.into_iter().find(|name| is_summed(name))?).ok()?.0;
         let has_reverse = spec.both_directions || REVERSE_COUNTERS.into_iter().any(is_summed);
         let omitted = COUNTERS.into_iter().zip(REVERSE_COUNTERS).filter(|(name, _)| !has_reverse && is_summed(name));
+        let mut names = used.iter().map(|&field| &schema.fields[field].0);
+        let has_copies = !names.any(|name| is_flow_mark(name) || name == "direction");
+        let uncounted = has_copies.then(|| schema.resolve("uncounted").ok()).flatten().map(|found| found.0);
+        let find = |name| schema.names().position(|known| known == name);
+        let unmarked = || Some([find("direction")?, find("in_if")?, find("out_if")?]);
         Some(Self {
+            uncounted,
+            unmarked: unmarked().filter(|_| has_copies && uncounted.is_none()),
+            exporter: find("exporter").filter(|field| !used.contains(field)),
             interval_ns: spec.every.as_nanos() as u64,
             omitted: omitted.filter_map(|(_, name)| Some(schema.resolve(name).ok()?.0)).collect(),
             times: FlowTimes::new(schema).ok().filter(|_| spec.spread.is_none()),
@@ -47,7 +62,12 @@ impl Distortion {
     }
 
     pub(crate) fn fields(&self) -> impl Iterator<Item = FieldId> {
-        self.times.iter().flat_map(FlowTimes::fields).chain(self.omitted.iter().copied())
+        self.times.iter().flat_map(FlowTimes::fields).chain(self.omitted.iter().copied()).chain(self.uncounted)
+    }
+
+    /// Returns whether the sum adds up several routers, which may report the same packets.
+    pub(super) fn has_several_routers(&self) -> bool {
+        self.exporter.is_some_and(|field| self.warnings.has(field, Flag::SeveralRouters))
     }
 
     pub(crate) fn examine(&self, flow: &impl Record) {
@@ -58,6 +78,15 @@ impl Distortion {
         if has_traffic(flow, self.omitted.iter().copied()) {
             self.warnings.set(self.summed, Flag::ReverseOmitted);
         }
+        if self.uncounted.is_some_and(|field| !flow.get(field).is_absent()) {
+            self.warnings.set(self.summed, Flag::CopiesSummed);
+        }
+        if let Some([Value::Unsigned(1), input @ Value::Unsigned(1..), output]) =
+            self.unmarked.map(|fields| fields.map(|field| flow.get(field)))
+            && input != output
+        {
+            self.warnings.set(self.summed, Flag::CopiesUnmarked);
+        }
     }
 
     /// Returns whether a block can cause a new warning, without decompressing its columns.
@@ -65,9 +94,10 @@ impl Distortion {
         let columns = self.times.iter().flat_map(FlowTimes::fields).flat_map(|field| cells[field].statistics(reader));
         let bounds = columns.map(|(kind, range)| if kind == Kind::Time { range.into_inner() } else { (0, u64::MAX) });
         let (first_ns, last_ns) = bounds.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or_default();
-        let has_reverse = self.omitted.iter().any(|field| cells[*field].statistics(reader).next().is_some());
+        let is_present = |field: &FieldId| cells[*field].statistics(reader).next().is_some();
         last_ns.abs_diff(first_ns) > self.interval_ns && !self.warnings.has(self.summed, Flag::LongFlow)
-            || has_reverse && !self.warnings.has(self.summed, Flag::ReverseOmitted)
+            || self.uncounted.iter().any(is_present) && !self.warnings.has(self.summed, Flag::CopiesSummed)
+            || self.omitted.iter().any(is_present) && !self.warnings.has(self.summed, Flag::ReverseOmitted)
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) use self::listed::Listed;
 pub use self::merge::{Peaks, Ranking, SummaryMerger};
 pub(crate) use self::prefix::Prefix;
 use self::rank::RankedBy;
-use self::reverse::Reversal;
+pub use self::reverse::Reversal;
 pub(crate) use self::reverse::{REVERSE_COUNTERS, has_traffic, one_sided_message, opposite_direction, opposite_name};
 use self::spread::Spread;
 pub use self::summands::Scope;
@@ -148,7 +148,7 @@ impl Summary {
             tag_list: by.iter().position(|&field| schema.is_tag_list(field)),
             spread: spec.spread.map(|length| Spread::new(length, spec.every, schema)).transpose()?,
             reversal: spec.both_directions.then(|| Reversal::new(schema, &used)).transpose()?,
-            distortion: input.has_flows.then(|| Distortion::new(spec, schema)).flatten(),
+            distortion: input.has_flows.then(|| Distortion::new(spec, &used, schema)).flatten(),
             has_plain_key: key::type_words(by.len()) == 1 && networks.iter().all(Option::is_none),
             key_words: key::type_words(by.len())
                 + by.iter().map(|&field| key::words_max(schema.fields[field].1)).sum::<usize>(),

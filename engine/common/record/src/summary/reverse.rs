@@ -44,7 +44,7 @@ impl Schema {
 }
 
 #[derive(Debug)]
-pub(super) struct Reversal {
+pub struct Reversal {
     /// For each field, the one that supplies its value. `None` if the record has it only for the forward direction.
     fields: Vec<Option<FieldId>>,
     counters: [Option<FieldId>; 2],
@@ -54,7 +54,7 @@ pub(super) struct Reversal {
 impl Reversal {
     /// Fails if one of the `used` fields is looked up for only one end of a flow, because the reverse traffic would
     /// then be counted under the name of the wrong end.
-    pub(super) fn new(schema: &Schema, used: &[FieldId]) -> Result<Self, SpecError> {
+    pub fn new(schema: &Schema, used: &[FieldId]) -> Result<Self, SpecError> {
         let (reversal, one_sided) = Self::with_one_sided(schema);
         // Until all tables have been read, the opposite may be among their columns.
         if let Some(&field) = used.iter().find(|field| schema.extractable.is_empty() && one_sided.contains(field)) {
@@ -88,7 +88,12 @@ impl Reversal {
 
     /// Returns the reverse direction, if it had traffic.
     pub(super) fn of<'a, R: Record>(&'a self, record: &'a R) -> Option<impl Record> {
-        has_traffic(record, self.counters.into_iter().flatten()).then_some(Reversed(self, record))
+        has_traffic(record, self.counters.into_iter().flatten()).then_some(self.apply(record))
+    }
+
+    /// Returns a record with its two ends swapped.
+    pub fn apply<'a, R: Record>(&'a self, record: &'a R) -> impl Record {
+        Reversed(self, record)
     }
 }
 

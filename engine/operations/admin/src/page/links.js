@@ -23,7 +23,7 @@ import { rangeText, timeText } from './time.js';
 const LINKS_MAX = 10;
 const LINES_MAX = 5;
 /** @type {Record<string, string | null>} Traffic that a router drops has used only the inbound link. */
-const CARRIED = { in_if: null, out_if: 'not discarded' };
+const CARRIED = { in_if: 'not in_copy', out_if: 'not discarded and not out_copy' };
 /** The newest rows of a summary are minutes old, so shorter ranges use the flows. */
 const SUMMARIZED_MS = 6 * 3_600_000;
 const ROW_DELAY_MS = 3 * BILLING_MS;
@@ -35,7 +35,7 @@ const ROW_DELAY_MS = 3 * BILLING_MS;
 async function placeOf(searches, { sources, topic, sinceMs, untilMs }, field) {
   const keys = ['exporter', field];
   const summaryOf = (/** @type {import('./query.js').Source} */ { summaries }) => summaries.find(({ by, sum: sums, where, every_ms: everyMs }) => (
-    by.filter((name) => !isDetail(name, keys)).sort().join() === keys.join() && sums.includes('bytes') && everyMs === BILLING_MS && [null, CARRIED[field]].includes(where)));
+    by.filter((name) => !isDetail(name, keys)).sort().join() === keys.join() && sums.includes('bytes') && everyMs === BILLING_MS && [null, field === 'out_if' && 'not discarded', CARRIED[field]].includes(where)));
   const summaries = sources.filter((source) => source.kind === 'flow' && (source.topic ?? '#') === topic).map(summaryOf);
   const flowsMs = topic === '#' ? Infinity : await firstStoredMs(searches, topic, sinceMs);
   const [rows, flows] = [summaries[0]?.topic, { field, topic, windowMs: 1, firstMs: flowsMs }];

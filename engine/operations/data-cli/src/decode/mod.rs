@@ -206,6 +206,9 @@ fn finish<'a>(
     let mut records = BTreeMap::new();
     for (name, decoder) in inputs.into_iter().filter_map(|one| Some((&*one.input.name, one.decoder?))) {
         warnings.extend(decoder.plan.take_warnings().iter().map(|text| format!("input {name}: {text}")));
+        if decoder.plan.is_external_unmatched() {
+            warnings.push(format!("input {name}: `external` matches no interface, so totals leave out all flows"));
+        }
         records.insert(name, decoder.finish(out)?);
     }
     warnings.extend(config.table_warnings());

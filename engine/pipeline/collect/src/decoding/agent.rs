@@ -27,7 +27,7 @@ pub struct AgentDecoder {
     pub hub: Arc<DecodingHub>,
     pub processor: Processor,
     exchange: Arc<Exchange>,
-    has_spread: bool,
+    tracks_stalls: bool,
     peer: Peer,
     /// Unix time at which the current message arrived.
     arrival_ns: i64,
@@ -62,13 +62,14 @@ impl AgentDecoders {
         if let Some(since_ns) = hub.queued_since_ns(input, now_ns) {
             processor.set_stall(since_ns..now_ns + catch_up_ns(now_ns.abs_diff(since_ns)) as i64);
         }
-        let (input, has_spread) = (input.clone(), input.plan.aggregations().iter().any(Aggregation::has_spread));
+        let tracks_stalls =
+            input.plan.spec().correct_clocks || input.plan.aggregations().iter().any(Aggregation::has_spread);
         self.0.push(AgentDecoder {
-            input,
+            input: input.clone(),
             hub,
             processor,
             exchange,
-            has_spread,
+            tracks_stalls,
             peer: Peer::NONE,
             arrival_ns: 0,
             is_busy: false,
@@ -134,7 +135,7 @@ impl AgentDecoder {
     /// Like [`start`](Self::start), for a datagram that was read at `now` on the engine's clock.
     #[inline]
     pub fn start_datagram(&mut self, peer: Peer, now: Nanos) {
-        if self.has_spread
+        if self.tracks_stalls
             && let Some(stall) = self.exchange.stalls.note_message(now)
         {
             self.processor.set_stall(self.hub.unix_ns(stall.start)..self.hub.unix_ns(stall.end));

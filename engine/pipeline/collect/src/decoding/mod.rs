@@ -271,6 +271,8 @@ impl DecodingState {
         if let count @ 1.. = self.forgotten_gauges.load(Ordering::Relaxed) {
             records.refused.insert("gauges".to_owned(), count);
         }
+        let decoder = lock(&self.decoder).upgrade();
+        records.is_external_unmatched = decoder.is_some_and(|decoder| decoder.plan.is_external_unmatched());
         InputRecords { rows, dead_lettered, prometheus: self.export.counts(), ..records }
     }
 

@@ -40,7 +40,7 @@ struct SavedExporter {
 
 fn saved_exporters(state: &DecodingState) -> Vec<SavedExporter> {
     let mut input = Some(lock(&state.identity).clone());
-    let exporters = state.exporters.list().into_iter().filter(|exporter| !exporter.templates.is_empty());
+    let exporters = state.exporters.list().into_iter().filter(ExporterInfo::is_worth_saving);
     exporters.map(|info| SavedExporter { info, input: input.take() }).collect()
 }
 

@@ -15,7 +15,7 @@ const LIMITS: [(&str, &str); 10] = [
     ("templates", "Raise the input's max_templates. `eventstream templates` lists the known ones."),
     (
         "options",
-        "One address reports more than 1,024 sampling rates or drop counters, or too many interface names. For rates, \
+        "One address reports more than 1,024 sampling rates or drop counters, or too many interfaces. For rates, \
          set override_sampling_rate.",
     ),
     ("flows", "Sums may count running totals more than once. Raise the input's max_flows."),
@@ -63,6 +63,18 @@ pub(super) const CONDITIONS: &[Condition] = &[
         title: "Input {} may count some traffic twice after a crash",
         remedy: "Treat the sums since the crash as upper bounds. This ends once each older flow has been reported.",
         detect: repeated_totals,
+        ..WARNING
+    },
+    Condition {
+        name: "external_unmatched",
+        title: "The `external` filter of input {} matches no interface",
+        remedy: "Compare the filter with the fields of the flows. If this input has only internal routers, set \
+                 `external: none`.",
+        detect: |all, out| {
+            for input in all.step.decoding_inputs().filter(|input| input.now.is_external_unmatched) {
+                out.add(input.name, "Totals and alerts leave out all of its traffic.");
+            }
+        },
         ..WARNING
     },
     Condition {
