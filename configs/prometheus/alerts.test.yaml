@@ -690,6 +690,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'eventstream_condition{condition="external_unmatched", instance="bad"}', values: '1x5'}
+      - {series: 'eventstream_condition{condition="external_unmatched", instance="good"}', values: '0 1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EventStreamExternalUnmatched", instance="bad"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'eventstream_condition{condition="lookup_table_outdated", instance="bad"}', values: '1x5'}
       - {series: 'eventstream_condition{condition="lookup_table_outdated", instance="good"}', values: '0 1x5'}
     promql_expr_test:

@@ -586,6 +586,14 @@ groups:
           summary: "Input NAME may count some traffic twice after a crash."
           description: "Treat the sums since the crash as upper bounds. This ends once each older flow has been reported. `eventstream status` shows the details."
 
+      - alert: EventStreamExternalUnmatched
+        expr: eventstream_condition{condition="external_unmatched"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The `external` filter of input NAME matches no interface."
+          description: "Compare the filter with the fields of the flows. If this input has only internal routers, set `external: none`. `eventstream status` shows the details."
+
       - alert: EventStreamLookupTableOutdated
         expr: eventstream_condition{condition="lookup_table_outdated"} == 1
         for: 5m
