@@ -22,7 +22,7 @@ jobs:
       # The tests create network namespaces and load XDP programs. They also need an init process that reaps orphans.
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           # The compatibility tests build the first release from the history.
           fetch-depth: 0
@@ -32,7 +32,7 @@ jobs:
   dependencies:
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
           command: check bans licenses sources

@@ -15,10 +15,13 @@ pub struct Release {
     suite: &'static str,
 }
 
+/// CI uses nothing older, because mirrors drop a suite after its end of life.
+pub const OLDEST_MAINTAINED: Release = Release { name: "6.1", suite: "bookworm" };
+
 pub const RELEASES: [Release; 4] = [
     Release { name: "latest", suite: "trixie-backports" },
     Release { name: "6.12", suite: "trixie" },
-    Release { name: "6.1", suite: "bookworm" },
+    OLDEST_MAINTAINED,
     Release { name: "5.10", suite: "bullseye" },
 ];
 

@@ -27,7 +27,7 @@ use crate::libtest;
 use crate::outcome::Outcome;
 use crate::setup::{Installer, Purpose};
 use image::Image;
-use kernel::{Kernel, RELEASES, Release};
+use kernel::{Kernel, OLDEST_MAINTAINED, RELEASES, Release};
 use machine::{Console, Emulator};
 use scenario::{Programs, SCENARIOS, SLOW_SCENARIOS, Scenario};
 
@@ -84,7 +84,7 @@ pub fn run(arguments: &Arguments, installer: Installer) -> Result<()> {
 }
 
 /// Runs the `vm` step of `cargo xtask verify`: the scenarios on the latest kernel, and a startup test on the oldest
-/// kernel. With `is_full`, it adds the slow scenarios, and the startup test runs on every older kernel.
+/// kernel that Debian maintains. With `is_full`, it adds the slow scenarios, and starts every older kernel.
 pub fn check(is_full: bool) -> Result<Outcome> {
     let host = match Host::prepare() {
         Ok(host) => host,
@@ -103,7 +103,7 @@ pub fn check(is_full: bool) -> Result<Outcome> {
     let mut outcome = run(latest)?;
     // Run these guests in parallel. Each mostly uses one CPU to boot, and runs a single scenario.
     std::thread::scope(|scope| {
-        let releases = if is_full { &older[..] } else { &older[older.len() - 1..] };
+        let releases = if is_full { &older[..] } else { &[OLDEST_MAINTAINED] };
         let guests: Vec<_> = releases.iter().map(|release| scope.spawn(move || run(*release))).collect();
         for guest in guests {
             outcome += guest.join().map_err(|_| Error::failed("the thread of an emulated machine panicked"))??;
