@@ -84,13 +84,16 @@ fn user(index: usize) -> String {
     )
 }
 
-/// Returns the port of a relay that passes on only the first two requests, so that a walk breaks off.
-fn failing_relay(agent_port: u16) -> u16 {
+/// Returns the port of a relay that passes on only some requests, which `passes` chooses by their number and content.
+fn failing_relay(agent_port: u16, passes: fn(usize, &[u8]) -> bool) -> u16 {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let (port, mut buffer) = (socket.local_addr().unwrap().port(), vec![0; 65_536]);
     std::thread::spawn(move || {
-        for _ in 0..2 {
+        for number in 0..usize::MAX {
             let (length, client) = socket.recv_from(&mut buffer).unwrap();
+            if !passes(number, &buffer[..length]) {
+                continue;
+            }
             socket.send_to(&buffer[..length], ("127.0.0.1", agent_port)).unwrap();
             let length = socket.recv(&mut buffer).unwrap();
             socket.send_to(&buffer[..length], client).unwrap();
@@ -110,9 +113,12 @@ fn each_router_is_polled_with_its_own_credentials() {
 
     let mut routers = vec![(router.port, "community: secret-x".to_owned()), (router.port, String::new())];
     routers.extend((0..USERS.len()).map(|index| (router.port, user(index))));
+    // These bytes are the end of ifAlias's identifier.
+    let without_aliases = failing_relay(router.port, |_, request| request.windows(5).all(|it| it != [31, 1, 1, 1, 18]));
+    routers.push((without_aliases, String::new()));
     let working = 1..routers.len();
     routers.extend([user(0).replace("secret-a", "secret-x"), "community: blind".into()].map(|it| (router.port, it)));
-    routers.push((failing_relay(router.port), String::new()));
+    routers.push((failing_relay(router.port, |number, _| number < 2), String::new()));
     let entry = |(index, (port, keys)): (usize, &(u16, String))| {
         format!("{{exporter: 127.0.1.{index}, address: '127.0.0.1:{port}', {keys}}},")
     };
@@ -134,7 +140,7 @@ fn each_router_is_polled_with_its_own_credentials() {
             assert_eq!(rows.contains(&format!("\"127.0.1.{index}\",{row}")), is_up, "{rows}");
         }
     }
-    assert!(log.contains("no response"), "{log}");
+    assert!(log.contains("no response") && log.contains("reading ifAlias"), "{log}");
     assert!(!(log + &rows).contains("secret-"));
     assert!(gateway.stop().status.success());
 }

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::Poll;
-use super::table::{Interface, TEXT_BYTES_MAX};
+use super::table::{Interface, Interfaces, TEXT_BYTES_MAX};
 use crate::config::{Authentication, Privacy, Router, User};
 use crate::targets::read_secret;
 
@@ -34,23 +34,32 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(900);
 pub async fn interfaces(router: &Router, timeout: Duration) -> Poll {
     let mut walker =
         Walker { router, timeout, session: None, request_rows: REQUEST_ROWS, deadline: Instant::now() + POLL_TIMEOUT };
-    let (mut long_names, mut names) = (walker.column(IF_DESCR, text).await?, walker.column(IF_NAME, text).await?);
-    let mut aliases = walker.column(IF_ALIAS, text).await?;
-    let (speeds, high_speeds) = (walker.column(IF_SPEED, gauge).await?, walker.column(IF_HIGH_SPEED, gauge).await?);
-    let indexes = BTreeSet::from_iter(long_names.keys().chain(names.keys()).copied());
+    let long_names = walker.column("ifDescr", IF_DESCR, text).await;
+    long_names.error.clone().map_or(Ok(()), Err)?;
+    let names = walker.column("ifName", IF_NAME, text).await;
+    let speeds = walker.column("ifSpeed", IF_SPEED, gauge).await;
+    let high_speeds = walker.column("ifHighSpeed", IF_HIGH_SPEED, gauge).await;
+    let aliases = walker.column("ifAlias", IF_ALIAS, text).await;
+    let indexes =
+        BTreeSet::from_iter(long_names.rows.keys().chain(names.rows.keys().filter(|_| names.error.is_none())).copied());
     if indexes.is_empty() {
-        return Err("the agent lists no interfaces; add IF-MIB to the view of this community or user".to_owned());
+        let advice = "the agent lists no interfaces; add IF-MIB to the view of this community or user";
+        return Err(names.error.unwrap_or(advice.to_owned()));
     }
-    let interface = |index| {
-        let [bits, megabits] = [&speeds, &high_speeds].map(|column| column.get(&index).copied().flatten());
-        Interface {
-            index,
-            name: names.remove(&index).flatten().or(long_names.remove(&index).flatten()).unwrap_or_default(),
-            description: aliases.remove(&index).flatten().unwrap_or_default(),
-            bits_per_s: speed(bits, megabits),
-        }
+    let interface = |index| Interface {
+        index,
+        name: names.get(index).or(long_names.get(index)).unwrap_or_default(),
+        description: aliases.get(index).unwrap_or_default(),
+        bits_per_s: speed(speeds.get(index), high_speeds.get(index)),
+        is_unread: [
+            names.is_unread(index),
+            aliases.is_unread(index),
+            high_speeds.is_unread(index) || speeds.is_unread(index) && high_speeds.get(index).is_none(),
+        ],
     };
-    Ok(indexes.into_iter().map(interface).collect())
+    let all = indexes.into_iter().map(interface).collect();
+    let errors = [names.error, speeds.error, high_speeds.error, aliases.error].into_iter().flatten().collect();
+    Ok(Interfaces { all, errors })
 }
 
 fn text(value: &Value) -> Option<Vec<u8>> {
@@ -70,8 +79,25 @@ fn speed(bits: Option<u64>, megabits: Option<u64>) -> Option<u64> {
     megabits.map(|high| high * MEGA).filter(|high| bits.is_none_or(|bits| bits.abs_diff(*high) >= MEGA)).or(bits)
 }
 
-/// The values of a column, by interface index.
-type Column<T> = BTreeMap<u32, T>;
+#[derive(Default)]
+struct Column<T> {
+    /// The values, by interface index.
+    rows: BTreeMap<u32, Option<T>>,
+    /// The index after which the walk continues. It need not be the highest, because some agents do not sort their rows.
+    last_index: Option<u32>,
+    /// The reason why the walk is incomplete.
+    error: Option<String>,
+}
+
+impl<T: Clone> Column<T> {
+    fn get(&self, index: u32) -> Option<T> {
+        self.rows.get(&index)?.clone()
+    }
+
+    fn is_unread(&self, index: u32) -> bool {
+        self.error.is_some() && !self.rows.contains_key(&index)
+    }
+}
 
 struct Walker<'a> {
     router: &'a Router,
@@ -82,11 +108,26 @@ struct Walker<'a> {
 }
 
 impl Walker<'_> {
-    async fn column<T>(&mut self, oid: &[u32], read: fn(&Value) -> T) -> Result<Column<T>, String> {
-        let (mut rows, mut attempt) = (Column::new(), 0);
-        while rows.len() <= INTERFACES_MAX && Instant::now() < self.deadline {
-            match self.extend(&mut rows, oid, read, self.request_rows).await {
-                Ok(true) => return Ok(rows),
+    async fn column<T: Default>(&mut self, name: &str, oid: &[u32], read: fn(&Value) -> Option<T>) -> Column<T> {
+        let (mut column, request_rows) = (Column::default(), self.request_rows);
+        if let Err(error) = self.walk(&mut column, oid, read).await {
+            column.error = Some(format!("{error} (reading {name})"));
+            // Smaller requests have not helped.
+            (self.session, self.request_rows) = (None, request_rows);
+        }
+        column
+    }
+
+    async fn walk<T>(
+        &mut self,
+        column: &mut Column<T>,
+        oid: &[u32],
+        read: fn(&Value) -> Option<T>,
+    ) -> Result<(), String> {
+        let mut attempt = 0;
+        while column.rows.len() <= INTERFACES_MAX && Instant::now() < self.deadline {
+            match self.extend(column, oid, read, self.request_rows).await {
+                Ok(true) => return Ok(()),
                 Ok(false) => attempt = 0,
                 Err(error) if attempt + 1 == ATTEMPTS_MAX => return Err(error),
                 Err(_) => {
@@ -100,25 +141,25 @@ impl Walker<'_> {
     /// Requests the next `count` rows. Returns whether the column is complete.
     async fn extend<T>(
         &mut self,
-        rows: &mut Column<T>,
+        Column { rows, last_index, .. }: &mut Column<T>,
         oid: &[u32],
-        read: fn(&Value) -> T,
+        read: fn(&Value) -> Option<T>,
         count: u32,
     ) -> Result<bool, String> {
         let session = match &mut self.session {
             Some(session) => session,
             none => none.insert(connect(self.router, self.timeout).await?),
         };
-        let (last, row_count) = (Oid::new(oid.iter().chain(rows.keys().next_back()).copied()), rows.len());
+        let (last, row_count) = (Oid::new(oid.iter().copied().chain(*last_index)), rows.len());
         for found in session.get_bulk(&[last], 0, count).await.map_err(|error| describe(&error))? {
             let (name, value) = (found.oid.arcs(), &found.value);
             let index = match name.strip_prefix(oid) {
                 _ if matches!(value, Value::EndOfMibView) => return Ok(true),
                 None if *name > *oid => return Ok(true),
-                Some(&[index]) => Some(index).filter(|index| Some(index) > rows.keys().next_back()),
-                _ => None,
+                Some(&[index]) if !rows.contains_key(&index) => index,
+                _ => return Err("the agent's interface indexes are invalid or repeated".to_owned()),
             };
-            rows.insert(index.ok_or("the agent's interface indexes are invalid or out of order")?, read(value));
+            rows.insert(*last_index.insert(index), read(value));
         }
         if rows.len() > row_count { Ok(false) } else { Err("the agent's response is empty".to_owned()) }
     }

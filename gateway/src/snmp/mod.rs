@@ -7,7 +7,7 @@
 //!
 //! - **Threads**: each router has a task, so that none waits for another, and one thread writes the file. They run until
 //!   the process exits.
-//! - **Invariant**: only a complete poll replaces a router's rows.
+//! - **Invariant**: only a complete list of interfaces replaces a router's rows, and an error erases no cell.
 
 #[cfg(feature = "snmp")]
 mod agent;
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use eventstream_text::prometheus::Family;
 use eventstream_text::throttle::Throttle;
 
-use self::table::{Interface, Table};
+use self::table::{Interfaces, Table};
 use crate::config::{Router, Snmp};
 use crate::status::lock;
 
@@ -35,7 +35,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(1500);
 /// Time after which an unchanged table is written again, to show the engine that the gateway is running.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
 
-type Poll = Result<Vec<Interface>, String>;
+type Poll = Result<Interfaces, String>;
 
 /// The value of [`METRIC`] for each router that has been polled.
 #[derive(Clone, Default)]
@@ -87,7 +87,7 @@ async fn poll(_: &Router, _: Duration) -> Poll {
 
 /// Keeps the file up to date with the polls.
 fn write(config: &Snmp, polls: &Receiver<(IpAddr, Poll)>, states: &RouterStates) {
-    let mut table = Table::new(config.routers.iter().map(|router| router.exporter));
+    let mut table = Table::new(config.routers.iter().map(|router| router.exporter), &config.file);
     let (mut written_at, error_log) = (None::<Instant>, Throttle::<60>::default());
     loop {
         let first = match polls.recv_timeout(RETRY_DELAY_MAX) {
@@ -95,13 +95,16 @@ fn write(config: &Snmp, polls: &Receiver<(IpAddr, Poll)>, states: &RouterStates)
             first => first.ok(),
         };
         for (exporter, poll) in first.into_iter().chain(polls.try_iter()) {
-            let outcome = poll.as_ref().map(Vec::len).map_err(String::clone);
+            let outcome = poll.as_ref().map(|found| (found.all.len(), found.errors.join("; "))).map_err(String::clone);
             if !table.update(exporter, poll) {
                 continue;
             }
             written_at = None;
             match outcome {
-                Ok(interfaces) => tracing::info!(%exporter, interfaces, "polled a router by SNMP"),
+                Ok((interfaces, error)) if error.is_empty() => {
+                    tracing::info!(%exporter, interfaces, "polled a router by SNMP")
+                }
+                Ok((_, error)) => tracing::warn!(%exporter, error, "cannot read a column; keeping its last values"),
                 Err(error) => tracing::warn!(%exporter, error, "cannot poll a router; retrying, and keeping its names"),
             }
         }

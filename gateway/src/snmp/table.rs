@@ -24,13 +24,21 @@ pub struct Interface {
     pub name: Vec<u8>,
     pub description: Vec<u8>,
     pub bits_per_s: Option<u64>,
+    /// Whether an error has hidden the name, the description and the speed. The table then keeps its last value.
+    pub is_unread: [bool; 3],
+}
+
+pub struct Interfaces {
+    pub all: Vec<Interface>,
+    /// The errors of optional columns.
+    pub errors: Vec<String>,
 }
 
 #[derive(Default, PartialEq)]
 struct RouterRows {
     lines: String,
-    /// `None` before the first poll.
-    outcome: Option<Result<(), String>>,
+    /// `None` before the first poll. A successful one has the errors of optional columns.
+    outcome: Option<Result<Vec<String>, String>>,
 }
 
 pub struct Table {
@@ -40,20 +48,26 @@ pub struct Table {
 }
 
 impl Table {
-    pub fn new(exporters: impl Iterator<Item = IpAddr>) -> Self {
-        Self { routers: exporters.map(|exporter| (exporter, RouterRows::default())).collect(), is_restored: false }
+    pub fn new(exporters: impl Iterator<Item = IpAddr>, path: &Path) -> Self {
+        let mut table = Self { routers: exporters.map(|it| (it, RouterRows::default())).collect(), is_restored: false };
+        // `save` tries again, and reports the error.
+        let _ = table.restore(path);
+        table
     }
 
     /// Records a poll. Returns whether it has changed anything.
     pub fn update(&mut self, exporter: IpAddr, poll: Poll) -> bool {
-        let line = |Interface { index, name, description, bits_per_s }: &Interface| {
-            let speed = bits_per_s.map(|speed| speed.to_string()).unwrap_or_default();
-            // The quotes around the first cell stop the engine from taking a `|` in descriptions for the separator.
-            format!("\"{exporter}\",{index},{},{},{speed}\n", cell(name), cell(description))
-        };
         let old = self.routers.entry(exporter).or_default();
-        let lines = poll.as_ref().map_or_else(|_| old.lines.clone(), |all| all.iter().map(line).collect());
-        let new = RouterRows { lines, outcome: Some(poll.map(drop)) };
+        let known = BTreeMap::from_iter(old.lines.lines().filter_map(parse_row));
+        let line = |Interface { index, name, description, bits_per_s, is_unread }: &Interface| {
+            let new = [cell(name), cell(description), bits_per_s.map(|speed| speed.to_string()).unwrap_or_default()];
+            let [name, description, speed] =
+                [0, 1, 2].map(|at| known.get(index).filter(|_| is_unread[at]).map_or(&*new[at], |cells| cells[at]));
+            // The quotes around the first cell stop the engine from taking a `|` in descriptions for the separator.
+            format!("\"{exporter}\",{index},{name},{description},{speed}\n")
+        };
+        let lines = poll.as_ref().map_or_else(|_| old.lines.clone(), |found| found.all.iter().map(line).collect());
+        let new = RouterRows { lines, outcome: Some(poll.map(|found| found.errors)) };
         std::mem::replace(old, new) != *old
     }
 
@@ -113,6 +127,16 @@ impl Table {
     }
 }
 
+/// Returns a row's index, and the following cells with their quotes.
+fn parse_row(line: &str) -> Option<(u32, [&str; 3])> {
+    let mut is_quoted = false;
+    let mut cells = line.split(|letter| {
+        is_quoted ^= letter == '"';
+        letter == ',' && !is_quoted
+    });
+    Some((cells.nth(1)?.parse().ok()?, [cells.next()?, cells.next()?, cells.next()?]))
+}
+
 /// Quotes a router's text, on one line.
 fn cell(bytes: &[u8]) -> String {
     let is_invisible = |letter: char| letter.is_control() || matches!(letter, '\u{feff}' | '\u{200b}');
@@ -131,10 +155,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_unread_cell_keeps_its_value_across_a_restart() {
+        let (file, exporter) = (tempfile::NamedTempFile::new().unwrap(), IpAddr::from([192, 0, 2, 1]));
+        for (text, is_unread) in [("a\",b", [true; 3]), ("new", [false, true, false])] {
+            let all =
+                vec![Interface { index: 7, name: text.into(), description: text.into(), bits_per_s: None, is_unread }];
+            let mut table = Table::new([exporter].into_iter(), file.path());
+            table.update(exporter, Ok(Interfaces { all, errors: Vec::new() }));
+            table.save(file.path(), Duration::ZERO).unwrap();
+        }
+        assert_eq!(fs::read_to_string(&file).unwrap().lines().nth(1), Some(r#""192.0.2.1",7,"new","a"",b","#));
+    }
+
+    #[test]
     fn the_operators_own_table_is_not_replaced() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, HEADER).unwrap();
-        assert!(Table::new(std::iter::empty()).save(file.path(), Duration::ZERO).is_err());
+        assert!(Table::new(std::iter::empty(), file.path()).save(file.path(), Duration::ZERO).is_err());
         assert_eq!(fs::read_to_string(&file).unwrap(), HEADER);
     }
 }
