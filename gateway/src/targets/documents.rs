@@ -8,7 +8,7 @@ use eventstream_json::Documents;
 use serde::{Deserialize, Serialize};
 
 use super::text::text;
-use super::{Response, classify};
+use super::{Fault, Response, classify};
 use crate::item::Item;
 use crate::template::{Names, Route, Template};
 
@@ -150,6 +150,9 @@ pub fn bulk(items: &[Arc<Item>], index: &Template, names: &mut Names, form: Form
 }
 
 /// Parses an Elasticsearch bulk response. The HTTP status is 200 even if some or all documents were rejected.
+///
+/// A rejected document that a data stream diverts to its failure store even has status 201, and does not set `errors`:
+/// <https://github.com/elastic/elasticsearch/pull/113245>.
 pub fn bulk_response(text: &str, count: usize) -> Response {
     #[derive(Deserialize)]
     struct Bulk {
@@ -162,14 +165,22 @@ pub fn bulk_response(text: &str, count: usize) -> Response {
         status: u16,
         #[serde(default)]
         error: serde_json::Value,
+        failure_store: Option<String>,
     }
-    let result = |Outcome { status, error }: Outcome| {
+    let is_diverted = |outcome: &Outcome| outcome.failure_store.as_deref() == Some("used");
+    let result = |outcome: Outcome| {
+        if is_diverted(&outcome) {
+            return Err(Fault::Event.because("diverted to the failure store; search `INDEX::failures` for the reason"));
+        }
+        let Outcome { status, error, .. } = outcome;
         let [kind, reason] = ["type", "reason"].map(|field| error[field].as_str().unwrap_or_default());
         let Some(fault) = classify::bulk_item(status, kind, reason) else { return Ok(()) };
         Err(fault.because(if kind.is_empty() { format!("status {status}") } else { format!("{kind}: {reason}") }))
     };
     match serde_json::from_str::<Bulk>(text) {
-        Ok(Bulk { errors: false, .. }) => Response::Stored,
+        Ok(Bulk { errors: false, items }) if !items.iter().flat_map(BTreeMap::values).any(is_diverted) => {
+            Response::Stored
+        }
         Ok(Bulk { items, .. }) => {
             let results: Vec<_> = items.into_iter().filter_map(|item| item.into_values().next()).map(result).collect();
             if results.len() == count {
@@ -246,7 +257,6 @@ mod tests {
 
     use super::*;
     use crate::item::tests::item;
-    use crate::targets::Fault;
     use crate::template::Naming;
 
     const TEXT: Form = Form { is_json: false, has_envelope: true };
@@ -335,6 +345,9 @@ mod tests {
             bulk_response(&answer.to_string(), 5),
             Response::unavailable("the response has 4 items for 5 documents")
         );
+        let items = [json!({"create": {"status": 201}}), json!({"create": {"status": 201, "failure_store": "used"}})];
+        let diverted = bulk_response(&json!({"errors": false, "items": items}).to_string(), 2);
+        assert!(matches!(diverted, Response::Each(results) if results[0].is_ok() && results[1].is_err()));
         assert!(matches!(bulk_response("<html>", 1), Response::Failed(_)));
     }
 

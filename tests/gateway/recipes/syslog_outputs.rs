@@ -55,12 +55,24 @@ fn firewall_archive() {
     assert_eq!(report.processed(), 3);
 }
 
+/// Saves the CA as `ca_file`, and returns the TLS settings of a server that it has signed.
+fn trusted_server(recipe: &Recipe, ca_file: &str) -> Arc<rustls::ServerConfig> {
+    let ca_file = recipe.path(ca_file);
+    fs::create_dir_all(ca_file.parent().unwrap()).unwrap();
+    fs::copy(recipe.ca.file(), ca_file).unwrap();
+    let signed = recipe.ca.sign("127.0.0.1");
+    let chain = vec![CertificateDer::from_pem_file(signed.certificate).unwrap()];
+    #[allow(deprecated)] // the alternative takes far longer to build
+    let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let config = config.with_single_cert(chain, PrivateKeyDer::from_pem_file(signed.key).unwrap()).unwrap();
+    Arc::new(config)
+}
+
 #[test]
 fn syslog_to_siem() {
     let (recipe, port) = (Recipe::install("syslog-to-siem"), ports::reserved());
-    let ca_file = recipe.path("/etc/eventstream-gateway/siem-ca.pem");
-    fs::create_dir_all(ca_file.parent().unwrap()).unwrap();
-    fs::copy(recipe.ca.file(), ca_file).unwrap();
+    let tls = trusted_server(&recipe, "/etc/eventstream-gateway/siem-ca.pem");
     let engine = recipe.replace("127.0.0.1:6514", &format!("127.0.0.1:{port}")).engine().start();
     let messages = [&b"<34>Mar  4 09:26:53 h su: L\xfcfter"[..], b"<14>1 - - - - - - two\nlines", b"no header"];
     let gateway = recipe.gateway(&engine);
@@ -72,13 +84,7 @@ fn syslog_to_siem() {
 
     let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
     set_socket_timeout(&listener, Timeout::Recv, Some(WAIT_TIMEOUT)).unwrap();
-    let signed = recipe.ca.sign("127.0.0.1");
-    let chain = vec![CertificateDer::from_pem_file(signed.certificate).unwrap()];
-    #[allow(deprecated)] // the alternative takes far longer to build
-    let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    let config = config.with_single_cert(chain, PrivateKeyDer::from_pem_file(signed.key).unwrap()).unwrap();
-    let session = rustls::ServerConnection::new(Arc::new(config)).unwrap();
+    let session = rustls::ServerConnection::new(tls).unwrap();
     let expected = messages.map(|message| [format!("{} ", message.len()).as_bytes(), message].concat()).concat();
     let mut received = vec![0; expected.len()];
     rustls::StreamOwned::new(session, listener.accept().unwrap().0).read_exact(&mut received).unwrap();
@@ -90,13 +96,17 @@ fn syslog_to_siem() {
 
 #[test]
 fn syslog_to_elasticsearch() {
-    let (recipe, server) = (Recipe::install("syslog-to-elasticsearch"), Server::new());
-    let engine = recipe.replace("http://127.0.0.1:9200", &server.url()).engine().start();
+    let recipe = Recipe::install("syslog-to-elasticsearch");
+    let server = Server::with_tls(trusted_server(&recipe, "/etc/eventstream-gateway/http_ca.crt"));
+    fs::write(recipe.path("/etc/eventstream-gateway/elasticsearch-password"), "a\n").unwrap();
+    let engine = recipe.replace("https://127.0.0.1:9200", &server.url()).engine().start();
     let server = server.answer(|_| Reply { status: 200, body: r#"{"errors": false}"#.to_owned() });
     let gateway = recipe.gateway(&engine);
     recipe.send(514, b"<35>1 2026-03-14T23:26:53.5-02:00 db1 sshd 7 ID1 [a b=\"c\"] text");
     recipe.send(514, b"no header");
     wait_until("the documents", || gateway.metric_of("elasticsearch", "events_delivered_total") == 2);
+    // This is `elastic:a` in base64.
+    assert!(server.requests()[0].head.contains("Basic ZWxhc3RpYzph"));
     let body: String = server.requests().into_iter().map(|request| request.body).collect();
     let lines: Vec<Value> = body.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let expected = json!({

@@ -1,13 +1,16 @@
 //! An HTTP server that records requests and returns scripted responses.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{BufRead as _, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 /// A server that has reserved an address but is not listening yet.
 pub struct Server {
     address: SocketAddr,
+    tls: Option<Arc<ServerConfig>>,
 }
 
 pub struct Serving {
@@ -37,7 +40,11 @@ impl Default for Server {
 
 impl Server {
     pub fn new() -> Self {
-        Self { address: SocketAddr::from(([127, 0, 0, 1], crate::ports::reserved())) }
+        Self { address: SocketAddr::from(([127, 0, 0, 1], crate::ports::reserved())), tls: None }
+    }
+
+    pub fn with_tls(config: Arc<ServerConfig>) -> Self {
+        Self { tls: Some(config), ..Self::new() }
     }
 
     pub fn port(&self) -> u16 {
@@ -45,7 +52,7 @@ impl Server {
     }
 
     pub fn url(&self) -> String {
-        format!("http://{}", self.address)
+        format!("{}://{}", if self.tls.is_some() { "https" } else { "http" }, self.address)
     }
 
     /// Starts serving with `answer`, and records each request.
@@ -76,8 +83,11 @@ impl Server {
         let (listener, answer) = (TcpListener::bind(self.address).unwrap(), Arc::new(answer));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let answer = answer.clone();
-                std::thread::spawn(move || serve(stream, &*answer));
+                let (answer, tls) = (answer.clone(), self.tls.clone());
+                std::thread::spawn(move || match tls {
+                    Some(tls) => serve(StreamOwned::new(ServerConnection::new(tls).unwrap(), stream), &*answer),
+                    None => serve(stream, &*answer),
+                });
             }
         });
     }
@@ -90,7 +100,7 @@ impl Serving {
 }
 
 /// Serves one connection. Returns `None` when the client closes it.
-fn serve(stream: TcpStream, answer: impl Fn(Request) -> Reply) -> Option<()> {
+fn serve(stream: impl Read + Write, answer: impl Fn(Request) -> Reply) -> Option<()> {
     let mut reader = BufReader::new(stream);
     loop {
         let mut head = Vec::new();
