@@ -44,6 +44,7 @@ mod item;
 mod lane;
 mod policy;
 mod positions;
+mod replicated;
 mod schema;
 #[cfg(feature = "serve")]
 mod serve;
@@ -71,7 +72,7 @@ use tracing_subscriber::prelude::*;
 use crate::bridge::Bridges;
 use crate::check::Findings;
 use crate::config::{Config, Log, LogFormat, ServeConfig};
-use crate::schema::{Database, Records};
+use crate::schema::SchemaOptions;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -107,16 +108,7 @@ enum Command {
         check: CheckOptions,
     },
     /// Prints the SQL that creates a table for the records of a decoder.
-    Schema {
-        /// The `decode` setting of the engine's input.
-        records: Records,
-        /// The database to create the table in.
-        #[arg(long = "for", value_name = "DATABASE")]
-        database: Database,
-        /// The name of the table. Default: flows, syslog or statsd.
-        #[arg(long, value_name = "NAME", value_parser = schema::table_name)]
-        table: Option<String>,
-    },
+    Schema(SchemaOptions),
     /// Prints the JSON Schema of the configuration file of `bridge`, for editors.
     ConfigSchema {
         /// Print the schema for `serve` instead.
@@ -175,11 +167,10 @@ fn main() -> ExitCode {
         Command::Serve { .. } => Err((INVALID, config::missing_feature("serve"))),
         Command::Attached => attached::serve().map_err(|error| (FAILED, error)),
         Command::Follow { config, notice } => attached::follow(&config, &notice).map_err(|error| (FAILED, error)),
-        Command::Schema { records, database, table } => {
-            let definition = records.definition(database, table.as_deref().unwrap_or(records.default_table()));
-            let written = std::io::stdout().write_all(definition.as_bytes());
+        Command::Schema(options) => options.script().map_err(|error| (INVALID, error)).and_then(|script| {
+            let written = std::io::stdout().write_all(script.as_bytes());
             written.map_err(|error| (FAILED, format!("cannot write to standard output: {error}")))
-        }
+        }),
         Command::ConfigSchema { serve } => {
             let reference = if serve { config::reference::<ServeConfig>() } else { config::reference::<Config>() };
             let written = std::io::stdout().write_all(reference.schema().as_bytes());

@@ -1,7 +1,11 @@
 //! Column types, and the table definitions that `eventstream-gateway schema` prints.
 
+use std::path::PathBuf;
+
 use eventstream_decode::{Decoder, FieldType};
 use eventstream_settings::words;
+
+use crate::replicated;
 
 /// The suffix of the ClickHouse table behind a generated view.
 pub const ROWS_SUFFIX: &str = "_rows";
@@ -92,6 +96,39 @@ pub enum Database {
     Clickhouse18,
 }
 
+#[derive(clap::Args)]
+pub struct SchemaOptions {
+    /// The `decode` setting of the engine's input.
+    records: Records,
+    /// The database to create the table in.
+    #[arg(long = "for", value_name = "DATABASE")]
+    database: Database,
+    /// The name of the table. Default: flows, syslog or statsd.
+    #[arg(long, value_name = "NAME", value_parser = table_name)]
+    table: Option<String>,
+    /// Also print the statements in this file, such as a recipe's rollups.
+    #[arg(long, value_name = "FILE")]
+    append: Option<PathBuf>,
+    /// Create replicated tables and rollups on all servers of this ClickHouse cluster.
+    #[arg(long, value_name = "NAME", value_parser = replicated::cluster_name)]
+    cluster: Option<String>,
+}
+
+impl SchemaOptions {
+    pub fn script(&self) -> Result<String, String> {
+        let Self { records, database, table, append, cluster } = self;
+        let mut script = records.definition(*database, table.as_deref().unwrap_or(records.default_table()));
+        if let Some(path) = append {
+            script += &std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        }
+        match cluster {
+            None => Ok(script),
+            Some(_) if *database == Database::Postgres => Err("--cluster applies only to ClickHouse".to_owned()),
+            Some(cluster) => replicated::on_cluster(&script, cluster),
+        }
+    }
+}
+
 impl Records {
     pub fn default_table(self) -> &'static str {
         match self {
@@ -145,7 +182,7 @@ impl Records {
 }
 
 /// Validates a table name for [`Records::definition`].
-pub fn table_name(name: &str) -> Result<String, &'static str> {
+fn table_name(name: &str) -> Result<String, &'static str> {
     let is_identifier = |part: &str| {
         part.starts_with(|first: char| !first.is_ascii_digit())
             && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')

@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex};
 use eventstream_tests::bridge::conformance::{Condition, PAYLOAD_BYTES_MAX, Target, run};
 use eventstream_tests::bridge::relay::Relay;
 use eventstream_tests::bridge::web::{Reply, Request, Server};
+use eventstream_tests::bridge::{Gateway, engine, publish, wait_until};
+use eventstream_tests::data_directory::DataDir;
 
 #[derive(Default)]
 struct Table {
@@ -85,4 +87,28 @@ fn a_mock_of_clickhouse_conforms() {
         Reply { status, body: body.to_owned() }
     });
     run(&mut mock);
+}
+
+#[test]
+fn only_an_unreplicated_view_of_a_replicated_table_gets_a_warning() {
+    let (server, dir) = (Server::new(), DataDir::new());
+    let target = format!("clickhouse: {{url: '{}', table: events, compression: gzip}}", server.url());
+    server.listen(|request| {
+        let view =
+            |name, engine| format!("CREATE MATERIALIZED VIEW default.{name} ENGINE = {engine} AS SELECT 1\t\t\n");
+        let reader = |name| format!("CREATE TABLE default.events ENGINE = ReplicatedMergeTree\tdefault\t{name}\n");
+        let body = match &request.path {
+            path if !path.contains("create_table_query") => Table::default().respond(&request).1.to_owned(),
+            path if path.contains("partial") => view("partial", "SummingMergeTree"),
+            path if path.contains("whole") => view("whole", "ReplicatedSummingMergeTree('a', 'b')"),
+            _ => reader("whole") + &reader("partial"),
+        };
+        Reply { status: 200, body }
+    });
+    let engine = engine(&dir);
+    publish(&engine, std::iter::once("1".to_owned()));
+    let gateway = Gateway::start(&engine, "batch: {wait_ms: 20}", &target);
+    wait_until("the warning", || gateway.log().contains("`partial` is not replicated"));
+    assert_eq!(gateway.log().matches("is not replicated").count(), 1);
+    engine.drain().assert_balanced();
 }

@@ -25,8 +25,20 @@ pub struct ClickHouse {
 }
 
 impl ClickHouse {
+    /// Starts a server on which the gateway has only the grants that the manual lists.
     pub fn current() -> Result<Self> {
         let (package, dir, port) = (Package::install("chdb-core==26.11.1")?, TempDir::new().unwrap(), reserved());
+        let grants = include_str!("../../../docs/databases.md").lines().filter_map(|it| it.strip_suffix(" TO writer;"));
+        let (grants, path) = (Vec::from_iter(grants).join("</query><query>"), dir.path().join("config.xml"));
+        let config = format!(
+            "<clickhouse><users_config>{}</users_config><profiles><default/></profiles>\
+             <roles><writer><grants><query>{grants}</query></grants></writer>\
+             <owner><grants><query>GRANT ALL ON *.*</query></grants></owner></roles>\
+             <users><default><password/><grants><query>GRANT owner, writer</query></grants></default></users>\
+             </clickhouse>",
+            path.display()
+        );
+        fs::write(path, config).unwrap();
         let mut command = child_command("python3");
         command.env("PYTHONPATH", package.path()).args(["-c", include_str!("clickhouse_server.py")]);
         command.arg(dir.path()).arg(port.to_string());
@@ -84,7 +96,10 @@ impl ClickHouse {
 
     pub fn post(&self, query: &str, body: &[u8]) -> std::result::Result<Vec<u8>, String> {
         let request = http::agent().post(http::url(self.port, "/")).config().http_status_as_error(false).build();
-        let mut response = request.query("query", query).send(body).map_err(|error| error.to_string())?;
+        let mut response = request
+            .query_pairs([("user", "default"), ("query", query)])
+            .send(body)
+            .map_err(|error| error.to_string())?;
         let body = response.body_mut().with_config().read_to_vec().map_err(|error| error.to_string())?;
         if response.status() == 200 { Ok(body) } else { Err(String::from_utf8_lossy(&body).into_owned()) }
     }

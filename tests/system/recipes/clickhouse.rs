@@ -28,6 +28,10 @@ fn collect(server: &ClickHouse, [decoder, table]: [&str; 2], port: u16, datagram
     let recipes = [(); 3].map(|()| Recipe::install(&format!("{table}-to-clickhouse")));
     server.create(decoder, table);
     run_file(server, &recipes[0], "tables.sql");
+    // This server cannot replicate, so it only parses the statements for a cluster.
+    let mut schema = Command::new(binaries::gateway());
+    schema.args(["schema", decoder, "--for=clickhouse", "--cluster=c", "--append"]).arg(recipes[0].file("tables.sql"));
+    capture(&mut schema).unwrap().split_terminator(";\n").for_each(|sql| _ = server.ask(&format!("EXPLAIN AST {sql}")));
     let run = |recipe: &Recipe| {
         let (proxy, target) = Proxy::to(server.port, table);
         recipe.replace(&format!("clickhouse: {{url: 'http://127.0.0.1:8123', table: {table}}}"), &target);

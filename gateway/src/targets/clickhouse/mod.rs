@@ -231,7 +231,10 @@ impl ClickHouse {
                         parts.extend([second, first]);
                     }
                     (Err(error), _) if error.is_permanent() => {
-                        let text = format!("cannot find the rows that {name} refuses with dry runs");
+                        let text = format!(
+                            "cannot find the rows that {name} refuses with dry runs, which need the grant CREATE \
+                             TEMPORARY TABLE"
+                        );
                         self.warnings.warn_because(&text, Some(&error.reason));
                         break;
                     }

@@ -84,6 +84,7 @@ impl Table {
                 "{risk}; use a ReplacingMergeTree whose sorting key contains log, stream, epoch and offset"
             ));
         }
+        views.replica_warnings().for_each(|warning| warnings.warn(&warning));
         if views.exist && version < VIEW_TOKENS {
             warnings.warn("materialized views can count a repeated insert twice before ClickHouse 24.8");
         } else if views.exist {

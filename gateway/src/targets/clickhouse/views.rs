@@ -79,6 +79,10 @@ pub struct Views {
     pub queries: Vec<(Name, Query)>,
     /// The reasons why a repeated insert could be counted twice.
     pub risks: Vec<String>,
+    /// Whether an insert reaches a replicated table.
+    has_replicas: bool,
+    /// The tables of views that keep their rows on one server.
+    unreplicated: Vec<Name>,
 }
 
 impl Views {
@@ -86,6 +90,16 @@ impl Views {
         let mut views = Self::default();
         views.visit(server, &table, &table, Some(Query::default()), 0)?;
         Ok(views)
+    }
+
+    /// Warns about the views that miss the inserts of other replicas, because only an insert on its own server runs one.
+    pub fn replica_warnings(&self) -> impl Iterator<Item = String> {
+        self.unreplicated.iter().filter(|_| self.has_replicas).map(|name| {
+            format!(
+                "{name} is not replicated, so on each replica it totals only that replica's inserts; recreate it with \
+                 a Replicated engine, as `eventstream-gateway schema --cluster` does"
+            )
+        })
     }
 
     /// Adds a table, and everything that reads it. `input` computes the rows that `writer` sends to it.
@@ -108,10 +122,16 @@ impl Views {
             let checked = Query::selecting(&format!("*{checks}"));
             self.queries.extend(input.as_ref().map(|input| (writer.clone(), checked.after(input))));
         }
+        if is_replicated(&definition) {
+            self.has_replicas = true;
+        } else if depth > 0 && engine(&definition).ends_with("MergeTree") {
+            self.unreplicated.push(name.clone());
+        }
         if !deduplicates(&definition) {
+            let prefix = if is_replicated(&definition) { "" } else { "non_" };
             self.risks.push(format!(
                 "{name} does not deduplicate inserts, so totals in materialized views can count a repeated insert \
-                 twice; set non_replicated_deduplication_window = 1000 for its table"
+                 twice; set {prefix}replicated_deduplication_window = 1000 for its table"
             ));
         }
         self.exist |= !readers.is_empty();
@@ -208,15 +228,22 @@ fn constraints(definition: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+fn engine(definition: &str) -> &str {
+    definition.split_once(" ENGINE = ").and_then(|(_, rest)| rest.split([' ', '(']).next()).unwrap_or_default()
+}
+
+fn is_replicated(definition: &str) -> bool {
+    ["Replicated", "Shared"].iter().any(|prefix| engine(definition).starts_with(prefix))
+}
+
 /// Returns whether a table ignores an insert with a known token, or stores nothing.
 fn deduplicates(definition: &str) -> bool {
     let after = |text| definition.split_once(text).map(|(_, rest)| rest);
-    let engine = after(" ENGINE = ").unwrap_or_default();
     let has_window = |setting| after(setting).map(|value| !value.starts_with('0'));
-    if engine.starts_with("Replicated") || engine.starts_with("Shared") {
+    if is_replicated(definition) {
         return has_window(" replicated_deduplication_window = ") != Some(false);
     }
-    engine.starts_with("Null") || has_window(" non_replicated_deduplication_window = ") == Some(true)
+    engine(definition) == "Null" || has_window(" non_replicated_deduplication_window = ") == Some(true)
 }
 
 #[cfg(test)]
