@@ -30,6 +30,7 @@ pub const ENGINE: Product = Product {
     examples: &[
         "default.yaml",
         "dedicated.yaml",
+        "grafana/eventstream.json",
         "low-latency.yaml",
         "prometheus/alerts.yaml",
         "schemas/eventstream.json",

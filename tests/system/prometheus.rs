@@ -20,6 +20,8 @@ use eventstream_tests::{http, ports, skipped};
 use serde_json::{Value, json};
 
 const ALERTS: &str = "configs/prometheus/alerts.yaml";
+const REFERENCE: &str =
+    concat!(include_str!("../../docs/reference/metrics.md"), include_str!("../../docs/reference/gateway-metrics.md"));
 /// Metrics that were released before the project adopted Prometheus' conventions for names and units.
 const IRREGULAR: &[&str] = &[
     "eventstream_busy_ns_per_event",
@@ -100,12 +102,14 @@ fn each_alert_fires_when_it_should() {
     }
 }
 
-/// Returns the metrics for a NIC that counts its drops, which no software device does.
-fn nic_metrics() -> String {
+/// Returns the metrics for a NIC that counts its drops, which no software device does, and for a shared bridge.
+fn simulated_metrics() -> String {
     let mut report = Report::default();
     report.nic_drops.push(Default::default());
     report.nic_drops[0].missed = Some(0);
     report.nic_drops[0].counters.insert("pps_allowance_exceeded".into(), 0);
+    report.bridges =
+        serde_json::from_value(json!([{"name": "b", "rejected": 1}, {"name": "b", "rejected": 2}])).unwrap();
     eventstream::admin::prometheus(&report)
 }
 
@@ -113,8 +117,10 @@ fn nic_metrics() -> String {
 fn the_engine_has_every_metric_that_an_alert_names() {
     let dir = DataDir::new();
     let engine = start(&dir);
-    let served =
-        metrics(&engine) + &cluster_metrics() + &nic_metrics() + &metrics(&crate::alertmanager::alerting_engine().0);
+    let served = metrics(&engine)
+        + &cluster_metrics()
+        + &simulated_metrics()
+        + &metrics(&crate::alertmanager::alerting_engine().0);
     let rules = fs::read_to_string(workspace_root().join(ALERTS)).unwrap();
     let words = rules.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     let named: BTreeSet<&str> = words.filter(|word| word.starts_with("eventstream_")).collect();
@@ -122,6 +128,7 @@ fn the_engine_has_every_metric_that_an_alert_names() {
     for name in named {
         assert!(served.contains(&format!("\n# TYPE {name} ")), "{name}: {served}");
     }
+    assert!(served.contains("_undelivered_total{bridge=\"b\",reason=\"rejected\"} 3\n"), "{served}");
     assert!(served.contains("\neventstream_subscription_lag_events{kind=\"group\",name=\"billing\"} 0\n"), "{served}");
     engine.drain().assert_balanced();
 }
@@ -246,7 +253,13 @@ fn prometheus_scrapes_an_engine_under_load() {
     }
     for (panel, query) in panels() {
         let found = prometheus.query(&query);
-        assert!(found.as_ref().is_some_and(|series| !series.is_empty()), "{panel}: {query}: {found:?}");
+        // This engine has no such parts, and may have no findings.
+        let may_be_empty = ["_nic_", "_bridge_", "_gateway_", "_copies_", "exporter_dropped", "condition =="];
+        let may_be_empty = may_be_empty.iter().any(|part| query.contains(part));
+        assert!(found.as_ref().is_some_and(|series| may_be_empty || !series.is_empty()), "{panel}: {query}: {found:?}");
+        let mut words = query.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
+        let name = words.find_map(|word| word.strip_prefix("eventstream_")).unwrap().trim_start_matches("gateway_");
+        assert!(!may_be_empty || REFERENCE.contains(&format!("{name}`")), "{panel}: there is no metric {name}");
     }
     assert!(prometheus.child.terminate(WAIT_TIMEOUT).success());
     let ended = engine.drain();

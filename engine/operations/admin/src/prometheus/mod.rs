@@ -4,6 +4,7 @@
 //!   table      the name, type, labels, help text and source of every metric
 //!   alerts     the part of the table for alerts on summaries
 //!   backlog    the part of the table for the backlog
+//!   bridges    the part of the table for the losses of bridges
 //!   copies     the part of the table for copies of datagrams
 //!   decoding   the part of the table for inputs with a decoder
 //!   pktgen     the part of the table for load tests
@@ -18,6 +19,7 @@
 
 mod alerts;
 mod backlog;
+mod bridges;
 mod copies;
 mod decoding;
 #[cfg(test)]
