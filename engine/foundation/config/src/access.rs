@@ -18,8 +18,9 @@ settings! {
         /// user`. null turns authentication off, so that every client has full access.
         pub users_file: Option<PathBuf> => nullable(FILE);
         /// Whether unauthenticated clients have full access. null: only if there is no users_file, with a warning if
-        /// the TCP port or admin port listens beyond loopback. true: always, with a warning only if that exposes events
-        /// on the admin port. false: never; without a users_file, the engine then refuses to listen beyond loopback.
+        /// the TCP port or admin port listens beyond loopback. true: always, but beyond loopback the admin port shows
+        /// event data only with a users_file. false: never; without a users_file, the engine then refuses to listen
+        /// beyond loopback.
         pub allow_anonymous: Option<bool> => nullable(Boolean);
         /// Time limit for a client to authenticate. Until it does, the engine uses at most about 6 KiB for it.
         // Long enough to survive a few lost packets on a slow link.

@@ -20,7 +20,8 @@ pub struct GatewaySection {
     /// The hash of the values, and the text of the whole file. `None` if the section is absent or empty.
     content: Option<(u64, Arc<str>)>,
     /// The table of interfaces, if the section has `snmp`.
-    pub(super) snmp_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub snmp_file: Option<PathBuf>,
 }
 
 impl GatewaySection {

@@ -46,6 +46,7 @@ mod tls;
 mod topics;
 mod tracing;
 mod umem;
+mod unreachable;
 mod users;
 mod validate;
 mod warnings;

@@ -1,6 +1,7 @@
 //! Tests that the documented defaults match the code, that every error has a location, and that no input causes a
 //! panic.
 
+mod advice;
 mod refusals;
 mod typing;
 

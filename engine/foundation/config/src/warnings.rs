@@ -1,5 +1,6 @@
 //! Warnings about settings that are valid, but ineffective or insecure.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 
 use eventstream_decode::Plan;
@@ -29,17 +30,8 @@ impl Config {
         warnings.extend(self.filter_warnings());
         warnings.extend(self.table_warnings());
         warnings.extend(self.places.warnings.iter().cloned().chain(self.stars()));
-        if self.access.allow_anonymous.is_none() {
-            let open = |OpenPort { key, clients_may, .. }| {
-                format!(
-                    "{} is not a loopback address and authentication is disabled, so any host that can reach the \
-                     port may {clients_may}. Set access.users_file, or set `access.allow_anonymous: true` if this \
-                     is intended",
-                    self.places.of(key)
-                )
-            };
-            warnings.extend(self.open_ports().into_iter().map(open));
-        }
+        warnings.extend(self.unreachable_inputs().into_iter().chain(self.unreachable_statsd_pages()));
+        warnings.extend(self.unauthenticated_ports().into_iter().chain(self.refused_pages()));
         warnings.extend(self.readable_tokens());
         warnings.extend(self.unrestricted_udp_port().into_iter().chain(self.anonymous_admin_port()));
         if self.access.is_on() && self.dedup.scope.is_none() {
@@ -56,7 +48,26 @@ impl Config {
                 "{place} has two nodes, so replicated topics become unavailable if either fails. Add a third node"
             ));
         }
+        // Several inputs can share a table or a mapping file.
+        let mut seen = HashSet::new();
+        warnings.retain(|warning| seen.insert(warning.clone()));
         warnings
+    }
+
+    fn unauthenticated_ports(&self) -> Vec<String> {
+        let warning = |OpenPort { key, clients_may, .. }| {
+            let alternative = match key {
+                "admin.address" if self.refused_pages().is_some() => "",
+                "admin.address" => ", or set `access.allow_anonymous: true` if the web page need not show events",
+                _ => ", or set `access.allow_anonymous: true` if this is intended",
+            };
+            format!(
+                "{} is not a loopback address and authentication is disabled, so any host that can reach the port may \
+                 {clients_may}. Set access.users_file{alternative}",
+                self.places.of(key)
+            )
+        };
+        self.open_ports().into_iter().filter(|_| self.access.allow_anonymous.is_none()).map(warning).collect()
     }
 
     /// Warns about inputs whose priority keeps their events out of the log, unless their topics have an explicit class.
@@ -65,13 +76,14 @@ impl Config {
             let has_records = input.decoding.as_ref().is_none_or(|decoding| decoding.keep != Keep::None);
             let records = has_records.then(|| input.topic.around_source(input.port(), &input.name).join("{source}"));
             let rows = input.decoding.iter().flat_map(|decoding| &decoding.summaries).map(|it| it.topic.clone());
-            let is_listed = |name: String| self.topics.iter().any(|topic| *topic.name == name);
+            let is_listed = |name: String| !name.contains('{') && self.topics.iter().any(|topic| *topic.name == name);
             input.priority.class() == Class::Realtime && !rows.chain(records).all(is_listed)
         };
         let warning = |(index, Input { name, priority, .. }): (usize, &Input)| {
             format!(
                 "{}: the events of input {name} are not stored, and reach no bridge, because `{priority}` makes them \
-                 realtime. Use `medium` here and `low` for other inputs, or give the topic a class under `topics`",
+                 realtime. Use `medium` here and `low` for other inputs, or give a topic without placeholders a \
+                 class under `topics`",
                 self.places.of(&format!("inputs[{index}].priority"))
             )
         };
@@ -93,24 +105,28 @@ impl Config {
     /// Returns warnings about `*` in topics and filters.
     fn stars(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let mut check = |topic: &str, key: std::fmt::Arguments<'_>| {
+        let mut check = |topic: &str, key: std::fmt::Arguments<'_>, more: &str| {
             if let Some(warning) = star_warning(topic).filter(|_| warnings.len() < STAR_WARNINGS_MAX) {
-                warnings.push(format!("{}: {warning}", self.places.of(&key.to_string())));
+                warnings.push(format!("{}: {warning}{more}", self.places.of(&key.to_string())));
             }
         };
         for (stream, Stream { topics, .. }) in self.storage.streams.iter().enumerate() {
             for (index, filter) in topics.iter().enumerate() {
-                check(filter.as_str(), format_args!("storage.streams[{stream}].topics[{index}]"));
+                check(filter.as_str(), format_args!("storage.streams[{stream}].topics[{index}]"), "");
             }
         }
         for (index, filter) in self.cluster.topics.iter().enumerate() {
-            check(filter.as_str(), format_args!("cluster.topics[{index}]"));
+            check(filter.as_str(), format_args!("cluster.topics[{index}]"), "");
         }
         for (index, input) in self.inputs.iter().enumerate() {
-            check(input.topic.as_str(), format_args!("inputs[{index}].topic"));
+            check(
+                input.topic.as_str(),
+                format_args!("inputs[{index}].topic"),
+                ", but this key takes placeholders such as {source}",
+            );
         }
         for (index, topic) in self.topics.iter().enumerate() {
-            check(&topic.name, format_args!("topics[{index}].name"));
+            check(&topic.name, format_args!("topics[{index}].name"), ", but this key takes one exact topic");
         }
         warnings
     }

@@ -7,6 +7,7 @@ mod fields;
 mod lexer;
 mod parser;
 mod regex;
+mod types;
 pub mod watch;
 
 use std::cmp::Ordering;
@@ -23,7 +24,7 @@ use crate::error::SpecError;
 use crate::json::Scanner;
 use crate::schema::{Kind, Schema};
 use crate::time;
-use crate::value::{Address, FieldId, Flag, Record, SOURCE, Value, parse_mac};
+use crate::value::{Address, FieldId, Flag, Record, Value, parse_mac};
 
 /// The reason why a filter is invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -190,18 +191,6 @@ impl Filter {
             test.holds(Value::Address(Address::default()), |_| fits.set(fits.get() && tested != field));
         });
         fits.get()
-    }
-
-    /// Flags the conditions that do not fit a field that the parser treats as untyped: the sender, or a flow's boolean.
-    pub fn check_types(&self, has_flows: bool, schema: &Schema) {
-        self.for_each_test(&|field, test| {
-            let value = match (field, schema.fields[field].1) {
-                (SOURCE, _) => Value::Address(Address::default()),
-                (_, Kind::Any) if has_flows && !schema.is_added(field) => Value::Bool(true),
-                _ => return,
-            };
-            test.holds(value, |flag| schema.warnings.set(field, flag));
-        });
     }
 }
 

@@ -39,8 +39,8 @@ const MESSAGES: &[(u32, &str)] = &[
     ),
     (
         Flag::ComparedText.bit(),
-        "is text in some records, but the filter compares it with another type, which it never equals; put the value \
-         in quotes, use `matches`, or list an extracted field in `types`",
+        "is text in some records, but the filter compares it with another type, which it never equals; list an \
+         extracted field in `types`, or else use `matches`, or `==` with the value in quotes",
     ),
     (
         Flag::ComparedNumber.bit(),

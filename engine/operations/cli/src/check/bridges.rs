@@ -44,12 +44,12 @@ pub fn warnings(config: &Config, path: &Path, review: &Review) -> Vec<String> {
     let feeds = Feed::all(config);
     let own = review.bridges.iter().flat_map(|bridge| fields::warnings(config, &feeds, bridge));
     let own = own.chain(review.bridges.iter().filter_map(|bridge| overlap_warning(config, review, bridge)));
-    review.warnings.iter().cloned().chain(own).map(|warning| format!("{}: {warning}", path.display())).collect()
+    super::distinct(review.warnings.iter().cloned().chain(own).map(|warning| format!("{}: {warning}", path.display())))
 }
 
 /// Returns the warning for a bridge whose filter matches no known topic.
 pub fn unfed_warning(config: &Config, bridge: &BridgeOutline) -> Option<String> {
-    fields::warnings(config, &Feed::all(config), bridge).into_iter().find(|warning| warning.contains(fields::UNFED))
+    fields::feeds_of(config, &Feed::all(config), bridge).err()
 }
 
 /// Returns the warning for a bridge without `stream`, if another one sends one of its streams to the same target.
@@ -61,7 +61,7 @@ pub fn overlap_warning(config: &Config, review: &Review, bridge: &BridgeOutline)
     let mut alike = review.bridges.iter().filter(|it| it.target == bridge.target && it.condition == bridge.condition);
     let other = alike.find(|other| {
         let mut shared = feeds.iter().filter(|feed| feed.reaches(&bridge.filter) && feed.reaches(&other.filter));
-        shared.any(|feed| other.stream.as_deref() == Some(feed.stream(config)))
+        shared.any(|feed| other.stream.as_deref() == Some(feed.streams(config)[0]))
     })?;
     let (name, other) = (&bridge.name, &other.name);
     Some(format!("bridge {name}: without `stream`, it can repeat the events of bridge {other}; set its `stream`"))

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use eventstream_config::{Class, Config, Decoder, Input, Keep, Priority};
 use eventstream_decode::Plan;
-use eventstream_record::Column;
 use eventstream_record::schema::{Extractable, Kind, Schema};
 use eventstream_record::summary::ALERT_DECLARED;
-use eventstream_record::template::{self, Part, Placeholder};
+use eventstream_record::template::{self, Part, Placeholder, Source, SyslogPart};
 use eventstream_record::vocabulary::TAG_PREFIX;
+use eventstream_record::{Column, Role};
 
 /// Stand for placeholders in a topic's pattern.
 const ADDRESS: char = '\u{1}';
@@ -55,15 +55,16 @@ impl<'a> Feed<'a> {
             feeds.push(Self { is_syslog: name == "syslog", ..records });
         }
         for (index, rows) in plan.aggregations().iter().enumerate() {
-            let mut schema = row_schema(&rows.columns, &[]);
+            let mut schema = row_schema(&rows.columns, &[], plan.schema());
             if rows.is_statsd() {
                 schema.extractable.extend([TAG_PREFIX, "whole."].map(|prefix| Extractable::Prefix(prefix.to_owned())));
+                schema.produced.push((Extractable::Prefix(TAG_PREFIX.to_owned()), Kind::Text));
                 schema.fields.extend(decoding.with_sender.then(|| ("sender".to_owned(), Kind::Any)));
             }
             let name = if rows.is_statsd() { "statsd series" } else { "summary rows" };
             feeds.push(feed(format!("{name} every {:?}", rows.every), &rows.topic, input.priority, Some(schema)));
             for alert in plan.spec().summaries.get(index).iter().flat_map(|summary| &summary.alerts) {
-                let schema = row_schema(rows.alert_columns(), &ALERT_DECLARED.map(|(name, ..)| name));
+                let schema = row_schema(rows.alert_columns(), &ALERT_DECLARED.map(|(name, ..)| name), plan.schema());
                 feeds.push(feed(
                     format!("events of the alert {}", alert.name),
                     &alert.topic,
@@ -95,12 +96,17 @@ impl<'a> Feed<'a> {
         levels.next().is_none()
     }
 
-    /// Returns the stream that stores at least some of its topics.
-    pub fn stream<'c>(&self, config: &'c Config) -> &'c str {
-        let local = config.storage.streams.iter().map(|stream| (&*stream.name, &stream.topics));
-        let mut all = config.cluster.is_on().then_some(("replicated", &config.cluster.topics)).into_iter().chain(local);
-        all.find(|(_, topics)| topics.iter().any(|filter| self.reaches(&filter.to_string())))
-            .map_or("default", |(name, _)| name)
+    /// Returns the streams that can store some of its topics. There is at least one.
+    pub fn streams<'c>(&self, config: &'c Config) -> Vec<&'c str> {
+        let mut streams = Vec::new();
+        for (name, filters) in config.routes() {
+            if filters.is_empty() || filters.iter().any(|filter| filter.matches(self.pattern.as_bytes())) {
+                streams.push(name);
+                break;
+            }
+            streams.extend(filters.iter().any(|filter| self.reaches(filter.as_str())).then_some(name));
+        }
+        streams
     }
 
     pub fn level_count(&self) -> usize {
@@ -118,11 +124,30 @@ impl<'a> Feed<'a> {
         let extracted = schema.extractable.iter().map(|(Extractable::Name(it) | Extractable::Prefix(it))| it.as_str());
         schema.is_json() || schema.clone().resolve(name).is_ok() || schema.names().chain(extracted).any(is_inside)
     }
+
+    /// Returns whether the decoder or the configuration names this field.
+    pub fn names_field(&self, name: &str) -> bool {
+        let is_named = |names: &Extractable| matches!(names, Extractable::Name(own) if own == name);
+        self.schema.iter().any(|schema| schema.names().any(|it| it == name) || schema.extractable.iter().any(is_named))
+    }
+
+    /// Returns whether a name in a bridge's condition is always text.
+    pub fn is_text(&self, name: &str) -> bool {
+        match Source::parse(name) {
+            Ok(Source::Field(field)) => self.schema.as_ref().is_none_or(|schema| schema.is_text(&field)),
+            Ok(Source::Syslog(part)) => !matches!(part, SyslogPart::Facility | SyslogPart::Severity),
+            // A payload's field hides a built-in name such as `topic`.
+            _ => !self.has_field(name) || self.schema.iter().any(|schema| schema.is_text(name)),
+        }
+    }
 }
 
-fn row_schema(columns: &[Column], more: &[&str]) -> Schema {
+fn row_schema(columns: &[Column], more: &[&str], records: &Schema) -> Schema {
     let names = ROW_FIELDS.iter().chain(more).copied().chain(columns.iter().map(|column| &*column.name));
-    Schema::new(&Vec::from_iter(names.map(|name| (name, Kind::Any))), None)
+    let mut schema = Schema::new(&Vec::from_iter(names.map(|name| (name, Kind::Any))), None);
+    let texts = columns.iter().filter(|column| column.role == Role::Key && records.is_text(&column.name));
+    schema.produced.extend(texts.map(|column| (Extractable::Name(column.name.clone()), Kind::Text)));
+    schema
 }
 
 fn pattern(topic: &str, input: &Input) -> String {

@@ -3,9 +3,12 @@
 pub mod bridges;
 mod feeds;
 mod fields;
+mod host;
 pub mod retention;
 mod summary;
 
+use std::collections::HashSet;
+use std::hash::Hash;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -40,10 +43,9 @@ impl CheckOptions {
         planned(&config, &machine_of(&config))?;
         let (bridges, warnings) = examine(&config, Some(&self.config), self.gateway.as_deref())?;
         summary::lines(&config, &bridges).iter().try_for_each(|line| print(escaped(line.as_bytes())))?;
-        warnings.iter().for_each(|warning| eprintln!("eventstream: warning: {warning}"));
-        eventstream_control::engine::check_files(&config)?;
-        print(format!("{}: valid{}", self.config.display(), if warnings.is_empty() { "" } else { ", with warnings" }))?;
-        Ok(u8::from(self.strict && !warnings.is_empty()).into())
+        let has_warnings = conclude(&config, Some(&self.config), &warnings)?;
+        print(format!("{}: valid{}", self.config.display(), if has_warnings { ", with warnings" } else { "" }))?;
+        Ok(u8::from(self.strict && has_warnings).into())
     }
 }
 
@@ -65,4 +67,21 @@ pub fn examine(
         outlines.extend(review.bridges);
     }
     Ok((outlines, warnings))
+}
+
+/// Prints the `warnings`, and checks this host's files, finally as the engine's user. Returns whether it has warned.
+pub fn conclude(config: &Config, path: Option<&Path>, warnings: &[String]) -> Result<bool, String> {
+    let warn = |warnings: &[String]| {
+        distinct(warnings).iter().for_each(|warning| eprintln!("eventstream: warning: {warning}"));
+        !warnings.is_empty()
+    };
+    let has_warned = warn(warnings);
+    eventstream_control::engine::check_files(config)?;
+    Ok(warn(&host::warnings(config, path)) || has_warned)
+}
+
+/// Returns the first occurrence of each item.
+fn distinct<T: Clone + Eq + Hash>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut seen = HashSet::new();
+    items.into_iter().filter(|item| seen.insert(item.clone())).collect()
 }

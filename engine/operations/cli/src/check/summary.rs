@@ -54,7 +54,7 @@ fn input(config: &Config, input: &Input, bridges: &[BridgeOutline]) -> Vec<Strin
     lines
 }
 
-fn ports(Config { listen, udp, tcp, tls, admin, access, .. }: &Config) -> Vec<String> {
+fn ports(config @ Config { listen, udp, tcp, tls, admin, access, .. }: &Config) -> Vec<String> {
     let has_users = access.is_on() && access.allow_anonymous != Some(true);
     let login = if has_users { "the users file sets the permissions" } else { "no token is needed" };
     let mut lines = Vec::new();
@@ -64,6 +64,7 @@ fn ports(Config { listen, udp, tcp, tls, admin, access, .. }: &Config) -> Vec<St
     add(true, "native events arrive on udp", listen.udp_address, listen.udp_port, &senders(&udp.allow));
     let clients = if tls.is_on() { "clients connect to tls" } else { "clients connect to tcp" };
     add(tcp.enabled, clients, listen.tcp_address, listen.tcp_port, login);
+    let login = if config.hides_event_data() { "without users, they show no event data" } else { login };
     add(admin.enabled, "the web page and metrics are on", admin.address, admin.port, login);
     lines
 }

@@ -29,6 +29,7 @@ use std::process::ExitCode;
 use check::{Check, Level};
 use eventstream_config::Config;
 use eventstream_control::topology::{Plan, confine};
+pub use process::permission_problems;
 use service::Service;
 
 use crate::options::{LayoutOptions, configured, machine_of, planned};

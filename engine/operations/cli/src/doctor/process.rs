@@ -11,7 +11,7 @@ use eventstream_config::Config;
 use nix::unistd::{Gid, Group, User, getgrouplist, setgroups, setresgid, setresuid};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_keep_capabilities};
 
-use super::check::Check;
+use super::check::{Check, Level};
 use super::service::{Service, UNIT};
 use crate::sandbox::{Privileges, files, user};
 
@@ -69,10 +69,28 @@ pub fn assume(config: &Config, config_file: Option<&Path>, service: Option<&Serv
         let denied = files::needing_capabilities(files::of_run(&config, config_file, None));
         checks.extend(denied.first().map(|first| {
             Check::problem("files", format!("the engine's user cannot {first}"), NO_START)
-                .with_fix("change the owner or permissions of the path")
+                .with_fix("create the configured path if it is missing, and change its owner or permissions")
         }));
     }
+    // Without the service, the gateway is a child of the engine, and has no capabilities.
+    let table = config.gateway.snmp_file.as_deref().and_then(Path::parent).filter(|_| service.is_none());
+    for denied in files::needing_capabilities(Vec::from_iter(table.map(|it| files::to_write("gateway.snmp.file", it))))
+    {
+        let problem = Check::problem("files", format!("the gateway cannot {denied}"), "interfaces have no names");
+        checks.push(problem.with_fix("choose a directory that the engine's user owns"));
+    }
     checks
+}
+
+/// Like [`assume`], for `eventstream check`. Returns each problem with its fix, and none if only root could find them.
+pub fn permission_problems(config: &Config, config_file: Option<&Path>) -> Vec<String> {
+    let ((service, chosen), own) = (choose(config_file), nix::unistd::geteuid());
+    let is_other = |name| !user::named(name).is_ok_and(|user| user.uid == own);
+    if chosen.level != Level::Ok || !own.is_root() && config.process.user.as_deref().is_some_and(is_other) {
+        return Vec::new();
+    }
+    let text = |check: Check| format!("{}; fix: {}", check.found, check.fix.unwrap_or_default());
+    assume(config, config_file, service.as_ref()).into_iter().map(text).collect()
 }
 
 fn read_only_paths(config: &Config, service: &Service) -> Vec<Check> {

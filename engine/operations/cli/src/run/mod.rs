@@ -81,10 +81,7 @@ pub struct RunOptions {
 fn check_config(config: &mut Config, path: Option<&Path>, json: bool) -> Result<ExitCode, String> {
     config.load_tables()?;
     let plan = planned(config, &machine_of(config))?;
-    for warning in crate::check::examine(config, path, None)?.1 {
-        eprintln!("eventstream: warning: {warning}");
-    }
-    eventstream_control::engine::check_files(config)?;
+    crate::check::conclude(config, path, &crate::check::examine(config, path, None)?.1)?;
     if json {
         print(serde_json::to_string_pretty(config).map_err(|error| error.to_string())?)?;
     } else {

@@ -69,7 +69,7 @@ pub fn of_run(config: &Config, config_file: Option<&Path>, report: Option<&Path>
 }
 
 /// Returns the write access needed for `path`, or for its nearest existing ancestor if it does not exist yet.
-fn to_write(key: &'static str, path: &Path) -> RequiredPath {
+pub fn to_write(key: &'static str, path: &Path) -> RequiredPath {
     let is_missing = |path: &Path| fs::metadata(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
     let found =
         path.ancestors().find(|path| !path.as_os_str().is_empty() && !is_missing(path)).unwrap_or(Path::new("."));

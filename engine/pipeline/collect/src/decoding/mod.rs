@@ -189,7 +189,8 @@ impl DecodingHub {
         };
         let decoder = previous.filter(is_same).cloned().or_else(|| {
             Some(Arc::new(InputDecoder {
-                plan: Plan::new(spec).ok()?,
+                // The warnings that are known in advance have been logged with those of the configuration.
+                plan: Plan::new(spec).ok().inspect(|plan| drop(plan.take_warnings()))?,
                 priority: input.priority,
                 state: state.clone(),
                 senders: senders.clone(),

@@ -53,7 +53,8 @@ pub(super) fn reload(plane: &ControlPlane, mut config: Config) -> Result<Vec<Str
         let udp = eventstream_config::Udp { allow: config.udp.allow.clone(), ..guarded.config.udp.clone() };
         let inputs =
             Config { inputs: config.inputs.clone(), udp, places: config.places.clone(), ..guarded.config.clone() };
-        let warnings = config.warnings();
+        let (mut warnings, logged) = (config.warnings(), config.table_warnings());
+        warnings.retain(|warning| !logged.contains(warning));
         let ControlState { pipeline, config, .. } = &mut *guarded;
         pipeline.inputs.change(&config.inputs, &inputs, pipeline.interface.nic.as_mut()).map_err(ReloadError)?;
         for input in inputs.inputs.iter().filter(|input| !config.inputs.contains(input)) {

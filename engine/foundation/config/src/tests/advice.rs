@@ -1,0 +1,49 @@
+//! Settings that cannot have their effect get one warning, which following its advice removes.
+
+use super::parse;
+
+fn assert_cured(text: &str, warning: &str, [wrong, right]: [&str; 2]) {
+    let warnings = |text: &str| parse(&format!("udp: {{allow: none}}\n{text}")).unwrap().warnings();
+    let found = warnings(text);
+    assert!(matches!(&found[..], [only] if only.contains(warning)), "{text}: {found:?}");
+    assert_eq!(warnings(&text.replace(wrong, right)), [""; 0], "{text}");
+}
+
+#[test]
+fn unreachable_inputs_and_outputs() {
+    let statsd = "udp_port: 1, decode: statsd, topic: a, prometheus: {ttl: 0}";
+    let open = "admin: {address: '::'}\naccess: {allow_anonymous: true}";
+    let listed = "storage: {directory: /d}\ntopics: [{name: 'a/{source}', class: batch}]";
+    for (input, sections, warning, edit) in [
+        (statsd, open, "only users can read", ["'::'", "'::1'"]),
+        (statsd, "admin: {enabled: false}", "`admin.enabled: true`", ["false", "true"]),
+        (&format!("{statsd}, keep: none"), "", "remove `keep`", [", keep: none", ""]),
+        ("tcp_port: 1, format: lines, topic: a, allow: [10.0.0.0/8]", "", "other hosts", ["8]", "8], address: '::'"]),
+        ("udp_port: 1, format: lines, topic: 'a/{source}', priority: high", listed, "not stored", ["/{source}", ""]),
+    ] {
+        assert_cured(&format!("inputs: [{{{input}}}]\n{sections}"), warning, edit);
+    }
+}
+
+#[test]
+fn extracted_text_that_is_used_as_a_number() {
+    let input = |rule: &str, rest: &str| {
+        format!("inputs: [{{udp_port: 1, decode: syslog, topic: a, extract: [{{{rule}, types: {{}}}}{rest}}}]")
+    };
+    let summary = |keys: &str| format!("], summaries: [{{topic: b, every: 1s, {keys}}}]");
+    for rule in ["as: key_value, prefix: x_", "regex: '(?<n>.)', rename: {n: x_n}"] {
+        for usage in [
+            "], where: 'x_n > 5 and not x_n in {7, 8}'",
+            "], where: x_n > severity",
+            ", {as: csv, columns: [c], where: x_n == 5}]",
+            &summary("where: x_n has 4"),
+            &summary("sum: [x_n]"),
+            &summary("by: [x_n], alerts: [{name: c, when: x_n == 5 and count > 1}]"),
+        ] {
+            assert_cured(&input(rule, usage), "the field `x_n` is", ["types: {}", "types: {n: integer}"]);
+        }
+    }
+    for (rule, filter) in [("as: json", "n > 5"), ("as: cef", r#"n == "5" or n in 10.0.0.0/8 or n in {1, "a"}"#)] {
+        assert_eq!(parse(&input(rule, &format!("], where: '{filter}'"))).unwrap().warnings(), [""; 0]);
+    }
+}
