@@ -173,6 +173,8 @@ spec:
               mountPath: /var/lib/eventstream
             - name: control
               mountPath: /run/eventstream
+            - name: cache
+              mountPath: /var/cache/eventstream-gateway
       volumes:
         - name: configuration
           configMap:
@@ -180,6 +182,9 @@ spec:
         - name: control
           emptyDir:
             medium: Memory
+        # Holds the interface names from SNMP.
+        - name: cache
+          emptyDir: {}
   volumeClaimTemplates:
     - metadata:
         name: data

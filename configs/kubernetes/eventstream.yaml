@@ -124,6 +124,8 @@ spec:
               mountPath: /var/lib/eventstream
             - name: control
               mountPath: /run/eventstream
+            - name: cache
+              mountPath: /var/cache/eventstream-gateway
       volumes:
         - name: configuration
           configMap:
@@ -141,4 +143,9 @@ spec:
         - name: control
           hostPath:
             path: /run/eventstream
+            type: DirectoryOrCreate
+        # Holds the interface names from SNMP.
+        - name: cache
+          hostPath:
+            path: /var/cache/eventstream-gateway
             type: DirectoryOrCreate

@@ -43,6 +43,7 @@ pub fn fill(engine: &Path, gateway: &Path, out: PathBuf) -> Result<PathBuf> {
     for directory in ["proc", "sys", "dev", "tmp", "run/eventstream", "var/log/eventstream-gateway"] {
         tree.directory(directory)?;
     }
+    tree.directory("var/cache/eventstream-gateway")?;
     tree.private_directory("var/lib/eventstream")?;
     tree.private_directory("var/lib/eventstream-gateway")?;
     Ok(tree.keep())

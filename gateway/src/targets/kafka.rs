@@ -4,6 +4,7 @@
 //! enqueued only once. If it has no delivery report yet, the attempt reports it as waiting, and the next attempt checks
 //! again.
 
+use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -187,6 +188,11 @@ fn settings(config: &KafkaTarget) -> ClientConfig {
         set("sasl.username", username);
     }
     if let Some(tls) = &config.tls {
+        // Debian's OpenSSL finds the system's CAs through links in this directory, which a minimal image lacks.
+        let is_chosen = ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| std::env::var_os(name).is_some());
+        if !is_chosen && !Path::new("/usr/lib/ssl/certs").exists() {
+            set("ssl.ca.location", "probe");
+        }
         let files = [
             ("ssl.ca.location", &tls.ca_file),
             ("ssl.certificate.location", &tls.certificate_file),

@@ -84,8 +84,10 @@ fn the_engine_runs_in_its_image_with_the_manifest_settings() {
     let manifests: Vec<Value> = serde_saphyr::from_multiple(&manifests()).unwrap();
     let of_kind = |kind: &str| manifests.iter().find(|manifest| manifest["kind"] == kind).unwrap();
     let pod = &of_kind("DaemonSet")["spec"]["template"]["spec"];
-    let files = of_kind("ConfigMap")["data"].as_object().unwrap();
-    let mut engine = match Container::start(&pod["containers"][0], files) {
+    let mut files = of_kind("ConfigMap")["data"].as_object().unwrap().clone();
+    let snmp = "gateway: {snmp: {community_file: /etc/eventstream/community, routers: [127.0.0.1]}}";
+    files.extend([("snmp.yaml".into(), snmp.into()), ("community".into(), "a".into())]);
+    let mut engine = match Container::start(&pod["containers"][0], &files) {
         Ok(engine) => engine,
         Err(reason) => {
             return skipped("the_engine_runs_in_its_image_with_the_manifest_settings", &reason.to_string());
@@ -104,6 +106,8 @@ fn the_engine_runs_in_its_image_with_the_manifest_settings() {
     let status: Value = serde_json::from_str(&engine.command(&["status", "--json"])).unwrap();
     let queue = &status["queues"][0];
     assert!(queue["mode"].as_str().unwrap().starts_with("xdp-native"), "{queue}");
+    // The check warns if the table of interfaces is on the read-only root.
+    engine.command(&["check", "--strict", "--config", "/etc/eventstream/snmp.yaml"]);
     engine.command(&["send", "jobs/new", "one"]);
     assert_eq!(engine.command(&["tail", "-p", "--start", "earliest", "--timeout", "20", "-n", "1", "jobs/#"]), "one\n");
     let timeout = pod["terminationGracePeriodSeconds"].as_u64().unwrap();
