@@ -256,8 +256,8 @@ access:
   users_file: null
 
   # Whether unauthenticated clients have full access. null: only if there is no users_file, with a warning if the TCP
-  # port or admin port listens beyond loopback. true: always, with a warning only if that exposes events on the admin
-  # port. false: never; without a users_file, the engine then refuses to listen beyond loopback.
+  # port or admin port listens beyond loopback. true: always, but beyond loopback the admin port shows event data only
+  # with a users_file. false: never; without a users_file, the engine then refuses to listen beyond loopback.
   # null | true | false
   allow_anonymous: null
 
