@@ -144,7 +144,7 @@ impl Config {
         let secret = find_secret("", &document).filter(|_| is_public).map(|Position { line, column }| {
             format!(
                 "line {line}, column {column}: every user of this host can read this secret; use a key that ends \
-                 in `_file` or an environment variable, or restrict the file's mode"
+                 in `_file` or an environment variable, or let only the engine's and the gateway's users read the file"
             )
         });
         set_default(&mut document, &["engine", "address"], &engine.address);
