@@ -17,6 +17,7 @@
 mod added;
 mod aggregation;
 mod counts;
+mod doubts;
 mod event_fields;
 mod extract;
 mod flow;

@@ -10,6 +10,7 @@ use eventstream_record::value::Flag;
 use eventstream_record::vocabulary::TAG_PREFIX;
 
 use crate::aggregation::Aggregation;
+use crate::doubts::Doubts;
 use crate::extract::Extraction;
 use crate::flow::{ELEMENTS_MAX, ElementKeys};
 use crate::lookup::Lookups;
@@ -27,6 +28,7 @@ pub struct Plan {
     pub(crate) extraction: Extraction,
     pub(crate) lookups: Lookups,
     pub(crate) marks: Option<Marks>,
+    pub(crate) doubts: Option<Doubts>,
     pub(crate) filter: Option<Filter>,
     pub(crate) topic: Topic,
     pub(crate) syslog: syslog::SyslogOptions,
@@ -74,6 +76,7 @@ impl Plan {
         schema.phase = Phase::Render;
         let mut lookups = Lookups::compile(&spec, &mut schema)?;
         let mut marks = Marks::compile(&spec, &mut schema)?;
+        let doubts = Doubts::compile(&spec, &mut schema)?;
         schema.phase = Phase::Filter;
         let filter = compile_filter(spec.filter.as_deref(), &mut schema)?;
         if let Some(filter) = &filter {
@@ -110,6 +113,7 @@ impl Plan {
             extraction,
             lookups,
             marks,
+            doubts,
             filter,
             topic,
             syslog,

@@ -9,7 +9,7 @@ use eventstream_record::schema::{Declaration, Kind};
 use eventstream_record::summary;
 use eventstream_record::vocabulary::{FLOW_MARKS, decoded_kind};
 
-use crate::{flow, statsd, syslog, text};
+use crate::{doubts, flow, statsd, syslog, text};
 
 const RAW: &[Declaration] = &[("raw", Kind::Text, "The message as it was received. Only with `raw: true`.")];
 
@@ -52,6 +52,7 @@ const SUMMARY: &[Declaration] = &[
     ("other", Kind::Any, "`true` in the row that adds up the keys beyond `top` or `max_keys`."),
     ("whole_start", Kind::Time, "If a reload or restart may have published a part of the window: its full start."),
     ("whole_end", Kind::Time, "If a reload or stop closed the window early: the time at which it was due."),
+    ("lossless", Kind::Any, "`true` if the row is `partial` only because of a reload or a graceful restart."),
     ("error_bound", Kind::Number, "If a table was full: the most that any key lacks of the value that ranks it."),
 ];
 
@@ -87,7 +88,11 @@ fn page() -> String {
     let sections = [
         section("syslog", "One record per [message](../decoders.md).", &[&syslog::DECLARED, RAW, MESSAGE]),
         section("text", "One record per [line](../decoders.md).", &[&text::DECLARED, MESSAGE]),
-        section("flow", "One record per [flow](../flows.md) or sampled packet.", &[&flow::DECLARED, &FLOW_MARKS]),
+        section(
+            "flow",
+            "One record per [flow](../flows.md) or sampled packet.",
+            &[&flow::DECLARED, &FLOW_MARKS, &doubts::DECLARED],
+        ),
         section("statsd", statsd_text, &[&statsd::DECLARED, &statsd::TIMER_DECLARED, OPTIONAL_STATISTICS, WINDOW]),
         section("Summary rows", summary_text, &[WINDOW, SUMMARY]),
         section("Alert events", alert_text, &[RATES, &summary::ALERT_DECLARED]),

@@ -112,6 +112,8 @@ pub struct Spec {
     pub correct_clocks: bool,
     /// Flow: whether records that repeat the traffic of others are marked.
     pub mark_copies: bool,
+    /// Flow: whether records show lost exports, and durations beyond `spread`.
+    pub mark_doubts: bool,
     /// Flow: the filter for the external interfaces, or `none`.
     pub external: Option<String>,
     /// statsd: the flush interval.
@@ -178,6 +180,7 @@ impl Spec {
             override_sampling_rate: None,
             correct_clocks: false,
             mark_copies: false,
+            mark_doubts: false,
             external: None,
             flush: Duration::from_secs(10),
             max_series: 100_000,

@@ -125,7 +125,7 @@ fn pair(tens: u8, ones: u8) -> Option<i64> {
 
 impl Value<'_> {
     #[inline]
-    pub(crate) fn as_time(self) -> Option<i64> {
+    pub fn as_time(self) -> Option<i64> {
         match self {
             Self::Time(time_ns) => Some(time_ns),
             Self::Text(text) => rfc3339(text),

@@ -210,6 +210,12 @@ pub trait Record {
         (0, 0)
     }
 
+    /// Returns the number of lost flows that a flow stands for.
+    #[inline(always)]
+    fn lost_share(&self) -> f32 {
+        0.0
+    }
+
     /// Records an observation about a field's type. Only JSON needs it: other types are checked at compilation.
     #[inline(always)]
     fn flag(&self, _field: FieldId, _flag: Flag) {}

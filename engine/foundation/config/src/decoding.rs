@@ -106,6 +106,8 @@ settings! {
         /// With a data directory, that survives restarts. An input tracks four directions of interfaces for each of its
         /// `max_templates`, between 16,384 and 262,144.
         pub mark_copies: bool = false => Boolean, sparse, only(FLOW);
+        /// Whether flows get the fields `lost_flows` and `long_duration`, from which the web page explains its figures.
+        pub mark_doubts: bool = false => Boolean, sparse, only(FLOW);
         /// Filter for the interfaces at the edge of your network, such as `in_if_description contains "transit"`, or
         /// `none` if other inputs have them. Write it for `in_if`; it applies to `out_if` too. Implies `mark_copies`.
         pub external: Option<String> => nullable(string("a filter")), sparse, only(FLOW);
@@ -338,6 +340,7 @@ impl Decoding {
             override_sampling_rate: self.override_sampling_rate,
             correct_clocks: self.correct_clocks,
             mark_copies: self.mark_copies,
+            mark_doubts: self.mark_doubts,
             external: self.external.clone(),
             flush: self.flush_ms.map_or(default.flush, Duration::from_millis),
             max_series: self.max_series.unwrap_or(default.max_series),

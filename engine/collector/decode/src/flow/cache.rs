@@ -12,6 +12,7 @@ use foldhash::HashMap;
 use super::drops::{self, DropKey};
 use super::held::HeldSet;
 use super::layout::{Layout, Slot};
+use super::losses::Losses;
 use super::options::{Announcement, DOMAIN, Setting};
 use super::rates::{DefaultRate, Rates, combine};
 use super::sequence::Message;
@@ -49,6 +50,7 @@ pub(super) struct CachedExporter {
     /// The options that the store already has from the current second of export time, and the version after them.
     announced: (Vec<Announcement>, u64),
     drops: HashMap<DropKey, Arc<AtomicU64>>,
+    losses: Losses,
 }
 
 pub(super) struct CachedTemplate {
@@ -133,7 +135,8 @@ impl Cache {
     /// Counts the message whose header is in `cursor`, finds its exporter, and checks for a reboot.
     pub(super) fn visit(&mut self, cursor: &mut Cursor, counts: &mut Counts) {
         (cursor.exporter, cursor.is_stale) = (self.find(&cursor.header, cursor.now_ns, counts), false);
-        let Some(exporter) = cursor.exporter.map(|index| &self.exporters[index]) else { return };
+        let Some(exporter) = cursor.exporter.map(|index| &mut self.exporters[index]) else { return };
+        cursor.header.lost_share = exporter.losses.take();
         exporter.shared.datagrams.fetch_add(1, Relaxed);
         exporter.shared.last_seen_ns.store(cursor.now_ns, Relaxed);
         let (clock, last) = (Clock::new(&cursor.header, cursor.now_ns), exporter.session.clock());
@@ -150,14 +153,19 @@ impl Cache {
 
     /// Records the sequence number in `cursor`, for a message that uses up `count` numbers.
     #[inline]
-    pub(super) fn observe(&self, cursor: &Cursor, count: Option<u32>, option_count: u32) {
-        let Some(exporter) = cursor.exporter.map(|index| &self.exporters[index]) else { return };
+    pub(super) fn observe(&mut self, cursor: &Cursor, count: Option<u32>, option_count: u32) {
+        let Some(exporter) = cursor.exporter.map(|index| &mut self.exporters[index]) else { return };
         let (count, option_count) = (count.map(|count| count as u16), option_count as u16);
         let (message, Origin { key, port }) =
             (Message { number: cursor.header.sequence, count, option_count }, exporter.origin);
-        if !message.advance(&exporter.session)
-            && self.shared.cold(|| exporter.shared.sequences().observe(port, message, cursor.pause_ms))
-        {
+        count.into_iter().for_each(|count| exporter.losses.note_message(count));
+        let observe_locked = || {
+            let mut sequences = exporter.shared.sequences();
+            let (lost, is_split) = (sequences.lost, sequences.observe(port, message, cursor.pause_ms));
+            exporter.losses.unreported += sequences.lost.wrapping_sub(lost) as i64 as f32;
+            is_split
+        };
+        if !message.advance(&exporter.session) && self.shared.cold(observe_locked) {
             self.shared.with_store(|store| store.note_change(key.source));
         }
     }

@@ -15,6 +15,7 @@ mod exporters;
 mod held;
 mod interfaces;
 mod layout;
+mod losses;
 mod monitors;
 mod netflow;
 mod options;
@@ -114,6 +115,8 @@ struct Header {
     uptime_ms: Option<u32>,
     /// The correction for the exporter's clock.
     shift_ns: i64,
+    /// The number of lost messages that this one stands for.
+    lost_share: f32,
 }
 
 impl Header {

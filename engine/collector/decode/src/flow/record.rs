@@ -231,6 +231,11 @@ impl Record for Flow<'_> {
     }
 
     #[inline(always)]
+    fn lost_share(&self) -> f32 {
+        self.header.lost_share
+    }
+
+    #[inline(always)]
     fn get(&self, field: FieldId) -> Value<'_> {
         // The most common keys avoid the call, which returns its value through memory.
         match field {

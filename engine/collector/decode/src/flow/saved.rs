@@ -341,7 +341,7 @@ impl Exporters {
     /// Returns a copy of the sets that are waiting for a template or a sampling rate.
     pub fn held(&self) -> Vec<HeldData> {
         let copy = |&HeldSet { header, template_id, arrival_ns, ref bytes, .. }: &HeldSet| {
-            let Header { key, port, sequence, export_ms, uptime_ms, shift_ns } = header;
+            let Header { key, port, sequence, export_ms, uptime_ms, shift_ns, .. } = header;
             let ExporterKey { source, agent, format, domain } = key;
             let (source, agent, bytes) = (source.ip(), agent.ip(), bytes.clone());
             HeldData {
@@ -369,7 +369,7 @@ impl Exporters {
         for set in held {
             let HeldData { format, domain, port, sequence, export_ms, uptime_ms, template_id, arrival_ns, .. } = *set;
             let key = ExporterKey { source: set.source.into(), agent: set.agent.into(), format, domain };
-            let header = Header { key, port, sequence, export_ms, uptime_ms, shift_ns: set.shift_ns };
+            let header = Header { key, port, sequence, export_ms, uptime_ms, shift_ns: set.shift_ns, lost_share: 0.0 };
             let bytes_max = store.exporter(key, arrival_ns, &mut counts).map_or(0, |_| store.limits.max_held_bytes);
             // A set whose template is known was waiting for its sampling rate.
             let template = store.entries.get(&key).and_then(|entry| entry.template(port, template_id)).cloned();

@@ -5,6 +5,7 @@ use eventstream_record::value::Record;
 
 use crate::added::AddedFields;
 use crate::counts::Counts;
+use crate::doubts::Sample;
 use crate::extract::Extractor;
 use crate::flow::{Exporters, MonitorCache};
 use crate::lookup::Searcher;
@@ -16,6 +17,7 @@ pub(super) struct Adder {
     extractor: Option<Extractor>,
     searcher: Searcher,
     monitors: MonitorCache,
+    sample: Sample,
     /// The arrival time of the current payload.
     pub(super) now_ns: i64,
 }
@@ -29,6 +31,7 @@ impl Adder {
                 extractor: Extractor::new(&plan.extraction),
                 searcher: Searcher::new(&plan.spec.lookups, exporters),
                 monitors: MonitorCache::new(exporters),
+                sample: Sample::default(),
                 now_ns: 0,
             })
         })
@@ -41,6 +44,9 @@ impl Adder {
             extractor.run(&plan.extraction, base, (&plan.syslog.zones, self.now_ns), &mut self.fields, counts);
         }
         self.searcher.run(&plan.lookups, phase, (base, &mut self.fields), counts);
+        if let Some(doubts) = plan.doubts.as_ref().filter(|_| phase == Phase::Filter) {
+            doubts.run((base, &mut self.fields), &mut self.sample, self.now_ns);
+        }
         if let Some(marks) = plan.marks.as_ref().filter(|marks| marks.phase == phase) {
             marks.run((base, &mut self.fields), &mut self.monitors, self.now_ns, counts);
         }

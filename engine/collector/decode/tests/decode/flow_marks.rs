@@ -42,6 +42,23 @@ fn only_traffic_that_another_record_reports_is_a_copy() {
 }
 
 #[test]
+fn flows_show_the_losses_before_them_and_durations_beyond_the_spread() {
+    // Each datagram has ten flows of 2.25 seconds.
+    for (case, numbers, lost, spread_seconds, long) in [
+        ("no fault", [0, 1, 2, 3, 4, 5, 6], 0.0, 3, None),
+        ("reordering", [0, 1, 2, 4, 3, 5, 6], 0.0, 3, None),
+        ("a gap", [0, 1, 2, 7, 8, 9, 10], 40.0, 2, Some(3)),
+    ] {
+        let spread = Some(Duration::from_secs(spread_seconds));
+        let summaries = vec![SummarySpec { spread, ..SummarySpec::new("s", Duration::from_secs(1)) }];
+        let mut input = Input::new(Spec { mark_doubts: true, summaries, ..Spec::new(Decoder::Flow, "t") });
+        let flows = numbers.map(|number| input.send(v5(10 * number, 10))).concat();
+        assert_eq!(flows.iter().filter_map(|flow| flow["lost_flows"].as_f64()).sum::<f64>(), lost, "{case}");
+        assert_eq!(flows[0]["long_duration"].as_u64(), long, "{case}");
+    }
+}
+
+#[test]
 fn a_monitor_expires_unless_its_flows_are_only_long() {
     for (pause_seconds, copy_count) in [(60, 9), (1800, 1), (2400, 0)] {
         let mut input = Input::new(marking(None));

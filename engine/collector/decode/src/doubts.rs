@@ -1,0 +1,90 @@
+//! Adds the fields that show why a sum of flows may be wrong. Flows without such a fault get none of them.
+//!
+//! - **Threads**: each ingest agent has its own [`Sample`].
+
+use eventstream_record::error::SpecError;
+use eventstream_record::schema::{Declaration, Kind, Schema};
+use eventstream_record::time::SECOND_NS;
+use eventstream_record::value::{FieldId, Record, Value};
+
+use crate::added::AddedFields;
+use crate::spec::Spec;
+
+pub(crate) const DECLARED: [Declaration; 2] = [
+    (
+        "lost_flows",
+        Kind::Number,
+        "With `mark_doubts`: adds up to about the exporter's lost flows. Late ones are negative.",
+    ),
+    (
+        "long_duration",
+        Kind::Number,
+        "With `mark_doubts`: the seconds of a flow that exceeds a `spread`. Only a sample has it.",
+    ),
+];
+
+/// Number of flows in each second whose duration is examined, and the prime distance between the later ones.
+const FIRST_FLOWS: u32 = 1000;
+const STRIDE: u32 = 251;
+
+/// Selects the flows whose duration is examined.
+#[derive(Default)]
+pub(crate) struct Sample {
+    skip_count: u32,
+    second: i64,
+    examined_count: u32,
+}
+
+#[derive(Debug)]
+pub(crate) struct Doubts {
+    lost_flows: FieldId,
+    long_duration: FieldId,
+    /// `delta_start`, `start` and `end`.
+    times: [FieldId; 3],
+    /// The shortest `spread`, plus 5 % for routers whose active timeout equals it.
+    duration_max_ns: i64,
+}
+
+impl Doubts {
+    /// Declares the fields. Returns `None` without `mark_doubts`.
+    pub(crate) fn compile(spec: &Spec, schema: &mut Schema) -> Result<Option<Self>, SpecError> {
+        if !spec.mark_doubts {
+            return Ok(None);
+        }
+        let failed = |message| SpecError::new("mark_doubts", message);
+        let [lost_flows, long_duration] = DECLARED.map(|(name, kind, _)| schema.declare(name, kind).map_err(failed));
+        let [delta_start, start, end] =
+            ["delta_start", "start", "end"].map(|name| schema.resolve(name).map_err(failed));
+        let spread = spec.summaries.iter().filter_map(|summary| summary.spread).min();
+        Ok(Some(Self {
+            lost_flows: lost_flows?,
+            long_duration: long_duration?,
+            times: [delta_start?.0, start?.0, end?.0],
+            duration_max_ns: spread.map_or(i64::MAX, |spread| (spread.as_nanos() * 21 / 20) as i64),
+        }))
+    }
+
+    #[inline]
+    pub(crate) fn run(&self, (flow, fields): (&impl Record, &mut AddedFields), sample: &mut Sample, now_ns: i64) {
+        if flow.lost_share() != 0.0 {
+            fields.set(self.lost_flows, Value::number((f64::from(flow.lost_share()) * 1000.0).round() / 1000.0));
+        }
+        match sample.skip_count.checked_sub(1) {
+            Some(count) => sample.skip_count = count,
+            None => self.examine((flow, fields), sample, now_ns / SECOND_NS),
+        }
+    }
+
+    #[cold]
+    fn examine(&self, (flow, fields): (&impl Record, &mut AddedFields), sample: &mut Sample, second: i64) {
+        let examined_count = if second == sample.second { sample.examined_count.saturating_add(1) } else { 1 };
+        *sample =
+            Sample { skip_count: if examined_count < FIRST_FLOWS { 0 } else { STRIDE - 1 }, second, examined_count };
+        let [delta_start, start, end] = self.times.map(|field| flow.get(field).as_time());
+        let duration_ns =
+            end.zip(delta_start.or(start)).map_or(0, |(end_ns, start_ns)| end_ns.saturating_sub(start_ns));
+        if duration_ns > self.duration_max_ns {
+            fields.set(self.long_duration, Value::Unsigned((duration_ns as u64).div_ceil(SECOND_NS as u64)));
+        }
+    }
+}
