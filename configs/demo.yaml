@@ -14,9 +14,14 @@ inputs:
     decode: flow
     topic: flows/sample
     keep: 1/10
+    lookup:
+      - {key: in_if, table: demo-interfaces.csv, key_columns: index, prefix: in_if_}
+      - {key: out_if, table: demo-interfaces.csv, key_columns: index, prefix: out_if_}
+    external: 'in_if_description matches "^(transit|peering)"'
     summaries:
-      - {topic: summaries/talkers, every: 2s, by: [src_addr], sum: [bytes, packets], top: 20}
-      - {topic: summaries/services, every: 2s, by: [dst_port, protocol], sum: [bytes], distinct: [src_addr]}
+      - {topic: summaries/talkers, every: 2s, where: not uncounted, by: [src_addr], sum: [bytes, packets], top: 20}
+      - {topic: summaries/services, every: 2s, where: not uncounted, by: [dst_port, protocol], sum: [bytes],
+         distinct: [src_addr]}
 
   # Drop the debug noise, and keep the rest.
   - name: servers

@@ -19,6 +19,7 @@ use crate::run::screen;
 use crate::setup::Installer;
 
 const CONFIG: &str = include_str!("../../configs/demo.yaml");
+const INTERFACES: &str = include_str!("../../configs/demo-interfaces.csv");
 const ADMIN_PORT: u16 = 8080;
 const FLOW_PORT: u16 = 2055;
 const SYSLOG_PORT: u16 = 5514;
@@ -91,6 +92,7 @@ impl Demo {
         );
         let config = directory.path().join("engine.yaml");
         fs::write(&config, with_ports(&ports) + &own)
+            .and_then(|()| fs::write(config.with_file_name("demo-interfaces.csv"), INTERFACES))
             .map_err(|error| Error::of_io(&config.to_string_lossy(), &error))?;
         let mut engine = Engine::start(Settings {
             is_flooded: false,
