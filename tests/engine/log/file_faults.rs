@@ -93,7 +93,8 @@ fn send(port: u16, datagram: &[u8]) {
 fn populate(data: &Path) {
     let ([port], users) = (free_ports(), Users::new());
     let token = users.add("reader", &["--subscribe", "#"]);
-    let inputs = format!("inputs: [{{udp_port: {port}, decode: flow, topic: flows}}]\n");
+    let inputs =
+        format!("inputs: [{{udp_port: {port}, decode: flow, topic: flows, summaries: [{{topic: s, every: 1h}}]}}]\n");
     let setup = setup(data, "zstd", &(inputs + &users.section("allow_anonymous: true")));
     let engine = setup.start();
     assert_eq!(statuses(&engine, Priority::Medium, "a", 0..10), [DURABLE]);
@@ -101,7 +102,10 @@ fn populate(data: &Path) {
     send(port, IPFIX_TEMPLATE);
     engine.wait_until("the templates", |_| data.join("templates").exists());
     engine.drain().assert_balanced();
+    // A long stop leaves a gap in the summary.
+    fs::File::open(data.join("run")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     let engine = setup.start();
+    assert!(data.join("summary-gaps").exists());
     assert_eq!(statuses(&engine, Priority::Medium, "a", 10..20), [DURABLE]);
     engine.wait_until("compression", |status| stored(status, "compression_backlog_segments") == 0);
     let mut tail = Command::new(eventstream_tests::binaries::engine());

@@ -1,13 +1,16 @@
 //! Aggregates count the rows of a summary in their own windows.
 
+use std::net::UdpSocket;
 use std::process::Command;
 
 use eventstream_support::process::capture;
 use eventstream_tests::binaries;
 use eventstream_tests::data_directory::DataDir;
+use eventstream_tests::engine_process::{Engine, Setup};
+use eventstream_tests::ports::free_ports;
 use serde_json::json;
 
-use super::search;
+use super::{address, search};
 
 #[test]
 fn rows_count_in_their_windows_and_their_gaps_are_reported() {
@@ -51,4 +54,40 @@ fn rows_count_in_their_windows_and_their_gaps_are_reported() {
         let has_only_that = found.stderr.contains(warning) && found.stderr.lines().count() == warning.len().min(1);
         assert!(has_only_that && found.code == Some(0), "{arguments}: {found:?}");
     }
+}
+
+#[test]
+fn a_crash_or_restore_leaves_a_named_gap_and_a_restart_none() {
+    let (dir, copy, [port]) = (DataDir::new(), DataDir::new(), free_ports());
+    let input =
+        format!("inputs: [{{udp_port: {port}, decode: json, topic: a, summaries: [{{topic: rows, every: 1h}}]}}]");
+    let start = |dir: &DataDir| Setup::default().config(&format!("{}{input}\n", dir.storage(""))).start();
+    let count = |engine: &Engine, arguments: &[&str]| {
+        search(&[arguments, &["--count", "--csv", "--address", &address(engine)]].concat())
+    };
+    // The first run of all lacks the start of its window.
+    start(&dir).drain().assert_balanced();
+    for sent in ["1", "2"] {
+        let engine = start(&dir);
+        UdpSocket::bind("127.0.0.1:0").unwrap().send_to(b"{}", ("127.0.0.1", port)).unwrap();
+        engine.wait_until("the record", |_| count(&engine, &["a"]).stdout.contains(sent));
+        engine.drain().assert_balanced();
+    }
+    let engine = start(&dir);
+    let rows = count(&engine, &["rows"]);
+    assert!(rows.stdout.contains('2') && rows.stderr.is_empty(), "{rows:?}");
+
+    engine.kill();
+    let engine = start(&dir);
+    let warning = count(&engine, &["rows"]).stderr;
+    assert!(warning.contains(":00:00.000Z to 2") && warning.contains("crashed"), "{warning}");
+    for unaffected in [&["a"][..], &["rows", "--until", "3h"]] {
+        assert_eq!(count(&engine, unaffected).stderr, "");
+    }
+    capture(Command::new(binaries::engine()).args(["backup", "--directory"]).arg(dir.path()).arg(copy.path())).unwrap();
+    engine.drain().assert_balanced();
+
+    start(&copy).drain().assert_balanced();
+    let restored = search(&["rows", "--count", "--directory", copy.path().to_str().unwrap()]).stderr;
+    assert!(restored.contains("restored from a backup") && restored.contains(&warning), "{restored}");
 }

@@ -134,10 +134,6 @@ fn what_did_this_host_log_around_that_error() {
     }
     let Some(mut browser) = open("what_did_this_host_log_around_that_error", &engine, "") else { return };
     browser.wait_for_text("#findings", "Nothing is wrong");
-    browser.wait_for("document.querySelector('#summaries canvas') !== null");
-    browser.wait_for_text("#summaries", MARKUP);
-    assert_eq!(browser.evaluate("document.images.length"), 0);
-
     browser.click("#shortcuts a[href*=severity]");
     browser.wait_for_text("#status", "1 event");
     browser.click("#events .around a");
@@ -152,7 +148,9 @@ fn what_did_this_host_log_around_that_error() {
     assert_eq!(Vec::from_iter(stored.iter().map(message)), shown);
 
     // A summary's chart leads to the records behind it.
-    browser.click("#view-overview");
+    browser.click("#view-engine");
+    browser.wait_for_text("#summaries", MARKUP);
+    assert_eq!(browser.evaluate("document.images.length"), 0);
     browser.click("#summaries .u-over");
     browser.wait_for_text("#status", "events/s by message · 459 events");
     assert_eq!(browser.texts("#groups .include")[0], MARKUP);

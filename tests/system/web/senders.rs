@@ -75,6 +75,7 @@ fn which_device_went_silent() {
     browser.wait_for_text("#status", "1 sender, 0 silent");
     browser.click("#view-overview");
     browser.wait_for_text("#findings", "Nothing is wrong");
+    browser.click("#view-engine");
     browser.wait_for_text("#bridges", "running");
     engine.drain().assert_balanced();
 }

@@ -51,5 +51,5 @@ pub use rates::CALCULATED_FIELDS;
 pub use rows::{AlertRows, Cell, Column, Report, Role, Row, Window};
 pub use spec::{AlertSpec, SummarySpec};
 pub use stored::row_window;
-pub use summary::{Peaks, Ranking, Scope, Tally};
+pub use summary::{Ranking, Scope, Tally};
 pub use time::{date, rfc3339 as parse_time};

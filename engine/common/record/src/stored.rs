@@ -49,11 +49,13 @@ pub(crate) fn is_row(payload: &[u8]) -> bool {
     windowed(payload).is_some_and(|[.., rest]| has(rest, b",\"count\":") && !has(rest, b",\"min\":"))
 }
 
-/// Returns the window of a summary row. An alert has the fields of a row, but is an event of its own time.
+/// Returns the window of a summary row, which is partial only if it may lack traffic. An alert has the fields of a row,
+/// but is an event of its own time.
 #[inline]
 pub fn row_window(payload: &[u8]) -> Option<Window> {
     let [start, end, rest] = windowed(payload).filter(|_| is_row(payload) && !has(payload, b",\"alert_state\":"))?;
-    window(time::rfc3339(start)?, time::rfc3339(end)?, has(rest, b",\"partial\":true"))
+    let window = window(time::rfc3339(start)?, time::rfc3339(end)?, has(rest, b",\"partial\":true"))?;
+    Some(Window { is_partial: window.is_partial && !has(rest, b",\"lossless\":true"), ..window })
 }
 
 /// Returns the window of a row with these times, unless no summary can have it.
@@ -124,7 +126,7 @@ impl Overlap {
     pub(crate) fn add_row(&mut self, topic: &[u8], payload: &[u8]) {
         let Some([start, end, rest]) = windowed(payload) else { return };
         self.has_rows = true;
-        let times = time::rfc3339(start).zip(time::rfc3339(end)).filter(|_| !rest.ends_with(b"\"partial\":true}"));
+        let times = time::rfc3339(start).zip(time::rfc3339(end)).filter(|_| !has(rest, b",\"partial\":true"));
         if let Some(length_ns) = times.map(|(start_ns, end_ns)| end_ns.saturating_sub(start_ns)) {
             self.has_several_lengths |= length_ns != *self.length_ns.get_or_insert(length_ns);
         }

@@ -25,7 +25,7 @@ const FIRST_STEP: Duration = Duration::from_millis(250);
 const POLICY: &str = "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'";
 
 /// The paths of the views in `page/main.js`. They all serve the same document.
-const VIEWS: &[&str] = &["/", "/explore", "/links", "/events", "/senders"];
+const VIEWS: &[&str] = &["/", "/explore", "/links", "/events", "/senders", "/engine"];
 
 macro_rules! files {
     ($($name:literal,)*) => { &[$(($name, include_str!(concat!("page/", $name)))),*] };
@@ -38,11 +38,14 @@ const FILES: &[(&str, &str)] = files![
     "api.js",
     "chart.js",
     "combobox.js",
+    "counting.js",
     "dom.js",
+    "doubts.js",
     "download.js",
     "event-table.js",
     "event.js",
     "explore.js",
+    "explorer.js",
     "filter.js",
     "findings.js",
     "format.js",
@@ -50,6 +53,7 @@ const FILES: &[(&str, &str)] = files![
     "highlight.js",
     "hints.js",
     "histogram.js",
+    "link-data.js",
     "links.js",
     "lists.js",
     "live.js",

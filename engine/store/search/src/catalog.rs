@@ -1,5 +1,7 @@
 //! The streams to search, and the events that are known not to be in them.
 
+mod gaps;
+
 use std::sync::Arc;
 
 use eventstream_client::Omission;
@@ -10,6 +12,8 @@ use eventstream_storage::log::{Item, Start, View};
 use eventstream_storage::{TopicFilter, is_logged};
 use eventstream_text::yaml::shown;
 
+pub use self::gaps::Interruption;
+use self::gaps::SummaryGap;
 use super::sources::{Source, filter_of, sources};
 
 /// The reason why a topic is not stored.
@@ -52,6 +56,7 @@ pub struct Catalog {
     pub(super) sources: Vec<Source>,
     /// Describes a loss that the streams themselves do not show.
     loss: Option<String>,
+    pub(super) gaps: Vec<SummaryGap>,
 }
 
 pub(super) fn omission(reason: &str, message: String) -> Omission {
@@ -78,7 +83,7 @@ impl Catalog {
     }
 
     pub(crate) fn new(streams: Vec<Stream>, config: &Config) -> Self {
-        Self { streams, unstored: unstored_topics(config), sources: sources(config), stored_until: None, loss: None }
+        Self { streams, unstored: unstored_topics(config), sources: sources(config), ..Self::default() }
     }
 
     pub fn with_loss(self, loss: Option<String>) -> Self {
@@ -107,7 +112,7 @@ impl Catalog {
     pub(super) fn row_delay_ns(&self, topics: &[TopicFilter]) -> Option<i64> {
         let summaries = self.sources.iter().flat_map(|source| &source.summaries);
         let wanted = summaries.filter(|it| TopicFilter::parse(&it.topic).is_ok_and(|filter| overlaps(&filter, topics)));
-        wanted.map(|summary| summary.delay_ns).max()
+        wanted.map(|summary| (summary.every_ms + summary.spread_ms) as i64 * 1_000_000).max()
     }
 
     /// Returns the fields that the inputs of `topics` look up for only one end of a flow.

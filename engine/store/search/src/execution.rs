@@ -24,6 +24,7 @@ use self::largest::Largest;
 use self::order::TimeOrder;
 use super::catalog::{Catalog, omission};
 use super::paging::Page;
+use super::plan::links::Links;
 use super::plan::{Output, Plan, chart};
 use super::scan::{Scan, Step};
 use crate::time;
@@ -80,7 +81,7 @@ impl Plan {
         self.run_in_form(catalog, emit).map(|(end, _)| end)
     }
 
-    /// Like [`run`](Self::run), but also returns the JSON of a chart, or of a page's position.
+    /// Like [`run`](Self::run), but also returns the JSON of a chart, of links, or of a page's position.
     pub(super) fn run_in_form<E>(
         mut self,
         catalog: &Catalog,
@@ -150,7 +151,10 @@ impl Plan {
             }
         }
         execution.add_warnings(catalog);
-        let appendix = execution.finish_chart().or_else(|| execution.finish_page(catalog));
+        let times_ns = needed_ns.unwrap_or(query.times.start)..execution.plan.until_ns.unwrap_or(u64::MAX);
+        execution.end.warnings.extend(catalog.gap_warnings(&query.topics, times_ns));
+        let links = execution.plan.links.take().map(Links::into_json);
+        let appendix = links.or_else(|| execution.finish_chart()).or_else(|| execution.finish_page(catalog));
 
         Ok((execution.finish(catalog)?, appendix))
     }

@@ -8,7 +8,8 @@
 //!                       outbox ─► delivery agent, or admin port
 //! ```
 //!
-//! For the web page, [`plan::chart`] and [`paging`] give the result another form, and [`sources`] lists what can be searched.
+//! For the web page, [`plan::chart`], [`plan::links`] and [`paging`] give the result another form, and [`sources`]
+//! lists what can be searched.
 //!
 //! - **Threads**: in an engine, [`service`] gives each search a low-priority thread of its own. A long search starts
 //!   further threads, which read and filter ahead of it.
@@ -29,7 +30,7 @@ mod slots;
 mod sources;
 pub mod time;
 
-pub use catalog::{Catalog, StoredUntil, Stream};
+pub use catalog::{Catalog, Interruption, StoredUntil, Stream};
 pub use outbox::{Outbox, Results, code_and_message};
 pub use paging::Boundary;
 pub use plan::{Form, Limits, Plan, parse_filter};

@@ -15,8 +15,9 @@ use eventstream_core::runtime::waker::Waker;
 use eventstream_core::runtime::{State, StateCell, lock};
 use eventstream_metrics::{Counter, CounterBlock, Counters};
 use eventstream_storage::TopicFilter;
+use eventstream_storage::directory::DataDirectory;
 
-use super::catalog::{Catalog, StoredUntil, Stream};
+use super::catalog::{Catalog, Interruption, StoredUntil, Stream};
 use super::outbox::{Encode, Outbox, Results};
 use super::plan::{Form, Limits, Plan};
 use super::slots::{Slot, Slots, Use};
@@ -105,6 +106,7 @@ impl Searches {
         let old = self.catalog.load_full();
         let mut catalog = Catalog::new(old.streams.clone(), config);
         catalog.stored_until.clone_from(&old.stored_until);
+        catalog.gaps.clone_from(&old.gaps);
         self.catalog.store(Arc::new(catalog));
     }
 
@@ -118,6 +120,13 @@ impl Searches {
     pub fn set_stored_until(&self, stored_until: StoredUntil) {
         let mut catalog = Catalog::clone(&self.catalog.load_full());
         catalog.stored_until = Some(stored_until);
+        self.catalog.store(Arc::new(catalog));
+    }
+
+    /// Reads the gaps in the summaries, and records those that an `interruption` has left. Call this at startup.
+    pub fn load_gaps(&self, directory: &Arc<DataDirectory>, interruption: Option<Interruption>) {
+        let mut catalog = Catalog::clone(&self.catalog.load_full()).with_gaps(directory.path());
+        interruption.into_iter().for_each(|cause| catalog.add_gaps(directory, cause));
         self.catalog.store(Arc::new(catalog));
     }
 

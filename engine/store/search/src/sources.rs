@@ -12,6 +12,8 @@ pub struct Source {
     kind: &'static str,
     /// A topic filter for its records. `None` if it keeps none.
     pub topic: Option<String>,
+    /// The filter for the interfaces at the edge of the network.
+    external: Option<String>,
     pub summaries: Vec<SummarySource>,
     /// The fields that are looked up for only one end of a flow.
     #[serde(skip)]
@@ -27,10 +29,8 @@ pub struct SummarySource {
     condition: Option<String>,
     by: Vec<String>,
     sum: Vec<String>,
-    every_ms: u64,
-    /// The time from the start of a window until its rows are published.
-    #[serde(skip)]
-    pub(super) delay_ns: i64,
+    pub(super) every_ms: u64,
+    pub(super) spread_ms: u64,
 }
 
 /// Returns a filter for the topics that a template of `input` can produce.
@@ -51,7 +51,7 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
             by: summary.by.clone(),
             sum: summary.sum.clone(),
             every_ms: summary.every_ms,
-            delay_ns: (summary.every_ms + summary.spread_ms.unwrap_or(0)) as i64 * 1_000_000,
+            spread_ms: summary.spread_ms.unwrap_or(0),
         });
         let keeps_records = decoding.is_none_or(|decoding| decoding.keep != Keep::None);
         let with_lookups = input.decoder_spec(&config.limits).filter(|spec| !spec.lookups.is_empty());
@@ -63,6 +63,7 @@ pub(super) fn sources(config: &Config) -> Vec<Source> {
                 _ => "other",
             },
             topic: keeps_records.then(|| filter_of(input, input.topic.as_str())),
+            external: decoding.and_then(|decoding| decoding.external.clone()),
             summaries: summaries.collect(),
             one_sided: with_lookups
                 .and_then(|spec| Plan::new(spec).ok())

@@ -145,10 +145,15 @@ impl Ranking {
         Listed::new(&self.summary, self.ranked.iter().map(|(_, key, _)| &key[..]))
     }
 
+    /// Returns each encoded key with the value that ranks it, in the order of the rows.
+    pub fn amounts(&self) -> impl ExactSizeIterator<Item = (&[u64], f64)> {
+        self.ranked.iter().map(|(amount, key, _)| (&key[..], *amount))
+    }
+
     /// Returns the value that ranks a row, for each key of `listed` in its order.
     pub fn amounts_of(&self, listed: &Self) -> Vec<f64> {
-        let amounts = HashMap::from_iter(self.ranked.iter().map(|(amount, key, _)| (key, *amount)));
-        listed.ranked.iter().map(|(_, key, _)| amounts.get(key).copied().unwrap_or(0.0)).collect()
+        let amounts = HashMap::from_iter(self.amounts());
+        listed.amounts().map(|(key, _)| amounts.get(key).copied().unwrap_or(0.0)).collect()
     }
 
     /// Returns the sum of that value over all rows.
@@ -173,31 +178,6 @@ impl Ranking {
         ranked.chain(self.other.iter().map(|other| (&[0][..], other, true))).map(move |(key, row, is_other)| {
             row.with_values(summary, key, |values| writer.row(values, &Values(values), is_other))
         })
-    }
-}
-
-/// For each key, the row of the window in which it ranked highest.
-#[derive(Default)]
-pub struct Peaks(Option<SummaryMerger>);
-
-impl Peaks {
-    /// Adds the rows of a window. Returns `false` if keys were left out, because there are more than `top`.
-    pub fn add(&mut self, Ranking { summary, ranked, other, .. }: Ranking) -> bool {
-        let (rows, mut has_all) =
-            (&mut self.0.get_or_insert_with(|| SummaryMerger::new(summary.clone())).rows, other.is_none());
-        for (rank, key, row) in ranked {
-            let is_full = rows.len() >= summary.top;
-            match rows.get(&key) {
-                Some(peak) if rank <= peak.rank(&summary) => {}
-                None if is_full => has_all = false,
-                _ => drop(rows.insert(key, row)),
-            }
-        }
-        has_all
-    }
-
-    pub fn finish(self) -> Option<Ranking> {
-        Some(self.0?.rank(usize::MAX))
     }
 }
 

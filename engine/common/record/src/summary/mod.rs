@@ -28,7 +28,7 @@ use self::alerts::Alerts;
 pub(crate) use self::distortion::Distortion;
 pub use self::held::{HeldMerger, HeldTables};
 pub(crate) use self::listed::Listed;
-pub use self::merge::{Peaks, Ranking, SummaryMerger};
+pub use self::merge::{Ranking, SummaryMerger};
 pub(crate) use self::prefix::Prefix;
 use self::rank::RankedBy;
 pub use self::reverse::Reversal;

@@ -47,9 +47,9 @@ struct Parameters {
     /// Whether to return the aggregate as a chart.
     #[serde(default)]
     chart: bool,
-    /// Whether to return only the largest interval of each key.
+    /// Whether to return the statistics of each link.
     #[serde(default)]
-    peaks: bool,
+    links: bool,
     /// The [`Boundary`] at which the events start, as JSON.
     page: Option<String>,
 }
@@ -112,7 +112,7 @@ impl Parameters {
     fn form(&self) -> Result<Form, SearchError> {
         let invalid = |message| SearchError::refused("bad_request", message);
         match (&self.page, self.chart, self.live) {
-            (None, false, false) if self.peaks => Ok(Form::Peaks),
+            (None, false, false) if self.links => Ok(Form::Links),
             (None, false, _) => Ok(Form::Plain),
             (None, true, false) => Ok(Form::Chart),
             (Some(page), false, false) => serde_json::from_str::<Boundary>(page)

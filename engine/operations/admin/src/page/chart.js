@@ -5,7 +5,7 @@ import { measure } from './format.js';
 import { DAY_MS, rangeText, timeText, zone } from './time.js';
 
 /** @typedef {import('./uplot/uPlot.d.ts')} Plot */
-/** @typedef {{label: string, color: string, values: (number | null)[]}} Series `color` is a CSS class. */
+/** @typedef {{label: string, color: string, values: (number | null)[], isDashed?: boolean}} Series `color` is a CSS class. */
 /**
  * @typedef {object} ChartData
  * @property {number[]} times The time of each value. In a stacked chart, its start, and then the end of the last one.
@@ -102,9 +102,9 @@ export class Chart {
     const [{ isStacked }, { reference }] = [this.#options, this.#data];
     const dashed = reference ? [{ stroke: paint(reference.color), width: 1.5, dash: [4, 3], points: { show: false } }] : [];
     const axis = { stroke: paint('color-text'), font: '12px system-ui, sans-serif', ticks: { show: false }, grid: { stroke: paint('color-grid'), width: 1 } };
-    const style = (/** @type {Series} */ { color }) => (isStacked
+    const style = (/** @type {Series} */ { color, isDashed }) => (isStacked
       ? { fill: paint(color), width: 0, paths: UPlot.paths.stepped?.({ align: 1 }), points: { show: false } }
-      : { stroke: paint(color), width: 1.5, points: { size: 3, space: 24, fill: paint(color) } });
+      : { stroke: paint(color), width: 1.5, dash: isDashed ? [4, 3] : [], points: { size: 3, space: 24, fill: paint(color) } });
     this.#plot?.destroy();
     this.#plot = new UPlot({
       ...this.#size(),

@@ -23,8 +23,14 @@ export function element(name, attributes = {}, ...children) {
 /** @param {string} title @param {Child[]} children */
 export const card = (title, ...children) => element('section', { class: 'card', 'aria-label': title }, element('h2', {}, title), ...children);
 
-/** @param {'warning' | 'problem' | 'hint'} severity @param {Child[]} children */
-export const notice = (severity, ...children) => element('p', { class: `finding ${severity}` }, ...children);
+/**
+ * Shows the parts of a message that are in backticks as code.
+ * @param {string} text @returns {Child[]}
+ */
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? element('code', {}, part) : part));
+
+/** @param {'warning' | 'problem' | 'hint'} severity @param {string} text @param {Child[]} children */
+export const notice = (severity, text, ...children) => element('p', { class: `finding ${severity}` }, ...withCode(text), ...children);
 
 /** @param {string} id @param {string} text @param {() => unknown} onclick */
 export const button = (id, text, onclick) => element('button', { id, type: 'button', onclick }, text);

@@ -3,8 +3,7 @@
 import { link, parameters, remember } from './address.js';
 import { element } from './dom.js';
 import { CALCULATED, fieldNames, REVERSE_RATES } from './event.js';
-import { condition, covers, valueText } from './filter.js';
-import { measure } from './format.js';
+import { condition, covers, shortText, valueText } from './filter.js';
 import { highlighter } from './highlight.js';
 import { nameOf, serviceOf } from './names.js';
 import { placeOf } from './paging.js';
@@ -115,9 +114,8 @@ export class EventTable {
   /** @param {string} name @param {unknown} value @param {string} kind */
   #cell(name, value, kind) {
     if (value === undefined) return element('td');
-    const isRate = typeof value === 'number' && /^(reverse_)?(bits|packets)_per_s$/.test(name);
     const level = name === 'severity' && typeof value === 'number' ? (value <= 3 ? 'problem' : value === 4 ? 'warning' : '') : '';
-    return element('td', { class: kind || level, 'data-label': name, 'data-name': serviceOf(name, value) }, ...this.#highlight(name, isRate ? measure(value) : valueText(name, value), CELL_CHARACTERS_MAX));
+    return element('td', { class: kind || level, 'data-label': name, 'data-name': serviceOf(name, value) }, ...this.#highlight(name, shortText(name, value), CELL_CHARACTERS_MAX));
   }
 
   /** @param {LogEvent} event */

@@ -1,19 +1,20 @@
 // The Explore view: groups the selected events by any fields, as a stacked chart and a table.
 
-import { changed, parameters, remember } from './address.js';
-import { Chart } from './chart.js';
+import { changed, link, parameters, remember } from './address.js';
 import { completions } from './combobox.js';
-import { button, element } from './dom.js';
+import { onceFor, restricted, summaryOf } from './counting.js';
+import { element } from './dom.js';
+import { Doubts } from './doubts.js';
+import { Explorer } from './explorer.js';
 import { covers } from './filter.js';
 import { counted, duration } from './format.js';
 import { distinctTable, groupTable, saveGroups } from './groups.js';
 import { explainEmpty } from './hints.js';
-import { isDetail, loadDetails, nameOf } from './names.js';
-import { chip, field, NO_FIELDS, QueryForm, rangeButtons, select, switchLink, textInput, zoom } from './query-form.js';
-import { loadQuery, readQuery, selection, times } from './query.js';
-import { Searches } from './search.js';
+import { isDetail, isInterface, loadDetails, nameOf } from './names.js';
+import { chip, field, NO_FIELDS, select, textInput } from './query-form.js';
+import { readQuery, selection, shared, times } from './query.js';
 import { keyText, loadPrevious, loadSeries, totalsOf } from './series.js';
-import { DAY_MS, rangeText, timeText } from './time.js';
+import { DAY_MS, timeText } from './time.js';
 
 /** @typedef {import('./query.js').Query} Query */
 /** @typedef {{rate: string, total: string, field?: string, factor: number}} Unit `factor` converts the total's unit to the rate's. */
@@ -31,17 +32,21 @@ const GROUPS = {
   other: ['topic'],
 };
 const TOPS = ['5', '10', '20', '50', '100'];
+const FILTER_NOTE = 'Select a value to filter by it.';
 
 /**
- * Returns the usual groups and unit for the rows of a summary.
+ * Returns the usual groups and unit for the rows of a summary. The exporter only tells interfaces apart.
  * @param {import('./query.js').Source['summaries'][number]} summary
  */
-const viewOf = ({ by, sum: [first = 'count'] }) => ({ by: by.filter((name) => !isDetail(name, by)).join() || 'none', unit: first === 'bytes' ? 'bits' : `sum:${first}` });
+function viewOf({ by, sum: [first = 'count'] }) {
+  const keys = by.filter((name) => !isDetail(name, by) && name !== 'sampling_rate');
+  const shown = keys.filter((name) => name !== 'exporter' || keys.length === 1 || keys.some(isInterface));
+  return { by: shown.join() || 'none', unit: first === 'bytes' ? 'bits' : `sum:${first}` };
+}
 
 /** @param {Query} query */
-function readOptions({ kind, sources, topic }) {
-  const values = parameters();
-  const summary = sources.flatMap(({ summaries }) => summaries).find((each) => kind === 'other' && topic !== '#' && covers(each.topic, topic));
+function readOptions(query) {
+  const [{ kind }, values, summary] = [query, parameters(), summaryOf(query)];
   const view = summary ? viewOf(summary) : { by: GROUPS[kind][0], unit: kind === 'flow' ? 'bits' : 'events' };
   const [by, unitName] = [values.get('by') ?? view.by, values.get('unit') ?? view.unit];
   const name = unitName.slice('sum:'.length);
@@ -54,6 +59,7 @@ function readOptions({ kind, sources, topic }) {
     unit: isSum ? { rate: `${name}/s`, total: name, field: name, factor: 1 } : UNITS[Object.hasOwn(UNITS, unitName) ? unitName : 'events'],
     top: Number(TOPS.find((top) => top === values.get('top')) ?? 10),
     distinct: values.get('distinct') ?? '',
+    isTraffic,
     compares: isOn('compare', false),
     spreads: isOn('spread', isTraffic || kind === 'flow' || values.has('step') || Boolean(summary)),
     bothDirections: isOn('both', isTraffic),
@@ -76,7 +82,7 @@ function summaryChips({ sources, topic, sinceMs, untilMs }) {
 
 /**
  * Adds the controls for the groups and the unit to the form. Returns a function that sets them.
- * @param {QueryForm} form
+ * @param {import('./query-form.js').QueryForm} form
  */
 function addControls(form) {
   const [by, distinct, usual] = [textInput('by', 'none'), textInput('distinct', 'none'), element('div', { class: 'chips' })];
@@ -96,81 +102,90 @@ function addControls(form) {
     unit.replaceChildren(...Object.entries({ ...UNITS, [options.unitName]: options.unit }).map(([name, { rate }]) => new Option(rate, name)));
     [unit.value, top.value, spread.checked, spreadLabel.hidden] = [options.unitName, String(options.top), options.spreads, query.kind !== 'flow' && !options.spreads && !parameters().has('spread')];
     usual.replaceChildren(...GROUPS[query.kind].map((names) => chip(names.replaceAll(',', ' + '), changed({ by: names, distinct: null }), names === shown && !options.distinct)));
-    if (query.kind === 'flow') usual.append(chip('scanners', changed({ by: 'src_addr', distinct: 'dst_addr', both: 0 }), shown === 'src_addr' && options.distinct === 'dst_addr'));
+    if (query.kind !== 'flow') return;
+    usual.append(chip('scanners', changed({ by: 'src_addr', distinct: 'dst_addr', both: 0 }), shown === 'src_addr' && options.distinct === 'dst_addr'), chip('links', link('links', shared(query)), false));
   };
 }
 
+/** @param {Explorer} view @param {import('./search.js').End} end @param {string} measure @param {string[]} by */
+function showOutcome({ searches }, end, measure, by) {
+  searches.signal.throwIfAborted();
+  searches.warn(end.warnings);
+  searches.setStatus(end.matched ? `${measure}${by.length ? ` by ${by.join(', ')}` : ''} · ${counted(end.matched, 'event')}` : 'No events match');
+}
+
+/** @param {Explorer} view @param {Query} query @param {import('./groups.js').Options} options */
+async function showDistinct(view, query, options) {
+  const { by, distinct, top } = options;
+  view.chart.node.hidden = true;
+  const { rows, end } = await view.searches.rows({ ...selection(query), ...times(query), by, distinct: [distinct], ...(by.length ? { sort: `distinct_${distinct}`, top } : {}) });
+  showOutcome(view, end, `distinct ${distinct}`, by);
+  view.describe(query);
+  view.showTable('Groups', distinctTable(query, options, rows), [FILTER_NOTE, 'Distinct counts are estimates, with a standard error of 2.3 %.']);
+}
+
+/** @param {Explorer} view @param {Query} query @param {import('./groups.js').Options} options */
+async function showRates(view, query, options) {
+  const [{ searches, form, chart }, { by, unit, isTraffic }] = [view, options];
+  const once = isTraffic ? onceFor(query, by) : '';
+  const [summed, grouping] = [restricted(query, once), { ...options, field: unit.field }];
+  const series = await loadSeries(searches, selection(summed), query, grouping);
+  const { groups, edges, settled, stepMs, drawnMs } = series;
+  const previous = options.compares ? await loadPrevious(searches, selection(summed), series, grouping) : undefined;
+  if (options.compares && !previous) searches.notify('warning', `${settled ? 'The log does not cover both periods' : 'This period is not complete yet'}, so there is no comparison`);
+  chart.node.hidden = groups.length === 0;
+  if (groups.length === 0) {
+    showOutcome(view, series.end, unit.rate, by);
+    view.describe(series.range);
+    return await explainEmpty(query, searches, form.suggestions, once);
+  }
+  const drawChart = (/** @type {import('./names.js').Fields[]} */ details) => {
+    const drawn = groups.map(({ key, label, color, amounts }, index) => (
+      { label: key?.map((value, at) => nameOf(by[at], details[index]) || keyText(by[at], value)).join(', ') || label, color, values: series.drawn(amounts, unit.factor) }));
+    chart.draw({ times: series.drawnEdges, series: drawn, reference: previous?.line(unit.factor), unit: unit.rate });
+  };
+  drawChart([]);
+  view.describe(series.range, `intervals of ${duration(drawnMs / 1000)}`, previous && 'dashed: the previous period', 'drag to zoom in');
+
+  const doubts = new Doubts(searches, unit.field ?? 'count');
+  doubts.add(series.end);
+  if (isTraffic) await doubts.examineGroups(summed, by);
+  showOutcome(view, series.end, unit.rate, by);
+  const firstMs = edges[totalsOf(groups).findIndex(Boolean)];
+  const delay = `Traffic is reported up to ${duration(Math.ceil(series.delayMs / 1000))} late`;
+  if (settled === 0) searches.notify('warning', `${delay}, so these rates may still rise`);
+  const table = groupTable(query, options, { ...series, doubts }, [], previous);
+  view.offerCsv(() => saveGroups(options, { ...series, doubts }));
+  view.showTable('Groups', table, [
+    FILTER_NOTE,
+    unit.field ? 'Flow counters are scaled by their sampling rates.' : 'Events are counted as stored, without scaling for sampling.',
+    once && `The filter \`${once}\` is added, to count each packet once.`,
+    by.some((name) => name.startsWith('*_')) && 'A flow counts for both of its sides, so the totals have it twice.',
+    firstMs - edges[0] > 2 * drawnMs && `Nothing matches before ${timeText(firstMs)}, and that time counts as 0.`,
+    stepMs < drawnMs && `The peak and the percentile use intervals of ${duration(stepMs / 1000)}.`,
+    settled > 0 && settled < edges.length - 1 && `${delay}, so the average and the percentile end at ${timeText(edges[settled])}.`,
+  ]);
+  if (by.length && (await form.suggestions.fields(query.topic)).some((name) => isDetail(name, by))) {
+    const details = await loadDetails(searches, query.topic, query, by, groups.flatMap(({ key }) => (key ? [key] : [])));
+    drawChart(details);
+    table.replaceWith(groupTable(query, options, { ...series, doubts }, details, previous));
+  }
+}
+
 /** @param {HTMLElement} root @param {AbortSignal} signal */
-export async function mount(root, signal) {
-  const [form, searches] = [new QueryForm(readQuery(), signal), new Searches(signal)];
-  const showControls = addControls(form);
+export function mount(root, signal) {
+  const view = new Explorer(root, { height: 280, isStacked: true }, signal);
+  const showControls = addControls(view.form);
   showControls(readQuery(), readOptions(readQuery()));
-  const [tools, caption] = [element('span', { class: 'tools' }), element('p', { class: 'quiet caption' })];
-  const chart = new Chart({ height: 280, isStacked: true, onZoom: zoom }, signal);
-  root.append(form.node, searches.notices, element('section', { class: 'card', 'aria-label': 'Chart' }, element('div', { class: 'toolbar' }, searches.status, tools), chart.node, caption));
-  try {
-    const query = await loadQuery(['flow', 'syslog'], searches.signal);
-    const options = { ...readOptions(query), hasTopicField: false };
-    const { by, unit, distinct } = options;
+  return view.run(['flow', 'syslog'], async (query) => {
+    const options = readOptions(query);
     query.bothDirections = options.bothDirections;
     // Other links then keep the groups, also if they change the topic.
-    remember({ by: by.join() || 'none', unit: options.unitName });
-    form.show(query, signal);
+    remember({ by: options.by.join() || 'none', unit: options.unitName });
+    view.showQuery(query);
     showControls(query, options);
-    form.node.append(summaryChips(query));
-    tools.append(rangeButtons(query), switchLink(query, 'events', 'Show events'));
-    if (!query.isRangeValid) searches.notify('warning', 'The time range in the link is invalid, so the last 15 minutes are shown');
-    options.hasTopicField = by.includes('topic') && (await form.suggestions.fields(query.topic)).includes('topic');
-    /** @param {Node} table @param {string} note */
-    const showTable = (table, note) => root.append(element('section', { class: 'card', 'aria-label': 'Groups' }, table, element('p', { class: 'quiet caption' }, `Select a value to filter by it. ${note}`)));
-    /** @param {import('./search.js').End} end @param {string} measure @param {{sinceMs: number, untilMs: number}} range */
-    const showOutcome = (end, measure, range) => {
-      searches.signal.throwIfAborted();
-      searches.warn(end.warnings);
-      searches.setStatus(end.matched ? `${measure}${by.length ? ` by ${by.join(', ')}` : ''} · ${counted(end.matched, 'event')}` : 'No events match');
-      caption.textContent = rangeText(range.sinceMs, range.untilMs);
-    };
-    if (distinct) {
-      chart.node.hidden = true;
-      const { rows, end } = await searches.rows({ ...selection(query), ...times(query), by, distinct: [distinct], ...(by.length ? { sort: `distinct_${distinct}`, top: options.top } : {}) });
-      showOutcome(end, `distinct ${distinct}`, query);
-      return showTable(distinctTable(query, options, rows), 'Distinct counts are estimates, with a standard error of 2.3 %.');
-    }
-
-    const grouping = { ...options, field: unit.field };
-    const series = await loadSeries(searches, selection(query), query, grouping);
-    const { groups, edges, settled, stepMs, drawnMs } = series;
-    const previous = options.compares ? await loadPrevious(searches, selection(query), series, grouping) : undefined;
-    if (options.compares && !previous) searches.notify('warning', `${settled ? 'The log does not cover both periods' : 'This period is not complete yet'}, so there is no comparison`);
-    showOutcome(series.end, unit.rate, series.range);
-    chart.node.hidden = groups.length === 0;
-    if (groups.length === 0) return await explainEmpty(query, searches, form.suggestions);
-
-    const firstMs = edges[totalsOf(groups).findIndex(Boolean)];
-    const delay = `Traffic is reported up to ${duration(Math.ceil(series.delayMs / 1000))} late`;
-    if (settled === 0) searches.notify('warning', `${delay}, so these rates may still rise`);
-    const table = element('div');
-    const draw = (/** @type {import('./names.js').Fields[]} */ details) => {
-      const drawn = groups.map(({ key, label, color, amounts }, index) => (
-        { label: key?.map((value, at) => nameOf(by[at], details[index]) || keyText(by[at], value)).join(', ') || label, color, values: series.drawn(amounts, unit.factor) }));
-      chart.draw({ times: series.drawnEdges, series: drawn, reference: previous?.line(unit.factor), unit: unit.rate });
-      table.replaceChildren(groupTable(query, options, series, details, previous));
-    };
-    draw([]);
-    caption.append(` · intervals of ${duration(drawnMs / 1000)}${previous ? ' · dashed: the previous period' : ''} · drag to zoom in`);
-    tools.append(button('download-csv', 'CSV', () => saveGroups(options, series)));
-    showTable(table, [
-      unit.field ? 'Flow counters are scaled by their sampling rates.' : 'Events are counted as stored, without scaling for sampling.',
-      by.some((name) => name.startsWith('*_')) && 'A flow counts for both of its sides, so the totals have it twice.',
-      firstMs - edges[0] > 2 * drawnMs && `Nothing matches before ${timeText(firstMs)}, and that time counts as 0.`,
-      stepMs < drawnMs && `The peak and the percentile use intervals of ${duration(stepMs / 1000)}.`,
-      settled > 0 && settled < edges.length - 1 && `${delay}, so the average and the percentile end at ${timeText(edges[settled])}.`,
-    ].filter(Boolean).join(' '));
-    if (by.length && (await form.suggestions.fields(query.topic)).some((name) => isDetail(name, by))) {
-      draw(await loadDetails(searches, query.topic, query, by, groups.flatMap(({ key }) => (key ? [key] : []))));
-    }
-  } catch (error) {
-    chart.node.hidden = !caption.textContent || chart.node.hidden;
-    searches.fail(error);
-  }
+    view.form.node.append(summaryChips(query));
+    const hasTopicField = options.by.includes('topic') && (await view.form.suggestions.fields(query.topic)).includes('topic');
+    await (options.distinct ? showDistinct : showRates)(view, query, { ...options, hasTopicField });
+  });
 }

@@ -1,5 +1,7 @@
 // Writes values and conditions in the filter language, so that a sender's text cannot change a filter's meaning.
 
+import { measure } from './format.js';
+
 /** @type {Map<string, Record<number, string>>} The names that the filter language has for numbers. */
 const NAMES = new Map(Object.entries({
   severity: ['emerg', 'alert', 'crit', 'err', 'warning', 'notice', 'info', 'debug'],
@@ -22,6 +24,22 @@ export function valueText(field, value) {
   if (field === 'tcp_flags' && typeof value === 'number' && value > 0 && (value & 511) === value) return TCP_FLAGS.filter((_, bit) => value >> bit & 1).join('+');
   return (typeof value === 'number' && NAMES.get(field)?.[value]) || JSON.stringify(value);
 }
+
+/**
+ * Like `valueText`, but rounds speeds and rates, so the result is not for filters.
+ * @param {string} field @param {unknown} value
+ */
+export function shortText(field, value) {
+  if (typeof value === 'number' && /^(in|out)_if_speed$/.test(field)) return measure(value, 'bit/s');
+  return typeof value === 'number' && /^(reverse_)?(bits|packets)_per_s$/.test(field) ? measure(value) : valueText(field, value);
+}
+
+/**
+ * Returns the names in a filter: its fields, and values such as `tcp`.
+ * @param {string} filter
+ */
+export const fieldsOf = (filter) => (filter.replace(/"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'/g, ' ').match(/[\w.:*@]+/g) ?? [])
+  .filter((word) => /^(?!(and|or|not|in|contains|matches|has)$)[a-z_*][\w.]*$/i.test(word));
 
 /** @param {string} field */
 export const fieldName = (field) => (/^(?!(and|or|not)$)(\*_|[a-z_])\w*(\.\w+)*$/i.test(field) ? field : `\`${field}\``);

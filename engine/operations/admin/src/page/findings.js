@@ -1,7 +1,7 @@
 // Shows the engine's current problems.
 
 import { link } from './address.js';
-import { element, update } from './dom.js';
+import { element, update, withCode } from './dom.js';
 
 /** @typedef {{condition: string, subject: string, severity: string, title: string, detail: string, remedy: string}} Finding */
 
@@ -15,7 +15,7 @@ const LINKS = {
 function article(finding) {
   const target = LINKS[finding.condition]?.(finding);
   return element('article', { class: `finding ${finding.severity}` },
-    element('h3', {}, finding.title), element('p', {}, finding.detail), element('p', { class: 'quiet' }, finding.remedy),
+    element('h3', {}, ...withCode(finding.title)), element('p', {}, ...withCode(finding.detail)), element('p', { class: 'quiet' }, ...withCode(finding.remedy)),
     ...(target ? [element('a', { href: target.href }, target.text)] : []));
 }
 

@@ -4,6 +4,7 @@ import { changed } from './address.js';
 import { swatch } from './chart.js';
 import { csvLine, save } from './download.js';
 import { element } from './dom.js';
+import { labelsOf, marksOf } from './doubts.js';
 import { keyCondition } from './filter.js';
 import { change, measure } from './format.js';
 import { isInterface, nameOf, serviceOf } from './names.js';
@@ -13,7 +14,7 @@ import { keyText, toNumber, totalsOf } from './series.js';
 import { percent, rate, sortableTable } from './table.js';
 
 /** @typedef {import('./query.js').Query} Query */
-/** @typedef {import('./series.js').Series} Series */
+/** @typedef {import('./series.js').Series & {doubts: import('./doubts.js').Doubts}} Series */
 /** @typedef {import('./explore.js').Options & {hasTopicField: boolean}} Options */
 
 /**
@@ -34,20 +35,31 @@ function keyCells(query, { by, hasTopicField }, { key, label, color }, details) 
 }
 
 /**
+ * Returns a group's total, and its average, peak and percentile with the doubts about each.
+ * @param {Series} series @param {import('./series.js').Group} group
+ */
+function figuresOf({ describe, doubts, stepMs }, { key, amounts }) {
+  const { total, average, peak, p95 } = describe(amounts);
+  return { total, rates: [average, peak, p95], doubts: doubts.ofGroup(key, [total, (peak * stepMs) / 1000, (p95 * stepMs) / 1000]) };
+}
+
+/**
  * @param {Query} query @param {Options} options @param {Series} series @param {import('./names.js').Fields[]} details
  * @param {Awaited<ReturnType<typeof import('./series.js').loadPrevious>>} [previous]
  */
-export function groupTable(query, options, { groups, describe }, details, previous) {
+export function groupTable(query, options, series, details, previous) {
+  const { groups } = series;
   const [{ by, unit }, all] = [options, { label: 'all', color: '', amounts: totalsOf(groups) }];
   const speeds = unit.rate === 'bit/s' ? details.map((fields) => Number(fields.get(`${by.find(isInterface)}_speed`))) : [];
   const extra = [...(speeds.some(Boolean) ? ['peak of latest speed'] : []), ...(previous ? ['change'] : [])];
   const table = sortableTable('groups', [...by.length ? by : ['group'], 'average', 'peak', '95th percentile', 'total', 'share', ...extra], Math.max(by.length, 1));
   const row = (/** @type {import('./series.js').Group} */ group) => {
-    const [{ total, average, peak, p95 }, index] = [describe(group.amounts), groups.indexOf(group)];
+    const [{ total, rates, doubts }, index] = [figuresOf(series, group), groups.indexOf(group)];
+    const [[average, peak], marks] = [rates, marksOf(doubts)];
     const share = (100 * total) / (sum(all.amounts) || 1);
     return [
       ...keyCells(query, options, group, details[index]),
-      ...[average, peak, p95].map((value) => ({ text: measure(value * unit.factor, unit.rate), number: value * unit.factor })),
+      ...rates.map((value, at) => ({ text: measure(value * unit.factor, unit.rate), number: value * unit.factor, mark: marks[at] })),
       { text: measure(total, unit.total), number: total, title: total.toLocaleString('en') },
       { text: `${share.toFixed(1)} %`, number: share, meter: share },
       ...(speeds.some(Boolean) ? [speeds[index] ? percent((100 * peak * unit.factor) / speeds[index]) : ''] : []),
@@ -73,11 +85,11 @@ export function distinctTable(query, options, rows) {
 }
 
 /** @param {Options} options @param {Series} series */
-export function saveGroups({ by, unit }, { groups, describe, end }) {
-  const head = [...by, 'other', ...['average', 'peak', 'p95'].map((name) => `${name} ${unit.rate}`), unit.field ?? 'count'];
-  const rows = groups.map(({ key, amounts }) => {
-    const { total, average, peak, p95 } = describe(amounts);
-    return [...by.map((_, at) => key?.[at]), key ? null : true, ...[average, peak, p95].map((value) => value * unit.factor), total];
+export function saveGroups({ by, unit }, series) {
+  const head = [...by, 'other', ...['average', 'peak', 'p95'].map((name) => `${name} ${unit.rate}`), unit.field ?? 'count', 'doubts'];
+  const rows = series.groups.map((group) => {
+    const [{ key }, { total, rates, doubts }] = [group, figuresOf(series, group)];
+    return [...by.map((_, at) => key?.[at]), key ? null : true, ...rates.map((value) => value * unit.factor), total, labelsOf(doubts.flat()).join(', ')];
   });
-  save('groups', 'csv', end.incomplete.length === 0, [head, ...rows].map(csvLine));
+  save('groups', 'csv', series.end.incomplete.length === 0, [head, ...rows].map(csvLine));
 }

@@ -1,8 +1,10 @@
 // Finds the likely cause of an empty result, by trying searches that leave out one part of it at a time.
 
 import { changed } from './address.js';
+import { ONCE } from './counting.js';
 import { element, notice } from './dom.js';
 import { toEvent } from './event.js';
+import { narrowed } from './filter.js';
 import { between, NO_PAGE, selection, times } from './query.js';
 import { timeText } from './time.js';
 
@@ -34,15 +36,19 @@ function misspelling(where, fields) {
 /**
  * @param {Query} query @param {import('./suggestions.js').Suggestions} suggestions
  * @param {(search: object) => Promise<number | undefined>} newest Returns the time of the newest match.
+ * @param {string} once
  * @returns {Promise<Hint>}
  */
-async function diagnose(query, suggestions, newest) {
+async function diagnose(query, suggestions, newest, once) {
   const { topic, where, words, text, sinceMs, untilMs } = query;
   if (topic.includes('*')) {
     const meant = topic.split('/').map((level, at, all) => (!level.includes('*') ? level : at === all.length - 1 ? '#' : '+')).join('/');
     return ['In a topic, * is not a wildcard: + matches one level, and # matches the rest.', `Search ${meant}`, { topic: meant }];
   }
   const [all, range] = [selection(query), times(query)];
+  if (once === ONCE.network && await newest({ ...all, ...range, where: narrowed(where, 'uncounted') })) {
+    return ["The matching flows do not cross an interface in the input's `external`, so totals leave them out.", 'Count them at each router', { where: narrowed(where, ONCE.in_if) }];
+  }
   if ((where || words || text) && await newest({ filter: topic, ...range })) {
     const misspelled = misspelling(where, await suggestions.fields(topic));
     if (misspelled) return misspelled;
@@ -66,8 +72,9 @@ async function diagnose(query, suggestions, newest) {
 /**
  * Adds a hint to the notices.
  * @param {Query} query @param {import('./search.js').Searches} searches @param {import('./suggestions.js').Suggestions} suggestions
+ * @param {string} once The condition that the view has added to the filter.
  */
-export async function explainEmpty(query, searches, suggestions) {
+export async function explainEmpty(query, searches, suggestions, once = '') {
   /** @param {object} search */
   async function newest(search) {
     /** @type {number | undefined} */
@@ -76,6 +83,6 @@ export async function explainEmpty(query, searches, suggestions) {
     return ms;
   }
   // A hint is optional, so a failure to find one is not an error.
-  const [text, action, changes] = await diagnose(query, suggestions, newest).catch(() => []);
+  const [text, action, changes] = await diagnose(query, suggestions, newest, once).catch(() => []);
   if (text) searches.notices.append(notice('hint', `${text} `, action ? element('a', { href: changed({ ...NO_PAGE, ...changes }) }, action) : ''));
 }

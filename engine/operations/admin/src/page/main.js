@@ -24,6 +24,7 @@ const VIEWS = [
   { path: 'links', title: 'Links', mount: links.mount },
   { path: 'events', title: 'Logs', mount: logs.mount, start: { kind: 'syslog' } },
   { path: 'senders', title: 'Senders', mount: senders.mount },
+  { path: 'engine', title: 'Engine', mount: overview.mountEngine },
 ];
 
 const main = /** @type {HTMLElement} */ (document.querySelector('main'));

@@ -1,4 +1,4 @@
-// The Overview: the engine's health and traffic right now.
+// The two views that follow the engine's state: the Overview of findings, traffic and logs, and the Engine's internals.
 
 import { alerts } from './alerts.js';
 import { getJson, messageOf, poll } from './api.js';
@@ -24,31 +24,23 @@ import { traffic } from './traffic.js';
  */
 /** @typedef {{node: HTMLElement, show?: (overview: Overview & import('./pipeline.js').Activity) => void}} Panel */
 
-/** @type {((signal: AbortSignal) => Panel)[]} The sections, from top to bottom. */
-const PANELS = [
-  findings,
-  alerts,
-  traffic,
-  pipeline,
-  summaries,
-  details,
-];
 const POLL_INTERVAL_MS = 1000;
 
 /** @param {Overview} now */
-function statusText(now) {
+const stateText = (now) => `${now.state} for ${duration(now.seconds)}`;
+
+/** @param {Overview} now */
+function activityText(now) {
   const [p50, p99] = [now.latency_p50_ns, now.latency_p99_ns].map((ns) => (ns / 1e3).toFixed(0));
-  return `${now.state} for ${duration(now.seconds)} · ${measure(now.bits_per_s, 'bit/s')} received · ${short(now.in_flight)} in flight · `
+  return `${stateText(now)} · ${measure(now.bits_per_s, 'bit/s')} received · ${short(now.in_flight)} in flight · `
     + `${short(now.dead_letters_held)} dead letters · ${now.latency_span} p50 ${p50} µs, p99 ${p99} µs`;
 }
 
-/** @param {HTMLElement} root @param {AbortSignal} signal */
-export function mount(root, signal) {
-  const panels = PANELS.map((create) => create(signal));
+/** @param {HTMLElement} root @param {Panel[]} panels @param {(now: Overview) => string} statusText @param {AbortSignal} signal */
+function showPanels(root, panels, statusText, signal) {
   const status = element('p', { id: 'summary', class: 'quiet' }, 'Connecting');
   const body = element('div', {}, ...panels.map(({ node }) => node));
-  root.append(status, body, element('footer', {}, 'Rates are measured over the last second. ',
-    element('a', { href: 'metrics' }, 'Metrics'), ' · ', element('a', { href: 'report' }, 'Report as JSON')));
+  root.append(status, body);
   poll(signal, POLL_INTERVAL_MS, async () => {
     const now = await getJson('overview', signal);
     [status.textContent, status.className, body.className] = [statusText(now), 'quiet', ''];
@@ -57,4 +49,17 @@ export function mount(root, signal) {
     status.textContent = `No connection to the engine: ${messageOf(error)}. The data below may be out of date.`;
     [status.className, body.className] = ['finding problem', 'stale'];
   });
+}
+
+/** @param {HTMLElement} root @param {AbortSignal} signal */
+export function mount(root, signal) {
+  // Summaries are all that there is to show of an input that stores no records.
+  const panels = [findings(), alerts(signal), traffic(signal), summaries(signal, (source) => !source?.topic)];
+  showPanels(root, panels, stateText, signal);
+}
+
+/** @param {HTMLElement} root @param {AbortSignal} signal */
+export function mountEngine(root, signal) {
+  showPanels(root, [pipeline(), details(), summaries(signal, (source) => Boolean(source?.topic))], activityText, signal);
+  root.append(element('footer', {}, 'Rates are measured over the last second. ', element('a', { href: 'metrics' }, 'Metrics'), ' · ', element('a', { href: 'report' }, 'Report as JSON')));
 }

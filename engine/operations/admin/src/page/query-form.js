@@ -15,7 +15,7 @@ import { fromInput, timeText, zone } from './time.js';
 export const RANGES = { '5m': 'Last 5 minutes', '15m': 'Last 15 minutes', '1h': 'Last hour', '6h': 'Last 6 hours', '24h': 'Last 24 hours', '7d': 'Last 7 days', '30d': 'Last 30 days', '365d': 'Last year' };
 const EXAMPLES = { flow: '*_addr in 10.0.0.0/8 and *_port == 53', syslog: 'app == "sshd" and severity <= err', other: 'status >= 500 and path contains "/api"' };
 /** The parameters that depend on the fields of the selected topics. */
-export const NO_FIELDS = { column: null, sort: null, distinct: null, by: null, unit: null, step: null, spread: null, both: null };
+export const NO_FIELDS = { column: null, link: null, sort: null, distinct: null, by: null, unit: null, step: null, spread: null, both: null };
 
 /** @param {string} text @param {HTMLElement} control @param {Node[]} rest */
 export const field = (text, control, ...rest) => element('div', { class: `field ${control.id}` }, element('label', { for: control.id }, text), control, ...rest);

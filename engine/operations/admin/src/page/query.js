@@ -11,7 +11,8 @@ import { DAY_MS, fromAddress, toAddress } from './time.js';
  * @property {string} input
  * @property {'flow' | 'syslog' | 'other'} kind
  * @property {string | null} topic
- * @property {{index: number, topic: string, where: string | null, by: string[], sum: string[], every_ms: number}[]} summaries
+ * @property {string | null} external The filter for the interfaces at the edge of the network.
+ * @property {{index: number, topic: string, where: string | null, by: string[], sum: string[], every_ms: number, spread_ms: number}[]} summaries
  */
 /**
  * @typedef {object} Query

@@ -13,6 +13,7 @@ import { listsOf } from './lists.js';
  * @typedef {Partial<import('./event.js').EventLine> & {
  *   start?: {since_ns: number}, progress?: {done: number, total: number, matched: number}, row?: Record<string, unknown>,
  *   chart?: Amounts, page?: {offsets: Record<string, number>, streams: string[]}, end?: End,
+ *   links?: {all: import('./link-data.js').Statistics[], delay_ms: number},
  *   error?: {code: string, message: string}, restricted?: string, dropped?: number, warnings?: string[],
  * }} Line
  */
@@ -21,7 +22,7 @@ import { listsOf } from './lists.js';
 /**
  * Passes each line of a search to `receive`. Fails unless the engine reports the end of the result.
  * @param {object} search The search, as in the wire protocol.
- * @param {Record<string, string>} form `chart`, `peaks`, `page` or `live`, if needed.
+ * @param {Record<string, string>} form `chart`, `links`, `page` or `live`, if needed.
  * @param {AbortSignal} signal @param {Receiver} receive
  */
 export async function read(search, form, signal, receive) {

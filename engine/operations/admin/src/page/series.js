@@ -2,7 +2,7 @@
 
 import { colorAt } from './chart.js';
 import { toEvent } from './event.js';
-import { valueText } from './filter.js';
+import { shortText } from './filter.js';
 import { times } from './query.js';
 import { edgesOf, ratesOf, settledCount, statistics, stepFor, sum } from './rates.js';
 import { DAY_MS, toAddress } from './time.js';
@@ -26,9 +26,10 @@ export const BILLING_MS = 300_000;
 /** The engine's limits on the intervals of a chart, and on those times its groups. */
 const INTERVALS_MAX = 110_000;
 const AMOUNTS_MAX = 1_100_000;
+export const COARSE_WARNING = 'Peaks and percentiles use longer intervals than 5 minutes, so they are too low; choose a year or less';
 
 /** @param {string} name @param {unknown} value */
-export const keyText = (name, value) => (value === null ? '(none)' : value === '' ? '(empty)' : valueText(name, value));
+export const keyText = (name, value) => (value === null ? '(none)' : value === '' ? '(empty)' : shortText(name, value));
 
 /**
  * Converts an amount that `parseJson` has kept as text because of its size.
@@ -82,7 +83,7 @@ export function planSeries({ sinceMs, untilMs, nowMs }, { by, field, top, spread
  */
 export async function loadSeries(searches, selection, period, grouping, longestMs) {
   const [{ sinceMs, nowMs }, { by }, { range, stepMs, drawnMs, search, topMax, isCoarse }] = [period, grouping, planSeries(period, grouping, longestMs)];
-  if (isCoarse) searches.notify('warning', 'Peaks and percentiles use longer intervals than 5 minutes, so they are too low; choose a year or less');
+  if (isCoarse) searches.notify('warning', COARSE_WARNING);
   if (by.length && grouping.top > topMax) searches.notify('hint', `A range of this length shows at most ${topMax} groups`);
   let [groups, delayMs] = [/** @type {Group[]} */ ([]), 0];
   const end = await searches.read({ ...selection, ...search }, { chart: 'true' }, ({ chart }) => chart && ([groups, delayMs] = [groupsOf(chart, by), chart.delay_ms]));
@@ -107,7 +108,7 @@ export async function loadSeries(searches, selection, period, grouping, longestM
  * Returns the share of the settled intervals that have no traffic, perhaps because of an outage.
  * @param {number[]} amounts @param {number} settled
  */
-export const emptyPercent = (amounts, settled) => (100 * amounts.slice(0, settled).filter((amount) => !amount).length) / (settled || 1);
+const emptyPercent = (amounts, settled) => (100 * amounts.slice(0, settled).filter((amount) => !amount).length) / (settled || 1);
 
 /**
  * Loads the period of the same length before `current`, unless the log does not cover both.

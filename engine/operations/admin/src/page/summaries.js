@@ -4,7 +4,7 @@ import { go, link } from './address.js';
 import { ApiError, getJson, poll } from './api.js';
 import { Chart, colorAt, swatch } from './chart.js';
 import { element, hasSelection, update } from './dom.js';
-import { valueText } from './filter.js';
+import { shortText } from './filter.js';
 import { measure } from './format.js';
 import { serviceOf } from './names.js';
 import { between, getSources } from './query.js';
@@ -59,10 +59,10 @@ function assignColors(previous, lines) {
 }
 
 /**
- * Returns the name of a key that is a protocol, a severity or a facility, and any other key as it is.
+ * Formats a key that is a protocol, a severity, a facility or a speed, and returns any other key as it is.
  * @param {string} column @param {string} key
  */
-const keyText = (column, key) => (/^(0|[1-9]\d{0,2})$/.test(key) ? valueText(column, Number(key)) : key);
+const keyText = (column, key) => (/^(0|[1-9]\d{0,14})$/.test(key) ? shortText(column, Number(key)) : key);
 
 /** @param {Summary} summary @param {Map<string, string>} colors */
 function table({ columns, key_count: keyCount, rank_column: rank, rows }, colors) {
@@ -93,7 +93,7 @@ function summaryCard(first, signal) {
   }, signal);
   // uPlot suppresses the click that ends a drag.
   chart.node.addEventListener('click', () => target && anchor.click());
-  const head = element('header', {}, element('h3', {}, first.topic), about, anchor);
+  const head = element('header', {}, element('h3', {}, `${first.topic} of ${first.input}`), about, anchor);
   const node = element('article', { class: first.rank_column === null ? 'card wide' : 'card' }, head, chart.node, legend, rows);
 
   /** @param {Summary} summary @param {import('./query.js').Source[]} sources */
@@ -107,7 +107,6 @@ function summaryCard(first, signal) {
     const ranked = rank === null || columns[rank] === 'count' ? 'records' : columns[rank];
     const [unit, factor] = ranked === 'bytes' ? ['bit/s', 8] : [`${ranked}/s`, 1];
     about.textContent = [
-      summary.input,
       ...(lines.length ? [`chart in ${unit}`] : []),
       `table of ${measure((summary.end_ms - summary.start_ms) / 1000)} s until ${clockText(summary.end_ms)}`,
       ...(summary.omitted_count ? [`${summary.omitted_count} more rows not shown`] : []),
@@ -123,22 +122,26 @@ function summaryCard(first, signal) {
   return { node, show };
 }
 
-/** @param {AbortSignal} signal @returns {import('./overview.js').Panel} */
-export function summaries(signal) {
+/**
+ * Shows the summaries that have rows, of the inputs that `isShown` selects.
+ * @param {AbortSignal} signal @param {(source?: import('./query.js').Source) => boolean} isShown
+ * @returns {import('./overview.js').Panel}
+ */
+export function summaries(signal, isShown) {
   const [note, grid] = [element('p', { class: 'quiet' }), element('div', { class: 'cards' })];
   const node = element('section', { id: 'summaries', 'aria-label': 'Summaries', hidden: true }, element('h2', {}, 'Summaries'), note, grid);
   /** @type {Map<string, ReturnType<typeof summaryCard>>} */
   const cards = new Map();
-  /** @type {import('./query.js').Source[]} */
-  let sources = [];
   let decodes = false;
 
   async function refresh() {
     /** @type {Summary[]} */
-    const all = await getJson('summaries', signal);
+    const published = await getJson('summaries', signal);
+    /** @type {import('./query.js').Source[]} */
+    const sources = (published.length && (await getSources(signal)).sources) || [];
+    const all = published.filter(({ input, rows, lines }) => rows.length + lines.length > 0 && isShown(sources.find((source) => source.input === input)));
     const names = all.map(({ input, index, topic }) => JSON.stringify([input, index, topic]));
     if (names.join() !== [...cards.keys()].join()) {
-      sources = (await getSources(signal)).sources ?? [];
       const kept = names.map((name, at) => cards.get(name) ?? summaryCard(all[at], signal));
       cards.clear();
       kept.forEach((card, at) => cards.set(names[at], card));

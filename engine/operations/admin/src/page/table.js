@@ -11,6 +11,7 @@ import { short } from './format.js';
  * @property {number} [meter] A percentage to show as a bar.
  * @property {string} [href]
  * @property {Node} [node] Shown in place of the text.
+ * @property {Node} [mark] Shown below the text.
  * @property {string} [class]
  * @property {string} [title]
  */
@@ -25,10 +26,10 @@ export const percent = (value) => ({ text: `${value.toFixed(0)} %`, number: valu
 const rich = (cell) => (typeof cell === 'string' ? { text: cell } : cell);
 
 /** @param {Cell[]} cells */
-const row = (cells) => element('tr', {}, ...cells.map(rich).map(({ text, number, meter, href, node, class: name, title }) => {
+const row = (cells) => element('tr', {}, ...cells.map(rich).map(({ text, number, meter, href, node, mark, class: name, title }) => {
   const bar = meter === undefined ? [] : [element('meter', { min: 0, max: 100, value: meter, 'aria-hidden': 'true' })];
   const attributes = { class: name, title, 'data-number': number };
-  return element('td', attributes, node ?? (href ? element('a', { href }, text) : text), ...bar);
+  return element('td', attributes, node ?? (href ? element('a', { href }, text) : text), ...bar, ...(mark ? [mark] : []));
 }));
 
 /**

@@ -3,12 +3,16 @@
 import { go, link } from './address.js';
 import { poll, sleep } from './api.js';
 import { Chart, colorAt, swatch } from './chart.js';
+import { onceFor, restricted } from './counting.js';
 import { element } from './dom.js';
+import { Doubts, marksOf } from './doubts.js';
 import { change, measure } from './format.js';
-import { between, durationMs, getSources, storedSources } from './query.js';
+import { between, durationMs, getSources, readQuery, selection, storedSources } from './query.js';
 import { Searches } from './search.js';
 import { firstStoredMs, loadPrevious, loadSeries, totalsOf } from './series.js';
 import { clockText, DAY_MS } from './time.js';
+
+/** @typedef {import('./query.js').Query} Query */
 
 /** @type {Record<string, [text: string, path: string, parameters: Record<string, string>][]>} By the kind of input. */
 const QUESTIONS = {
@@ -30,44 +34,59 @@ const PAUSE_FACTOR = 20;
 
 /** @param {ReturnType<typeof storedSources>[number]} source @param {AbortSignal} signal */
 function card({ input, kind, topic }, signal) {
-  const node = element('li', { class: `card ${kind}` }, element('header', {}, element('b', {}, input),
+  const node = element('li', { class: `card ${kind}`, hidden: true }, element('header', {}, element('b', {}, input),
     ...QUESTIONS[kind].map(([text, path, values]) => element('a', { href: link(path, { topic, ...values }) }, text))));
-  if (kind === 'other') return { node };
-  const [grouping, selection] = [CHARTS[kind], { filter: topic, both_directions: kind === 'flow' }];
+  /**
+   * Returns the time of the last day's first event, and hides the card if there is none.
+   * @param {Searches} searches @param {number} nowMs
+   */
+  async function findFirst(searches, nowMs) {
+    const firstMs = await firstStoredMs(searches, topic, nowMs - DAY_MS);
+    node.hidden = firstMs === Infinity;
+    return firstMs;
+  }
+  if (kind === 'other') return { input, node, refresh: (/** @type {Query} */ { nowMs }) => findFirst(new Searches(signal), nowMs) };
+  const grouping = CHARTS[kind];
   const { by, unit, factor } = grouping;
   const [headline, legend, notices] = [element('p', { class: 'quiet' }, 'Searching'), element('p', { class: 'legend' }), element('div')];
   const chart = new Chart({ height: 150, isStacked: true, onZoom: (sinceMs, untilMs) => go(link('explore', { topic, by, ...between(sinceMs, untilMs) })) }, signal);
   node.append(headline, chart.node, legend, notices);
 
-  /** @param {number} nowMs */
-  async function refresh(nowMs) {
-    const searches = new Searches(signal);
+  /** @param {Query} blank Has the sources and the time. */
+  async function refresh(blank) {
+    const [searches, { nowMs }] = [new Searches(signal), blank];
     try {
       // The time before a new input's first event would lower its rates.
-      const firstMs = await firstStoredMs(searches, topic, nowMs - DAY_MS);
-      const spanMs = firstMs === Infinity ? RANGE_MS : Math.min(Math.max(nowMs - firstMs, REFRESH_MS), RANGE_MS);
-      const series = await loadSeries(searches, selection, { sinceMs: nowMs - spanMs, untilMs: nowMs, nowMs }, grouping);
-      const previous = await loadPrevious(searches, selection, series, { ...grouping, by: [] });
+      const spanMs = Math.min(Math.max(nowMs - await findFirst(searches, nowMs), REFRESH_MS), RANGE_MS);
+      if (node.hidden) return;
+      const all = { ...blank, topic, kind, bothDirections: kind === 'flow', sinceMs: nowMs - spanMs, untilMs: nowMs };
+      const [query, doubts] = [restricted(all, kind === 'flow' ? onceFor(all, by) : ''), new Doubts(searches, 'bytes')];
+      const series = await loadSeries(searches, selection(query), query, grouping);
+      const previous = await loadPrevious(searches, selection(query), series, { ...grouping, by: [] });
+      doubts.add(series.end);
+      if (kind === 'flow') await doubts.examineGroups(query, []);
       const { groups, describe, drawn, edges, settled } = series;
       if (groups.length && !settled && spanMs === RANGE_MS) searches.notify('warning', 'Traffic is reported late, so this rate may still rise');
       if (kind === 'syslog') for (const group of groups) group.color = SEVERITY_COLORS[Number(group.key?.[0] ?? NaN)] ?? 'color-other';
-      const average = groups.length ? describe(totalsOf(groups)).average : 0;
-      headline.replaceChildren(element('span', { class: 'rate' }, measure(average * factor, unit)), ` from ${clockText(edges[0])} to ${clockText(settled ? edges[settled] : nowMs)}`,
+      const { average, total } = groups.length ? describe(totalsOf(groups)) : { average: 0, total: 0 };
+      headline.replaceChildren(element('span', { class: 'rate' }, measure(average * factor, unit)), marksOf(doubts.ofGroup([], [total]))[0] ?? '',
+        ` from ${clockText(edges[0])} to ${clockText(settled ? edges[settled] : nowMs)}`,
         previous?.average ? `, ${change(previous.average, average).text} against the previous period (dashed)` : '');
       chart.draw({ times: series.drawnEdges, series: groups.map(({ label, color, amounts }) => ({ label, color, values: drawn(amounts, factor) })), reference: previous?.line(factor), unit });
       legend.replaceChildren(...groups.map(({ label, color }) => element('span', {}, swatch(color), element('bdi', {}, label))));
     } catch (error) {
+      node.hidden = false;
       searches.fail(error);
     }
     notices.replaceChildren(...searches.notices.children);
   }
-  return { node, refresh };
+  return { input, node, refresh };
 }
 
 /** @param {AbortSignal} signal @returns {import('./overview.js').Panel} */
 export function traffic(signal) {
-  const list = element('ul');
-  const node = element('section', { id: 'shortcuts', 'aria-label': 'Traffic and logs', hidden: true }, element('h2', {}, 'Traffic and logs'), list);
+  const [list, idle] = [element('ul'), element('p', { class: 'quiet' })];
+  const node = element('section', { id: 'shortcuts', 'aria-label': 'Traffic and logs', hidden: true }, element('h2', {}, 'Traffic and logs'), list, idle);
   /** @type {ReturnType<typeof card>[] | undefined} */
   let cards;
   // The overview reports a lost connection, and the other views explain a refusal.
@@ -75,8 +94,10 @@ export function traffic(signal) {
     const [startMs, { sources, now_ms: nowMs }] = [performance.now(), await getSources(signal)];
     if (!cards) list.append(...(cards = storedSources(sources ?? []).map((source) => card(source, signal))).map((each) => each.node));
     node.hidden = cards.length === 0;
-    for (const { refresh } of cards) await refresh?.(nowMs);
-    await sleep(REFRESH_MS + PAUSE_FACTOR * (performance.now() - startMs));
+    for (const { refresh } of cards) await refresh({ ...readQuery(sources ?? [], nowMs), where: '', words: '', text: '' });
+    const empty = cards.filter((each) => each.node.hidden).map(({ input }) => input);
+    idle.textContent = empty.length ? `No events in the last 24 hours: ${empty.join(', ')}` : '';
+    await sleep((empty.length === cards.length ? 0 : REFRESH_MS) + PAUSE_FACTOR * (performance.now() - startMs));
   });
   return { node };
 }

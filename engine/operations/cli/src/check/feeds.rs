@@ -14,7 +14,8 @@ use eventstream_record::{Column, Role};
 const ADDRESS: char = '\u{1}';
 const ANY: char = '\u{2}';
 /// The members of rows besides their columns.
-const ROW_FIELDS: [&str; 7] = ["start", "end", "partial", "other", "error_bound", "whole_start", "whole_end"];
+const ROW_FIELDS: [&str; 8] =
+    ["start", "end", "partial", "lossless", "other", "error_bound", "whole_start", "whole_end"];
 
 pub struct Feed<'a> {
     pub input: &'a Input,

@@ -3,6 +3,7 @@
 //! - **Thread**: its own, on the control plane's CPUs. **In**: the agents' tables. **Out**: rows, to the outbox.
 //! - **Overload**: a stall of this thread or of an agent [extends](super::timing) the window. Totals stay exact.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -27,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum time between two rounds, which bounds the effect of a step of the wall clock.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Time in which the agents drain at a shutdown, or catch up after a restart.
+const CHANGEOVER_NS: i64 = 2_000_000_000;
 
 /// A handle to the `summaries` thread. Dropping it stops the thread without waiting for the agents.
 pub struct SummaryThread {
@@ -104,6 +107,8 @@ struct OpenWindows {
     exchanges: Vec<Arc<Exchange>>,
     /// One entry for each aggregation of the plan.
     windows: Vec<(WindowTimer, Merger)>,
+    /// The time of the first message.
+    opened_ns: i64,
 }
 
 impl Merging {
@@ -155,7 +160,7 @@ impl Merging {
         let mut due = Vec::new();
         let retired = self.decoders.iter().filter(|open| open.input.is_retired(&self.hub));
         let retired: Vec<_> = retired.map(|open| open.input.clone()).collect();
-        for (decoder, OpenWindows { input, exchanges, windows }) in self.decoders.iter_mut().enumerate() {
+        for (decoder, OpenWindows { input, exchanges, windows, .. }) in self.decoders.iter_mut().enumerate() {
             let is_predecessor =
                 |old: &Arc<InputDecoder>| Arc::ptr_eq(&old.state, &input.state) && old.created_ns < input.created_ns;
             // Relative updates need the gauges that the input's previous decoder is about to hand over.
@@ -186,14 +191,8 @@ impl Merging {
             open.absorb_closed_exchanges();
             let merger = &mut open.windows[index].1;
             open.exchanges.iter().for_each(|agent| agent.collect(index, |table| absorb(merger, table)));
-            let was_paused = self.hub.accepting_since_ns.load(Ordering::Relaxed) > ended.start_ns;
-            let has_missed = open.input.state.missed_ns.load(Ordering::Relaxed) >= ended.start_ns;
-            self.publish(
-                decoder,
-                index,
-                Window { is_partial: ended.is_partial || was_paused || has_missed, ..ended },
-                false,
-            );
+            let is_partial = ended.is_partial || open.input.has_missed(&self.hub, ended.start_ns..i64::MAX);
+            self.publish(decoder, index, Window { is_partial, ..ended }, false);
         }
     }
 
@@ -213,7 +212,7 @@ impl Merging {
     }
 
     fn publish(&mut self, decoder: usize, index: usize, window: Window, is_last: bool) {
-        let OpenWindows { input, windows, .. } = &mut self.decoders[decoder];
+        let OpenWindows { input, windows, opened_ns, .. } = &mut self.decoders[decoder];
         let (aggregation, merger) = (&input.plan.aggregations()[index], &mut windows[index].1);
         if aggregation.is_statsd() {
             merger.inherit(std::mem::take(&mut *lock(&input.state.gauges)));
@@ -225,10 +224,19 @@ impl Merging {
             let whole = Window::at(report.window.end_ns - 1, aggregation.every);
             let is_successor = input.has_predecessor || self.hub.queued_since_ns.get().is_some();
             if is_successor && whole.start_ns <= report.window.start_ns && whole.start_ns < input.created_ns {
-                add_time(&mut report, aggregation, "whole_start", whole.start_ns);
+                add_field(&mut report, aggregation, "whole_start", &quoted(whole.start_ns));
             }
             if is_last {
-                add_time(&mut report, aggregation, "whole_end", whole.end_ns);
+                add_field(&mut report, aggregation, "whole_end", &quoted(whole.end_ns));
+            }
+            let is_cut = is_last
+                || self.hub.is_closing.load(Ordering::Relaxed)
+                || report.window.start_ns < *opened_ns + CHANGEOVER_NS;
+            if report.window.is_partial
+                && is_cut
+                && input.has_all_since(&self.hub, whole.start_ns.min(report.window.start_ns))
+            {
+                add_field(&mut report, aggregation, "lossless", "true");
             }
             rows += self.hub.outbox.push_rows(input, index, &report.rows, ignores_limit);
             self.hub.set_last_window(input, index, report);
@@ -291,7 +299,7 @@ impl OpenWindows {
             };
             (timer, aggregation.merger())
         });
-        Self { windows: windows.collect(), exchanges: vec![exchange], input }
+        Self { windows: windows.collect(), exchanges: vec![exchange], input, opened_ns: now_ns }
     }
 
     fn absorb_closed_exchanges(&mut self) {
@@ -303,9 +311,30 @@ impl OpenWindows {
     }
 }
 
-/// Adds a bound of the whole window to a summary's rows that cover a part of it, unless they have such a field.
-fn add_time(report: &mut Report, aggregation: &Aggregation, field: &str, time_ns: i64) {
-    let member = format!(r#","{field}":"{}"}}"#, eventstream_search::time::shown(time_ns as u64));
+impl InputDecoder {
+    /// Returns whether a pause or an overload has kept records out of the summaries. A pause that is still going on
+    /// counts only if it began before the end of `times_ns`.
+    fn has_missed(&self, hub: &DecodingHub, times_ns: Range<i64>) -> bool {
+        let [missed_ns, resumed_ns, paused_ns] =
+            [&self.state.missed_ns, &hub.resumed_ns, &hub.paused_ns].map(|time| time.load(Ordering::Relaxed));
+        missed_ns.max(resumed_ns) >= times_ns.start || paused_ns < times_ns.end
+    }
+
+    /// Returns whether this decoder or its predecessor has summarized all records since `start_ns`.
+    fn has_all_since(&self, hub: &DecodingHub, start_ns: i64) -> bool {
+        let is_from_startup = hub.started_ns.get().is_none_or(|started_ns| self.created_ns <= *started_ns);
+        let continues = self.has_predecessor || is_from_startup && hub.continues_run.load(Ordering::Relaxed);
+        (continues || self.created_ns <= start_ns) && !self.has_missed(hub, start_ns..unix_now_ns() - CHANGEOVER_NS)
+    }
+}
+
+fn quoted(time_ns: i64) -> String {
+    format!("\"{}\"", eventstream_search::time::shown(time_ns as u64))
+}
+
+/// Adds a field to a summary's rows that cover a part of their window, unless they have such a field.
+fn add_field(report: &mut Report, aggregation: &Aggregation, field: &str, json: &str) {
+    let member = format!(r#","{field}":{json}}}"#);
     if !aggregation.is_statsd() && aggregation.columns.iter().all(|column| column.name != field) {
         for row in &mut report.rows {
             row.payload.pop();

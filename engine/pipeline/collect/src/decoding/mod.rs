@@ -67,8 +67,12 @@ pub struct DecodingHub {
     thread: OnceLock<std::thread::Thread>,
     /// Offset from the engine's clock to Unix time.
     unix_offset_ns: AtomicI64,
-    /// Unix time at which the last pause ended, or `i64::MAX` during a pause.
-    accepting_since_ns: AtomicI64,
+    /// Unix time at which the current pause or shutdown began, or `i64::MAX`.
+    paused_ns: AtomicI64,
+    /// Unix time at which the last pause ended.
+    resumed_ns: AtomicI64,
+    /// Whether the previous run published its open windows just before this one started.
+    pub continues_run: AtomicBool,
     /// Unix time at which the previous run stopped reading the sockets that this one has inherited.
     queued_since_ns: OnceLock<i64>,
     /// Unix time at which the ingest agents started.
@@ -145,7 +149,9 @@ impl DecodingHub {
             statsd_page: StatsdPage::default(),
             thread: OnceLock::new(),
             unix_offset_ns: AtomicI64::new(0),
-            accepting_since_ns: AtomicI64::new(0),
+            paused_ns: AtomicI64::new(i64::MAX),
+            resumed_ns: AtomicI64::new(0),
+            continues_run: AtomicBool::new(false),
             queued_since_ns: OnceLock::new(),
             started_ns: OnceLock::new(),
             keeps_rows: AtomicBool::new(false),
@@ -228,7 +234,16 @@ impl DecodingHub {
     }
 
     pub fn note_accepting(&self, is_accepting: bool) {
-        self.accepting_since_ns.store(if is_accepting { unix_now_ns() } else { i64::MAX }, Ordering::Relaxed);
+        if is_accepting {
+            self.resumed_ns.store(unix_now_ns(), Ordering::Relaxed);
+        }
+        self.paused_ns.store(if is_accepting { i64::MAX } else { unix_now_ns() }, Ordering::Relaxed);
+    }
+
+    /// Returns the end of the last pause, or `i64::MAX` during one.
+    fn accepting_since_ns(&self) -> i64 {
+        let is_paused = self.paused_ns.load(Ordering::Relaxed) < i64::MAX;
+        if is_paused { i64::MAX } else { self.resumed_ns.load(Ordering::Relaxed) }
     }
 
     /// Returns the number of records that the current inputs have shed.

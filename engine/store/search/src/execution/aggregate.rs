@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use eventstream_client::SearchItem;
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_record::{Peaks, Ranking, Role, Tally, Window};
+use eventstream_record::{Ranking, Role, Tally, Window};
 use eventstream_storage::log::{Gap, Query, Search};
 use serde_json::{Map, Value};
 
@@ -24,6 +24,8 @@ impl<E> Execution<'_, E> {
         *span = span.start.min(own.start)..span.end.max(own.end);
         self.has_late_row |= matched.earliest_row_ns.is_some_and(|start_ns| start_ns < self.emitted_ns);
         self.plan.chart.iter_mut().for_each(|chart| chart.delay_ns = chart.delay_ns.max(matched.spread_delay_ns));
+        let delay_ns = matched.spread_delay_ns.max(self.seen_delay_ns().unwrap_or(0));
+        self.plan.links.iter_mut().for_each(|links| links.delay_ns = links.delay_ns.max(delay_ns));
         if !self.is_second_pass {
             self.end.matched += matched.count;
             let committed_count =
@@ -49,9 +51,9 @@ impl<E> Execution<'_, E> {
                 continue;
             }
             self.emitted_ns = self.emitted_ns.max(window.end_ns);
-            if let Some(peaks) = &mut self.plan.peaks {
-                if !peaks.add(ranking) {
-                    self.omit("rows", "there are too many groups to find the peak of each".to_owned());
+            if let Some(links) = &mut self.plan.links {
+                if !links.add(window, &ranking) {
+                    self.omit("memory", "not all links fit into search.memory_bytes; add a filter".to_owned());
                 }
             } else if self.emit_rows(window, &ranking)?.is_break() {
                 return Ok(Break(()));
@@ -134,12 +136,8 @@ impl<E> Execution<'_, E> {
     }
 
     pub(super) fn emit_last_rows(&mut self, catalog: &Catalog) -> Result<(), E> {
-        if let Some(span) = self.span.clone() {
-            let _ = self.emit_closed(i64::MAX, catalog)?;
-            let Some(peaks) = self.plan.peaks.take().and_then(Peaks::finish) else { return Ok(()) };
-            return self
-                .emit_rows(Window { start_ns: span.start, end_ns: span.end, is_partial: false }, &peaks)
-                .map(drop);
+        if self.span.is_some() {
+            return self.emit_closed(i64::MAX, catalog).map(drop);
         }
         // A total over no events is 0 rather than missing.
         let columns = self.plan.query.columns();

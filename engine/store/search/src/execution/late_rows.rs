@@ -64,8 +64,8 @@ impl<E> Execution<'_, E> {
         let until_ns = self.plan.until_ns.map_or(now_ns, signed).min(now_ns);
         let needs_rows = seen.delay_ns.is_some() || self.end.matched == 0;
         let is_open = seen.end_ns < until_ns && now_ns - until_ns < delay_ns;
-        // A chart reports the delay instead.
-        if needs_rows && is_open && self.plan.has_range() && self.plan.chart.is_none() {
+        // The web page reports the delay instead.
+        if needs_rows && is_open && self.plan.has_range() && self.plan.chart.is_none() && self.plan.links.is_none() {
             self.end.warnings.push("a summary has not yet published its rows for the end of the time range".into());
         }
         if self.has_late_row {

@@ -1,18 +1,20 @@
 //! Validates and compiles a search.
 
 pub(super) mod chart;
+pub(super) mod links;
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use eventstream_client::{Search, SearchError, SearchStart};
 use eventstream_core::runtime::clock::unix_now;
-use eventstream_record::{PayloadQuery, Peaks, QueryOptions, SummarySpec, TextFilter, WordFilter};
+use eventstream_record::{PayloadQuery, QueryOptions, SummarySpec, TextFilter, WordFilter};
 use eventstream_storage::TopicFilter;
 use eventstream_text::units;
 use eventstream_text::yaml::shown;
 
 use self::chart::Chart;
+use self::links::Links;
 use super::paging::Boundary;
 use crate::time;
 
@@ -54,8 +56,8 @@ pub enum Form {
     Chart,
     /// The events next to a boundary.
     Page(Boundary),
-    /// For each key, the row of its largest interval.
-    Peaks,
+    /// The statistics of each link.
+    Links,
 }
 
 /// A search that is ready to [run](Self::run).
@@ -76,7 +78,7 @@ pub struct Plan {
     pub(super) shows_paths: bool,
     /// Takes the rows, if the result is a chart.
     pub(super) chart: Option<Chart>,
-    pub(super) peaks: Option<Peaks>,
+    pub(super) links: Option<Links>,
     pub(super) boundary: Option<Boundary>,
 }
 
@@ -169,7 +171,7 @@ impl Plan {
             limits,
             shows_paths: true,
             chart: None,
-            peaks: None,
+            links: None,
             boundary: None,
         })
     }
@@ -182,10 +184,7 @@ impl Plan {
         match (form, self.output) {
             (Form::Plain, _) => Ok(self),
             _ if search.sort.is_some() => Err(invalid("sort", "cannot be combined with a chart or a page")),
-            (Form::Peaks, Output::Rows { .. }) if search.distinct.is_empty() => {
-                Ok(Self { peaks: Some(Peaks::default()), ..self })
-            }
-            (Form::Peaks, _) => Err(invalid("peaks", "needs an aggregate without `distinct`")),
+            (Form::Links, _) => Ok(Self { links: Some(self.new_links(search)?), ..self }),
             (Form::Chart, _) => Ok(Self { chart: Some(self.new_chart(search)?), ..self }),
             (Form::Page(_), Output::Rows { .. }) => Err(invalid("page", "cannot be combined with an aggregate")),
             (Form::Page(_), _) if search.last.or(search.limit).is_none_or(|count| count > PAGE_EVENTS_MAX) => {

@@ -27,13 +27,15 @@ pub const INPUT_STATE: &str = "input-state";
 pub const ALERTS: &str = "alerts";
 /// The file with the seed of the topic hash, which only an engine with an application's handlers writes.
 pub const TOPIC_SEED: &str = "topic-seed";
+/// The file with the times for which summaries lack rows.
+pub const SUMMARY_GAPS: &str = "summary-gaps";
 /// The files that the engine cannot rebuild.
-pub(crate) const IRREPLACEABLE: [&str; 10] =
-    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, INPUT_STATE, ALERTS, RUNS, TOPIC_SEED];
+pub(crate) const IRREPLACEABLE: [&str; 11] =
+    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, INPUT_STATE, ALERTS, RUNS, TOPIC_SEED, SUMMARY_GAPS];
 /// The files that a backup captures together, in the order in which it must read them. The engine
 /// moves entries from `added` to `positions`.
-pub(crate) const NAMES: [&str; 9] =
-    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, RETENTION, ACCEPTED, TOPIC_SEED];
+pub(crate) const NAMES: [&str; 10] =
+    [ADDED, POSITIONS, OWNERS, FILTERS, MOVES, TEMPLATES, RETENTION, ACCEPTED, TOPIC_SEED, SUMMARY_GAPS];
 pub(crate) const LOST_FILES: &str = "lost-files";
 
 pub(crate) const UNREADABLE: &str = "cannot be read";

@@ -1,14 +1,29 @@
 //! Starts the `summaries` thread, and restores the inputs' saved state.
 
+use std::sync::atomic::Ordering;
+use std::time::{Duration, UNIX_EPOCH};
+
 use eventstream_collect::decoding::alerts::AlertStore;
 use eventstream_collect::decoding::{SummaryThread, TemplateFile};
-use eventstream_search::Searches;
+use eventstream_search::{Interruption, Searches};
+use eventstream_storage::backup;
 
 use super::Context;
 use super::inputs::InputPorts;
 use super::logging::Logging;
 use crate::engine::EngineError;
 use crate::topology::Role;
+
+/// The longest stop that counts as a restart, and leaves no gap in the summaries.
+const RESTART_MAX: Duration = Duration::from_secs(10);
+
+fn interruption(log: &Logging, has_inherited_sockets: bool) -> Option<Interruption> {
+    if let Some(run) = &log.crashed_run {
+        return Some(if run == backup::RUN_ID { Interruption::Restore } else { Interruption::Crash });
+    }
+    let stopped_at = log.stopped_at.filter(|time| !has_inherited_sockets && time.elapsed().ok() > Some(RESTART_MAX))?;
+    Some(Interruption::Stop(stopped_at.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64))
+}
 
 /// Runs even if no input has a decoder, because a reload can add one.
 pub(super) fn start(
@@ -30,6 +45,11 @@ pub(super) fn start(
         inputs.cell.restore_state(&log.directory(), run.is_restart);
         templates
     });
+    if let Some(log) = log {
+        let interruption = interruption(log, run.is_restart);
+        searches.load_gaps(&log.directory(), interruption);
+        hub.continues_run.store(log.stopped_at.is_some() && interruption.is_none(), Ordering::Relaxed);
+    }
     let alerts = log.map(|log| AlertStore { directory: log.directory(), streams: searches.streams() });
     SummaryThread::start(hub, agents, run.clock.clone(), run.plan.control_cpus.clone(), templates, alerts)
         .map_err(EngineError)

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::SystemTime;
 
 use eventstream_config::storage_options::letter_options;
 use eventstream_config::{Compression, Config, FsyncPolicy};
@@ -47,6 +48,8 @@ pub(super) struct Logging {
     directory: Arc<DataDirectory>,
     /// The previous run's id, if the data directory shows that it crashed or that it made a backup.
     pub crashed_run: Option<String>,
+    /// The time of the previous run's graceful shutdown.
+    pub stopped_at: Option<SystemTime>,
     /// The ack status of logged events. If streams have different fsync policies, this is the weaker status.
     pub done: AckStatus,
     waker: Waker,
@@ -99,6 +102,7 @@ impl Logging {
     pub fn open(context: &Context<'_>, directory: DataDirectory) -> Result<Self, EngineError> {
         let storage = &context.config.storage;
         let disk = directory.watch_syncs(disk::for_process().map_err(EngineError)?);
+        let run_written_at = directory.path().join("run").metadata().and_then(|file| file.modified()).ok();
         let (last, mut crashed_run) = (directory.begin_run()?, None);
         if let LastEnd::Unclean { run_id } = &last {
             if run_id != eventstream_storage::backup::RUN_ID {
@@ -147,6 +151,7 @@ impl Logging {
             disk,
             directory: directory.into(),
             crashed_run,
+            stopped_at: run_written_at.filter(|_| !last.is_crash()),
             done: if never { AckStatus::WRITTEN } else { AckStatus::DURABLE },
             waker: context.log_runner.waker.clone(),
             inlets: Vec::new(),

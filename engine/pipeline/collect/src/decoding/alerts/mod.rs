@@ -123,7 +123,7 @@ impl Alerting {
         let (hub, now_ns) = (&self.hub, unix_now_ns());
         let decoders: Vec<_> = lock(&hub.inputs).iter().filter_map(|state| lock(&state.decoder).upgrade()).collect();
         let started_ns = hub.started_ns.get().copied().unwrap_or(i64::MAX);
-        let reading_ns = started_ns.max(hub.accepting_since_ns.load(Ordering::Relaxed));
+        let reading_ns = started_ns.max(hub.accepting_since_ns());
         let (mut tracker, mut configured) = (lock(&hub.alerts.tracker), Vec::new());
         for input in decoders.iter().filter(|input| !input.is_retired.load(Ordering::Relaxed)) {
             for summary in &input.plan.spec().summaries {
