@@ -23,6 +23,7 @@ const QUESTIONS = {
 const CHARTS = {
   flow: { by: ['src_addr'], top: 5, field: 'bytes', spreads: true, windowMs: 1, unit: 'bit/s', factor: 8 },
   syslog: { by: ['severity'], top: 8, spreads: false, windowMs: 1, unit: 'events/s', factor: 1 },
+  other: { by: ['topic'], top: 5, spreads: false, windowMs: 1, unit: 'events/s', factor: 1 },
 };
 /** The color of each severity, from `emerg` to `debug`. */
 const SEVERITY_COLORS = [9, 4, 3, 7, 1, 6, 0, 8].map(colorAt);
@@ -36,16 +37,6 @@ const PAUSE_FACTOR = 20;
 function card({ input, kind, topic }, signal) {
   const node = element('li', { class: `card ${kind}`, hidden: true }, element('header', {}, element('b', {}, input),
     ...QUESTIONS[kind].map(([text, path, values]) => element('a', { href: link(path, { topic, ...values }) }, text))));
-  /**
-   * Returns the time of the last day's first event, and hides the card if there is none.
-   * @param {Searches} searches @param {number} nowMs
-   */
-  async function findFirst(searches, nowMs) {
-    const firstMs = await firstStoredMs(searches, topic, nowMs - DAY_MS);
-    node.hidden = firstMs === Infinity;
-    return firstMs;
-  }
-  if (kind === 'other') return { input, node, refresh: (/** @type {Query} */ { nowMs }) => findFirst(new Searches(signal), nowMs) };
   const grouping = CHARTS[kind];
   const { by, unit, factor } = grouping;
   const [headline, legend, notices] = [element('p', { class: 'quiet' }, 'Searching'), element('p', { class: 'legend' }), element('div')];
@@ -56,9 +47,11 @@ function card({ input, kind, topic }, signal) {
   async function refresh(blank) {
     const [searches, { nowMs }] = [new Searches(signal), blank];
     try {
-      // The time before a new input's first event would lower its rates.
-      const spanMs = Math.min(Math.max(nowMs - await findFirst(searches, nowMs), REFRESH_MS), RANGE_MS);
+      const firstMs = await firstStoredMs(searches, topic, nowMs - DAY_MS);
+      node.hidden = firstMs === Infinity;
       if (node.hidden) return;
+      // The time before a new input's first event would lower its rates.
+      const spanMs = Math.min(Math.max(nowMs - firstMs, REFRESH_MS), RANGE_MS);
       const all = { ...blank, topic, kind, bothDirections: kind === 'flow', sinceMs: nowMs - spanMs, untilMs: nowMs };
       const [query, doubts] = [restricted(all, kind === 'flow' ? onceFor(all, by) : ''), new Doubts(searches, 'bytes')];
       const series = await loadSeries(searches, selection(query), query, grouping);
