@@ -27,8 +27,8 @@ const WARM_UP: Duration = Duration::from_secs(150);
 const LOADING: Duration = Duration::from_secs(25);
 /// The file, the address and the height of each picture of the web page.
 const VIEWS: [(&str, &str, u32); 4] = [
-    ("web.png", "", 680),
-    ("explore.png", "explore?range=170s&top=5", 980),
+    ("web.png", "", 538),
+    ("explore.png", "explore?range=170s&top=5", 968),
     ("links.png", "links?range=3m", 900),
     ("logs.png", "events?kind=syslog&range=3m&where=severity+<%3D+err", 900),
 ];
