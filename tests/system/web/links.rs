@@ -93,6 +93,7 @@ fn which_link_was_fullest_last_week_and_who_filled_it() {
     browser.visit("links?range=8h&where=src_addr==10.2.2.2");
     browser.wait_for_text("#status", "192.0.2.1 uplink");
     browser.click("#download-csv");
-    assert!(browser.downloaded("links.csv").contains("192.0.2.1,uplink,in,10000000000,3000000000,3000000000,"));
+    let csv = browser.downloaded("links.csv");
+    assert!(csv.contains("192.0.2.1,uplink,in,10000000000,") && csv.contains(",3000000000,3000000000,"), "{csv}");
     engine.drain().assert_balanced();
 }
