@@ -7,6 +7,7 @@ mod page;
 mod properties;
 mod rows;
 mod stopping;
+mod words;
 
 use std::process::Command;
 

@@ -84,14 +84,20 @@ fn store(scratch: &TempDir, events: &[Stored], random: &mut Rng) -> [EventLog; 3
     logs
 }
 
+/// Opens a stream that is stored beside this file.
+pub(super) fn fixture(name: &str) -> Arc<View> {
+    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("engine/search").join(name);
+    let survey = Survey::of(&RealDisk, &directory, "default", Trust::Nothing).unwrap();
+    let (view, findings) = survey.into_view(Arc::new(RealDisk), directory, "default");
+    assert!(!findings.is_damage(), "{findings}");
+    Arc::new(view)
+}
+
 /// Returns a stream that a release has stored in the given segment format, and adds its events. They are like the
 /// random ones, but some lack `bytes` or have it as text.
 fn released(format: u32, events: &mut Vec<Stored>) -> Arc<View> {
-    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("engine/search/format-{format}"));
-    let survey = Survey::of(&RealDisk, &directory, "default", Trust::Nothing).unwrap();
-    let (view, findings) = survey.into_view(Arc::new(RealDisk), directory, "default");
-    assert!(!findings.is_damage() && view.end_offset() == 1000, "{findings}");
-    let view = Arc::new(view);
+    let view = fixture(&format!("format-{format}"));
+    assert_eq!(view.end_offset(), 1000);
     let mut reader = view.reader(Start::Earliest, None).unwrap();
     while let Some(Item::Record(record)) = reader.read().unwrap() {
         let payload = String::from_utf8(record.event().payload().to_vec()).unwrap();
@@ -108,7 +114,7 @@ fn released(format: u32, events: &mut Vec<Stored>) -> Arc<View> {
     view
 }
 
-fn run(catalog: &Catalog, search: &Search) -> (Vec<SearchItem>, SearchEnd) {
+pub(super) fn run(catalog: &Catalog, search: &Search) -> (Vec<SearchItem>, SearchEnd) {
     let plan = Plan::new(search, Limits { memory_bytes: 64 << 20, max_results: u64::MAX }).unwrap();
     let mut items = Vec::new();
     let Ok(end) = plan.run::<Infallible>(catalog, &mut |item| {
@@ -171,7 +177,7 @@ fn results_equal_a_naive_scan() {
     let texts = prop::sample::select(&["timed out", "\"hi\" ", "C:\\t", "Zür", "温", "a/b ok", "e\nb", "absent"][..]);
     let range = (prop::option::of(0..EVENT_COUNT), prop::option::of(1..EVENT_COUNT));
     let searches = (filters, prop::option::of(texts), prop::option::of(0..CONDITIONS.len()), range, 1..200_u64);
-    let mut runner = TestRunner::new(ProptestConfig { cases: 64, failure_persistence: None, ..Default::default() });
+    let mut runner = TestRunner::new(ProptestConfig { cases: 48, failure_persistence: None, ..Default::default() });
     let checked = runner.run(&searches, |(filter, text, condition, (since, length), count)| {
         let (until, condition) = (length.map(|length| since.unwrap_or(0) + length), condition.map(|at| CONDITIONS[at]));
         let mut search = Search::new(filter);

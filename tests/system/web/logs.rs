@@ -102,10 +102,12 @@ fn logs_can_be_paged_filtered_downloaded_and_followed() {
         browser.wait_for_text("#notices", error);
     }
 
-    browser.visit("events?words=WHOLE&live=1");
+    browser.visit("events?words=ALI&live=1");
     browser.wait_for_text("#status", "· live");
-    publish(&engine, ["wholesale", "a whole", "whole:", "whole"].map(|text| ("syslog/a", line(451, 6, text))));
-    browser.wait_for_text("#status", "3 events · live");
+    let texts = ["alice", "mali ali:", "#011Ali", "#033[31maLi", "用户ALİ登录"];
+    publish(&engine, texts.map(|text| ("syslog/a", line(451, 6, text))));
+    browser.wait_for_text("#status", "4 events · live");
+    assert_eq!(browser.texts("#events mark"), ["ALİ", "aLi", "Ali", "ali"]);
     browser.visit("events?where=severity<=err&live=1");
     browser.wait_for_text("#status", "1 event · live");
     publish(&engine, [("syslog/a", line(451, 6, "filtered")), ("syslog/a", line(452, 2, "live"))]);

@@ -52,6 +52,8 @@ pub struct Schema {
     first_uses: Vec<Phase>,
     /// The text of each list that a filter can name.
     pub(crate) lists: Arc<BTreeMap<String, String>>,
+    /// The first doubt about each list.
+    pub(crate) list_warnings: BTreeMap<String, String>,
 }
 
 impl Schema {
@@ -74,6 +76,7 @@ impl Schema {
             phase: Phase::Render,
             first_uses: Vec::new(),
             lists: Arc::default(),
+            list_warnings: BTreeMap::new(),
         }
     }
 

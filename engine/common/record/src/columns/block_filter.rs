@@ -4,13 +4,15 @@
 //!   page, 256 bytes
 //!     31 × u64   cells, little-endian; a key sets five bits in one cell
 //!     u8         1 if the block has exceptions
-//!     3 × u8     the version of Unicode that defined the words
+//!     3 × u8     the version of Unicode that defined the words; the last has 128 added, unless there are only runs
 //!     u32        CRC32C of the above, seeded with the caller's seed plus the page's index
 //! ```
 //!
-//! It has the words of all values that are not in a numeric column, and the values that are addresses. *Exceptions* are
-//! rows that a condition on a field must see in any case: the rows of summaries, JSON that was not split, and
-//! [extensions](Kind::Extension) that may be addresses.
+//! It has the [runs and words](crate::words) of all values that are not in a numeric column, and the values that are
+//! addresses. *Exceptions* are rows that a condition on a field must see in any case: the rows of summaries, JSON that
+//! was not split, and [extensions](Kind::Extension) that may be addresses.
+//!
+//! Earlier releases store and look up only runs. They take the added 128 for another version of Unicode, which is safe.
 //!
 //! **Invariant**: a page that cannot be read or verified contains every key.
 
@@ -18,7 +20,7 @@ use super::{ColumnReader, Kind, PREVIOUS_TEXT};
 use crate::json::unescape;
 use crate::stored::ROW_START;
 use crate::value::Address;
-use crate::words::{Words, mix};
+use crate::words::{Words, escapes, mix};
 
 const PAGE_BYTES: usize = 256;
 const PAGE_CELLS: usize = 31;
@@ -26,6 +28,7 @@ const PAGE_CELLS: usize = 31;
 const KEYS_PER_CELL: usize = 5;
 const RECENT_COUNT: usize = 1 << 15;
 const UNICODE: [u8; 3] = [char::UNICODE_VERSION.0, char::UNICODE_VERSION.1, char::UNICODE_VERSION.2];
+const HAS_WORDS: u8 = 128;
 
 #[inline(always)]
 pub(crate) fn address_key(address: Address) -> u64 {
@@ -138,7 +141,7 @@ impl FilterBuilder {
             let start = out.len();
             out.extend_from_slice(cells.map(u64::to_le_bytes).as_flattened());
             out.push(self.has_exceptions.into());
-            out.extend(UNICODE);
+            out.extend([UNICODE[0], UNICODE[1], UNICODE[2] | HAS_WORDS]);
             out.extend(crc32c::crc32c_append(seed.wrapping_add(index), &out[start..]).to_be_bytes());
         }
         keys.recent.fill(0);
@@ -156,6 +159,8 @@ fn may_join_words(entry: &[u8]) -> bool {
     let separates = |byte: &u8| byte.is_ascii() && !byte.is_ascii_alphanumeric() && *byte != b'\\';
     let is_line_end = matches!(&entry[gap + 1..], b"\\n" | b"\\r\\n" | b"\\u0000");
     !(entry[..gap].last().is_none_or(separates) && (is_line_end || entry.get(gap + 1).is_none_or(separates)))
+        || escapes::may_continue_after(&entry[..gap])
+        || escapes::may_continue_into(&entry[gap + 1..])
 }
 
 /// A stored filter, of which only the needed pages are read.
@@ -179,11 +184,23 @@ impl BlockFilter<'_> {
         (0..self.bytes / PAGE_BYTES).all(|index| self.page(index).is_some())
     }
 
-    /// Returns `false` if the block certainly lacks a key. `is_ascii` tells whether it comes from ASCII text, whose words
-    /// are the same in every version of Unicode.
+    /// Returns `false` if the block certainly lacks a run or an address. `is_ascii` tells whether the key comes from ASCII
+    /// text, whose runs are the same in every version of Unicode.
     pub(crate) fn may_have(&self, key: u64, is_ascii: bool) -> bool {
+        self.look_up(key, is_ascii, false)
+    }
+
+    /// Like [`may_have`](Self::may_have), for a word.
+    pub(crate) fn may_have_word(&self, key: u64, is_ascii: bool) -> bool {
+        self.look_up(key, is_ascii, true)
+    }
+
+    fn look_up(&self, key: u64, is_ascii: bool, is_word: bool) -> bool {
         let (page, cell, bits) = locate(shortened(key), self.bytes / PAGE_BYTES);
-        let page = self.page(page).filter(|page| is_ascii || page[8 * PAGE_CELLS + 1..].starts_with(&UNICODE));
+        let page = self.page(page).filter(|page| {
+            let [major, minor, last] = [1, 2, 3].map(|at| page[8 * PAGE_CELLS + at]);
+            (is_ascii || [major, minor, last & !HAS_WORDS] == UNICODE) && (!is_word || last & HAS_WORDS != 0)
+        });
         page.is_none_or(|page| u64::from_le_bytes(page.as_chunks().0[cell]) & bits == bits)
     }
 

@@ -35,6 +35,24 @@ pub(super) fn tokens(text: &str, has_comments: bool) -> Result<Vec<(usize, Token
     Ok(tokens)
 }
 
+/// Splits a line of a list at the spaces and commas outside of quoted values, and removes its comment.
+pub(super) fn list_items(mut line: &str) -> Result<Vec<&str>, String> {
+    let (mut items, separates) = (Vec::new(), |letter: char| letter.is_whitespace() || letter == ',');
+    loop {
+        let rest = line.trim_start_matches(separates);
+        let quoted_bytes = match rest.chars().next() {
+            Some(';') if rest.len() == line.len() => {
+                return Err("unexpected `;`; separate values with commas, or put this one in quotes".into());
+            }
+            None | Some('#' | ';') => return Ok(items),
+            Some(quote @ ('"' | '\'')) => string(rest, quote)?.1,
+            Some(_) => 0,
+        };
+        line = rest[quoted_bytes..].trim_start_matches(|letter| !separates(letter) && !"#;".contains(letter));
+        items.push(&rest[..rest.len() - line.len()]);
+    }
+}
+
 fn token(text: &str, first: char) -> Result<(Token<'_>, usize), String> {
     if let Some(symbol) = SYMBOLS.into_iter().find(|symbol| text.starts_with(symbol)) {
         return Ok((Token::Symbol(symbol), symbol.len()));

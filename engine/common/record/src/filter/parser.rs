@@ -1,5 +1,6 @@
 //! Parses a filter, checks its types, and enforces the limits on its size and cost.
 
+mod lists;
 mod values;
 
 use memchr::memmem::Finder;

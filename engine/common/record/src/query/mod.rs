@@ -227,7 +227,8 @@ impl PayloadQuery {
         let needs_keys = compiled.tests_payload() || keys.any(|key| Some(key) != compiled.special.topic);
         let (rows, overlap) =
             (self.observed.rows.take_warnings(needs_keys), std::mem::take(&mut self.overlap).warning());
-        self.schema.take_warnings().into_iter().chain(overlap).chain(rows).collect()
+        let lists = std::mem::take(&mut self.schema.list_warnings).into_values();
+        lists.chain(self.schema.take_warnings()).chain(overlap).chain(rows).collect()
     }
 
     /// Returns a warning if the query has read reverse directions, and uses a field that describes only one end.

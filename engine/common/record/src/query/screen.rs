@@ -69,7 +69,7 @@ impl Requirement {
             Self::All(all) => all.iter().all(|one| one.may_be_met(filter)),
             Self::Any(any) => any.iter().any(|one| one.may_be_met(filter)),
             Self::Address(key) => filter.may_have(*key, true),
-            Self::Text(text) => text.may_be_in_numbers(filter) || text.may_be_in_text(filter),
+            Self::Text(text) => text.may_be_in_numbers(filter) || text.may_be_runs(filter),
         }
     }
 }

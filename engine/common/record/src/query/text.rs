@@ -4,7 +4,7 @@ use memchr::memmem::Finder;
 
 use crate::columns::{ColumnReader, Kind};
 use crate::json;
-use crate::words::fold;
+use crate::words::{Dots, Folded};
 
 /// Selects the payloads that contain a text.
 #[derive(Clone, Debug)]
@@ -12,15 +12,15 @@ pub struct TextFilter {
     finder: Finder<'static>,
     ignores_case: bool,
     unescaped: Vec<u8>,
-    folded: Vec<u8>,
+    folded: Folded,
 }
 
 impl TextFilter {
     /// Creates a filter for payloads that contain `text`.
     pub fn new(text: &str, ignores_case: bool) -> Self {
-        let mut folded = Vec::new();
-        let needle = if ignores_case { fold(text.as_bytes(), &mut folded) } else { text.as_bytes() };
-        Self { finder: Finder::new(needle).into_owned(), ignores_case, unescaped: Vec::new(), folded: Vec::new() }
+        let mut folded = Folded::default();
+        let needle = if ignores_case { folded.fold(text.as_bytes(), Dots::Dropped) } else { text.as_bytes() };
+        Self { finder: Finder::new(needle).into_owned(), ignores_case, unescaped: Vec::new(), folded }
     }
 
     /// Returns a part of the text that has only one spelling. A search can skip data that does not contain it.
@@ -34,14 +34,15 @@ impl TextFilter {
     /// Returns whether `payload` contains the text.
     pub fn matches(&mut self, payload: &[u8]) -> bool {
         let Self { finder, ignores_case, unescaped, folded } = self;
-        let mut contains = |text: &[u8]| finder.find(if *ignores_case { fold(text, folded) } else { text }).is_some();
+        let mut contains =
+            |text: &[u8]| finder.find(if *ignores_case { folded.fold(text, Dots::Dropped) } else { text }).is_some();
         let is_json = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
         contains(payload) || is_json && json::unescape(payload, unescaped) && contains(unescaped)
     }
 
     fn is_in(&mut self, text: &[u8]) -> bool {
         text.len() * 3 >= self.finder.needle().len()
-            && self.finder.find(if self.ignores_case { fold(text, &mut self.folded) } else { text }).is_some()
+            && self.finder.find(if self.ignores_case { self.folded.fold(text, Dots::Dropped) } else { text }).is_some()
     }
 
     /// Returns whether the text can occur only within one key or within one string that is stored as text.
@@ -117,6 +118,7 @@ mod tests {
             ("timed OUT 42", &b"Timed out 42 times"[..]),
             ("ÜBER", r#"{"m":"\u00fcber"}"#.as_bytes()),
             ("ΟΔΟΣ", "οδος".as_bytes()),
+            ("istanbul", "İSTANBUL".as_bytes()),
             ("straße", b"\xff STRASSE"),
         ] {
             let mut filter = TextFilter::new(text, true);

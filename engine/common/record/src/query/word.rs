@@ -8,28 +8,36 @@ use crate::json::{Scanner, skip_space, string_end, unescape};
 use crate::scalars::Window;
 use crate::schema::Schema;
 use crate::value::{Address, Value, decimal};
-use crate::words::{Words, fold};
+use crate::words::{Dots, Folded, keys, runs, words};
 
-/// Selects the payloads with a value that contains a term, without a letter or digit continuing it at either end. A
-/// payload that is not JSON is one value.
+/// Selects the payloads with a value that contains a term as whole [words or runs](crate::words). A payload that is not
+/// JSON is one value.
 #[derive(Clone, Debug)]
 pub struct WordFilter {
     finder: Finder<'static>,
-    keys: Vec<u64>,
+    /// The term with [`Dots::Kept`].
+    dotted: Finder<'static>,
+    word_keys: Vec<u64>,
+    run_keys: Vec<u64>,
+    /// The keys of the runs that every match has, whatever surrounds it.
+    inner_keys: Vec<u64>,
     /// The only number and the only IPv4 address that contain the term.
     number: Option<u64>,
     address: Option<u32>,
     is_part_of_address: bool,
     is_part_of_time: bool,
     scanner: Scanner,
-    folded: Vec<u8>,
+    folded: Folded,
 }
 
 impl WordFilter {
     /// Returns `None` if the term has no letter or digit.
     pub fn new(term: &str) -> Option<Self> {
-        let keys = Some(Words::keys_of(term.as_bytes())).filter(|keys| !keys.is_empty())?;
-        let text = fold(term.as_bytes(), &mut Vec::new()).to_vec();
+        let mut folded = Folded::default();
+        let [text, dotted] = [Dots::Dropped, Dots::Kept].map(|dots| folded.fold(term.as_bytes(), dots).to_vec());
+        let run_keys = Some(keys(runs(&dotted))).filter(|keys| !keys.is_empty())?;
+        // An `i` can match an `İ`, which ends a run.
+        let inner = runs(&text).take(runs(&text).count() - 1).skip(1).filter(|run| !run.contains('i'));
         let address = term.parse::<std::net::Ipv4Addr>().ok().map(u32::from);
         let is_in_time = |word: &[u8]| match word.iter().all(u8::is_ascii_digit) {
             true => matches!(word.len(), 0 | 2 | 4),
@@ -41,16 +49,27 @@ impl WordFilter {
             is_part_of_address: address.is_none() && text.split(|byte| *byte == b'.').all(is_in_address),
             is_part_of_time: address.is_none() && text.split(|byte| b"-:.".contains(byte)).all(is_in_time),
             finder: Finder::new(&text).into_owned(),
-            keys,
+            dotted: Finder::new(&dotted).into_owned(),
+            word_keys: keys(runs(&text).flat_map(words)),
+            run_keys,
+            inner_keys: keys(inner),
             address,
             scanner: Scanner::new(&Schema::json(), 0),
-            folded: Vec::new(),
+            folded,
         })
     }
 
     /// Returns whether a block may have the term outside of its numeric columns.
     pub(crate) fn may_be_in_text(&self, filter: &BlockFilter<'_>) -> bool {
-        self.keys.iter().all(|key| filter.may_have(*key, self.finder.needle().is_ascii()))
+        let is_ascii = self.dotted.needle().is_ascii();
+        self.word_keys.iter().all(|key| filter.may_have_word(*key, is_ascii))
+            && self.inner_keys.iter().all(|key| filter.may_have(*key, is_ascii))
+            || self.run_keys != self.word_keys && self.may_be_runs(filter)
+    }
+
+    /// Returns whether a block may have the term as whole runs, as it does if a value equals the term.
+    pub(crate) fn may_be_runs(&self, filter: &BlockFilter<'_>) -> bool {
+        self.run_keys.iter().all(|key| filter.may_have(*key, self.dotted.needle().is_ascii()))
     }
 
     /// Returns whether a block may have the term in its numeric columns.
@@ -60,14 +79,8 @@ impl WordFilter {
     }
 
     fn is_in(&mut self, value: &[u8]) -> bool {
-        let (text, mut from) = (fold(value, &mut self.folded), 0);
-        while let Some(start) = self.finder.find(&text[from..]).map(|at| from + at) {
-            if !is_inside_word(text, start) && !is_inside_word(text, start + self.finder.needle().len()) {
-                return true;
-            }
-            from = start + 1;
-        }
-        false
+        // Without dots, whole runs are also whole words.
+        self.folded.has_words(value, &self.finder) || self.folded.has_dots && self.folded.has_runs(value, &self.dotted)
     }
 
     /// Returns whether `payload` has the term.
@@ -118,20 +131,15 @@ impl WordFilter {
             if is_part || only.is_some_and(|only| reader.range(column).contains(&only)) {
                 reader.load(column)?;
                 reader.mark(column, &mut marks, |value| match only {
-Some(only) => value == only,
-None => matches!(as_in_json(reader, kind, value, &mut Window::default()), Value::Text(text) if self.is_in(text)),
-});
+                    Some(only) => value == only,
+                    None => match as_in_json(reader, kind, value, &mut Window::default()) {
+                        Value::Text(text) => self.is_in(text),
+                        _ => false,
+                    },
+                });
             }
         }
         let needs_printing = |reader: &ColumnReader, shape| may_be_in_text && reader.has_extension(shape);
         retain_marked(reader, rows, marks, needs_printing, |payload| self.matches(payload))
     }
-}
-
-/// Returns whether there are letters or digits on both sides of a position.
-fn is_inside_word(text: &[u8], at: usize) -> bool {
-    let before = text[at.saturating_sub(4)..at].utf8_chunks().last().filter(|chunk| chunk.invalid().is_empty());
-    let after = text[at..text.len().min(at + 4)].utf8_chunks().next();
-    before.is_some_and(|chunk| chunk.valid().ends_with(char::is_alphanumeric))
-        && after.is_some_and(|chunk| chunk.valid().starts_with(char::is_alphanumeric))
 }

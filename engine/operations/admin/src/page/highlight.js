@@ -3,7 +3,13 @@
 import { element } from './dom.js';
 import { termsOf } from './query.js';
 
-const WORD_EDGE = String.raw`(?!(?<=[\p{L}\p{N}])[\p{L}\p{N}])`;
+// These follow the engine's rules for words, in `record/src/words`.
+const CJK = String.raw`[\u1100-\u11ff\u2e80-\u9fff\ua960-\ua97f\uac00-\ud7ff\uf900-\ufaff\uff66-\uffdf\u{1aff0}-\u{1b16f}\u{20000}-\u{3ffff}]`;
+const ESCAPE = String.raw`\\(?:[bfnrtv]|u[\da-f]{4}|x[\da-f]{2}|[0-3][0-7]{2})|\^[IJM]|#(?:0[0-3][0-7]|177)|%[0-7][\da-f]`;
+const COLOR = String.raw`(?:\x1b|\\(?:e|u001b|x1b|033)|\^\[|#033|%1b)[[(][\d:;?]*[a-z]`;
+const WORD_END = String.raw`(?:(?!(?<=[\p{L}\p{N}])[\p{L}\p{N}])|(?<=${CJK})(?!${CJK})|(?<!${CJK})(?=${CJK})|(?<=İ))`;
+const WORD_START = `(?:${WORD_END}|(?<=${ESCAPE}|${COLOR}))`;
+const ANY_I = String.raw`(?:[iı]\u0307?|İ)`;
 const TEXT_CONDITION = /(\bnot\s+)?([\w.]+)\s+(contains|matches)\s+(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\.)*)')/gi;
 /** Number of characters that are kept before a match, if the start of a long text is cut. */
 const LEAD_CHARACTERS = 60;
@@ -12,6 +18,9 @@ const ESCAPES = { n: '\n', r: '\r', t: '\t' };
 
 /** @param {string} text */
 const escaped = (text) => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
+
+/** Escapes text for the flag `i`, which does not cover Turkish. @param {string} text */
+const caseless = (text) => escaped(text).replace(new RegExp(ANY_I, 'giu'), ANY_I);
 
 /**
  * Converts a regular expression of a filter. Unlike the engine, a browser can take very long for repeated groups or for
@@ -37,8 +46,8 @@ export function highlighter({ words, text, where, ignoresCase }) {
     const value = (double ?? single).replace(/\\([nrt\\"'])/g, (_, letter) => ESCAPES[letter] ?? letter);
     return { field, pattern: operator.toLowerCase() === 'matches' ? regex(value) : new RegExp(escaped(value), 'g') };
   });
-  for (const term of termsOf(words)) patterns.push({ pattern: new RegExp(`${WORD_EDGE}${escaped(term)}${WORD_EDGE}`, 'giu') });
-  if (text) patterns.push({ pattern: new RegExp(escaped(text), ignoresCase ? 'giu' : 'g') });
+  for (const term of termsOf(words)) patterns.push({ pattern: new RegExp(`${WORD_START}${caseless(term)}${WORD_END}`, 'giu') });
+  if (text) patterns.push({ pattern: ignoresCase ? new RegExp(caseless(text), 'giu') : new RegExp(escaped(text), 'g') });
 
   return (/** @type {string | undefined} */ field, /** @type {string} */ value, /** @type {number} */ lengthMax) => {
     const found = patterns.flatMap((each) => (each.pattern && (!field || (each.field ?? field) === field) ? [...value.slice(0, 8192).matchAll(each.pattern)] : []));

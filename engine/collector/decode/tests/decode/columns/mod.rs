@@ -3,6 +3,7 @@
 mod compare;
 mod flows;
 
+use eventstream_record::{PayloadQuery, QueryOptions};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -200,5 +201,38 @@ fn words_are_whole_in_values_and_in_any_case() {
     for start in 0..letters.len() {
         let term = String::from_iter(letters[start..].iter().take(random.usize(1..9)));
         compare::assert_same_terms(&payloads, &term);
+    }
+}
+
+#[test]
+fn a_word_follows_an_escape_that_only_the_raw_text_has_whole() {
+    let raw = "the text before it:#033[1;31malice, and the text after it";
+    for (start, end) in (19..30).flat_map(|cut| [(cut, raw.len()), (0, cut)]) {
+        let payload = format!(r#"{{"message":"{}","raw":"{raw}"}}"#, &raw[start..end]);
+        assert_eq!(compare::assert_same_terms(&[&payload], "alice").unwrap(), [0], "{payload}");
+    }
+}
+
+#[test]
+fn a_bare_value_in_a_list_is_text_unless_it_has_another_type() {
+    let values = [r#""bad.example""#, r#""/a?b=c&d""#, r#""CORP\\o'neil""#, r#""two words""#, "7", r#""10.0.0.1""#];
+    for (field, list, expected, is_doubted) in [
+        ("a", "bad.example # a comment\n/a?b=c&d\r\nCORP\\o'neil ; another", Some(&[0, 1, 2][..]), false),
+        ("a", "*.example, 'two words' 5..9,10.0.0.0/8", Some(&[3, 4, 5]), false),
+        ("hostname", "/a?b=c&d", Some(&[1]), false),
+        ("domain", "bad.example", Some(&[0]), false),
+        ("a", "10.0.0.1\n10.0.0.300", Some(&[5]), true),
+        ("src_addr", "10.0.0.1\nbad.example", Some(&[0, 5]), true),
+        ("dst_port", "7\nhttp", Some(&[4]), true),
+        ("a", "\"open", None, false),
+        ("a", "one;two", None, false),
+        ("a", "9 .. 5", None, false),
+    ] {
+        let result = compare::compare(&values.map(|value| format!(r#"{{"{field}":{value}}}"#)), || {
+            let options = QueryOptions { lists: [("l".into(), list.into())].into(), ..QueryOptions::default() };
+            PayloadQuery::with_options(Some(&format!("{field} in @l")), None, options, 0).ok()
+        });
+        assert_eq!(result.as_ref().map(|(rows, _)| &rows[..]), expected, "{list}");
+        assert_eq!(result.is_some_and(|(_, warnings)| warnings.contains("list `l`: line")), is_doubted, "{list}");
     }
 }

@@ -1,20 +1,17 @@
-//! Parses the values of a condition: literals, ranges, sets and named lists.
+//! Parses the values of a condition: literals, ranges and sets.
 
 use std::cmp::Ordering;
 
 use super::Parser;
 use crate::filter::Literal;
-use crate::filter::lexer::{Error, Token, tokens};
+use crate::filter::lexer::{Error, Token};
 use crate::rates::CALCULATED_FIELDS;
 use crate::schema::{Kind, shown, suggest};
 use crate::time;
 use crate::value::{Address, Value, parse_mac};
 use crate::vocabulary::{TCP_FLAGS, decoded_kind, tcp_flags, value_names};
 
-/// Maximum number of values that a filter takes from lists. A list counts each time that it is used.
-const LISTED_MAX: usize = 250_000;
-
-type Range = (Literal, Literal);
+pub(super) type Range = (Literal, Literal);
 
 impl Parser<'_> {
     pub(super) fn set(&mut self, name: &str, kind: Kind) -> Result<Vec<Vec<Range>>, Error> {
@@ -43,39 +40,7 @@ impl Parser<'_> {
         Ok(disjoint_sets(ranges))
     }
 
-    /// Parses a list, whose values are separated by line breaks, spaces or commas.
-    fn list(&mut self, list: &str, name: &str, kind: Kind) -> Result<Vec<Range>, String> {
-        let lists = self.schema.lists.clone();
-        let text = lists.get(list).ok_or("not found; only a search takes lists, such as with --list NAME=FILE")?;
-        // A spreadsheet adds or omits quotes as it likes, so they must not decide the type of a decoder's field.
-        let kind = decoded_kind(name).unwrap_or(kind);
-        let mut ranges = Vec::new();
-        for (index, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
-            let mut read = || {
-                let mut parser = Parser::new(tokens(line.trim_start_matches('\u{feff}'), true)?, self.schema);
-                while parser.peek() != Token::End {
-                    if let (Token::Word(word), Kind::Text) = (parser.peek(), kind) {
-                        parser.tokens[parser.index].1 = Token::Text(word.to_owned());
-                    }
-                    if parser.accept(&[","]).is_none() {
-                        ranges.push(parser.range(name, kind)?);
-                    }
-                }
-                Ok(())
-            };
-            read().map_err(|(_, message): Error| format!("line {}: {message}", index + 1))?;
-        }
-        self.listed_count += ranges.len();
-        match ranges.len() {
-            0 => Err("it has no values".into()),
-            _ if self.listed_count > LISTED_MAX => {
-                Err(format!("a filter takes at most {LISTED_MAX} values from lists"))
-            }
-            _ => Ok(ranges),
-        }
-    }
-
-    fn range(&mut self, name: &str, kind: Kind) -> Result<Range, Error> {
+    pub(super) fn range(&mut self, name: &str, kind: Kind) -> Result<Range, Error> {
         let (start, position) = (self.index, self.tokens[self.index].0);
         let (low, mut high) = self.literal(name, kind)?;
         if self.accept(&[".."]).is_some() {

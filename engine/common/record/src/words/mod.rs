@@ -1,33 +1,20 @@
-//! Splits text into *words*: runs of letters and digits, with one case for all letters.
+//! Splits text into words, with one case for all letters.
 //!
-//! **Invariant**: the key of a word never changes, because [filters](crate::columns::BlockFilter) store it.
+//! A *run* is a sequence of letters and digits. It has several *words* if Chinese, Japanese or Korean meets another
+//! script in it, and a further word starts after each [escape](escapes). A search finds both runs and words.
+//! `highlight.js` of the web page has the same rules.
+//!
+//! **Invariant**: these rules and the keys never change without a new mark in the
+//! [filters](crate::columns::BlockFilter), which store them.
 
+pub(crate) mod escapes;
+mod folded;
+
+pub(crate) use self::folded::{Dots, Folded, runs, words};
 use crate::vector::vectorized;
 
 const ONES: u64 = u64::from_ne_bytes([1; 8]);
 const HIGH_BITS: u64 = ONES * 0x80;
-
-/// Returns `text` with one case for all letters. Bytes that are not valid UTF-8 stay as they are.
-pub(crate) fn fold<'b>(text: &[u8], buffer: &'b mut Vec<u8>) -> &'b [u8] {
-    buffer.clear();
-    if text.is_ascii() {
-        buffer.extend(text.iter().map(u8::to_ascii_lowercase));
-        return buffer;
-    }
-    for chunk in text.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            if letter.is_ascii() {
-                buffer.push(letter.to_ascii_lowercase() as u8);
-                continue;
-            }
-            // Going through upper case unites letters that have several lower cases, such as the Greek sigma.
-            let folded = letter.to_lowercase().flat_map(char::to_uppercase).flat_map(char::to_lowercase);
-            folded.for_each(|letter| buffer.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()));
-        }
-        buffer.extend_from_slice(chunk.invalid());
-    }
-    buffer
-}
 
 #[inline(always)]
 pub(crate) fn mix(state: u64, word: u64) -> u64 {
@@ -35,11 +22,11 @@ pub(crate) fn mix(state: u64, word: u64) -> u64 {
     (product >> 64) as u64 ^ product as u64
 }
 
-/// Collects text in a form in which its words are easy to find: folded, and with zeros for everything else.
+/// Collects text in a form in which its runs and words are easy to find: folded, and with zeros for everything else.
 #[derive(Default)]
 pub(crate) struct Words {
     text: Vec<u8>,
-    folded: Vec<u8>,
+    folded: Folded,
 }
 
 impl Words {
@@ -52,10 +39,22 @@ impl Words {
                 self.push_ascii(line);
                 continue;
             }
-            let chunks = fold(line, &mut self.folded).utf8_chunks();
-            for word in chunks.flat_map(|chunk| chunk.valid().split(|letter: char| !letter.is_alphanumeric())) {
+            let mut push = |word: &str| {
                 self.text.extend_from_slice(word.as_bytes());
                 self.text.push(0);
+            };
+            let escape_ends = self.folded.fold_with_escapes(line);
+            let mut rest = &self.folded.text[..];
+            for run in runs(rest) {
+                push(run);
+                words(run).filter(|word| word.len() < run.len()).for_each(&mut push);
+            }
+            for end in escape_ends.into_iter().rev() {
+                runs(&rest[end..]).take(1).flat_map(words).take(1).for_each(&mut push);
+                rest = &rest[..end];
+            }
+            if self.folded.has_dots {
+                runs(self.folded.fold(line, Dots::Kept)).for_each(push);
             }
         }
     }
@@ -73,6 +72,10 @@ impl Words {
                 }
             },
         );
+        for first in escapes::ends(text).into_iter().map(|end| start + end) {
+            let length = self.text[first..].iter().take_while(|byte| **byte != 0).count();
+            self.text.extend_from_within(first..=first + length);
+        }
     }
 
     /// Calls `each` with the key of each word, and discards the text.
@@ -92,13 +95,11 @@ impl Words {
         }
         self.text.clear();
     }
+}
 
-    pub(crate) fn keys_of(text: &[u8]) -> Vec<u64> {
-        let (mut words, mut keys) = (Self::default(), Vec::new());
-        words.push(text);
-        words.drain(|key| keys.push(key));
-        keys
-    }
+/// Returns the keys of those folded runs or words that are not empty.
+pub(crate) fn keys<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<u64> {
+    words.into_iter().filter(|word| !word.is_empty()).map(|word| key(&[word.as_bytes(), &[0; 8]].concat())).collect()
 }
 
 /// Sets the high bit of each byte that is not zero, and clears all other bits.
@@ -132,11 +133,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_text_has_the_keys_of_its_words(text in "([a-cXZ09]{0,20}[ -/:@\\[`{\n]){0,30}|[aZ9äÄж€ \n]{0,200}") {
-            let lower = text.to_lowercase();
-            let words = lower.split(|letter: char| !letter.is_alphanumeric()).filter(|word| !word.is_empty());
-            let expected = Vec::from_iter(words.map(|word| key(&[word.as_bytes(), &[0; 8]].concat())));
-            prop_assert_eq!(in_all_variants(|| Words::keys_of(text.as_bytes())), expected);
+        fn a_text_has_the_keys_of_its_words(text in "([a-cXZ09]{0,20}[ -\"&-/:@\\[`{\n]){0,30}|[aZ9äÄж€ \n]{0,200}") {
+            let found = in_all_variants(|| {
+                let (mut words, mut keys) = (Words::default(), Vec::new());
+                words.push(text.as_bytes());
+                words.drain(|key| keys.push(key));
+                keys
+            });
+            prop_assert_eq!(found, keys(text.to_lowercase().split(|letter: char| !letter.is_alphanumeric())));
         }
     }
 }
