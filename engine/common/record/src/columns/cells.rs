@@ -15,6 +15,9 @@ pub(crate) struct Cells {
     kinds: Vec<Option<Kind>>,
     /// For each row, the number or the index of the entry. It is empty until it is loaded.
     values: Vec<u64>,
+    /// The same minus `first_entry`, if all rows are in one narrow column. Text then needs no `values`.
+    narrow: Vec<u16>,
+    first_entry: u64,
     times: TimeParser,
 }
 
@@ -29,6 +32,7 @@ impl Cells {
             reader.shapes_with(*column).for_each(|shape| self.kinds[shape] = Some(*kind));
         }
         self.values.clear();
+        self.narrow.clear();
     }
 
     /// Returns the type of each column, and for a numeric one its minimum and maximum.
@@ -43,6 +47,24 @@ impl Cells {
 
     /// Decompresses the values.
     pub(crate) fn load(&mut self, reader: &mut ColumnReader) -> Option<()> {
+        self.load_narrow(reader)?;
+        if self.columns.iter().any(|(_, kind)| kind.is_numeric()) { self.load_wide(reader) } else { Some(()) }
+    }
+
+    /// Like [`load`](Self::load), but does not prepare [`all`](Self::all) if there are [`narrow`](Self::narrow) values.
+    pub(crate) fn load_narrow(&mut self, reader: &mut ColumnReader) -> Option<()> {
+        match self.columns[..] {
+            _ if !self.narrow.is_empty() => {}
+            [(column, _)] if reader.is_narrow(column) && reader.columns[column].count == reader.shapes.len() => {
+                self.narrow.extend_from_slice(reader.load_narrow(column)?);
+                self.first_entry = reader.entries_of(column).start;
+            }
+            _ => self.load_wide(reader)?,
+        }
+        Some(())
+    }
+
+    fn load_wide(&mut self, reader: &mut ColumnReader) -> Option<()> {
         if !self.values.is_empty() {
             return Some(());
         }
@@ -66,12 +88,20 @@ impl Cells {
     /// Returns the number in a row, or the index of its entry.
     #[inline(always)]
     pub(crate) fn stored(&self, row: u32) -> u64 {
-        self.values[row as usize]
+        match self.values.get(row as usize) {
+            Some(value) => *value,
+            None => self.first_entry + u64::from(self.narrow[row as usize]),
+        }
     }
 
-    /// Returns the [`stored`](Self::stored) value of each row.
+    /// Returns the [`stored`](Self::stored) value of each row, if a column is numeric or none is narrow.
     pub(crate) fn all(&self) -> &[u64] {
         &self.values
+    }
+
+    /// Returns a number for each row, and what must be added to it for the [`stored`](Self::stored) value.
+    pub(crate) fn narrow(&self) -> Option<(&[u16], u64)> {
+        (!self.narrow.is_empty()).then_some((&self.narrow, self.first_entry))
     }
 
     /// Returns the type of the value, if it is the same in all rows that were split.
@@ -99,6 +129,12 @@ impl Cells {
             Some(Kind::Literal) => literal(reader.entry(self.stored(row))),
         }
     }
+}
+
+/// Returns the values of `rows`, if these have no gaps. They must be in ascending order.
+#[inline(always)]
+pub(crate) fn consecutive<'v, T>(values: &'v [T], rows: &[u32]) -> Option<&'v [T]> {
+    values.get(*rows.first()? as usize..=*rows.last()? as usize).filter(|values| values.len() == rows.len())
 }
 
 fn literal(text: &[u8]) -> Value<'static> {

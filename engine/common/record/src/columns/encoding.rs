@@ -186,10 +186,11 @@ impl Unpacker {
             .map(drop)
     }
 
-    /// Appends a list of `count` numbers to `out`.
-    pub(super) fn numbers(&mut self, numbers: &Numbers, count: usize, out: &mut Vec<u64>) -> Option<()> {
+    /// Appends a list of `count` numbers to `out`, unless they are too large for it.
+    pub(super) fn numbers<T: Width>(&mut self, numbers: &Numbers, count: usize, out: &mut Vec<T>) -> Option<()> {
+        T::try_from(*numbers.range.end()).ok()?;
         let (start, mut plane) = (out.len(), std::mem::take(&mut self.plane));
-        out.resize(start + count, *numbers.range.start());
+        out.resize(start + count, T::truncated(*numbers.range.start()));
         let (mut position, mut part_position, mut weight) = (numbers.planes.start, numbers.part_position, numbers.unit);
         while position < numbers.planes.end {
             let mut cursor = Cursor::at(&self.bytes, position, part_position);
@@ -212,15 +213,35 @@ impl Unpacker {
     }
 }
 
-fn add_plane(values: &mut [u64], plane: impl Iterator<Item = u8>, weight: u64) {
+/// A type to which numbers are unpacked.
+pub(super) trait Width: Copy + Into<u64> + TryFrom<u64> {
+    fn truncated(number: u64) -> Self;
+}
+
+impl Width for u16 {
+    #[inline(always)]
+    fn truncated(number: u64) -> Self {
+        number as Self
+    }
+}
+
+impl Width for u64 {
+    #[inline(always)]
+    fn truncated(number: u64) -> Self {
+        number
+    }
+}
+
+fn add_plane<T: Width>(values: &mut [T], plane: impl Iterator<Item = u8>, weight: u64) {
     vectorized(
         #[inline(always)]
         move || {
-            // The shift is cheaper than the multiplication.
-            let (is_shift, shift) = (weight.is_power_of_two(), weight.trailing_zeros());
+            // With 64 bits, the shift is cheaper than the multiplication.
+            let (is_shift, shift) = (size_of::<T>() == 8 && weight.is_power_of_two(), weight.trailing_zeros());
             for (value, byte) in values.iter_mut().zip(plane) {
                 let byte = u64::from(byte);
-                *value = value.wrapping_add(if is_shift { byte << shift } else { byte.wrapping_mul(weight) });
+                let summand = if is_shift { byte << shift } else { byte.wrapping_mul(weight) };
+                *value = T::truncated(summand.wrapping_add((*value).into()));
             }
         },
     );

@@ -62,7 +62,7 @@ mod writer;
 
 pub(crate) use self::block_filter::address_key;
 pub use self::block_filter::{BlockFilter, FilterBuilder};
-pub(crate) use self::cells::{Cells, ColumnFields, as_in_json};
+pub(crate) use self::cells::{Cells, ColumnFields, as_in_json, consecutive};
 pub use self::digest::Digest;
 pub use self::encoding::{Cursor, PartSource, head_bytes, put_number};
 pub use self::packer::Packing;

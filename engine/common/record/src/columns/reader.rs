@@ -10,9 +10,7 @@ use super::layout::Layout;
 use super::print::Printed;
 use super::{JSON_BYTES_MAX, Kind, LAYOUT_BYTES_MAX, MARKER, PREAMBLE_BYTES, ROWS_MAX, TEXT_BYTES_MAX};
 use crate::json::unescape;
-use crate::vector::vectorized;
-
-const CODES_AT_ONCE: usize = 128;
+use crate::vector::{positions, vectorized};
 
 #[derive(Default)]
 pub(super) struct Column {
@@ -24,6 +22,8 @@ pub(super) struct Column {
     dictionary: (usize, Packed),
     /// The index of the column's first value in `values`, once it is loaded.
     pub(super) start: Option<usize>,
+    /// The same in `narrow`.
+    narrow_start: Option<usize>,
     /// The indexes of its entries, once it is loaded.
     pub(super) entries: Range<u64>,
 }
@@ -38,12 +38,14 @@ pub struct ColumnReader {
     packed_layout: (Vec<u8>, bool),
     pub(super) layout: Layout,
     /// The shape of each row. It is empty if the block has no columns.
-    pub(super) shapes: Vec<u64>,
+    pub(super) shapes: Vec<u16>,
     /// The number of rows of each shape.
     shape_counts: Vec<usize>,
     pub(super) columns: Vec<Column>,
     /// The values of the loaded columns: numbers, or indexes in `entries`.
     pub(super) values: Vec<u64>,
+    /// The values of the [narrow](Self::is_narrow) columns: numbers, or indexes among the column's own entries.
+    narrow: Vec<u16>,
     /// The location of each entry in `text`, as it is stored and without its escapes.
     pub(super) entries: Vec<[Range<u32>; 2]>,
     pub(super) text: Vec<u8>,
@@ -59,7 +61,8 @@ impl ColumnReader {
     /// Like [`open`](Self::open). With a `source` for the parts, `bytes` need only reach the end of the
     /// [head](super::head_bytes), and the reader verifies what it uses.
     pub fn open_head(&mut self, bytes: &[u8], row_count: usize, source: Option<PartSource>) -> Option<()> {
-        [&mut self.shapes, &mut self.values].into_iter().for_each(Vec::clear);
+        [&mut self.shapes, &mut self.narrow].into_iter().for_each(Vec::clear);
+        self.values.clear();
         self.text.clear();
         self.shape_counts.clear();
         self.columns.clear();
@@ -81,7 +84,7 @@ impl ColumnReader {
         self.shape_counts.resize(self.layout.shapes.len(), 0);
         let run_length = if shapes.range.start() == shapes.range.end() { row_count.max(1) } else { 1 };
         for shape in self.shapes.iter().step_by(run_length) {
-            *self.shape_counts.get_mut(usize::try_from(*shape).ok()?)? += run_length;
+            *self.shape_counts.get_mut(usize::from(*shape))? += run_length;
         }
         self.columns.resize_with(self.layout.columns.len(), Column::default);
         let mut value_count = 0;
@@ -144,7 +147,9 @@ impl ColumnReader {
 
     /// Returns the approximate size of the reader's buffers.
     pub fn buffer_bytes(&self) -> usize {
-        let lists = 8 * (self.shapes.capacity() + self.values.capacity()) + 16 * self.entries.capacity();
+        let lists = 2 * (self.shapes.capacity() + self.narrow.capacity())
+            + 8 * self.values.capacity()
+            + 16 * self.entries.capacity();
         lists
             + self.unpacker.bytes.capacity()
             + self.text.capacity()
@@ -305,38 +310,49 @@ impl ColumnReader {
         if column.start.is_some() {
             return column.start;
         }
-        let ((entry_count, packed), first_entry) = (column.dictionary.clone(), self.entries.len() as u64);
-        let entries = first_entry..first_entry + entry_count as u64;
         match &column.numbers {
-            Some(numbers) => self.unpacker.numbers(numbers, column.count, &mut self.values)?,
-            None if entry_count == 1 => self.values.resize(start + column.count, first_entry),
-            None => self.values.extend(entries.clone()),
-        }
-        if entry_count > 0 && column.numbers.is_some() {
-            let (mut unused, mut highest) = (0, 0);
-            for values in self.values[start..].chunks_mut(CODES_AT_ONCE) {
-                // Most codes refer to earlier entries, and then do not depend on each other.
-                if vectorized(
-                    #[inline(always)]
-                    || values.iter().fold(true, |all, value| all & (value.wrapping_sub(1) < unused)),
-                ) {
-                    values.iter_mut().for_each(|value| *value = first_entry + *value - 1);
-                    continue;
-                }
-                for value in values {
-                    let entry = std::hint::select_unpredictable(*value == 0, unused, value.wrapping_sub(1));
-                    (unused, highest) = (unused + u64::from(*value == 0), entry.max(highest));
-                    *value = first_entry.wrapping_add(entry);
-                }
+            Some(numbers) if !self.is_narrow(index) => {
+                self.unpacker.numbers(numbers, column.count, &mut self.values)?
             }
-            (highest < entry_count as u64).then_some(())?;
+            _ => {
+                self.load_narrow(index)?;
+                let column = &self.columns[index];
+                let (narrow, first) = (&self.narrow[column.narrow_start?..][..column.count], column.entries.start);
+                vectorized(
+                    #[inline(always)]
+                    || self.values.extend(narrow.iter().map(move |value| first + u64::from(*value))),
+                );
+            }
         }
-        if entry_count > 0 {
-            self.load_entries(entry_count, &packed)?;
-        }
-        self.columns[index].entries = entries;
         self.columns[index].start = Some(start);
         Some(start)
+    }
+
+    /// Returns whether a column is unpacked to 16 bits per row, with which it fits into the L1 cache.
+    pub(super) fn is_narrow(&self, column: usize) -> bool {
+        let (min, max) = self.range(column).into_inner();
+        self.columns[column].dictionary.0 > 0 || min < max && max <= u16::MAX.into()
+    }
+
+    /// Decompresses a narrow column unless that has been done, and returns its values.
+    pub(super) fn load_narrow(&mut self, index: usize) -> Option<&[u16]> {
+        let (column, start) = (&self.columns[index], self.narrow.len());
+        if let Some(start) = column.narrow_start {
+            return Some(&self.narrow[start..][..column.count]);
+        }
+        let ((entry_count, packed), first_entry) = (column.dictionary.clone(), self.entries.len() as u64);
+        match &column.numbers {
+            Some(numbers) => self.unpacker.numbers(numbers, column.count, &mut self.narrow)?,
+            None if entry_count == 1 => self.narrow.resize(start + column.count, 0),
+            None => self.narrow.extend(0..u16::try_from(entry_count).ok()?),
+        }
+        if entry_count > 0 {
+            (column.numbers.is_none() || resolve_codes(&mut self.narrow[start..]) <= entry_count).then_some(())?;
+            self.load_entries(entry_count, &packed)?;
+            self.columns[index].entries = first_entry..first_entry + entry_count as u64;
+        }
+        self.columns[index].narrow_start = Some(start);
+        Some(&self.narrow[start..])
     }
 
     fn load_entries(&mut self, count: usize, packed: &Packed) -> Option<()> {
@@ -344,10 +360,11 @@ impl ColumnReader {
         // The text is kept with and without its escapes.
         self.unpacker.text(packed, &mut self.text, 2 * TEXT_BYTES_MAX)?;
         let mut start = first_byte as u32;
-        for end in memchr::memchr_iter(b'\n', &self.text[first_byte..]).take(count).map(|at| (first_byte + at) as u32) {
-            self.entries.push([start..end, start..end]);
-            start = end + 1;
-        }
+        let ends = positions(&self.text[first_byte..], start, |byte| byte == b'\n');
+        self.entries.extend(ends.into_iter().take(count).map(|end| {
+            let start = std::mem::replace(&mut start, end + 1);
+            [start..end, start..end]
+        }));
         (self.entries.len() == first_entry + count).then_some(())?;
         let (mut buffer, mut entries, mut from) = (Vec::new(), self.entries[first_entry..].iter_mut(), first_byte);
         while let Some(at) = memchr::memchr(b'\\', &self.text[from..start as usize]) {
@@ -360,4 +377,21 @@ impl ColumnReader {
         }
         Some(())
     }
+}
+
+/// Replaces the codes of a dictionary with the indexes of their entries. Returns the number of entries that they need.
+fn resolve_codes(codes: &mut [u16]) -> usize {
+    let first_uses = positions(codes, 0, |code| code == 0);
+    let highest = vectorized(
+        #[inline(always)]
+        || {
+            let mut highest = 0;
+            for code in &mut *codes {
+                (highest, *code) = (highest.max(*code), code.wrapping_sub(1));
+            }
+            highest
+        },
+    );
+    first_uses.iter().enumerate().for_each(|(entry, position)| codes[*position as usize] = entry as u16);
+    first_uses.len().max(highest.into())
 }

@@ -10,12 +10,13 @@ use std::cell::Cell;
 use std::ops::RangeInclusive;
 
 use super::{Filter, Literal, Test};
-use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, as_in_json};
+use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, as_in_json, consecutive};
 use crate::rates::Rates;
 use crate::scalars::Window;
 use crate::schema::Warnings;
 use crate::stored;
 use crate::value::{Address, FieldId, Flag, Record, Value};
+use crate::vector::positions;
 
 /// The columns of a block, and the cells of each field of the schema.
 pub(crate) struct Table<'a> {
@@ -103,11 +104,11 @@ impl Filter {
             return Some(Vec::new());
         }
         if verdicts.iter().any(|verdict| matches!(verdict, Verdict::Within(_) | Verdict::Unknown)) {
-            cells.load(reader)?;
+            cells.load_narrow(reader)?;
         }
         match cells.uniform_kind(reader).map(|kind| &verdicts[kind as usize]) {
             Some(Verdict::Always) => return Some(rows.to_vec()),
-            Some(Verdict::Within(ranges)) => return Some(rows_within(ranges, cells.all(), rows)),
+            Some(Verdict::Within(ranges)) => return Some(rows_within(ranges, cells, rows)),
             _ => {}
         }
         let (mut selected, mut count, mut undecided) = (vec![0; rows.len()], 0, Vec::new());
@@ -221,11 +222,15 @@ impl Literal {
 }
 
 /// Returns the rows whose value is in one of the ranges. It does not branch on the result, which is unpredictable.
-fn rows_within(ranges: &[RangeInclusive<u64>], values: &[u64], rows: &[u32]) -> Vec<u32> {
+fn rows_within(ranges: &[RangeInclusive<u64>], cells: &Cells, rows: &[u32]) -> Vec<u32> {
+    if let ([range], Some(values)) = (ranges, cells.narrow().and_then(|(values, _)| consecutive(values, rows))) {
+        let (low, span) = (*range.start() as u16, (range.end() - range.start()) as u16);
+        return positions(values, rows[0], move |value| value.wrapping_sub(low) <= span);
+    }
     let (mut selected, mut count) = (vec![0; rows.len()], 0);
     for &row in rows {
         selected[count] = row;
-        count += usize::from(is_within(ranges, values[row as usize]));
+        count += usize::from(is_within(ranges, cells.stored(row)));
     }
     selected.truncate(count);
     selected

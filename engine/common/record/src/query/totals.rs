@@ -8,7 +8,7 @@
 use super::Matched;
 use super::matcher::{Block, Compiled, instant};
 use super::renumber::Renumbering;
-use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, ROWS_MAX};
+use crate::columns::{Cells, ColumnFields, ColumnReader, Kind, ROWS_MAX, consecutive};
 use crate::summary::{Listed, Place, Scope, Summary};
 use crate::value::{FieldId, Record, Value};
 
@@ -109,11 +109,20 @@ impl Class<'_> {
             let Some((min, max)) = cells.bounds(self.block.reader, self.shape).map(|it| it.into_inner()) else {
                 continue;
             };
-            let (stride, values) = (count as u32, cells.all());
+            let stride = count as u16;
             count = (max - min).checked_add(1)?.checked_mul(count).filter(|count| *count <= INDEXES_MAX)?;
-            for (index, row) in indexes.iter_mut().zip(rows) {
-                // The statistics of a malformed block may be wrong.
-                *index += values[*row as usize].wrapping_sub(min).min(max - min) as u32 * stride;
+            let (narrow, first_entry) = cells.narrow().unwrap_or_default();
+            let (low, span) = ((min - first_entry) as u16, (max - min) as u16);
+            // The statistics of a malformed block may be wrong.
+            let add =
+                move |index: &mut u32, value: u16| *index += u32::from(value.wrapping_sub(low).min(span) * stride);
+            let (indexes, wide) = (indexes.iter_mut(), cells.all());
+            match consecutive(narrow, rows) {
+                Some(values) => indexes.zip(values).for_each(|(index, value)| add(index, *value)),
+                None if narrow.is_empty() => {
+                    indexes.zip(rows).for_each(|(index, row)| add(index, wide[*row as usize] as u16))
+                }
+                None => indexes.zip(rows).for_each(|(index, row)| add(index, narrow[*row as usize])),
             }
         }
         Some(count as usize)

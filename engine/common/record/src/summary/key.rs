@@ -47,13 +47,23 @@ pub(super) fn encode(value: Value<'_>, words: &mut [u64]) -> (u64, usize) {
 /// Writes a length byte and the text.
 fn encode_text(text: &[u8], words: &mut [u64]) -> usize {
     let text = &text[..floor_char_boundary(text, TEXT_BYTES_MAX)];
-    let pack = |bytes: &[u8]| bytes.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte));
-    let (first, rest) = text.split_at(text.len().min(7));
-    words[0] = pack(first) << 8 | text.len() as u64;
-    for (word, bytes) in words[1..].iter_mut().zip(rest.chunks(8)) {
-        *word = bytes.try_into().map_or_else(|_| pack(bytes), u64::from_le_bytes);
+    let count = 1 + text.len() / 8;
+    words[0] = pack(&text[..text.len().min(7)]) << 8 | text.len() as u64;
+    for (index, word) in words[..count].iter_mut().enumerate().skip(1) {
+        let end = text.len().min(8 * index + 7);
+        *word = text[..end].last_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)) >> (8 * (8 * index + 7 - end));
     }
-    1 + rest.len().div_ceil(8)
+    count
+}
+
+/// Reads up to eight bytes. Overlapping reads avoid a loop whose length the CPU cannot predict.
+#[inline(always)]
+fn pack(bytes: &[u8]) -> u64 {
+    let half = |bytes: &[u8; 4]| u64::from(u32::from_le_bytes(*bytes));
+    match bytes.first_chunk().zip(bytes.last_chunk()) {
+        Some((first, last)) => half(first) | half(last) << (8 * (bytes.len() - 4)),
+        None => bytes.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte)),
+    }
 }
 
 /// Decodes `count` values. `bytes` is the key in little-endian order, which text values borrow from.

@@ -133,7 +133,10 @@ impl Summands {
             summary.parts(&self.encoded)
         };
         let canonical;
-        if key::has_text(&key[..key::type_words(summary.by.len())])
+        let (types, values) = key.split_at(key::type_words(summary.by.len()));
+        // The length byte of a text that was cut is not ASCII either.
+        if key::has_text(types)
+            && values.iter().any(|word| word & 0x8080_8080_8080_8080 != 0)
             && has_invalid_text(summary, record, &mut self.has_cut_keys)
         {
             canonical = key::canonical(key, summary.by.len(), None);

@@ -11,7 +11,7 @@ pub(crate) mod escapes;
 mod folded;
 
 pub(crate) use self::folded::{Dots, Folded, runs, words};
-use crate::vector::vectorized;
+use crate::vector::{mask, vectorized};
 
 const ONES: u64 = u64::from_ne_bytes([1; 8]);
 const HIGH_BITS: u64 = ONES * 0x80;
@@ -84,9 +84,7 @@ impl Words {
         self.text.resize(self.text.len().next_multiple_of(64) + 8, 0);
         let (text, mut carry) = (&self.text[..], 0);
         for (index, chunk) in text.as_chunks::<64>().0.iter().enumerate() {
-            let bits =
-                |bytes: &[u8; 8]| (non_zero(u64::from_le_bytes(*bytes)) >> 7).wrapping_mul(0x0102_0408_1020_4080) >> 56;
-            let in_word = chunk.as_chunks().0.iter().rev().fold(0, |mask, bytes| mask << 8 | bits(bytes));
+            let in_word = mask(chunk, |byte| byte != 0);
             let mut starts = in_word & !(in_word << 1 | std::mem::replace(&mut carry, in_word >> 63));
             while starts != 0 {
                 each(key(&text[64 * index + starts.trailing_zeros() as usize..]));
