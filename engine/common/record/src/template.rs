@@ -101,17 +101,21 @@ impl Source {
 pub enum Conversion {
     SeverityName,
     FacilityName,
+    ProtocolName,
     /// The reverse DNS name of an address.
     Dns,
 }
 
 impl Conversion {
-    /// Returns the name of a severity or a facility.
+    /// Returns the name of a severity, a facility or an IP protocol.
     pub fn name_of(self, number: usize) -> Option<&'static str> {
         const SEVERITIES: [&str; 8] = ["emerg", "alert", "crit", "err", "warning", "notice", "info", "debug"];
         match self {
             Self::SeverityName => SEVERITIES.get(number).copied(),
             Self::FacilityName => crate::vocabulary::FACILITIES.get(number).map(|(name, _)| *name),
+            Self::ProtocolName => {
+                crate::vocabulary::PROTOCOLS.iter().find(|(_, known)| *known == number as u64).map(|(name, _)| *name)
+            }
             Self::Dns => None,
         }
     }
@@ -194,6 +198,7 @@ impl Placeholder {
                 ("dns", _) => conversion = Some(Conversion::Dns),
                 ("name", _) if name.contains("severity") => conversion = Some(Conversion::SeverityName),
                 ("name", _) if name.contains("facility") => conversion = Some(Conversion::FacilityName),
+                ("name", _) if name.contains("proto") => conversion = Some(Conversion::ProtocolName),
                 ("rfc3339", _) => self.time_format = Some(TimeFormat::Rfc3339),
                 ("unix", _) => self.time_format = Some(TimeFormat::Unix { unit_ns: 1_000_000_000 }),
                 ("unix_ms", _) => self.time_format = Some(TimeFormat::Unix { unit_ns: 1_000_000 }),
@@ -205,7 +210,7 @@ impl Placeholder {
                 _ => {
                     return Err(format!(
                         "`{modifier}` is not a modifier of `{name}`; use lower, upper, dns, rfc3339, unix, unix_ms, a \
-                         date format such as %Y-%m-%d, or name after a severity or facility"
+                         date format such as %Y-%m-%d, or name after a severity, facility or protocol"
                     ));
                 }
             }
