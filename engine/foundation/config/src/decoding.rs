@@ -11,12 +11,12 @@ use eventstream_settings::{
     Boolean, Computed, Condition, Item, Kind, Limit, Words, Written, convert, custom, decimal, list, nullable,
     optional, range, section, settings, string, text, text_with,
 };
-use serde::Serialize;
 
 use super::alerts::{self, Alert};
 use super::extract::ExtractRule;
 use super::inputs::{INPUT_TOPIC_BYTES_MAX, Input};
 use super::lookup::Lookup;
+use super::time_zone::TimeZone;
 use super::words::{Decoder, ElementType, InputFormat, InvalidJson, StatsdDialect, StatsdStatistics, StatsdType};
 use super::{Limits, Network, StatsdPrometheus, topics};
 
@@ -25,7 +25,6 @@ const EVENT_BYTES_MAX: usize = 65_000;
 const INTERVAL: Limit = range(100, 86_400_000, "ms");
 const SAMPLING_RATE: Limit = range(1, u32::MAX as u64, "packets per sample");
 const ROWS: Limit = range(1, 4_000_000, "rows");
-const ZONE_DIRECTORY: &str = "/usr/share/zoneinfo";
 const INCOMPLETE_SUMMARY: &str = "is missing; write an entry such as {topic: talkers, every: 10s, by: [src_addr]}";
 const INCOMPLETE_ELEMENT: &str = "is missing; write an entry such as {name: flow_id, id: 148}";
 const INCOMPLETE_RATE: &str = "is missing; write an entry such as {exporter: 192.0.2.0/24, rate: 1000}";
@@ -225,31 +224,6 @@ settings! {
             => text("an address or network", Network::parse), if_missing(INCOMPLETE_RATE);
         /// Packets per sample.
         pub rate: u32 = 1 => SAMPLING_RATE, if_missing(INCOMPLETE_RATE);
-    }
-}
-
-/// A time zone, with the text that it was parsed from.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(transparent)]
-pub struct TimeZone {
-    text: String,
-    #[serde(skip)]
-    rule: decode::TimeZone,
-}
-
-impl TimeZone {
-    /// Parses `UTC`, an offset such as `+05:30` or a POSIX rule, or looks up a name such as `Europe/Berlin`.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let is_name = text.starts_with(char::is_alphabetic) && !text.contains('.');
-        let rule = decode::TimeZone::parse(text).or_else(|error| {
-            // These directories hold the same zones. The second counts leap seconds, and Unix time does not.
-            let name = text.trim_start_matches("posix/").trim_start_matches("right/");
-            let file = is_name.then(|| std::fs::read(format!("{ZONE_DIRECTORY}/{name}")).ok()).flatten();
-            let rule = file.and_then(|file| decode::TimeZone::from_tzif(&file));
-            let rule = rule.or_else(|| decode::TimeZone::bundled(name));
-            rule.ok_or_else(|| format!("{error}, and the time zone database has no zone of that name"))
-        })?;
-        Ok(Self { text: text.to_owned(), rule })
     }
 }
 

@@ -55,10 +55,15 @@ impl TimeZone {
                 let advice = "POSIX reverses its sign; write an offset such as +02:00 for a zone east of Greenwich";
                 Err(format!("time zone `{}` is ambiguous, because {advice}", shown(text)))
             }
-            _ => tz::TimeZone::posix(text).map(Self::tabulate).map_err(|_| {
+            _ => Self::posix(text).ok_or_else(|| {
                 format!("time zone `{}` is not UTC, an offset such as +05:30, or a POSIX TZ rule", shown(text))
             }),
         }
+    }
+
+    /// Parses a rule as the C library reads it from `TZ`.
+    pub fn posix(rule: &str) -> Option<Self> {
+        tz::TimeZone::posix(rule).ok().map(Self::tabulate)
     }
 
     /// Reads the contents of a time zone database file.
@@ -69,6 +74,12 @@ impl TimeZone {
     /// Looks up a name such as `Europe/Berlin` in the database that is part of the binary.
     pub fn bundled(name: &str) -> Option<Self> {
         tz::TimeZoneDatabase::bundled().get(name).ok().filter(|zone| !zone.is_unknown()).map(Self::tabulate)
+    }
+
+    /// Returns whether both zones have the same offset on each day of the year after `now_ns`.
+    pub fn agrees_with(&self, other: &Self, now_ns: u64) -> bool {
+        let mut days = (0..366).map(|day| now_ns as i64 / SECOND_NS + day * DAY_SECONDS);
+        days.all(|local| self.offset(local, local) == other.offset(local, local))
     }
 
     fn fixed(offset: i64) -> Self {
