@@ -16,7 +16,7 @@ pub struct Findings {
 }
 
 impl Findings {
-    pub fn of_bridges(config: &Config) -> Self {
+    pub fn of_bridges(config: &Config, writing_user: Option<&str>) -> Self {
         let mut findings = Self { warnings: config.warnings(), errors: config.mistakes(), ..Self::default() };
         findings.check_address(config.engine.address());
         let (token_file, tls) = config.engine.credentials();
@@ -35,6 +35,8 @@ impl Findings {
             let has_certificates = findings.check_tls(&place, bridge.target.tls().as_ref());
             findings.check(&place, targets::check(&bridge.target, has_secrets && has_certificates));
             findings.warnings.extend(targets::warning(&bridge.target).map(|warning| format!("{place}: {warning}")));
+            let unwritable = targets::unwritable_paths(&bridge.target, writing_user);
+            findings.warnings.extend(unwritable.iter().map(|warning| format!("{place}.{warning}")));
             findings
                 .warnings
                 .extend(bridge.check_group().err().map(|error| format!("bridge {}: {error}", bridge.name)));

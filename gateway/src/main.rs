@@ -204,7 +204,12 @@ fn is_journal() -> bool {
 fn bridge(path: &Path, check: CheckOptions) -> Result<(), (u8, String)> {
     let config = Config::load(path).map_err(|error| (INVALID, error))?;
     if check.check_config {
-        return report(path, Findings::of_bridges(&config), check, &format!("valid, {} bridges", config.bridges.len()));
+        return report(
+            path,
+            Findings::of_bridges(&config, None),
+            check,
+            &format!("valid, {} bridges", config.bridges.len()),
+        );
     }
     config.warnings().iter().chain(&config.mistakes()).for_each(|warning| print_warning(path, warning));
     start_log(&config.log);

@@ -11,7 +11,7 @@ use std::io::{self, Write as _};
 use std::thread;
 use std::time::Duration;
 
-use eventstream_bridging::{Request, Task};
+use eventstream_bridging::{Request, Task, receive_output};
 use eventstream_text::yaml::environment;
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_no_new_privs};
 use serde::Serialize;
@@ -22,6 +22,7 @@ use self::running::EngineLink;
 pub use self::service::follow;
 use crate::config::Log;
 use crate::status::lock;
+use crate::targets::ENGINE_OUTPUT;
 use crate::{FAILED, start_log};
 
 /// Limits a check, which can block on a file, because the engine's start waits for it.
@@ -41,6 +42,7 @@ pub fn serve() -> Result<(), String> {
     set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })
         .and_then(|()| set_no_new_privs(true))
         .map_err(|error| format!("cannot drop capabilities: {error}"))?;
+    ENGINE_OUTPUT.get_or_init(receive_output);
     let request: Request = receive().ok_or("this command needs a request from the engine on standard input")?;
     match request.task {
         Task::Check => {

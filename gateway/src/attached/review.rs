@@ -10,9 +10,8 @@ use eventstream_bridging::{Request, Review};
 use eventstream_text::yaml::{Lookup, environment};
 
 use crate::check::Findings;
-use crate::config::{Bridge, Config, Target};
+use crate::config::{Bridge, Config, Target, is_standard_stream};
 use crate::targets::Permissions;
-use crate::template::Part;
 
 /// Less than the time for which the engine waits for a verdict.
 const FILES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,8 +47,11 @@ pub fn of(request: &Request) -> Result<Review, String> {
             return unknown_key.map_or(Ok(Review { warnings: vec![warning], ..Review::default() }), Err);
         }
     };
-    let mut findings =
-        if request.is_other_user || !unset.is_empty() { without_files(&config) } else { with_files(&config) };
+    let mut findings = if request.is_other_user || !unset.is_empty() {
+        without_files(&config)
+    } else {
+        with_files(&config, request.writing_user.clone())
+    };
     if !unset.is_empty() && !request.is_other_user {
         findings.warnings.push(format!("the bridges need these variables, which are not set here: {unset}"));
     }
@@ -63,7 +65,7 @@ pub fn of_reload(config: &Config, accepted: &[u64]) -> Result<Review, String> {
     if let Some((name, error)) = changed.bridges.iter().find_map(|it| Some((&it.name, it.origin.error.as_ref()?))) {
         return Err(format!("the gateway refuses bridge {name}: {error}"));
     }
-    let mut findings = with_files(&changed);
+    let mut findings = with_files(&changed, None);
     findings.errors.iter().chain(&findings.missing_files).next().cloned().map_or(Ok(()), Err)?;
     findings.warnings =
         BTreeSet::from_iter(findings.warnings.into_iter().chain(config.warnings())).into_iter().collect();
@@ -74,9 +76,9 @@ fn without_files(config: &Config) -> Findings {
     Findings { warnings: config.warnings(), errors: config.mistakes(), ..Findings::default() }
 }
 
-fn with_files(config: &Config) -> Findings {
+fn with_files(config: &Config, writing_user: Option<String>) -> Findings {
     let ((sender, receiver), own) = (channel(), config.clone());
-    thread::spawn(move || sender.send(Findings::of_bridges(&own)));
+    thread::spawn(move || sender.send(Findings::of_bridges(&own, writing_user.as_deref())));
     receiver.recv_timeout(FILES_TIMEOUT).unwrap_or_else(|_| {
         let mut findings = without_files(config);
         findings.warnings.push("the bridges' files are unchecked, because reading one of them blocks".to_owned());
@@ -89,10 +91,9 @@ fn describe(config: &Config, Findings { mut warnings, errors: mistakes, missing_
     for Bridge { name, target, .. } in config.bridges.iter().filter(|bridge| bridge.is_in_engine_file) {
         let Target::File(file) = target else { continue };
         file_groups.extend(Permissions::of(file).ok().and_then(|permissions| permissions.group));
-        for path in file.all_rules().into_iter().filter_map(|rule| rule.path) {
-            if path.parts().iter().any(|part| matches!(part, Part::Text(text) if text.contains(['%', '$']))) {
-                warnings.push(format!("bridge {name}: `%` and `$` are literal in {path}; placeholders are in braces"));
-            }
+        for path in
+            file.all_rules().into_iter().filter_map(|rule| rule.path).filter(|it| !is_standard_stream(it.prefix()))
+        {
             if let Some(other) = writers.insert(path.to_string(), name).filter(|other| *other != name) {
                 warnings.push(format!("bridges {other} and {name} both write {path}; give each file to one bridge"));
             }

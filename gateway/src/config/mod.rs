@@ -3,6 +3,7 @@
 mod database;
 mod engine_file;
 mod files;
+mod ineffective;
 mod kinds;
 mod link;
 mod log;
@@ -51,7 +52,7 @@ use self::target::OneTarget;
 #[cfg(not(feature = "serve"))]
 pub use self::target::missing_feature;
 pub use self::target::{Compression, Format, HttpTarget, KafkaTarget, NatsTarget, PostgresTarget, RecordKey, Target};
-pub use self::text_files::{FileRule, FileTarget, LineFormat};
+pub use self::text_files::{FileRule, FileTarget, LineFormat, STANDARD_ERROR, is_standard_stream};
 pub use self::tls::TlsFiles;
 use crate::lane::Batch;
 use crate::template::Source;
@@ -74,7 +75,7 @@ settings! {
         /// Logging to standard error.
         pub log: Log => section();
         /// The bridges, each of which writes the events of some topics to one target.
-        pub bridges: Vec<Bridge> => list(usize::MAX, "bridges", section());
+        pub bridges: Vec<Bridge> => list(usize::MAX, "bridges", ineffective::with_warnings());
         /// Polling of routers for the names and speeds of their interfaces. See docs/lookups.md.
         pub snmp: Option<Snmp> => nullable(section());
         /// Warnings about the text of the file.
@@ -141,7 +142,7 @@ settings! {
         /// tags. Otherwise, too many of those only cause a warning.
         pub limit_all_names: bool => Boolean;
         /// The zone of the dates in templates: a name such as `Europe/Berlin`, an offset such as `+05:30`, or `local`.
-        pub time_zone: TimeZone = TimeZone::UTC => shape::TIME_ZONE, defaults_to("`UTC`");
+        time_zone: Option<(String, TimeZone)> => optional(shape::TIME_ZONE), defaults_to("`UTC`");
         /// Changes to the records that the target receives. See docs/shaping.md.
         pub shape: Shape => section();
         /// The destination of the events.
@@ -150,6 +151,8 @@ settings! {
         pub is_in_engine_file: bool => Computed;
         /// Further facts, if it is.
         pub origin: Origin => Computed;
+        /// Warnings about settings that cannot have their effect.
+        warnings: Vec<String> => Computed;
     }
 }
 
@@ -195,6 +198,10 @@ impl Engine {
 impl Bridge {
     pub fn group(&self) -> &str {
         self.group.as_ref().unwrap_or(&self.name)
+    }
+
+    pub fn time_zone(&self) -> TimeZone {
+        self.time_zone.as_ref().map_or(TimeZone::UTC, |(_, zone)| zone.clone())
     }
 
     pub fn condition(&self) -> Option<PayloadFilter> {
@@ -367,6 +374,7 @@ impl Config {
             let (name, group) = (&bridge.name, bridge.group());
             warnings.extend(star_warning(&bridge.filter).map(|warning| format!("bridge {name}: filter: {warning}")));
             warnings.extend(bridge.shape.warning(&bridge.target).map(|text| format!("bridge {name}: shape: {text}")));
+            warnings.extend(bridge.warnings.iter().map(|warning| format!("bridge {name}: {warning}")));
             if let Some(first) = self.bridges[..index].iter().find(|other| other.group() == group) {
                 warnings.push(format!(
                     "bridges {} and {name} have the same group {group:?}, so each receives only some of the \

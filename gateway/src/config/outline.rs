@@ -77,6 +77,8 @@ impl Bridge {
             stream: self.stream.clone(),
             target: self.target.describe(),
             reads_all_streams: self.is_in_engine_file,
+            time_zone: self.time_zone.clone().map(|(text, _)| text),
+            writes_syslog_lines: matches!(&self.target, Target::File(it) if it.all_rules().iter().any(FileRule::is_syslog)),
             uses: uses.0,
         }
     }
@@ -118,6 +120,11 @@ impl Target {
 }
 
 impl FileRule {
+    fn is_syslog(&self) -> bool {
+        let is_other_format = matches!(self.format, Some(LineFormat::Raw | LineFormat::Json | LineFormat::Csv));
+        self.path.is_some() && self.line.is_none() && !is_other_format
+    }
+
     fn describe(&self) -> String {
         let events = self.condition.as_ref().map_or("all that get here".to_owned(), |(text, _)| format!("if `{text}`"));
         let Some(path) = &self.path else { return format!("{events}: discard") };

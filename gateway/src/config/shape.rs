@@ -16,7 +16,8 @@ pub(super) const FIELDS_MAX: usize = 1000;
 /// Maximum number of parts in a dotted name.
 const DEPTH_MAX: usize = 16;
 
-pub(super) const TIME_ZONE: Text<TimeZone> = text_with("a time zone", time_zone, |_| Written::Absent);
+pub(super) const TIME_ZONE: Text<(String, TimeZone)> =
+    text_with("a time zone", |text| Ok((text.to_owned(), time_zone(text)?)), |_| Written::Absent);
 const TIME_FIELDS: Text<Placeholder> =
     text_with("a field name", |text| placeholder(text.trim_matches(['{', '}'])), |_| Written::Absent);
 

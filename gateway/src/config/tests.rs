@@ -10,6 +10,31 @@ fn a_short_file_is_enough() {
 }
 
 #[test]
+fn settings_that_cannot_have_their_effect_cause_one_warning() {
+    for (target, expected) in [
+        ("http: {url: 'http://a/{1}'}", Some("http.url: this key is not a template")),
+        ("http: {url: 'http://a', headers: {topic: 'a {syslog.host}'}}", Some("headers.topic: this key is not")),
+        (r#"http: {url: 'http://a/%C3%A4', headers: {a: '{"b":1}', c: '{0a-1b}'}}"#, None),
+        ("http: {url: 'http://a', labels: {a: b, c: d}}", Some("only `format: loki`")),
+        ("http: {url: 'http://a', format: elasticsearch, index: 'a-%y'}", Some("index: `%`")),
+        ("http: {url: 'http://a', format: loki, labels: {a: '{{ host }}'}}", Some("labels.a: `%`")),
+        (
+            "graphite: {address: 'a:1', legacy_namespace: false, global_prefix: '{source}'}",
+            Some("global_prefix: this key is not"),
+        ),
+        ("file: {path: /a, line: '%HOSTNAME% %msg%'}", Some("line: `%`")),
+        ("file: {rules: [{path: /a, line: '$HOST'}]}", Some("rules[0].line: `%`")),
+        ("file: {path: /a, line: '{syslog.tag}{syslog.message}'}", Some("put a space")),
+        (r#"file: {path: '/{time:%Y}', line: '%ASA-1: 5% of $5 {{"a":{a}}} {syslog.tag} {syslog.message}'}"#, None),
+        (r#"file: {rules: [{path: /a, where: 'a matches "b{2}"'}]}"#, None),
+    ] {
+        let warnings = Config::parse(&VALID.replace("http: {url: 'http://127.0.0.1:1'}", target)).unwrap().warnings();
+        assert_eq!(warnings.len(), expected.iter().len(), "{target}: {warnings:?}");
+        assert!(expected.is_none_or(|text| warnings[0].contains(text)), "{warnings:?}");
+    }
+}
+
+#[test]
 fn the_generated_files_are_current() {
     let (bridge, serve) = (reference::<Config>(), reference::<ServeConfig>());
     let files = [

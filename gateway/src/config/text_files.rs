@@ -13,6 +13,8 @@ use super::shape::{FIELDS_MAX, in_order};
 use crate::template::{Part, Template};
 
 const RULES_MAX: usize = 1000;
+const STANDARD_OUTPUT: [&str; 3] = ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
+pub const STANDARD_ERROR: [&str; 3] = ["/dev/stderr", "/dev/fd/2", "/proc/self/fd/2"];
 
 const FILE_PATH: Text<Template> = text_with("a template", file_path, |_| Written::Absent);
 const MODE: Text<u32> = text_with("an octal number", mode, |mode| Written::plain(&format!("{mode:04o}")));
@@ -53,7 +55,7 @@ settings! {
         pub group: Option<String> => optional(STRING), defaults_to("the gateway's");
         /// Directory for the journal that prevents doubled and partial lines after a crash. For a gateway that it starts,
         /// the engine sets `$STATE_DIRECTORY` to `bridges` in its data directory, if the gateway can write there.
-        state_directory: Option<PathBuf>
+        pub state_directory: Option<PathBuf>
             => optional(PATH), defaults_to("`$STATE_DIRECTORY`, or `.eventstream` in the fixed part of the last path");
     }
 }
@@ -128,7 +130,16 @@ fn file_path(text: &str) -> Result<Template, String> {
     }
 }
 
+pub fn is_standard_stream(path: &str) -> bool {
+    STANDARD_OUTPUT.contains(&path) || STANDARD_ERROR.contains(&path)
+}
+
 impl FileRule {
+    /// Returns the path, if it has no placeholders.
+    pub fn fixed_path(&self) -> Option<&str> {
+        self.path.as_ref().filter(|path| path.placeholders().next().is_none()).map(Template::prefix)
+    }
+
     /// Returns the directory that all of the rule's files are in, with a trailing slash.
     pub fn root(&self) -> Option<&str> {
         let prefix = self.path.as_ref()?.prefix();
@@ -155,7 +166,9 @@ impl FileTarget {
         // systemd separates several directories with colons.
         let of_service = || Some(std::env::var("STATE_DIRECTORY").ok()?.split(':').next()?.into());
         self.state_directory.clone().or_else(of_service).unwrap_or_else(|| {
-            PathBuf::from(self.all_rules().iter().rev().find_map(FileRule::root).unwrap_or("/")).join(".eventstream")
+            let mut rules = self.all_rules();
+            rules.retain(|rule| rule.root() != Some("/dev/") && !rule.fixed_path().is_some_and(is_standard_stream));
+            PathBuf::from(rules.iter().rev().find_map(FileRule::root).unwrap_or("/")).join(".eventstream")
         })
     }
 

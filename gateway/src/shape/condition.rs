@@ -52,7 +52,7 @@ pub struct Selector {
 
 impl Selector {
     pub fn new(bridge: &Bridge) -> Option<Self> {
-        let (filter, mut catalog) = (bridge.condition()?, Catalog::new(bridge.time_zone.clone()));
+        let (filter, mut catalog) = (bridge.condition()?, Catalog::new(bridge.time_zone()));
         let condition = Condition::new(filter, false, &mut catalog);
         bridge.filters_in_gateway().then(|| Self { reader: catalog.into_reader(), condition })
     }

@@ -170,12 +170,13 @@ fn write_clock(stamp: &Stamp<'_>, out: &mut Vec<u8>) {
     out.extend_from_slice(&[a, b, b':', c, d, b':', e, f]);
 }
 
-/// Writes the message's timestamp as its sender wrote it. Without one, writes the decoded time or the arrival time.
+/// Writes the message's timestamp as its sender wrote it. Without one, writes the arrival time. A line that is
+/// rebuilt from fields gets the decoded time.
 fn write_stamp(record: &Record<'_>, format: LineFormat, clock: &mut Clock, out: &mut Vec<u8>) {
     let (start, received_ns, own) = (out.len(), record.event.received_time_ns as i64, record.header().stamp);
     let decoded = || record.decoded().and_then(|[_, _, _, time, ..]| read_time(time, record.zone()));
     if own.is_none() {
-        clock.write(decoded().unwrap_or(received_ns), out);
+        clock.write(decoded().filter(|_| record.raw().is_none()).unwrap_or(received_ns), out);
     }
     if format == LineFormat::Traditional {
         let Some(stamp) = own.or_else(|| Some(Stamp::rfc3339(&out[start..])?.0)) else { return };
@@ -188,13 +189,12 @@ fn write_stamp(record: &Record<'_>, format: LineFormat, clock: &mut Clock, out: 
         let now = clock.rfc3339_parts(received_ns).0;
         let number = |digits: &[u8]| digits.iter().fold(0, |all, digit| all * 10 + u32::from(digit & 15));
         // The decoder knows the sender's time zone.
-        let (decoded_year, offset) = decoded().and_then(|time_ns| stamp.year_and_offset(time_ns)).unzip();
-        let year =
-            stamp.year.or(decoded_year).unwrap_or_else(|| match (number(&now[..4]), number(&now[5..7]), stamp.month) {
-                (year, 1, 12) => year - 1,
-                (year, 12, 1) => year + 1,
-                (year, ..) => year,
-            });
+        let offset = decoded().and_then(|time_ns| stamp.offset_minutes(time_ns));
+        let year = stamp.year.unwrap_or_else(|| match (number(&now[..4]), number(&now[5..7]), stamp.month) {
+            (year, 1, 12) => year - 1,
+            (year, 12, 1) => year + 1,
+            (year, ..) => year,
+        });
         if format == LineFormat::Rfc5424 {
             // Section 6.2.3 allows no leap second, and at most six digits after the dot.
             stamp.clock[2] = stamp.clock[2].min(59);
@@ -232,7 +232,8 @@ fn write_traditional(record: &Record<'_>, format: LineFormat, clock: &mut Clock,
 
 /// Writes an RFC 5424 message.
 fn write_standard(record: &Record<'_>, clock: &mut Clock, out: &mut Vec<u8>) {
-    if record.decoded().and_then(|fields| write_rfc5424(&fields, record.event.received_time_ns, out)).is_some() {
+    let fields = record.decoded().filter(|_| record.raw().is_none());
+    if fields.and_then(|fields| write_rfc5424(&fields, record.event.received_time_ns, out)).is_some() {
         return;
     }
     let header @ Header { tag, msgid, structured_data, .. } = record.header();

@@ -127,7 +127,10 @@ impl Object {
         let time = |own: &str| format!("{{{}:rfc3339}}", shape.time.as_ref().map_or(own, |time| &time.text));
         let required = match format {
             Format::Elasticsearch => vec![("@timestamp", time("@timestamp"))],
-            Format::Victorialogs => vec![("time", time("time")), ("_msg", message_template(shape))],
+            Format::Victorialogs => {
+                let own = displaces_time(shape).then(|| ("device_time", "{device_time|time}".to_owned()));
+                own.into_iter().chain([("time", time("received")), ("_msg", message_template(shape))]).collect()
+            }
             Format::Lines | Format::Array | Format::Loki => Vec::new(),
         };
         let (names, mut shape) = (Vec::from_iter(required.iter().map(|field| field.0)), shape.clone());
@@ -181,6 +184,14 @@ impl Object {
         // In valid JSON, control characters can only be white space between tokens.
         out[start..].iter_mut().for_each(|byte| *byte = (*byte).max(b' '));
     }
+}
+
+/// Returns whether a document would have the record's `time`, if VictoriaLogs did not need that name for another time.
+fn displaces_time(shape: &Shape) -> bool {
+    let chosen = shape.time.iter().flat_map(|time| time.names.first());
+    let used = shape.drop.iter().chain(shape.rename.iter().map(|(from, _)| from)).chain(chosen);
+    used.map(String::as_str).chain(shape.new_names()).all(|name| name != "time")
+        && shape.keep.as_ref().is_none_or(|kept| kept.iter().any(|name| name == "time"))
 }
 
 /// Returns the template of the message that VictoriaLogs requires. It must not bring back what the shape leaves out.

@@ -103,15 +103,14 @@ impl<'a> Stamp<'a> {
         word(&mut text).is_empty().then_some((stamp, text))
     }
 
-    /// Returns the year, and the offset in minutes, with which this timestamp denotes `time_ns`.
-    pub fn year_and_offset(&self, time_ns: i64) -> Option<(u32, i64)> {
+    /// Returns the offset with which this timestamp denotes `time_ns`.
+    pub fn offset_minutes(&self, time_ns: i64) -> Option<i64> {
         let minutes = time_ns.div_euclid(60_000_000_000);
         let utc_day = minutes.div_euclid(1440);
         (utc_day - 1..=utc_day + 1).find_map(|days| {
-            let (year, month, day) = eventstream_record::date(days);
+            let (_, month, day) = eventstream_record::date(days);
             let offset = days * 1440 + i64::from(self.clock[0] * 60 + self.clock[1]) - minutes;
-            ([month, day] == [self.month, self.day].map(i64::from) && offset.abs() < 1440)
-                .then_some((year as u32, offset))
+            ([month, day] == [self.month, self.day].map(i64::from) && offset.abs() < 1440).then_some(offset)
         })
     }
 

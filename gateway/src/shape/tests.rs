@@ -170,6 +170,24 @@ fn the_message_for_victorialogs_has_no_removed_field() {
 }
 
 #[test]
+fn victorialogs_gets_the_arrival_time_unless_another_is_chosen() {
+    let (arrival, own) = ("2023-11-14T22:13:20.123456+00:00", "2026-03-14T23:26:53.500000+00:00");
+    for (shape, time, has_field) in [
+        ("", arrival, true),
+        ("time: received", arrival, true),
+        ("keep: [message]", arrival, false),
+        ("rename: {time: sent}", arrival, false),
+        ("time: time", own, false),
+    ] {
+        let target = "http: {url: 'http://a', format: victorialogs}";
+        let document = apply(&mut shaper(&format!("shape: {{envelope: false, {shape}}}"), target), RECORD).1;
+        let document: Json = serde_json::from_str(&document).unwrap();
+        assert_eq!(document["time"], time, "{shape}");
+        assert_eq!(document["device_time"].as_str(), has_field.then_some("2026-03-14T23:26:53.500000Z"), "{shape}");
+    }
+}
+
+#[test]
 fn a_required_field_replaces_no_dotted_key() {
     let mut shaper = shaper("shape: {envelope: false}", "http: {url: 'http://a', format: victorialogs}");
     assert!(apply(&mut shaper, r#"{"time.taken":7}"#).1.contains(r#","time.taken":7"#));
@@ -285,6 +303,9 @@ fn each_format_gives_one_line() {
             "<14>1 2026-03-14T09:26:53Z h a - - - [b c] x",
         ),
         ("format: rfc5424", "<14>1 2026-03-14T09:26:53Z h a - - - x", "<14>1 2026-03-14T09:26:53Z h a - - - x"),
+        ("format: rfc5424", with_raw, "<35>1 2023-12-04T09:26:53+01:00 db-1 postfix/smtpd 7 - - a#011\"b\"#012c"),
+        ("format: traditional", &RECORD.replace('}', r#","raw":"<14>su: x"}"#), "Nov 14 23:13:20 192.0.2.1 su: x"),
+        ("line: '{protocol:name} {proto:name}'", r#"{"protocol":17,"proto":253}"#, "udp 253"),
         ("format: csv, columns: [none]", RECORD, "\"\""),
         ("format: raw", with_raw, "<35>Dec  4 09:26:53 db-1 postfix/smtpd[7]:a#011\"b\"#012c"),
         ("format: raw", "{\"raw\":\"a\"}\0", r#"{"raw":"a"}"#),
@@ -372,7 +393,7 @@ fn a_label_keeps_any_text() {
 #[test]
 fn a_file_has_the_offset_that_the_decoder_has_applied() {
     let mut shaper = shaper("time_zone: Europe/Berlin", "file: {path: /a, format: rfc3339}");
-    for (sent, written) in [("15 08:26", "2026-03-15T08:26:53+09:00"), ("14 19:56", "2026-03-14T19:56:53-03:30")] {
+    for (sent, written) in [("15 08:26", "2023-03-15T08:26:53+09:00"), ("14 19:56", "2023-03-14T19:56:53-03:30")] {
         let record = RECORD.replace('}', &format!(r#","raw":"<35>Mar {sent}:53 h su: x"}}"#));
         assert_eq!(apply(&mut shaper, record).1, format!("{written} h su: x\n"));
     }

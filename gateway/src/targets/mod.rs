@@ -25,16 +25,18 @@ mod syslog;
 pub mod text;
 mod tls;
 mod web;
+mod writable;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 pub use self::documents::LOKI_LABEL_BYTES_MAX;
-pub use self::file::Permissions;
+pub use self::file::{ENGINE_OUTPUT, Permissions};
 pub use self::metrics::{Merger, ROW_FIELDS, series_of_lines};
 pub use self::preview::preview;
 pub use self::syslog::{is_syslog_record, write_after_timestamp, write_rfc5424};
+pub use self::writable::unwritable_paths;
 use crate::config;
 use crate::item::Item;
 use crate::positions::PositionSet;

@@ -56,8 +56,9 @@ impl Directory {
     /// Runs a command here, and checks its exit code and output, in which `ROOT` is this directory.
     fn expect(&self, arguments: &[&str], code: i32, parts: &[&str]) {
         let root = self.0.path();
-        let output = Command::new(binaries::engine()).args(arguments).current_dir(root).env("ROOT", root).output();
-        let output = output.unwrap();
+        let mut command = Command::new(binaries::engine());
+        let output =
+            command.args(arguments).current_dir(root).env("ROOT", root).env("TZ", "Europe/Berlin").output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         let text = text.replace(root.to_str().unwrap(), "ROOT");
         assert_eq!(output.status.code(), Some(code), "{text}");
@@ -87,10 +88,23 @@ fn check_describes_a_file_and_reports_its_mistakes() {
         ("logs/#", "counts\n  where: app > 5", 1, "`app` is text in the summary rows"),
         ("{syslog.tag}", "{tag}", 1, "target.file.rules[0].line, target.file.line: `tag` cannot exist"),
         ("/data", "/eventstream.yaml/data", 1, "cannot be written, because ROOT/eventstream.yaml is not a directory"),
+        ("/hosts/", "/eventstream.yaml/", 1, "ROOT/eventstream.yaml is not a directory"),
+        ("${ROOT}/state", "/proc/state", 1, "state_directory: cannot write /proc/state"),
+        ("format: datagram", "decode: syslog", 1, "input raw does not keep the original text"),
+        ("format: datagram", "decode: syslog, raw: true", 0, "valid"),
         ("line:", "lines:", 2, "line 21, column 7"),
         ("storage:", "#", 2, "set storage.directory"),
     ] {
         Directory::with(&config.replace(right, wrong)).expect(&check, code, &[message]);
+    }
+    // The commands run in Berlin's zone.
+    for (zone, code, message) in [("", 1, "as in `time_zone: 'local'`"), (", time_zone: local", 0, "valid")] {
+        let config = config.replace("format: datagram", &format!("decode: syslog, raw: true{zone}"));
+        Directory::with(&config.replace("name: files", "name: files\n  time_zone: local")).expect(
+            &check,
+            code,
+            &[message],
+        );
     }
     let streams = "30d, streams: [{name: own, topics: [counts]}]";
     let (separate, bridges) =

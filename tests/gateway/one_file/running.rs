@@ -123,6 +123,9 @@ fn a_reload_adds_changes_and_removes_bridges_or_changes_nothing() {
     reload(&file_bridge(&dir, "later", "group: out")).unwrap();
     publish_to(&engine, [event(("orders/1", "d"))]);
     wait_until("only the new line", || text(&dir, "later") == "d\n");
+    reload("- {name: out, filter: 'orders/#', target: {file: {path: /dev/stdout, line: 'got {payload}'}}}").unwrap();
+    publish_to(&engine, [event(("orders/1", "e"))]);
+    wait_until("the line in the engine's output", || engine.printed().contains(&"got e".to_owned()));
     assert_eq!(child_of(&engine), gateway);
     reload("  []").unwrap();
     wait_until("the gateway's exit", || child_of(&engine).is_none());

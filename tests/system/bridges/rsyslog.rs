@@ -161,6 +161,32 @@ fn rsyslog_sees_the_original_host_and_time_over_each_transport() {
 }
 
 #[test]
+fn the_manuals_template_writes_the_lines_of_rsyslog() {
+    let page = include_str!("../../../docs/migrating.md");
+    let after = |start| page.lines().find_map(|line| line.strip_prefix(start)).unwrap();
+    let ([port], dir) = (free_ports(), DataDir::new());
+    let inputs = format!(r#"module(load="imtcp") input(type="imtcp" address="127.0.0.1" port="{port}")"#);
+    let (test, template) =
+        ("the_manuals_template_writes_the_lines_of_rsyslog", after("string=\"").replace("\\n\"", ""));
+    let Some(mut server) = Rsyslog::start(test, port, &inputs, &template) else { return };
+    let (engine, path) = (engine(&dir), server.dir.path().join("ours"));
+    let _relay = Gateway::start(&engine, "group: relay", &server.config());
+    let _files =
+        Gateway::start(&engine, "time_zone: local", &format!("file: {{path: {path:?}, line: {}}}", after("line: ")));
+    let messages = [
+        "<38>Mar 14 09:26:53 db1 sshd[7]: one space",
+        "<20>Mar 14 09:26:53 db1 postfix/smtpd[8]:none",
+        "<83>Mar 14 09:26:53 db1 sudo:   three\tand a tab\n",
+        "<8>1 2026-03-14T09:26:53Z db1 app 9 - [a b=\"c\"] RFC 5424",
+    ];
+    publish(&engine, messages.into_iter().map(str::to_owned));
+    let ours = || Vec::from_iter(fs::read_to_string(&path).unwrap_or_default().lines().map(str::to_owned));
+    wait_until("the lines", || [ours().len(), server.stored().len()] == [messages.len(); 2]);
+    assert_eq!(ours(), server.stored());
+    engine.drain().assert_balanced();
+}
+
+#[test]
 fn restarts_of_rsyslog_during_a_backlog_lose_nothing() {
     const TEST: &str = "restarts_of_rsyslog_during_a_backlog_lose_nothing";
     const RESTARTS: usize = 10;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 pub use self::link::Link;
-pub use self::process::GatewayProcess;
+pub use self::process::{GatewayProcess, receive_output};
 
 /// The work that the gateway does for a request.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +41,8 @@ pub struct Request {
     pub may_lack_variables: bool,
     /// Whether they run as another user, whose files this process cannot read.
     pub is_other_user: bool,
+    /// The user for whom to check the paths that they write, if not this process's.
+    pub writing_user: Option<String>,
     /// The Unix time at which the engine read the file, by which responses refer to the request.
     pub time_ns: u64,
     /// The checksum of the text, for a service, which reads the file itself.
@@ -142,6 +144,10 @@ pub struct BridgeOutline {
     pub target: String,
     /// Whether it is in the engine's file, and its gateway is new enough to request whole logs as their holder.
     pub reads_all_streams: bool,
+    /// Its `time_zone`, as it is written.
+    pub time_zone: Option<String>,
+    /// Whether it writes files in one of syslog's formats.
+    pub writes_syslog_lines: bool,
     /// Each key that refers to fields.
     pub uses: Vec<(String, FieldUse)>,
 }

@@ -1,11 +1,16 @@
 //! The gateway as a child process.
 
-use std::io;
-use std::os::fd::OwnedFd;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    recvmsg, sendmsg,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -27,6 +32,7 @@ impl GatewayProcess {
         // In its own group, it does not get the terminal's Ctrl-C, and so stops when the engine requests that.
         command.arg("attached").env_remove("NOTIFY_SOCKET").process_group(0);
         let started = UnixStream::pair().and_then(|(ours, theirs)| {
+            send_output(&ours)?;
             command.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs));
             Ok(Self { child: spawn(command)?, link: Link::new(ours) })
         });
@@ -46,6 +52,23 @@ impl GatewayProcess {
         let response = self.link.receive(true).ok().flatten();
         response.ok_or_else(|| format!("{BINARY} gave no valid response; check that it has the engine's version"))
     }
+}
+
+/// Passes on this process's standard output. It travels with a space, which a reader of JSON ignores.
+fn send_output(socket: &UnixStream) -> io::Result<()> {
+    let (output, mut space) = (io::stdout(), [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+    let (descriptors, mut control) = ([output.as_fd()], SendAncillaryBuffer::new(&mut space));
+    control.push(SendAncillaryMessage::ScmRights(&descriptors));
+    Ok(sendmsg(socket, &[IoSlice::new(b" ")], &mut control, SendFlags::NOSIGNAL).map(drop)?)
+}
+
+/// Returns the standard output of the process that has started this gateway. Call this before reading the request.
+pub fn receive_output() -> Option<OwnedFd> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let (mut control, flags) = (RecvAncillaryBuffer::new(&mut space), RecvFlags::PEEK | RecvFlags::CMSG_CLOEXEC);
+    recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut [0])], &mut control, flags).ok()?;
+    let RecvAncillaryMessage::ScmRights(mut descriptors) = control.drain().next()? else { return None };
+    descriptors.next()
 }
 
 impl Drop for GatewayProcess {

@@ -8,6 +8,7 @@
 //! - **Invariant**: a file gets all of its lines in a batch or none, and they are confirmed only after a sync.
 
 mod journal;
+mod pipe;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -24,6 +25,7 @@ use std::sync::{Arc, Mutex, Weak};
 use foldhash::HashMap;
 
 use self::journal::{History, Journal, Line};
+pub use self::pipe::{ENGINE_OUTPUT, is_pipe};
 pub use self::tree::Permissions;
 use self::tree::Tree;
 use super::text::escape_controls;
@@ -39,6 +41,9 @@ static WRITERS: Mutex<BTreeMap<String, Weak<Mutex<Writer>>>> = Mutex::new(BTreeM
 /// Number of files at which [`Writer::line_ends`] is cleared.
 const LINE_ENDS_MAX: usize = 200_000;
 
+/// The reason for each path that could not be written.
+type Errors<'a> = HashMap<&'a str, String>;
+
 pub struct Files(Arc<Mutex<Writer>>);
 
 /// The properties of a rule's files.
@@ -47,6 +52,9 @@ struct Output {
     root_depth: usize,
     /// The first line of a new file, or nothing.
     header: Vec<u8>,
+    fixed_path: Option<String>,
+    /// Whether that path was a pipe at the start of the batch.
+    is_pipe: bool,
 }
 
 struct Writer {
@@ -97,7 +105,9 @@ impl Files {
             possible_duplicate_count: 0,
         };
         // This repairs the files even if the engine is down. The first batch reports any error.
-        writer.journal = writer.take_journal().ok();
+        if config.all_rules().iter().any(|rule| rule.path.is_some() && !rule.fixed_path().is_some_and(is_pipe)) {
+            writer.journal = writer.take_journal().ok();
+        }
         let writer = Arc::new(Mutex::new(writer));
         let mut writers = lock(&WRITERS);
         writers.retain(|_, writer| writer.strong_count() > 0);
@@ -108,15 +118,23 @@ impl Files {
 
 impl Target for Files {
     fn send(&mut self, items: &[Arc<Item>]) -> Response {
-        let writer = &mut *lock(&self.0);
-        match writer.take_journal() {
-            Ok(mut journal) => {
-                let response = writer.write(items, &mut journal);
-                writer.journal = Some(journal);
-                response
-            }
-            Err(reason) => Response::unavailable(reason),
+        let (writer, mut errors) = (&mut *lock(&self.0), Errors::default());
+        writer.write_pipes(items, &mut errors);
+        if let Err(reason) = writer.write_files(items, &mut errors) {
+            return Response::unavailable(reason);
         }
+        if errors.is_empty() {
+            return Response::Stored;
+        }
+        let result = |item: &Arc<Item>| {
+            let Some(error) = item.file_lines().find_map(|line| errors.get(line.path).filter(|_| is_due(&line))) else {
+                return Ok(());
+            };
+            let written = item.file_lines().filter(|line| !errors.contains_key(line.path));
+            written.for_each(|line| line.is_written.store(true, Ordering::Relaxed));
+            Err(Fault::Destination.because(error))
+        };
+        Response::Each(items.iter().map(result).collect())
     }
 
     /// An entry in the journal names only one log.
@@ -143,7 +161,8 @@ impl Output {
             escape_controls(&mut header, 0, config.escape_tabs);
             header.push(b'\n');
         }
-        Self { root_depth: rule.root().map_or(0, |root| root.matches('/').count()), header }
+        let root_depth = rule.root().map_or(0, |root| root.matches('/').count());
+        Self { root_depth, header, fixed_path: rule.fixed_path().map(str::to_owned), is_pipe: false }
     }
 }
 
@@ -158,11 +177,39 @@ impl Writer {
         })
     }
 
-    fn write(&mut self, items: &[Arc<Item>], journal: &mut Journal) -> Response {
-        let Some(log) = items.first().map(|item| &*item.log) else { return Response::Stored };
-        let (mut appends, mut tree) = (group_by_file(items, journal.history(log)), Tree::new(self.permissions));
+    fn write_pipes<'a>(&mut self, items: &'a [Arc<Item>], errors: &mut Errors<'a>) {
+        self.outputs.iter_mut().for_each(|output| output.is_pipe = output.fixed_path.as_deref().is_some_and(is_pipe));
+        if !self.outputs.iter().any(|output| output.is_pipe) {
+            return;
+        }
+        let mut pipes = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
+        for (item, line) in due_lines(items).filter(|(_, line)| self.output(line).is_pipe) {
+            let (lines, redelivered) = pipes.entry(line.path).or_default();
+            lines.push(line);
+            redelivered.extend((item.event.delivery_count > 1).then_some(line));
+        }
+        for (path, (lines, redelivered)) in pipes {
+            if let Err(error) = pipe::write(path, &self.output(&lines[0]).header, &lines) {
+                errors.insert(path, format!("cannot write {path}: {error}"));
+            }
+            self.possible_duplicate_count += redelivered.iter().filter(|line| !is_due(line)).count() as u64;
+        }
+    }
+
+    fn output(&self, line: &FileLine<'_>) -> &Output {
+        &self.outputs[usize::from(line.rule_index)]
+    }
+
+    /// Fails if the journal cannot be opened.
+    fn write_files<'a>(&mut self, items: &'a [Arc<Item>], errors: &mut Errors<'a>) -> Result<(), String> {
+        if due_lines(items).all(|(_, line)| self.output(&line).is_pipe) {
+            return Ok(());
+        }
+        let (log, mut journal) = (&*items[0].log, self.take_journal()?);
+        let lines = due_lines(items).filter(|(_, line)| !self.output(line).is_pipe);
+        let (mut appends, mut tree) = (group_by_file(lines, journal.history(log)), Tree::new(self.permissions));
         for append in &mut appends {
-            let appended = self.append(append, log, &mut tree, journal);
+            let appended = self.append(append, log, &mut tree, &mut journal);
             append.error = appended.err().map(|error| format!("cannot write {}: {error}", append.path));
         }
         if let Err(error) = tree.sync() {
@@ -176,20 +223,9 @@ impl Writer {
         }
         let stored = appends.iter().filter(|append| append.error.is_none());
         self.possible_duplicate_count += stored.map(|append| append.possible_duplicate_count).sum::<u64>();
-        let errors: HashMap<_, _> =
-            appends.into_iter().filter_map(|append| Some((append.path, append.error?))).collect();
-        if errors.is_empty() {
-            return Response::Stored;
-        }
-        let result = |item: &Arc<Item>| {
-            let Some(error) = item.file_lines().find_map(|line| errors.get(line.path).filter(|_| is_due(&line))) else {
-                return Ok(());
-            };
-            let written = item.file_lines().filter(|line| !errors.contains_key(line.path));
-            written.for_each(|line| line.is_written.store(true, Ordering::Relaxed));
-            Err(Fault::Destination.because(error))
-        };
-        Response::Each(items.iter().map(result).collect())
+        errors.extend(appends.into_iter().filter_map(|append| Some((append.path, append.error?))));
+        self.journal = Some(journal);
+        Ok(())
     }
 
     fn append(&mut self, append: &mut Append<'_>, log: &str, tree: &mut Tree, journal: &mut Journal) -> io::Result<()> {
@@ -228,11 +264,15 @@ fn is_due(line: &FileLine<'_>) -> bool {
     !line.is_written.load(Ordering::Relaxed)
 }
 
+fn due_lines(items: &[Arc<Item>]) -> impl Iterator<Item = (&Item, FileLine<'_>)> {
+    items.iter().flat_map(|item| item.file_lines().filter(is_due).map(move |line| (&**item, line)))
+}
+
 /// Sorts the lines by file. Files in the same directory become neighbors, so that it is opened only once.
-fn group_by_file<'a>(items: &'a [Arc<Item>], history: &History) -> Vec<Append<'a>> {
+fn group_by_file<'a>(lines: impl Iterator<Item = (&'a Item, FileLine<'a>)>, history: &History) -> Vec<Append<'a>> {
     // Events with the same route nearly always share its text, whose address is cheaper to compare.
     let (mut appends, mut by_address, mut by_path) = (Vec::new(), HashMap::default(), HashMap::default());
-    for (item, line) in items.iter().flat_map(|item| item.file_lines().filter(is_due).map(move |line| (item, line))) {
+    for (item, line) in lines {
         let path = line.path;
         let index = *by_address.entry(std::ptr::from_ref(path)).or_insert_with(|| {
             *by_path.entry(path).or_insert_with(|| {

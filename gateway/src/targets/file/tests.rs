@@ -1,6 +1,8 @@
 use std::fs;
+use std::io::Read as _;
 use std::os::unix::fs::symlink;
 
+use rustix::fs::{CWD, Mode, OFlags};
 use tempfile::TempDir;
 
 use super::*;
@@ -130,4 +132,26 @@ fn an_event_with_two_files_is_retried_only_for_the_one_that_failed() {
     fs::remove_dir(fixture.path("g")).unwrap();
     assert_eq!(files.send(&items), Response::Stored);
     assert_eq!([fixture.read("f"), fixture.read("g")], ["a\n", "b\n"]);
+}
+
+#[test]
+fn a_pipe_gets_each_byte_once_although_its_reader_is_late_and_stalls() {
+    let (fixture, long) = (Fixture::new(), "x".repeat(100_000)); // more than a pipe holds
+    let path = fixture.path("pipe");
+    rustix::fs::mkfifoat(CWD, &path, Mode::RWXU).unwrap();
+    let mut files = fixture.start(&format!("rules: [{{where: a, path: {path:?}}}]"));
+    let mut items = fixture.items(&[(0, "f", "a"), (1, "pipe", "b"), (2, "pipe", &long), (3, "pipe", "c")]);
+    Arc::get_mut(&mut items[0]).unwrap().shaped.rule_index = 1;
+    let mut stored_count = |items: &[Arc<Item>]| match files.send(items) {
+        Response::Each(results) => results.iter().flatten().count(),
+        response => usize::from(response == Response::Stored) * items.len(),
+    };
+    assert_eq!((stored_count(&items), &*fixture.read("f")), (1, "a\n"), "without a reader");
+    let (mut reader, mut text) =
+        (File::from(rustix::fs::open(&path, OFlags::NONBLOCK, Mode::empty()).unwrap()), vec![]);
+    for (first, count) in [(1, 1), (2, 2)] {
+        assert_eq!(stored_count(&items[first..]), count);
+        assert_eq!(reader.read_to_end(&mut text).unwrap_err().kind(), ErrorKind::WouldBlock);
+    }
+    assert!(text == format!("b\n{long}\nc\n").as_bytes());
 }

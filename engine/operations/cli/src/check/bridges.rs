@@ -9,7 +9,7 @@ use eventstream_config::{Config, LogFormat, load_users};
 use eventstream_server::publish::own_address;
 
 use super::feeds::Feed;
-use super::fields;
+use super::{decoding, fields};
 
 /// Returns the request that checks the bridges and routers in the engine's file, or `None` if it has none.
 pub fn request(config: &Config, path: Option<&Path>) -> Result<Option<Request>, String> {
@@ -31,6 +31,14 @@ pub fn request(config: &Config, path: Option<&Path>) -> Result<Option<Request>, 
     Ok(Some(Request { path: path.to_owned(), text: Some(text.to_owned()), engine, ..Request::default() }))
 }
 
+/// Returns the user who will run the bridges, if the file names one or belongs to the packages' services.
+pub fn writing_user(config: &Config, request: &Request) -> Option<String> {
+    let is_packaged = ["/etc/eventstream", "/etc/eventstream-gateway"].iter().any(|it| request.path.starts_with(it));
+    let of_service =
+        (is_packaged && Path::new("/run/systemd/system").exists()).then(|| "eventstream-gateway".to_owned());
+    config.process.user.clone().filter(|_| request.text.is_some()).or(of_service)
+}
+
 /// The inner error means that the bridges are invalid, and the outer one that the gateway could not check them.
 pub fn review(
     request: &Request,
@@ -43,6 +51,7 @@ pub fn review(
 pub fn warnings(config: &Config, path: &Path, review: &Review) -> Vec<String> {
     let feeds = Feed::all(config);
     let own = review.bridges.iter().flat_map(|bridge| fields::warnings(config, &feeds, bridge));
+    let own = own.chain(review.bridges.iter().flat_map(|bridge| decoding::warnings(&feeds, bridge)));
     let own = own.chain(review.bridges.iter().filter_map(|bridge| overlap_warning(config, review, bridge)));
     super::distinct(review.warnings.iter().cloned().chain(own).map(|warning| format!("{}: {warning}", path.display())))
 }

@@ -1,6 +1,7 @@
 //! `eventstream check`: describes what a configuration does, and reports likely mistakes.
 
 pub mod bridges;
+mod decoding;
 mod feeds;
 mod fields;
 mod host;
@@ -58,7 +59,8 @@ pub fn examine(
     let separate = gateway.map(|path| Request { path: path.to_owned(), ..Request::default() });
     let (mut outlines, mut warnings) = (Vec::new(), [config.warnings(), retention::warnings(config)].concat());
     for request in bridges::request(config, path)?.into_iter().chain(separate) {
-        let request = Request { may_lack_variables: true, ..request };
+        let writing_user = bridges::writing_user(config, &request);
+        let request = Request { may_lack_variables: true, writing_user, ..request };
         let review = bridges::review(&request, |mut command| command.spawn())??;
         if !review.mistakes.is_empty() {
             return Err(format!("{}: {}", request.path.display(), review.mistakes.join("\n")));
