@@ -61,6 +61,8 @@ pub enum Persistence {
     Log,
     /// The same, but without the engine's compression.
     Uncompressed,
+    /// Syncs every 200 ms, as the recipes do.
+    Recipe,
     /// Syncs after every batch.
     Synced,
 }
@@ -159,6 +161,9 @@ impl Candidate {
         parts.extend((!self.traffic.is_empty()).then(|| format!("`blast {}`", self.traffic)));
         parts.extend(match (self.receiver, self.persistence) {
             (Receiver::Engine(_), Persistence::Log) => Some("event log, synced every 5 ms and compressed".to_owned()),
+            (Receiver::Engine(_), Persistence::Recipe) => {
+                Some("event log, synced every 200 ms as in the recipe, and compressed".to_owned())
+            }
             (Receiver::Engine(_), Persistence::Uncompressed) => Some("event log with `compression: none`".to_owned()),
             (Receiver::Engine(_), Persistence::Synced) => Some("event log with `fsync: always`".to_owned()),
             _ => None,

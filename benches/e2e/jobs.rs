@@ -6,12 +6,16 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
 
-use super::candidate::Candidate;
+use super::candidate::{Candidate, Persistence};
 use super::collector::{Collector, RSYSLOG_TUNED, RSYSLOG_TUNING, Setup, Stored, rsyslog, rsyslog_with};
 use super::decoding::{NFACCTD, SOCKET, nfacctd, peer, with_xdp};
 
-const FILE: Candidate =
-    Candidate { input: "format: datagram, topic: 'syslog/{source}'", recipe: FILES_RECIPE, ..SOCKET };
+const FILE: Candidate = Candidate {
+    input: "format: datagram, topic: 'syslog/{source}'",
+    recipe: FILES_RECIPE,
+    persistence: Persistence::Recipe,
+    ..SOCKET
+};
 const EXTRACT: Candidate = Candidate { input: "decode: syslog, topic: syslog, extract: [{as: key_value}]", ..SOCKET };
 const LOOK_UP: Candidate = Candidate {
     input: "decode: flow, keep: none, lookup: [{key: src_addr, table: networks.csv, prefix: src_}, \
