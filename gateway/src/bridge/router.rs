@@ -34,6 +34,9 @@ impl<'a> Router<'a> {
     }
 
     pub fn add(&mut self, event: Event) {
+        if let [(events, _)] = &mut self.by_lane[..] {
+            return events.push(event);
+        }
         let run = self.run_length.zip(event.offset).map(|(length, offset)| offset / length);
         let lane = run.unwrap_or_else(|| self.hasher.hash_one(&event.topic)) as usize % self.by_lane.len();
         self.by_lane[lane].0.push(event);
@@ -45,7 +48,8 @@ impl<'a> Router<'a> {
         let id_of = |event: &Event| ids.at(event.offset.unwrap_or_default());
         for (lane, (events, times)) in status.lanes.iter().zip(by_lane) {
             while let Some(log) = events.first().map(id_of) {
-                let count = events.iter().take_while(|event| id_of(event) == log).count();
+                let count =
+                    events.iter().take_while(|event| id_of(event).map(Arc::as_ptr) == log.map(Arc::as_ptr)).count();
                 let log = log.ok_or("the engine does not report the identity of its event log: upgrade the engine")?;
                 // Copy the strings, so that the writer threads do not contend on one reference count.
                 let (log, stream) = (Arc::<str>::from(&**log), Arc::<str>::from(stream));

@@ -141,7 +141,9 @@ pub struct Journal {
     lines_max: usize,
     histories: HashMap<String, History>,
     first_batch_at: Option<Instant>,
+    /// The entries for the next [`commit`](Self::commit), and their number of lines.
     buffer: Vec<u8>,
+    buffered_line_count: usize,
 }
 
 fn open_private(path: &Path) -> io::Result<File> {
@@ -175,6 +177,7 @@ impl Journal {
             histories: recover(older_entries.iter().chain(&entries).rev()),
             first_batch_at: None,
             buffer: Vec::new(),
+            buffered_line_count: 0,
         })
     }
 
@@ -193,11 +196,10 @@ impl Journal {
     }
 
     /// Records that `lines` are about to be appended to a file whose size is `start`.
-    pub fn record(&mut self, log: &str, path: &str, start: u64, lines: &[Line]) -> io::Result<()> {
+    pub fn record(&mut self, log: &str, path: &str, start: u64, lines: impl Iterator<Item = Line>) {
         const HEADER_BYTES: usize = 12;
-        let entry = &mut self.buffer;
-        entry.clear();
-        entry.resize(HEADER_BYTES, 0);
+        let (entry_start, entry) = (self.buffer.len(), &mut self.buffer);
+        entry.resize(entry_start + HEADER_BYTES, 0);
         for text in [log, path] {
             entry.extend_from_slice(&(text.len() as u32).to_le_bytes());
             entry.extend_from_slice(text.as_bytes());
@@ -208,12 +210,19 @@ impl Journal {
             entry.extend_from_slice(&offset.to_le_bytes());
             entry.extend_from_slice(&bytes.to_le_bytes());
             entry.extend_from_slice(&hash.to_le_bytes());
+            self.buffered_line_count += 1;
         }
-        let (header, body) = entry.split_at_mut(HEADER_BYTES);
+        let (header, body) = entry[entry_start..].split_at_mut(HEADER_BYTES);
         header[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());
         header[4..].copy_from_slice(&xxh3_64(body).to_le_bytes());
-        self.append(lines.len())
-            .map_err(|error| io::Error::other(format!("its journal {}: {error}", self.paths[1].display())))
+    }
+
+    /// Writes the recorded entries, or else discards them. Their lines may be appended only after it has succeeded.
+    pub fn commit(&mut self) -> io::Result<()> {
+        let line_count = std::mem::take(&mut self.buffered_line_count);
+        let appended = self.append(line_count);
+        self.buffer.clear();
+        appended.map_err(|error| io::Error::other(format!("its journal {}: {error}", self.paths[1].display())))
     }
 
     fn append(&mut self, line_count: usize) -> io::Result<()> {
@@ -225,7 +234,8 @@ impl Journal {
             }
             (self.file, self.bytes, self.line_count) = (open_private(&self.paths[1])?, 0, 0);
         }
-        self.file.write_all_at(&self.buffer, self.bytes)?;
+        // A failed write must leave no complete entries, which a restart would take for the newest.
+        self.file.write_all_at(&self.buffer, self.bytes).inspect_err(|_| _ = self.file.set_len(self.bytes))?;
         self.bytes += self.buffer.len() as u64;
         self.line_count += line_count;
         Ok(())

@@ -40,6 +40,10 @@ static WRITERS: Mutex<BTreeMap<String, Weak<Mutex<Writer>>>> = Mutex::new(BTreeM
 
 /// Number of files at which [`Writer::line_ends`] is cleared.
 const LINE_ENDS_MAX: usize = 200_000;
+/// Number of files that share a write to the journal, which costs as much as the write to a file.
+const OPEN_FILES_MAX: usize = 16;
+/// Initial capacity for a file's lines in a batch, which spares most files a reallocation.
+const USUAL_LINE_COUNT: usize = 16;
 
 /// The reason for each path that could not be written.
 type Errors<'a> = HashMap<&'a str, String>;
@@ -67,9 +71,8 @@ struct Writer {
     journal: Option<Journal>,
     /// The size of each file after its last write, by device and inode. At that size, it ends with a whole line.
     line_ends: HashMap<(u64, u64), u64>,
-    /// The text and the journal's lines of the current write.
+    /// The text for the open files.
     text: Vec<u8>,
-    lines: Vec<Line>,
     possible_duplicate_count: u64,
 }
 
@@ -83,6 +86,16 @@ struct Append<'a> {
     /// The part of the file that has been written.
     written: Option<Range<u64>>,
     error: Option<String>,
+}
+
+struct OpenFile {
+    file: File,
+    /// Its device and inode.
+    id: (u64, u64),
+    /// Its size before the write.
+    start: u64,
+    /// Its part of [`Writer::text`].
+    text: Range<usize>,
 }
 
 impl Files {
@@ -101,7 +114,6 @@ impl Files {
             journal: None,
             line_ends: HashMap::default(),
             text: Vec::new(),
-            lines: Vec::new(),
             possible_duplicate_count: 0,
         };
         // This repairs the files even if the engine is down. The first batch reports any error.
@@ -208,10 +220,7 @@ impl Writer {
         let (log, mut journal) = (&*items[0].log, self.take_journal()?);
         let lines = due_lines(items).filter(|(_, line)| !self.output(line).is_pipe);
         let (mut appends, mut tree) = (group_by_file(lines, journal.history(log)), Tree::new(self.permissions));
-        for append in &mut appends {
-            let appended = self.append(append, log, &mut tree, &mut journal);
-            append.error = appended.err().map(|error| format!("cannot write {}: {error}", append.path));
-        }
+        appends.chunks_mut(OPEN_FILES_MAX).for_each(|group| self.append(group, log, &mut tree, &mut journal));
         if let Err(error) = tree.sync() {
             for append in appends.iter_mut().filter(|append| append.error.is_none()) {
                 append.error = Some(format!("cannot sync {}: {error}", append.path));
@@ -228,35 +237,63 @@ impl Writer {
         Ok(())
     }
 
-    fn append(&mut self, append: &mut Append<'_>, log: &str, tree: &mut Tree, journal: &mut Journal) -> io::Result<()> {
-        let Self { outputs, line_ends, text, lines, .. } = self;
-        let output = &outputs[append.rule_index];
-        let (file, metadata) = tree.open(append.path, output.root_depth)?;
-        if !append.lines.is_empty() {
-            let (id, start, mut last) = ((metadata.dev(), metadata.ino()), metadata.len(), *b"\n");
-            // Another program, or a power failure, may have left the last line incomplete.
-            if start > 0 && line_ends.get(&id) != Some(&start) {
-                file.read_at(&mut last, start - 1)?;
+    /// Appends to some files, after one write to the journal for all of them.
+    fn append(&mut self, group: &mut [Append<'_>], log: &str, tree: &mut Tree, journal: &mut Journal) {
+        let mut files = Vec::with_capacity(group.len());
+        self.text.clear();
+        for append in &mut *group {
+            match self.prepare(append, &files, tree) {
+                Ok(file) => {
+                    if !append.lines.is_empty() {
+                        journal.record(
+                            log,
+                            append.path,
+                            file.start,
+                            append.journal_lines(&self.text[file.text.clone()]),
+                        );
+                    }
+                    files.push(file);
+                }
+                Err(error) => append.fail(&error),
             }
-            text.clear();
-            text.extend_from_slice(match (start, last) {
-                (0, _) => &output.header,
-                (_, [b'\n']) => &[],
-                _ => b"\n",
-            });
-            lines.clear();
-            lines.extend((!text.is_empty()).then(|| Line::new(None, text)));
-            // Copying all lines before hashing any lets their cache misses overlap.
-            append.lines.iter().for_each(|(_, line)| text.extend_from_slice(line));
-            lines.extend(append.lines.iter().map(|(position, line)| Line::new(Some(*position), line)));
-            journal.record(log, append.path, start, lines)?;
-            append.write(&file, start, text)?;
-            if line_ends.len() >= LINE_ENDS_MAX {
-                line_ends.clear();
-            }
-            line_ends.insert(id, start + text.len() as u64);
         }
-        tree.sync_later(file, metadata.dev())
+        let opened = group.iter_mut().filter(|append| append.error.is_none());
+        if let Err(error) = journal.commit() {
+            return opened.for_each(|append| append.fail(&error));
+        }
+        for (append, OpenFile { file, id, start, text }) in opened.zip(files) {
+            let written = append.write(&file, start, &self.text[text.clone()]);
+            match written.and_then(|()| tree.sync_later(file, id.0)) {
+                Ok(()) => self.line_ends.extend((!text.is_empty()).then_some((id, start + text.len() as u64))),
+                Err(error) => append.fail(&error),
+            }
+        }
+        if self.line_ends.len() >= LINE_ENDS_MAX {
+            self.line_ends.clear();
+        }
+    }
+
+    /// Opens a file, and adds its lines to `text`. It will be written after the `earlier` ones.
+    fn prepare(&mut self, append: &Append<'_>, earlier: &[OpenFile], tree: &mut Tree) -> io::Result<OpenFile> {
+        let (output, text_start) = (&self.outputs[append.rule_index], self.text.len());
+        let (file, metadata) = tree.open(append.path, output.root_depth)?;
+        let (id, mut start, mut last) = ((metadata.dev(), metadata.ino()), metadata.len(), *b"\n");
+        if let Some(same) = earlier.iter().rfind(|other| other.id == id && !other.text.is_empty()) {
+            // Links can give a file several paths.
+            start = same.start + same.text.len() as u64;
+        } else if start > 0 && self.line_ends.get(&id) != Some(&start) {
+            // Another program, or a power failure, may have left the last line incomplete.
+            file.read_at(&mut last, start - 1)?;
+        }
+        self.text.extend_from_slice(match (start, last) {
+            _ if append.lines.is_empty() => &[],
+            (0, _) => &output.header,
+            (_, [b'\n']) => &[],
+            _ => b"\n",
+        });
+        // Copying all lines before hashing any lets their cache misses overlap.
+        append.lines.iter().for_each(|(_, line)| self.text.extend_from_slice(line));
+        Ok(OpenFile { file, id, start, text: text_start..self.text.len() })
     }
 }
 
@@ -272,11 +309,12 @@ fn due_lines(items: &[Arc<Item>]) -> impl Iterator<Item = (&Item, FileLine<'_>)>
 fn group_by_file<'a>(lines: impl Iterator<Item = (&'a Item, FileLine<'a>)>, history: &History) -> Vec<Append<'a>> {
     // Events with the same route nearly always share its text, whose address is cheaper to compare.
     let (mut appends, mut by_address, mut by_path) = (Vec::new(), HashMap::default(), HashMap::default());
-    for (item, line) in lines {
+    lines.for_each(|(item, line)| {
         let path = line.path;
         let index = *by_address.entry(std::ptr::from_ref(path)).or_insert_with(|| {
             *by_path.entry(path).or_insert_with(|| {
-                appends.push(Append { path, rule_index: line.rule_index.into(), ..Append::default() });
+                let lines = Vec::with_capacity(USUAL_LINE_COUNT);
+                appends.push(Append { path, rule_index: line.rule_index.into(), lines, ..Append::default() });
                 appends.len() - 1
             })
         });
@@ -285,12 +323,23 @@ fn group_by_file<'a>(lines: impl Iterator<Item = (&'a Item, FileLine<'a>)>, hist
             appends[index].lines.push((item.position(), line.text));
             appends[index].possible_duplicate_count += u64::from(history.may_be_written(item));
         }
-    }
+    });
     appends.sort_unstable_by_key(|append| append.path);
     appends
 }
 
 impl Append<'_> {
+    /// Describes `text`, which can have a header or a line break before the events' lines.
+    fn journal_lines(&self, text: &[u8]) -> impl Iterator<Item = Line> {
+        let prefix = &text[..text.len() - self.lines.iter().map(|(_, line)| line.len()).sum::<usize>()];
+        let of_events = self.lines.iter().map(|(position, line)| Line::new(Some(*position), line));
+        (!prefix.is_empty()).then(|| Line::new(None, prefix)).into_iter().chain(of_events)
+    }
+
+    fn fail(&mut self, error: &io::Error) {
+        self.error = Some(format!("cannot write {}: {error}", self.path));
+    }
+
     /// Appends all of `text` to a file whose size is `start`, or nothing.
     fn write(&mut self, mut file: &File, start: u64, text: &[u8]) -> io::Result<()> {
         let mut rest = text;

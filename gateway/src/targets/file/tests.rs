@@ -105,6 +105,16 @@ fn a_line_that_another_program_has_left_open_is_closed() {
 }
 
 #[test]
+fn a_file_with_two_paths_gets_one_header_and_each_line_once() {
+    let fixture = Fixture::new();
+    fs::write(fixture.path("f"), "").and_then(|()| fs::hard_link(fixture.path("f"), fixture.path("g"))).unwrap();
+    for _ in 0..2 {
+        fixture.start("format: csv, columns: [h]").send(&fixture.items(&[(0, "f", "a"), (1, "g", "b")]));
+        assert_eq!(fixture.read("f"), "h\na\nb\n");
+    }
+}
+
+#[test]
 fn links_and_other_obstacles_fail_only_their_own_file() {
     let (fixture, outside) = (Fixture::new(), TempDir::new().unwrap());
     symlink(outside.path(), fixture.path("directory-link")).unwrap();
