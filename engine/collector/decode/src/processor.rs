@@ -8,6 +8,7 @@ mod adder;
 mod extended;
 mod sampler;
 mod sender;
+mod tables;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use eventstream_record::value::{Address, Record};
 use self::adder::Adder;
 use self::sampler::Sampler;
 pub use self::sender::SenderSample;
-use crate::aggregation::{Aggregation, Partial, Table};
+use self::tables::Tables;
+use crate::aggregation::{Partial, Table};
 use crate::counts::{Counter, Counts, Dropped, Undecodable};
 use crate::flow::{Exporters, Flow, FlowDecoder, OriginCache, Sink};
 use crate::frames::{FrameWriter, Target};
@@ -74,7 +76,7 @@ pub struct Processor {
 struct Stages {
     plan: Arc<Plan>,
     counts: Counts,
-    tables: Vec<Partial>,
+    tables: Tables,
     sampler: Sampler,
     shed: Shed,
     origin: OriginCache,
@@ -96,7 +98,7 @@ impl Processor {
         let stages = Stages {
             plan: plan.clone(),
             counts: Counts::default(),
-            tables: plan.aggregations().iter().map(Aggregation::agent_partial).collect(),
+            tables: Tables::new(plan),
             sampler: Sampler::new(if let Keep::OneIn(count) = spec.keep { count.into() } else { 1 }),
             shed: Shed::Nothing,
             origin: OriginCache::default(),
@@ -155,17 +157,14 @@ impl Processor {
                 emit((source.0.to_be_bytes(), port), topic, payload);
             }
         }
+        self.stages.tables.flush();
         true
     }
 
     /// Declares that the payloads that are started during `stall` may have arrived at any time in it. Summaries with
     /// `spread` distribute flows without times evenly over it, and the delay is not taken for a wrong clock.
     pub fn set_stall(&mut self, stall: Range<i64>) {
-        for table in &mut self.stages.tables {
-            if let Table::Held(tables) = &mut table.0 {
-                tables.stall = stall.start..stall.end;
-            }
-        }
+        self.stages.tables.batch.iter_mut().for_each(|batch| batch.stall = stall.clone());
         if let State::Flow(decoder) = &mut self.state {
             decoder.stall = stall;
         }
@@ -187,7 +186,7 @@ impl Processor {
     /// after the frames are overwritten.
     pub fn fill(&mut self, payload: &[u8], buffer: &mut [u8]) -> (usize, Step) {
         if let State::Flow(_) = self.state {
-            self.stages.tables.iter_mut().for_each(|table| table.set_time(self.now_ns));
+            self.stages.tables.partials.iter_mut().for_each(|table| table.set_time(self.now_ns));
         }
         let mut output = Output { stages: &mut self.stages, target: Target { buffer, used: 0 } };
         while output.stages.frames.flush(&mut output.target) {
@@ -204,6 +203,7 @@ impl Processor {
             };
             if result != Ok(false) {
                 self.outcome = Some(result.err());
+                output.stages.tables.flush();
                 output.stages.counts.count_datagram(result.err());
             }
         }
@@ -227,23 +227,25 @@ impl Processor {
         self.stages.frames.take_pending()
     }
 
-    /// Exchanges this agent's table for `partial`, which must be empty and come from [`Aggregation::partial`]. Returns
-    /// `false` and does nothing if it belongs to another plan.
+    /// Exchanges this agent's table for `partial`, which must be empty and come from [`crate::Aggregation::partial`].
+    /// Returns `false` and does nothing if it belongs to another plan.
     #[must_use]
     pub fn swap(&mut self, partial: &mut Partial) -> bool {
-        let table = self.stages.tables.iter_mut().find(|table| table.is_like(partial));
+        self.stages.tables.flush();
+        let table = self.stages.tables.partials.iter_mut().find(|table| table.is_like(partial));
         table.map(|table| table.exchange(partial)).is_some()
     }
 
     /// Returns the sender that holds the most of the statsd table whose limit has caused a drop.
     pub fn largest_sender(&self, reason: Dropped) -> Option<Address> {
-        let Some(Partial(Table::Series(table))) = self.stages.tables.last() else { return None };
+        let Some(Partial(Table::Series(table))) = self.stages.tables.partials.last() else { return None };
         table.largest_sender(reason)
     }
 
     /// Returns this agent's tables in the order of [`Plan::aggregations`], at a reload or shutdown.
-    pub fn into_partials(self) -> Vec<Partial> {
-        self.stages.tables
+    pub fn into_partials(mut self) -> Vec<Partial> {
+        self.stages.tables.flush();
+        self.stages.tables.partials
     }
 
     /// Returns the counts since the previous call.
@@ -254,11 +256,11 @@ impl Processor {
 
 /// Applies the input's filter, and adds a matching record to the summaries.
 #[inline(always)]
-fn filter_and_summarize(plan: &Plan, tables: &mut [Partial], counts: &mut Counts, record: &impl Record) -> bool {
+fn filter_and_summarize(plan: &Plan, tables: &mut Tables, counts: &mut Counts, record: &impl Record) -> bool {
     if !passes_filter(plan, counts, record) {
         return false;
     }
-    summarize(tables, record);
+    tables.add(record);
     true
 }
 
@@ -271,22 +273,11 @@ fn passes_filter(plan: &Plan, counts: &mut Counts, record: &impl Record) -> bool
     true
 }
 
-#[inline(always)]
-fn summarize(tables: &mut [Partial], record: &impl Record) {
-    for table in tables {
-        match &mut table.0 {
-            Table::Summary(table) => table.add(record),
-            Table::Held(tables) => tables.add(record),
-            Table::Series(_) => {}
-        }
-    }
-}
-
 /// Returns whether a record is to be rendered. Otherwise it counts the outcome.
 #[inline(always)]
 fn admit(
     plan: &Plan,
-    tables: &mut [Partial],
+    tables: &mut Tables,
     (sampler, shed): (&mut Sampler, Shed),
     counts: &mut Counts,
     record: &impl Record,
@@ -314,7 +305,7 @@ impl Stages {
     fn statsd(&mut self, datagram: &[u8], source: Address, now_ns: i64) -> Result<bool, Undecodable> {
         let Self { plan, tables, counts, shed, adder, .. } = self;
         let mut result = Ok(true);
-        let has_summaries = !matches!(tables[..], [Partial(Table::Series(_))]);
+        let has_summaries = !matches!(tables.partials[..], [Partial(Table::Series(_))]);
         let reads_values = has_summaries || plan.filter.is_some() || adder.is_some();
         statsd::parse(datagram, source, &plan.schema, |metric| {
             counts.count(Counter::Decoded);
@@ -325,7 +316,7 @@ impl Stages {
             let outcome = match metric {
                 Ok(metric) if *shed == Shed::Records && !metric.is_gauge() => Err(Dropped::Overload),
                 Ok(metric) if reads_values && !metric.with_sorted_name(passes) => return,
-                Ok(metric) => match tables.last_mut() {
+                Ok(metric) => match tables.partials.last_mut() {
                     Some(Partial(Table::Series(table))) => table.add(metric, now_ns),
                     _ => Ok(()),
                 },

@@ -128,7 +128,7 @@ impl AddedFields {
     /// `text_bytes_end`.
     #[inline(never)]
     pub(crate) fn append(&self, row: &mut RowBuilder, text_bytes_end: usize) {
-        for (name, value) in &self.declared {
+        for (name, value) in self.declared.iter().filter(|(_, value)| !matches!(value, Stored::Scalar(Value::Absent))) {
             row.push_named(name, value.value(&self.declared_text));
         }
         for (name, stored) in self.names.iter() {
@@ -147,16 +147,23 @@ pub(crate) struct Extended<'a, R> {
     added: &'a AddedFields,
 }
 
+impl<R: Record> Extended<'_, R> {
+    #[inline(never)]
+    fn extracted(&self, field: FieldId, name: &[u8]) -> Value<'_> {
+        match self.added.names.get(name) {
+            Value::Absent if self.added.is_json => self.base.get(field),
+            value => value,
+        }
+    }
+}
+
 impl<R: Record> Record for Extended<'_, R> {
-    #[inline]
+    #[inline(always)]
     fn get(&self, field: FieldId) -> Value<'_> {
         match &self.added.origins[field] {
             Origin::Decoder => self.base.get(field),
             Origin::Declared(index) => self.added.declared[*index].1.value(&self.added.declared_text),
-            Origin::Extracted(name) => match self.added.names.get(name) {
-                Value::Absent if self.added.is_json => self.base.get(field),
-                value => value,
-            },
+            Origin::Extracted(name) => self.extracted(field, name),
         }
     }
 
@@ -171,7 +178,7 @@ impl<R: Record> Record for Extended<'_, R> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn measure(&self, field: FieldId) -> Value<'_> {
         match self.added.origins[field] {
             Origin::Decoder => self.base.measure(field),

@@ -224,6 +224,19 @@ fields! { flow;
     }
 }
 
+/// The slots of the numbers that summaries and lookups read most, and that need no conversion.
+static PLAIN_SLOTS: [Option<Slot>; FIELDS.len()] = {
+    let mut slots = [None; FIELDS.len()];
+    slots[Id::protocol as usize] = Some(Slot::Protocol);
+    slots[Id::in_if as usize] = Some(Slot::InIf);
+    slots[Id::out_if as usize] = Some(Slot::OutIf);
+    slots[Id::src_as as usize] = Some(Slot::SrcAs);
+    slots[Id::dst_as as usize] = Some(Slot::DstAs);
+    slots[Id::reverse_bytes as usize] = Some(Slot::ReverseBytes);
+    slots[Id::reverse_packets as usize] = Some(Slot::ReversePackets);
+    slots
+};
+
 impl Record for Flow<'_> {
     #[inline(always)]
     fn origin(&self) -> (u32, u16) {
@@ -241,7 +254,11 @@ impl Record for Flow<'_> {
         match field {
             _ if field == Id::src_addr as usize => self.address(self.by_family(Slot::Src4, Slot::Src6)).value(),
             _ if field == Id::dst_addr as usize => self.address(self.by_family(Slot::Dst4, Slot::Dst6)).value(),
-            _ => self.field(field),
+            _ if field == Id::exporter as usize => Value::Address(self.exporter()),
+            _ => match PLAIN_SLOTS.get(field) {
+                Some(&Some(slot)) => self.number(slot),
+                _ => self.field(field),
+            },
         }
     }
 
@@ -311,7 +328,7 @@ impl Flow<'_> {
             None if field == Id::reverse_bytes as usize => Some(2),
             None => (field == Id::reverse_packets as usize).then_some(3),
         };
-        match (self.field(field), counter) {
+        match (self.get(field), counter) {
             (Value::Unsigned(sent), Some(counter)) => amount(Some(sent), self.delta(counter), self.rate),
             (value, _) => value,
         }

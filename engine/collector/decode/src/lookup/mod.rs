@@ -49,7 +49,7 @@ impl Searcher {
         counts: &mut Counts,
     ) {
         for &index in lookups.due(phase) {
-            let (Lookup { key, outputs }, record) = (&lookups.all[index], fields.on(base));
+            let (Lookup { key, outputs, has_fallbacks }, record) = (&lookups.all[index], fields.on(base));
             let first = record.get(key[0]);
             let has_key = !first.is_absent();
             let is_hit = match &mut self.sources[index] {
@@ -57,8 +57,10 @@ impl Searcher {
                     reader.refresh();
                     let part = |part: usize| if part == 0 { first } else { record.get(key[part]) };
                     let mut row = reader.table.find(key.len(), part, &mut self.key);
-                    for output in outputs {
-                        output.set(row.as_mut().map_or(Value::Absent, table::TableRow::take), base, fields);
+                    if row.is_some() || *has_fallbacks {
+                        for output in outputs {
+                            output.set(row.as_mut().map_or(Value::Absent, table::TableRow::take), base, fields);
+                        }
                     }
                     row.is_some()
                 }

@@ -28,6 +28,8 @@ pub(crate) struct Lookups {
 pub(super) struct Lookup {
     pub(super) key: Vec<FieldId>,
     pub(super) outputs: Vec<Output>,
+    /// Whether a miss sets any field, to a default or with `fill`.
+    pub(super) has_fallbacks: bool,
 }
 
 #[derive(Debug)]
@@ -83,7 +85,8 @@ impl Lookups {
             outputs.push(self.output(spec, field, decoder, schema)?);
         }
         schema.lookup_keys.extend(outputs.iter().flat_map(|output| key.iter().map(|&part| (output.field, part))));
-        self.all.push(Lookup { key, outputs });
+        let has_fallbacks = spec.fills || spec.fields.iter().flatten().any(|field| field.default.is_some());
+        self.all.push(Lookup { key, outputs, has_fallbacks });
         Ok(())
     }
 
@@ -140,7 +143,7 @@ impl Lookups {
     pub(crate) fn schedule(&mut self, schema: &mut Schema) {
         // The fields that later lookups write. A lookup must read its key before one of them fills it.
         let mut written = Vec::new();
-        for (index, Lookup { key, outputs }) in self.all.iter().enumerate().rev() {
+        for (index, Lookup { key, outputs, .. }) in self.all.iter().enumerate().rev() {
             let fills = written.iter().filter(|(field, _)| key.contains(field)).map(|&(_, phase)| phase);
             let uses = outputs.iter().map(|output| schema.first_use(output.field));
             let phase = uses.chain(fills).min().unwrap_or(Phase::Render);

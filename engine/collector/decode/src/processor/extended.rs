@@ -6,9 +6,8 @@ use eventstream_record::schema::Phase;
 use eventstream_record::value::Record;
 
 use super::adder::Adder;
-use super::{Sampler, Shed, Stages, count_rendered, is_kept, passes_filter, summarize, write_or_shorten};
+use super::{Sampler, Shed, Stages, Tables, count_rendered, is_kept, passes_filter, write_or_shorten};
 
-use crate::aggregation::Partial;
 use crate::counts::{Counter, Counts, Dropped};
 use crate::flow::{Flow, OriginCache};
 use crate::frames::{FrameWriter, Target};
@@ -20,7 +19,7 @@ const TEXT_BYTES_ENDS: [usize; 3] = [usize::MAX, 256, 0];
 pub(super) struct Steps<'a> {
     pub(super) plan: &'a Plan,
     pub(super) counts: &'a mut Counts,
-    tables: &'a mut [Partial],
+    tables: &'a mut Tables,
     pub(super) sampler: &'a mut Sampler,
     shed: Shed,
     frames: &'a mut FrameWriter,
@@ -40,7 +39,7 @@ impl Stages {
 #[inline(never)]
 pub(super) fn filter_and_summarize(
     plan: &Plan,
-    tables: &mut [Partial],
+    tables: &mut Tables,
     counts: &mut Counts,
     adder: &mut Adder,
     (base, object): (&impl Record, &[u8]),
@@ -51,7 +50,7 @@ pub(super) fn filter_and_summarize(
         return false;
     }
     prepare(plan, Phase::Summaries, counts, adder, (base, object));
-    summarize(tables, &adder.fields.on(base));
+    tables.add(&adder.fields.on(base));
     true
 }
 

@@ -148,6 +148,9 @@ impl Table {
     ) -> Option<TableRow<'_>> {
         let mut found = 0;
         if count > 1 || self.network_part.is_none() {
+            if self.exact.is_empty() {
+                return None;
+            }
             key.clear();
             let mut exact = (0..count).filter(|index| Some(*index) != self.network_part);
             exact.try_for_each(|index| encode_key(part(index), key))?;

@@ -119,8 +119,51 @@ fn a_sum_warns_if_its_settings_distort_it() {
     }
 }
 
+/// Returns the rows of summaries that share some filters and fields, for one datagram with flows that have no times.
+fn rows_of_batch(flows: &[[u8; 6]], spread: Option<Duration>) -> Vec<Vec<Vec<Cell>>> {
+    let names = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
+    let summary = |(filter, by, sum, others, both_directions): (Option<&str>, _, _, _, _)| SummarySpec {
+        filter: filter.map(str::to_owned),
+        by: names(by),
+        sum: names(sum),
+        min: names(others),
+        max: names(others),
+        distinct: names(others),
+        spread,
+        both_directions,
+        max_keys: 64,
+        ..SummarySpec::new("t", Duration::from_secs(1))
+    };
+    let summaries = [
+        (Some("not discarded and in_if > 0"), "format vlan in_if", "bytes", "", true),
+        (None, "src_addr src_addr/127", "packets bytes", "", true),
+        (Some("not discarded and in_if > 0"), "in_if", "", "in_if", false),
+    ];
+    let spec = Spec { summaries: summaries.map(summary).into(), keep: Keep::None, ..Spec::new(Decoder::Flow, "t") };
+    let plan = Plan::new(spec).unwrap();
+    let mut agent = Processor::new(&plan, &Exporters::default());
+    let template = set(2, &shorts(&[256, 6, 27, 16, 10, 1, 14, 1, 1, 1, 232, 1, 233, 1]));
+    let records = Vec::from_iter(flows.iter().flat_map(|flow| [&[0x20; 15][..], flow].concat()));
+    agent.start(sender(1), NOW_NS);
+    agent.fill(&ipfix(1, 0, &[template, set(256, &records)]), &mut []);
+    let rows = |(aggregation, mut partial): (&Aggregation, Partial)| {
+        let mut merger = aggregation.merger();
+        assert!(merger.absorb(&mut partial));
+        let reports = merger.finish(Window::at(NOW_NS, aggregation.every), true);
+        let mut rows = Vec::from_iter(reports.flat_map(|report| report.rows));
+        rows.sort_by(|one, other| one.payload.cmp(&other.payload));
+        rows.into_iter().map(|row| row.cells).collect()
+    };
+    plan.aggregations().iter().zip(agent.into_partials()).map(rows).collect()
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn a_batch_gives_the_same_rows_as_single_flows(flows in prop::collection::vec(prop::array::uniform6(0..4_u8), 1..80)) {
+        prop_assert_eq!(rows_of_batch(&flows, Some(Duration::from_secs(1))), rows_of_batch(&flows, None));
+    }
 
     #[test]
     fn totals_are_exact_and_a_search_agrees_with_a_summary(

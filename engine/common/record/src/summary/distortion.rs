@@ -71,7 +71,7 @@ impl Distortion {
     }
 
     pub(crate) fn examine(&self, flow: &impl Record) {
-        let period = self.times.as_ref().map_or(0..0, |times| times.of(flow, i64::MIN));
+        let period = self.times.as_ref().map_or(0..0, |times| times.read(flow).range(i64::MIN));
         if period.end.abs_diff(period.start) > self.interval_ns && has_traffic(flow, [self.summed]) {
             self.warnings.set(self.summed, Flag::LongFlow);
         }

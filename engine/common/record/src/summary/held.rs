@@ -8,30 +8,23 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::cells::ProjectedFlow;
 use super::distortion::Sample;
 use super::spread::Spread;
 use super::{Summary, SummaryMerger, SummaryTable};
 use crate::rows::{Report, Window};
 use crate::value::Record;
 
-/// 2^64 divided by the golden ratio. Its multiples cover a range evenly, however many there are.
-const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
-
 pub struct HeldTables {
     pub summary: Arc<Summary>,
     /// Arrival time of the current datagram.
     pub now_ns: i64,
-    /// The last stall, including the time to catch up.
-    pub stall: Range<i64>,
-    /// The position in `stall` of the last flow without times, as a fraction of 2^64.
-    stall_position: u64,
     /// The end of the last closed window.
-    closed_ns: i64,
+    pub(super) closed_ns: i64,
     /// Sorted by time.
     open: Vec<(Window, SummaryTable)>,
     /// A stack, so that the reserve stays untouched.
     free: Vec<SummaryTable>,
-    encoded: Vec<u64>,
     sample: Sample,
 }
 
@@ -49,8 +42,7 @@ impl HeldTables {
     /// Creates a container for exchanges, which has no tables of its own.
     pub fn new(summary: Arc<Summary>) -> Self {
         let (open, free) = (Vec::with_capacity(summary.table_count()), Vec::with_capacity(summary.table_count()));
-        let (encoded, sample) = (vec![0; summary.record_words()], Sample::default());
-        Self { now_ns: 0, stall: 0..0, stall_position: 0, closed_ns: i64::MIN, open, free, encoded, sample, summary }
+        Self { now_ns: 0, closed_ns: i64::MIN, open, free, sample: Sample::default(), summary }
     }
 
     /// Allocates an agent's tables.
@@ -58,43 +50,43 @@ impl HeldTables {
         self.free.resize_with(self.summary.table_count(), || SummaryTable::new(self.summary.clone()));
     }
 
-    #[inline(never)]
-    pub fn add(&mut self, record: &impl Record) {
-        let Self { summary, open, free, encoded, .. } = self;
-        let Some(spread) = &summary.spread else { return };
-        self.sample.offer(summary, record);
-        let mut moved_ns = None;
-        if self.stall.contains(&self.now_ns) && spread.lacks_times(record, self.now_ns) {
-            // Each flow goes to one window, because dividing it would slow down an agent that is already behind.
-            let start_ns = self.stall.start.max(self.closed_ns).min(self.now_ns);
-            self.stall_position = self.stall_position.wrapping_add(GOLDEN_STEP);
-            let offset_ns = (u128::from(self.stall.end.abs_diff(start_ns)) * u128::from(self.stall_position)) >> 64;
-            moved_ns = Some(start_ns.saturating_add_unsigned(offset_ns as u64).max(self.closed_ns).min(i64::MAX - 1));
-        }
-        let mut divide = |encoded: &[u64]| {
-            let period = match moved_ns {
-                Some(time_ns) => time_ns..time_ns + 1,
-                None => spread.period(record, self.now_ns, self.closed_ns),
-            };
-            for (window, share) in spread.shares(period) {
-                let mut index = open.partition_point(|(known, _)| known.end_ns <= window.start_ns);
-                if open.get(index).is_none_or(|(known, _)| known.start_ns > window.start_ns) {
-                    if let Some(table) = free.pop() {
-                        open.insert(index, (window, table));
-                    } else {
-                        index = index.saturating_sub(1);
-                        widen(&mut open[index].0, window);
-                    }
-                }
-                open[index].1.add_share(encoded, share);
+    /// Checks a sample of the flows for a distortion.
+    #[inline(always)]
+    pub fn examine(&mut self, flow: &impl Record) {
+        self.sample.offer(&self.summary, flow);
+    }
+
+    #[inline]
+    pub(super) fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
+        self.open.last().into_iter().for_each(|(_, table)| table.prefetch(hashes.clone()));
+    }
+
+    /// Adds a flow that counts during `period`. Its `key` comes with its hash.
+    #[inline(always)]
+    pub(super) fn add(&mut self, key: (u64, &[u64]), flow: ProjectedFlow<'_>, period: &Range<i64>) {
+        match self.open.last_mut() {
+            Some((newest, table)) if newest.start_ns <= period.start && period.end <= newest.end_ns => {
+                table.add_flow(key, flow)
             }
-        };
-        if summary.encode(record, encoded) {
-            divide(encoded);
+            _ => self.divide(key, flow, period.clone()),
         }
-        let reversed = summary.reversal.as_ref().and_then(|reversal| reversal.of(record));
-        if reversed.is_some_and(|reversed| summary.encode(&reversed, encoded)) {
-            divide(encoded);
+    }
+
+    #[inline(never)]
+    fn divide(&mut self, key: (u64, &[u64]), flow: ProjectedFlow<'_>, period: Range<i64>) {
+        let Self { summary, open, free, .. } = self;
+        let Some(spread) = &summary.spread else { return };
+        for (window, share) in spread.shares(period) {
+            let mut index = open.partition_point(|(known, _)| known.end_ns <= window.start_ns);
+            if open.get(index).is_none_or(|(known, _)| known.start_ns > window.start_ns) {
+                if let Some(table) = free.pop() {
+                    open.insert(index, (window, table));
+                } else {
+                    index = index.saturating_sub(1);
+                    widen(&mut open[index].0, window);
+                }
+            }
+            open[index].1.add_share(key, flow, share);
         }
     }
 

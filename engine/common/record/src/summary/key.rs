@@ -10,6 +10,7 @@ use crate::words::mix;
 pub(super) const TEXT_BYTES_MAX: usize = 255;
 
 /// Returns the number of words that hold the types of `count` values.
+#[inline(always)]
 pub(super) fn type_words(count: usize) -> usize {
     count.div_ceil(16).max(1)
 }

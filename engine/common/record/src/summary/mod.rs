@@ -5,6 +5,8 @@
 
 mod aggregator;
 mod alerts;
+mod batch;
+mod cells;
 mod distinct;
 mod distortion;
 mod groups;
@@ -25,6 +27,7 @@ use std::cmp::Ordering;
 pub(crate) use self::aggregator::Aggregator;
 pub use self::alerts::ALERT_DECLARED;
 use self::alerts::Alerts;
+pub use self::batch::FlowBatch;
 pub(crate) use self::distortion::Distortion;
 pub use self::held::{HeldMerger, HeldTables};
 pub(crate) use self::listed::Listed;
@@ -58,6 +61,7 @@ const DISTINCT_BYTES: usize = 32 << 20;
 #[derive(Debug)]
 pub struct Summary {
     filter: Option<Filter>,
+    filter_text: Option<String>,
     pub(crate) by: Vec<FieldId>,
     /// For each field in `by` that is a network, the field with its address and the prefix lengths.
     networks: Vec<Option<prefix::Network>>,
@@ -146,6 +150,7 @@ impl Summary {
         used.extend(extremes.iter().map(|(field, _)| *field).chain(filter.iter().flat_map(Filter::fields)));
         let summary = Self {
             filter,
+            filter_text: spec.filter.clone(),
             tag_list: by.iter().position(|&field| schema.is_tag_list(field)),
             spread: spec.spread.map(|length| Spread::new(length, spec.every, schema)).transpose()?,
             reversal: spec.both_directions.then(|| Reversal::new(schema, &used)).transpose()?,
@@ -208,15 +213,23 @@ impl Summary {
     fn combine(&self, target: &mut [u64], source: &[u64]) {
         target[0] += source[0];
         let mut pairs = target[1..].as_chunks_mut().0.iter_mut().zip(source[1..].as_chunks::<2>().0);
-        for (sum, [whole, rest]) in pairs.by_ref().take(self.sums.len()) {
-            add(sum, Value::Unsigned(*whole));
-            if *rest != 0 {
-                add(sum, Value::Float(f64::from_bits(*rest)));
-            }
+        for (sum, other) in pairs.by_ref().take(self.sums.len()) {
+            add_sum(sum, *other);
         }
         for ((extreme, other), (_, order)) in pairs.zip(&self.extremes) {
             improve(extreme, extreme_value(other), *order);
         }
+    }
+}
+
+#[inline(always)]
+fn add_sum(sum: &mut [u64; 2], [whole, rest]: [u64; 2]) {
+    match sum[0].checked_add(whole) {
+        Some(total) => sum[0] = total,
+        None => add(sum, Value::Unsigned(whole)),
+    }
+    if rest != 0 {
+        add(sum, Value::Float(f64::from_bits(rest)));
     }
 }
 

@@ -7,7 +7,7 @@ use crate::value::{Address, FieldId, Value};
 pub(super) type Network = (FieldId, Prefix);
 
 /// The prefix lengths for both address families.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Prefix {
     v4_bits: u32,
     v6_bits: u32,

@@ -87,6 +87,7 @@ impl Reversal {
     }
 
     /// Returns the reverse direction, if it had traffic.
+    #[inline]
     pub(super) fn of<'a, R: Record>(&'a self, record: &'a R) -> Option<impl Record> {
         has_traffic(record, self.counters.into_iter().flatten()).then_some(self.apply(record))
     }

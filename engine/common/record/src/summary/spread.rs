@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::error::SpecError;
 use crate::rows::Window;
 use crate::schema::{Schema, Warnings};
-use crate::value::{FieldId, Flag, Record, Value};
+use crate::value::{FieldId, Flag, Record};
 
 /// Maximum ratio of `spread` to `every`, which bounds the work per flow.
 const WINDOWS_MAX: u32 = 3600;
@@ -18,7 +18,7 @@ const WINDOWS_MAX: u32 = 3600;
 pub(crate) struct Spread {
     pub(super) every: Duration,
     pub(super) length_ns: i64,
-    times: FlowTimes,
+    pub(super) times: FlowTimes,
     warnings: Arc<Warnings>,
 }
 
@@ -41,12 +41,30 @@ impl FlowTimes {
         [self.start, self.end].into_iter().chain(self.delta_start)
     }
 
-    /// Returns the time that a record reports on. Without an end, it lasts until `now_ns`.
-    #[inline]
-    pub(super) fn of(&self, record: &impl Record, now_ns: i64) -> Range<i64> {
+    #[inline(always)]
+    pub(super) fn read(&self, record: &impl Record) -> SentTimes {
         let time = |field| record.get(field).as_time();
-        let end_ns = time(self.end).unwrap_or(now_ns);
-        self.delta_start.and_then(time).or_else(|| time(self.start)).unwrap_or(end_ns).min(end_ns)..end_ns
+        SentTimes { start_ns: self.delta_start.and_then(time).or_else(|| time(self.start)), end_ns: time(self.end) }
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct SentTimes {
+    start_ns: Option<i64>,
+    end_ns: Option<i64>,
+}
+
+impl SentTimes {
+    /// Returns the time that a record reports on. Without an end, it lasts until `now_ns`.
+    #[inline(always)]
+    pub(super) fn range(self, now_ns: i64) -> Range<i64> {
+        let end_ns = self.end_ns.unwrap_or(now_ns);
+        self.start_ns.unwrap_or(end_ns).min(end_ns)..end_ns
+    }
+
+    /// Returns whether there is no time other than the millisecond of the arrival, which sFlow samples are given.
+    pub(super) fn are_missing(self, now_ns: i64) -> bool {
+        [self.start_ns, self.end_ns].into_iter().flatten().all(|time_ns| time_ns == now_ns - now_ns % 1_000_000)
     }
 }
 
@@ -67,7 +85,11 @@ impl Share {
 
     /// Returns this share of a sum.
     pub(super) fn of(self, [whole, rest]: [u64; 2]) -> [u64; 2] {
-        let before = |time: u64| (u128::from(whole) * u128::from(time) / u128::from(self.total)) as u64;
+        let before = |time: u64| match time {
+            0 => 0,
+            _ if time == self.total => whole,
+            _ => (u128::from(whole) * u128::from(time) / u128::from(self.total)) as u64,
+        };
         let fraction = (self.until - self.from) as f64 / self.total as f64;
         [before(self.until) - before(self.from), (f64::from_bits(rest) * fraction).to_bits()]
     }
@@ -97,18 +119,17 @@ impl Spread {
         (self.length_ns as u128).div_ceil(self.every.as_nanos()) as usize + 1
     }
 
-    /// Returns whether a record has no time other than the millisecond of its arrival, which sFlow samples are given.
-    pub(super) fn lacks_times(&self, record: &impl Record, now_ns: i64) -> bool {
-        let arrival_ns = now_ns - now_ns % 1_000_000;
-        !self.fields().any(|field| matches!(record.get(field), Value::Time(time_ns) if time_ns != arrival_ns))
-    }
-
     /// Returns the time in which a record counts. It is not empty, and is neither before `closed_ns` nor after the
     /// arrival at `now_ns`. A flow outside of these limits is moved, because shortening it would raise its rate.
     pub(crate) fn period(&self, record: &impl Record, now_ns: i64, closed_ns: i64) -> Range<i64> {
+        self.place(self.times.read(record), now_ns, closed_ns)
+    }
+
+    #[inline(always)]
+    pub(super) fn place(&self, times: SentTimes, now_ns: i64, closed_ns: i64) -> Range<i64> {
         // The agent's clock can be slightly behind that of the thread that closes windows.
         let now_ns = now_ns.max(closed_ns).min(i64::MAX - 1);
-        let Range { start: start_ns, end: end_ns } = self.times.of(record, now_ns);
+        let Range { start: start_ns, end: end_ns } = times.range(now_ns);
         if start_ns.abs_diff(now_ns) > self.length_ns as u64 {
             self.warnings.set(self.times.start, Flag::BeyondSpread);
         }

@@ -13,14 +13,16 @@
 //! A record adds at most its weight to the rows' excess over the threshold, and a rise by `d` takes `d` from at least
 //! half of the rows. The bound is linear in the weight, so it also holds for merged tables.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
+use super::cells::ProjectedFlow;
 use super::distortion::Sample;
 use super::spread::Share;
 use super::{Summary, add, distinct, improve, key};
 use crate::prefetch::{PREFETCH_DISTANCE, prefetch};
 use crate::time;
-use crate::value::{Flag, Record, Value};
+use crate::value::{FieldId, Flag, Record, Value};
 
 /// A row starts with the link to the next row in its bucket, its key's length and its ceiling. Its measures and its key
 /// follow.
@@ -34,6 +36,8 @@ const OTHER: usize = 0;
 /// ceiling. The hashes for its distinct counts follow.
 const BUCKET: usize = NEXT;
 const QUEUE_RECORDS: usize = 64;
+/// Number of keys up to which the rows and buckets in use fit into a second-level cache.
+const CACHED_KEYS_MAX: usize = 512;
 
 pub struct SummaryTable {
     pub summary: Arc<Summary>,
@@ -77,7 +81,7 @@ impl Summary {
     }
 
     /// Writes a record in the layout of the queue, with its hash in place of the bucket. Returns `false` if the filter
-    /// rejects it. Every amount in a summary or a search is taken here.
+    /// rejects it.
     #[inline(always)]
     pub(super) fn encode(&self, record: &impl Record, encoded: &mut [u64]) -> bool {
         if self.filter.as_ref().is_some_and(|filter| !filter.matches(record)) {
@@ -89,26 +93,10 @@ impl Summary {
         let (head, measures) = row.split_at_mut(HEAD_WORDS + 1);
         let (sums, extremes) = measures.as_chunks_mut().0.split_at_mut(self.sums.len());
         for (sum, &field) in sums.iter_mut().zip(&self.sums) {
-            let value = record.measure(field);
-            if !matches!(value, Value::Unsigned(_) | Value::Negative(_) | Value::Float(_) | Value::Absent) {
-                record.flag(field, Flag::NotSummable);
-            }
-            *sum = [0; 2];
-            add(sum, value);
+            *sum = summand_of(record, field);
         }
-        for (extreme, &(field, order)) in extremes.iter_mut().zip(&self.extremes) {
-            let value = match record.measure(field) {
-                Value::Text(text) => time::rfc3339(text).map_or(Value::Text(text), Value::Time),
-                value => value,
-            };
-            match value {
-                Value::Absent => {}
-                Value::Unsigned(_) | Value::Negative(_) | Value::Float(_) => record.flag(field, Flag::NumberExtreme),
-                Value::Time(_) => record.flag(field, Flag::TimeExtreme),
-                _ => record.flag(field, Flag::NotOrdered),
-            }
-            *extreme = [0; 2];
-            improve(extreme, value, order);
+        for (extreme, &(field, _)) in extremes.iter_mut().zip(&self.extremes) {
+            *extreme = extreme_of(record, field);
         }
         for (hash, &field) in hashes.iter_mut().zip(&self.distinct) {
             *hash = distinct::hash(record.get(field), self.distinct_seed);
@@ -159,8 +147,39 @@ impl Summary {
     }
 }
 
+/// Returns a field as a sum. Every amount in a summary or a search is taken here.
 #[inline(always)]
-fn weight(sums: &[[u64; 2]], count: u64) -> f64 {
+pub(super) fn summand_of(record: &impl Record, field: FieldId) -> [u64; 2] {
+    let mut sum = [0; 2];
+    match record.measure(field) {
+        Value::Absent => {}
+        Value::Unsigned(number) => return [number, 0],
+        value @ (Value::Negative(_) | Value::Float(_)) => add(&mut sum, value),
+        _ => record.flag(field, Flag::NotSummable),
+    }
+    sum
+}
+
+/// Returns a field as a minimum or maximum.
+#[inline(always)]
+pub(super) fn extreme_of(record: &impl Record, field: FieldId) -> [u64; 2] {
+    let mut extreme = [0; 2];
+    let value = match record.measure(field) {
+        Value::Absent => return extreme,
+        Value::Text(text) => time::rfc3339(text).map_or(Value::Text(text), Value::Time),
+        value => value,
+    };
+    match value {
+        Value::Unsigned(_) | Value::Negative(_) | Value::Float(_) => record.flag(field, Flag::NumberExtreme),
+        Value::Time(_) => record.flag(field, Flag::TimeExtreme),
+        _ => record.flag(field, Flag::NotOrdered),
+    }
+    improve(&mut extreme, value, Ordering::Equal);
+    extreme
+}
+
+#[inline(always)]
+pub(super) fn weight(sums: &[[u64; 2]], count: u64) -> f64 {
     sums.first().map_or(count as f64, |&[whole, rest]| whole as f64 + f64::from_bits(rest).abs())
 }
 
@@ -211,10 +230,30 @@ impl SummaryTable {
         }
     }
 
-    /// Adds a share of the sums of an encoded record. The record itself counts with its last share.
-    pub(super) fn add_share(&mut self, encoded: &[u64], share: Share) {
+    /// Fetches the memory for the keys with these hashes, unless the table is small enough to be in the cache.
+    #[inline]
+    pub(super) fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
+        if self.key_count > CACHED_KEYS_MAX {
+            hashes.clone().for_each(|hash| prefetch(&self.buckets[hash as usize & (self.buckets.len() - 1)]));
+            hashes.for_each(|hash| self.prefetch_row(&[hash, 1]));
+        }
+    }
+
+    /// Adds a whole flow. It needs no queue, because its batch has been [prefetched](Self::prefetch).
+    #[inline(always)]
+    pub(super) fn add_flow(&mut self, (hash, key): (u64, &[u64]), flow: ProjectedFlow<'_>) {
+        let bucket = hash as usize & (self.buckets.len() - 1);
+        flow.add_to(self.enter(bucket, key, flow.weight(), flow.hashes()).1);
+    }
+
+    /// Adds a share of the sums of a flow. The flow itself counts with its last share.
+    pub(super) fn add_share(&mut self, (hash, key): (u64, &[u64]), flow: ProjectedFlow<'_>, share: Share) {
         let queued = &mut self.queue[self.queued_count * self.record_words..][..self.record_words];
-        queued.copy_from_slice(encoded);
+        queued[..self.key_offset].fill(0);
+        (queued[BUCKET], queued[KEY_LENGTH]) = (hash, key.len() as u64);
+        flow.add_to(&mut queued[HEAD_WORDS..self.key_offset]);
+        queued[self.key_offset..][..key.len()].copy_from_slice(key);
+        queued[self.row_words..].iter_mut().zip(flow.hashes()).for_each(|(word, hash)| *word = hash);
         let (head, measures) = queued.split_at_mut(HEAD_WORDS + 1);
         let (sums, count) = (&mut measures.as_chunks_mut().0[..self.summary.sums.len()], share.is_last().into());
         sums.iter_mut().for_each(|sum| *sum = share.of(*sum));
@@ -259,16 +298,29 @@ impl SummaryTable {
 
     #[inline(always)]
     fn apply(&mut self, bucket: usize, record: &[u64], hashes: &[u64]) {
-        let weight = f64::from_bits(record[CEILING]);
+        let (weight, measures) = (f64::from_bits(record[CEILING]), &record[HEAD_WORDS..self.key_offset]);
         let key = &record[self.key_offset..][..record[KEY_LENGTH] as usize];
+        let (summary, row) = self.enter(bucket, key, weight, hashes.iter().copied());
+        summary.combine(row, measures);
+    }
+
+    /// Adds a record's weight and distinct values to the row for its key, and returns that row's measures.
+    #[inline(always)]
+    fn enter(
+        &mut self,
+        bucket: usize,
+        key: &[u64],
+        weight: f64,
+        hashes: impl Iterator<Item = u64>,
+    ) -> (&Summary, &mut [u64]) {
         let index = self.find(bucket, key).unwrap_or_else(|| self.insert(bucket, key, weight));
         let (summary, row) = (&*self.summary, &mut self.words[index * self.row_words..][..self.key_offset]);
         row[CEILING] = (f64::from_bits(row[CEILING]) + weight).to_bits();
-        summary.combine(&mut row[HEAD_WORDS..], &record[HEAD_WORDS..self.key_offset]);
-        for (position, &hash) in hashes.iter().enumerate() {
+        for (position, hash) in hashes.enumerate() {
             let start = index * summary.sketch_bytes() + position * summary.register_count;
             distinct::insert(&mut self.sketches[start..][..summary.register_count], hash);
         }
+        (summary, &mut row[HEAD_WORDS..])
     }
 
     #[inline(always)]
