@@ -19,7 +19,7 @@ const ROUNDS: u32 = 2;
 const BURST: u32 = 60;
 
 /// Runs the statements in one of a recipe's files, and returns their results.
-fn run_file(server: &ClickHouse, recipe: &Recipe, name: &str) -> Vec<String> {
+pub fn run_file(server: &ClickHouse, recipe: &Recipe, name: &str) -> Vec<String> {
     fs::read_to_string(recipe.file(name)).unwrap().split_terminator(";\n").map(|sql| server.ask(sql)).collect()
 }
 

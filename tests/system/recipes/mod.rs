@@ -1,6 +1,6 @@
 //! Tests the recipes in `configs/recipes` that need a third-party server.
 
-mod clickhouse;
+pub mod clickhouse;
 mod copy_flows;
 mod statsd;
 mod syslog_to_files;

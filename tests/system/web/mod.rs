@@ -4,6 +4,7 @@ mod alerts;
 pub mod browser;
 mod links;
 mod logs;
+mod network;
 mod questions;
 mod rates;
 mod senders;
