@@ -2,10 +2,6 @@
 
 use std::time::Duration;
 
-#[cfg(feature = "nats")]
-use async_nats::jetstream::ErrorCode;
-#[cfg(feature = "nats")]
-use async_nats::jetstream::context::PublishErrorKind;
 #[cfg(feature = "kafka")]
 use rdkafka::error::RDKafkaErrorCode;
 
@@ -135,14 +131,11 @@ pub fn kafka(code: Option<RDKafkaErrorCode>) -> Fault {
 
 /// Classifies a JetStream publish error. The codes are from nats-server's `server/errors.json`.
 #[cfg(feature = "nats")]
-pub fn nats(kind: PublishErrorKind, code: Option<ErrorCode>) -> Fault {
-    match (kind, code) {
-        (PublishErrorKind::MaxPayloadExceeded, _)
-        | (_, Some(ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM | ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM)) => {
-            Fault::Event
-        }
-        (PublishErrorKind::BrokenPipe, _) => Fault::UNAVAILABLE,
-        // No stream for the subject, a full or sealed stream, or a subject that the user may not publish to.
+pub fn nats(code: u64) -> Fault {
+    match code {
+        // The message or its headers exceed the stream's limit.
+        10054 | 10097 => Fault::Event,
+        // A full or sealed stream, for example.
         _ => Fault::Destination,
     }
 }

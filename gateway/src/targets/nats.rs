@@ -1,16 +1,18 @@
 //! The NATS JetStream target. Each event's key is used as the message id, so that the server discards duplicates.
+//!
+//! A JetStream publish is a plain one with a reply subject. The client's `jetstream` feature is not used, because one of
+//! its dependencies turns on tokio's test clock for the whole binary.
 
-use std::error::Error as _;
-use std::future::IntoFuture as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::client::PublishErrorKind;
 use async_nats::connection::State;
-use async_nats::jetstream;
-use async_nats::jetstream::context::{Context, ContextBuilder, PublishError, PublishErrorKind};
-use async_nats::{ConnectOptions, Event, HeaderMap, header};
+use async_nats::{Client, ConnectOptions, Event, HeaderMap, Message, StatusCode, Subscriber, header};
 use eventstream_json::hex;
 use foldhash::HashSet;
+use futures_util::StreamExt as _;
+use serde::Deserialize;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -29,9 +31,31 @@ pub struct Nats {
     config: Arc<NatsTarget>,
     /// Runtime for the async client, which must reply to the server's pings between batches.
     runtime: Runtime,
-    session: Option<Context>,
+    session: Option<Session>,
     names: Names,
     errors: watch::Sender<ServerErrors>,
+}
+
+struct Session {
+    client: Client,
+    /// Prefix of the reply subjects. Each ends with the number of its message in this session.
+    inbox: String,
+    replies: Subscriber,
+    sent_count: usize,
+}
+
+/// A reply from JetStream: `JSPubAckResponse` in nats-server's `server/stream.go`.
+#[derive(Deserialize)]
+struct Ack {
+    seq: Option<u64>,
+    error: Option<AckError>,
+}
+
+#[derive(Deserialize)]
+struct AckError {
+    #[serde(default)]
+    err_code: u64,
+    description: String,
 }
 
 /// The `-ERR` messages received during a batch. The server sends one instead of an ack if the client may not publish to
@@ -78,30 +102,25 @@ impl Target for Nats {
         let Self { config, runtime, session, names, errors } = self;
         runtime.block_on(async {
             // Discard a disconnected client. It would buffer the messages and send them later as duplicates.
-            let is_connected = |session: &Context| session.client().connection_state() == State::Connected;
-            let context = match session.take().filter(is_connected) {
-                Some(context) => context,
+            let is_connected = |session: &Session| session.client.connection_state() == State::Connected;
+            let mut current = match session.take().filter(is_connected) {
+                Some(current) => current,
                 None => match timeout(RESPONSE_TIMEOUT, connect(config, errors.clone())).await {
-                    Ok(Ok(context)) => context,
+                    Ok(Ok(current)) => current,
                     Ok(Err(reason)) => return Response::unavailable(reason),
                     Err(_) => return Response::unavailable("cannot connect: the server is not responding"),
                 },
             };
-            let acks = publish(&context, config, names, items, errors.subscribe()).await;
+            let acks = publish(&mut current, config, names, items, errors.subscribe()).await;
             // If nothing was acked, drop the connection, which may be dead without the client having noticed.
             if acks.iter().any(Option::is_some) {
-                *session = Some(context);
+                *session = Some(current);
             }
             let errors = errors.send_replace(ServerErrors::default());
             let results = items.iter().zip(acks).map(|(item, ack)| {
-                if matches!(ack, Some(Ok(()))) {
-                    return Ok(());
-                }
-                let subject = names.of(&config.subject, item.route());
-                let cause = errors.cause(subject);
-                Err(match ack {
-                    Some(Err(error)) => failure(&error, subject),
-                    _ => Fault::Destination.because(format!("subject {subject}: {cause}")),
+                ack.unwrap_or_else(|| {
+                    let subject = names.of(&config.subject, item.route());
+                    Err(Fault::Destination.because(format!("subject {subject}: {}", errors.cause(subject))))
                 })
             });
             Response::Each(results.collect())
@@ -131,30 +150,33 @@ pub fn options(config: &NatsTarget) -> Result<ConnectOptions, String> {
     Ok(options)
 }
 
-async fn connect(config: &NatsTarget, errors: watch::Sender<ServerErrors>) -> Result<Context, String> {
-    let options = options(config)?.event_callback(move |event| {
+async fn connect(config: &NatsTarget, errors: watch::Sender<ServerErrors>) -> Result<Session, String> {
+    let options = options(config)?.subscription_capacity(IN_FLIGHT_MAX).event_callback(move |event| {
         if let Event::ServerError(error) = event {
             errors.send_modify(|errors| errors.add(error.to_string()));
         }
         std::future::ready(())
     });
     let client = options.connect(&config.url[..]).await.map_err(|error| describe(&error))?;
-    Ok(ContextBuilder::new().ack_timeout(2 * RESPONSE_TIMEOUT).max_ack_inflight(IN_FLIGHT_MAX).build(client))
+    let inbox = client.new_inbox();
+    let replies = client.subscribe(format!("{inbox}.*")).await.map_err(|error| describe(&error))?;
+    Ok(Session { client, inbox, replies, sent_count: 0 })
 }
 
 /// Sends all events, then waits for the acks. A `None` result means that the ack timed out or was denied.
 async fn publish(
-    context: &Context,
+    session: &mut Session,
     config: &NatsTarget,
     names: &mut Names,
     items: &[Arc<Item>],
     mut errors: watch::Receiver<ServerErrors>,
-) -> Vec<Option<Result<(), PublishError>>> {
+) -> Vec<Option<Result<(), Failure>>> {
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
-    let mut sent = Vec::with_capacity(items.len());
-    for item in items {
+    let (mut acks, first) = (Vec::with_capacity(items.len()), session.sent_count);
+    session.sent_count += items.len();
+    for (number, item) in (first..).zip(items) {
         let event = &item.event;
-        let subject = names.of(&config.subject, item.route()).to_owned();
+        let subject = names.of(&config.subject, item.route());
         let mut headers = HeaderMap::new();
         headers.insert(header::NATS_MESSAGE_ID, item.key());
         if config.has_envelope {
@@ -163,35 +185,49 @@ async fn publish(
         if let Some(id) = event.id.filter(|_| config.has_envelope) {
             headers.insert("Eventstream-Id", hex(&id));
         }
-        let ack = context.publish_with_headers(subject, headers, event.payload.clone().into());
-        sent.push(timeout_at(deadline, ack).await);
+        let (reply, payload) = (format!("{}.{number}", session.inbox), event.payload.clone().into());
+        let sent = session.client.publish_with_reply_and_headers(subject.to_owned(), reply, headers, payload);
+        acks.push(timeout_at(deadline, sent).await.ok().and_then(Result::err).map(|error| {
+            let fault =
+                if error.kind() == PublishErrorKind::MaxPayloadExceeded { Fault::Event } else { Fault::Destination };
+            Err(fault.because(format!("subject {subject}: {}", describe(&error))))
+        }));
     }
-    let mut acks = Vec::with_capacity(items.len());
-    for (item, ack) in items.iter().zip(sent) {
-        // Do not wait for the ack of a denied subject, because the lane's other topics would wait too.
-        let is_denied = |errors: &ServerErrors| {
-            let denied = &errors.denied_subjects;
-            !denied.is_empty() && denied.contains(names.of(&config.subject, item.route()))
-        };
-        acks.push(match ack {
-            Ok(Ok(ack)) => tokio::select! {
+    for (awaited, item) in items.iter().enumerate() {
+        while acks[awaited].is_none() {
+            // Do not wait for the ack of a denied subject, because the lane's other topics would wait too.
+            let is_denied = |errors: &ServerErrors| {
+                let denied = &errors.denied_subjects;
+                !denied.is_empty() && denied.contains(names.of(&config.subject, item.route()))
+            };
+            let reply = tokio::select! {
                 biased;
-                ack = timeout_at(deadline, ack.into_future()) => ack.ok().map(|ack| ack.map(drop)),
-                _ = errors.wait_for(is_denied) => None,
-            },
-            Ok(Err(error)) => Some(Err(error)),
-            Err(_) => None,
-        });
+                reply = timeout_at(deadline, session.replies.next()) => reply,
+                _ = errors.wait_for(is_denied) => break,
+            };
+            let Ok(Some(reply)) = reply else { return acks };
+            // A late reply to an earlier batch is ignored.
+            let number = reply.subject.rsplit('.').next().and_then(|number| number.parse::<usize>().ok());
+            if let Some(index) = number.and_then(|number| number.checked_sub(first)).filter(|index| *index < acks.len())
+            {
+                acks[index] = Some(outcome(&reply, names.of(&config.subject, items[index].route())));
+            }
+        }
     }
     acks
 }
 
-fn failure(error: &PublishError, subject: &str) -> Failure {
-    let details = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>());
-    classify::nats(error.kind(), details.map(jetstream::Error::error_code)).because(match error.kind() {
-        PublishErrorKind::StreamNotFound => format!("no JetStream stream on the server matches subject {subject}"),
-        _ => format!("subject {subject}: {}", describe(error)),
-    })
+fn outcome(reply: &Message, subject: &str) -> Result<(), Failure> {
+    if reply.status == Some(StatusCode::NO_RESPONDERS) {
+        return Err(Fault::Destination.because(format!("no JetStream stream on the server matches subject {subject}")));
+    }
+    match serde_json::from_slice(&reply.payload) {
+        Ok(Ack { error: Some(AckError { err_code, description }), .. }) => {
+            Err(classify::nats(err_code).because(format!("subject {subject}: {description} (error code {err_code})")))
+        }
+        Ok(Ack { seq: Some(_), .. }) => Ok(()),
+        _ => Err(Fault::Destination.because(format!("subject {subject}: the reply is not a JetStream ack"))),
+    }
 }
 
 /// Returns the message of the error's source, or of the error itself if it has none.
